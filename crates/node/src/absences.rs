@@ -1,14 +1,17 @@
-//! Remembers the nodes that may still be deciding checks out of this node's sight.
+//! Remembers the *absent* nodes: members that disappeared without leaving, and may still be running behind a partition.
 //!
-//! A member that disappears without leaving has crashed or is behind a partition. Until that is clear, its *series*
-//! (versioned counts of one key) must not be continued, or two nodes would write them. An absence ends when:
+//! Each node that charges a counter writes a *series* of its own. To save memory, a new owner *continues* (goes on
+//! writing) the old owner's series. If the old owner still writes it too, one node's counts overwrite the other's. So
+//! the store waits while any node is absent. An absence ends when a member appears that has:
 //!
-//! - a member has the node's id: the node has returned or restarted;
-//! - a member has its address, which proves that it has stopped;
-//! - [`PRESUMED_STOPPED_AFTER`] has passed, or [`MAJORITY_PRESUMED_STOPPED_AFTER`] if this node lost the majority.
+//! - the absent node's id, so that node has returned or restarted; or
+//! - its address, which proves that it has stopped.
 //!
-//! The last is a guess. If the same process returns after all, counts may be lost, which is logged and shown in the status.
-//! A node tells each peer that connects, so that an absence outlasts a rollout.
+//! Otherwise the node is *presumed stopped* after [`PRESUMED_STOPPED_AFTER`], or after
+//! [`MAJORITY_PRESUMED_STOPPED_AFTER`] if it was on the majority's side, or as soon as the store is too short of memory
+//! to wait. That is a guess, so its entry stays. If the same process returns, this node warns that counts may be lost.
+//!
+//! A node sends its entries to each peer that connects, so that they outlast a rolling restart.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -26,7 +29,7 @@ const HOUR_MS: u64 = 3_600_000;
 const PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(HOUR_MS);
 /// In a partition that lasts longer, both sides continue the same series, and what one of them adds is lost.
 const MAJORITY_PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(24 * HOUR_MS);
-/// How long a node is remembered, so that its return is noticed.
+/// How long an entry stays, so that its return is noticed.
 const REMEMBERED_FOR: Nanos = Nanos::from_millis(7 * 24 * HOUR_MS);
 /// How long the status shows a loss.
 const LOSS_SHOWN_FOR: Nanos = Nanos::from_millis(HOUR_MS);
@@ -42,9 +45,10 @@ pub(crate) struct Absences {
 struct Entry {
     address: Option<SocketAddr>,
     boot: Option<BootId>,
-    /// Its age at `recorded_at`. The absence may be older than this node's clock.
+    /// How long the node had been absent at `recorded_at`. That may be longer than this process has run.
     age: Nanos,
     recorded_at: Nanos,
+    /// Whether the absent node is on the majority side of a partition, and this node on the minority side.
     is_in_majority: bool,
     /// Whether its series may have been continued.
     was_presumed_stopped: bool,
@@ -60,11 +64,13 @@ struct Losses {
     last_at: Option<Nanos>,
 }
 
-/// Who is absent.
+/// Which nodes are absent and not yet past their timeout. A later variant takes precedence over an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Absent {
-    Nobody,
+    None,
+    /// Only nodes that are not known to have the majority.
     Minority,
+    /// At least one node on the majority side of a partition.
     Majority,
 }
 
@@ -75,21 +81,21 @@ impl Entry {
     }
 
     fn absent(&self, now: Nanos) -> Absent {
-        let (absent, patience) = if self.is_in_majority {
+        let (absent, timeout) = if self.is_in_majority {
             (Absent::Majority, MAJORITY_PRESUMED_STOPPED_AFTER)
         } else {
             (Absent::Minority, PRESUMED_STOPPED_AFTER)
         };
-        if self.age(now) < patience {
+        if self.age(now) < timeout {
             absent
         } else {
-            Absent::Nobody
+            Absent::None
         }
     }
 }
 
 impl Absences {
-    /// Records absences that this node or a peer has noticed. Of two for one node, the later counts.
+    /// Records absences that this node or a peer has noticed. For each node, the most recent absence wins.
     pub(crate) fn record(&self, now: Nanos, absences: impl IntoIterator<Item = Absence>) {
         let mut entries = self.entries.lock();
         for absence in absences {
@@ -113,27 +119,28 @@ impl Absences {
     }
 
     /// Records that the absent nodes have the majority, until one of them returns.
-    pub(crate) fn set_in_majority(&self, now: Nanos) {
+    pub(crate) fn mark_absent_as_majority(&self, now: Nanos) {
         for entry in self.entries.lock().values_mut() {
-            entry.is_in_majority |= entry.absent(now) != Absent::Nobody;
+            entry.is_in_majority |= entry.absent(now) != Absent::None;
         }
     }
 
-    /// Records that the series of the absent nodes were continued early.
+    /// Records that the store has continued the series of the absent nodes early, for lack of memory.
     pub(crate) fn set_presumed_stopped(&self) {
         for entry in self.entries.lock().values_mut() {
             entry.was_presumed_stopped = true;
         }
     }
 
-    /// Drops the absences that have ended, and returns who remains absent.
+    /// Removes the entries of nodes that have returned or been replaced, and those older than [`REMEMBERED_FOR`].
+    /// Returns which nodes remain absent.
     pub(crate) fn review(&self, now: Nanos, view: &View) -> Absent {
         let (mut entries, mut has_majority_returned) = (self.entries.lock(), false);
         entries.retain(|node, entry| {
             let mut members = view.members.iter().chain([&view.identity]);
             let member = members.find(|it| it.node == *node || Some(it.peer) == entry.address);
             let Some(member) = member else {
-                if entry.absent(now) == Absent::Nobody
+                if entry.absent(now) == Absent::None
                     && !std::mem::replace(&mut entry.was_presumed_stopped, true)
                 {
                     info!(node_id = %node, "assuming that a lost member has stopped");
@@ -148,14 +155,15 @@ impl Absences {
             }
             false
         });
-        // The rest of that majority is about to be found, or has been replaced in the meantime.
+        // The partition has healed. The majority's other nodes will either reappear soon or have been replaced, so they
+        // start again with the shorter timeout.
         for entry in entries.values_mut() {
             if has_majority_returned && std::mem::take(&mut entry.is_in_majority) {
                 (entry.age, entry.recorded_at) = (Nanos::ZERO, now);
             }
         }
         let absent = entries.values().map(|entry| entry.absent(now));
-        absent.max().unwrap_or(Absent::Nobody)
+        absent.max().unwrap_or(Absent::None)
     }
 
     pub(crate) fn all(&self, now: Nanos) -> Vec<Absence> {

@@ -4,8 +4,9 @@
 //! unacknowledged ones, or has rejected it. It is in one place at a time: here, queued on one *link* (a connection to a
 //! peer), or applied. It is dropped when it expires.
 //!
-//! At most [`MAX_WAITING`] wait. The queue always accepts an adjustment with a [`Reservation`], which it keeps until
-//! the owner acknowledges it. Without one, a full queue logs and drops it; a permit then lasts until its TTL.
+//! At most [`MAX_WAITING`] wait. An adjustment with a [`Reservation`] is always accepted, and keeps that reservation
+//! until the owner acknowledges it. A full queue logs and drops any other. If that was the release of a concurrency
+//! permit, the permit stays taken until its TTL.
 
 use std::{
     collections::VecDeque,
@@ -21,9 +22,12 @@ use tracing::warn;
 
 /// The capacity, including reservations and the adjustments that hold one while on a link.
 pub(crate) const MAX_WAITING: usize = 4_096;
-/// The *boot* (one run of a node process) given for a charge that a node made locally, with the owner unreachable, and
-/// has since reported to the owner. It matches no process, so the adjustment goes to the owner.
+/// An adjustment goes to the *boot* (one run of a node process) that made the charge, or to the owner if there is no
+/// such process. This id matches none. It is used for a charge on a fallback counter that has since been moved to the
+/// owner.
 pub(crate) const FALLBACK_BOOT: BootId = BootId(0);
+/// The age of a charge whose time is not known. The real age is filled in on delivery.
+pub(crate) const UNKNOWN_AGE: Nanos = Nanos::MAX;
 /// How often undelivered adjustments are retried.
 pub(crate) const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
 
@@ -49,7 +53,7 @@ impl Reservation {
 #[derive(Debug)]
 pub(crate) struct QueuedAdjustment {
     /// The adjustment itself, with its expiry and the boot that made the charge.
-    pub(crate) change: Returned,
+    pub(crate) envelope: Returned,
     pub(crate) queued_at: Nanos,
     pub(crate) rejection: Option<Rejection>,
     pub(crate) reservation: Reservation,
@@ -82,9 +86,9 @@ impl AdjustmentBacklog {
     }
 
     /// Queues an adjustment that cannot be delivered now.
-    pub(crate) fn put(&self, now: Nanos, reservation: Reservation, change: Returned) {
+    pub(crate) fn put(&self, now: Nanos, reservation: Reservation, envelope: Returned) {
         self.add([QueuedAdjustment {
-            change,
+            envelope,
             queued_at: now,
             rejection: None,
             reservation,
@@ -93,34 +97,40 @@ impl AdjustmentBacklog {
 
     /// Queues the rollback of a charge that `boot` made at most `age` ago. If the queue is full, the
     /// charge remains, which over-counts and so errs towards refusing.
-    pub(crate) fn give_back(&self, now: Nanos, age: Nanos, rollback: Adjustment, boot: BootId) {
+    pub(crate) fn queue_rollback(
+        &self,
+        now: Nanos,
+        age: Nanos,
+        rollback: Adjustment,
+        boot: BootId,
+    ) {
         let Some(reservation) = self.reserve(1) else {
             warn!("a charge stays: {MAX_WAITING} changes wait for an owner");
             return;
         };
-        let change = Returned {
+        let envelope = Returned {
             amendment: rollback,
             expires: now.saturating_add(rollback.life_left(age)),
             boot: Some(boot),
         };
-        self.put(now, reservation, change);
+        self.put(now, reservation, envelope);
     }
 
     /// Queues adjustments that `peer` has not applied. That peer is not tried again for [`RETRY_INTERVAL`].
-    pub(crate) fn hand_back(
+    pub(crate) fn requeue_rejected(
         &self,
         now: Nanos,
         peer: &NodeId,
         rejected: impl IntoIterator<Item = (Returned, Option<Reservation>)>,
     ) {
         let not_before = now.saturating_add(RETRY_INTERVAL);
-        self.add(rejected.into_iter().filter_map(|(change, reservation)| {
+        self.add(rejected.into_iter().filter_map(|(envelope, reservation)| {
             let Some(reservation) = reservation.or_else(|| self.reserve(1)) else {
                 warn!(%peer, "a change of a counter is lost: {MAX_WAITING} wait for an owner");
                 return None;
             };
             Some(QueuedAdjustment {
-                change,
+                envelope,
                 queued_at: now,
                 rejection: Some(Rejection {
                     peer: peer.clone(),
@@ -157,7 +167,8 @@ impl AdjustmentBacklog {
     }
 }
 
-/// A callback for the rollbacks of charges whose reply came too late, which no response reveals.
+/// The simulator's callback for the rollbacks of charges whose reply came too late, which no response reveals. It is
+/// part of the backlog because every link has access to that.
 #[derive(Default)]
 pub(crate) struct RollbackObserver(OnceLock<Box<Callback>>);
 
@@ -181,7 +192,7 @@ impl std::fmt::Debug for RollbackObserver {
     }
 }
 
-/// The adjustment that undoes a charge. `age` is an upper bound on the time since it, or `Nanos::MAX` if unknown.
+/// The adjustment that undoes a charge. `age` is an upper bound on the time since it, or [`UNKNOWN_AGE`].
 pub(crate) const fn rollback_of(charge: &Charge, age: Nanos) -> Adjustment {
     Adjustment {
         ask: Ask {

@@ -71,8 +71,8 @@ impl Checker {
     ) -> Self {
         let forwarder = &pipeline.forwarder;
         Self {
-            clock: forwarder.owner.clock.clone(),
-            boot: forwarder.owner.boot,
+            clock: forwarder.local.clock.clone(),
+            boot: forwarder.local.boot,
             longest_wait: forwarder.timeouts.longest_wait(),
             traffic: Arc::clone(&pipeline.traffic),
             pipeline: Arc::new(pipeline),

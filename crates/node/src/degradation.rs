@@ -1,8 +1,16 @@
 //! Decides when a response is `degraded`: another node may be deciding the same key, or counts may be missing.
 //!
-//! An owner's or standby's decision is degraded while saved counters are being restored, while this node is cut off
-//! from the majority or is *contested* (peers may be deciding its keys), and after the key's slot (its partition of the
-//! key space) has lost all copies. On a healthy node the test costs four atomic reads.
+//! An owner's or standby's decision is degraded:
+//!
+//! 1. while counts for its rule may still arrive from a disk;
+//! 2. while this node is cut off from the majority, or is *contested* (peers may be deciding its keys);
+//! 3. after the key's slot (its partition of the key space) has lost all copies.
+//!
+//! *Receipt counters* are an exception. A receipt is the token with which a client refunds a charge, and a counter
+//! records its use so that it works only once. A refund waits for as long as that counter is degraded, and must not
+//! wait minutes for a lost node. So only a restore on a running node degrades a receipt counter.
+//!
+//! On a healthy node the test costs four atomic reads.
 
 use std::sync::{
     Arc, OnceLock,
@@ -15,45 +23,44 @@ use crate::{lost_slots::LostSlots, persistence_state::PersistenceState};
 
 #[derive(Debug, Default)]
 pub(crate) struct Degradation {
-    minority_of: AtomicUsize,
+    /// While this node is cut off from the majority, the size of the whole cluster. Otherwise zero.
+    cluster_size_if_minority: AtomicUsize,
     /// Until this instant, other nodes may be deciding any of this node's keys.
     contested_until: AtomicU64,
     pub(crate) lost: Arc<LostSlots>,
-    /// The rules of the counters that mark receipts (tokens for a refund or release) as used. A
-    /// refund is put off while its receipt's counter is degraded, but refunds must keep working
-    /// after a loss of nodes. So only a restore from disk degrades these rules.
+    /// The rules by which receipt counters are recognised.
     pub(crate) receipt_rules: OnceLock<Vec<Rule>>,
-    /// Whether saved counters may still be missing.
+    /// Whether the cluster may lack saved counters: a running node is restoring them, or a stopped node that has some
+    /// is expected back.
     is_restoring: AtomicBool,
-    pub(crate) saved: OnceLock<Arc<PersistenceState>>,
+    pub(crate) persistence: OnceLock<Arc<PersistenceState>>,
 }
 
 impl Degradation {
     #[inline]
     pub(crate) fn applies(&self, now: Nanos, ask: &Ask) -> bool {
-        if self.is_restoring() && self.awaits_saved(&ask.rule) {
+        if self.is_restoring() && self.is_affected_by_restore(&ask.rule) {
             return true;
         }
         let is_contested = now.as_nanos() < self.contested_until.load(Ordering::Relaxed);
         let window = || ask.rule.window().span();
         (self.is_minority() || is_contested || self.lost.affects(now, ask.key.slot(), window))
-            && !self.marks_receipts(&ask.rule)
+            && !self.is_receipt_rule(&ask.rule)
     }
 
-    fn marks_receipts(&self, rule: &Rule) -> bool {
+    fn is_receipt_rule(&self, rule: &Rule) -> bool {
         self.receipt_rules.get().is_some_and(|it| it.contains(rule))
     }
 
-    /// Whether counts of this rule may still arrive from disk. Only bans and the journal's
-    /// `selection` are saved. For receipts, only a restore on a running node counts: waiting for a
-    /// stopped node to return would delay refunds for minutes.
-    fn awaits_saved(&self, rule: &Rule) -> bool {
-        self.saved.get().is_some_and(|saved| {
-            if self.marks_receipts(rule) {
-                saved.exchange.is_any_restoring()
-            } else {
-                rule.ban.is_some() || saved.journal.selection.includes(&rule.algorithm)
+    /// During a restore: whether it affects the counters of this rule.
+    fn is_affected_by_restore(&self, rule: &Rule) -> bool {
+        self.persistence.get().is_some_and(|persistence| {
+            if self.is_receipt_rule(rule) {
+                return persistence.statuses.is_running_node_restoring();
             }
+            let are_counts_saved = persistence.journal.selection.includes(&rule.algorithm);
+            // Bans are always saved.
+            are_counts_saved || rule.ban.is_some()
         })
     }
 
@@ -66,16 +73,15 @@ impl Degradation {
     }
 
     pub(crate) fn is_minority(&self) -> bool {
-        self.minority_of() > 0
+        self.cluster_size_if_minority() > 0
     }
 
-    /// The size of the membership whose majority this node has lost, or zero.
-    pub(crate) fn minority_of(&self) -> usize {
-        self.minority_of.load(Ordering::Relaxed)
+    pub(crate) fn cluster_size_if_minority(&self) -> usize {
+        self.cluster_size_if_minority.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_minority_of(&self, voters: usize) {
-        self.minority_of.store(voters, Ordering::Relaxed);
+    pub(crate) fn set_cluster_size_if_minority(&self, size: usize) {
+        self.cluster_size_if_minority.store(size, Ordering::Relaxed);
     }
 
     /// Degrades decisions until `until`, for example while this process pauses repeatedly or its seeds refuse it.

@@ -7,6 +7,10 @@
 //! - A local check may wait for its counter to arrive from the key's previous owner. All later
 //!   operations then wait for that check.
 //! - Checks that are forwarded to a remote owner share one ordered stream, and so need not wait.
+//!
+//! These protocols report the remaining units, so they cannot use every refusal in the *negative cache*, by which this
+//! node repeats an owner's recent refusals. A refused cost of 5 leaves anything from 0 to 4 units. Such an entry is
+//! *inexact*, and is removed so that the check goes to the owner.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,7 +20,7 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, join_all};
-use tollgate_cluster::{Adjustment, Hold, Returned};
+use tollgate_cluster::{Adjustment, Returned};
 use tollgate_limit::{
     Applied, Ask, Change, Cost, CounterOperation, CounterState, Decision, HashKey, KeyHash,
     KeySpace, Limit, Nanos, SpecError, Verdict,
@@ -169,8 +173,7 @@ impl DirectCounters {
             return None;
         }
         let ask = check.applied.ask();
-        let is_remote = matches!(self.adjuster.owner.hold(&[ask]), Hold::No | Hold::Given(_));
-        // These protocols report the remaining units, so they cannot use a cached denial with an inexact count.
+        let is_remote = self.adjuster.local.is_decided_elsewhere(ask);
         if is_remote {
             self.checker.pipeline.cache.denials.forget_inexact(&ask);
         }
@@ -181,7 +184,8 @@ impl DirectCounters {
         let this = Arc::clone(self);
         queue.running.push(Box::pin(async move {
             let decision = decision.await;
-            // Again, because an earlier operation's denial may have been cached since this one was sent.
+            // An earlier operation's refusal may have been cached while this one was in flight. This one may have
+            // changed the count since, so later operations must not repeat that refusal.
             this.checker.pipeline.cache.denials.forget_inexact(&ask);
             (index, this.state_of(this.now(), &ask, &decision))
         }));
@@ -209,6 +213,7 @@ impl DirectCounters {
     /// a separate read and is degraded.
     async fn refund(&self, deadline: Nanos, mut check: DirectCheck) -> CounterState {
         let ask = check.applied.ask();
+        // The kill switch disables all counting.
         let has_effect = ask.cost > Cost::ZERO && !self.checker.switches.is_killed();
         let mut confirmed = None;
         if has_effect {
@@ -217,10 +222,11 @@ impl DirectCounters {
         }
         let now = self.now();
         let mut state = if let Some(verdict) = confirmed {
-            let shares = &self.checker.pipeline.shares;
-            shares.handle_answer(now, ask.key, &ask.rule, verdict.used);
+            // If the owner fails later, the local fallback counter starts from this count.
+            let fallback = &self.checker.pipeline.shares;
+            fallback.handle_answer(now, ask.key, &ask.rule, verdict.used);
             let mut state = CounterState::new(&ask, &verdict, self.unix(now));
-            state.degraded = self.adjuster.owner.degradation.applies(now, &ask);
+            state.degraded = self.adjuster.local.degradation.applies(now, &ask);
             state
         } else {
             check.applied.cost = Cost::ZERO;
@@ -230,6 +236,7 @@ impl DirectCounters {
             state.degraded |= has_effect;
             state
         };
+        // A refund is never refused, even if the counter remains over its limit.
         (state.is_over, state.retry_after) = (false, None);
         state
     }
@@ -237,35 +244,40 @@ impl DirectCounters {
     /// Returns the owner's state after the refund, or `None` without a confirmation. If the owner is unreachable, the
     /// refund goes to the key's local fallback counter, or else waits in the backlog if that has room.
     async fn send_refund(&self, deadline: Nanos, ask: Ask) -> Option<Verdict> {
-        let (owner, backlog) = (&self.adjuster.owner, &self.adjuster.backlog);
+        let (local, backlog) = (&self.adjuster.local, &self.adjuster.backlog);
         let (now, slot) = (self.now(), ask.key.slot());
-        let change = Change::Refund;
-        let adjustment = Adjustment { ask, change };
-        let is_reachable = match owner.target(&self.adjuster.routes.load(), slot) {
+        let refund = Adjustment {
+            ask,
+            change: Change::Refund,
+        };
+        let is_reachable = match local.target(&self.adjuster.routes.load(), slot) {
             Target::Local => true,
             Target::Peer(link) => link.is_usable(),
-            Target::Nobody => false,
+            Target::Unavailable => false,
         };
-        if !is_reachable && self.checker.pipeline.shares.adjust(now, &adjustment) {
-            owner.unreported.record_share(slot);
+        if !is_reachable && self.checker.pipeline.shares.adjust(now, &refund) {
+            // The changed fallback counter must later be reported to the owner.
+            local.unreported.record_share(slot);
             return None;
         }
         // A late refund must not reduce the next window's count.
         let life = ask.rule.window_left(self.unix(now));
-        let refund = Returned {
-            amendment: adjustment,
-            expires: now.saturating_add(life.unwrap_or_else(|| adjustment.life())),
+        let envelope = Returned {
+            amendment: refund,
+            expires: now.saturating_add(life.unwrap_or_else(|| refund.life())),
+            // The refund names no particular charge, so any owner can apply it.
             boot: None,
         };
-        let reservation = backlog.reserve(1);
+        let backlog_room = backlog.reserve(1);
         if now >= deadline {
-            backlog.put(now, reservation?, refund);
+            if let Some(room) = backlog_room {
+                backlog.put(now, room, envelope);
+            }
             return None;
         }
-        let reading = self
-            .adjuster
-            .apply(now, deadline, ask, Some(refund), reservation);
-        reading.await.ok().map(|reading| reading.verdict)
+        let adjuster = &self.adjuster;
+        let counter_after = adjuster.apply(now, deadline, ask, Some(envelope), backlog_room);
+        counter_after.await.ok().map(|counter| counter.verdict)
     }
 
     fn state_of(&self, now: Nanos, ask: &Ask, decision: &Decision) -> CounterState {
@@ -278,10 +290,10 @@ impl DirectCounters {
     }
 
     fn now(&self) -> Nanos {
-        self.adjuster.owner.clock.now()
+        self.adjuster.local.clock.now()
     }
 
     fn unix(&self, now: Nanos) -> Nanos {
-        self.adjuster.owner.clock.unix_origin().saturating_add(now)
+        self.adjuster.local.clock.unix_origin().saturating_add(now)
     }
 }

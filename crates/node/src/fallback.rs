@@ -56,7 +56,8 @@ impl LocalShares {
     /// Applies a refund, rollback or other adjustment. Returns `false` if no share has the charge,
     /// for example because it has been reported to the owner.
     pub(crate) fn adjust(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) -> bool {
-        // A rollback names the time slice that was charged. A charge forced over the limit has none, so refund it.
+        // A rollback (`GiveBack`) names the time slice that was charged. A charge forced over the limit has none, so it
+        // is undone by a `Refund`, which only subtracts the cost.
         let is_rollback = matches!(change, Change::GiveBack { .. });
         self.counters.amend(now, ask, *change)
             || is_rollback && self.counters.amend(now, ask, Change::Refund)
@@ -123,7 +124,8 @@ impl LocalShares {
         }
     }
 
-    /// Starts a new share at the `used` units that this node has as owner or standby; `LocalFair` divides by `members`.
+    /// Starts a new share at the `used` units in this node's main store, for a limit that falls back in a minority or
+    /// while all nodes are stopping. `LocalFair` divides the units by `members`.
     pub(crate) fn seed(&self, now: Nanos, applied: &Applied, used: u64, members: usize) {
         let fallback = applied.limit.fallback();
         if let Substitute::Decide(rule) = substitute_for(&applied.rule, fallback, members) {
@@ -164,7 +166,7 @@ impl LocalShares {
     /// Decides `limits` by their fallbacks, in a cluster of `members` active nodes, and charges all or none.
     ///
     /// After a refusal, the remaining limits are only read. So those that can refuse go first:
-    /// `Say` (a fixed refusal), then `Decide` (a limit on a share), then `Count` (always admits).
+    /// `Deny` (whose substitute is `Say`), then `LocalFull` and `LocalFair` (`Decide`), then `Allow` (`Count`).
     pub(crate) fn fall_back(
         &self,
         now: Nanos,

@@ -20,7 +20,7 @@ use tollgate_wire::{
 
 use crate::view::View;
 
-/// The longest that a loss marks its slots.
+/// The longest that a loss marks its slots: five minutes, as long as a minority marks its responses for a lost member.
 const MARKED_FOR: Nanos = MINORITY_TIMEOUT;
 /// How long this node waits to see a process go down whose loss a peer has announced.
 const DETECTION_SKEW: Nanos = Nanos::from_millis(10_000);
@@ -31,9 +31,10 @@ pub(crate) struct LostSlots {
     /// No loss applies after this instant, so a healthy node takes no lock.
     end: AtomicU64,
     entries: RwLock<Vec<Entry>>,
-    /// Slots whose counters this node had when their owner disappeared. If the next owner fails
-    /// before it has sent its own copy, they are not lost. Kept while `is_still_replica` holds.
-    inherited: Mutex<SlotSet>,
+    /// Slots whose owner disappeared while this node had their counters. Say that C replicates a slot from A. A fails,
+    /// and its successor B fails before C has copied the slot from B. The slot is not lost, because C has A's copy.
+    /// A slot stays in this set while [`is_still_replica`] is true.
+    surviving: Mutex<SlotSet>,
 }
 
 #[derive(Debug)]
@@ -54,6 +55,29 @@ impl Entry {
         let since_recorded = now.saturating_sub(self.recorded_at);
         self.loss.age.saturating_add(since_recorded)
     }
+
+    /// Checks whether the lost member is back with its counters.
+    fn review(&self, now: Nanos, view: &View, has_restored: impl Fn(&Identity) -> bool) -> Review {
+        let Some(member) = joined_member(view, &self.loss).filter(|_| !self.is_tombstone()) else {
+            return Review::Keep;
+        };
+        let is_same_process = member.boot == self.loss.boot;
+        let has_rejoined = member.generation > self.loss.generation;
+        match is_same_process {
+            true if has_rejoined => Review::Tombstone,
+            // The process has never gone down in this node's view.
+            true if self.age(now) >= DETECTION_SKEW => Review::Remove,
+            false if has_restored(member) => Review::Remove,
+            true | false => Review::Keep,
+        }
+    }
+}
+
+/// What becomes of an entry.
+enum Review {
+    Keep,
+    Tombstone,
+    Remove,
 }
 
 impl LostSlots {
@@ -107,10 +131,8 @@ impl LostSlots {
         update_applies(&mut entries, view);
     }
 
-    /// Drops expired losses and returns the new tombstones. Cancels a loss if its member has the counters:
-    /// - The same process has rejoined. The loss becomes a tombstone.
-    /// - The same process is still a member after [`DETECTION_SKEW`].
-    /// - A new process `has_restored` the counters from disk.
+    /// Drops expired losses, cancels those whose member is back with its counters, and returns the new tombstones.
+    /// `has_restored` tells whether a restarted member has restored its counters from disk.
     pub(crate) fn review(
         &self,
         now: Nanos,
@@ -124,19 +146,16 @@ impl LostSlots {
         let mut entries = self.entries.write();
         entries.retain_mut(|entry| {
             let age = entry.age(now);
-            let is_cancelled = match joined_member(view, &entry.loss) {
-                Some(_) if entry.is_tombstone() => false,
-                Some(member) if member.boot != entry.loss.boot => has_restored(member),
-                Some(member) if member.generation > entry.loss.generation => {
+            match entry.review(now, view, &has_restored) {
+                Review::Keep => {}
+                Review::Tombstone => {
                     (entry.loss.slots, entry.loss.age, entry.recorded_at) =
                         (SlotSet::new(), age, now);
                     tombstones.push(entry.loss.clone());
-                    false
                 }
-                Some(_) => age >= DETECTION_SKEW,
-                None => false,
-            };
-            age < MARKED_FOR && !is_cancelled
+                Review::Remove => return false,
+            }
+            age < MARKED_FOR
         });
         update_applies(&mut entries, view);
         tombstones
@@ -144,9 +163,11 @@ impl LostSlots {
 
     /// Finds the slots that were lost with each member that is in `last` but not in `view`.
     ///
-    /// The candidates are the member's slots for which this node `should_have_replica`, and those
-    /// that it `awaited_from` the member in a handoff. A candidate is lost unless this node holds
-    /// it, has handed it on, has fully `copied_from` the member, or has `inherited` it earlier.
+    /// A slot is lost if this node should have its counters and does not. Say that A disappears. This node is the
+    /// standby for A's slots 1 and 2, but has finished copying only slot 1. It then reports slot 2 as lost.
+    ///
+    /// `awaited_from` gives the slots that a member has yet to hand off to this node, and `copied_from` those of which
+    /// this node has a complete replica from that member.
     /// Call this before the handoff state machine applies `view` to `states`.
     pub(crate) fn detect(
         &self,
@@ -156,32 +177,26 @@ impl LostSlots {
         awaited_from: impl Fn(&NodeId) -> SlotSet,
         copied_from: impl Fn(&Identity) -> SlotSet,
     ) -> Vec<Loss> {
-        let mut inherited = self.inherited.lock();
+        let mut surviving = self.surviving.lock();
         let mut losses = Vec::new();
         for member in last.members.iter().filter(|it| !is_running(view, it)) {
-            // `states` may have forgotten the copy already, if the member's next boot connected.
+            let (owned, awaited) = (owned_by(last, member), awaited_from(&member.node));
             let copied = copied_from(member);
-            let has_copy = |slot: SlotId| {
-                copied.contains(slot) || matches!(states.hold(slot), Hold::Yes | Hold::Given(_))
-            };
-            let mut owned = match last.placement.index_of(&member.node) {
-                Some(index) => SlotSet::which(|slot| last.placement.owner(slot) == Some(index)),
-                None => SlotSet::new(),
-            };
-            let mut lost: SlotSet = owned
+            let has_counters =
+                |slot: &SlotId| copied.contains(*slot) || has_taken_over(states, *slot);
+            let at_risk = owned.iter().chain(awaited.iter());
+            surviving.extend(&at_risk.filter(has_counters).collect());
+
+            let replicated = owned
                 .iter()
-                .filter(|slot| should_have_replica(last, view, *slot))
-                .collect();
-            let awaited = awaited_from(&member.node);
-            lost.extend(&awaited);
-            owned.extend(&awaited);
-            inherited.extend(&owned.iter().filter(|slot| has_copy(*slot)).collect());
-            lost.subtract(&inherited);
+                .filter(|slot| should_have_replica(last, view, *slot));
+            let expected_here: SlotSet = replicated.chain(awaited.iter()).collect();
+            let lost = expected_here.without(&surviving);
             if !lost.is_empty() {
                 losses.push(Loss::new(member, lost));
             }
         }
-        *inherited = inherited
+        *surviving = surviving
             .iter()
             .filter(|slot| is_still_replica(view, states, *slot))
             .collect();
@@ -233,6 +248,18 @@ fn is_still_replica(view: &View, states: &SlotStates, slot: SlotId) -> bool {
         let is_taking_over = view.placement.owner(slot) == Some(own) && !states.holds(slot);
         view.placement.is_replica(slot, own) || is_taking_over
     })
+}
+
+fn owned_by(view: &View, member: &Identity) -> SlotSet {
+    match view.placement.index_of(&member.node) {
+        Some(index) => SlotSet::which(|slot| view.placement.owner(slot) == Some(index)),
+        None => SlotSet::new(),
+    }
+}
+
+/// Whether this node decides the slot (`Yes`), or has since handed it off to another member (`Given`).
+fn has_taken_over(states: &SlotStates, slot: SlotId) -> bool {
+    matches!(states.hold(slot), Hold::Yes | Hold::Given(_))
 }
 
 fn is_running(view: &View, member: &Identity) -> bool {

@@ -47,10 +47,10 @@ use crate::{
     direct_counters::{Counting, DirectCounters},
     gossip::Control,
     operator_state::OperatorState,
-    owner::Owner,
+    owner::LocalNode,
     peer_server::PeerServer,
     persistence::{PersistenceReport, Persister},
-    replication::Pump,
+    replication::ReplicationDriver,
     routes::RouteTable,
     telemetry::{hot_keys::HotReport, traffic::Traffic},
     transport::{
@@ -66,22 +66,23 @@ use crate::{
 pub struct Node {
     config: NodeConfig,
     clock: TokioClock,
+    /// The handle of the membership task.
     control: Control,
     pub(crate) transport: Arc<Transport>,
     pub(crate) routes: Arc<RouteTable>,
-    pub(crate) owner: Arc<Owner>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) checker: Arc<Checker>,
     pub(crate) server: Arc<PeerServer>,
-    state: Arc<OperatorState>,
+    operator_state: Arc<OperatorState>,
     adjuster: Arc<Adjuster>,
     actions: Arc<Actions>,
-    direct: Arc<DirectCounters>,
-    pump: Arc<Pump>,
+    direct_counters: Arc<DirectCounters>,
+    replication: Arc<ReplicationDriver>,
     persister: Option<Persister>,
     clients: Mutex<ClientStreams>,
     pub(crate) traffic: Arc<Traffic>,
     inspections: Semaphore,
-    /// That of `traffic`, which a `const` accessor cannot reach through the `Arc`.
+    /// The inline tally of `traffic`, which a `const` accessor cannot reach through the `Arc`.
     inline_tally: &'static Tally,
 }
 
@@ -115,7 +116,8 @@ impl Node {
         options: CheckOptions,
     ) -> Result<Checked, CheckError> {
         let applied = self.checker.select(now, question, options)?;
-        // A caller with `max_delay` is refused while it waits for its turn, which must not ban it.
+        // Some limits ban a key after repeated refusals. A caller with `max_delay` is exempt, because it is refused
+        // while it waits for its turn.
         let may_ban = applied.iter().any(|it| it.limit.bans_for_refusals())
             && mode_of(question, options) == Mode::Consume
             && options.max_delay.is_none();
@@ -140,17 +142,18 @@ impl Node {
         operations: &[CounterOperation<'_>],
         timeout: Option<Duration>,
     ) -> Counting {
-        self.direct.count(operations, timeout)
+        self.direct_counters.count(operations, timeout)
     }
 
     /// The limit under which metrics report the [`count`](Self::count) operations of one protocol.
     #[must_use]
     pub fn direct_limit(&self, space: KeySpace) -> &Arc<Limit> {
-        self.direct.limit(space)
+        self.direct_counters.limit(space)
     }
 
-    /// Refunds, settles, releases or reports the charges in a receipt. The action completes even if the
-    /// caller is cancelled.
+    /// Acts on a receipt, which lists the charges of an earlier check: refunds them, corrects their cost (settle),
+    /// frees concurrency permits (release) or records the request's outcome (report). Completes even if the caller is
+    /// cancelled.
     ///
     /// # Errors
     /// [`ActionError`]: nothing was changed.
@@ -236,10 +239,10 @@ impl Node {
     /// Realigns fixed windows if the wall clock has changed. Otherwise it costs three clock reads.
     fn follow_wall_clock(&self) {
         self.clock.follow_system();
-        let (before, origin) = (self.owner.store.unix_origin(), self.clock.unix_origin());
+        let (before, origin) = (self.local.store.unix_origin(), self.clock.unix_origin());
         if before != origin {
             let now = self.now();
-            self.owner.store.set_unix_origin(now, origin);
+            self.local.store.set_unix_origin(now, origin);
             self.checker.pipeline.shares.set_unix_origin(now, origin);
             if let Some(persister) = &self.persister {
                 persister.handle_clock_change(now);
@@ -258,7 +261,7 @@ impl Node {
             cluster: self.config.cluster.as_str().to_owned(),
             cluster_fingerprint: self.server.cluster_fingerprint,
             node: self.config.node.as_str().to_owned(),
-            boot: self.owner.boot,
+            boot: self.local.boot,
             link: 0,
         }
     }
@@ -318,7 +321,7 @@ impl Node {
         let fingerprint = policies.fingerprint();
         self.track_traffic(&policies);
         let policies = Arc::new(policies);
-        self.state.replace_policies(Arc::clone(&policies));
+        self.operator_state.replace_policies(Arc::clone(&policies));
         let old = self.checker.policies.swap(policies);
         self.replace_fingerprint_part(old.fingerprint(), fingerprint);
     }
@@ -351,8 +354,8 @@ impl Node {
 
     /// Marks this node's decisions `degraded` for a while, because other nodes may count the same keys.
     pub fn mark_degraded(&self, duration: Duration) {
-        let until = self.owner.clock.now().saturating_add(duration.into());
-        self.owner.degradation.set_contested(until);
+        let until = self.local.clock.now().saturating_add(duration.into());
+        self.local.degradation.set_contested(until);
     }
 
     /// The outcomes of checks with inline limits, which come with the request instead of from a policy.
@@ -378,14 +381,14 @@ impl Node {
         let view = self.view();
         let owns = |slot| view.own.is_some() && view.placement.owner(slot) == view.own;
         let mut slots = (0..=u16::MAX).map(SlotId::new);
-        self.owner.handoff.moving() == (0, 0)
-            && slots.all(|slot| self.owner.states.holds(slot) == owns(slot))
+        !self.local.handoff.has_moving_slots()
+            && slots.all(|slot| self.local.states.holds(slot) == owns(slot))
     }
 
     /// Whether this node holds a slot, and so decides its checks.
     #[must_use]
     pub fn holds(&self, slot: SlotId) -> bool {
-        self.owner.states.holds(slot)
+        self.local.states.holds(slot)
     }
 
     /// Adds ALPN `h3` to the QUIC port, given the current credentials, and returns the admitted connections.

@@ -10,7 +10,8 @@
 //! - `Given`, `No`: another node decides. If that one fails, the standby decides on its replica.
 //!
 //! The store also has a flag for each slot, *open* or *closed*, and refuses to decide as owner in a
-//! closed one. During a handoff, the flag and the `Hold` state can briefly disagree.
+//! closed one. The store tests the flag under the lock of the charge, so no charge can miss the final delta. The `Hold`
+//! state needs no lock and serves for routing. During a handoff, the two can briefly disagree.
 //!
 //! [`HandoffDriver`] moves slots, [`Replicator`] passes changes on, and [`Unreported`] tracks the
 //! charges on replicas, which must be reported to the owner.
@@ -54,9 +55,9 @@ use crate::{
     view::View,
 };
 
-/// This node's store, and the state that determines in which slots it may decide.
+/// This node's store, and the state that determines in which slots it decides as owner or as standby.
 #[derive(Debug)]
-pub(crate) struct Owner {
+pub(crate) struct LocalNode {
     pub(crate) node: NodeId,
     pub(crate) boot: BootId,
     pub(crate) clock: TokioClock,
@@ -73,8 +74,8 @@ pub(crate) struct Owner {
     provisional: ProvisionalCharges,
 }
 
-impl Owner {
-    /// All slots are closed until a view assigns them to this node.
+impl LocalNode {
+    /// All slots are closed until a view (a snapshot of the membership) assigns them to this node.
     pub(crate) fn new(
         config: &NodeConfig,
         boot: BootId,
@@ -115,12 +116,17 @@ impl Owner {
         handoff.handle(&self.store, now, |machine| event(machine, now));
     }
 
-    /// The combined state of the slots of these keys. Costs one atomic read for each held slot.
+    /// The state of the slots of these keys, combined by [`Hold::of_all`]. Costs one atomic read for each held slot.
     pub(crate) fn hold(&self, asks: &[Ask]) -> Hold {
         if asks.iter().all(|ask| self.states.holds(ask.key.slot())) {
             return Hold::Yes;
         }
         Hold::of_all(asks.iter().map(|ask| self.states.hold(ask.key.slot())))
+    }
+
+    /// Whether a check of this key is forwarded to another node.
+    pub(crate) fn is_decided_elsewhere(&self, ask: Ask) -> bool {
+        matches!(self.hold(&[ask]), Hold::No | Hold::Given(_))
     }
 
     /// Waits until no slot of these keys is being handed off, and returns whether that happened by
@@ -212,7 +218,7 @@ impl Owner {
         })
     }
 
-    /// The node that decides a slot's checks now. `Nobody` if the slot is awaited, or if there is
+    /// The node that decides a slot's checks now. `Unavailable` if the slot is awaited, or if there is
     /// no link to that node.
     pub(crate) fn target<'a>(&self, routes: &'a Routes, slot: SlotId) -> Target<'a> {
         let link = match self.states.hold(slot) {
@@ -221,7 +227,7 @@ impl Owner {
             Hold::Given(to) => routes.link_after_handoff(slot, &to),
             Hold::No => routes.owner(slot).and_then(|owner| routes.link(owner)),
         };
-        link.map_or(Target::Nobody, Target::Peer)
+        link.map_or(Target::Unavailable, Target::Peer)
     }
 
     /// Decides on this node's replica, and records that the charges must be reported to the owner.
@@ -248,10 +254,12 @@ impl Owner {
         self.activity.touch();
     }
 
-    /// For a failover: whether this node's replica has all counts of these keys. That requires a
-    /// full copy from the owner's current boot (process run) and a window long enough to be
-    /// replicated. Nor may counts be missing for another reason: this node is degraded (as in a
-    /// minority), or the unresponsive owner probably still serves other nodes.
+    /// For a failover: whether this node's replica has all counts of these keys. That requires that:
+    ///
+    /// - the window is long enough to be replicated;
+    /// - this node is not degraded, as it is in a minority;
+    /// - it has a full copy from the owner's current boot (process run);
+    /// - the unresponsive owner does not appear to be serving other nodes.
     pub(crate) fn has_copy(&self, routes: &Routes, asks: &[Ask]) -> bool {
         let now = self.clock.now();
         asks.iter().all(|ask| {
@@ -280,17 +288,17 @@ impl Owner {
     }
 
     pub(crate) fn replica_report(&self) -> ReplicaReport {
-        let (incoming_slots, outgoing_slots) = self.handoff.moving();
-        let counters = &self.replicator.counters;
+        let (incoming_slots, outgoing_slots) = self.handoff.moving_slots();
+        let totals = &self.replicator.totals;
         ReplicaReport {
             incoming_slots,
             outgoing_slots,
-            is_warm: self.handoff.is_warm(),
-            sent: counters.sent.load(Ordering::Relaxed),
-            handed_over_slots: counters.handed_over_slots.load(Ordering::Relaxed),
-            taken_in: counters.merged.load(Ordering::Relaxed),
-            reconciled: counters.reconciled.load(Ordering::Relaxed),
-            lost: counters.refused.load(Ordering::Relaxed),
+            is_warm: self.handoff.has_copied_slots(),
+            sent: totals.sent.load(Ordering::Relaxed),
+            handed_over_slots: totals.handed_over_slots.load(Ordering::Relaxed),
+            taken_in: totals.taken_in.load(Ordering::Relaxed),
+            reconciled: totals.reconciled.load(Ordering::Relaxed),
+            lost: totals.lost.load(Ordering::Relaxed),
             owed_slots: self.unreported.len(),
         }
     }

@@ -36,7 +36,7 @@ use crate::{
     clock::Clock as _,
     gossip::Introductions,
     operator_state::OperatorState,
-    owner::Owner,
+    owner::LocalNode,
     replication,
     routes::RouteTable,
     status::StatusBoard,
@@ -50,7 +50,7 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct PeerServer {
-    pub(crate) owner: Arc<Owner>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) cluster: ClusterName,
     pub(crate) cluster_fingerprint: u64,
     pub(crate) policies_fingerprint: AtomicU64,
@@ -87,8 +87,8 @@ impl PeerServer {
         }
         self.statuses.record(now, status, &view);
         // A joining node waits for the status of every member.
-        self.owner.handoff.wake_timer();
-        self.owner.activity.wake();
+        self.local.handoff.wake_timer();
+        self.local.activity.wake();
         Ok(())
     }
 
@@ -141,7 +141,7 @@ async fn serve_stream(
             Filled::More => {}
             Filled::Finished => return Ok(()),
         }
-        let now = server.owner.clock.now();
+        let now = server.local.clock.now();
         if stream.is_none() {
             stream = read_hello(server, &mut frames, peer, protocol)?;
         }
@@ -159,11 +159,11 @@ async fn serve_stream(
                 return server.state.serve_pull(digests, send, frames).await;
             }
             StreamKind::Replication => {
-                let (owner, peer, boot) =
-                    (Arc::clone(&server.owner), peer.clone(), stream.caller.boot);
+                let (local, peer, boot) =
+                    (Arc::clone(&server.local), peer.clone(), stream.caller.boot);
                 // Replication runs on one thread, so that its events are ordered with the sending of updates.
                 let serving = server.main.spawn(async move {
-                    replication::serve_follower(&owner, send, frames, &peer, boot, protocol).await
+                    replication::serve_follower(&local, send, frames, &peer, boot, protocol).await
                 });
                 return serving.await.unwrap_or(Err(StreamError::Ended));
             }

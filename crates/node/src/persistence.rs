@@ -38,8 +38,8 @@ use crate::{
     clock::Clock as _,
     config::ControlHost,
     fallback::LocalShares,
-    owner::Owner,
-    persistence_state::{Exchange, Journal, PersistenceState, Selection, Staging},
+    owner::LocalNode,
+    persistence_state::{Journal, PersistenceState, RecoveryStatuses, Selection, Staging},
     view::View,
 };
 
@@ -166,7 +166,7 @@ pub struct PersistenceReport {
 /// The running parts of persistence.
 #[derive(Debug)]
 pub(crate) struct Persister {
-    owner: Arc<Owner>,
+    local: Arc<LocalNode>,
     /// The part that replication and checks also use.
     shared: Arc<PersistenceState>,
     writer: Arc<Mutex<WriterState>>,
@@ -183,7 +183,7 @@ pub(crate) struct Persister {
 impl Persister {
     pub(crate) fn start(
         persistence: Persistence,
-        owner: &Arc<Owner>,
+        local: &Arc<LocalNode>,
         host: ControlHost,
     ) -> io::Result<Self> {
         let Persistence {
@@ -194,25 +194,28 @@ impl Persister {
             is_deferred,
             ..
         } = persistence;
-        let receipts = owner.degradation.receipt_rules.get().into_iter().flatten();
+        let receipts = local.degradation.receipt_rules.get().into_iter().flatten();
         let selection = Selection {
             min_window: min_window.into(),
             receipts: receipts.map(|rule| rule.algorithm).collect(),
         };
         let shared = Arc::new(PersistenceState {
-            journal: Journal::new(selection, owner.clock.clone()),
+            journal: Journal::new(selection, local.clock.clone()),
             staging: Staging::default(),
-            exchange: Exchange::new(Status {
-                boot: owner.boot,
+            statuses: RecoveryStatuses::new(Status {
+                boot: local.boot,
                 progress: Progress::Restoring,
                 is_incomplete: false,
                 departures: Vec::new(),
             }),
         });
-        for cell in [&owner.replicator.persistence, &owner.degradation.saved] {
+        for cell in [
+            &local.replicator.persistence,
+            &local.degradation.persistence,
+        ] {
             cell.get_or_init(|| Arc::clone(&shared));
         }
-        let writer = Writer::new(storage, owner, Arc::clone(&shared), interval.into());
+        let writer = Writer::new(storage, local, Arc::clone(&shared), interval.into());
         let unread = if is_deferred {
             Some(replay)
         } else {
@@ -220,7 +223,7 @@ impl Persister {
             None
         };
         Ok(Self {
-            owner: Arc::clone(owner),
+            local: Arc::clone(local),
             shared,
             writer: Arc::clone(&writer.state),
             running: writer.spawn(host, unread)?,
@@ -234,11 +237,11 @@ impl Persister {
     /// Advances recovery. Once that is complete and a snapshot has replaced the old log, saves a manifest for each
     /// stable view. Marks responses as degraded while any member recovers. Returns whether to call it again soon.
     pub(crate) fn turn(&self, now: Nanos, view: &Arc<View>) -> bool {
-        let (owner, shared) = (&*self.owner, &*self.shared);
+        let (local, shared) = (&*self.local, &*self.shared);
         let mut writer = self.writer.lock();
         writer.detect_stall(now);
         let mut history = self.history.lock();
-        history.record_departures(now, view, owner, shared);
+        history.record_departures(now, view, local, shared);
         let (mut is_busy, mut is_incomplete) = (false, writer.replayed.is_none());
         let mut recovery = self.recovery.lock();
         if let Some(started) = writer.recovery.take() {
@@ -246,11 +249,11 @@ impl Persister {
             *self.is_new_node.lock() = writer.roster.is_none();
         } else if writer.replayed.is_none() {
             let is_active = view.phase() == Phase::Active;
-            shared.exchange.announce(Progress::Restoring, is_active);
+            shared.statuses.announce(Progress::Restoring, is_active);
         }
         if let Some(recovery) = &mut *recovery {
             let was_complete = recovery.is_complete();
-            is_busy = recovery.advance(now, view, owner, shared);
+            is_busy = recovery.advance(now, view, local, shared);
             is_incomplete = !recovery.is_complete();
             if !is_incomplete && !was_complete {
                 *self.missing_members.lock() = recovery.missing_members();
@@ -261,17 +264,17 @@ impl Persister {
         }
         if writer.has_trimmed
             && !is_incomplete
-            && let Some(manifest) = history.poll_manifest(now, view, owner)
+            && let Some(manifest) = history.poll_manifest(now, view, local)
         {
             writer.set_manifest(now, manifest, shared);
             if let Some(recovery) = recovery.take() {
-                recovery.finish(now, owner, shared);
+                recovery.finish(now, local, shared);
             }
         }
         is_incomplete |= self.assumes_peers_restore(view, is_incomplete);
-        let peers = shared.exchange.peers.lock();
+        let peers = shared.statuses.peers.lock();
         is_incomplete |= peers.values().any(|it| it.is_incomplete);
-        owner.degradation.set_restoring(is_incomplete);
+        local.degradation.set_restoring(is_incomplete);
         is_busy
     }
 
@@ -283,7 +286,7 @@ impl Persister {
         }
         let is_inactive = view.own.is_none();
         let assumes = (is_inactive && view.members.is_empty())
-            || self.shared.exchange.may_be_restoring(&view.members);
+            || self.shared.statuses.may_be_restoring(&view.members);
         *is_new_node = assumes || is_recovering || is_inactive;
         assumes
     }
@@ -294,11 +297,11 @@ impl Persister {
     }
 
     pub(crate) fn is_restored(&self) -> bool {
-        self.shared.exchange.own.borrow().progress != Progress::Restoring
+        self.shared.statuses.own.borrow().progress != Progress::Restoring
     }
 
     pub(crate) async fn restored(&self) {
-        let mut status = self.shared.exchange.own.subscribe();
+        let mut status = self.shared.statuses.own.subscribe();
         let restored = status.wait_for(|it| it.progress != Progress::Restoring);
         drop(restored.await);
     }
@@ -311,18 +314,18 @@ impl Persister {
         if is_complete
             && writer.has_trimmed
             && !view.placement.members().is_empty()
-            && self.owner.handoff.is_drained_for(view)
+            && self.local.handoff.is_drained_for(view)
         {
-            let now = self.owner.clock.now();
-            writer.set_manifest(now, Roster::new(now, view, &self.owner), &self.shared);
+            let now = self.local.clock.now();
+            writer.set_manifest(now, Roster::new(now, view, &self.local), &self.shared);
         }
     }
 
     /// Stops deciding, saves the changes and fallback counts that the journal lacks, and waits for the writer.
     pub(crate) async fn close(&self, shares: &LocalShares) {
-        let (store, all, mut series) = (&self.owner.store, SlotSet::all(), Vec::new());
+        let (store, all, mut series) = (&self.local.store, SlotSet::all(), Vec::new());
         store.close(&all);
-        let now = self.owner.clock.now();
+        let now = self.local.clock.now();
         store.seal(now, &all, false, &mut series);
         shares.withdraw(now, &all, usize::MAX, &mut series);
         self.writer.lock().last_changes = Some((now, series));
@@ -352,14 +355,14 @@ impl Persister {
     }
 
     pub(crate) fn report(&self) -> PersistenceReport {
-        let (now, writer) = (self.owner.clock.now(), self.writer.lock());
+        let (now, writer) = (self.local.clock.now(), self.writer.lock());
         PersistenceReport {
             last_write_age: writer.last_write.map(|at| now.saturating_sub(at).into()),
             error: writer.error.clone(),
             failures: writer.failures,
             bytes: writer.bytes,
             damaged: writer.replayed.is_some_and(|it| it.is_damaged),
-            incomplete: self.owner.degradation.is_restoring(),
+            incomplete: self.local.degradation.is_restoring(),
         }
     }
 }

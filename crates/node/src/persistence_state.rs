@@ -1,9 +1,12 @@
 //! The state that persistence shares with replication and checks. It is a module of its own to avoid an import cycle.
 //!
-//! - [`Journal`]: changed counters that wait for the disk.
-//! - [`Staging`]: counters that were read from the *log* on disk at startup.
-//! - [`Exchange`]: each member's progress in restoring, and the *departures*: records that the
-//!   cluster continued without a *boot* (one run of a process), which makes that boot's log stale.
+//! - [`Journal`] has the changed counters that wait to be written to the *log* on disk.
+//! - [`Staging`] has the counters that were read from the log at startup.
+//! - [`RecoveryStatuses`] has each member's progress in restoring its counters, and the known departures.
+//!
+//! A [`Departure`] is a record that the cluster continued without a *boot* (one run of a node's process). Say that A
+//! stops, and B takes over A's counters and resets one. When A restarts, its log would bring the old count back.
+//! B's departure record for A's old boot tells A that B's counters are newer.
 
 mod journal;
 
@@ -24,48 +27,61 @@ pub(crate) use self::journal::{Journal, Selection};
 pub(crate) struct PersistenceState {
     pub(crate) journal: Journal,
     pub(crate) staging: Staging,
-    pub(crate) exchange: Exchange,
+    pub(crate) statuses: RecoveryStatuses,
 }
 
 impl PersistenceState {
     pub(crate) fn save_departures(&self, now: Nanos) {
-        let departures = self.exchange.own.borrow().departures.clone();
+        let departures = self.statuses.own.borrow().departures.clone();
         self.journal
             .push(now, &Record::Departures(departures.into()));
     }
 }
 
-/// Saved counters that have not reached their owners. They stay apart from the live store because
-/// they may be stale. Recovery *releases* a few *slots* (partitions of the keys) at a time,
-/// replication reports those to their owners, and each is dropped here once it is acknowledged.
+/// Saved counters that have not reached their owners. They stay apart from the live store because they may be stale.
+///
+/// 1. Recovery marks a few *slots* (partitions of the keys) at a time as reportable.
+/// 2. Replication sends the counters of those slots to their owners, or moves them to the live store.
+/// 3. Recovery drops each slot here once its owner has acknowledged it.
 #[derive(Debug, Default)]
 pub(crate) struct Staging {
-    /// The counters, and the offset to add to this boot's time to get the log's, which continues
-    /// across restarts. `None` until the log is read, and once recovery has reported everything.
-    store: Mutex<Option<(Store, Nanos)>>,
-    released: Mutex<SlotSet>,
+    /// `None` until the log is read, and once recovery has finished.
+    saved: Mutex<Option<SavedCounters>>,
+    reportable: Mutex<SlotSet>,
     /// The slots that this boot has deleted from the live store, and logged as `Record::Forget`.
     forgotten: Mutex<SlotSet>,
 }
 
+#[derive(Debug)]
+struct SavedCounters {
+    store: Store,
+    /// The log's clock continues across restarts, while this boot's starts at zero. This is the log's lead.
+    clock_offset: Nanos,
+}
+
 impl Staging {
-    pub(crate) fn fill(&self, store: Store, offset: Nanos) {
-        *self.store.lock() = Some((store, offset));
+    pub(crate) fn fill(&self, store: Store, clock_offset: Nanos) {
+        *self.saved.lock() = Some(SavedCounters {
+            store,
+            clock_offset,
+        });
     }
 
-    /// Exports the released slots among `slots`.
+    /// Exports the reportable slots among `slots`.
     pub(crate) fn export(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
-        let slots = slots.common(&self.released.lock());
-        if let Some((store, offset)) = &*self.store.lock() {
-            store.export(now.saturating_add(*offset), &slots, out);
+        let slots = slots.common(&self.reportable.lock());
+        if let Some(saved) = &*self.saved.lock() {
+            let log_time = now.saturating_add(saved.clock_offset);
+            saved.store.export(log_time, &slots, out);
         }
     }
 
-    /// Moves those counters of the released slots among `slots` that need no merging. Returns their number.
+    /// Moves counters of the reportable slots among `slots` to `live`, and returns their number. Those that need a
+    /// merge stay here, for example because `live` already has the key.
     pub(crate) fn move_to(&self, live: &Store, slots: &SlotSet) -> usize {
-        let slots = slots.common(&self.released.lock());
-        match &*self.store.lock() {
-            Some((store, offset)) => live.move_from(store, *offset, &slots),
+        let slots = slots.common(&self.reportable.lock());
+        match &*self.saved.lock() {
+            Some(saved) => live.move_from(&saved.store, saved.clock_offset, &slots),
             None => 0,
         }
     }
@@ -74,34 +90,34 @@ impl Staging {
         self.forgotten.lock().extend(slots);
     }
 
-    /// Whether a `Record::Forget` cancels the saved counters of any of these slots. If so, a caller
-    /// that restores them must log them again, or the next restart would lose them.
+    /// Whether this boot has logged a `Record::Forget` for any of these slots. The next restart would replay their
+    /// saved counters and then that record, which deletes them. So a caller that restores them must log them again.
     pub(crate) fn is_forgotten_in_log(&self, slots: &SlotSet) -> bool {
         !slots.common(&self.forgotten.lock()).is_empty()
     }
 
-    pub(crate) fn release(&self, slots: &SlotSet) {
-        self.released.lock().extend(slots);
+    pub(crate) fn mark_reportable(&self, slots: &SlotSet) {
+        self.reportable.lock().extend(slots);
     }
 
-    /// Drops the released slots that their owners have acknowledged. Returns how many remain.
+    /// Drops the reportable slots that their owners have acknowledged. Returns how many remain.
     pub(crate) fn drop_acknowledged(&self, unacknowledged: &SlotSet) -> usize {
-        let mut released = self.released.lock();
-        if let Some((store, _)) = &*self.store.lock() {
-            store.forget(&released.without(unacknowledged));
+        let mut reportable = self.reportable.lock();
+        if let Some(saved) = &*self.saved.lock() {
+            saved.store.forget(&reportable.without(unacknowledged));
         }
-        released.intersect(unacknowledged);
-        released.len()
+        reportable.intersect(unacknowledged);
+        reportable.len()
     }
 
     pub(crate) fn clear(&self) {
-        *self.store.lock() = None;
+        *self.saved.lock() = None;
     }
 }
 
 /// The recovery status of this node and its peers, and the departures that they exchange.
 #[derive(Debug)]
-pub(crate) struct Exchange {
+pub(crate) struct RecoveryStatuses {
     /// This node's status. Each outgoing replication stream watches it and sends its changes.
     pub(crate) own: watch::Sender<Status>,
     /// The peers that have sent a frame on their current replication stream.
@@ -111,11 +127,14 @@ pub(crate) struct Exchange {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerStatus {
     pub(crate) boot: BootId,
+    /// The state of the peer's own log: `Restoring`, `Restored`, or `Unavailable` if it was missing or damaged.
     pub(crate) progress: Progress,
+    /// Whether the peer knows of any log that the cluster still lacks, such as that of a node that has not restarted
+    /// yet.
     pub(crate) is_incomplete: bool,
 }
 
-impl Exchange {
+impl RecoveryStatuses {
     pub(crate) fn new(status: Status) -> Self {
         Self {
             own: watch::Sender::new(status),
@@ -140,14 +159,20 @@ impl Exchange {
         is_new
     }
 
+    pub(crate) fn retain_peers(&self, is_member: impl Fn(&NodeId) -> bool) {
+        self.peers.lock().retain(|node, _| is_member(node));
+    }
+
     pub(crate) fn announce_departures(&self, mut departures: Vec<Departure>) {
-        // `lost_with` lists the boots lost at the same time. A longer list cannot be encoded.
+        // `lost_with` lists the boots that crashed at the same time, and so have no newer counters. A list that is too
+        // long to encode cannot be cut, or the omitted boots would pass for survivors and saved counts would be
+        // discarded.
         departures.retain(|it| it.lost_with.len() <= MAX_LOST_WITH);
         self.own
             .send_if_modified(|own| merge(&mut own.departures, departures));
     }
 
-    /// Sends this node's status if it has changed. `is_incomplete` means that the cluster may still lack saved state.
+    /// Sends this node's status if it has changed. [`PeerStatus`] describes the arguments.
     pub(crate) fn announce(&self, progress: Progress, is_incomplete: bool) {
         self.own.send_if_modified(|own| {
             let is_new = (own.progress, own.is_incomplete) != (progress, is_incomplete);
@@ -157,7 +182,7 @@ impl Exchange {
     }
 
     /// Whether this node or a peer has saved counters that have not reached their owners.
-    pub(crate) fn is_any_restoring(&self) -> bool {
+    pub(crate) fn is_running_node_restoring(&self) -> bool {
         let own = self.own.borrow().progress;
         let peers = self.peers.lock();
         own == Progress::Restoring || peers.values().any(|it| it.progress == Progress::Restoring)
@@ -165,12 +190,13 @@ impl Exchange {
 
     /// Whether this boot of `member`, which may be this node, has restored its saved counters.
     pub(crate) fn has_restored(&self, member: &Identity) -> bool {
-        let own = self.own.borrow();
-        let (boot, progress) = (own.boot, own.progress);
-        drop(own);
+        let is_restored = |boot, progress| boot == member.boot && progress == Progress::Restored;
         let peer = self.peers.lock().get(&member.node).copied();
-        peer.map_or((boot, progress), |it| (it.boot, it.progress))
-            == (member.boot, Progress::Restored)
+        if let Some(peer) = peer {
+            return is_restored(peer.boot, peer.progress);
+        }
+        let own = self.own.borrow();
+        is_restored(own.boot, own.progress)
     }
 
     /// Whether one of these members is restoring, or is joining and has not sent its status yet.
@@ -189,6 +215,9 @@ impl Exchange {
 }
 
 /// Keeps the latest departure of each boot, and of those the latest [`MAX_DEPARTURES`]. Returns whether any changed.
+///
+/// A departure applies to logs from before its `saved_before_ms`, so the latest one covers the most. On a tie, the one
+/// with the shorter `lost_with` wins, because it knows of more survivors.
 fn merge(known: &mut Vec<Departure>, more: Vec<Departure>) -> bool {
     let mut all: Vec<_> = known.iter().cloned().chain(more).collect();
     all.sort_by_key(|it| (it.boot, Reverse(it.saved_before_ms), it.lost_with.len()));

@@ -1,12 +1,11 @@
 //! Replication: the tasks that copy the counters of *slots* (fixed parts of the key space) between nodes.
 //!
-//! A node subscribes to a peer's slots on one stream (`follower`), and the peer serves the other end (`source`). The
-//! [`Pump`] queues changed counters for followers, sends the counts made during an outage to their owners (`reports`),
-//! runs the handoff timer, and activates a joining node. [`Owner`] has the state of all these tasks.
+//! A node subscribes to a peer's slots on one stream (`follower`), and the peer serves the other end (`source`).
+//! The same stream carries *handoffs*, which move a slot from the node that decides its checks to a new owner, and
+//! *reports*, which give an owner the counts that other nodes made while it was unreachable (`reports`).
 //!
-//! The placement names a slot's *owner*. The node that decides its checks *holds* it, and a *handoff* moves it to a new
-//! owner. Invariants: the new owner merges the *final delta* (the old holder's last changes) before its handoff state
-//! machine learns that the handoff is complete. The old holder keeps the counters until they are acknowledged.
+//! This file has the work that no stream triggers. The maintenance task calls [`ReplicationDriver::send`] and
+//! [`ReplicationDriver::review_unreported`]. A task of its own runs [`ReplicationDriver::run_handoff_timer`].
 
 mod follower;
 mod reports;
@@ -23,48 +22,50 @@ use crate::{
     clock::Clock as _,
     fallback::LocalShares,
     gossip::{Control, SMALL_CLUSTER},
-    owner::Owner,
+    owner::LocalNode,
     routes::RouteTable,
     status::StatusBoard,
 };
 
+/// The request number in a replication stream's frames, which are not matched with responses.
+const UNNUMBERED: u64 = 0;
 /// The most counters that are published under one lock.
 const BATCH_SIZE: usize = 1_024;
-/// The most batches in one call of [`Pump::send`].
+/// The most batches in one call of [`ReplicationDriver::send`].
 const MAX_BATCHES: usize = 16;
 /// How often the idle handoff timer checks whether its node still exists.
 const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
 
-/// The periodic work of replication. Its tasks end when it is dropped.
+/// The periodic work of replication and handoff.
 #[derive(Debug)]
-pub(crate) struct Pump {
-    pub(crate) owner: Arc<Owner>,
+pub(crate) struct ReplicationDriver {
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) shares: Arc<LocalShares>,
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) statuses: Arc<StatusBoard>,
     pub(crate) control: Control,
 }
 
-impl Pump {
+impl ReplicationDriver {
     /// Queues the changes and reports that are due, with `buffer` as scratch space. Returns whether more are due.
     pub(crate) fn send(&self, buffer: &mut Vec<Series>) -> bool {
         let has_more = self.publish_changes(buffer);
-        let (routes, now) = (self.routes.load(), self.owner.clock.now());
-        reports::send_due(&self.owner, &self.shares, &routes, now);
+        let (routes, now) = (self.routes.load(), self.local.clock.now());
+        reports::send_due(&self.local, &self.shares, &routes, now);
         has_more
     }
 
     fn publish_changes(&self, series: &mut Vec<Series>) -> bool {
-        let owner = &*self.owner;
+        let local = &*self.local;
         for _ in 0..MAX_BATCHES {
-            let (store, now) = (&owner.store, owner.clock.now());
+            let (store, now) = (&local.store, local.clock.now());
             series.clear();
-            let has_more = owner.replicator.publish_due(store, now, BATCH_SIZE, series);
+            let has_more = local.replicator.publish_due(store, now, BATCH_SIZE, series);
             if !series.is_empty() {
                 // Changes in slots that this node does not hold are failover charges, which the owner must learn of.
                 let slots = series.iter().map(|series| series.key.slot());
-                let not_held = slots.filter(|slot| !owner.states.holds(*slot));
-                owner.unreported.record_replica_charges(not_held);
+                let not_held = slots.filter(|slot| !local.states.holds(*slot));
+                local.unreported.record_replica_charges(not_held);
             }
             if !has_more {
                 return false;
@@ -73,39 +74,41 @@ impl Pump {
         true
     }
 
-    /// Called about once a second. Makes *shares* (local fallback counters) due for reporting to
-    /// their owners: at the second call after a charge or, if charged in a minority, once the
-    /// majority is back. Also tells the handoff state machine to keep replicas with unreported
-    /// counts.
-    pub(crate) fn release_shares(&self) {
-        let owner = &*self.owner;
-        if !owner.degradation.is_minority() {
-            owner.unreported.release_minority_shares();
+    /// Called about once a second. Schedules reports for *shares*, the local counters that decide when a key's owner
+    /// and standby do not respond. A report resets a share, so it waits until the share may no longer be needed:
+    ///
+    /// - A share that was charged while this node could not reach a majority of the cluster waits until it can.
+    /// - Any other share waits for the second call after its charge. By then an unresponsive owner has been detected.
+    pub(crate) fn review_unreported(&self) {
+        let local = &*self.local;
+        if !local.degradation.is_minority() {
+            local.unreported.release_minority_shares();
         }
-        owner.unreported.advance_period();
-        if let Some(pinned) = owner.unreported.poll_pinned() {
-            owner.handoff_event(|machine, now| machine.handle_owed(now, &pinned));
+        local.unreported.advance_period();
+        // The handoff state machine drops unused replicas, and must keep those with unreported counts.
+        if let Some(unreported) = local.unreported.poll_pinned() {
+            local.handoff_event(|machine, now| machine.handle_owed(now, &unreported));
         }
     }
 
-    /// Fires the timeouts of the handoff state machine until the pump is dropped.
-    pub(crate) async fn run_handoff_timer(pump: Weak<Self>) {
-        while let Some(pump) = pump.upgrade() {
-            pump.activate_if_warm();
-            let owner = Arc::clone(&pump.owner);
-            let backoff = pump.handoff_backoff();
-            drop(pump);
-            let idle_until = owner.clock.now().saturating_add(IDLE_WAIT);
-            let due = owner.handoff.poll_timeout(backoff);
+    /// Fires the timeouts of the handoff state machine and activates a joining node, until the driver is dropped.
+    pub(crate) async fn run_handoff_timer(driver: Weak<Self>) {
+        while let Some(driver) = driver.upgrade() {
+            driver.activate_if_ready();
+            let local = Arc::clone(&driver.local);
+            local.handoff.set_backoff(driver.handoff_backoff());
+            drop(driver);
+            let idle_until = local.clock.now().saturating_add(IDLE_WAIT);
+            let due = local.handoff.poll_timeout();
             let wake = due.map_or(idle_until, |due| due.min(idle_until));
             tokio::select! {
                 biased;
-                () = sleep_until(owner.clock.instant(wake)) => {
-                    if due.is_some_and(|due| due <= owner.clock.now()) {
-                        owner.handoff_event(|machine, now| machine.handle_timeout(now));
+                () = sleep_until(local.clock.instant(wake)) => {
+                    if due.is_some_and(|due| due <= local.clock.now()) {
+                        local.handoff_event(|machine, now| machine.handle_timeout(now));
                     }
                 }
-                () = owner.handoff.timer_woken() => {}
+                () = local.handoff.timer_woken() => {}
             }
         }
     }
@@ -115,16 +118,20 @@ impl Pump {
     fn handoff_backoff(&self) -> Nanos {
         let peers = self.routes.load().view.members.len();
         let extra_peers = peers.saturating_sub(SMALL_CLUSTER).min(40) as u64;
-        Nanos::from_millis(60 * extra_peers + self.owner.activity.slack().ceil_millis())
+        Nanos::from_millis(60 * extra_peers + self.local.activity.slack().ceil_millis())
     }
 
     /// Lets a joining node become active once it has replicated the slots that it will own.
-    fn activate_if_warm(&self) {
+    fn activate_if_ready(&self) {
         let view = self.control.view();
-        // A member's status proves its connection. Without one, its checks would fail over.
-        let is_known =
+        // A member that has no connection to this node would have to fail over the checks for this node's slots. So
+        // wait for each member's status message, which proves that connection.
+        let all_members_are_connected =
             || view.placement.members().is_empty() || self.statuses.has_heard_from_all(&view);
-        if view.phase() == Phase::Joining && self.owner.handoff.is_warm_for(&view) && is_known() {
+        if view.phase() == Phase::Joining
+            && self.local.handoff.has_copied_slots_for(&view)
+            && all_members_are_connected()
+        {
             self.control.warm(&view);
         }
     }

@@ -84,15 +84,15 @@ pub(crate) enum Target<'a> {
     Local,
     Peer(&'a Arc<Link>),
     /// No node can take it now.
-    Nobody,
+    Unavailable,
 }
 
 impl PartialEq for Target<'_> {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Peer(one), Self::Peer(other)) => Arc::ptr_eq(one, other),
-            (Self::Local, Self::Local) | (Self::Nobody, Self::Nobody) => true,
-            (Self::Local | Self::Peer(_) | Self::Nobody, _) => false,
+            (Self::Local, Self::Local) | (Self::Unavailable, Self::Unavailable) => true,
+            (Self::Local | Self::Peer(_) | Self::Unavailable, _) => false,
         }
     }
 }
@@ -169,7 +169,7 @@ impl Routes {
         };
         // `stand_in` picks the first candidate that is not `failed`. If that one is unreachable, try without the owner.
         match self.reachable(stand_in(&failed, owner, standby)) {
-            Target::Nobody => self.reachable(stand_in(&failed, None, standby)),
+            Target::Unavailable => self.reachable(stand_in(&failed, None, standby)),
             target @ (Target::Local | Target::Peer(_)) => target,
         }
     }
@@ -180,7 +180,7 @@ impl Routes {
         }
         let link = member.and_then(|member| self.link(member));
         link.filter(|link| link.is_usable())
-            .map_or(Target::Nobody, Target::Peer)
+            .map_or(Target::Unavailable, Target::Peer)
     }
 
     pub(crate) fn announce_status(&self, status: &MemberStatus) {

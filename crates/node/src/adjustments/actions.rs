@@ -12,9 +12,17 @@
 //! After the claim, an adjustment is lost only if this node fails. It keeps its reservation and is resent to the key's
 //! current owner until it is acknowledged or its window has passed.
 //!
-//! A *rollback* undoes one charge. It names a time slice on the clock of the *boot* (one run of a node process) that
-//! made the charge, so any other owner applies it as a refund of the same cost. Any owner can release a *permit* (a
-//! place under a concurrency limit) by its number. Charges, failures and refunds without a receipt go to the owner.
+//! A *rollback* (`Change::GiveBack`) undoes one particular charge, while a *refund* only subtracts a cost. Only the
+//! *boot* (one run of a node process) that made a charge can identify it, so any other applies a rollback as a refund.
+//! A rollback therefore follows its charge, which the owner may not have made:
+//!
+//! | Adjustment | Charge made by | Destination |
+//! | --- | --- | --- |
+//! | Rollback | the owner | The current owner |
+//! | Rollback | the *standby*, which has the replica and decides in a failover | That standby, through the backlog |
+//! | Release of a concurrency *permit* | the owner or the standby | The owner, and also the standby that granted it |
+//! | Any | this node, on a *fallback counter*, as neither responded | That counter, or its owner once reported |
+//! | Any other | | The current owner |
 //!
 //! Invariant: an action gets its response within the check deadline.
 
@@ -38,7 +46,7 @@ use super::{
     single_use_receipts::{Claim, Claims},
 };
 use crate::{
-    adjustment_backlog::{FALLBACK_BOOT, Reservation, rollback_of},
+    adjustment_backlog::{FALLBACK_BOOT, Reservation, UNKNOWN_AGE, rollback_of},
     check::Checker,
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
@@ -66,23 +74,25 @@ struct Timing {
     age: Nanos,
 }
 
-type Updates = SmallVec<[Update; 2]>;
+type Updates = SmallVec<[CounterUpdate; 2]>;
 
 /// What an action does to one counter. Without an `adjustment`, the counter is only read.
 #[derive(Clone, Debug)]
-struct Update {
+struct CounterUpdate {
     limit: Arc<str>,
-    charged_at: ChargedAt,
+    /// Which node made the charge. `Local` stands for a fallback counter.
+    charged_by: ChargedAt,
     adjustment: Option<Adjustment>,
     ask: Ask,
-    /// For a rollback: the boot that made the charge, since only that boot knows its slice.
+    /// For a rollback: the boot that made the charge.
     boot: Option<BootId>,
     /// For a release: the boot that granted the permit.
     granted_by: Option<BootId>,
 }
 
-impl Update {
-    fn is_failure(&self) -> bool {
+impl CounterUpdate {
+    /// Whether the client reports a failed request, such as a wrong password, which counts towards a ban.
+    fn reports_failure(&self) -> bool {
         let change = self.adjustment.map(|adjustment| adjustment.change);
         change == Some(Change::Failure)
     }
@@ -98,6 +108,14 @@ impl Update {
     }
 }
 
+/// The result of adjusting a charge on a fallback counter.
+enum FallbackResult {
+    /// The charge was adjusted, or needs no adjustment.
+    Done,
+    /// This node has already sent its fallback counts to the owner, so the charge is there now.
+    MovedToOwner,
+}
+
 impl Actions {
     pub(crate) fn new(
         config: &NodeConfig,
@@ -108,7 +126,7 @@ impl Actions {
             checker: Arc::clone(checker),
             adjuster: Arc::clone(adjuster),
             claims: Claims::new(Arc::clone(checker), Arc::clone(adjuster), &config.hash_key)?,
-            clock: adjuster.owner.clock.clone(),
+            clock: adjuster.local.clock.clone(),
             longest_wait: config.timeouts.longest_wait(),
         })
     }
@@ -128,7 +146,7 @@ impl Actions {
         if updates.is_empty() {
             return Ok(Vec::new());
         }
-        if receipt.id.boot != self.adjuster.owner.boot.0 {
+        if receipt.id.boot != self.adjuster.local.boot.0 {
             reject_remote_fallback_charges(&mut updates)?;
         }
         let reservation = self.adjuster.backlog.reserve(updates.len());
@@ -177,9 +195,9 @@ impl Actions {
             .map(|applied| {
                 let ask = applied.ask();
                 let change = Change::Refund;
-                Update {
+                CounterUpdate {
                     limit: applied.limit.name().into(),
-                    charged_at: ChargedAt::Owner,
+                    charged_by: ChargedAt::Owner,
                     adjustment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
                     ask,
                     boot: None,
@@ -200,6 +218,7 @@ impl Actions {
             rule,
             cost: Cost::ZERO,
         };
+        // Clear this node's fallback counter and cached refusal for the key too.
         self.checker.pipeline.shares.reset(key);
         self.checker.pipeline.cache.forget(key);
         let Timing { now, deadline, .. } = self.timing(self.clock.now());
@@ -232,19 +251,18 @@ impl Actions {
     async fn apply_one(
         &self,
         timing: Timing,
-        mut update: Update,
+        mut update: CounterUpdate,
         reservation: Option<Reservation>,
     ) -> AmendedLimit {
         if update.adjustment.is_some() {
             self.checker.pipeline.cache.forget(update.ask.key);
         }
-        if update.charged_at == ChargedAt::Local {
-            if !self.apply_to_fallback(timing, &update) {
-                // This node has already reported its fallback counts, so the charge is at the owner now.
-                update.boot = Some(FALLBACK_BOOT);
-            } else if !update.is_failure() {
-                // A failure goes on to the owner, which imposes bans.
-                return update.result(None);
+        if update.charged_by == ChargedAt::Local {
+            match self.apply_to_fallback(timing, &update) {
+                // The owner imposes bans, so it needs the failure too.
+                FallbackResult::Done if update.reports_failure() => {}
+                FallbackResult::Done => return update.result(None),
+                FallbackResult::MovedToOwner => update.boot = Some(FALLBACK_BOOT),
             }
         } else if let (Some(granted_by), Some(release)) = (update.granted_by, update.adjustment) {
             self.adjuster
@@ -253,39 +271,45 @@ impl Actions {
         update.result(self.send(timing, &update, reservation).await)
     }
 
-    /// Adjusts a charge that this node made on its fallback counter because the owner was unreachable. Returns false
-    /// if the charge still counts but is no longer there.
-    fn apply_to_fallback(&self, timing: Timing, update: &Update) -> bool {
-        update.adjustment.is_none_or(|adjustment| {
-            adjustment.life_left(timing.age) == Nanos::ZERO
-                || self.checker.pipeline.shares.adjust(timing.now, &adjustment)
-        })
+    /// Adjusts a charge that this node made on its fallback counter.
+    fn apply_to_fallback(&self, timing: Timing, update: &CounterUpdate) -> FallbackResult {
+        let Some(adjustment) = update.adjustment else {
+            return FallbackResult::Done;
+        };
+        let has_expired = adjustment.life_left(timing.age) == Nanos::ZERO;
+        if has_expired || self.checker.pipeline.shares.adjust(timing.now, &adjustment) {
+            FallbackResult::Done
+        } else {
+            FallbackResult::MovedToOwner
+        }
     }
 
-    /// Sends an update to the owner, or queues it for the *standby* (the replica that decided during a failover).
+    /// Sends an update to the owner, or queues it for the standby that made the charge.
     async fn send(
         &self,
         Timing { now, deadline, age }: Timing,
-        update: &Update,
+        update: &CounterUpdate,
         reservation: Option<Reservation>,
     ) -> Option<CounterReading> {
-        let change = update.adjustment.map(|adjustment| Returned {
+        let envelope = update.adjustment.map(|adjustment| Returned {
             amendment: adjustment,
             // By then the charge has left the window: a later rollback would remove another one.
             expires: now.saturating_add(adjustment.life_left(age)),
             boot: update.boot,
         });
         let adjuster = &self.adjuster;
-        let is_for_standby = update.charged_at == ChargedAt::Standby
-            && update.granted_by.is_none()
-            && change.is_some_and(|it| adjuster.has_standby_charge(&it));
-        match (change, reservation) {
-            (Some(change), Some(reservation)) if is_for_standby => {
-                adjuster.backlog.put(now, reservation, change);
+        // Any owner can release a permit by its number, so a release need not wait for the standby.
+        let is_release = update.granted_by.is_some();
+        let is_for_standby = update.charged_by == ChargedAt::Standby
+            && !is_release
+            && envelope.is_some_and(|it| adjuster.has_standby_charge(&it));
+        match (envelope, reservation) {
+            (Some(envelope), Some(reservation)) if is_for_standby => {
+                adjuster.backlog.put(now, reservation, envelope);
                 None
             }
             (_, reservation) => {
-                let applied = adjuster.apply(now, deadline, update.ask, change, reservation);
+                let applied = adjuster.apply(now, deadline, update.ask, envelope, reservation);
                 applied.await.ok()
             }
         }
@@ -361,12 +385,12 @@ impl PendingAction {
 /// Checks the updates of a receipt that another boot issued. Only that boot holds its fallback charges, so adjusting
 /// one is an error. Failures are redirected to the owner instead.
 fn reject_remote_fallback_charges(updates: &mut Updates) -> Result<(), ActionError> {
-    let is_local = |update: &&mut Update| update.charged_at == ChargedAt::Local;
+    let is_local = |update: &&mut CounterUpdate| update.charged_by == ChargedAt::Local;
     for update in updates.iter_mut().filter(is_local) {
-        if !update.is_failure() {
+        if !update.reports_failure() {
             return Err(ActionError::Unknown);
         }
-        update.charged_at = ChargedAt::Owner;
+        update.charged_by = ChargedAt::Owner;
     }
     Ok(())
 }
@@ -377,7 +401,7 @@ fn reject_remote_fallback_charges(updates: &mut Updates) -> Result<(), ActionErr
 fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionError> {
     let mut updates = Updates::new();
     for item in &receipt.items {
-        let rollback = rollback_of(&item.charge, Nanos::MAX);
+        let rollback = rollback_of(&item.charge, UNKNOWN_AGE);
         let adjustment = match action {
             Action::Refund | Action::Settle(_) if item.is_permit() => continue,
             Action::Refund | Action::Report(_) if item.charge.cost == Cost::ZERO => continue,
@@ -394,9 +418,9 @@ fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionErro
             }),
         };
         let is_rollback = adjustment.is_some_and(|it| matches!(it.change, Change::GiveBack { .. }));
-        updates.push(Update {
+        updates.push(CounterUpdate {
             limit: item.limit.as_str().into(),
-            charged_at: item.at,
+            charged_by: item.at,
             adjustment,
             ask: ask_of(item, item.charge.cost),
             boot: is_rollback.then_some(BootId(item.charge.boot)),
@@ -410,8 +434,9 @@ fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionErro
         Action::Report(_) => "report on",
         Action::Release => "release",
     };
-    // Other actions fail if they apply to none of the receipt's charges. A check that matched no
-    // limit has none, which the client cannot know, so that is no error.
+    // Other actions fail if they apply to none of the receipt's charges. But a client cannot know that its check
+    // matched no limit or charged nothing, so that is no error. Only settling considers charges of cost zero, which it
+    // can raise.
     let is_settle = matches!(action, Action::Settle(_));
     let mut items = receipt.items.iter();
     if updates.is_empty() && items.any(|item| is_settle || item.charge.cost > Cost::ZERO) {
@@ -437,7 +462,7 @@ fn difference(item: &ReceiptItem, actual: Cost) -> Option<Adjustment> {
             ask: ask_of(item, between(charged, actual)),
             change: Change::GiveBack {
                 slice: item.charge.slice,
-                age: Nanos::MAX,
+                age: UNKNOWN_AGE,
             },
         }),
     }

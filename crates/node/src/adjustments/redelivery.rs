@@ -31,7 +31,7 @@ impl Adjuster {
         while let Some(adjuster) = adjuster.upgrade() {
             let (backlog, routes) = (Arc::clone(&adjuster.backlog), Arc::clone(&adjuster.routes));
             let routes_changed = routes.changed();
-            let now = adjuster.owner.clock.now();
+            let now = adjuster.local.clock.now();
             backlog.drain(|queued| adjuster.deliver(now, &routes.load(), queued));
             drop(adjuster);
             let wait = match backlog.waiting() {
@@ -54,14 +54,14 @@ impl Adjuster {
         routes: &Routes,
         queued: QueuedAdjustment,
     ) -> Option<QueuedAdjustment> {
-        let change = queued.change;
-        if change.expires <= now {
+        let envelope = queued.envelope;
+        if envelope.expires <= now {
             debug!("an adjustment expired before its owner was reached");
             return None;
         }
         let link = match self.recipient(now, routes, &queued) {
-            Target::Local if self.apply_locally(now, change) => return None,
-            Target::Local | Target::Nobody => return Some(queued),
+            Target::Local if self.apply_locally(now, envelope) => return None,
+            Target::Local | Target::Unavailable => return Some(queued),
             Target::Peer(link) => link,
         };
         if let Some(Rejection { peer, not_before }) = &queued.rejection
@@ -72,8 +72,9 @@ impl Adjuster {
             self.control.pull(peer);
             return Some(queued);
         }
-        match link.adjust(now, change, Some(queued.reservation)) {
+        match link.adjust(now, envelope, Some(queued.reservation)) {
             Ok(_sequence) => None,
+            // The link returns the reservation that it was given, so this is never `None`.
             Err(AdjustmentRejected(reservation)) => Some(QueuedAdjustment {
                 reservation: reservation?,
                 ..queued
@@ -81,7 +82,7 @@ impl Adjuster {
         }
     }
 
-    /// The node that should apply an adjustment now, or `Nobody` if it must wait.
+    /// The node that should apply an adjustment now, or `Unavailable` if it must wait.
     ///
     /// That is the standby that made the charge, if there is one, and otherwise the owner. The
     /// owner also gets it if the standby has rejected it. If the standby is unresponsive, a remote
@@ -92,23 +93,22 @@ impl Adjuster {
         routes: &'a Routes,
         queued: &QueuedAdjustment,
     ) -> Target<'a> {
-        let Returned {
-            amendment, boot, ..
-        } = queued.change;
-        let slot = amendment.ask.key.slot();
+        let slot = queued.envelope.amendment.ask.key.slot();
+        let boot = queued.envelope.boot;
         let standby = boot.and_then(|boot| self.charging_standby(routes, slot, boot));
-        let owner = self.owner.target(routes, slot);
+        let key_owner = self.local.target(routes, slot);
         let rejected_by = queued.rejection.as_ref().map(|it| &it.peer);
         match standby {
-            None => owner,
-            Some(Target::Peer(link)) if rejected_by == Some(link.peer()) => owner,
+            None => key_owner,
+            Some(Target::Peer(link)) if rejected_by == Some(link.peer()) => key_owner,
             Some(Target::Peer(link)) if !link.is_responsive(now) => {
                 let has_waited = now >= queued.queued_at.saturating_add(STANDBY_TIMEOUT);
                 let cannot_wait = routes.view.phase() == Phase::Leaving;
-                match owner {
-                    Target::Peer(_) if has_waited || cannot_wait => owner,
-                    // As owner, this node keeps waiting: the standby cannot report to it either.
-                    Target::Local | Target::Peer(_) | Target::Nobody => Target::Nobody,
+                match key_owner {
+                    Target::Peer(_) if has_waited || cannot_wait => key_owner,
+                    // If this node is the owner, it waits: the standby's report cannot reach it, so it lacks the
+                    // charge.
+                    Target::Local | Target::Peer(_) | Target::Unavailable => Target::Unavailable,
                 }
             }
             Some(standby) => standby,
@@ -123,10 +123,10 @@ impl Adjuster {
         slot: SlotId,
         boot: BootId,
     ) -> Option<Target<'a>> {
-        let this_node = &self.owner;
-        if boot == this_node.boot {
+        let local = &self.local;
+        if boot == local.boot {
             let is_standby =
-                !this_node.states.holds(slot) && this_node.unreported.has_replica_charges(slot);
+                !local.states.holds(slot) && local.unreported.has_replica_charges(slot);
             return is_standby.then_some(Target::Local);
         }
         if routes.owner_boot(slot) == Some(boot) {
@@ -137,19 +137,22 @@ impl Adjuster {
     }
 
     /// Whether the charge was made by a standby that is still a member.
-    pub(super) fn has_standby_charge(&self, change: &Returned) -> bool {
-        let (routes, slot) = (self.routes.load(), change.amendment.ask.key.slot());
+    pub(super) fn has_standby_charge(&self, envelope: &Returned) -> bool {
+        let (routes, slot) = (self.routes.load(), envelope.amendment.ask.key.slot());
         let standby = |boot| self.charging_standby(&routes, slot, boot);
-        change.boot.and_then(standby).is_some()
+        envelope.boot.and_then(standby).is_some()
     }
 
     /// If a standby granted a concurrency permit, sends it the release too. Otherwise its next report of its counts
     /// would restore the permit at the owner.
     pub(super) fn release_at_standby(&self, now: Nanos, granted_by: BootId, release: Adjustment) {
         match self.charging_standby(&self.routes.load(), release.ask.key.slot(), granted_by) {
-            Some(Target::Local) => self.owner.adjust_replica(now, &release),
-            Some(Target::Peer(link)) => link.roll_back(now, Nanos::ZERO, release, None),
-            Some(Target::Nobody) | None => {}
+            Some(Target::Local) => self.local.adjust_replica(now, &release),
+            Some(Target::Peer(link)) => {
+                // A release is the rollback of a permit. It names the permit, so it needs neither an age nor a boot.
+                link.roll_back(now, Nanos::ZERO, release, None);
+            }
+            Some(Target::Unavailable) | None => {}
         }
     }
 }

@@ -23,8 +23,8 @@ pub(crate) fn count_refusals(
     checker: &Arc<Checker>,
     deadline: Nanos,
 ) -> Checked {
-    let admits = |it: &Decision| it.limits.iter().all(|it| refusal_of(it).is_none());
-    if matches!(&checked, Checked::Now(decision) if admits(decision)) {
+    let has_nothing_to_report = |it: &Decision| it.limits.iter().all(|it| refusal_of(it).is_none());
+    if matches!(&checked, Checked::Now(decision) if has_nothing_to_report(decision)) {
         return checked;
     }
     let (adjuster, checker) = (Arc::clone(adjuster), Arc::clone(checker));
@@ -33,7 +33,7 @@ pub(crate) fn count_refusals(
         for limit in &mut decision.limits {
             if let Some(banned) = report(&adjuster, limit, deadline).await {
                 checker.pipeline.cache.forget(limit.key);
-                // The reading is for one unit. The check's own cost may have to wait longer, or never fit.
+                // The owner's verdict is for one unit. The check's own cost may have to wait longer, or never fit.
                 let waits = limit.verdict.retry_after.zip(banned.retry_after);
                 let retry_after = waits.map(|(own, ban)| own.max(ban));
                 limit.verdict = Verdict {
@@ -52,13 +52,15 @@ fn refusal_of(limit: &LimitDecision) -> Option<Ask> {
 
 /// Reports one limit's refusal, if it counts. Returns the owner's verdict if the key is now banned.
 async fn report(adjuster: &Adjuster, limit: &LimitDecision, deadline: Nanos) -> Option<Verdict> {
+    // The owner counts a refusal as a failure, under the ban's rule.
     let (ask, change) = (refusal_of(limit)?, Change::Failure);
-    let now = adjuster.owner.clock.now();
+    let now = adjuster.local.clock.now();
     let refusal = Returned {
         amendment: Adjustment { ask, change },
         expires: now.saturating_add(ask.rule.window().span()),
         boot: None,
     };
+    // The verdict comes from the limit's own counter.
     let counter = Ask {
         rule: limit.rule,
         ..ask

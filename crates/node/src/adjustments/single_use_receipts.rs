@@ -3,8 +3,10 @@
 //!
 //! An ordinary counter records the claim. Its window is the receipt's lifetime, rounded up, plus [`CLOCK_SKEW`].
 //! The counter expires one to two windows after the use, so it outlives the receipt. For a receipt of one hour, the
-//! window is 61 minutes and the counter lasts at most 122. It is at its limit, and a full store
-//! evicts such counters last, so millions of used receipts can displace other counters.
+//! window is 61 minutes and the counter lasts at most 122.
+//!
+//! This costs memory. Such a counter is at its limit, and a full store evicts counters at their limit last. Millions of
+//! used receipts can therefore displace other counters.
 //!
 //! Only the key's *owner*, the node that decides its checks, decides a claim. A claim never fails over, because a slow
 //! owner and its replica would each accept one use. Without the owner it stays undecided.
@@ -68,7 +70,7 @@ impl Claims {
         let rules = limits
             .iter()
             .filter_map(|limit| limit.usual_rule().copied());
-        let degradation = &adjuster.owner.degradation;
+        let degradation = &adjuster.local.degradation;
         degradation.receipt_rules.get_or_init(|| rules.collect());
         Ok(Self {
             checker,
@@ -123,15 +125,17 @@ impl Claims {
         }
     }
 
+    /// Undoes a claim that was just made.
     fn roll_back(&self, now: Nanos, decision: &Decision) {
-        let receipt = Receipt::of(decision, 0);
-        for (item, limit) in receipt.items.iter().zip(&decision.limits) {
-            let rollback = rollback_of(&item.charge, Nanos::ZERO);
+        // The claim's own receipt lists its charge. That receipt is never issued, so its time does not matter.
+        let (charges, age) = (Receipt::of(decision, 0).items, Nanos::ZERO);
+        for (item, limit) in charges.iter().zip(&decision.limits) {
+            let rollback = rollback_of(&item.charge, age);
             let boot = BootId(item.charge.boot);
             let (routes, backlog) = (self.adjuster.routes.load(), &self.adjuster.backlog);
             match routes.link_to(&limit.node) {
-                Some(link) => link.roll_back(now, Nanos::ZERO, rollback, Some(boot)),
-                None => backlog.give_back(now, Nanos::ZERO, rollback, boot),
+                Some(link) => link.roll_back(now, age, rollback, Some(boot)),
+                None => backlog.queue_rollback(now, age, rollback, boot),
             }
         }
     }

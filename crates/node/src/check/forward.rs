@@ -1,12 +1,19 @@
 //! Forwards a *group* (the limits of a check that one node decides together) to its owner, with retries and failover.
 //!
-//! After a failure, [`next_step`] chooses among these steps, each at most once per limit: resend
-//! after a lost connection, *redirect* to the new owner, *split* the group into single limits,
-//! refresh the membership, ask the *standby* (which has a replica), use the limit's local fallback.
+//! After a failure, [`next_step`] chooses among these steps. [`Attempts`] records them, so that none is taken twice:
+//!
+//! - `AskAgain` resends the request after a lost connection.
+//! - `AskNewOwner` sends it to the node that owns the keys now.
+//! - `AskApart` splits the group, and sends each limit to its own owner.
+//! - `PullMembers` fetches the peer's member list, because the two nodes disagree on the owner.
+//! - `AskStandby` fails over to the *standby*, the node with the replica.
+//! - `FallBack` gives up, so that each limit's local fallback decides.
 //!
 //! An *attempt* is one request on a *link* (this node's channel to one peer). The first is sent
 //! before anything is awaited, so checks of one key keep their order. A peer may charge an attempt
 //! and respond too late. Such charges are rolled back, except the one behind the check's result.
+//!
+//! Besides clients' checks, this forwards *claims*: internal checks that mark a refund token as used.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,13 +33,16 @@ use crate::{
     fallback::LocalShares,
     gossip::Control,
     link::{Charges, Group, Link, PeerCheck, RequestId, Response, SentRequest},
-    owner::Owner,
+    owner::LocalNode,
     routes::{RouteTable, Routes, Target},
 };
 
+/// The failure for any peer that cannot be asked now. As with an open circuit breaker, the next step is the standby.
+const PEER_UNAVAILABLE: Failure = Failure::BreakerOpen;
+
 #[derive(Debug)]
 pub(crate) struct Forwarder {
-    pub(crate) owner: Arc<Owner>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) control: Control,
     pub(crate) timeouts: Timeouts,
@@ -55,8 +65,8 @@ impl Forward {
         self.request.group(&self.asks, self.is_partial)
     }
 
-    /// The id by which peers deduplicate this attempt. An attempt at the standby reuses the id of
-    /// the owner's unanswered attempt; `number` is 0 if there was none.
+    /// The id by which peers deduplicate this attempt. An attempt at the standby reuses the id of the owner's
+    /// unanswered attempt, if there was one. The route carries that id as two numbers, which are otherwise zero.
     fn id(&self, attempt: u64) -> RequestId {
         match self.route {
             Route::Standby { link, number } if number != 0 => RequestId { link, number },
@@ -84,7 +94,8 @@ impl Forwarder {
         let deadline = now
             .saturating_add(self.timeout(forward))
             .min(check_deadline);
-        // The wait for an owner may be extended, but must leave time to decide on this node.
+        // The link extends the wait if the owner says that it is working on the check. That must leave time to decide
+        // on this node.
         let last_moment = check_deadline.saturating_sub(timeouts::LOCAL_FAILOVER.into());
         let check = PeerCheck {
             group: forward.group(),
@@ -99,8 +110,8 @@ impl Forwarder {
 
     fn timeout(&self, forward: &Forward) -> Nanos {
         let budget = forward.request.deadline.saturating_sub(forward.request.now);
-        // A node that runs late itself waits longer, because a failover would multiply its work.
-        let round_trip = forward.link.round_trip().max(self.owner.activity.delay());
+        // Overload delays each network hop of this node. It then waits longer, as a failover would multiply its work.
+        let round_trip = forward.link.round_trip().max(self.local.activity.delay());
         timeouts::timeout(&self.timeouts, forward.route, round_trip, budget)
     }
 
@@ -116,7 +127,7 @@ impl Forwarder {
         };
         let mut retry = Retry::new(self, forward, failure, attempts);
         retry.record_failure(failure, sent.number);
-        retry.run(None).await
+        retry.run(Plan::Choose).await
     }
 
     /// Awaits one response. For a client's check, caches the owner's refusals unless they are
@@ -130,7 +141,7 @@ impl Forwarder {
             // The response does not match the request: the peer is faulty.
             Ok(Response::Verdicts(..) | Response::Counter(_)) => return Err(Failure::Timeout),
             Ok(Response::Failed(failure)) => return Err(failure),
-            Err(_no_longer_a_member) => return Err(Failure::BreakerOpen),
+            Err(_no_longer_a_member) => return Err(PEER_UNAVAILABLE),
         };
         // A response without a `decider` means that the peer decided as owner, with complete counts.
         let node = decider
@@ -141,6 +152,7 @@ impl Forwarder {
         let degraded = decider.is_some_and(|decider| decider.degraded);
         if request.purpose == Purpose::Client {
             if decided_by == DecidedBy::Owner && !degraded {
+                // A provisional refusal rests on a charge that may still be rolled back.
                 let is_provisional = decider.is_some_and(|decider| decider.provisional);
                 let denials = &self.cache.denials;
                 denials.handle_answers(request.now, now, (asks, &verdicts), is_provisional);
@@ -168,12 +180,21 @@ impl Forwarder {
 struct Retry<'a> {
     forwarder: &'a Forwarder,
     forward: &'a mut Forward,
-    /// The steps not to take again. A group of one limit cannot be split, so starts with `apart`.
+    /// The steps not to take again.
     attempts: Attempts,
     failure: Failure,
     /// The number of the latest attempt on its link.
     number: u64,
     in_doubt: SmallVec<[InDoubt; 1]>,
+}
+
+/// How a [`Retry`] selects its next step. A limit that was split off starts with the step for which it was split.
+#[derive(Clone, Copy)]
+enum Plan {
+    /// Let [`next_step`] choose.
+    Choose,
+    AskOwner,
+    AskStandby,
 }
 
 /// An attempt without a response, which the peer may have charged.
@@ -190,6 +211,7 @@ impl<'a> Retry<'a> {
         failure: Failure,
         mut attempts: Attempts,
     ) -> Self {
+        // A single limit cannot be split, so that step counts as taken.
         attempts.apart = forward.asks.len() == 1;
         Self {
             forwarder,
@@ -201,25 +223,27 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Takes steps, starting with `first`, until one has an outcome. Boxed because it is recursive, large and rare.
-    fn run(mut self, mut first: Option<NextStep>) -> BoxFuture<'a, Outcome> {
+    /// Takes steps until one has an outcome. `plan` applies to the first. Boxed because it is recursive, large and
+    /// rare.
+    fn run(mut self, mut plan: Plan) -> BoxFuture<'a, Outcome> {
         Box::pin(async move {
             loop {
-                if let Some(outcome) = self.step(first.take()).await {
+                if let Some(outcome) = self.step(plan).await {
                     self.roll_back_late_charges(&outcome);
                     return outcome;
                 }
+                plan = Plan::Choose;
             }
         })
     }
 
-    /// Takes the given step, or else the next one. Returns `None` if another must follow.
-    async fn step(&mut self, step: Option<NextStep>) -> Option<Outcome> {
-        let (owner, table) = (&self.forwarder.owner, &self.forwarder.routes);
+    /// Takes one step. Returns `None` if another must follow.
+    async fn step(&mut self, plan: Plan) -> Option<Outcome> {
+        let (local, table) = (&self.forwarder.local, &self.forwarder.routes);
         if let Some(outcome) = self.decide_after_handoff().await {
             return Some(outcome);
         }
-        let (now, deadline) = (owner.clock.now(), self.forward.request.deadline);
+        let (now, deadline) = (local.clock.now(), self.forward.request.deadline);
         let left = deadline.saturating_sub(now);
         // A wait for a connection or a member list takes at most half the time left; the rest is for the standby.
         let wait =
@@ -229,34 +253,27 @@ impl<'a> Retry<'a> {
         let newest = match target {
             Target::Peer(link) if link.peer() == self.forward.link.peer() => NewestOwner::Same,
             Target::Local | Target::Peer(_) => NewestOwner::Other,
-            Target::Nobody => NewestOwner::None,
+            Target::Unavailable => NewestOwner::None,
         };
-        let step = step.unwrap_or_else(|| next_step(self.failure, self.attempts, left, newest));
+        let step = match plan {
+            Plan::Choose => next_step(self.failure, self.attempts, left, newest),
+            Plan::AskOwner => return self.ask_owner(target).await,
+            Plan::AskStandby => NextStep::AskStandby,
+        };
         match step {
             NextStep::AskAgain => {
                 self.attempts.repeated = true;
                 if timeout(wait, self.forward.link.usable()).await.is_err() {
-                    self.failure = Failure::BreakerOpen;
+                    self.failure = PEER_UNAVAILABLE;
                     return None;
                 }
                 self.attempt(Some(self.number)).await
             }
-            NextStep::AskApart if !self.attempts.apart => Some(self.split(step).await),
-            // `split` passes `AskApart` on to each single limit, where it means: ask the owner.
-            NextStep::AskNewOwner | NextStep::AskApart => {
-                match target {
-                    Target::Local => {
-                        // If this node cannot decide after all, this counts as the one redirect.
-                        let outcome = self.decide_after_handoff().await;
-                        self.attempts.redirected |= outcome.is_none();
-                        return outcome;
-                    }
-                    Target::Peer(link) => self.forward.link = Arc::clone(link),
-                    Target::Nobody => {}
-                }
-                self.attempts.redirected |= step == NextStep::AskNewOwner;
-                self.attempt(None).await
+            NextStep::AskNewOwner => {
+                self.attempts.redirected = true;
+                self.ask_owner(target).await
             }
+            NextStep::AskApart => Some(self.split(Plan::AskOwner).await),
             NextStep::PullMembers => {
                 self.attempts.pulled = true;
                 let changed = table.changed();
@@ -265,29 +282,42 @@ impl<'a> Retry<'a> {
                 drop(timeout(wait, changed).await);
                 None
             }
-            // A *claim*, which marks a refund token as used, never fails over: a slow owner and its
-            // standby would each accept it.
             NextStep::AskStandby if self.forward.request.purpose == Purpose::Client => {
                 self.fail_over(now, &routes).await
             }
+            // A claim never fails over, because a slow owner and its standby would each accept it.
             NextStep::AskStandby | NextStep::FallBack => Some(Outcome::Undecided),
         }
+    }
+
+    /// Asks the group's current owner, or the previous peer if the group has none.
+    async fn ask_owner(&mut self, target: Target<'_>) -> Option<Outcome> {
+        match target {
+            Target::Local => {
+                // If this node cannot decide after all, this counts as the one `AskNewOwner` step.
+                self.attempts.redirected = true;
+                return self.decide_after_handoff().await;
+            }
+            Target::Peer(link) => self.forward.link = Arc::clone(link),
+            Target::Unavailable => {}
+        }
+        self.attempt(None).await
     }
 
     /// If this node has become the group's owner, decides it here, once the previous owner has
     /// handed off the counters or the deadline has passed. Returns `None` if it cannot decide.
     async fn decide_after_handoff(&self) -> Option<Outcome> {
-        let (owner, Forward { asks, request, .. }) = (&self.forwarder.owner, &*self.forward);
+        let (local, Forward { asks, request, .. }) = (&self.forwarder.local, &*self.forward);
         // If a peer may have accepted a claim, only it can tell a retry from a second use.
         if request.purpose == Purpose::Claim && !self.in_doubt.is_empty() {
             return None;
         }
-        // This node holds the keys (`Yes`), awaits their counters (`Awaiting`), or has stopped
-        // waiting and uses its replica (`Overdue`). In the first and last case there is a wait only
-        // if a handoff has just closed the keys in the store, and `hold` does not show it yet.
-        while matches!(owner.hold(asks), Hold::Awaiting | Hold::Overdue | Hold::Yes) {
-            let has_arrived = owner.await_handoff(asks, request.deadline).await;
-            let outcome = local::decide_as_owner(owner, owner.clock.now(), self.forward.group());
+        // This node decides the keys (`Yes`), awaits their counters (`Awaiting`), or has stopped waiting and uses its
+        // replica (`Overdue`). Another handoff can take the keys away between this test and the decision. The store
+        // then refuses to decide, and the loop waits for the new state.
+        while matches!(local.hold(asks), Hold::Awaiting | Hold::Overdue | Hold::Yes) {
+            let has_arrived = local.await_handoff(asks, request.deadline).await;
+            let outcome = local::decide_as_owner(local, local.clock.now(), self.forward.group());
             if outcome.is_some() || !has_arrived {
                 return outcome;
             }
@@ -299,14 +329,14 @@ impl<'a> Retry<'a> {
     /// them off (`Given`), or else the peer that `routes` names as their owner.
     fn current_owner<'r>(&self, routes: &'r Routes) -> Target<'r> {
         let asks = &self.forward.asks;
-        let link = match self.forwarder.owner.hold(asks) {
+        let link = match self.forwarder.local.hold(asks) {
             Hold::Yes | Hold::Overdue => return Target::Local,
             Hold::Given(to) => asks
                 .first()
                 .and_then(|ask| routes.link_after_handoff(ask.key.slot(), &to)),
             Hold::Awaiting | Hold::No => routes.common_owner(asks),
         };
-        link.map_or(Target::Nobody, Target::Peer)
+        link.map_or(Target::Unavailable, Target::Peer)
     }
 
     /// Asks the group's standby, which first tries to relay to the owner. The request has the id of the last unanswered
@@ -317,18 +347,18 @@ impl<'a> Retry<'a> {
         let common = asks
             .iter()
             .map(|ask| routes.failover(ask.key.slot(), Some(link.peer())))
-            .reduce(|all, one| if all == one { all } else { Target::Nobody });
+            .reduce(|all, one| if all == one { all } else { Target::Unavailable });
         let left = self.forward.request.deadline.saturating_sub(now);
         // A request to the standby is pointless if one network hop takes longer than the time left.
         let is_out_of_time =
-            self.failure == Failure::Timeout && left < self.forwarder.owner.activity.delay();
-        match common.unwrap_or(Target::Nobody) {
+            self.failure == Failure::Timeout && left < self.forwarder.local.activity.delay();
+        match common.unwrap_or(Target::Unavailable) {
             Target::Local => {
-                let (owner, group) = (&self.forwarder.owner, self.forward.group());
+                let (local, group) = (&self.forwarder.local, self.forward.group());
                 // After `NotOwner`, another node is counting these keys, so the replica is stale.
                 let is_stale = self.failure == Failure::NotOwner;
                 Some(local::decide_as_standby(
-                    owner, now, routes, group, is_stale,
+                    local, now, routes, group, is_stale,
                 ))
             }
             Target::Peer(_) if is_out_of_time => Some(Outcome::Undecided),
@@ -339,13 +369,13 @@ impl<'a> Retry<'a> {
                 self.forward.route = Route::Standby { link, number };
                 self.attempt(None).await
             }
-            Target::Nobody if self.attempts.apart => Some(Outcome::Undecided),
-            Target::Nobody => Some(self.split(NextStep::AskStandby).await),
+            Target::Unavailable if self.attempts.apart => Some(Outcome::Undecided),
+            Target::Unavailable => Some(self.split(Plan::AskStandby).await),
         }
     }
 
-    /// Retries each limit separately, starting with `step`.
-    async fn split(&self, step: NextStep) -> Outcome {
+    /// Retries each limit separately, starting with `plan`.
+    async fn split(&self, plan: Plan) -> Outcome {
         let parts = self.forward.asks.iter().map(|ask| async move {
             let mut part = Forward {
                 link: Arc::clone(&self.forward.link),
@@ -354,16 +384,16 @@ impl<'a> Retry<'a> {
                 ..*self.forward
             };
             let retry = Retry::new(self.forwarder, &mut part, self.failure, self.attempts);
-            retry.run(Some(step)).await
+            retry.run(plan).await
         });
         Outcome::Split(join_all(parts).await)
     }
 
     /// Sends one attempt and awaits the response. After a failure, records it and returns `None`.
     async fn attempt(&mut self, repeats: Option<u64>) -> Option<Outcome> {
-        let now = self.forwarder.owner.clock.now();
+        let now = self.forwarder.local.clock.now();
         let Some(mut sent) = self.forwarder.send(now, self.forward, repeats) else {
-            self.failure = Failure::BreakerOpen;
+            self.failure = PEER_UNAVAILABLE;
             return None;
         };
         self.number = sent.number;

@@ -8,28 +8,28 @@ use tollgate_cluster::{Answer, Step, sabotage::NodeMutant};
 use tollgate_limit::{DecidedBy, Nanos, Reason, Rule, Verdict};
 
 use super::Outcome;
-use crate::{link::Group, owner::Owner, routes::Routes};
+use crate::{link::Group, owner::LocalNode, routes::Routes};
 
 /// Decides as the owner. Returns `None`, with nothing charged, if this node has just begun to hand off one of the keys'
 /// slots (the partitions of the key space).
-pub(super) fn decide_as_owner(owner: &Owner, now: Nanos, group: Group<'_>) -> Option<Outcome> {
-    if owner.pause.may_be_replaced(now) && !NodeMutant::PausedOwnerDecides.is_active() {
+pub(super) fn decide_as_owner(local: &LocalNode, now: Nanos, group: Group<'_>) -> Option<Outcome> {
+    if local.pause.may_be_replaced(now) && !NodeMutant::PausedOwnerDecides.is_active() {
         return Some(Outcome::Undecided);
     }
     // Read this before deciding: counts that arrive after the decision do not make it exact.
     let degraded: SmallVec<[bool; 16]> = group
         .asks
         .chunks(1)
-        .map(|ask| owner.is_degraded(now, ask))
+        .map(|ask| local.is_degraded(now, ask))
         .collect();
     let mut verdicts = SmallVec::<[Verdict; 2]>::new();
-    if !owner.try_decide(now, group, &mut verdicts) {
+    if !local.try_decide(now, group, &mut verdicts) {
         return None;
     }
     let answers = verdicts
         .iter()
         .zip(&degraded)
-        .map(|(verdict, degraded)| answer(owner, *verdict, DecidedBy::Owner, *degraded));
+        .map(|(verdict, degraded)| answer(local, *verdict, DecidedBy::Owner, *degraded));
     Some(Outcome::Decided {
         step: Step::Owner,
         answers: answers.collect(),
@@ -39,21 +39,21 @@ pub(super) fn decide_as_owner(owner: &Owner, now: Nanos, group: Group<'_>) -> Op
 /// Decides on this node's replica. The decision is degraded if the replica is incomplete, or if
 /// another node is known to be counting the same keys (`is_stale`).
 pub(super) fn decide_as_standby(
-    owner: &Owner,
+    local: &LocalNode,
     now: Nanos,
     routes: &Routes,
     group: Group<'_>,
     is_stale: bool,
 ) -> Outcome {
-    if owner.pause.is_late(now) {
+    if local.pause.is_late(now) {
         return Outcome::Undecided;
     }
-    let degraded = is_stale || !owner.has_copy(routes, group.asks);
+    let degraded = is_stale || !local.has_copy(routes, group.asks);
     let mut verdicts = SmallVec::<[Verdict; 2]>::new();
-    owner.decide_on_replica(now, group.asks, group.mode, &mut verdicts);
+    local.decide_on_replica(now, group.asks, group.mode, &mut verdicts);
     let answers = verdicts
         .iter()
-        .map(|verdict| answer(owner, *verdict, DecidedBy::Standby, degraded));
+        .map(|verdict| answer(local, *verdict, DecidedBy::Standby, degraded));
     Outcome::Decided {
         step: Step::Owner,
         answers: answers.collect(),
@@ -61,7 +61,7 @@ pub(super) fn decide_as_standby(
 }
 
 pub(super) fn answer(
-    owner: &Owner,
+    local: &LocalNode,
     verdict: Verdict,
     decided_by: DecidedBy,
     degraded: bool,
@@ -69,8 +69,8 @@ pub(super) fn answer(
     Answer {
         verdict,
         decided_by,
-        node: owner.node.clone(),
-        boot: owner.boot.0,
+        node: local.node.clone(),
+        boot: local.boot.0,
         degraded,
     }
 }

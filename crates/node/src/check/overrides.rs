@@ -114,7 +114,7 @@ impl Checker {
             charged: Cost::ZERO,
             verdict,
             decided_by: DecidedBy::Switch,
-            node: self.pipeline.forwarder.owner.node.clone(),
+            node: self.pipeline.forwarder.local.node.clone(),
             boot: self.boot.0,
             degraded: false,
         })

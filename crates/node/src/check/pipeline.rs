@@ -35,7 +35,7 @@ use crate::{
     clock::Clock as _,
     fallback::LocalShares,
     link::{Link, SentRequest},
-    owner::Owner,
+    owner::LocalNode,
     routes::{RouteTable, Routes, Target},
     telemetry::traffic::Traffic,
 };
@@ -80,7 +80,7 @@ impl Checked {
 
 #[derive(Debug)]
 pub(crate) struct Pipeline {
-    owner: Arc<Owner>,
+    local: Arc<LocalNode>,
     routes: Arc<RouteTable>,
     backlog: Arc<AdjustmentBacklog>,
     pub(super) forwarder: Forwarder,
@@ -119,7 +119,7 @@ impl Pipeline {
         traffic: Arc<Traffic>,
     ) -> Self {
         Self {
-            owner: Arc::clone(&forwarder.owner),
+            local: Arc::clone(&forwarder.local),
             routes: Arc::clone(&forwarder.routes),
             cache: Arc::clone(&forwarder.cache),
             shares: Arc::clone(&forwarder.shares),
@@ -142,13 +142,13 @@ impl Pipeline {
     /// its cost. Returns `None`, with nothing charged, in any other situation.
     pub(super) fn fast_path(&self, request: &Request, applied: &Applied) -> Option<Decision> {
         let Request { id, now, mode, .. } = *request;
-        let owner = &self.owner;
+        let local = &self.local;
         let ask = applied.ask();
-        if owner.is_degraded(now, std::slice::from_ref(&ask)) || owner.pause.may_be_replaced(now) {
+        if local.is_degraded(now, std::slice::from_ref(&ask)) || local.pause.may_be_replaced(now) {
             return None;
         }
-        let verdict = owner.store.try_decide(now, &ask, mode)?;
-        owner.activity.touch();
+        let verdict = local.store.try_decide(now, &ask, mode)?;
+        local.activity.touch();
         let is_charged = mode == Mode::Consume && verdict.is_allowed();
         let limits = vec![LimitDecision {
             limit: Arc::clone(&applied.limit),
@@ -157,8 +157,8 @@ impl Pipeline {
             charged: if is_charged { applied.cost } else { Cost::ZERO },
             verdict: applied.rule.for_caller(applied.cost, verdict),
             decided_by: DecidedBy::Owner,
-            node: owner.node.clone(),
-            boot: owner.boot.0,
+            node: local.node.clone(),
+            boot: local.boot.0,
             degraded: false,
         }];
         self.tally(request, &limits);
@@ -197,7 +197,7 @@ impl Pipeline {
     pub(super) fn bypass(&self, request: Request, applied: AppliedLimits) -> Decision {
         let mut check = Check::new(request, applied);
         for (limit, applied) in check.applied.iter().enumerate() {
-            let answer = local::answer(&self.owner, admitted(applied), DecidedBy::Switch, false);
+            let answer = local::answer(&self.local, admitted(applied), DecidedBy::Switch, false);
             check.settlement.record(Step::Nowhere, &[limit], [answer]);
         }
         self.combine(request.now, check)
@@ -212,7 +212,7 @@ impl Pipeline {
             if limits.next().is_some_and(|it| self.lacks_majority(it)) {
                 return Place::Nobody;
             }
-            let link = match self.owner.states.hold(slot) {
+            let link = match self.local.states.hold(slot) {
                 Hold::Yes | Hold::Overdue => return Place::Here,
                 Hold::Awaiting => {
                     must_wait = !check.request.is_handoff_overdue;
@@ -237,7 +237,7 @@ impl Pipeline {
 
     /// Whether a limit uses its fallback because this node is in a minority.
     fn lacks_majority(&self, applied: &Applied) -> bool {
-        self.owner.degradation.is_minority() && applied.limit.falls_back_in_minority()
+        self.local.degradation.is_minority() && applied.limit.falls_back_in_minority()
     }
 
     fn decide_local(&self, check: &mut Check, plan: &Plan) -> Result<(), Wait> {
@@ -245,7 +245,7 @@ impl Pipeline {
         if !plan.local().is_empty() {
             let asks = check.asks(plan.local());
             let group = check.request.group(&asks, !plan.remote().is_empty());
-            match local::decide_as_owner(&self.owner, now, group) {
+            match local::decide_as_owner(&self.local, now, group) {
                 Some(outcome) => self.record(now, check, plan.local(), outcome),
                 None if check.request.is_handoff_overdue => {
                     self.fall_back(now, check, plan.local());
@@ -268,7 +268,7 @@ impl Pipeline {
             let ask = check.applied[limit].ask();
             match self.cache.denials.ask(now, deadline, &ask) {
                 CacheLookup::Denied(verdict) => {
-                    let answer = local::answer(&self.owner, verdict, DecidedBy::Cached, false);
+                    let answer = local::answer(&self.local, verdict, DecidedBy::Cached, false);
                     check.settlement.record(Step::Nowhere, &[limit], [answer]);
                     break;
                 }
@@ -325,7 +325,7 @@ impl Pipeline {
             match routes.failover(slot, failed.map(|link| link.peer())) {
                 // A claim uses up a receipt. A slow owner and its standby would each accept one.
                 _ if purpose == Purpose::Claim => unreachable.push(limit),
-                Target::Nobody => unreachable.push(limit),
+                Target::Unavailable => unreachable.push(limit),
                 Target::Local => replicated.push(limit),
                 Target::Peer(link) => match hops.iter_mut().find(|hop| Arc::ptr_eq(hop.link, link))
                 {
@@ -341,7 +341,7 @@ impl Pipeline {
         if !replicated.is_empty() {
             let asks = check.asks(&replicated);
             let group = check.request.group(&asks, false);
-            match local::decide_as_standby(&self.owner, now, routes, group, false) {
+            match local::decide_as_standby(&self.local, now, routes, group, false) {
                 Outcome::Undecided => unreachable.append(&mut replicated),
                 outcome @ (Outcome::Decided { .. } | Outcome::Split(_)) => {
                     self.record(now, check, &replicated, outcome);
@@ -399,7 +399,7 @@ impl Pipeline {
         Checked::Later(Box::pin(async move {
             task.await.unwrap_or_else(|error| {
                 error!(%error, "the task of a forwarded check failed");
-                let now = pipeline.owner.clock.now();
+                let now = pipeline.local.clock.now();
                 pipeline.fall_back(now, &mut check, &forwarded);
                 pipeline.combine(now, check)
             })
@@ -429,7 +429,7 @@ impl Pipeline {
             if let (Some(probe), [Outcome::Decided { .. }]) = (probe, outcomes.as_slice()) {
                 probe.answered();
             }
-            let now = pipeline.owner.clock.now();
+            let now = pipeline.local.clock.now();
             for (group, outcome) in in_flight.iter().zip(outcomes) {
                 pipeline.record(now, &mut check, &group.limits, outcome);
             }
@@ -442,24 +442,24 @@ impl Pipeline {
         let (mut request, applied) = (check.request, check.applied);
         let pipeline = Arc::clone(self);
         Checked::Later(Box::pin(async move {
-            let Self { owner, cache, .. } = &*pipeline;
+            let Self { local, cache, .. } = &*pipeline;
             match wait {
                 Wait::Handoff => {
                     let asks: Asks = applied.iter().map(Applied::ask).collect();
                     // If other nodes own some of the limits, keep half the time for asking them.
-                    let until = match owner.hold(&asks) == Hold::No && asks.len() > 1 {
+                    let until = match local.hold(&asks) == Hold::No && asks.len() > 1 {
                         true => midpoint(request.now, request.deadline),
                         false => request.deadline,
                     };
-                    let has_arrived = owner.await_handoff(&asks, until).await;
+                    let has_arrived = local.await_handoff(&asks, until).await;
                     request.is_handoff_overdue = !has_arrived || request.now >= request.deadline;
                 }
                 Wait::Probe { key, until } => {
-                    let until = owner.clock.instant(until.min(request.deadline));
+                    let until = local.clock.instant(until.min(request.deadline));
                     cache.await_probe(request.now, key, until).await;
                 }
             }
-            request.now = owner.clock.now();
+            request.now = local.clock.now();
             pipeline.run(request, applied).decision().await
         }))
     }
@@ -478,15 +478,15 @@ impl Pipeline {
 
     /// Decides limits by their fallbacks, and marks the slots so that the charges are later reported to the owners.
     fn fall_back(&self, now: Nanos, check: &mut Check, limits: &[usize]) {
-        let Self { owner, shares, .. } = self;
+        let Self { local, shares, .. } = self;
         let active = self.routes.load().view.placement.members().len();
-        let members = active.max(owner.degradation.minority_of());
+        let members = active.max(local.degradation.cluster_size_if_minority());
         let applied: SmallVec<[_; 2]> = limits.iter().map(|limit| &check.applied[*limit]).collect();
         // A share starts from the usage in this node's replica if the limit falls back in a
         // minority partition, or if all nodes are stopping and no key has an owner.
         for applied in &applied {
             if (active == 0 || self.lacks_majority(applied))
-                && let Some(known) = owner.store.read(now, applied.key, &applied.rule)
+                && let Some(known) = local.store.read(now, applied.key, &applied.rule)
             {
                 shares.seed(now, applied, known.used, members);
             }
@@ -494,13 +494,13 @@ impl Pipeline {
         let fallback = shares.fall_back(now, &applied, check.request.mode, members);
         for applied in applied.iter().filter(|_| fallback.is_charged) {
             match self.lacks_majority(applied) {
-                true => owner.unreported.record_minority_share(applied.key.slot()),
-                false => owner.unreported.record_share(applied.key.slot()),
+                true => local.unreported.record_minority_share(applied.key.slot()),
+                false => local.unreported.record_share(applied.key.slot()),
             }
         }
         let verdicts = fallback.verdicts.into_iter();
         let answers =
-            verdicts.map(|verdict| local::answer(owner, verdict, DecidedBy::Fallback, true));
+            verdicts.map(|verdict| local::answer(local, verdict, DecidedBy::Fallback, true));
         check.settlement.record(Step::Fallback, limits, answers);
     }
 
@@ -531,28 +531,29 @@ impl Pipeline {
             };
             tally.count(&limit.verdict, limit.decided_by);
             if limit.degraded && limit.verdict.is_allowed() {
-                self.owner.counters.degraded_admissions.increment();
+                self.local.counters.degraded_admissions.increment();
             }
         }
     }
 
     fn roll_back(&self, now: Nanos, age: Nanos, charge: &GiveBackTo) {
-        let owner = &self.owner;
+        let local = &self.local;
         match charge {
             GiveBackTo::Owner(charge) => {
                 let Adjustment { ask, change } = rollback_of(charge, age);
-                owner.store.amend(now, &ask, change);
+                local.store.amend(now, &ask, change);
                 // A charge made as standby may already have been reported to the owner.
-                if !owner.states.holds(ask.key.slot()) {
-                    owner.unreported.record_replica_rollback(ask.key.slot());
+                if !local.states.holds(ask.key.slot()) {
+                    local.unreported.record_replica_rollback(ask.key.slot());
                 }
-                owner.activity.touch();
+                local.activity.touch();
             }
             GiveBackTo::Fallback(charge) => {
                 let rollback = rollback_of(charge, age);
                 // Once a share has been reported, its counts are at the owner.
                 if !self.shares.adjust(now, &rollback) {
-                    self.backlog.give_back(now, age, rollback, FALLBACK_BOOT);
+                    self.backlog
+                        .queue_rollback(now, age, rollback, FALLBACK_BOOT);
                 }
             }
             GiveBackTo::Peer(node, charge) => {

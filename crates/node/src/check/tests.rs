@@ -30,7 +30,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
             link: Arc::clone(node.routes.load().links().next().unwrap()),
             // The peer may not relay this again, so it responds "not the owner", as after a handoff.
             route: Route::Relayed {
-                boot: node.owner.boot,
+                boot: node.local.boot,
                 link: 99,
                 number,
             },
@@ -40,9 +40,9 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
         let mut sent = forwarder.send(now, &forward, None).unwrap();
         let outcome = forwarder.complete(&mut forward, &mut sent).await;
         assert!(matches!(outcome, Outcome::Decided { step, .. } if step == Step::Owner));
-        let denial = node.owner.store.decide(node.now(), &ask, Mode::Peek);
+        let denial = node.local.store.decide(node.now(), &ask, Mode::Peek);
         assert!(!denial.is_allowed());
-        let response = node.owner.decider_as_owner(now, false, &[ask], &[denial]);
+        let response = node.local.decider_as_owner(now, false, &[ask], &[denial]);
         assert_eq!(response.is_some_and(|it| it.provisional), is_partial);
     }
 }

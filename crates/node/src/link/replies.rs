@@ -203,7 +203,7 @@ impl Link {
             backlog.late_rollbacks.notify(&rollback.ask);
             if was_relayed {
                 // Another node holds the charge, and the backlog routes the rollback there.
-                backlog.give_back(now, age, rollback, charged_by);
+                backlog.queue_rollback(now, age, rollback, charged_by);
             } else {
                 self.roll_back(now, age, rollback, named_boot);
             }
@@ -286,7 +286,7 @@ impl Link {
         now: Nanos,
         unapplied: impl IntoIterator<Item = (Returned, Option<Reservation>)>,
     ) {
-        self.backlog.hand_back(now, &self.peer, unapplied);
+        self.backlog.requeue_rejected(now, &self.peer, unapplied);
     }
 
     pub(super) fn send_adjustment(&self, sequence: u64, adjustment: &Adjustment) {

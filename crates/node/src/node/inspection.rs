@@ -1,4 +1,6 @@
 //! Puts an operator's question to every member: what traffic it has received, and which counters masked keys stand for.
+//! Reports show a credential only as a *mask*. A node finds the masked key's counter by an *alias*: a hash that both
+//! the credential and its mask yield.
 //!
 //! Each question uses a stream of its own, so a large response never delays a check's frames. A member that does not
 //! answer is reported with the cause, and never as having no traffic.
@@ -45,8 +47,8 @@ pub enum InspectionError {
 }
 
 impl Node {
-    /// The traffic of every member, this node first. The history has steps of `step_ms`, and the last complete one ended
-    /// `lag_ms` ago. Returns within 4 s.
+    /// The traffic of every member, this node first. The history has steps of `step_ms`, and the last complete one
+    /// ended `lag_ms` ago, which aligns the steps of all members without comparing their clocks. Returns within 4 s.
     pub async fn cluster_traffic(
         &self,
         step_ms: u32,

@@ -48,26 +48,27 @@ impl Node {
     pub async fn save(&self) {
         if let Some(persister) = &self.persister {
             // The writer logs its own failures.
-            let (_flushed, ()) =
-                tokio::join!(biased; self.state.flush(), persister.close(&self.pump.shares));
+            let counters = persister.close(&self.replication.shares);
+            let (_flushed, ()) = tokio::join!(biased; self.operator_state.flush(), counters);
         }
     }
 
     /// Hands off this node's slots while it keeps serving, and again if more arrive meanwhile. Takes at most 6.3
     /// seconds (0.3 for the journal, 5 for the handoff, 1 of relaying), or 7.3 if more slots arrive near the end.
     pub async fn hand_over(&self) {
-        self.owner.store.end_failovers(self.clock.now());
+        // Mark the counts that this node made as standby as final, so that their owners can compact them.
+        self.local.store.end_failovers(self.clock.now());
         if self.persister.is_some() && !self.view().members.is_empty() {
             // Let the peers' journals save the latest replicated changes. If all nodes stop at
             // once, this is the last chance for those to reach a second disk.
             tokio::time::sleep(JOURNAL_LAG.into()).await;
         }
         self.control.leave().await;
-        let handoff = &self.owner.handoff;
-        self.owner.unreported.flush();
-        self.owner.activity.touch();
+        let handoff = &self.local.handoff;
+        self.report_counts_now();
         let started = self.clock.instant(self.clock.now());
         let until = started + HANDOFF_TIMEOUT;
+        // Repeats if more slots arrive during the relay period, or if a newcomer is needed again.
         loop {
             drop(tokio::time::timeout_at(started + NEWCOMER_TIMEOUT, self.await_newcomer()).await);
             if self.view().members.is_empty() {
@@ -88,18 +89,26 @@ impl Node {
         }
     }
 
+    /// Makes the maintenance task send the counts that this node made on behalf of other owners, without the usual
+    /// delay.
+    fn report_counts_now(&self) {
+        self.local.unreported.flush();
+        self.local.activity.touch();
+    }
+
     /// Whether this node has state that neither a disk nor a member can take, and DNS seeds suggest a new node.
     fn needs_newcomer(&self) -> bool {
-        let has_counters = || {
-            let stats = self.owner.store.stats();
-            stats.keys + stats.foreign > 0 || self.server.statuses.state_digest() != 0
+        let has_state = || {
+            let stats = self.local.store.stats();
+            let has_operator_state = || self.server.statuses.state_digest() != 0;
+            stats.keys + stats.foreign > 0 || has_operator_state()
         };
         let is_name = |seed: &Seed| matches!(seed, Seed::Name { .. });
         self.persister.is_none()
             && self.config.seeds.iter().any(is_name)
             && !self.view().has_takers()
-            && self.owner.handoff.holds_any()
-            && has_counters()
+            && self.local.handoff.holds_any()
+            && has_state()
     }
 
     async fn await_newcomer(&self) {
@@ -110,13 +119,13 @@ impl Node {
     /// Delivers pending adjustments and reports, announces the departure and closes all connections. Takes at
     /// most one second plus the timeouts of the control task and the transport.
     pub async fn depart(&self) {
-        self.owner.unreported.flush();
-        self.owner.activity.touch();
+        self.report_counts_now();
         let delivered = tokio::time::timeout(DELIVERY_TIMEOUT, self.await_deliveries());
         if delivered.await.is_err() {
             warn!("leaving before all changes of counters were told");
         }
         if let Some(persister) = &self.persister {
+            // Save which members have this node's counters now, for the next start.
             persister.handle_handoff(&self.view());
         }
         self.control.depart().await;
@@ -130,7 +139,7 @@ impl Node {
             let routes = self.routes.load();
             self.adjuster.backlog.waiting() > 0
                 || routes.links().any(|link| link.has_pending_adjustments())
-                || routes.view.has_takers() && !self.owner.unreported.is_empty()
+                || routes.view.has_takers() && !self.local.unreported.is_empty()
         };
         while is_pending() {
             tokio::time::sleep(POLL_INTERVAL).await;

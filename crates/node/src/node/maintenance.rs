@@ -1,10 +1,13 @@
-//! The one periodic task of the data plane. It detects pauses of this process, sends due replication updates, has the
-//! monitor examine the links, and sweeps expired counters and caches. From its own lateness it derives the node's
-//! *slack*: the time added to failure detection timeouts under overload.
+//! The one periodic task of the data plane. Each run detects pauses of this process and sends the changes that are due
+//! for replication. At most every [`INSPECTION_INTERVAL`], a run also includes an *inspection*: the monitor examines
+//! the links to the peers, and expired state is removed.
 //!
-//! It runs when a counter changes and when that change is due for replication, at most every 5 ms.
+//! The task runs when a counter changes and when that change is due for replication, at most every 5 ms.
 //! Otherwise it runs every 50 ms under load, every 100 ms while a link is in trouble, and every 500 ms
 //! when idle. Waking a process costs more than any of this work.
+//!
+//! Late wakeups and slow pings show that this node is overloaded. From both, the task derives the node's *slack*: the
+//! time added to failure detection timeouts.
 
 use std::sync::{Arc, Weak};
 
@@ -16,22 +19,23 @@ use tracing::{debug, warn};
 use super::{Node, monitor::Monitor, settling::Settling};
 use crate::{
     clock::Clock as _,
+    owner::LocalNode,
     telemetry::{OnceAMinute, memory::CLEAR_BELOW_PERCENT},
 };
 
 const MIN_TICK: Nanos = Nanos::from_millis(5);
 const BUSY_TICK: Nanos = Nanos::from_millis(50);
+const INSPECTION_INTERVAL: Nanos = PING_INTERVAL;
 const IDLE_TICK: Nanos = Nanos::from_millis(500);
 /// How long a node counts as loaded after a counter has changed.
 const BUSY_FOR: Nanos = Nanos::from_millis(300);
-/// How often *shares* (local fallback counters) are reviewed. A charge is normally released for
-/// reporting to its owner at the second review.
-const SHARES_INTERVAL: Nanos = Nanos::from_millis(1_000);
+/// How often reports are scheduled for the counts that this node has made on behalf of unreachable owners.
+const UNREPORTED_INTERVAL: Nanos = Nanos::from_millis(1_000);
 /// The sweep covers one of the store's 1,024 shards per this many milliseconds, so a round takes about ten seconds.
 const SWEEP_MS_PER_SHARD: u64 = 9;
 /// How often expired entries are dropped from the caches.
 const CACHES_INTERVAL: Nanos = Nanos::from_millis(10_000);
-/// A node that is paused again within this time is starved of CPU, and marks its decisions as degraded for as long.
+/// A node that is paused again within this time is starved of CPU.
 const STARVED_FOR: Nanos = Nanos::from_millis(500);
 
 #[derive(Debug, Default)]
@@ -41,125 +45,160 @@ struct Maintenance {
     settling: Settling,
     resumed_at: Nanos,
     busy_until: Nanos,
-    /// When the monitor and the sweep last ran. They run at most once in [`PING_INTERVAL`].
     last_inspection: Nanos,
-    next_shares: Nanos,
+    next_unreported: Nanos,
     next_caches: Nanos,
-    series: Vec<Series>,
+    scratch: Vec<Series>,
 }
 
 /// Runs until the node is dropped.
 pub(super) async fn run(node: Weak<Node>, seed: u64) {
     let (mut state, mut monitor) = (Maintenance::default(), Monitor::new(seed));
-    let mut due = Nanos::MAX;
+    let mut planned_wakeup = Nanos::MAX;
     while let Some(node) = node.upgrade() {
         let now = node.clock.now();
-        state.health.handle_delay(now, now.saturating_sub(due));
+        let lateness = now.saturating_sub(planned_wakeup);
+        state.health.handle_delay(now, lateness);
         state.detect_pause(&node, now);
-        let next_send = state.replicate(&node, now);
-        let mut interval = PING_INTERVAL;
-        if now >= state.last_inspection.saturating_add(PING_INTERVAL) {
-            state.health.handle_delay(now, monitor.typical_round_trip);
-            let slack = state.health.slack(now);
-            node.owner.activity.set_slack(slack);
-            if !monitor.inspect(&node, now, slack) && now >= due {
+        let next_send = state.restore_and_replicate(&node, now);
+        let mut interval = INSPECTION_INTERVAL;
+        if now >= state.last_inspection.saturating_add(INSPECTION_INTERVAL) {
+            let has_link_work = state.inspect_links(&node, &mut monitor, now);
+            state.clean_up(&node, now);
+            state.last_inspection = now;
+            // The node is idle only if no event woke this task ahead of its timer.
+            let was_woken_early = now < planned_wakeup;
+            if !has_link_work && !was_woken_early {
                 interval = IDLE_TICK;
             }
-            state.sweep(&node, now);
         }
+        let next_inspection = state.last_inspection.saturating_add(interval);
         let earliest = now.saturating_add(MIN_TICK);
-        due = state
-            .last_inspection
-            .saturating_add(interval)
-            .min(next_send)
-            .max(earliest);
-        node.owner.pause.rest_until(due);
-        let (clock, owner) = (node.clock.clone(), Arc::clone(&node.owner));
+        let latest = next_inspection.min(next_send).max(earliest);
+        let local = Arc::clone(&node.local);
         drop(node);
-        drop(timeout_at(clock.instant(due), owner.activity.woken()).await);
-        if clock.now() < earliest {
-            due = earliest;
-            owner.pause.rest_until(due);
-            sleep_until(clock.instant(due)).await;
-        }
+        planned_wakeup = sleep(&local, earliest, latest).await;
     }
 }
 
+/// Sleeps until `latest` or until an event wakes the task, but at least until `earliest`. Returns the time of the last
+/// timer that it set. It announces each timer to the pause detector, which would otherwise take the sleep for a pause.
+async fn sleep(local: &LocalNode, earliest: Nanos, latest: Nanos) -> Nanos {
+    let clock = &local.clock;
+    local.pause.rest_until(latest);
+    drop(timeout_at(clock.instant(latest), local.activity.woken()).await);
+    if clock.now() >= earliest {
+        return latest;
+    }
+    local.pause.rest_until(earliest);
+    sleep_until(clock.instant(earliest)).await;
+    earliest
+}
+
 impl Maintenance {
+    /// Gives the pause detector its heartbeat, and records any pause since the previous one.
     fn detect_pause(&mut self, node: &Node, now: Nanos) {
-        let Some(pause) = node.owner.pause.beat(now) else {
+        let Some(pause) = node.local.pause.beat(now) else {
             return;
         };
-        node.owner.counters.pauses.increment();
+        node.local.counters.pauses.increment();
         self.pauses.record(now, pause.length);
         let ran_for = now
             .saturating_sub(pause.length)
             .saturating_sub(self.resumed_at);
+        // Peers fail over while this node is starved, so they decide its keys too and its decisions are degraded.
         if ran_for < STARVED_FOR && !node.view().members.is_empty() {
-            node.owner
+            node.local
                 .degradation
                 .set_contested(now.saturating_add(STARVED_FOR));
         }
         self.resumed_at = now;
     }
 
-    /// Sends due changes to replicas, and counts made for other owners to those owners. Returns when to call it again.
-    fn replicate(&mut self, node: &Node, now: Nanos) -> Nanos {
-        if now >= self.next_shares {
-            self.next_shares = now.saturating_add(SHARES_INTERVAL);
-            node.pump.release_shares();
+    /// Advances the restore from disk, if any. Then sends due changes to replicas, and counts made for other owners to
+    /// those owners. Returns when to call it again.
+    fn restore_and_replicate(&mut self, node: &Node, now: Nanos) -> Nanos {
+        if now >= self.next_unreported {
+            self.next_unreported = now.saturating_add(UNREPORTED_INTERVAL);
+            node.replication.review_unreported();
         }
-        let has_changed = node.owner.activity.take();
-        let is_restoring = node
-            .persister
-            .as_ref()
-            .is_some_and(|it| it.turn(now, &node.view()));
+        let has_counter_changed = node.local.activity.take();
+        let persister = node.persister.as_ref();
+        let has_more_to_restore = persister.is_some_and(|it| it.turn(now, &node.view()));
         self.settling.review_if_alone(node, now);
-        let has_more = node.pump.send(&mut self.series) || is_restoring;
-        if has_changed || !node.owner.unreported.reports().is_settled() {
+        let has_more_to_send = node.replication.send(&mut self.scratch);
+        let has_reports_pending = || !node.local.unreported.reports().is_settled();
+        if has_counter_changed || has_reports_pending() {
             self.busy_until = now.saturating_add(BUSY_FOR);
         }
-        let tick = (now < self.busy_until).then(|| now.saturating_add(BUSY_TICK));
-        let times = [has_more.then_some(now), node.owner.store.next_due(), tick];
+        let at_once = (has_more_to_send || has_more_to_restore).then_some(now);
+        let busy_tick = (now < self.busy_until).then(|| now.saturating_add(BUSY_TICK));
+        let times = [at_once, node.local.store.next_due(), busy_tick];
         times.into_iter().flatten().min().unwrap_or(Nanos::MAX)
     }
 
-    fn sweep(&mut self, node: &Node, now: Nanos) {
-        let elapsed = now.saturating_sub(self.last_inspection).min(IDLE_TICK);
-        let shards = usize::try_from(elapsed.ceil_millis() / SWEEP_MS_PER_SHARD).unwrap_or(1);
-        self.last_inspection = now;
+    /// Updates the slack and runs the monitor. Returns whether a link needs another inspection soon.
+    fn inspect_links(&mut self, node: &Node, monitor: &mut Monitor, now: Nanos) -> bool {
+        self.health.handle_delay(now, monitor.typical_round_trip);
+        let slack = self.health.slack(now);
+        node.local.activity.set_slack(slack);
+        monitor.inspect(node, now, slack)
+    }
+
+    /// Updates the state that changes with time alone.
+    fn clean_up(&mut self, node: &Node, now: Nanos) {
         node.follow_wall_clock();
         node.traffic.sample(now);
-        node.state.expire();
-        // Evaluated here too, so that it does not depend on when a caller first asks.
-        node.state.is_caught_up();
-        let (degradation, routes) = (&node.owner.degradation, node.routes.load());
-        let tombstones = degradation.lost.review(now, &routes.view, |member| {
-            let saved = degradation.saved.get();
-            saved.is_some_and(|saved| saved.exchange.has_restored(member))
-        });
-        // Each tombstone withdraws an earlier announcement that a member's counters were lost.
-        if !tombstones.is_empty() {
-            let mut status = node.server.statuses.own();
-            status.losses = tombstones;
-            routes.announce_status(&status);
-        }
-        node.owner.store.sweep(now, shards);
-        let cluster = self.settling.review(node, now);
-        node.owner.store.compact(now, shards, cluster);
+        node.operator_state.expire();
+        // The first `true` is latched. Ask regularly, so that the latch does not depend on when a client first asks.
+        let _is_caught_up = node.operator_state.is_caught_up();
+        retract_losses(node, now);
+        self.sweep_counters(node, now);
+        self.watch_memory(node, now);
+        self.sweep_caches(node, now);
+    }
+
+    /// Removes expired counters from the next few shards, and compacts the others as far as the cluster's state allows.
+    fn sweep_counters(&mut self, node: &Node, now: Nanos) {
+        let elapsed = now.saturating_sub(self.last_inspection).min(IDLE_TICK);
+        let shards = usize::try_from(elapsed.ceil_millis() / SWEEP_MS_PER_SHARD).unwrap_or(1);
+        node.local.store.sweep(now, shards);
+        let cluster_state = self.settling.review(node, now);
+        node.local.store.compact(now, shards, cluster_state);
         node.checker.pipeline.shares.sweep(now, shards);
-        // The statistics lock every shard, so they are read rarely while memory is plentiful.
-        let (store, budget) = (&node.owner.store, node.config.max_memory_bytes);
+    }
+
+    /// The statistics lock every shard, so while memory is plentiful they are read only when the caches are swept.
+    fn watch_memory(&self, node: &Node, now: Nanos) {
+        let (store, budget) = (&node.local.store, node.config.max_memory_bytes);
         if now >= self.next_caches || store.used_bytes() >= budget / 100 * CLEAR_BELOW_PERCENT {
             let stats = store.stats();
-            node.owner.memory.lock().observe(now, &stats);
+            node.local.memory.lock().observe(now, &stats);
         }
+    }
+
+    fn sweep_caches(&mut self, node: &Node, now: Nanos) {
         if now >= self.next_caches {
             self.next_caches = now.saturating_add(CACHES_INTERVAL);
             node.server.callers.sweep(now);
             node.checker.pipeline.shares.sweep_answers(now);
             node.checker.pipeline.cache.denials.sweep(now);
         }
+    }
+}
+
+/// Nodes announce a *loss* when a member disappears with the only copy of some counters. This reviews the known losses,
+/// and tells the peers about those whose member has returned.
+fn retract_losses(node: &Node, now: Nanos) {
+    let (degradation, routes) = (&node.local.degradation, node.routes.load());
+    let retractions = degradation.lost.review(now, &routes.view, |member| {
+        let persistence = degradation.persistence.get();
+        persistence.is_some_and(|it| it.statuses.has_restored(member))
+    });
+    if !retractions.is_empty() {
+        let mut status = node.server.statuses.own();
+        status.losses = retractions;
+        routes.announce_status(&status);
     }
 }
 

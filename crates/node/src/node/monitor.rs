@@ -7,6 +7,8 @@
 //!
 //! An overloaded node reads replies late, and would suspect healthy peers. So it allows them extra time, its *slack*.
 //! Only a peer that was asked something can be overdue; [`pings`] chooses whom to ask.
+//!
+//! An inspection also logs peers whose secret or CA differs, and checks whether the cluster refuses this node.
 
 mod pings;
 
@@ -39,12 +41,12 @@ const UNREACHABLE_AFTER: Nanos = Nanos::from_millis(750);
 const OVERLOADED_SLACK: Nanos = Nanos::from_millis(1_000);
 /// How long a round-trip sample reflects the current load.
 const SAMPLE_LIFETIME: Nanos = Nanos::from_millis(1_500);
-/// How long responses stay marked as degraded after the last inspection that found this node shut out.
+/// How long responses stay marked as degraded after the last inspection that found the cluster refusing this node.
 const SHUT_OUT_FOR: Nanos = Nanos::from_millis(1_500);
 
 #[derive(Debug)]
 pub(super) struct Monitor {
-    /// The median of the recent round trips. It rises when packets queue in this node's sockets, a sign of overload.
+    /// A typical recent round trip. It rises when packets queue in this node's sockets, a sign of overload.
     pub(super) typical_round_trip: Nanos,
     voters: Voters,
     pinger: Pinger,
@@ -107,7 +109,7 @@ impl Monitor {
         // Least recently pinged first. Ties are random, since neighbouring names often share a side of a partition.
         peers.shuffle(&mut self.random);
         peers.sort_by_key(|peer| peer.health.last_ping);
-        self.typical_round_trip = median_round_trip(now, &peers);
+        self.typical_round_trip = typical_round_trip(now, &peers);
         if slack < OVERLOADED_SLACK {
             self.start_detours(socket, now, &peers);
         }
@@ -119,7 +121,7 @@ impl Monitor {
     }
 
     /// Logs peers whose secret or CA differs. Marks responses as degraded while this node is *shut
-    /// out*: the cluster refuses it, so it counts alone the same keys that the cluster counts.
+    /// out*: the cluster refuses it, so it keeps separate counts for keys that the cluster also counts.
     fn check_credentials(&mut self, node: &Node, now: Nanos, view: &View) {
         let distrusted = node.server.statuses.distrusted(view);
         if !distrusted.is_empty() && distrusted != self.distrusted {
@@ -132,7 +134,7 @@ impl Monitor {
         self.distrusted = distrusted;
         if node.control.discovery().is_alone_and_refused {
             let until = now.saturating_add(SHUT_OUT_FOR);
-            node.owner.degradation.set_contested(until);
+            node.local.degradation.set_contested(until);
         }
     }
 
@@ -154,9 +156,9 @@ impl Monitor {
     }
 }
 
-/// The slowest of the faster half of the samples. Zero with fewer than two: one slow peer says
-/// nothing about this node.
-fn median_round_trip(now: Nanos, peers: &[Peer<'_>]) -> Nanos {
+/// The slowest of the faster half of the samples, or zero with fewer than two. This is below the median on purpose,
+/// because a few slow peers say nothing about this node.
+fn typical_round_trip(now: Nanos, peers: &[Peer<'_>]) -> Nanos {
     let since = now.saturating_sub(SAMPLE_LIFETIME);
     let mut samples: Vec<_> = peers
         .iter()

@@ -1,5 +1,5 @@
-//! The node's interface to the cluster-wide *operator state*: overrides (another number for a limit
-//! on some keys), blocks (which refuse matching checks), and the kill and shadow switches.
+//! The node's interface to the cluster-wide *operator state*: overrides (a different limit value
+//! for some keys), blocks (which refuse matching checks), and the kill and shadow switches.
 
 use std::sync::Arc;
 
@@ -21,8 +21,8 @@ impl Node {
         &self,
         specs: Vec<OverrideSpec>,
     ) -> Result<Vec<Arc<Override>>, OverrideError> {
-        let set = self.state.set(specs)?;
-        self.state.commit().await.map(|()| set)
+        let set = self.operator_state.set(specs)?;
+        self.operator_state.commit().await.map(|()| set)
     }
 
     /// Removes an override. Returns when that is [committed](Self::commit_operator_state).
@@ -30,8 +30,8 @@ impl Node {
     /// # Errors
     /// [`OverrideError`].
     pub async fn remove_override(&self, id: OverrideId) -> Result<(), OverrideError> {
-        self.state.remove(id)?;
-        self.state.commit().await
+        self.operator_state.remove(id)?;
+        self.operator_state.commit().await
     }
 
     /// Waits until the changes so far are on this node's disk, if it has persistence. If a peer is reachable, it also
@@ -40,7 +40,7 @@ impl Node {
     /// # Errors
     /// [`OverrideError::NotSaved`].
     pub async fn commit_operator_state(&self) -> Result<(), OverrideError> {
-        self.state.commit().await
+        self.operator_state.commit().await
     }
 
     /// At most `count` overrides in the order of their ids, starting after `after`.
@@ -52,13 +52,13 @@ impl Node {
         after: Option<OverrideId>,
         count: usize,
     ) -> Result<Vec<Arc<Override>>, OverrideError> {
-        self.state.list(after, count)
+        self.operator_state.list(after, count)
     }
 
     /// Why an override does not apply under this node's policies; `None` if it does.
     #[must_use]
     pub fn why_inactive(&self, value: &Override) -> Option<SpecError> {
-        self.state.index().validate(value).err()
+        self.operator_state.index().validate(value).err()
     }
 
     /// The override that sets a limit's number for these attributes. [`Limit::under`] gives the resulting rule.
@@ -68,65 +68,73 @@ impl Node {
         limit: &Limit,
         attributes: &Attributes<'_>,
     ) -> Option<Arc<Override>> {
-        let index = self.state.overrides()?;
-        index.find(limit, attributes, self.state.unix_ms()).cloned()
+        let index = self.operator_state.overrides()?;
+        index
+            .find(limit, attributes, self.operator_state.unix_ms())
+            .cloned()
     }
 
-    /// The block that refuses checks of a policy with these attributes.
+    /// The block that refuses checks of a policy with these attributes. Such checks are not counted.
     #[must_use]
     pub fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<Uncounted> {
-        let (index, policies) = (self.state.overrides()?, self.policies());
+        let (index, policies) = (self.operator_state.overrides()?, self.policies());
         let policy = (policy, policies.policy(policy)?);
-        index.block(policy, attributes, self.state.unix_ms())
+        index.block(policy, attributes, self.operator_state.unix_ms())
     }
 
-    /// The longer form in which an override stores a mask from a report, if one does.
+    /// A *mask* stands for a credential: at most its last four characters, and a hash. Traffic reports shorten the
+    /// hash. Returns the full mask that starts with `mask`, if an override has one.
     #[must_use]
     pub fn full_mask(&self, mask: &str) -> Option<String> {
-        self.state.overrides()?.full_mask(mask).map(str::to_owned)
+        self.operator_state
+            .overrides()?
+            .full_mask(mask)
+            .map(str::to_owned)
     }
 
     /// The attributes that blocks use; `None` if there are no overrides.
     #[must_use]
     pub fn block_attributes(&self) -> Option<Arc<[String]>> {
-        Some(Arc::clone(self.state.overrides()?.block_attributes()))
+        Some(Arc::clone(
+            self.operator_state.overrides()?.block_attributes(),
+        ))
     }
 
     /// The limit under which metrics report blocked checks.
     #[must_use]
     pub fn blocked_limit(&self) -> Arc<Limit> {
-        Arc::clone(self.state.index().blocked_limit())
+        Arc::clone(self.operator_state.index().blocked_limit())
     }
 
     /// Counts this node's overrides, and reports what keeps them from being applied or saved.
     #[must_use]
     pub fn overrides_report(&self) -> OverridesReport {
-        self.state.report()
+        self.operator_state.report()
     }
 
     /// Whether this node has received the cluster's overrides and switches since it started.
     #[must_use]
     pub fn has_operator_state(&self) -> bool {
-        self.state.is_caught_up()
+        self.operator_state.is_caught_up()
     }
 
     /// Sets the cluster-wide kill or shadow switch. The change reaches every node within a second.
     pub fn set_switch(&self, switch: Switch, on: bool) {
-        self.state.set_switch(switch, on);
+        self.operator_state.set_switch(switch, on);
     }
 
     /// Whether a switch is on, as far as this node knows.
     #[must_use]
     pub fn is_switched(&self, switch: Switch) -> bool {
         match switch {
-            Switch::Kill => self.state.switches.is_killed(),
-            Switch::Shadow => self.state.switches.is_shadow(),
+            Switch::Kill => self.operator_state.switches.is_killed(),
+            Switch::Shadow => self.operator_state.switches.is_shadow(),
         }
     }
 
     /// The switches as this node knows them.
     #[must_use]
     pub fn switches(&self) -> Switches {
-        self.state.switches.registers()
+        self.operator_state.switches.registers()
     }
 }

@@ -47,9 +47,12 @@ impl Relay {
     /// Delivers or forwards a packet. Returns `None` if it drops it, as for a non-member or a second relay.
     fn route(&self, relayed: Relayed<'_>, sender: &NodeId) -> Option<()> {
         let routes = self.routes.load();
-        let (source, back) = routes.peers().find(|(member, _)| member.node == *sender)?;
+        let (source, link_to_sender) = routes.peers().find(|(member, _)| member.node == *sender)?;
         match relayed.hop {
-            Hop::From(origin) => self.socket.deliver(origin, relayed, back.tunnel()),
+            Hop::From(origin) => self
+                .socket
+                .deliver(origin, relayed, link_to_sender.tunnel()),
+            // This node's own path to that member is relayed too.
             Hop::To(address) if self.socket.relay_to(address).is_some() => return None,
             Hop::To(address) => {
                 let (_, link) = routes.peers().find(|(member, _)| member.peer == address)?;

@@ -90,11 +90,11 @@ pub struct PeerReport {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Connectivity {
-    /// Whether it cannot reach a majority of the last stable membership.
+    /// Whether it cannot reach a majority of the *voters*: the active members, and those that were lost recently.
     pub minority: bool,
     /// The other members, by id.
     pub peers: Vec<PeerPath>,
-    /// The members of the last stable membership whose absence leaves this node or another member in a minority.
+    /// The voters whose absence leaves this node or another member in a minority.
     pub missing: Vec<NodeId>,
     /// Whether the node is not a member because its seeds refuse it or its id is in use.
     pub is_refused: bool,
@@ -173,7 +173,7 @@ impl Node {
         });
         let own = (self.config.node.clone(), MemberDetails::of(&statuses.own()));
         Connectivity {
-            minority: self.owner.degradation.is_minority(),
+            minority: self.local.degradation.is_minority(),
             peers: peers.collect(),
             missing: self.missing_voters(view).into_iter().collect(),
             is_refused: self.control.discovery().is_refused,
@@ -203,7 +203,7 @@ impl Node {
                 "zones have no effect yet; upgrade {old} to 0.3.0 or later"
             ));
         }
-        let (slots, nodes) = self.owner.degradation.lost.summary();
+        let (slots, nodes) = self.local.degradation.lost.summary();
         if slots > 0 {
             warnings.push(format!(
                 "{slots} slots lost every copy of their counters with {}, so their keys are degraded \
@@ -212,7 +212,7 @@ impl Node {
             ));
         }
         warnings.extend(self.server.statuses.absences.warning(self.now()));
-        warnings.extend(self.owner.memory.lock().warnings(self.now()));
+        warnings.extend(self.local.memory.lock().warnings(self.now()));
         warnings.extend(self.persister.as_ref().and_then(Persister::warning));
         warnings
     }
@@ -246,13 +246,13 @@ impl Node {
                 policies: fingerprints.map(|Fingerprints { policies, .. }| policies),
             }
         });
-        let counters = &self.owner.counters;
+        let counters = &self.local.counters;
         NodeReport {
             placement: placement.fingerprint(),
             policies,
             members: std::iter::once(this).chain(others).collect(),
             peers: routes.links().map(|link| self.peer_report(link)).collect(),
-            replicas: self.owner.replica_report(),
+            replicas: self.local.replica_report(),
             known_denials: self.checker.pipeline.cache.denials.len(),
             store: self.store_stats(),
             local_shares: self.checker.pipeline.shares.keys(),
@@ -267,8 +267,8 @@ impl Node {
     }
 
     fn store_stats(&self) -> StoreStats {
-        let mut stats = self.owner.store.stats();
-        stats.keys = self.owner.store.owned_keys();
+        let mut stats = self.local.store.stats();
+        stats.keys = self.local.store.owned_keys();
         if let Some(persister) = &self.persister {
             let replayed = persister.replay_stats();
             stats.evicted += replayed.evicted;
@@ -285,7 +285,7 @@ impl Node {
             timeouts: link.counters.timeouts.value(),
             openings: link.counters.breaker_openings.value(),
             connects: link.counters.connects.value(),
-            follower: self.owner.replicator.backlog(self.now(), link.peer()),
+            follower: self.local.replicator.backlog(self.now(), link.peer()),
         }
     }
 }

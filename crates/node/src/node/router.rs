@@ -1,5 +1,5 @@
 //! Turns each new view (a snapshot of the membership) into routes: the view plus a link to every other member. It first
-//! records the slots that lost every copy, then lets [`Owner`] start the handoffs, then starts and drops links.
+//! records the slots that lost every copy, then lets [`LocalNode`] start the handoffs, then starts and drops links.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use crate::{
     adjustment_backlog::AdjustmentBacklog,
     clock::Clock as _,
     link::{self, Dialler, Link, LinkContext},
-    owner::Owner,
+    owner::LocalNode,
     routes::{RouteTable, Routes},
     status::StatusBoard,
     view::View,
@@ -25,7 +25,7 @@ use crate::{
 /// Owns the links and publishes the routes.
 #[derive(Debug)]
 pub(super) struct Router {
-    pub(super) owner: Arc<Owner>,
+    pub(super) local: Arc<LocalNode>,
     pub(super) switches: Arc<SwitchBoard>,
     pub(super) statuses: Arc<StatusBoard>,
     pub(super) dialler: Dialler,
@@ -55,13 +55,13 @@ impl Router {
             }
             // Update the status and the owner before any check can use the new routes.
             self.update_status(&view);
-            self.owner.handle_view(&view);
+            self.local.handle_view(&view);
             self.sync_links(&mut running, &view);
             self.routes.publish(Routes::new(
                 view,
                 running.values().map(|running| &running.link),
             ));
-            self.owner.activity.wake();
+            self.local.activity.wake();
             if views.changed().await.is_err() {
                 return;
             }
@@ -70,16 +70,18 @@ impl Router {
 
     /// Records the slots that have lost every copy in the new view, and sends those and any new identity to the peers.
     fn update_status(&self, view: &View) {
-        let (owner, last) = (&*self.owner, self.routes.load());
-        let (now, lost) = (owner.clock.now(), &owner.degradation.lost);
-        let awaited_from = |node: &NodeId| owner.handoff.awaited_from(node);
-        let copied_from = |it: &Identity| owner.handoff.copied_from(&it.node, it.boot);
-        let losses = lost.detect(&last.view, view, &owner.states, awaited_from, copied_from);
+        let (local, last) = (&*self.local, self.routes.load());
+        let (now, lost) = (local.clock.now(), &local.degradation.lost);
+        // A slot of a vanished member is lost if this node awaited or replicated it, and has no complete copy.
+        let awaited_from = |node: &NodeId| local.handoff.awaited_from(node);
+        let copied_from = |it: &Identity| local.handoff.copied_from(&it.node, it.boot);
+        let losses = lost.detect(&last.view, view, &local.states, awaited_from, copied_from);
         for loss in &losses {
             warn!(node_id = %loss.node, slots = loss.slots.len(), "slots have lost every copy: their keys are degraded");
         }
         lost.merge(now, losses.clone(), view);
-        if self.statuses.handle_view(view) || !losses.is_empty() {
+        let has_new_identity = self.statuses.handle_view(view);
+        if has_new_identity || !losses.is_empty() {
             let mut status = self.statuses.own();
             status.losses = losses;
             last.announce_status(&status);
@@ -111,11 +113,11 @@ impl Router {
             member.boot,
             self.next_link,
             LinkContext {
-                clock: self.owner.clock.clone(),
+                clock: self.local.clock.clone(),
                 adjustments: Arc::clone(&self.adjustments),
                 switches: Arc::clone(&self.switches),
                 statuses: Arc::clone(&self.statuses),
-                activity: Arc::clone(&self.owner.activity),
+                activity: Arc::clone(&self.local.activity),
             },
         ));
         let mut dialler = self.dialler.clone();

@@ -1,11 +1,19 @@
-//! Decides when the store may assume that no other node decides its keys, and so reduce each counter to one series.
+//! Tells the store whether another node may still be writing the counters that this node owns.
 //!
-//! A planned handoff proves that for its own slots. This module covers a start, a failover and a healed partition. The
-//! cluster is *settled* once no node is [absent](crate::absences), no slot is moving, all saved counters are restored,
-//! and the membership has not changed for [`STABLE_AFTER`].
+//! A counter is the sum of *series*, one for each node that has charged it. If node A fails and B takes over, B counts
+//! in a second series, because A may still be running. That costs memory. Once A is known to have stopped writing, B
+//! may *continue* A's series: add its own counts to it and keep only that one. Doing so too early loses counts.
 //!
-//! Only one side of a partition may continue series. The side without the majority is *cut off*, and stays so after it
-//! has become a cluster of its own.
+//! A planned handoff proves that the old owner has stopped. After a start, a failover or a partition, the store relies
+//! on the [`ClusterState`] that this module chooses. The first row that applies wins:
+//!
+//! | State | Condition | Series are continued |
+//! | --- | --- | --- |
+//! | `Mixed` | A member's release is too old to stop writing after a handoff | never |
+//! | `CutOff` | This node is in a minority, or the majority is [absent](crate::absences) | never |
+//! | `Unsettled` | A node is absent, or [`is_in_transition`] | after a handoff, or if memory is short |
+//! | `Alone` | There is no other member | in all its slots |
+//! | `Settled` | Nothing has changed for [`STABLE_AFTER`]; until then, `Unsettled` | in all its slots |
 
 use std::sync::Arc;
 
@@ -13,11 +21,12 @@ use tollgate_limit::{ClusterState, Nanos};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::EXCLUSIVE_VERSION};
 
 use super::Node;
-use crate::{absences::Absent, view::View};
+use crate::{absences::Absent, owner::LocalNode, view::View};
 
 /// Time for a member that has returned to offer its counts.
 const STABLE_AFTER: Nanos = Nanos::from_millis(3_000);
-/// A minority that lasts this long is about to become a cluster of its own, which it does after five minutes.
+/// After five minutes a minority becomes a cluster of its own. Only one side of a partition may continue series, so
+/// shortly before that, it marks the absent nodes as the majority. That keeps it `CutOff` until their absence ends.
 const LASTING_MINORITY: Nanos = Nanos::from_millis(240_000);
 
 #[derive(Debug, Default)]
@@ -30,33 +39,27 @@ pub(super) struct Settling {
 }
 
 impl Settling {
-    /// Lets a single node continue its series from the moment that it has restored them.
+    /// Lets a single node become `Alone` as soon as it has restored its counters, ahead of the next periodic review.
     pub(super) fn review_if_alone(&mut self, node: &Node, now: Nanos) {
         if self.state == ClusterState::Unsettled && node.view().members.is_empty() {
             self.review(node, now);
         }
     }
 
-    /// Updates the store's view of the cluster, and returns it.
+    /// Determines the cluster's state, passes it to the store and returns it.
     pub(super) fn review(&mut self, node: &Node, now: Nanos) -> ClusterState {
-        let (view, owner) = (node.view(), &node.owner);
+        let (view, local) = (node.view(), &node.local);
         self.record_absences(node, now, &view);
         let (absences, is_minority) = (
             &node.server.statuses.absences,
-            owner.degradation.is_minority(),
+            local.degradation.is_minority(),
         );
         self.minority_since = is_minority.then(|| self.minority_since.unwrap_or(now));
         let absent = absences.review(now, &view);
         if now.saturating_sub(self.minority_since.unwrap_or(now)) >= LASTING_MINORITY {
-            absences.set_in_majority(now);
+            absences.mark_absent_as_majority(now);
         }
-        let mut members = view.members.iter().chain([&view.identity]);
-        let is_changing = absent != Absent::Nobody
-            || members.any(|it| it.phase != Phase::Active)
-            || is_minority
-            || owner.degradation.is_restoring()
-            || !owner.handoff.is_warm_for(&view)
-            || owner.handoff.moving() != (0, 0);
+        let is_changing = absent != Absent::None || is_minority || is_in_transition(local, &view);
         if is_changing {
             self.changed_at = now;
         }
@@ -74,9 +77,9 @@ impl Settling {
             ClusterState::Unsettled
         };
         if std::mem::replace(&mut self.state, state) != state {
-            owner.store.set_cluster_state(now, state);
+            local.store.set_cluster_state(now, state);
         }
-        absences.record_conflicts(now, owner.store.take_conflicts());
+        absences.record_conflicts(now, local.store.take_conflicts());
         state
     }
 
@@ -91,7 +94,9 @@ impl Settling {
             return;
         };
         self.changed_at = now;
-        if node.owner.store.take_forced_continuation() {
+        // A store that is short of memory continues series without waiting. That matters only if an absent node
+        // returns, which changes the view, so it is enough to ask here.
+        if node.local.store.take_forced_continuation() {
             absences.set_presumed_stopped();
         }
         let gone = last
@@ -106,4 +111,13 @@ impl Settling {
         });
         absences.record(now, lost);
     }
+}
+
+/// Whether a member is joining or leaving, or counters are still on their way from a disk or between nodes.
+fn is_in_transition(local: &LocalNode, view: &View) -> bool {
+    let mut members = view.members.iter().chain([&view.identity]);
+    members.any(|it| it.phase != Phase::Active)
+        || local.degradation.is_restoring()
+        || !local.handoff.has_copied_slots_for(view)
+        || local.handoff.has_moving_slots()
 }

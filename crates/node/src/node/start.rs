@@ -29,10 +29,10 @@ use crate::{
     gossip::{Control, ControlError, ControlStart, first_identity},
     link::Dialler,
     operator_state::{self, OperatorState},
-    owner::Owner,
+    owner::LocalNode,
     peer_server::{Callers, PeerServer, serve_peer},
     persistence::{Persistence, Persister},
-    replication::Pump,
+    replication::ReplicationDriver,
     routes::RouteTable,
     status::StatusBoard,
     telemetry::{spans::Spans, traffic::Traffic},
@@ -172,12 +172,12 @@ impl Node {
         node.server.statuses.set_credentials(&credentials);
         if let Some(mut persistence) = persistence {
             if let Some(saved) = persistence.operator_state.take() {
-                node.state
+                node.operator_state
                     .restore(saved, *host)
                     .map_err(ControlError::from)?;
             }
             let persister =
-                Persister::start(persistence, &node.owner, *host).map_err(ControlError::from)?;
+                Persister::start(persistence, &node.local, *host).map_err(ControlError::from)?;
             persister.turn(node.now(), &node.view());
             node.persister = Some(persister);
         }
@@ -199,17 +199,17 @@ impl Node {
         let clock = surroundings.clock.clone();
         let store = store_config(&config, &clock, boot);
         let activity = Arc::clone(&network.transport.activity);
-        let owner = Arc::new(Owner::new(&config, boot, &clock, &store, activity));
+        let local = Arc::new(LocalNode::new(&config, boot, &clock, &store, activity));
         // A node without seeds is already active, and must decide its first check.
-        owner.handle_view(&control.view());
+        local.handle_view(&control.view());
         let shares = Arc::new(LocalShares::new(store));
         let spans = Spans::new(surroundings.spans.clone(), clock.clone(), boot.0);
-        let statuses = status_board(&control, options, &owner);
-        let state = operator_state(&config, &policies, &owner, &routes, &statuses)?;
+        let statuses = status_board(&control, options, &local);
+        let state = operator_state(&config, &policies, &local, &routes, &statuses)?;
         let server = Arc::new(PeerServer {
             statuses,
             introductions: control.introductions(),
-            owner: Arc::clone(&owner),
+            local: Arc::clone(&local),
             cluster: config.cluster.clone(),
             cluster_fingerprint: cluster_fingerprint(&config.cluster, &config.hash_key),
             policies_fingerprint: AtomicU64::new(policies.fingerprint()),
@@ -223,15 +223,15 @@ impl Node {
         });
         let adjuster = Arc::new(Adjuster {
             backlog: Arc::default(),
-            owner: Arc::clone(&owner),
+            local: Arc::clone(&local),
             routes: Arc::clone(&routes),
             control: control.clone(),
         });
-        let pump = pump(&server, &shares, &control);
+        let replication = replication(&server, &shares, &control);
         let checker = checker(&config, policies, &server, &adjuster, shares);
         Ok(Self {
             actions: Arc::new(Actions::new(&config, &checker, &adjuster)?),
-            direct: Arc::new(DirectCounters::new(&config, &checker, &adjuster)?),
+            direct_counters: Arc::new(DirectCounters::new(&config, &checker, &adjuster)?),
             transport: network.transport,
             clients: Mutex::new(network.clients),
             traffic: Arc::clone(&server.traffic),
@@ -241,12 +241,12 @@ impl Node {
             clock,
             control,
             routes,
-            owner,
+            local,
             checker,
             server,
-            state,
+            operator_state: state,
             adjuster,
-            pump,
+            replication,
             persister: None,
         })
     }
@@ -268,7 +268,7 @@ fn checker(
     shares: Arc<LocalShares>,
 ) -> Arc<Checker> {
     let forwarder = Forwarder {
-        owner: Arc::clone(&server.owner),
+        local: Arc::clone(&server.local),
         routes: Arc::clone(&server.routes),
         control: adjuster.control.clone(),
         timeouts: config.timeouts,
@@ -284,9 +284,13 @@ fn checker(
     ))
 }
 
-fn pump(server: &PeerServer, shares: &Arc<LocalShares>, control: &Control) -> Arc<Pump> {
-    Arc::new(Pump {
-        owner: Arc::clone(&server.owner),
+fn replication(
+    server: &PeerServer,
+    shares: &Arc<LocalShares>,
+    control: &Control,
+) -> Arc<ReplicationDriver> {
+    Arc::new(ReplicationDriver {
+        local: Arc::clone(&server.local),
         shares: Arc::clone(shares),
         statuses: Arc::clone(&server.statuses),
         routes: Arc::clone(&server.routes),
@@ -294,23 +298,23 @@ fn pump(server: &PeerServer, shares: &Arc<LocalShares>, control: &Control) -> Ar
     })
 }
 
-fn status_board(control: &Control, options: &NodeOptions, owner: &Owner) -> Arc<StatusBoard> {
+fn status_board(control: &Control, options: &NodeOptions, local: &LocalNode) -> Arc<StatusBoard> {
     let identity = control.view().identity.clone();
-    let lost = Arc::clone(&owner.degradation.lost);
+    let lost = Arc::clone(&local.degradation.lost);
     Arc::new(StatusBoard::new(identity, options.zone.as_ref(), lost))
 }
 
 fn operator_state(
     config: &NodeConfig,
     policies: &Arc<Policies>,
-    owner: &Owner,
+    local: &LocalNode,
     routes: &Arc<RouteTable>,
     statuses: &Arc<StatusBoard>,
 ) -> Result<Arc<OperatorState>, SpecError> {
     let context = operator_state::Context {
         node: config.node.clone(),
-        boot: owner.boot,
-        clock: owner.clock.clone(),
+        boot: local.boot,
+        clock: local.clock.clone(),
         routes: Arc::clone(routes),
         statuses: Arc::clone(statuses),
     };
@@ -331,17 +335,18 @@ fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreC
 /// Spawns the data plane's tasks. Each holds the node weakly or ends with its input, so dropping the node stops them.
 fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection>) {
     let dialler = Dialler {
-        replica: node.owner.clone(),
+        replica: node.local.clone(),
         transport: Arc::clone(&node.transport),
-        pacer: Arc::new(Pacer::new(Arc::clone(&node.owner.activity))),
+        pacer: Arc::new(Pacer::new(Arc::clone(&node.local.activity))),
         hello: node.hello(),
         seed,
         drain_timeout: node.config.timeouts.check_deadline,
     };
-    let pulls = OperatorState::run_pulls(Arc::downgrade(&node.state), dialler.hello.clone());
+    let pulls =
+        OperatorState::run_pulls(Arc::downgrade(&node.operator_state), dialler.hello.clone());
     node.transport.workers.spawn(pulls);
     let router = Router {
-        owner: Arc::clone(&node.owner),
+        local: Arc::clone(&node.local),
         switches: Arc::clone(&node.checker.switches),
         statuses: Arc::clone(&node.server.statuses),
         dialler,
@@ -359,7 +364,9 @@ fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection
         .spawn(accept_peers(Arc::clone(&node.server), relay, peers));
     tokio::spawn(Adjuster::run(Arc::downgrade(&node.adjuster)));
     tokio::spawn(maintenance::run(Arc::downgrade(node), seed));
-    tokio::spawn(Pump::run_handoff_timer(Arc::downgrade(&node.pump)));
+    tokio::spawn(ReplicationDriver::run_handoff_timer(Arc::downgrade(
+        &node.replication,
+    )));
 }
 
 async fn accept_peers(

@@ -2,7 +2,8 @@
 //! keys. A node in a minority therefore marks its responses as degraded.
 //!
 //! The *voters* are the active members, plus those lost recently. This node is in a minority if
-//! [`Quorum`] finds that it reaches no majority of them, or if it joined members that report one.
+//! [`Quorum`] finds that it reaches no majority of them, or if it joined members that report being in a minority.
+//! A voter that a node cannot reach is *absent*. A node in a minority announces its absent voters as *missing*.
 //!
 //! A lost voter stops counting after a timeout, or when an operator calls [`Node::forget_member`].
 //! It may go sooner if it is *delisted*: DNS no longer lists it, or another member has its address.
@@ -82,21 +83,26 @@ impl Voters {
             self.addresses
                 .retain(|id, _| view.member_or_self(id).is_some() || absent.contains(id));
         }
-        // `Some` in a minority: the whole cluster's size, by which `LocalFair` divides a limit.
-        let voters = match self.quorum.is_minority() {
+        // In a minority, a fallback may divide its limit by the size of the whole cluster.
+        let cluster_size_if_minority = match self.quorum.is_minority() {
             true => Some(self.quorum.voters()),
             false => self
                 .inherited_missing_voters(node, view)
                 .map(|it| it + self.quorum.voters()),
         };
-        match (node.owner.degradation.is_minority(), voters.is_some()) {
+        match (
+            node.local.degradation.is_minority(),
+            cluster_size_if_minority.is_some(),
+        ) {
             // A leaving node outlives its connections by a moment.
             _ if view.phase() == Phase::Leaving => {}
             (false, true) => warn!("lost the majority of the cluster: responses are degraded"),
             (true, false) => info!("regained the majority of the cluster"),
             (false, false) | (true, true) => {}
         }
-        node.owner.degradation.set_minority_of(voters.unwrap_or(0));
+        node.local
+            .degradation
+            .set_cluster_size_if_minority(cluster_size_if_minority.unwrap_or(0));
         let missing = self.quorum.is_minority().then_some(absent);
         if statuses.set_unreachable_voters(missing.unwrap_or_default()) {
             routes.announce_status(&statuses.own());
@@ -120,7 +126,8 @@ impl Voters {
             .filter(|it| self.prior_members.contains(&it.boot));
         let missed = prior_members.filter_map(|member| {
             node.server.statuses.read(member, |status| {
-                // If this node sees one of those voters as a member, it ignores the report.
+                // If this node sees one of those voters as a member, it is not cut off from them, so the report does
+                // not apply to it.
                 let are_unknown = status
                     .missing
                     .iter()
@@ -155,7 +162,7 @@ impl Node {
         status.forgotten.push(id.clone());
         routes.announce_status(&status);
         self.server.statuses.forget(status.forgotten);
-        self.owner.activity.wake();
+        self.local.activity.wake();
         Ok(())
     }
 

@@ -1,6 +1,9 @@
 //! Drives the handoff state machine, [`Handoff`]: feeds it events and executes its actions. A *handoff* moves a slot to
 //! its new owner: the old one stops deciding and sends its last changes, the *final delta*.
 //!
+//! The old owner may prompt a handoff with `Offer`. The new owner sends `Take`, the old owner responds with the final
+//! delta (`Give`), and the new owner confirms with `Acked`. The messages other than `Give` are called *orders*.
+//!
 //! An event and all of its actions run under one lock, so actions take effect in the order in which
 //! the machine emits them. In particular, a slot never opens before its final delta has been merged.
 //! That lock is never held across an `await`.
@@ -28,9 +31,10 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct HandoffDriver {
     state: Mutex<State>,
     replicator: Arc<Replicator>,
+    /// The counts that this node has made for other owners. A leaving node must deliver them first.
     unreported: Arc<Unreported>,
-    /// Makes the callers of [`throttle`](Self::throttle) take turns. It protects no data.
-    throttle: tokio::sync::Mutex<()>,
+    /// Makes the callers of [`wait_for_turn`](Self::wait_for_turn) take turns. It protects no data.
+    turn: tokio::sync::Mutex<()>,
     changed: Notify,
     timer: Notify,
 }
@@ -55,7 +59,7 @@ impl HandoffDriver {
             }),
             replicator: Arc::clone(replicator),
             unreported: Arc::clone(unreported),
-            throttle: tokio::sync::Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             timer: Notify::new(),
         }
@@ -93,15 +97,15 @@ impl HandoffDriver {
             HandoffAction::Close(slots) => store.close(&slots),
             HandoffAction::Forget(slots) => {
                 let forgotten = replicator.forget(store, now, &slots);
-                self.unreported.handle_forgotten(&slots);
+                self.unreported.handle_replicas_dropped(&slots);
                 debug!(slots = slots.len(), forgotten, "dropped unused replicas");
             }
             HandoffAction::Subscribe(peer, slots) => {
-                replicator.order(&peer, Order::Subscribe(slots));
+                replicator.send_order(&peer, Order::Subscribe(slots));
             }
-            HandoffAction::Take(peer, slots) => replicator.order(&peer, Order::Take(slots)),
-            HandoffAction::Acked(peer, slots) => replicator.order(&peer, Order::Acked(slots)),
-            HandoffAction::Offer(peer, slots) => replicator.order(&peer, Order::Offer(slots)),
+            HandoffAction::Take(peer, slots) => replicator.send_order(&peer, Order::Take(slots)),
+            HandoffAction::Acked(peer, slots) => replicator.send_order(&peer, Order::Acked(slots)),
+            HandoffAction::Offer(peer, slots) => replicator.send_order(&peer, Order::Offer(slots)),
             HandoffAction::Give(peer, slots) => replicator.send_final(store, now, &peer, &slots),
         }
     }
@@ -120,8 +124,8 @@ impl HandoffDriver {
 
     /// Lets one peer's handoff messages through per turn of the event loop, so that packets, probes
     /// and checks are served first however many peers send them.
-    pub(crate) async fn throttle(&self) {
-        let _queue = self.throttle.lock().await;
+    pub(crate) async fn wait_for_turn(&self) {
+        let _queue = self.turn.lock().await;
         tokio::task::yield_now().await;
     }
 
@@ -130,11 +134,14 @@ impl HandoffDriver {
         self.changed.notified()
     }
 
-    /// Sets the backoff for resending handoff requests to peers, and returns when the next timed work is due.
-    pub(crate) fn poll_timeout(&self, backoff: Nanos) -> Option<Nanos> {
-        let machine = &mut self.state.lock().machine;
-        machine.set_backoff(backoff);
-        machine.poll_timeout()
+    /// Sets the extra delay before a handoff request is repeated.
+    pub(crate) fn set_backoff(&self, backoff: Nanos) {
+        self.state.lock().machine.set_backoff(backoff);
+    }
+
+    /// When the state machine's next timed work is due.
+    pub(crate) fn poll_timeout(&self) -> Option<Nanos> {
+        self.state.lock().machine.poll_timeout()
     }
 
     /// Makes the handoff timer check its conditions again.
@@ -162,17 +169,21 @@ impl HandoffDriver {
     }
 
     /// The numbers of incoming and outgoing slots.
-    pub(crate) fn moving(&self) -> (usize, usize) {
+    pub(super) fn moving_slots(&self) -> (usize, usize) {
         self.state.lock().machine.moving()
     }
 
+    pub(crate) fn has_moving_slots(&self) -> bool {
+        self.moving_slots() != (0, 0)
+    }
+
     /// Whether a joining node has replicated all the slots that it will own.
-    pub(super) fn is_warm(&self) -> bool {
+    pub(super) fn has_copied_slots(&self) -> bool {
         self.state.lock().machine.is_warm()
     }
 
-    /// As [`is_warm`](Self::is_warm), but false unless the state machine has exactly this view.
-    pub(crate) fn is_warm_for(&self, view: &View) -> bool {
+    /// As [`has_copied_slots`](Self::has_copied_slots), but false unless the state machine has exactly this view.
+    pub(crate) fn has_copied_slots_for(&self, view: &View) -> bool {
         let state = self.state.lock();
         state.view == ViewStamp::of(view) && state.machine.is_warm()
     }

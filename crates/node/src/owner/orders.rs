@@ -1,6 +1,9 @@
-//! The outgoing queue of *orders* to one *source*, a peer from which this node replicates slots. `Subscribe` replaces
-//! the set of slots to replicate. `Take`, `Offer` and `Acked` request, propose and confirm a handoff of slots, and
-//! `Report` carries counts made during failover or fallback.
+//! The outgoing queue of *orders* to one *source*, a peer from which this node replicates *slots* (groups of keys).
+//!
+//! - `Subscribe` replaces the set of slots to replicate.
+//! - `Take` asks the source to hand slots off to this node, their new owner. `Acked` confirms that they have arrived.
+//! - `Offer` asks the source to take slots from this node.
+//! - `Report` carries counts that this node made for the source's keys during failover or fallback.
 //!
 //! If the queue overflows, the stream is reopened and the orders still needed are repeated.
 
@@ -64,7 +67,8 @@ impl OrderQueue {
         state.series += series_in(&order);
         let has_room = state.orders.len() < MAX_ORDERS;
         match (state.orders.back_mut(), order) {
-            // Merge only if no slot is added: the source recopies a re-added slot only if it saw the removal.
+            // Merge only if no slot is added. In the sequence {1, 2}, {1}, {1, 2}, the source must see the removal of
+            // slot 2, or it would not copy that slot again.
             (Some(Order::Subscribe(last)), Order::Subscribe(slots))
                 if slots.without(last).is_empty() =>
             {
@@ -91,13 +95,13 @@ impl OrderQueue {
         while self.state.lock().orders.is_empty() {
             self.ready.notified().await;
         }
-        let urgent = async {
+        let has_other_order = async {
             while self.state.lock().only_unsubscribes() {
                 self.ready.notified().await;
             }
         };
         let linger = Duration::from_millis(LINGER_MS + jitter % LINGER_JITTER_MS);
-        drop(timeout(linger, urgent).await);
+        drop(timeout(linger, has_other_order).await);
         let mut state = self.state.lock();
         state.pop().filter(|_| !state.has_overflowed)
     }

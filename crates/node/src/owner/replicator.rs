@@ -3,6 +3,7 @@
 //! A *follower* is a peer that replicates slots from this node. A *source* is a peer from which this node replicates
 //! slots; this node's *orders* to it (subscriptions, handoff requests, reports) are queued here too. A *series* is one
 //! writer's part of a counter. A *final delta* has a slot's last changes, and hands the slot to its new owner.
+//! A slot is *open* in the store while this node decides its checks.
 //!
 //! Invariant: a slot's final delta is queued after all of its earlier updates. The `followers` lock is held from when a
 //! change is read from the store or merged into it until it is queued, and throughout [`Replicator::send_final`].
@@ -18,7 +19,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tollgate_cluster::{Source, TakenIn, take_in};
+use tollgate_cluster::{Source as SendQueue, TakenIn, take_in};
 use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, Series, SlotId, SlotSet, Store};
 use tollgate_wire::{
     identity::BootId,
@@ -39,23 +40,23 @@ pub(crate) struct Replicator {
     sources: Mutex<BTreeMap<NodeId, Arc<OrderQueue>>>,
     /// Set before the node starts, if it has persistence.
     pub(crate) persistence: OnceLock<Arc<PersistenceState>>,
-    pub(crate) counters: ReplicationCounters,
+    pub(crate) totals: ReplicationTotals,
 }
 
-/// The totals in a [`ReplicaReport`](crate::ReplicaReport).
+/// The metrics of replication. [`ReplicaReport`](crate::ReplicaReport) describes each field.
 #[derive(Debug, Default)]
-pub(crate) struct ReplicationCounters {
+pub(crate) struct ReplicationTotals {
     pub(crate) sent: AtomicU64,
     pub(crate) handed_over_slots: AtomicU64,
-    pub(crate) merged: AtomicU64,
+    pub(crate) taken_in: AtomicU64,
     pub(crate) reconciled: AtomicU64,
-    pub(crate) refused: AtomicU64,
+    pub(crate) lost: AtomicU64,
 }
 
 /// The sending side of one follower's stream.
 #[derive(Debug, Default)]
 pub(crate) struct Follower {
-    pub(crate) queue: Mutex<Source>,
+    pub(crate) queue: Mutex<SendQueue>,
     /// Wakes the task that writes the stream.
     pub(crate) ready: Notify,
 }
@@ -100,16 +101,18 @@ impl Replicator {
             return;
         };
         let followers = self.followers.lock();
-        // Nothing needs to hear of these counters, as the old log keeps them until a snapshot replaces it.
+        // Fast path: move counters without publishing them. There is no follower to tell, and the old log on disk keeps
+        // them until a snapshot replaces it. The counters that remain are merged below.
         if followers.0.is_empty() && !staging.is_forgotten_in_log(slots) {
             let moved = staging.move_to(store, slots) as u64;
-            self.counters.merged.fetch_add(moved, Ordering::Relaxed);
+            self.totals.taken_in.fetch_add(moved, Ordering::Relaxed);
         }
         let mut series = Vec::new();
         staging.export(now, slots, &mut series);
         self.retain_new(store, now, &mut series);
         // The store itself queues the changes of open slots.
-        if !series.is_empty() && store.opened(slots).len() < slots.len() {
+        let has_closed_slots = || store.opened(slots).len() < slots.len();
+        if !series.is_empty() && has_closed_slots() {
             self.publish(&followers, now, &series);
         }
     }
@@ -119,12 +122,12 @@ impl Replicator {
         series.retain(|one| {
             let TakenIn { taken, refused, .. } = take_in(store, now, std::slice::from_ref(one));
             if refused > 0 {
-                self.counters.refused.fetch_add(1, Ordering::Relaxed);
+                self.totals.lost.fetch_add(1, Ordering::Relaxed);
             }
             taken > 0
         });
         let merged = series.len() as u64;
-        self.counters.merged.fetch_add(merged, Ordering::Relaxed);
+        self.totals.taken_in.fetch_add(merged, Ordering::Relaxed);
     }
 
     fn publish(&self, followers: &Followers, now: Nanos, series: &[Series]) {
@@ -211,14 +214,14 @@ impl Replicator {
 
     /// Queues an order. Without a stream it is dropped: the handoff state machine repeats its orders
     /// when the source connects.
-    pub(super) fn order(&self, source: &NodeId, order: Order) {
+    pub(super) fn send_order(&self, source: &NodeId, order: Order) {
         match self.sources.lock().get(source) {
             Some(orders) => orders.push(order),
             None => debug!(%source, "dropped an order: no replication stream"),
         }
     }
 
-    pub(crate) fn orders_to(&self, source: &NodeId) -> Option<Arc<OrderQueue>> {
+    pub(crate) fn order_queue(&self, source: &NodeId) -> Option<Arc<OrderQueue>> {
         self.sources.lock().get(source).cloned()
     }
 

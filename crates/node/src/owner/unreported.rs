@@ -1,24 +1,15 @@
 //! Tracks the *slots* (partitions of the keys) in which this node has counts that the slot's owner has not seen.
 //!
-//! When an owner does not respond, this node charges its replica of the slot, or a *share* (a local fallback counter).
-//! The owner needs those counts later. [`Reports`] chooses when and to whom this node reports the `due` slots.
+//! When an owner does not respond, the node with the slot's replica charges that replica. If that node does not respond
+//! either, the node that received the check charges a *share*: a local counter with all or part of the limit. The owner
+//! needs these counts later. A slot is *due* from when they may be reported until the owner acknowledges them.
+//! [`Reports`] schedules the reports of due slots, and holds them back while the owner is known to be unresponsive.
 //!
-//! A replica charge is `due` at once. A report resets a share, which must keep counting while the
-//! owner is unresponsive. So a share charge waits one or two *periods*, in which this node can
-//! detect an unresponsive owner. [`Unreported::advance_period`] ends a period, about once a second.
-//! A slot's states can overlap:
-//!
-//! | State | Entered when | Left when |
-//! | --- | --- | --- |
-//! | `recent` | a fallback share is charged | the period ends: it becomes `aged` |
-//! | `aged` | the period of the charge ends | the next period ends: it becomes `due` |
-//! | `minority` | a share is charged for lack of a majority | the majority returns: it becomes `due` |
-//! | `due` | the replica is charged, or as above | the owner acknowledges a report, or this node is the owner |
-//! | `urgent` | a replica charge is rolled back | the next report, which skips the usual interval |
-//! | `pinned` | a period ends while the slot is `due` | a period ends while it is not |
-//! | `replica_charged` | the replica is charged | the replica is dropped |
-//!
-//! Dropping a replica would lose its unreported counts, so the handoff state machine keeps those of `pinned` slots.
+//! - A charge on a replica is due at once.
+//! - A charge on a share is due after one to two *periods* of about a second. A report resets the share, so it must not
+//!   be sent while the share still enforces the limit. Say that an owner crashes and the first check falls back at
+//!   0.3 s. One timeout does not mark the owner as unresponsive, but the further ones until 2 s do.
+//! - A share that was charged because this node is in a minority of the cluster is due when the majority returns.
 //!
 //! Invariant: a slot is recorded before the response to its first charge is sent, and stays recorded
 //! until the owner has acknowledged the charge or this node has become the owner.
@@ -33,25 +24,28 @@ use tollgate_limit::{SlotId, SlotSet};
 pub(crate) struct Unreported {
     /// Locked by checks, so it is only held briefly.
     slots: Mutex<Slots>,
-    /// Held while a report is built. Checks never lock it: they mark its lock-free inputs `due` and
-    /// `urgent`. [`Reports`] calls due slots `marked` or `owed`, and urgent ones `hurried`.
+    /// Locked while a report is built. Checks never lock it: they set its lock-free inputs `due` and `urgent`.
     reports: Mutex<Reports>,
     due: Arc<OwedSlots>,
+    /// Due slots whose next report skips the usual interval between reports.
     urgent: Arc<OwedSlots>,
 }
 
 #[derive(Debug, Default)]
 struct Slots {
-    recent: SlotSet,
-    aged: SlotSet,
-    minority: SlotSet,
-    pinned: SlotSet,
+    // Slots with shares that are not due yet, by when they were charged.
+    this_period: SlotSet,
+    last_period: SlotSet,
+    in_minority: SlotSet,
+    /// The slots whose replica this node has charged, until that replica is dropped.
     replica_charged: SlotSet,
+    /// The last result of [`Unreported::poll_pinned`].
+    pinned: SlotSet,
 }
 
 impl Slots {
     const fn has_waiting_shares(&self) -> bool {
-        !(self.recent.is_empty() && self.aged.is_empty())
+        !(self.this_period.is_empty() && self.last_period.is_empty())
     }
 }
 
@@ -66,7 +60,7 @@ impl Unreported {
         }
     }
 
-    /// Records that this node has charged these slots, or is about to, without holding them.
+    /// Records that this node has charged its replica of these slots, or is about to.
     pub(crate) fn record_replica_charges(&self, charged: impl IntoIterator<Item = SlotId>) {
         let mut slots = self.slots.lock();
         for slot in charged {
@@ -86,40 +80,40 @@ impl Unreported {
         self.slots.lock().replica_charged.contains(slot)
     }
 
-    pub(super) fn handle_forgotten(&self, forgotten: &SlotSet) {
-        self.slots.lock().replica_charged.subtract(forgotten);
+    pub(super) fn handle_replicas_dropped(&self, dropped: &SlotSet) {
+        self.slots.lock().replica_charged.subtract(dropped);
     }
 
     pub(crate) fn record_share(&self, slot: SlotId) {
-        self.slots.lock().recent.insert(slot);
+        self.slots.lock().this_period.insert(slot);
     }
 
     /// Records the charge of a share that must keep counting while this node is in a minority.
     pub(crate) fn record_minority_share(&self, slot: SlotId) {
-        self.slots.lock().minority.insert(slot);
+        self.slots.lock().in_minority.insert(slot);
     }
 
-    /// Removes the `minority` slots from a set, since reporting their shares would reset them.
+    /// Removes the slots with minority shares from a set, since reporting those shares would reset them.
     pub(crate) fn without_minority_shares(&self, mut slots: SlotSet) -> SlotSet {
-        slots.subtract(&self.slots.lock().minority);
+        slots.subtract(&self.slots.lock().in_minority);
         slots
     }
 
-    /// Makes the `minority` slots `due`.
+    /// Makes the slots with minority shares due.
     pub(crate) fn release_minority_shares(&self) {
         let mut slots = self.slots.lock();
-        if !slots.minority.is_empty() {
-            self.due.mark_all(&std::mem::take(&mut slots.minority));
+        if !slots.in_minority.is_empty() {
+            self.due.mark_all(&std::mem::take(&mut slots.in_minority));
         }
     }
 
-    /// Makes `aged` slots `due`, and `recent` slots `aged`.
+    /// Ends a period, which makes the shares of the period before it due.
     pub(crate) fn advance_period(&self) {
         let mut slots = self.slots.lock();
         if slots.has_waiting_shares() {
-            // Marked under the lock, so that a reader finds each slot in at least one state.
-            self.due.mark_all(&slots.aged);
-            slots.aged = std::mem::take(&mut slots.recent);
+            // Marked under the lock, so that a reader finds each slot in at least one set.
+            self.due.mark_all(&slots.last_period);
+            slots.last_period = std::mem::take(&mut slots.this_period);
         }
     }
 
@@ -127,7 +121,7 @@ impl Unreported {
         self.due.mark_all(slots);
     }
 
-    /// Makes every slot with unreported counts `due` and lifts the interval between reports, as this node is leaving.
+    /// Makes every slot with unreported counts due and lifts the interval between reports, as this node is leaving.
     pub(crate) fn flush(&self) {
         self.release_minority_shares();
         self.advance_period();
@@ -135,7 +129,8 @@ impl Unreported {
         self.reports().rest_no_more();
     }
 
-    /// Sets `pinned` to the `due` slots. Returns the new set if it has changed.
+    /// Returns the due slots if they have changed since the last call. The caller *pins* their replicas, that is, keeps
+    /// them from being dropped with their unreported counts.
     pub(crate) fn poll_pinned(&self) -> Option<SlotSet> {
         let due = self.reports().owed_slots();
         let mut slots = self.slots.lock();
@@ -145,24 +140,24 @@ impl Unreported {
         })
     }
 
-    /// Locks the schedule of reports, which has the `due` slots.
+    /// Locks the schedule of reports, which has the due slots.
     pub(crate) fn reports(&self) -> MutexGuard<'_, Reports> {
         self.reports.lock()
     }
 
-    /// Whether no slot is `recent`, `aged` or `due`.
+    /// Whether no slot is due or waits for a period to end. Minority shares are not considered.
     pub(crate) fn is_empty(&self) -> bool {
         // Shares are read first, so that a slot that becomes due meanwhile is not missed.
         let has_waiting_shares = self.slots.lock().has_waiting_shares();
         !has_waiting_shares && self.reports().is_settled()
     }
 
-    /// The number of slots that are `recent`, `aged` or `due`.
+    /// The number of slots that are due or wait for a period to end.
     pub(super) fn len(&self) -> usize {
         // Shares are read first, as in `is_empty`.
         let slots = self.slots.lock();
-        let mut all = slots.recent.clone();
-        all.extend(&slots.aged);
+        let mut all = slots.this_period.clone();
+        all.extend(&slots.last_period);
         drop(slots);
         all.extend(&self.reports().owed_slots());
         all.len()

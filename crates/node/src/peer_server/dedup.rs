@@ -8,7 +8,7 @@
 //! of a caller share its [`CallerHistory`]. Verdicts are dropped once the caller can no longer retry them. The sequence
 //! numbers of adjustments are kept, because a broken link may resend one minutes later.
 //!
-//! A *slot* is a partition of the keys. [`Owner`] is this node's counter store, which has both the slots that the node
+//! A *slot* is a partition of the keys. [`LocalNode`] is this node's counter store, which has both the slots that the node
 //! holds and the replicas that it keeps as standby. A decision is *degraded* if counts may have been missing.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -22,7 +22,7 @@ use tollgate_wire::{
 };
 
 use super::PeerServer;
-use crate::{link::Group, owner::Owner};
+use crate::{link::Group, owner::LocalNode};
 
 /// The most callers with a history. Beyond it one is evicted, preferably one without a stream.
 const MAX_CALLERS: usize = 1_024;
@@ -72,25 +72,25 @@ impl CallerHistory {
     #[inline]
     pub(super) fn decide_as_owner<V: Extend<Verdict> + AsRef<[Verdict]>>(
         &self,
-        owner: &Owner,
+        local: &LocalNode,
         arrival: Arrival,
         group: Group<'_>,
         verdicts: &mut V,
     ) -> Result<Option<Decider>, Undecided> {
         let (now, asks) = (arrival.now, group.asks);
-        let decided = self.decide_once(owner, arrival, verdicts, |verdicts| {
+        let decided = self.decide_once(local, arrival, verdicts, |verdicts| {
             // Read first: counts that arrive after the decision do not make it exact.
-            let is_degraded = owner.is_degraded(now, asks);
-            let is_decided = owner.try_decide(now, group, verdicts);
+            let is_degraded = local.is_degraded(now, asks);
+            let is_decided = local.try_decide(now, group, verdicts);
             is_decided.then_some(is_degraded)
         })?;
         Ok(match decided {
             Decided::Now { is_degraded } => {
-                owner.counters.decided_for_peers.increment();
-                owner.decider_as_owner(now, is_degraded, asks, verdicts.as_ref())
+                local.counters.decided_for_peers.increment();
+                local.decider_as_owner(now, is_degraded, asks, verdicts.as_ref())
             }
             Decided::Earlier { is_degraded } => {
-                Some(repeated(owner, DecidedBy::Owner, is_degraded))
+                Some(repeated(local, DecidedBy::Owner, is_degraded))
             }
         })
     }
@@ -98,23 +98,23 @@ impl CallerHistory {
     /// As [`decide_as_owner`](Self::decide_as_owner), but on this node's replica.
     pub(super) fn decide_as_standby<V: Extend<Verdict> + AsRef<[Verdict]>>(
         &self,
-        owner: &Owner,
+        local: &LocalNode,
         arrival: Arrival,
         group: Group<'_>,
         is_degraded: bool,
         verdicts: &mut V,
     ) -> Result<Decider, Undecided> {
-        let decided = self.decide_once(owner, arrival, verdicts, |verdicts| {
-            owner.decide_on_replica(arrival.now, group.asks, group.mode, verdicts);
+        let decided = self.decide_once(local, arrival, verdicts, |verdicts| {
+            local.decide_on_replica(arrival.now, group.asks, group.mode, verdicts);
             Some(is_degraded)
         })?;
         Ok(match decided {
-            Decided::Now { is_degraded } => owner.decider(DecidedBy::Standby, is_degraded),
+            Decided::Now { is_degraded } => local.decider(DecidedBy::Standby, is_degraded),
             Decided::Earlier {
                 is_degraded: was_degraded,
             } => Decider {
                 repeated: true,
-                ..owner.decider(DecidedBy::Standby, was_degraded || is_degraded)
+                ..local.decider(DecidedBy::Standby, was_degraded || is_degraded)
             },
         })
     }
@@ -124,7 +124,7 @@ impl CallerHistory {
     #[inline]
     fn decide_once<V: Extend<Verdict> + AsRef<[Verdict]>>(
         &self,
-        owner: &Owner,
+        local: &LocalNode,
         arrival: Arrival,
         verdicts: &mut V,
         decide: impl FnOnce(&mut V) -> Option<bool>,
@@ -136,7 +136,7 @@ impl CallerHistory {
         }
         // This also records a late arrival, so that a later copy is rejected too.
         if checks.is_too_late(now, number, arrival.is_late) {
-            owner.counters.too_late.increment();
+            local.counters.too_late.increment();
             return Err(Undecided::TooLate);
         }
         let is_degraded = decide(verdicts).ok_or(Undecided::SlotClosed)?;
@@ -152,20 +152,20 @@ impl CallerHistory {
     /// because the standby was about to relay the check to another node that is counting the same keys.
     pub(super) fn repeat(
         &self,
-        owner: &Owner,
+        local: &LocalNode,
         number: u64,
         by: DecidedBy,
         verdicts: &mut impl Extend<Verdict>,
     ) -> Option<Decider> {
         let is_degraded = look_up(&self.checks.lock(), number, verdicts)?;
-        Some(repeated(owner, by, is_degraded || by == DecidedBy::Standby))
+        Some(repeated(local, by, is_degraded || by == DecidedBy::Standby))
     }
 
     /// Records a check as too late, so that it is not charged if it arrives again by another route.
-    pub(super) fn reject(&self, owner: &Owner, now: Nanos, number: u64) {
+    pub(super) fn reject(&self, local: &LocalNode, now: Nanos, number: u64) {
         let is_late = true;
         let _always_rejected = self.checks.lock().is_too_late(now, number, is_late);
-        owner.counters.too_late.increment();
+        local.counters.too_late.increment();
     }
 
     /// Applies an adjustment unless it is a duplicate. The reply `Done` tells the caller to stop resending. Any other
@@ -178,8 +178,8 @@ impl CallerHistory {
         adjustment: &Adjustment,
     ) -> Reply {
         let Arrival { now, number, .. } = arrival;
-        let (owner, Adjustment { ask, change }) = (&server.owner, adjustment);
-        let destination = Destination::of(owner, adjustment);
+        let (local, Adjustment { ask, change }) = (&server.local, adjustment);
+        let destination = Destination::of(local, adjustment);
         // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.
         let mut adjustments = self.adjustments.lock();
         let can_apply = destination != Destination::OtherNode && !arrival.is_late;
@@ -197,15 +197,15 @@ impl CallerHistory {
             Acceptance::Refused => return server.not_owner(),
         }
         if destination == Destination::Replica {
-            owner.adjust_replica(now, adjustment);
-        } else if !owner.store.try_amend(now, ask, *change) {
+            local.adjust_replica(now, adjustment);
+        } else if !local.store.try_amend(now, ask, *change) {
             // A handoff has just closed the slot, so record the number as refused after all.
             adjustments.take_back(number);
             return server.not_owner();
         }
-        owner.activity.touch();
+        local.activity.touch();
         if is_rollback(adjustment) {
-            owner.counters.given_back.increment();
+            local.counters.given_back.increment();
         }
         Reply::Done
     }
@@ -223,15 +223,15 @@ enum Destination {
 }
 
 impl Destination {
-    fn of(owner: &Owner, adjustment: &Adjustment) -> Self {
+    fn of(local: &LocalNode, adjustment: &Adjustment) -> Self {
         let ask = &adjustment.ask;
         // Most rollbacks name their charge by the clock of the node that made it, and so are sent to that node alone.
         // Every other adjustment "outlives the owner": it goes to the key's current owner, wherever
         // the charge was made.
         let is_for_charge_made_here = !adjustment.outlives_owner();
         let is_for_standby_charge =
-            || is_rollback(adjustment) && owner.unreported.has_replica_charges(ask.key.slot());
-        match owner.hold(std::slice::from_ref(ask)) {
+            || is_rollback(adjustment) && local.unreported.has_replica_charges(ask.key.slot());
+        match local.hold(std::slice::from_ref(ask)) {
             Hold::Yes => Self::Store,
             // The previous owner's handoff is overdue, so this node is only sure to have the
             // charges that it made itself.
@@ -249,11 +249,11 @@ const fn is_rollback(adjustment: &Adjustment) -> bool {
 }
 
 /// Counts a duplicate request, and attributes its earlier decision to this node.
-fn repeated(owner: &Owner, by: DecidedBy, is_degraded: bool) -> Decider {
-    owner.counters.repeated.increment();
+fn repeated(local: &LocalNode, by: DecidedBy, is_degraded: bool) -> Decider {
+    local.counters.repeated.increment();
     Decider {
         repeated: true,
-        ..owner.decider(by, is_degraded)
+        ..local.decider(by, is_degraded)
     }
 }
 

@@ -75,7 +75,7 @@ impl DeferredCheck {
     ) -> Option<Answer> {
         let answer = self.resolve(report_relay_timeout).await;
         if let (Some(span), Some(Answer::Verdicts(decider, verdicts))) = (self.span, &answer) {
-            let is_own = |decider: &Decider| decider.boot == self.server.owner.boot;
+            let is_own = |decider: &Decider| decider.boot == self.server.local.boot;
             let is_relayed = !decider.as_ref().is_none_or(is_own);
             self.server.spans.decided(span, is_relayed, verdicts);
         }
@@ -84,7 +84,7 @@ impl DeferredCheck {
 
     async fn resolve(&self, report_relay_timeout: impl Fn() -> Option<()>) -> Option<Answer> {
         loop {
-            let now = self.server.owner.clock.now();
+            let now = self.server.local.clock.now();
             if now >= self.deadline {
                 return None;
             }
@@ -114,11 +114,11 @@ impl DeferredCheck {
             .deadline
             .saturating_sub(round_trip)
             .saturating_sub(TIMER_MARGIN);
-        self.server.owner.await_handoff(&self.asks, until).await
+        self.server.local.await_handoff(&self.asks, until).await
     }
 
     fn disposition(&self, now: Nanos) -> Disposition {
-        let hold = self.server.owner.hold(&self.asks);
+        let hold = self.server.local.hold(&self.asks);
         let (owner, time) = (self.remote_owner(), (now, self.deadline));
         Disposition::of(self.asked_as(), &hold, time, owner.as_ref())
     }
@@ -138,20 +138,20 @@ impl DeferredCheck {
         Some(OwnerStatus {
             owner: link.peer().clone(),
             is_usable: link.is_usable(),
-            has_copy: self.server.owner.has_copy(&routes, &self.asks),
+            has_copy: self.server.local.has_copy(&routes, &self.asks),
         })
     }
 
     fn not_owner(&self) -> Answer {
-        self.server.owner.counters.not_owner.increment();
+        self.server.local.counters.not_owner.increment();
         Answer::Other(self.server.not_owner())
     }
 
     /// Decides in slots that this node holds. Returns `None` if a handoff has just closed one.
     fn decide_as_owner(&self, now: Nanos) -> Option<Answer> {
-        let (owner, history, group) = (&self.server.owner, &self.history, self.group());
+        let (local, history, group) = (&self.server.local, &self.history, self.group());
         let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
-        match history.decide_as_owner(owner, arrival, group, &mut verdicts) {
+        match history.decide_as_owner(local, arrival, group, &mut verdicts) {
             Ok(decider) => Some(Answer::Verdicts(decider, verdicts)),
             Err(Undecided::TooLate) => Some(Answer::Other(Reply::TooLate)),
             Err(Undecided::SlotClosed) => None,
@@ -162,7 +162,7 @@ impl DeferredCheck {
         Arrival {
             now,
             number: self.number,
-            is_late: self.server.owner.pause.is_late(now),
+            is_late: self.server.local.pause.is_late(now),
         }
     }
 
@@ -223,8 +223,8 @@ impl DeferredCheck {
             AskedAs::Standby => DecidedBy::Standby,
             AskedAs::Owner | AskedAs::Relayed => DecidedBy::Owner,
         };
-        let (owner, mut verdicts) = (&self.server.owner, Verdicts::new());
-        let decider = self.history.repeat(owner, self.number, by, &mut verdicts)?;
+        let (local, mut verdicts) = (&self.server.local, Verdicts::new());
+        let decider = self.history.repeat(local, self.number, by, &mut verdicts)?;
         Some(Answer::Verdicts(Some(decider), verdicts))
     }
 
@@ -249,7 +249,7 @@ impl DeferredCheck {
             link: self.caller.link,
             number: self.number,
         };
-        self.server.owner.counters.relayed.increment();
+        self.server.local.counters.relayed.increment();
         let check = PeerCheck {
             group: self.group(),
             deadline: until,
@@ -274,19 +274,19 @@ impl DeferredCheck {
     }
 
     fn decide_as_standby(&self, is_degraded: bool) -> Option<Answer> {
-        let now = self.server.owner.clock.now();
+        let now = self.server.local.clock.now();
         if now >= self.deadline {
             return None;
         }
         // This node may have become the holder meanwhile.
-        if self.server.owner.hold(&self.asks) == Hold::Yes
+        if self.server.local.hold(&self.asks) == Hold::Yes
             && let Some(answer) = self.decide_as_owner(now)
         {
             return Some(answer);
         }
-        let (owner, history, group) = (&self.server.owner, &self.history, self.group());
+        let (local, history, group) = (&self.server.local, &self.history, self.group());
         let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
-        let decider = history.decide_as_standby(owner, arrival, group, is_degraded, &mut verdicts);
+        let decider = history.decide_as_standby(local, arrival, group, is_degraded, &mut verdicts);
         Some(decider.map_or(Answer::Other(Reply::TooLate), |decider| {
             Answer::Verdicts(Some(decider), verdicts)
         }))

@@ -130,7 +130,7 @@ impl Stream {
         let batch = Batch {
             server,
             now,
-            is_late: server.owner.pause.is_late(now),
+            is_late: server.local.pause.is_late(now),
         };
         while let Some(frame) = frames.next().map_err(FramesError::from)? {
             match self.handle_frame(batch, frame, out) {
@@ -182,10 +182,10 @@ impl Stream {
                 write_reply(out, id, &reply)?;
             }
             Request::Read(ask) => {
-                let (ask, owner) = (self.resolve(&ask)?, &server.owner);
-                let reply = match owner.hold(&[ask]) {
+                let (ask, local) = (self.resolve(&ask)?, &server.local);
+                let reply = match local.hold(&[ask]) {
                     Hold::Yes | Hold::Overdue => {
-                        Reply::Counter(owner.store.read(batch.now, ask.key, &ask.rule))
+                        Reply::Counter(local.store.read(batch.now, ask.key, &ask.rule))
                     }
                     Hold::Awaiting | Hold::Given(_) | Hold::No => server.not_owner(),
                 };
@@ -259,16 +259,16 @@ impl Stream {
             Some((last, history)) if *last == caller => &*history,
             relayed => &relayed.insert((caller, server.callers.history(caller))).1,
         };
-        let (owner, verdicts) = (&*server.owner, &mut self.verdicts);
+        let (local, verdicts) = (&*server.local, &mut self.verdicts);
         verdicts.clear();
-        match owner.hold(&self.asks) {
+        match local.hold(&self.asks) {
             Hold::Yes | Hold::Overdue => {
                 let group = Group {
                     asks: &self.asks,
                     mode: head.mode,
                     is_provisional: head.is_provisional,
                 };
-                match history.decide_as_owner(owner, batch.arrival(number), group, verdicts) {
+                match history.decide_as_owner(local, batch.arrival(number), group, verdicts) {
                     Ok(decider) => {
                         if !decider.as_ref().is_some_and(|it| it.repeated)
                             && let Some(span) = begin_span(&mut self.traced, server, id, batch.now)
@@ -284,10 +284,10 @@ impl Stream {
             }
             // A check is relayed only once.
             Hold::No if matches!(head.way, Route::Relayed { .. }) => {
-                if let Some(decider) = history.repeat(owner, number, DecidedBy::Owner, verdicts) {
+                if let Some(decider) = history.repeat(local, number, DecidedBy::Owner, verdicts) {
                     return write_verdicts(out, id, Some(&decider), verdicts);
                 }
-                owner.counters.not_owner.increment();
+                local.counters.not_owner.increment();
                 return write_reply(out, id, &server.not_owner());
             }
             Hold::No | Hold::Awaiting | Hold::Given(_) => {}
@@ -346,7 +346,7 @@ impl Stream {
     ) -> Result<(), StreamError> {
         let outbox = self.outbox.get_or_insert_with(|| Arc::new(Outbox::new()));
         let Some(ticket) = outbox.reserve() else {
-            check.history.reject(&check.server.owner, now, check.number);
+            check.history.reject(&check.server.local, now, check.number);
             return write_reply(out, id, &Reply::TooLate);
         };
         // An interim response tells the caller that this node is running and the check is waiting.

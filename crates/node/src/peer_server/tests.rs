@@ -73,7 +73,7 @@ fn hello(cluster: &Cluster) -> Hello {
         cluster: "test".to_owned(),
         cluster_fingerprint: owner.server.cluster_fingerprint,
         node: caller.config().node.as_str().to_owned(),
-        boot: caller.owner.boot,
+        boot: caller.local.boot,
         link: 99,
     }
 }
@@ -290,7 +290,7 @@ fn shape() -> Vec<u8> {
 }
 
 fn used(node: &Arc<Node>, key: KeyHash) -> u64 {
-    let verdict = node.owner.store.read(node.now(), key, &rule(5));
+    let verdict = node.local.store.read(node.now(), key, &rule(5));
     verdict.map_or(0, |verdict| verdict.used)
 }
 
@@ -328,7 +328,7 @@ async fn inv_one_owner_a_foreign_key_is_not_decided() {
     let key = key(entry, false);
     // A relayed check is not relayed again.
     let way = Route::Relayed {
-        boot: other.owner.boot,
+        boot: other.local.boot,
         link: 7,
         number: 7,
     };
@@ -353,7 +353,7 @@ async fn inv_one_owner_a_foreign_key_is_not_decided() {
         assert_eq!(said.node, other.config().node.as_str());
         assert_eq!(
             (said.boot, said.by, said.degraded),
-            (other.owner.boot, DecidedBy::Owner, false)
+            (other.local.boot, DecidedBy::Owner, false)
         );
     }
     assert_eq!(used(other, key), 2);
@@ -399,7 +399,7 @@ async fn inv_given_back_once_a_duplicate_rollback_is_applied_once() {
     let mut slice = 0;
     for _ in 0..4 {
         let verdict = owner
-            .owner
+            .local
             .store
             .decide(owner.now(), &charge, Mode::Consume);
         slice = verdict.charged_slice;
@@ -440,7 +440,7 @@ async fn inv_late_counts_nothing_requests_that_waited_through_a_pause_are_reject
     // As if this process had not run for ten seconds.
     let now = owner.now();
     owner
-        .owner
+        .local
         .pause
         .beat(now.saturating_add(Nanos::from_millis(10_000)));
     let replies = send_on_link(&cluster, 99, &[numbered_check(1, key), charge(0, key)], 2).await;

@@ -1,11 +1,15 @@
-//! Saves the membership history that the next recovery needs.
+//! Saves the membership history that this node needs when it restarts and reads its log from disk.
 //!
-//! The cluster may keep counting while this node is down. Restoring the node's log could then undo a reset or a refund.
-//! Recovery must therefore know which members outlived the node's last *boot* (process run). It reads two records:
+//! Say that A stops, and B takes over A's counters and resets one. If A then restored that counter, it would undo the
+//! reset. So A must find out which members outlived its last *boot* (process run), and skip the counters that they
+//! held. Two records tell it:
 //!
-//! - The *manifest* lists the boots that hold counters. A node saves it once the membership is stable and replicated.
-//! - A *departure* states that the cluster continued without a boot. A node records it when that boot has been gone for
-//!   [`LOSS_WINDOW`], provided that the node is active and in a majority.
+//! - A's *manifest* lists the boots that held counters, which shows who had a copy of each of A's. A node saves a
+//!   manifest once the membership is stable and replicated.
+//! - B's *departure* record states that the cluster continued without A's boot. A node records a departure when a boot
+//!   has been gone for [`LOSS_WINDOW`], provided that the node is active and in a majority.
+//!
+//! [`History`] decides when to save each record. [`Roster`] and [`RosterReader`] write and read manifests.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -18,7 +22,7 @@ use tollgate_wire::{
 
 use crate::{
     clock::Clock as _,
-    owner::Owner,
+    owner::LocalNode,
     persistence_state::{Journal, PersistenceState},
     view::View,
 };
@@ -48,7 +52,7 @@ struct LostProcess {
 }
 
 impl History {
-    /// Announces and saves the departures that are due.
+    /// Follows the view, and announces and saves the departures that are due.
     ///
     /// `lost_with` lists the boots that crashed within [`LOSS_WINDOW`] of the departed one, so that
     /// its recovery does not take them for survivors. A boot lost at 30 s gets its departure at
@@ -57,14 +61,15 @@ impl History {
         &mut self,
         now: Nanos,
         view: &Arc<View>,
-        owner: &Owner,
+        local: &LocalNode,
         shared: &PersistenceState,
     ) {
         let last_view = self.view.as_ref();
         if !last_view.is_some_and(|last| Arc::ptr_eq(last, view)) {
             self.handle_view(now, view);
-            let mut statuses = shared.exchange.peers.lock();
-            statuses.retain(|node, _| view.member(node).is_some());
+            shared
+                .statuses
+                .retain_peers(|node| view.member(node).is_some());
         }
         let age = |loss: &LostProcess| now.saturating_sub(loss.at);
         while let Some(loss) = self
@@ -73,17 +78,19 @@ impl History {
             .find(|it| !it.is_recorded && age(it) >= LOSS_WINDOW)
         {
             loss.is_recorded = true;
-            let (boot, lost_at_ms) = (loss.boot, owner.clock.unix_millis(loss.at));
-            let known = shared.exchange.departure_of(boot);
-            let is_known = known.is_some_and(|it| it.saved_before_ms > lost_at_ms);
-            if is_known || view.phase() != Phase::Active || owner.degradation.is_minority() {
+            let (boot, lost_at_ms) = (loss.boot, local.clock.unix_millis(loss.at));
+            let known = shared.statuses.departure_of(boot);
+            let is_already_announced = known.is_some_and(|it| it.saved_before_ms > lost_at_ms);
+            let may_announce = view.phase() == Phase::Active && !local.degradation.is_minority();
+            if is_already_announced || !may_announce {
                 continue;
             }
             let others = self.losses.iter().filter(|it| it.boot != boot);
             let crashed = others.filter(|it| !it.was_graceful);
-            shared.exchange.announce_departures(vec![Departure {
+            shared.statuses.announce_departures(vec![Departure {
                 boot,
-                saved_before_ms: owner.clock.unix_millis(now),
+                // The departure applies at once, to every manifest that the boot has saved until now.
+                saved_before_ms: local.clock.unix_millis(now),
                 effective_at_ms: 0,
                 lost_with: crashed.map(|it| it.boot).collect(),
             }]);
@@ -113,48 +120,62 @@ impl History {
         &mut self,
         now: Nanos,
         view: &View,
-        owner: &Owner,
+        local: &LocalNode,
     ) -> Option<Roster> {
         let has_copied = |node| {
-            let backlog = owner.replicator.backlog(now, node);
+            let backlog = local.replicator.backlog(now, node);
             backlog.is_some_and(|it| it.slots_to_copy == 0)
         };
         let mut active = view.members.iter().filter(|it| it.phase == Phase::Active);
         self.unsaved_since.take_if(|since| {
             now.saturating_sub(*since) >= STABLE_AFTER
                 && view.phase() == Phase::Active
-                && owner.handoff.moving() == (0, 0)
+                && !local.handoff.has_moving_slots()
                 && active.all(|it| has_copied(&it.node))
         })?;
-        Some(Roster::new(now, view, owner))
+        Some(Roster::new(now, view, local))
     }
 }
 
 /// A manifest, with the zones that determine which members were standbys.
-///
-/// The log format has no record for zones, and a new kind of record would prevent a downgrade. The zones are therefore
-/// saved as an extra manifest, with a time of zero and zone hashes in place of boot ids. The real manifest follows it,
-/// and an older release keeps only that one.
 #[derive(Clone, Debug)]
 pub(super) struct Roster {
     pub(super) manifest: Manifest,
-    zones: Option<Manifest>,
+    zones: Option<Zones>,
+}
+
+/// The members' zones, encoded as a manifest with zone hashes in place of boot ids.
+///
+/// The log format has no record for zones, and a new kind of record would prevent a downgrade. The real manifest
+/// follows this one in the log, and an older release keeps only the last.
+#[derive(Clone, Debug)]
+struct Zones(Manifest);
+
+impl Zones {
+    /// The time that distinguishes zones from a real manifest.
+    const SAVED_AT_MS: u64 = 0;
+
+    fn zone_of(&self, node: &NodeId) -> Option<ZoneId> {
+        let member = self.0.members.iter().find(|it| it.node == *node)?;
+        Some(ZoneId::new(member.boot.0))
+    }
 }
 
 /// Pairs the manifests of a log with their zones.
 #[derive(Debug, Default)]
 pub(super) struct RosterReader {
     pub(super) latest: Option<Roster>,
-    zones: Option<Manifest>,
+    /// Zones whose manifest has not been read yet.
+    zones: Option<Zones>,
     /// The last boot that created a manifest, as opposed to copying one into a snapshot.
     author: Option<BootId>,
     /// Whether two boots created manifests in this log. A boot deletes the older log before it
-    /// creates one, so someone must have put old files back, for example from a backup.
+    /// creates one, so someone must have put old files back, for example from a backup. The node warns of it.
     pub(super) has_older_log: bool,
 }
 
 impl Roster {
-    pub(super) fn new(now: Nanos, view: &View, owner: &Owner) -> Self {
+    pub(super) fn new(now: Nanos, view: &View, local: &LocalNode) -> Self {
         let (mut members, mut zones) = (Vec::new(), Vec::new());
         for member in view.members.iter().chain([&view.identity]) {
             let Some(index) = view.placement.index_of(&member.node) else {
@@ -170,18 +191,20 @@ impl Roster {
             zones.extend(zone.map(|zone| saved(BootId(zone.hash()))));
         }
         let manifest = |saved_at_ms, members| Manifest {
-            boot: owner.boot,
+            boot: local.boot,
             saved_at_ms,
             members,
         };
+        let saved_at_ms = local.clock.unix_millis(now).max(Zones::SAVED_AT_MS + 1);
         Self {
-            manifest: manifest(owner.clock.unix_millis(now).max(1), members),
-            zones: (!zones.is_empty()).then(|| manifest(0, zones)),
+            manifest: manifest(saved_at_ms, members),
+            zones: (!zones.is_empty()).then(|| Zones(manifest(Zones::SAVED_AT_MS, zones))),
         }
     }
 
     pub(super) fn save(&self, now: Nanos, journal: &Journal) {
-        for manifest in self.zones.iter().chain([&self.manifest]) {
+        let zones = self.zones.iter().map(|zones| &zones.0);
+        for manifest in zones.chain([&self.manifest]) {
             journal.push(now, &Record::Manifest(Cow::Borrowed(manifest)));
         }
     }
@@ -190,11 +213,7 @@ impl Roster {
     pub(super) fn placement(&self) -> Placement {
         let members = self.manifest.members.iter();
         let weights: Vec<_> = members.map(|it| (it.node.clone(), it.weight)).collect();
-        Placement::new(&weights).with_zones(|node: &NodeId| {
-            let zones = &self.zones.as_ref()?.members;
-            let member = zones.iter().find(|it| it.node == *node)?;
-            Some(ZoneId::new(member.boot.0))
-        })
+        Placement::new(&weights).with_zones(|node: &NodeId| self.zones.as_ref()?.zone_of(node))
     }
 }
 
@@ -205,10 +224,10 @@ impl RosterReader {
             let previous = self.author.replace(manifest.boot);
             self.has_older_log |= previous.is_some_and(|boot| boot != manifest.boot);
         }
-        if manifest.saved_at_ms == 0 {
-            self.zones = Some(manifest);
+        if manifest.saved_at_ms == Zones::SAVED_AT_MS {
+            self.zones = Some(Zones(manifest));
         } else {
-            let zones = self.zones.take().filter(|it| it.boot == manifest.boot);
+            let zones = self.zones.take().filter(|it| it.0.boot == manifest.boot);
             self.latest = Some(Roster { manifest, zones });
         }
     }

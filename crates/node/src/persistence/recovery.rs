@@ -20,7 +20,7 @@ use tracing::{info, warn};
 use super::{Replay, membership::LOSS_WINDOW, survivors::FormerCluster};
 use crate::{
     clock::Clock as _,
-    owner::Owner,
+    owner::LocalNode,
     persistence_state::{PeerStatus, PersistenceState},
     view::View,
 };
@@ -119,13 +119,13 @@ impl Recovery {
         &mut self,
         now: Nanos,
         view: &View,
-        owner: &Owner,
+        local: &LocalNode,
         shared: &PersistenceState,
     ) -> bool {
-        let (exchange, unix_ms) = (&shared.exchange, owner.clock.unix_millis(now));
-        let statuses = exchange.peers.lock().clone();
+        let (recovery_statuses, unix_ms) = (&shared.statuses, local.clock.unix_millis(now));
+        let statuses = recovery_statuses.peers.lock().clone();
         if let Some(former) = &mut self.former
-            && former.review(unix_ms, &view.members, &statuses, exchange)
+            && former.review(unix_ms, &view.members, &statuses, recovery_statuses)
         {
             let stale = former.held_by_survivors(&self.unsent);
             self.discarded_slots += stale.len();
@@ -136,18 +136,18 @@ impl Recovery {
             let active_since = is_active.then_some(active_since.unwrap_or(now));
             self.stage = Stage::AwaitingStatus { active_since };
             if self.unsent.is_empty() {
-                self.end_reporting(now, owner, shared);
+                self.end_reporting(now, local, shared);
             } else if active_since.is_some_and(|at| self.has_statuses(now, at, view, &statuses)) {
                 self.stage = Stage::Reporting;
             }
         }
-        if self.stage == Stage::Reporting && self.report_next_slots(owner, shared) {
+        if self.stage == Stage::Reporting && self.report_next_slots(local, shared) {
             // A node that is alone saves the counters with the snapshot that precedes the trim.
             let time_to_save = match view.members.is_empty() {
                 true => Nanos::ZERO,
                 false => self.save_interval.saturating_add(WRITE_TIME),
             };
-            self.end_reporting(now.saturating_add(time_to_save), owner, shared);
+            self.end_reporting(now.saturating_add(time_to_save), local, shared);
         }
         if self.stage == Stage::AwaitingPeers && self.is_done_waiting(now, &statuses) {
             self.stage = Stage::Complete;
@@ -157,7 +157,7 @@ impl Recovery {
             Stage::AwaitingPeers | Stage::Complete if self.has_intact_log() => Progress::Restored,
             Stage::AwaitingPeers | Stage::Complete => Progress::Unavailable,
         };
-        exchange.announce(progress, is_active && !self.is_complete());
+        recovery_statuses.announce(progress, is_active && !self.is_complete());
         self.stage == Stage::Reporting
     }
 
@@ -186,8 +186,8 @@ impl Recovery {
     }
 
     /// Passes more slots to replication, which reports them. Returns whether owners have acknowledged all slots.
-    fn report_next_slots(&mut self, owner: &Owner, shared: &PersistenceState) -> bool {
-        let unacknowledged = owner.unreported.reports().owed_slots();
+    fn report_next_slots(&mut self, local: &LocalNode, shared: &PersistenceState) -> bool {
+        let unacknowledged = local.unreported.reports().owed_slots();
         let in_flight = shared.staging.drop_acknowledged(&unacknowledged);
         let room = self.max_slots_in_flight.saturating_sub(in_flight);
         let mut next: SlotSet = self.unsent.iter().take(room).collect();
@@ -198,12 +198,12 @@ impl Recovery {
             }
         }
         self.unsent.subtract(&next);
-        shared.staging.release(&next);
-        owner.unreported.mark_due(&next);
+        shared.staging.mark_reportable(&next);
+        local.unreported.mark_due(&next);
         in_flight == 0 && next.is_empty()
     }
 
-    fn end_reporting(&mut self, trim_at: Nanos, owner: &Owner, shared: &PersistenceState) {
+    fn end_reporting(&mut self, trim_at: Nanos, local: &LocalNode, shared: &PersistenceState) {
         shared.staging.clear();
         (self.stage, self.trim_at) = (Stage::AwaitingPeers, trim_at);
         if self.stopped_at_ms > 0 {
@@ -215,7 +215,7 @@ impl Recovery {
         if self.has_intact_log()
             && let Some(former) = &mut self.former
         {
-            former.restored.insert(owner.node.clone());
+            former.restored.insert(local.node.clone());
         }
     }
 
@@ -238,7 +238,7 @@ impl Recovery {
 
     /// Tells the cluster that the old logs are stale, by a [`Departure`] for each process that wrote one. This node's
     /// applies at once. Those of missing members apply after [`MISSING_TIMEOUT`]: until then they can still restore.
-    pub(super) fn finish(self, now: Nanos, owner: &Owner, shared: &PersistenceState) {
+    pub(super) fn finish(self, now: Nanos, local: &LocalNode, shared: &PersistenceState) {
         let Some(former) = &self.former else {
             return;
         };
@@ -249,10 +249,10 @@ impl Recovery {
             effective_at_ms,
             lost_with: missing.clone(),
         };
-        let later = owner.clock.unix_millis(now.saturating_add(MISSING_TIMEOUT));
+        let later = local.clock.unix_millis(now.saturating_add(MISSING_TIMEOUT));
         let mut departures: Vec<_> = missing.iter().map(|boot| departure(*boot, later)).collect();
         departures.push(departure(former.manifest.boot, 0));
-        shared.exchange.announce_departures(departures);
+        shared.statuses.announce_departures(departures);
         shared.save_departures(now);
     }
 }

@@ -8,7 +8,7 @@
 //! A member has survived if it still runs the *boot* (run of its process) that the manifest lists.
 //! The cluster may also have a [`Departure`]: a record that it went on without this node's previous
 //! boot. Then every member has survived, except those that the record lists as lost together with
-//! that boot.
+//! that boot. If A and B crash together and C records that, then A finds that only C has survived.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,10 +19,10 @@ use tollgate_wire::{
     replica::saved::{Departure, Manifest, Progress, SavedMember},
 };
 
-use crate::persistence_state::{Exchange, PeerStatus};
+use crate::persistence_state::{PeerStatus, RecoveryStatuses};
 
 /// The wait for a single missing member. It is short because only its unreplicated counts are lost.
-const LAST_NODE_TIMEOUT: Nanos = Nanos::from_millis(15_000);
+const ONE_MISSING_MEMBER_TIMEOUT: Nanos = Nanos::from_millis(15_000);
 
 /// The cluster as this node last saved it.
 #[derive(Debug)]
@@ -50,11 +50,12 @@ impl FormerCluster {
         unix_ms: u64,
         current: &[Identity],
         statuses: &BTreeMap<NodeId, PeerStatus>,
-        exchange: &Exchange,
+        departures: &RecoveryStatuses,
     ) -> bool {
         let (own_boot, saved_at_ms) = (self.manifest.boot, self.manifest.saved_at_ms);
         // A manifest saved after the departure shows that this node had rejoined, so the departure does not apply.
-        let departure = exchange
+        // Nor does it apply before `effective_at_ms`, until which the cluster still accepts this node's saved counters.
+        let departure = departures
             .departure_of(own_boot)
             .filter(|it| saved_at_ms < it.saved_before_ms && it.effective_at_ms <= unix_ms);
         let mut has_new_survivor = false;
@@ -74,7 +75,8 @@ impl FormerCluster {
         has_new_survivor
     }
 
-    /// Those of `slots` that a survivor held, as their owner or as a replica (standby or successor).
+    /// Those of `slots` that a survivor held, as their owner or as a replica. The standby has a replica, and
+    /// with zones so does the successor, which is next in line to own the slot.
     pub(super) fn held_by_survivors(&self, slots: &SlotSet) -> SlotSet {
         let placement = &self.placement;
         let members = placement.members().iter();
@@ -97,9 +99,9 @@ impl FormerCluster {
         members.filter(|it| !self.survivors.contains(&it.node) && !self.restored.contains(&it.node))
     }
 
-    /// Whether to stop waiting for missing members. Two nodes save each counter, so the cluster can
+    /// Whether to stop waiting for missing members. At least two nodes save each counter, so the cluster can
     /// do without one member, but not without two. If that one has sent a status, this node waits
-    /// while it restores. If not, this node waits for `LAST_NODE_TIMEOUT`, unless a survivor
+    /// while it restores. If not, this node waits for `ONE_MISSING_MEMBER_TIMEOUT`, unless a survivor
     /// shows that the cluster kept running.
     pub(super) fn has_enough_state(
         &self,
@@ -114,7 +116,7 @@ impl FormerCluster {
                 None if !self.survivors.is_empty() => true,
                 // A pair has no such timeout: the other node may have continued alone, and then has
                 // the only copy of its counts.
-                None => self.manifest.members.len() > 2 && waited >= LAST_NODE_TIMEOUT,
+                None => self.manifest.members.len() > 2 && waited >= ONE_MISSING_MEMBER_TIMEOUT,
             },
             (Some(_), Some(_)) => false,
         }

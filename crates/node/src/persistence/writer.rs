@@ -26,7 +26,7 @@ use super::{Replay, Storage, membership::Roster, recovery::Recovery};
 use crate::{
     clock::{Clock as _, TokioClock},
     config::ControlHost,
-    owner::Owner,
+    owner::LocalNode,
     persistence_state::PersistenceState,
 };
 
@@ -53,7 +53,7 @@ const BYTES_PER_CELL: usize = 80;
 pub(super) struct Writer {
     pub(super) state: Arc<Mutex<WriterState>>,
     storage: Box<dyn Storage>,
-    owner: Weak<Owner>,
+    local: Weak<LocalNode>,
     shared: Arc<PersistenceState>,
     clock: TokioClock,
     started: Nanos,
@@ -125,17 +125,17 @@ impl WriterState {
 impl Writer {
     pub(super) fn new(
         storage: Box<dyn Storage>,
-        owner: &Arc<Owner>,
+        local: &Arc<LocalNode>,
         shared: Arc<PersistenceState>,
         interval: Nanos,
     ) -> Self {
         Self {
             state: Arc::default(),
             storage,
-            owner: Arc::downgrade(owner),
+            local: Arc::downgrade(local),
             shared,
-            clock: owner.clock.clone(),
-            started: owner.clock.now(),
+            clock: local.clock.clone(),
+            started: local.clock.now(),
             interval,
             delay: interval.saturating_sub(JOURNAL_LAG),
             has_gap: false,
@@ -175,7 +175,7 @@ impl Writer {
         };
         while let Err(error) = self.storage.read(&mut replay).await {
             self.state.lock().fail(error.to_string());
-            if self.state.lock().last_changes.is_some() || self.owner.strong_count() == 0 {
+            if self.state.lock().last_changes.is_some() || self.local.strong_count() == 0 {
                 error!("stopping before the last counters were saved");
                 return false;
             }
@@ -183,8 +183,8 @@ impl Writer {
         }
         self.state.lock().error = None;
         self.resume(replay);
-        if let Some(owner) = self.owner.upgrade() {
-            owner.activity.wake();
+        if let Some(local) = self.local.upgrade() {
+            local.activity.wake();
         }
         true
     }
@@ -195,8 +195,8 @@ impl Writer {
         let offset = replay.resume(self.started, self.clock.unix_origin());
         shared.journal.resume(offset);
         let recovery = Recovery::new(now, &replay, self.interval);
-        let has_heard_departures = !shared.exchange.own.borrow().departures.is_empty();
-        shared.exchange.announce_departures(replay.departures);
+        let has_heard_departures = !shared.statuses.own.borrow().departures.is_empty();
+        shared.statuses.announce_departures(replay.departures);
         if has_heard_departures {
             // Departures heard of during the read were journaled without the log's. Save both.
             shared.save_departures(now);
@@ -217,7 +217,7 @@ impl Writer {
     async fn run(mut self) {
         loop {
             self.wait().await;
-            let Some(owner) = self.owner.upgrade() else {
+            let Some(local) = self.local.upgrade() else {
                 return;
             };
             if self.has_gap && self.needs_snapshot() {
@@ -226,10 +226,10 @@ impl Writer {
             }
             let last_changes = self.state.lock().last_changes.take();
             if let Some((now, series)) = last_changes {
-                return self.write_last(&owner.store, now, &series).await;
+                return self.write_last(&local.store, now, &series).await;
             }
             self.state.lock().busy_since = Some(self.clock.now());
-            let result = self.write(&owner.store).await;
+            let result = self.write(&local.store).await;
             self.handle_result(result);
         }
     }

@@ -41,7 +41,7 @@ pub(crate) struct Journal {
 #[derive(Debug)]
 pub(crate) struct Selection {
     pub(crate) min_window: Nanos,
-    /// The counters that mark receipts (tokens for a refund or release) as used.
+    /// The exact parameters of the counters that mark receipts (tokens for a refund or release) as used.
     pub(crate) receipts: Vec<Algorithm>,
 }
 
@@ -101,7 +101,8 @@ impl Journal {
         self.push_series(now, series);
     }
 
-    /// Records those of the series, exported at `now`, that [`Selection`] includes. Ignores [`MAX_BYTES`].
+    /// Records those of the series, exported at `now`, that [`Selection`] includes. Ignores [`MAX_BYTES`], because
+    /// a snapshot and the last write before a shutdown must be complete.
     pub(crate) fn push_series(&self, now: Nanos, series: &[Series]) {
         let is_selected = |series: &Series| match &series.counter {
             Counter::Charges(it) | Counter::Failures(it) => self.selection.includes(it),

@@ -1,8 +1,13 @@
 //! The receiving end of a replication stream. This node is the *follower*, and the peer that it copies the *source*.
 //!
 //! The follower sends *orders* (subscriptions, handoff requests, reports) and handles the source's *deliveries* in
-//! sequence: it merges counters into the store, and passes the end of a copy or handoff to the handoff state machine. A
-//! source with persistence also sends a [`Status`], which says how far it has restored its counters from disk.
+//! sequence. It merges counters into the store. It tells the handoff state machine when a copy of some *slots* (groups
+//! of keys) is complete (`Copied`), and when their *handoff*, which makes this node decide them, is complete (`Final`).
+//! A slot's last changes are therefore in the store before this node decides it.
+//!
+//! Two more kinds of frame can arrive. A [`Status`] says how far the source has restored its counters from disk.
+//! A list of *exclusive* slots precedes `Final`: no earlier owner still writes these, so this node may add to the
+//! source's counts instead of keeping its own beside them.
 
 use std::sync::Arc;
 
@@ -21,15 +26,15 @@ use tollgate_wire::{
 };
 use tracing::{debug, warn};
 
-use super::OnDrop;
+use super::{OnDrop, UNNUMBERED};
 use crate::{
     clock::Clock as _,
     link::Replicate,
-    owner::{OrderQueue, Owner},
+    owner::{LocalNode, OrderQueue},
     transport::frames::{Filled, FrameReader},
 };
 
-impl Replicate for Owner {
+impl Replicate for LocalNode {
     fn follow(
         self: Arc<Self>,
         connection: Connection,
@@ -43,7 +48,7 @@ impl Replicate for Owner {
 /// Follows a peer until the stream ends. Each *boot* (one run of the peer's process) gets a new stream, because a copy
 /// from an earlier boot is not a replica of the current one.
 async fn follow(
-    owner: Arc<Owner>,
+    local: Arc<LocalNode>,
     connection: Connection,
     hello: Hello,
     mut identity: watch::Receiver<Identity>,
@@ -55,7 +60,7 @@ async fn follow(
         };
         tokio::select! {
             biased;
-            () = run_stream(&owner, streams, (&node, boot)) => return,
+            () = run_stream(&local, streams, (&node, boot)) => return,
             () = await_restart(&mut identity, boot) => {}
         }
     }
@@ -72,7 +77,7 @@ async fn await_restart(identity: &mut watch::Receiver<Identity>, boot: BootId) {
 async fn open(connection: &Connection, hello: &Hello) -> Option<(SendStream, RecvStream)> {
     let mut bytes = Vec::new();
     for request in [Request::Hello(hello.clone()), Request::Follow] {
-        frame::put(&mut bytes, 0, |body| put_request(body, &request)).ok()?;
+        frame::put(&mut bytes, UNNUMBERED, |body| put_request(body, &request)).ok()?;
     }
     let (mut send, receive) = connection.open_bi().await.ok()?;
     send.write_all(&bytes).await.ok()?;
@@ -81,29 +86,30 @@ async fn open(connection: &Connection, hello: &Hello) -> Option<(SendStream, Rec
 
 /// Registers a stream to a source, replacing any older one, and serves it until it ends.
 async fn run_stream(
-    owner: &Owner,
+    local: &LocalNode,
     (send, receive): (SendStream, RecvStream),
     (source, boot): (&NodeId, BootId),
 ) {
     let orders = Arc::<OrderQueue>::default();
-    let has_replaced = owner.replicator.add_source(source, &orders);
-    owner.unreported.reports().handle_disconnected(source);
-    owner.handoff_event(|machine, now| {
+    let has_replaced = local.replicator.add_source(source, &orders);
+    // Reports in flight on an earlier stream must be repeated on this one.
+    local.unreported.reports().handle_disconnected(source);
+    local.handoff_event(|machine, now| {
         if has_replaced {
             machine.handle_disconnected(now, source);
         }
         machine.handle_connected(now, source, boot);
     });
     let _disconnect = OnDrop(|| {
-        if owner.replicator.remove_source(source, &orders) {
-            owner.unreported.reports().handle_disconnected(source);
-            owner.handoff_event(|machine, now| machine.handle_disconnected(now, source));
+        if local.replicator.remove_source(source, &orders) {
+            local.unreported.reports().handle_disconnected(source);
+            local.handoff_event(|machine, now| machine.handle_disconnected(now, source));
         }
     });
     tokio::select! {
         biased;
-        () = write_orders(&orders, send, owner.boot.0 ^ boot.0) => {}
-        () = read_deliveries(owner, (source, boot), receive) => {}
+        () = write_orders(&orders, send, local.boot.0 ^ boot.0) => {}
+        () = read_deliveries(local, (source, boot), receive) => {}
     }
 }
 
@@ -112,7 +118,7 @@ async fn write_orders(orders: &OrderQueue, mut send: SendStream, jitter: u64) {
     let mut bytes = Vec::new();
     while let Some(order) = orders.next(jitter).await {
         bytes.clear();
-        if let Err(error) = frame::put(&mut bytes, 0, |body| put_order(body, &order)) {
+        if let Err(error) = frame::put(&mut bytes, UNNUMBERED, |body| put_order(body, &order)) {
             warn!(%error, "cannot encode an order");
             return;
         }
@@ -122,11 +128,12 @@ async fn write_orders(orders: &OrderQueue, mut send: SendStream, jitter: u64) {
     }
 }
 
-async fn read_deliveries(owner: &Owner, (source, boot): (&NodeId, BootId), receive: RecvStream) {
-    let mut has_status = false;
-    // The source sends these slots just before `Final`, the last delivery of a handoff. No node
-    // that decided them earlier still writes, so this node may add to the source's series (its
-    // counts) instead of starting its own.
+async fn read_deliveries(
+    local: &LocalNode,
+    (source, boot): (&NodeId, BootId),
+    receive: RecvStream,
+) {
+    let mut is_status_known = false;
     let mut exclusive = SlotSet::new();
     let mut frames = FrameReader::new(receive);
     while let Ok(Filled::More) = frames.fill().await {
@@ -141,23 +148,24 @@ async fn read_deliveries(owner: &Owner, (source, boot): (&NodeId, BootId), recei
             };
             // The version byte also tells the frame's type: status, exclusive slots or delivery.
             let handled = if frame.version == STATUS_VERSION {
-                Status::read(frame.body).map(|status| handle_status(owner, source, status))
+                Status::read(frame.body).map(|status| handle_status(local, source, status))
             } else if frame.version == EXCLUSIVE_VERSION {
                 read_exclusive(frame.body).map(|slots| exclusive = slots)
             } else {
-                if !has_status {
-                    handle_status(owner, source, status_without_persistence(boot));
+                if !is_status_known {
+                    handle_status(local, source, status_without_persistence(boot));
                 }
                 let delivery = read_delivery(frame.body);
                 if matches!(delivery, Ok(Delivery::Copied(_) | Delivery::Final(_))) {
-                    owner.handoff.throttle().await;
+                    // These run the handoff state machine, which is slow enough to delay checks.
+                    local.handoff.wait_for_turn().await;
                 }
                 if let Ok(Delivery::Final(slots)) = &delivery {
-                    owner.store.inherit(slots, &std::mem::take(&mut exclusive));
+                    local.store.inherit(slots, &std::mem::take(&mut exclusive));
                 }
-                delivery.map(|delivery| handle_delivery(owner, source, delivery))
+                delivery.map(|delivery| handle_delivery(local, source, delivery))
             };
-            has_status |= frame.version != EXCLUSIVE_VERSION;
+            is_status_known |= frame.version != EXCLUSIVE_VERSION;
             if let Err(error) = handled {
                 warn!(%source, %error, "closing peer connection: malformed delivery");
                 return;
@@ -177,27 +185,27 @@ const fn status_without_persistence(boot: BootId) -> Status {
     }
 }
 
-fn handle_status(owner: &Owner, source: &NodeId, status: Status) {
-    if let Some(persistence) = owner.replicator.persistence.get() {
-        if persistence.exchange.handle_status(source, status) {
-            persistence.save_departures(owner.clock.now());
+fn handle_status(local: &LocalNode, source: &NodeId, status: Status) {
+    if let Some(persistence) = local.replicator.persistence.get() {
+        if persistence.statuses.handle_status(source, status) {
+            persistence.save_departures(local.clock.now());
         }
-        owner.activity.wake();
+        local.activity.wake();
     }
 }
 
-fn handle_delivery(owner: &Owner, source: &NodeId, delivery: Delivery) {
+fn handle_delivery(local: &LocalNode, source: &NodeId, delivery: Delivery) {
     match delivery {
         Delivery::Batch(series) => {
-            let now = owner.clock.now();
-            owner.replicator.merge(&owner.store, now, series);
+            let now = local.clock.now();
+            local.replicator.merge(&local.store, now, series);
         }
         Delivery::Copied(slots) => {
-            owner.handoff_event(|it, now| it.handle_copied(now, source, &slots));
+            local.handoff_event(|it, now| it.handle_copied(now, source, &slots));
         }
         Delivery::Final(slots) => {
-            owner.handoff_event(|it, now| it.handle_final(now, source, &slots));
+            local.handoff_event(|it, now| it.handle_final(now, source, &slots));
         }
-        Delivery::Reported(number) => owner.unreported.reports().handle_reported(source, number),
+        Delivery::Reported(number) => local.unreported.reports().handle_reported(source, number),
     }
 }

@@ -11,72 +11,73 @@ use tollgate_wire::replica::{BATCH_BYTES, MAX_BATCH, Order, size_of};
 
 use crate::{
     fallback::LocalShares,
-    owner::Owner,
+    owner::LocalNode,
     routes::{Routes, Target},
 };
 
-const MAX_REPORTS: usize = 16;
+const MAX_REPORTS_PER_CALL: usize = 16;
 
-pub(super) fn send_due(owner: &Owner, shares: &LocalShares, routes: &Routes, now: Nanos) {
-    let mut reports = owner.unreported.reports();
-    for _ in 0..MAX_REPORTS {
-        let Some(report) = reports.poll_report(now, |slot| recipient(owner, routes, slot)) else {
+pub(super) fn send_due(local: &LocalNode, shares: &LocalShares, routes: &Routes, now: Nanos) {
+    let mut reports = local.unreported.reports();
+    for _ in 0..MAX_REPORTS_PER_CALL {
+        let Some(report) = reports.poll_report(now, |slot| recipient(local, routes, slot)) else {
             return;
         };
-        send(owner, shares, now, &mut reports, report);
+        send(local, shares, now, &mut reports, report);
     }
 }
 
-/// Collects a report's series from the shares, the restored counters and the replica, and queues them for the owner.
+/// Collects a report's series from the shares, the restored counters (`staging`) and the replica, and queues them.
 /// `reports` keeps the withdrawn series, which have no other copy, and returns them in `report.kept` for a retry.
 fn send(
-    owner: &Owner,
+    local: &LocalNode,
     shares: &LocalShares,
     now: Nanos,
     reports: &mut Reports,
     mut report: Report,
 ) {
-    let (replicator, unreported) = (&owner.replicator, &owner.unreported);
+    let (replicator, unreported) = (&local.replicator, &local.unreported);
     let mut withdrawn = std::mem::take(&mut report.kept);
     // Shares that enforce limits while this node is cut off from the majority keep their counts.
+    // They are reported once the majority is back.
     let slots = unreported.without_minority_shares(report.slots.clone());
     let skipped = shares.withdraw(now, &slots, report.room, &mut withdrawn);
     unreported.mark_due(&skipped);
     let mut series = withdrawn.clone();
     let Some(to) = report.to.clone() else {
         // This node has become the owner.
-        replicator.restore(&owner.store, now, &report.slots);
-        replicator.merge(&owner.store, now, series);
+        replicator.restore(&local.store, now, &report.slots);
+        replicator.merge(&local.store, now, series);
         reports.handle_sent(now, report, (0, Vec::new()));
         return;
     };
-    let Some(orders) = replicator.orders_to(&to) else {
+    let Some(queue) = replicator.order_queue(&to) else {
         reports.handle_unsent(now, &report, withdrawn);
         return;
     };
     if let Some(persistence) = replicator.persistence.get() {
         persistence.staging.export(now, &report.slots, &mut series);
     }
-    owner.store.export_own(now, &report.slots, &mut series);
+    local.store.export_own(now, &report.slots, &mut series);
     let frames = split_into_frames(series);
     let count = u64::try_from(frames.len()).unwrap_or(u64::MAX);
     let numbers = reports.handle_sent(now, report, (count, withdrawn));
     for (number, series) in numbers.zip(frames) {
-        orders.push(Order::Report { number, series });
+        queue.push(Order::Report { number, series });
     }
 }
 
-fn recipient(owner: &Owner, routes: &Routes, slot: SlotId) -> ReportTo {
-    match owner.target(routes, slot) {
+fn recipient(local: &LocalNode, routes: &Routes, slot: SlotId) -> ReportTo {
+    match local.target(routes, slot) {
         // This node owns the slot, but its previous holder is late in handing it off. Wait until
         // that completes, or until another node turns out to hold the slot.
-        Target::Local if owner.states.hold(slot) == Hold::Overdue => ReportTo::Later,
+        Target::Local if local.states.hold(slot) == Hold::Overdue => ReportTo::Later,
         Target::Local => ReportTo::Here,
         // While the owner is unresponsive, checks use the share, and withdrawing would reset it.
-        Target::Peer(link) if link.is_usable() && owner.replicator.can_report_to(link.peer()) => {
+        Target::Peer(link) if link.is_usable() && local.replicator.can_report_to(link.peer()) => {
             ReportTo::Peer(link.peer().clone())
         }
-        Target::Peer(_) | Target::Nobody => ReportTo::Later,
+        Target::Peer(_) | Target::Unavailable => ReportTo::Later,
     }
 }
 

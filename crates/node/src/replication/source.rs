@@ -1,10 +1,17 @@
 //! The sending end of a replication stream. This node is the *source*, and the peer that copies from it the *follower*.
 //!
-//! The follower sends *orders*: subscriptions to slots, handoff requests, and reports of its failover counts. The
-//! source sends *deliveries*: changed counters, the end of a copy or handoff, and acknowledgements of reports. With
-//! persistence, it also sends a [`Status`] (its progress in restoring from disk), first and at each change.
+//! The follower sends *orders*, and the source responds with *deliveries*:
 //!
-//! The stream's flow control paces each follower's task. Unsent changes wait in the follower's bounded queue.
+//! | Order | Meaning | Deliveries |
+//! | --- | --- | --- |
+//! | `Subscribe` | The follower replicates these *slots* (groups of keys). | `Batch`es of counters, and `Copied` |
+//! | `Take` | The follower is the slots' new owner, and requests their *handoff*. | The last changes, then `Final` |
+//! | `Acked` | The follower has received `Final`. | |
+//! | `Offer` | The follower decides slots that this node now owns, and asks it to take them. | |
+//! | `Report` | The follower charged this node's keys while this node was unreachable. | `Reported` |
+//!
+//! With persistence, the source also sends a [`Status`] (its progress in restoring from disk), first and at each
+//! change. The stream's flow control paces each follower's task. Unsent changes wait in the follower's bounded queue.
 
 use std::sync::{
     Arc,
@@ -24,16 +31,16 @@ use tollgate_wire::{
     version::Protocol,
 };
 
-use super::OnDrop;
+use super::{OnDrop, UNNUMBERED};
 use crate::{
     clock::Clock as _,
-    owner::{Follower, Owner},
+    owner::{Follower, LocalNode},
     transport::frames::{Filled, FrameReader, FramesError, StreamError},
 };
 
 /// Serves a follower's stream until it ends. `boot` identifies the current run of the follower's process.
 pub(crate) async fn serve_follower(
-    owner: &Arc<Owner>,
+    local: &Arc<LocalNode>,
     send: SendStream,
     frames: FrameReader,
     peer: &NodeId,
@@ -41,31 +48,32 @@ pub(crate) async fn serve_follower(
     protocol: Protocol,
 ) -> Result<(), StreamError> {
     let follower = Arc::<Follower>::default();
-    // Both steps hold the handoff lock, so that the next *final delta* (a handoff's last changes) uses this stream.
-    owner.handoff_event(|machine, now| {
-        owner.replicator.add_follower(peer, boot, &follower);
-        machine.handle_followed(now, peer, boot);
+    // Register the stream and tell the handoff state machine under one lock, so that the next `Final` uses this stream.
+    local.handoff_event(|handoff, now| {
+        local.replicator.add_follower(peer, boot, &follower);
+        handoff.handle_followed(now, peer, boot);
     });
     let _disconnect = OnDrop(|| {
-        owner.handoff_event(|machine, now| {
-            // If an older stream of this peer is still open, it takes over, and unacknowledged final deltas are resent.
-            if let Some(boot) = owner.replicator.remove_follower(peer, &follower) {
-                machine.handle_followed(now, peer, boot);
+        local.handoff_event(|handoff, now| {
+            // An older stream of this peer may still be open. It then counts as a new stream, on which the state
+            // machine repeats unacknowledged handoffs.
+            if let Some(boot) = local.replicator.remove_follower(peer, &follower) {
+                handoff.handle_followed(now, peer, boot);
             }
         });
     });
-    let persistence = owner.replicator.persistence.get();
+    let persistence = local.replicator.persistence.get();
     let persistence = persistence.filter(|_| protocol.newest() >= STATUS_VERSION);
-    let status = persistence.map(|it| it.exchange.own.subscribe());
+    let own_status = persistence.map(|it| it.statuses.own.subscribe());
     tokio::select! {
         biased;
-        ended = read_orders(owner, frames, peer, &follower) => ended,
-        ended = write_deliveries(owner, send, &follower, status, protocol) => ended,
+        ended = read_orders(local, frames, peer, &follower) => ended,
+        ended = write_deliveries(local, send, &follower, own_status, protocol) => ended,
     }
 }
 
 async fn write_deliveries(
-    owner: &Owner,
+    local: &LocalNode,
     mut send: SendStream,
     follower: &Follower,
     mut status: Option<watch::Receiver<Status>>,
@@ -79,13 +87,13 @@ async fn write_deliveries(
             && status.has_changed().unwrap_or(false)
         {
             bytes.clear();
-            frame::put_versioned(&mut bytes, STATUS_VERSION, 0, |body| {
+            frame::put_versioned(&mut bytes, STATUS_VERSION, UNNUMBERED, |body| {
                 status.borrow_and_update().put(body)
             })?;
             send.write_all(&bytes).await.map_err(ended)?;
         }
-        let now = owner.clock.now();
-        let delivery = follower.queue.lock().poll_delivery(now, &owner.store);
+        let now = local.clock.now();
+        let delivery = follower.queue.lock().poll_delivery(now, &local.store);
         let Some(delivery) = delivery else {
             match &mut status {
                 Some(status) => tokio::select! {
@@ -97,27 +105,43 @@ async fn write_deliveries(
             }
             continue;
         };
-        let counters = &owner.replicator.counters;
+        let totals = &local.replicator.totals;
         match &delivery {
-            Delivery::Batch(series) => add(&counters.sent, series.len()),
-            Delivery::Final(slots) => add(&counters.handed_over_slots, slots.len()),
+            Delivery::Batch(series) => add(&totals.sent, series.len()),
+            Delivery::Final(slots) => add(&totals.handed_over_slots, slots.len()),
             Delivery::Copied(_) | Delivery::Reported(_) => {}
         }
         bytes.clear();
         if let Delivery::Final(slots) = &delivery {
-            let exclusive = owner.store.surrender(slots);
-            if protocol.newest() >= EXCLUSIVE_VERSION && !exclusive.is_empty() {
-                let put = |body: &mut Vec<u8>| put_exclusive(body, &exclusive);
-                frame::put_versioned(&mut bytes, EXCLUSIVE_VERSION, 0, put)?;
-            }
+            pass_on_exclusivity(local, slots, protocol, &mut bytes)?;
         }
-        frame::put(&mut bytes, 0, |body| put_delivery(body, &delivery))?;
+        frame::put(&mut bytes, UNNUMBERED, |body| put_delivery(body, &delivery))?;
         send.write_all(&bytes).await.map_err(ended)?;
     }
 }
 
+/// Appends the frame that precedes `Final` and lists the *exclusive* slots: those that no earlier owner still writes.
+/// In such a slot the new owner may add to this node's counts instead of keeping its own beside them, which saves
+/// memory.
+///
+/// This node gives up that right even if the follower is too old to receive it. Then neither node has it, which is
+/// safe.
+fn pass_on_exclusivity(
+    local: &LocalNode,
+    slots: &SlotSet,
+    protocol: Protocol,
+    bytes: &mut Vec<u8>,
+) -> Result<(), StreamError> {
+    let exclusive = local.store.surrender(slots);
+    if protocol.newest() >= EXCLUSIVE_VERSION && !exclusive.is_empty() {
+        let put = |body: &mut Vec<u8>| put_exclusive(body, &exclusive);
+        frame::put_versioned(bytes, EXCLUSIVE_VERSION, UNNUMBERED, put)?;
+    }
+    Ok(())
+}
+
 async fn read_orders(
-    owner: &Owner,
+    local: &LocalNode,
     mut frames: FrameReader,
     peer: &NodeId,
     follower: &Follower,
@@ -126,28 +150,28 @@ async fn read_orders(
         // Orders that arrived together with the `Follow` request are already buffered.
         while let Some(frame) = frames.next().map_err(FramesError::from)? {
             let order = read_order(frame.body)?;
-            handle_order(owner, peer, follower, order);
+            handle_order(local, peer, follower, order);
         }
         match frames.fill().await? {
-            Filled::More => owner.handoff.throttle().await,
+            Filled::More => local.handoff.wait_for_turn().await,
             Filled::Finished => return Ok(()),
         }
     }
 }
 
-fn handle_order(owner: &Owner, peer: &NodeId, follower: &Follower, order: Order) {
-    let replicator = &owner.replicator;
+fn handle_order(local: &LocalNode, peer: &NodeId, follower: &Follower, order: Order) {
+    let replicator = &local.replicator;
     match order {
         Order::Subscribe(slots) => replicator.subscribe(follower, &slots),
-        Order::Take(slots) => owner.handoff_event(|it, now| it.handle_take(now, peer, &slots)),
-        Order::Acked(slots) => owner.handoff_event(|it, now| it.handle_acked(now, peer, &slots)),
-        Order::Offer(slots) => owner.handoff_event(|it, now| it.handle_offer(now, peer, &slots)),
+        Order::Take(slots) => local.handoff_event(|it, now| it.handle_take(now, peer, &slots)),
+        Order::Acked(slots) => local.handoff_event(|it, now| it.handle_acked(now, peer, &slots)),
+        Order::Offer(slots) => local.handoff_event(|it, now| it.handle_offer(now, peer, &slots)),
         Order::Report { number, series } => {
             let slots: SlotSet = series.iter().map(|series| series.key.slot()).collect();
-            let new = replicator.merge(&owner.store, owner.clock.now(), series);
-            add(&replicator.counters.reconciled, new);
+            let new = replicator.merge(&local.store, local.clock.now(), series);
+            add(&replicator.totals.reconciled, new);
             // Acknowledge only if this node decides all these slots. Otherwise the peer times out and reports again.
-            if slots.iter().all(|slot| owner.states.holds(slot)) {
+            if slots.iter().all(|slot| local.states.holds(slot)) {
                 follower.queue.lock().handle_reported(number);
                 follower.ready.notify_one();
             }

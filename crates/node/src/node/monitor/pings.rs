@@ -1,7 +1,8 @@
-//! Chooses which peers to ping. Pinging them all would be too costly in a large cluster, so there are three rules:
+//! Chooses which peers to ping. Pinging them all would be too costly in a large cluster, so there are four rules:
 //!
 //! - When a peer stops replying, others are pinged at once, to learn whether this node is the one that is cut off.
 //! - *Routine* pings go to one peer after another, and keep the measured round trips current.
+//! - A peer on a *detour* (reached through another member) is pinged out of turn, since that path is in doubt.
 //! - A pong carries *fingerprints*: hashes of the peer's policies and of its placement (which member owns which keys).
 //!   A peer whose last pong differed from this node is *stale*, and is asked again out of turn.
 //!
@@ -22,6 +23,8 @@ const WITNESSES: usize = 4;
 const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
 /// A peer that was pinged within this time gets no routine ping, even if it is stale.
 const PER_PEER_INTERVAL: Nanos = Nanos::from_millis(900);
+/// With this much slack, the node is too overloaded to ping stale peers out of turn.
+const PACING_SLACK: Nanos = PING_INTERVAL;
 /// The most stale peers that are pinged at once.
 const MAX_STALE_PINGS: usize = 2;
 /// After this node's fingerprints change, peers get this long to follow before a difference counts.
@@ -64,8 +67,7 @@ impl Pinger {
     fn ping_responsive_peers(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) -> bool {
         let (mut stale, mut current) = (Vec::new(), Vec::new());
         for peer in peers {
-            // A silent peer is pinged by its own link. One that is reached through another member
-            // (a detour) is pinged out of turn.
+            // A peer whose reply is this late is already pinged by its own link, every `PING_INTERVAL`.
             let is_silent = peer.health.silence(now) > PING_INTERVAL;
             if is_silent || now < peer.health.last_ping.saturating_add(PER_PEER_INTERVAL) {
                 continue;
@@ -79,7 +81,7 @@ impl Pinger {
                 current.push(peer);
             }
         }
-        let slack = node.owner.activity.slack();
+        let slack = node.local.activity.slack();
         let is_routine_due = now >= self.next_routine;
         if is_routine_due {
             self.next_routine =
@@ -87,7 +89,7 @@ impl Pinger {
             send_routine_pings(node, now, &current);
         }
         // After a change all members find each other stale, so a large or overloaded cluster keeps to the routine pace.
-        let must_pace = peers.len() > SMALL_CLUSTER || slack >= PING_INTERVAL;
+        let must_pace = peers.len() > SMALL_CLUSTER || slack >= PACING_SLACK;
         if must_pace && !is_routine_due {
             return !stale.is_empty();
         }
@@ -119,8 +121,9 @@ impl Pinger {
 /// Pings the least recently pinged peer, and another whose round trip is unconfirmed or too long.
 fn send_routine_pings(node: &Node, now: Nanos, peers: &[&Peer<'_>]) {
     let to_measure = peers.iter().skip(1).find(|peer| {
-        peer.health.needs_sample()
-            || timeouts::advice(&node.config.timeouts, peer.link.round_trip()).is_some()
+        let is_too_slow =
+            || timeouts::advice(&node.config.timeouts, peer.link.round_trip()).is_some();
+        peer.health.needs_sample() || is_too_slow()
     });
     for peer in peers.first().into_iter().chain(to_measure) {
         peer.link.ping(now);

@@ -93,7 +93,7 @@ async fn a_fallback_charge_is_refunded_at_the_owner_once_reported() {
     let user = cluster.owned_by(0, "user", 0);
     // Simulate a pause, so that the fallback decides.
     let later = entry.now().saturating_add(Nanos::from_millis(10_000));
-    entry.owner.pause.beat(later);
+    entry.local.pause.beat(later);
     let (decision, bought) = ask(entry, &user, 30).await;
     assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
     await_that("the share is reported", || {
@@ -135,7 +135,7 @@ async fn a_permit_is_released_at_any_node() {
 #[tokio::test]
 async fn a_charge_of_another_boot_is_refunded() {
     let cluster = Cluster::start(3, vec![user(100)]).await;
-    let owner = cluster.nodes[1].owner.boot.0;
+    let owner = cluster.nodes[1].local.boot.0;
     let user = cluster.owned_by(1, "user", 0);
     for node in &cluster.nodes {
         for (action, less) in [(Action::Refund, 5), (settling(1), 4)] {

@@ -161,7 +161,7 @@ impl Cluster {
         let limit = &self.limit(node, attribute);
         let node = &self.nodes[node];
         let key = key_of(limit, attribute, value);
-        node.owner
+        node.local
             .store
             .read(node.now(), key, limit.usual_rule().unwrap())
             .map_or(0, |verdict| verdict.used)
