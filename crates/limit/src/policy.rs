@@ -151,7 +151,8 @@ impl Policy {
         attributes: &Attributes<'_>,
         cost: Cost,
     ) -> Result<AppliedLimits, CheckError> {
-        let apply = |limit: &Limit| limit.apply_or(attributes, cost, Some(Cost::ZERO));
+        let apply =
+            |limit: &Limit| limit.apply_with_default_cost(attributes, cost, Some(Cost::ZERO));
         self.select_by(attributes, Call::Check, apply)
     }
 
@@ -241,7 +242,8 @@ impl Policies {
                 attributes.push(name.to_owned());
             }
         }
-        *rules = Arc::clone(limit.rules());
+        // All limits of a policy have the same attribute rules.
+        *rules = Arc::clone(limit.attribute_rules());
         limits.push(Arc::new(limit));
         Ok(())
     }

@@ -1,11 +1,15 @@
 //! A compiled limit, which maps a check's attributes to a counter's key, a rule and a cost.
 //!
-//! The key hashes a fixed prefix, then the name and value of each key attribute. If one is missing, the check skips the
-//! limit, or is invalid if the limit is `required` or inline. The rule is that of the check's *tier*: the number that
-//! an attribute such as `plan` selects.
+//! Take a limit that counts by `user` and allows 60 for `plan = free` and 600 for `plan = pro`, and a
+//! check with `user = alice, plan = pro`:
 //!
-//! Invariant: the key's prefix depends only on the limit's origin, policy, name, algorithm and window (with its slices
-//! or calendar). Changing `limit` or `hard` keeps the counter, and changing the window starts a new one.
+//! - The *key* is a hash of a fixed prefix and `user = alice`. [`Origin`] says what happens if `user` is missing.
+//! - The *rule* (the algorithm and its numbers) is that of the check's *tier*, here 600 for `pro`. A
+//!   limit may instead read a number from an attribute, as in `limit = { from = "quota" }`.
+//! - The *cost* is the check's own, unless the limit states a number or a sum of attributes.
+//!
+//! Invariant: the key's prefix depends only on the limit's origin, policy, name, algorithm and window. Changing a
+//! number therefore keeps the counter, and changing the window starts a new one.
 
 mod inspection;
 mod overridden;
@@ -36,35 +40,46 @@ use crate::{
 /// A compiled limit.
 #[derive(Debug)]
 pub struct Limit {
-    name: String,
-    policy: String,
-    origin: Origin,
-    selector: Arc<Selector>,
-    rules: Arc<AttributeRules>,
-    key: Vec<String>,
-    key_fields: Vec<Field>,
-    ipv6_prefix: u8,
-    ipv4_prefix: u8,
+    shared: Arc<Shared>,
+    policy: Arc<str>,
     tiers: Tiers,
-    variable: Option<Box<Variable>>,
-    /// The rule of the counter of refusals, if they lead to a ban.
-    refusals: Option<Rule>,
-    /// `None` for the check's cost.
-    cost_terms: Option<CostTerms>,
-    /// Selects the checks that may use the share that is set aside.
-    set_aside: Option<Condition>,
-    /// That share, in millionths.
-    set_aside_share: Option<u64>,
+    /// The settings of the rule that are read from a check's attributes, if any.
+    from_attributes: Option<Box<Variable>>,
+    /// Selects the privileged checks, which may use the share of the capacity that `set_aside` reserves.
+    privileged: Option<Box<Condition>>,
     cost: CostSource,
     counted: Counted,
     fallback: Fallback,
     falls_back_in_minority: bool,
+    tally: Arc<Tally>,
+    /// Set only in a copy that an operator's override makes for one check.
+    overridden: Option<Overridden>,
+}
+
+/// The parts of a limit that no override changes. Sharing them makes a copy cheap.
+#[derive(Debug)]
+struct Shared {
+    name: String,
+    origin: Origin,
+    /// The `match`, `except` and `absent` conditions.
+    selector: Selector,
+    /// How the policy normalises and masks attribute values.
+    attribute_rules: Arc<AttributeRules>,
+    key: Vec<String>,
+    key_fields: Vec<Field>,
+    ipv6_prefix: u8,
+    ipv4_prefix: u8,
+    /// The rule of the counter of refusals, if they lead to a ban.
+    refusals: Option<Rule>,
+    /// `None` if the limit charges the check's own cost.
+    cost_terms: Option<CostTerms>,
+    /// The share that `set_aside` reserves, in millionths.
+    set_aside_share: Option<u64>,
+    /// A hash of all settings, by which nodes notice that their policy files differ.
     fingerprint: u64,
     /// A hasher that has consumed the fixed parts of the key.
     prefix: KeyHasher,
     hash_key: HashKey,
-    tally: Arc<Tally>,
-    overridden: Option<Overridden>,
     description: LimitDescription,
 }
 
@@ -75,7 +90,7 @@ enum Origin {
     Configured,
     /// From the policy file, with `required`. The check is invalid.
     Required,
-    /// From the check itself. The check is invalid.
+    /// From the check itself, with an empty policy, or internal to the node. The check is invalid.
     Inline,
 }
 
@@ -145,60 +160,70 @@ impl Limit {
         compile::check_name("name", &spec.name)?;
         compile::check_key(&spec.key)?;
         let tiers = compile::tiers_of(&spec, &options)?;
-        let variable = Variable::compile(&spec, &options)?;
+        let from_attributes = Variable::compile(&spec, &options)?;
         let refusals = compile::refusal_rule(&tiers, &options)?;
         let mut prefix = key_prefix(policy, origin, &spec.name, &tiers, hash_key);
         if let Some(first) = spec.key.first() {
             prefix.part(first.as_bytes());
         }
-        let fingerprint = fingerprint_of(&spec, &options);
-        let selector = Arc::new(Selector::new(&spec, &options));
         let description = match origin {
             Origin::Configured | Origin::Required => {
                 LimitDescription::new(&spec, &options, hash_key)
             }
             Origin::Inline => LimitDescription::default(),
         };
-        let rules = options.rules;
-        let share = spec.set_aside.as_ref().map(compile::share_of).transpose()?;
-        Ok(Self {
+        let (fingerprint, selector) = (
+            fingerprint_of(&spec, &options),
+            Selector::new(&spec, &options),
+        );
+        let attribute_rules = options.rules;
+        let field = |name: &String| Field::new(name, &attribute_rules);
+        let privileged = spec.set_aside.as_ref().map(|it| {
+            Box::new(Condition::literal(
+                &it.attribute,
+                &it.values,
+                &attribute_rules,
+            ))
+        });
+        let shared = Shared {
             name: spec.name,
-            policy: policy.to_owned(),
             origin,
             selector,
-            key_fields: spec.key.iter().map(|it| Field::new(it, &rules)).collect(),
+            key_fields: spec.key.iter().map(field).collect(),
             key: spec.key,
+            attribute_rules,
             ipv6_prefix: spec.ipv6_prefix,
             ipv4_prefix: options.ipv4_prefix.unwrap_or(32),
-            tiers,
-            variable,
             refusals,
             cost_terms: match &spec.cost {
                 CostSource::Request => None,
                 CostSource::Attribute(text) => Some(CostTerms::parse(text)),
             },
-            set_aside: spec
-                .set_aside
-                .map(|share| Condition::literal(&share.attribute, &share.values, &rules)),
-            rules,
+            set_aside_share: spec.set_aside.as_ref().map(compile::share_of).transpose()?,
+            fingerprint,
+            prefix,
+            hash_key: *hash_key,
+            description,
+        };
+        Ok(Self {
+            shared: Arc::new(shared),
+            policy: policy.into(),
+            tiers,
+            from_attributes,
+            privileged,
             cost: spec.cost,
             counted: spec.count,
             fallback: spec.fallback,
             falls_back_in_minority: options.falls_back_in_minority,
-            fingerprint,
-            prefix,
-            set_aside_share: share,
-            hash_key: *hash_key,
             tally: Arc::default(),
             overridden: None,
-            description,
         })
     }
 
     /// Its name, unique in its policy.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.name
+        &self.shared.name
     }
 
     /// Its policy; empty for an inline limit.
@@ -210,7 +235,7 @@ impl Limit {
     /// Whether it came with a check.
     #[must_use]
     pub fn is_inline(&self) -> bool {
-        self.origin == Origin::Inline && self.policy.is_empty()
+        self.shared.origin == Origin::Inline && self.policy.is_empty()
     }
 
     /// Whether a check that it matches is exempt from the whole policy.
@@ -222,24 +247,25 @@ impl Limit {
     /// The attributes that it counts by.
     #[must_use]
     pub fn key(&self) -> &[String] {
-        &self.key
+        &self.shared.key
     }
 
     /// The attributes that it uses, in arbitrary order and possibly repeated.
     pub fn attributes(&self) -> impl Iterator<Item = &str> {
-        let matched = self.selector.attributes();
-        let set_aside = self.set_aside.iter().map(|it| it.field.name.as_str());
+        let matched = self.shared.selector.attributes();
+        let set_aside = self.privileged.iter().map(|it| it.field.name.as_str());
         matched
             .chain(self.tiers.attribute())
             .chain(set_aside)
-            .chain(self.variable.iter().flat_map(|it| it.attributes()))
+            .chain(self.from_attributes.iter().flat_map(|it| it.attributes()))
             .chain(self.cost_attributes())
-            .chain(self.key.iter().map(String::as_str))
+            .chain(self.shared.key.iter().map(String::as_str))
     }
 
     /// The attributes that its cost is made of.
     pub fn cost_attributes(&self) -> impl Iterator<Item = &str> {
-        self.cost_terms
+        self.shared
+            .cost_terms
             .iter()
             .flat_map(|it| &it.attributes)
             .map(String::as_str)
@@ -247,7 +273,10 @@ impl Limit {
 
     /// The attributes that must hold whole numbers: those of its cost, limit and burst.
     pub fn numeric_attributes(&self) -> impl Iterator<Item = &str> {
-        let sizes = self.variable.iter().flat_map(|it| it.numeric_attributes());
+        let sizes = self
+            .from_attributes
+            .iter()
+            .flat_map(|it| it.numeric_attributes());
         self.cost_attributes().chain(sizes)
     }
 
@@ -255,14 +284,19 @@ impl Limit {
     #[must_use]
     pub fn has_attribute(&self, name: &str, attributes: &Attributes<'_>) -> bool {
         attributes.value(name).is_some()
-            || self.selector.reads_path_for(name, attributes)
-            || self.selector.route_parameter(name, attributes).is_some()
+            || self.shared.selector.reads_path_for(name, attributes)
+            || self
+                .shared
+                .selector
+                .route_parameter(name, attributes)
+                .is_some()
     }
 
-    /// Whether the check states a cost for this limit. A fixed cost is not stated.
+    /// Whether the check states a cost for this limit: its own cost if the limit charges that, or
+    /// else at least one of the limit's cost attributes. False if the limit's cost is a fixed number.
     #[must_use]
     pub fn has_estimate(&self, attributes: &Attributes<'_>) -> bool {
-        self.cost_terms.is_none()
+        self.shared.cost_terms.is_none()
             || self
                 .cost_attributes()
                 .any(|it| attributes.value(it).is_some())
@@ -270,8 +304,8 @@ impl Limit {
 
     /// Whether repeated refusals lead to a ban.
     #[must_use]
-    pub const fn bans_for_refusals(&self) -> bool {
-        self.refusals.is_some()
+    pub fn bans_for_refusals(&self) -> bool {
+        self.shared.refusals.is_some()
     }
 
     /// What to apply as a [`Change::Failure`](crate::Change::Failure), if this verdict counts towards a ban.
@@ -281,7 +315,7 @@ impl Limit {
             verdict.outcome,
             Outcome::Allow | Outcome::Refuse(Reason::Banned | Reason::Undecided)
         );
-        let rule = self.refusals.filter(|_| counts)?;
+        let rule = self.shared.refusals.filter(|_| counts)?;
         Some(Ask {
             key,
             rule,
@@ -326,12 +360,12 @@ impl Limit {
         self.falls_back_in_minority
     }
 
-    pub(super) const fn rules(&self) -> &Arc<AttributeRules> {
-        &self.rules
+    pub(super) fn attribute_rules(&self) -> &Arc<AttributeRules> {
+        &self.shared.attribute_rules
     }
 
-    pub(super) const fn fingerprint(&self) -> u64 {
-        self.fingerprint
+    pub(super) fn fingerprint(&self) -> u64 {
+        self.shared.fingerprint
     }
 
     /// The outcomes of its checks on this node.
@@ -343,7 +377,8 @@ impl Limit {
     /// Whether this limit gives a check the same counter as `other` does, so that replacing one keeps its counts.
     #[must_use]
     pub fn shares_counters_with(&self, other: &Self) -> bool {
-        self.prefix.finish() == other.prefix.finish() && self.key == other.key
+        self.shared.prefix.finish() == other.shared.prefix.finish()
+            && self.shared.key == other.shared.key
     }
 
     /// Shares the tally of the limit that this one replaces.
@@ -366,19 +401,19 @@ impl Limit {
     /// Why the limit does not select these attributes; `None` if it does.
     #[must_use]
     pub fn explain_mismatch(&self, attributes: &Attributes<'_>) -> Option<Mismatch<'_>> {
-        self.selector.mismatch(attributes)
+        self.shared.selector.mismatch(attributes)
     }
 
     /// The form in which a value enters the key: an address as its network, and anything else normalised by
     /// the policy's attribute rules.
     #[must_use]
     pub fn counted_value<'v>(&self, attribute: &str, value: &'v str) -> Cow<'v, str> {
-        self.count_as(&Field::new(attribute, &self.rules), value)
+        self.count_as(&Field::new(attribute, &self.shared.attribute_rules), value)
     }
 
     /// The names and values that identify the counter of these attributes.
     pub fn counted_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
-        self.key_fields.iter().map(|field| {
+        self.shared.key_fields.iter().map(|field| {
             let value = self.key_value(field, attributes).unwrap_or_default();
             (
                 field.name.as_str(),
@@ -390,19 +425,23 @@ impl Limit {
     /// [`counted_key`](Self::counted_key) for reports: credentials are masked.
     pub fn display_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
         self.counted_key(attributes).map(|(name, value)| {
-            let is_secret = self.rules.is_masked(name);
+            let is_secret = self.shared.attribute_rules.is_masked(name);
             (name, if is_secret { self.mask(&value) } else { value })
         })
     }
 
     pub(crate) fn mask(&self, secret: &str) -> String {
-        let mask = Mask::of(secret, &self.hash_key);
+        let mask = Mask::of(secret, &self.shared.hash_key);
         mask.shortened(Mask::SHORT).to_string()
     }
 
     #[inline]
     fn key_value<'a>(&self, field: &Field, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
-        let from_route = || self.selector.route_parameter(&field.name, attributes);
+        let from_route = || {
+            self.shared
+                .selector
+                .route_parameter(&field.name, attributes)
+        };
         field
             .key(attributes)
             .or_else(|| from_route().map(Cow::Owned))
@@ -411,9 +450,11 @@ impl Limit {
     #[inline]
     fn count_as<'v>(&self, field: &Field, value: &'v str) -> Cow<'v, str> {
         match field.syntax {
-            Syntax::Address => {
-                address::key_text(value.trim_ascii(), self.ipv4_prefix, self.ipv6_prefix)
-            }
+            Syntax::Address => address::key_text(
+                value.trim_ascii(),
+                self.shared.ipv4_prefix,
+                self.shared.ipv6_prefix,
+            ),
             Syntax::Path | Syntax::Text => field.fold(value),
         }
     }
@@ -423,26 +464,31 @@ impl Limit {
     #[must_use]
     pub fn rule_of(&self, attributes: &Attributes<'_>) -> Option<Rule> {
         let tier = self.tiers.rules(attributes)?;
-        let rule = self.vary(tier, attributes);
-        Some(rule.unwrap_or_else(|_invalid| self.choose(tier, attributes)))
+        let rule = self.rule_in_tier(tier, attributes);
+        Some(rule.unwrap_or_else(|_invalid| self.rule_by_privilege(tier, attributes)))
     }
 
+    /// The check's rule within its tier, with the settings that the limit reads from attributes.
     #[inline]
-    fn vary(&self, tier: &TierRules, attributes: &Attributes<'_>) -> Result<Rule, CheckError> {
-        let Some(variable) = &self.variable else {
-            return Ok(self.choose(tier, attributes));
+    fn rule_in_tier(
+        &self,
+        tier: &TierRules,
+        attributes: &Attributes<'_>,
+    ) -> Result<Rule, CheckError> {
+        let Some(variable) = &self.from_attributes else {
+            return Ok(self.rule_by_privilege(tier, attributes));
         };
         match variable.rules(&tier.privileged, attributes) {
-            Ok(rules) => Ok(self.choose(&rules, attributes)),
-            Err(invalid) => Err(invalid.in_limit(&self.name).into()),
+            Ok(rules) => Ok(self.rule_by_privilege(&rules, attributes)),
+            Err(invalid) => Err(invalid.in_limit(&self.shared.name).into()),
         }
     }
 
-    /// A check may use the set-aside share of the capacity only under the `privileged` rule.
+    /// Picks one of a tier's two rules. Only a privileged check gets the rule that includes the reserved share.
     #[inline]
-    fn choose(&self, rules: &TierRules, attributes: &Attributes<'_>) -> Rule {
-        let share = self.set_aside.as_ref();
-        match share.is_none_or(|it| it.certainly_holds(attributes)) {
+    fn rule_by_privilege(&self, rules: &TierRules, attributes: &Attributes<'_>) -> Rule {
+        let condition = self.privileged.as_ref();
+        match condition.is_none_or(|it| it.certainly_holds(attributes)) {
             true => rules.privileged,
             false => rules.others,
         }
@@ -458,16 +504,16 @@ impl Limit {
         attributes: &Attributes<'_>,
         cost: Cost,
     ) -> Result<Option<Application>, CheckError> {
-        self.apply_or(attributes, cost, None)
+        self.apply_with_default_cost(attributes, cost, None)
     }
 
-    /// As [`apply`](Self::apply), with the cost for a check that has none of the cost attributes.
+    /// As [`apply`](Self::apply), but a check that has none of the limit's cost attributes costs `default_cost`.
     #[inline]
-    pub(super) fn apply_or(
+    pub(super) fn apply_with_default_cost(
         &self,
         attributes: &Attributes<'_>,
         cost: Cost,
-        unstated: Option<Cost>,
+        default_cost: Option<Cost>,
     ) -> Result<Option<Application>, CheckError> {
         let Some(tier) = self.tiers.rules(attributes) else {
             return Ok(None);
@@ -475,19 +521,20 @@ impl Limit {
         let Some(key) = self.key_of(attributes)? else {
             return Ok(None);
         };
-        let applied = self.vary(tier, attributes).and_then(|rule| {
-            let cost = match &self.cost_terms {
+        let applied = self.rule_in_tier(tier, attributes).and_then(|rule| {
+            let cost = match &self.shared.cost_terms {
                 None => Some(cost),
-                Some(terms) => self.cost_of(terms, attributes, unstated)?,
+                Some(terms) => self.cost_of(terms, attributes, default_cost)?,
             };
             Ok(cost.map(|cost| Application { key, rule, cost }))
         });
         match applied {
-            // A proxy refuses an invalid request, and a shadow limit must not cause that.
+            // An error makes a reverse proxy refuse the end user's request. A shadow limit only
+            // observes traffic, so it skips such a check instead.
             Err(_)
                 if attributes.are_proxied()
                     && !tier.privileged.is_enforced()
-                    && self.origin == Origin::Configured =>
+                    && self.shared.origin == Origin::Configured =>
             {
                 self.tally.skip();
                 Ok(None)
@@ -501,8 +548,8 @@ impl Limit {
     /// # Errors
     /// [`CheckError::Required`] or [`CheckError::EmptyKey`] if the missing attribute is the caller's fault.
     pub fn key_of(&self, attributes: &Attributes<'_>) -> Result<Option<KeyHash>, CheckError> {
-        let mut hasher = self.prefix.clone();
-        for (at, field) in self.key_fields.iter().enumerate() {
+        let mut hasher = self.shared.prefix.clone();
+        for (at, field) in self.shared.key_fields.iter().enumerate() {
             let Some(value) = self.key_value(field, attributes) else {
                 return self.on_missing(&field.name);
             };
@@ -515,21 +562,26 @@ impl Limit {
         Ok(Some(hasher.finish()))
     }
 
+    /// A hasher that has consumed the fixed parts of the key, and the name of the first key attribute.
+    pub(super) fn key_prefix(&self) -> KeyHasher {
+        self.shared.prefix.clone()
+    }
+
     /// An absent term counts as zero, unless the limit is `required` or inline. If every term is
-    /// absent, the cost is `unstated`; without that, the limit is skipped.
+    /// absent, the cost is `default_cost`; without that, the limit is skipped.
     fn cost_of(
         &self,
         terms: &CostTerms,
         attributes: &Attributes<'_>,
-        unstated: Option<Cost>,
+        default_cost: Option<Cost>,
     ) -> Result<Option<Cost>, CheckError> {
         let stated = terms.read(attributes).map_err(|name| CheckError::NoCost {
-            limit: self.name.clone(),
+            limit: self.shared.name.clone(),
             attribute: name.to_owned(),
         })?;
-        let cost = stated.cost.or(unstated);
+        let cost = stated.cost.or(default_cost);
         match stated.missing {
-            Some(name) if cost.is_none() || self.origin != Origin::Configured => {
+            Some(name) if cost.is_none() || self.shared.origin != Origin::Configured => {
                 self.on_missing(name)
             }
             Some(_) | None => Ok(cost),
@@ -537,13 +589,13 @@ impl Limit {
     }
 
     fn on_missing<T>(&self, attribute: &str) -> Result<Option<T>, CheckError> {
-        match self.origin {
+        match self.shared.origin {
             Origin::Configured => {
                 self.tally.skip();
                 Ok(None)
             }
             Origin::Required => Err(CheckError::Required {
-                limit: self.name.clone(),
+                limit: self.shared.name.clone(),
                 attribute: attribute.to_owned(),
             }),
             Origin::Inline => Err(CheckError::EmptyKey {

@@ -372,7 +372,7 @@ fn key_attributes(
         let missing = || attribute_error(name, "key attribute is missing", &right);
         let value = given.value(name).ok_or_else(missing)?;
         let counted = limit.counted_value(name, value);
-        attributes.push(match limit.rules().is_masked(name) {
+        attributes.push(match limit.attribute_rules().is_masked(name) {
             true => masked(name, value, &counted, hash_key),
             false => OverrideAttribute::new(name.clone(), counted.into_owned(), false),
         });

@@ -1,7 +1,12 @@
 //! What operators can learn about a limit: its settings in words, and which counter a masked key stands for.
 //!
-//! A counter's key is a hash of the credential, so it cannot be computed from a mask. An *alias* can be computed from
-//! either. A node that reports a masked key remembers which counter has its alias.
+//! Reports never show a credential, only its *mask*: a suffix and a short keyed hash, such as
+//! `***0001#fbaafe90`. An operator may copy that mask into a query. But a counter's key is a hash of
+//! the credential itself, so the mask does not lead to the counter.
+//!
+//! The *alias* bridges this gap. It is computed like the key, with each credential replaced by its
+//! mask, so both the original check and the operator's query yield it. The node that reported the
+//! mask remembers the pair of alias and key.
 
 use super::Limit;
 use crate::{
@@ -13,13 +18,13 @@ use crate::{
 /// The most values that a condition lists.
 const MAX_LISTED: usize = 8;
 
-/// The settings of a configured limit that its rule does not show. Credentials are masked.
+/// The settings of a configured limit other than its algorithm and numbers. Credentials are masked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LimitDescription {
     /// Its `match`, `except` and `absent` settings, such as `method = GET, HEAD`.
     pub conditions: Vec<String>,
-    /// The number of each listed tier, by the value that selects it.
+    /// Its *tiers*: each listed attribute value with its number, such as `pro` and 600.
     pub tiers: Vec<(String, TierNumber)>,
 }
 
@@ -59,44 +64,45 @@ impl LimitDescription {
 }
 
 impl Limit {
-    /// Its conditions and tiers. Empty for an inline limit, and for a copy [`under`](Self::under) an override.
+    /// Its conditions and tiers. Empty for a limit that came with a check.
     #[must_use]
-    pub const fn description(&self) -> &LimitDescription {
-        &self.description
+    pub fn description(&self) -> &LimitDescription {
+        &self.shared.description
     }
 
-    /// The attribute that selects its tier, or else the first that its rule takes a setting from.
+    /// The attribute that varies its rule: `plan` in `by = "plan"`, or else `quota` in `from = "quota"`.
     #[must_use]
     pub fn tier_attribute(&self) -> Option<&str> {
-        let mut settings = self.variable.iter().flat_map(|it| it.attributes());
+        let mut settings = self.from_attributes.iter().flat_map(|it| it.attributes());
         self.tiers.attribute().or_else(|| settings.next())
     }
 
     /// Whether reports mask this attribute's values.
     #[must_use]
     pub fn masks(&self, attribute: &str) -> bool {
-        self.rules.is_masked(attribute)
+        self.shared.attribute_rules.is_masked(attribute)
     }
 
     /// The first key attribute that an operator gave as a mask. See [`Attributes::accept_masks`].
     #[must_use]
     pub fn masked_attribute(&self, attributes: &Attributes<'_>) -> Option<&str> {
-        let mut names = self.key.iter().map(String::as_str);
+        let mut names = self.shared.key.iter().map(String::as_str);
         names.find(|name| self.masks(name) && attributes.is_mask(name))
     }
 
     /// The alias of the counter for these attributes; `None` if its key has no credential.
     #[must_use]
     pub fn alias_of(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
-        if !self.key.iter().any(|name| self.masks(name)) {
+        if !self.shared.key.iter().any(|name| self.masks(name)) {
             return None;
         }
-        let mut hasher = self.prefix.clone();
+        let mut hasher = self.shared.prefix.clone();
         for (name, value) in self.counted_key(attributes) {
             hasher.part(name.as_bytes());
             if self.masks(name) {
                 let mask = attributes.mask(name);
-                let mask = mask.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
+                let mask = mask.unwrap_or_else(|| Mask::of(&value, &self.shared.hash_key));
+                // Reports show the short form, so that is all that a query may have.
                 mask.shortened(Mask::SHORT).hash(&mut hasher);
             } else {
                 hasher.part(value.as_bytes());

@@ -1,14 +1,20 @@
-//! Copies of a limit that an operator's override has changed: it has another number, is *lifted*
-//! (made unlimited), or stands for a *block*, which refuses the check outright.
+//! The copy of a limit that represents an operator's override in one check.
 //!
-//! A decision refers to its limits, so the copy carries the override's id to the response. It is made for one check
-//! that the limit has already matched, and has the original's counters and tally.
+//! A response is built from the [`Limit`]s in the decision. So when an override applies, the check
+//! gets a copy of the limit that carries the override's id. There are three kinds:
+//!
+//! | Override | The copy has |
+//! | --- | --- |
+//! | A number, such as 500 a minute instead of 100 | One rule, with that number |
+//! | `unlimited` | A fixed verdict that admits |
+//! | A *block*, which refuses matching checks | A fixed verdict that refuses |
+//!
+//! A copy shares the original's counters and metrics.
 
 use std::sync::Arc;
 
-use super::{Limit, LimitDescription};
+use super::Limit;
 use crate::{
-    key::KeyHasher,
     policy::{
         compile,
         overrides::{Override, OverrideId},
@@ -24,7 +30,7 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Overridden {
     id: OverrideId,
-    /// Set for a block and for a lifted limit, which no counter decides.
+    /// Set for a block and for an `unlimited` override, which no counter decides.
     verdict: Option<Verdict>,
 }
 
@@ -41,96 +47,79 @@ impl Limit {
         self.uncounted_verdict().is_some_and(|it| !it.is_allowed())
     }
 
-    /// The verdict, if an override has decided it without a counter: for a block, or a limit that is lifted.
+    /// The verdict, if an override has decided it without a counter: for a block, or an `unlimited` override.
     #[must_use]
     #[inline]
     pub fn uncounted_verdict(&self) -> Option<&Verdict> {
         self.overridden.as_ref()?.verdict.as_ref()
     }
 
-    /// This limit with the override's number in place of that of `rule`, for a check with these attributes. The new
-    /// rule is its [`usual_rule`](Self::usual_rule). `None` if the override lifts the limit or its number is invalid.
+    /// This limit under an override, for a check with these attributes. `rule` is what the check
+    /// would get without the override. The copy's [`usual_rule`](Self::usual_rule) is `rule` with
+    /// the override's number. `None` if the override is `unlimited` or its number is invalid.
     #[must_use]
     pub fn under(&self, by: &Override, rule: &Rule, attributes: &Attributes<'_>) -> Option<Self> {
-        let TierNumber::Units(units) = by.value else {
+        let rule = self.overridden_rule(by.value, rule, attributes)?;
+        Some(self.copy(by.id, rule))
+    }
+
+    /// `rule` with an override's number. A limit that reserves a share for privileged checks reserves it of that number.
+    #[inline]
+    pub(in crate::policy) fn overridden_rule(
+        &self,
+        number: TierNumber,
+        rule: &Rule,
+        attributes: &Attributes<'_>,
+    ) -> Option<Rule> {
+        let TierNumber::Units(units) = number else {
             return None;
         };
         let rule = compile::renumbered(rule, units).ok()?;
-        let rules = TierRules::new(rule, self.set_aside_share);
-        Some(self.with_override(by.id, self.choose(&rules, attributes)))
+        Some(match self.shared.set_aside_share {
+            None => rule,
+            share @ Some(_) => self.rule_by_privilege(&TierRules::new(rule, share), attributes),
+        })
     }
 
-    /// The rule that an override starts from if the check's tier is unlimited.
-    pub(in crate::policy) fn stand_in_rule(&self, attributes: &Attributes<'_>) -> Option<Rule> {
-        self.vary(self.tiers.representative()?, attributes).ok()
+    /// The rule of some limited tier. A check whose own tier is unlimited has no rule for an override to start from.
+    pub(in crate::policy) fn rule_of_any_tier(&self, attributes: &Attributes<'_>) -> Option<Rule> {
+        self.rule_in_tier(self.tiers.representative()?, attributes)
+            .ok()
     }
 
-    /// This limit in a policy, with a verdict that an override has decided.
-    pub(in crate::policy) fn uncounted(
+    /// A copy with a fixed verdict. It names the check's `policy`, because one block may cover all policies.
+    pub(in crate::policy) fn copy_with_verdict(
         &self,
         policy: &str,
         id: OverrideId,
         rule: Rule,
         verdict: Verdict,
     ) -> Self {
-        let mut copy = self.with_override(id, rule);
-        policy.clone_into(&mut copy.policy);
         let verdict = Some(verdict);
-        copy.overridden = Some(Overridden { id, verdict });
-        copy
-    }
-
-    /// Hashes the values of the key attributes, in their counted form, as [`key_of`](Self::key_of) does.
-    pub(in crate::policy) fn key_hasher(&self) -> ValueHasher<'_> {
-        ValueHasher {
-            hasher: self.prefix.clone(),
-            names: &self.key,
+        Self {
+            policy: policy.into(),
+            overridden: Some(Overridden { id, verdict }),
+            ..self.copy(id, rule)
         }
     }
 
-    fn with_override(&self, id: OverrideId, rule: Rule) -> Self {
+    /// A copy whose only rule is `rule`. That rule already reflects the check's attributes, so
+    /// the copy drops the settings that choose one.
+    #[inline]
+    pub(in crate::policy) fn copy(&self, id: OverrideId, rule: Rule) -> Self {
         Self {
             overridden: Some(Overridden { id, verdict: None }),
-            selector: Arc::clone(&self.selector),
-            variable: None,
-            cost_terms: self.cost_terms.clone(),
             tiers: Tiers::One(TierRules {
                 privileged: rule,
                 others: rule,
             }),
-            set_aside: None,
-            description: LimitDescription::default(),
-            name: self.name.clone(),
-            policy: self.policy.clone(),
-            rules: Arc::clone(&self.rules),
-            key: self.key.clone(),
-            key_fields: self.key_fields.clone(),
+            from_attributes: None,
+            privileged: None,
+            shared: Arc::clone(&self.shared),
+            policy: Arc::clone(&self.policy),
             cost: self.cost.clone(),
-            prefix: self.prefix.clone(),
             tally: Arc::clone(&self.tally),
             ..*self
         }
-    }
-}
-
-/// Hashes values into the key of a limit's counter.
-#[derive(Clone)]
-pub(in crate::policy) struct ValueHasher<'a> {
-    hasher: KeyHasher,
-    names: &'a [String],
-}
-
-impl ValueHasher<'_> {
-    /// The hasher for the value of the key attribute at this position. Call it for ascending positions.
-    pub(in crate::policy) fn at(&mut self, position: usize) -> &mut KeyHasher {
-        // The prefix already ends with the first attribute's name.
-        if let Some(name) = self.names.get(position).filter(|_| position > 0) {
-            self.hasher.part(name.as_bytes());
-        }
-        &mut self.hasher
-    }
-
-    pub(in crate::policy) fn fingerprint(&self) -> u64 {
-        self.hasher.finish().low()
     }
 }

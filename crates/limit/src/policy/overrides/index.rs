@@ -1,22 +1,26 @@
-//! Applies overrides to checks. The index is built for one version of the policies, and changes one override at a time.
+//! Finds the operator's overrides that apply to a check. The index is built for one version of the policies.
 //!
-//! An override gives a limit another number, *lifts* it (makes it unlimited), or is a *block*,
-//! which refuses all checks with certain attributes. Overrides of one target and with the same
-//! attribute names share a hash *table*.
+//! An override gives a limit another number, *lifts* the limit (makes it unlimited), or is a *block*,
+//! which refuses all checks with certain attributes. Overrides that have the same attribute names and
+//! change the same limit share a hash [`Table`], so a check does one lookup for each table.
 //!
-//! Of several blocks, the longest-lasting applies. A key's own override wins over that of all keys.
-//! If a key has two, one naming its credential and one its *mask* (redacted form), the later wins.
+//! A block belongs to no limit. But responses and metrics report refusals by limit, so each table of
+//! blocks has a placeholder limit called `blocked`, whose key is the blocks' attribute names.
+//!
+//! If several match, the block that lasts longest applies. A key's own override wins over an override
+//! of all keys. Between two overrides of one key, the later wins.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
-    Override, OverrideError, OverrideSpec, attribute_error, error,
-    table::{Column, Table},
+    Override, OverrideError, OverrideId, OverrideSpec, attribute_error, error,
+    table::{Column, Row, Table},
 };
 use crate::{
     key::{HashKey, KeyHash},
     policy::{
-        Applied, AppliedLimits, Call, CheckError, Limit, Policies, Policy, compile, parse_network,
+        Application, Applied, AppliedLimits, Call, CheckError, Limit, Policies, Policy, compile,
+        parse_network,
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError, TierNumber},
     },
     request::Attributes,
@@ -37,7 +41,7 @@ const MAX_BLOCK_TABLES: usize = 256;
 pub struct OverrideIndex {
     policies: Arc<Policies>,
     hash_key: HashKey,
-    /// The limit that counts blocked checks for metrics.
+    /// All placeholder limits share the metrics of this one.
     blocked: Arc<Limit>,
     blocks: Vec<Blocks>,
     /// By policy name.
@@ -47,9 +51,11 @@ pub struct OverrideIndex {
     inactive: usize,
 }
 
-/// A table of blocks for one policy, or for all policies that have the attribute rules of the table's limit.
+/// A table of blocks.
 #[derive(Debug)]
 struct Blocks {
+    /// `None` for blocks of all policies. Policies may compare values differently, for example by
+    /// ignoring the case of `user`. Such a block is then in one table for each set of attribute rules.
     policy: Option<String>,
     table: Table,
 }
@@ -119,22 +125,11 @@ impl OverrideIndex {
         specs: Vec<OverrideSpec>,
         unix_ms: u64,
     ) -> Result<Vec<Override>, OverrideError> {
-        let mut new_shapes = Vec::new();
+        let mut new_tables = Vec::new();
         let mut compile_one = |spec| {
             let new = Override::from_spec(spec, &self.policies, &self.hash_key, unix_ms)?;
             self.validate(&new)?;
-            if new.is_block() && !self.blocks.iter().any(|it| it.has_names_of(&new)) {
-                let names: Vec<_> = new.attributes.iter().map(|it| it.name.clone()).collect();
-                let shape = (new.policy.clone(), names);
-                if !new_shapes.contains(&shape) {
-                    new_shapes.push(shape);
-                }
-                if self.blocks.len().saturating_add(new_shapes.len()) > MAX_BLOCK_TABLES {
-                    let right = format!("at most {MAX_BLOCK_TABLES} among all blocks");
-                    let wrong = "too many combinations of policy and attribute names";
-                    return Err(error("attributes", wrong, right));
-                }
-            }
+            self.reserve_block_table(&new, &mut new_tables)?;
             Ok(new)
         };
         let compiled = specs.into_iter().enumerate().map(|(index, spec)| {
@@ -144,6 +139,29 @@ impl OverrideIndex {
             })
         });
         compiled.collect()
+    }
+
+    /// Refuses a block that would need a table beyond [`MAX_BLOCK_TABLES`]. `new_tables` has the policy
+    /// and attribute names of each table that earlier blocks of the same request will add.
+    fn reserve_block_table(
+        &self,
+        new: &Override,
+        new_tables: &mut Vec<(Option<String>, Vec<String>)>,
+    ) -> Result<(), SpecError> {
+        if !new.is_block() || self.blocks.iter().any(|it| it.has_names_of(new)) {
+            return Ok(());
+        }
+        let names = new.attributes.iter().map(|it| it.name.clone()).collect();
+        let table = (new.policy.clone(), names);
+        if !new_tables.contains(&table) {
+            new_tables.push(table);
+        }
+        if self.blocks.len().saturating_add(new_tables.len()) > MAX_BLOCK_TABLES {
+            let right = format!("at most {MAX_BLOCK_TABLES} among all blocks");
+            let wrong = "too many combinations of policy and attribute names";
+            return Err(error("attributes", wrong, right));
+        }
+        Ok(())
     }
 
     /// Whether an override can apply under these policies. One that cannot is *inactive* until they change.
@@ -177,7 +195,8 @@ impl OverrideIndex {
         }
         for attribute in &value.attributes {
             let (name, text) = (&attribute.name, &attribute.value);
-            if limit.rules().is_address(name)
+            // A network is a valid key only if the limit groups addresses by exactly that prefix.
+            if limit.attribute_rules().is_address(name)
                 && let Some(network) = parse_network(text)
                 && limit.counted_value(name, &network.addr().to_string()) != *text
             {
@@ -238,7 +257,7 @@ impl OverrideIndex {
         let is_it = |it: &Blocks| {
             it.has_names_of(value)
                 && it.table.columns == columns
-                && *it.table.limit.rules() == policy.rules
+                && *it.table.limit.attribute_rules() == policy.rules
         };
         let before = self.blocks.len();
         if !self.blocks.iter().any(is_it) {
@@ -276,25 +295,27 @@ impl OverrideIndex {
         attributes: &Attributes<'_>,
         unix_ms: u64,
     ) -> Option<Uncounted> {
-        let mut longest: Option<(&Override, &Limit)> = None;
-        let rank = |it: &Override| (it.expires_at_ms.unwrap_or(u64::MAX), it.id);
+        let mut longest: Option<(&Row, &Limit)> = None;
+        let rank = |it: &Row| (it.expires_at_ms, it.id);
         for Blocks { policy: of, table } in &self.blocks {
             let applies = match of {
                 Some(of) => of == name,
-                None => *table.limit.rules() == policy.rules,
+                None => *table.limit.attribute_rules() == policy.rules,
             };
             if applies {
-                table.find(attributes, None, |it| {
-                    let is_longer = longest.is_none_or(|(known, _)| rank(it) > rank(known));
-                    if is_longer && !it.has_expired(unix_ms) {
-                        longest = Some((it, &table.limit));
+                table.find(attributes, None, unix_ms, |row| {
+                    if longest.is_none_or(|(known, _)| rank(row) > rank(known)) {
+                        longest = Some((row, &table.limit));
                     }
                 });
             }
         }
         let (block, limit) = longest?;
         let rule = *limit.usual_rule()?;
-        let left = block.expires_at_ms.map(|at| at.saturating_sub(unix_ms));
+        let left = block
+            .source
+            .expires_at_ms
+            .map(|at| at.saturating_sub(unix_ms));
         let left = left.map(Nanos::from_millis);
         let verdict = Verdict {
             outcome: Outcome::Refuse(Reason::Banned),
@@ -305,7 +326,7 @@ impl OverrideIndex {
         };
         let applied = Applied {
             key: limit.key_of(attributes).ok()??,
-            limit: Arc::new(limit.uncounted(name, block.id, rule, verdict)),
+            limit: Arc::new(limit.copy_with_verdict(name, block.id, rule, verdict)),
             rule,
             cost: Cost::ONE,
         };
@@ -321,11 +342,11 @@ impl OverrideIndex {
         unix_ms: u64,
     ) -> Option<&Arc<Override>> {
         let tables = self.limits.get(limit.policy())?;
-        find_in(tables, limit, attributes, None, unix_ms)
+        find_in(tables, limit, attributes, None, unix_ms).map(|row| &row.source)
     }
 
-    /// The longer form in which an override stores a mask from a report, if one does. Only that form finds the
-    /// override. This reads all overrides.
+    /// Reports show a credential as a *mask* with 8 hexadecimal digits of its hash, and overrides store
+    /// 16. Given the short mask, this returns the long one that some override has. It reads all overrides.
     #[must_use]
     pub fn full_mask(&self, mask: &str) -> Option<&str> {
         let blocks = self.blocks.iter().map(|it| &it.table);
@@ -351,47 +372,65 @@ impl OverrideIndex {
             return Ok(lifted);
         };
         for limit in policy.limits() {
-            let one = applied.iter_mut().find(|it| Arc::ptr_eq(&it.limit, limit));
-            let key = one.as_ref().map(|it| it.key);
-            let Some(found) = find_in(tables, limit, attributes, key, unix_ms) else {
+            let selected = applied.iter_mut().find(|it| Arc::ptr_eq(&it.limit, limit));
+            let key = selected.as_ref().map(|it| it.key);
+            let Some(row) = find_in(tables, limit, attributes, key, unix_ms) else {
                 continue;
             };
-            match (one, found.value) {
-                (Some(one), TierNumber::Units(_)) => {
-                    if let Some(new) = limit.under(found, &one.rule, attributes) {
-                        one.rule = new.usual_rule().copied().unwrap_or(one.rule);
-                        one.limit = Arc::new(new);
+            match (selected, row.number) {
+                (Some(selected), TierNumber::Units(_)) => {
+                    if let Some(rule) =
+                        limit.overridden_rule(row.number, &selected.rule, attributes)
+                    {
+                        selected.rule = rule;
+                        selected.limit = Arc::new(limit.copy(row.id, rule));
                     }
                 }
-                (Some(one), TierNumber::Unlimited) => {
-                    lifted.push(lift(limit, found, one.key, one.rule));
+                (Some(selected), TierNumber::Unlimited) => {
+                    lifted.push(lift(limit, row.id, selected.key, selected.rule));
                     applied.retain(|it| !Arc::ptr_eq(&it.limit, limit));
                 }
-                (None, _) => {
-                    // The limit was not selected. If only its unlimited tier kept it out, an
-                    // override with a number brings it back.
-                    let is_unlimited_tier = limit.rule_of(attributes).is_none()
-                        && limit.matches(attributes)
-                        && (call == Call::Acquire || !limit.is_concurrency())
-                        && policy.exemption(attributes).is_none();
-                    let usual = limit
-                        .stand_in_rule(attributes)
-                        .filter(|_| is_unlimited_tier);
-                    if let Some(new) = usual.and_then(|it| limit.under(found, &it, attributes))
-                        && let Some(one) = new.apply(attributes, cost)?
-                    {
-                        applied.push(Applied {
-                            limit: Arc::new(new),
-                            key: one.key,
-                            rule: one.rule,
-                            cost: one.cost,
-                        });
-                    }
+                (None, _) if is_only_unlimited_by_tier(policy, limit, attributes, call) => {
+                    applied.extend(impose(limit, &row.source, attributes, cost)?);
                 }
+                (None, _) => {}
             }
         }
         Ok(lifted)
     }
+}
+
+/// Whether a limit would have applied to a check, had the check's tier (such as its plan) not been unlimited.
+fn is_only_unlimited_by_tier(
+    policy: &Policy,
+    limit: &Limit,
+    attributes: &Attributes<'_>,
+    call: Call,
+) -> bool {
+    limit.rule_of(attributes).is_none()
+        && limit.matches(attributes)
+        && (call == Call::Acquire || !limit.is_concurrency())
+        && policy.exemption(attributes).is_none()
+}
+
+/// Applies an override's number to a check whose tier is unlimited.
+fn impose(
+    limit: &Limit,
+    by: &Override,
+    attributes: &Attributes<'_>,
+    cost: Cost,
+) -> Result<Option<Applied>, CheckError> {
+    let rule = limit.rule_of_any_tier(attributes);
+    let Some(copy) = rule.and_then(|rule| limit.under(by, &rule, attributes)) else {
+        return Ok(None);
+    };
+    let application = copy.apply(attributes, cost)?;
+    Ok(application.map(|Application { key, rule, cost }| Applied {
+        limit: Arc::new(copy),
+        key,
+        rule,
+        cost,
+    }))
 }
 
 impl Blocks {
@@ -401,19 +440,21 @@ impl Blocks {
     }
 }
 
+/// The override that wins among those of a limit. `key` is the check's key under that limit, if it is known.
+#[inline]
 fn find_in<'t>(
     tables: &'t [Table],
     limit: &Limit,
     attributes: &Attributes<'_>,
     key: Option<KeyHash>,
     unix_ms: u64,
-) -> Option<&'t Arc<Override>> {
-    let mut best: Option<&Arc<Override>> = None;
-    let rank = |it: &Override| (!it.attributes.is_empty(), it.set_at_ms, it.id);
+) -> Option<&'t Row> {
+    let mut best: Option<&Row> = None;
+    let rank = |it: &Row| (!it.source.attributes.is_empty(), it.source.set_at_ms, it.id);
     for table in tables.iter().filter(|it| it.limit.name() == limit.name()) {
-        table.find(attributes, key, |it| {
-            if !it.has_expired(unix_ms) && best.is_none_or(|known| rank(it) > rank(known)) {
-                best = Some(it);
+        table.find(attributes, key, unix_ms, |row| {
+            if best.is_none_or(|known| rank(row) > rank(known)) {
+                best = Some(row);
             }
         });
     }
@@ -421,14 +462,14 @@ fn find_in<'t>(
 }
 
 /// A lifted limit is reported as not enforced, so that it appears in no rate limit header.
-fn lift(limit: &Limit, by: &Override, key: KeyHash, rule: Rule) -> Uncounted {
+fn lift(limit: &Limit, by: OverrideId, key: KeyHash, rule: Rule) -> Uncounted {
     let rule = Rule {
         enforcement: Enforcement::Shadow,
         ..rule
     };
     Uncounted {
         applied: Applied {
-            limit: Arc::new(limit.uncounted(limit.policy(), by.id, rule, admitted(&rule))),
+            limit: Arc::new(limit.copy_with_verdict(limit.policy(), by, rule, admitted(&rule))),
             key,
             rule,
             cost: Cost::ONE,
@@ -473,6 +514,7 @@ fn validate_block(block: &Override, policy: &Policy) -> Result<(), SpecError> {
     }
 }
 
+/// How a policy compares each of a block's attributes: as text, as a mask or as a network.
 fn block_columns(block: &Override, policy: &Policy) -> Vec<Column> {
     let columns = block.attributes.iter().map(|it| match Column::of(it) {
         Column::Text if policy.rules().is_address(&it.name) => Column::Network,

@@ -1,21 +1,27 @@
-//! A hash table of overrides that have the same attribute names, so that one lookup finds those that match a check.
+//! A hash table of an operator's overrides that have the same attribute names, such as all blocks on `user` and `ip`.
 //!
-//! An *override* changes a limit for checks with given attribute values. A value is text, an IP
-//! network, or a *mask* (a credential's hash). The override is stored under its *fingerprint*, a
-//! keyed hash of its values. If all are text, that is the low half of the counter's key, which a
-//! check has computed already. An address does not say which network to look up, so a table of
-//! networks is probed once for each prefix length that it contains.
+//! Each attribute is a *column*, and each override a row, stored under a *fingerprint*: a hash of its
+//! values. A check hashes its own values in the same way and looks the result up.
+//!
+//! - Text is hashed exactly as for a counter's key. A check that already has its key for this limit
+//!   therefore need not hash again.
+//! - A credential is hashed as its *mask*, the redacted form that overrides store.
+//! - A network is mixed in last. The address `10.1.2.3` does not say whether to look for `10.0.0.0/8`
+//!   or `10.1.2.0/24`, so a check probes once for each prefix length that the table contains.
 
-use std::sync::Arc;
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::Arc,
+};
 
 use hashbrown::HashTable;
 use ipnet::IpNet;
 use smallvec::SmallVec;
 
-use super::{Override, OverrideAttribute};
+use super::{Override, OverrideAttribute, OverrideId};
 use crate::{
-    key::{HashKey, KeyHash},
-    policy::{Limit, attribute_comparison::Field, parse_network},
+    key::{HashKey, KeyHash, KeyHasher},
+    policy::{Limit, attribute_comparison::Field, parse_network, spec::TierNumber},
     request::{Attributes, credentials::Mask, parse_address},
 };
 
@@ -38,21 +44,33 @@ impl Column {
 
 #[derive(Debug)]
 pub(super) struct Table {
-    /// The limit whose key attributes are the columns. It also normalises a check's values.
+    /// The overridden limit or, for blocks, a placeholder. Its key attributes are the columns, and
+    /// it normalises a check's values.
     pub(super) limit: Arc<Limit>,
-    /// Empty if the table holds the override of all keys.
+    /// Empty for an override without attributes, which applies to every key.
     pub(super) columns: Vec<Column>,
     hash_key: HashKey,
-    /// Whether each prefix length in use is for IPv4, and the length.
-    prefixes: Vec<(bool, u8)>,
+    /// The lengths that its networks have or have had.
+    prefix_lengths: Vec<PrefixLength>,
     rows: HashTable<Row>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct PrefixLength {
+    is_ipv4: bool,
+    bits: u8,
+}
+
+/// An override in a table. The row repeats the fields that every matching check reads, which saves a cache miss.
 #[derive(Debug)]
-struct Row {
+pub(super) struct Row {
     fingerprint: u64,
     network: Option<IpNet>,
-    value: Arc<Override>,
+    pub(super) id: OverrideId,
+    pub(super) number: TierNumber,
+    /// In Unix milliseconds, and `u64::MAX` if it never expires.
+    pub(super) expires_at_ms: u64,
+    pub(super) source: Arc<Override>,
 }
 
 impl Table {
@@ -61,7 +79,7 @@ impl Table {
             limit,
             columns,
             hash_key,
-            prefixes: Vec::new(),
+            prefix_lengths: Vec::new(),
             rows: HashTable::new(),
         }
     }
@@ -72,140 +90,200 @@ impl Table {
 
     /// The masks that its overrides store.
     pub(super) fn masks(&self) -> impl Iterator<Item = &str> {
-        let attributes = self.rows.iter().flat_map(|row| &row.value.attributes);
+        let attributes = self.rows.iter().flat_map(|row| &row.source.attributes);
         let masked = attributes.filter(|it| it.is_masked);
         masked.map(|it| it.value.as_str())
     }
 
-    pub(super) fn insert(&mut self, value: &Arc<Override>) {
-        for (fingerprint, network) in self.fingerprints(value) {
-            let prefix = network.map(|it| (it.addr().is_ipv4(), it.prefix_len()));
-            let unknown = prefix.filter(|it| !self.prefixes.contains(it));
-            self.prefixes.extend(unknown);
+    pub(super) fn insert(&mut self, source: &Arc<Override>) {
+        let network = self.network_of(source);
+        if let Some(length) = network.map(PrefixLength::of)
+            && !self.prefix_lengths.contains(&length)
+        {
+            self.prefix_lengths.push(length);
+        }
+        for fingerprint in self.fingerprints(source) {
             let row = Row {
                 fingerprint,
                 network,
-                value: Arc::clone(value),
+                id: source.id,
+                number: source.value,
+                expires_at_ms: source.expires_at_ms.unwrap_or(u64::MAX),
+                source: Arc::clone(source),
             };
             self.rows
                 .insert_unique(fingerprint, row, |it| it.fingerprint);
         }
     }
 
-    pub(super) fn remove(&mut self, value: &Override) {
-        for (fingerprint, _) in self.fingerprints(value) {
-            let is_it = |row: &Row| row.fingerprint == fingerprint && row.value.id == value.id;
+    pub(super) fn remove(&mut self, source: &Override) {
+        for fingerprint in self.fingerprints(source) {
+            let is_it = |row: &Row| row.fingerprint == fingerprint && row.id == source.id;
             if let Ok(row) = self.rows.find_entry(fingerprint, is_it) {
                 row.remove();
             }
         }
     }
 
-    /// The fingerprints of an override's values as written, and as normalised in an HTTP request if that differs.
-    fn fingerprints(&self, value: &Override) -> SmallVec<[(u64, Option<IpNet>); 2]> {
-        let mut hashers = [(); 2].map(|()| self.limit.key_hasher());
-        let mut network = None;
-        for (at, (name, column)) in self.limit.key().iter().zip(&self.columns).enumerate() {
-            let attribute = value.attributes.iter().find(|it| it.name == *name);
-            let text = attribute.map_or("", |it| it.value.as_str());
-            match (column, Mask::parse(text)) {
-                (Column::Network, _) => network = parse_network(text),
-                (Column::Mask(_), Some(mask)) => {
-                    hashers.iter_mut().for_each(|it| mask.hash(it.at(at)));
-                }
-                (Column::Text | Column::Mask(_), _) => {
-                    let spellings = Field::new(name, self.limit.rules()).spellings(text);
-                    for (hasher, spelling) in hashers.iter_mut().zip(spellings) {
-                        hasher
-                            .at(at)
-                            .part(self.limit.counted_value(name, &spelling).as_bytes());
+    /// An override has two fingerprints if a value has two spellings. A caller of the check API may
+    /// pass `Example.com` as the operator wrote it, while an HTTP request yields `example.com`.
+    fn fingerprints(&self, source: &Override) -> SmallVec<[u64; 2]> {
+        let (mut as_written, mut as_in_http) = (self.limit.key_prefix(), self.limit.key_prefix());
+        for (position, (name, column)) in self.limit.key().iter().zip(&self.columns).enumerate() {
+            let text = value_of(source, name);
+            let spellings = Field::new(name, self.limit.attribute_rules()).spellings(text);
+            for (hasher, spelling) in [&mut as_written, &mut as_in_http]
+                .into_iter()
+                .zip(spellings)
+            {
+                match column {
+                    Column::Text => {
+                        let normalised = self.limit.counted_value(name, &spelling);
+                        begin_column(hasher, position, name).part(normalised.as_bytes());
                     }
+                    Column::Mask(_) => {
+                        if let Some(mask) = Mask::parse(text) {
+                            mask.hash(begin_column(hasher, position, name));
+                        }
+                    }
+                    Column::Network => {}
                 }
             }
         }
-        let finish = |fingerprint| match self.columns.as_slice() {
-            [] | [Column::Network] => 0,
-            _ => fingerprint,
+        let network = self.network_of(source);
+        let fingerprint = |hasher: &KeyHasher| {
+            let values = match self.has_hashed_columns() {
+                true => hasher.finish().low(),
+                false => NO_VALUES,
+            };
+            network.map_or(values, |it| mix_network(values, it.addr(), it.prefix_len()))
         };
-        let mut all: SmallVec<_> = hashers
-            .iter()
-            .map(|it| (with_network(finish(it.fingerprint()), network), network))
-            .collect();
-        all.dedup();
-        all
+        let mut both = SmallVec::from_buf([fingerprint(&as_written), fingerprint(&as_in_http)]);
+        both.dedup();
+        both
     }
 
-    /// Visits the overrides that match a check's attributes, whether or not they have expired. `key` is the
+    /// Visits the overrides that match a check's attributes and have not expired. `key` is the
     /// check's key under the table's limit, if it is known.
+    #[inline]
     pub(super) fn find<'t>(
         &'t self,
         attributes: &Attributes<'_>,
         key: Option<KeyHash>,
-        mut visit: impl FnMut(&'t Arc<Override>),
+        unix_ms: u64,
+        mut visit: impl FnMut(&'t Row),
     ) {
         let Some(values) = self.hash_values(attributes, key) else {
             return;
         };
-        let mut probe = |network| {
-            let fingerprint = with_network(values, network);
-            for row in self.rows.iter_hash(fingerprint) {
-                if row.fingerprint == fingerprint && row.network == network {
-                    visit(&row.value);
-                }
-            }
+        let rows = |fingerprint| {
+            let rows = self.rows.iter_hash(fingerprint);
+            rows.filter(move |row| row.fingerprint == fingerprint && row.expires_at_ms > unix_ms)
         };
-        let mut columns = self.limit.key().iter().zip(&self.columns);
-        let Some((name, _)) = columns.find(|(_, it)| **it == Column::Network) else {
-            return probe(None);
+        let Some(name) = self.network_attribute() else {
+            return rows(values).for_each(visit);
         };
         let value = attributes.value(name);
         let Some(address) = value.and_then(|it| parse_address(it.trim_ascii())) else {
             return;
         };
-        for &(is_ipv4, length) in &self.prefixes {
-            if is_ipv4 == address.is_ipv4() {
-                probe(IpNet::new(address, length).ok().map(|it| it.trunc()));
+        for length in &self.prefix_lengths {
+            if length.is_ipv4 == address.is_ipv4() {
+                for row in rows(mix_network(values, address, length.bits)) {
+                    // The mix is cheap and can collide.
+                    if row.network.is_some_and(|it| it.contains(&address)) {
+                        visit(row);
+                    }
+                }
             }
         }
     }
 
     /// Hashes a check's values of all columns but the network. `None` if the check lacks one.
+    #[inline]
     fn hash_values(&self, attributes: &Attributes<'_>, key: Option<KeyHash>) -> Option<u64> {
-        if matches!(self.columns.as_slice(), [] | [Column::Network]) {
-            return Some(0);
+        if !self.has_hashed_columns() {
+            return Some(NO_VALUES);
         }
-        if let Some(key) = key.filter(|_| self.columns.iter().all(|it| *it == Column::Text)) {
-            return Some(key.low());
+        match key.filter(|_| self.columns.iter().all(|it| *it == Column::Text)) {
+            Some(key) => Some(key.low()),
+            None => self.hash_values_afresh(attributes),
         }
-        let mut hasher = self.limit.key_hasher();
-        let values = self.limit.counted_key(attributes);
-        for (at, ((name, value), column)) in values.zip(&self.columns).enumerate() {
+    }
+
+    fn hash_values_afresh(&self, attributes: &Attributes<'_>) -> Option<u64> {
+        let mut hasher = self.limit.key_prefix();
+        let normalised = self.limit.counted_key(attributes);
+        for (position, ((name, value), column)) in normalised.zip(&self.columns).enumerate() {
             match column {
                 _ if value.is_empty() => return None,
-                Column::Text => hasher.at(at).part(value.as_bytes()),
+                Column::Text => begin_column(&mut hasher, position, name).part(value.as_bytes()),
                 Column::Mask(digits) => {
                     let mask = attributes.mask(name);
                     let mask = mask.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
-                    mask.shortened(*digits).hash(hasher.at(at));
+                    mask.shortened(*digits)
+                        .hash(begin_column(&mut hasher, position, name));
                 }
                 Column::Network => {}
             }
         }
-        Some(hasher.fingerprint())
+        Some(hasher.finish().low())
+    }
+
+    fn has_hashed_columns(&self) -> bool {
+        !matches!(self.columns.as_slice(), [] | [Column::Network])
+    }
+
+    fn network_attribute(&self) -> Option<&str> {
+        let position = self.columns.iter().position(|it| *it == Column::Network)?;
+        self.limit.key().get(position).map(String::as_str)
+    }
+
+    fn network_of(&self, source: &Override) -> Option<IpNet> {
+        parse_network(value_of(source, self.network_attribute()?))
     }
 }
 
-/// Mixes a network into a fingerprint. This hash is cheap and can collide, so a row also stores its network.
-fn with_network(fingerprint: u64, network: Option<IpNet>) -> u64 {
+impl PrefixLength {
+    fn of(network: IpNet) -> Self {
+        Self {
+            is_ipv4: network.addr().is_ipv4(),
+            bits: network.prefix_len(),
+        }
+    }
+}
+
+fn value_of<'a>(source: &'a Override, name: &str) -> &'a str {
+    let attribute = source.attributes.iter().find(|it| it.name == name);
+    attribute.map_or("", |it| it.value.as_str())
+}
+
+/// Hashes a column's name, as [`Limit::key_of`] does. The key prefix already ends with the first column's name.
+fn begin_column<'h>(hasher: &'h mut KeyHasher, position: usize, name: &str) -> &'h mut KeyHasher {
+    if position > 0 {
+        hasher.part(name.as_bytes());
+    }
+    hasher
+}
+
+/// Mixes the first `length` bits of an address into a hash.
+#[inline]
+fn mix_network(hash: u64, address: IpAddr, length: u8) -> u64 {
     let half = |bits: u128| u64::try_from(bits & u128::from(u64::MAX)).unwrap_or(0);
-    let (bits, length) = match network {
-        None => return fingerprint,
-        Some(IpNet::V4(it)) => (u64::from(it.addr().to_bits()), it.prefix_len()),
-        Some(IpNet::V6(it)) => {
-            let bits = it.addr().to_bits();
-            (half(bits >> 64).swap_bytes() ^ half(bits), it.prefix_len())
+    let prefix = match address {
+        IpAddr::V4(it) => {
+            let host_bits = Ipv4Addr::BITS.saturating_sub(length.into());
+            u64::from(it.to_bits()).unbounded_shr(host_bits)
+        }
+        IpAddr::V6(it) => {
+            let host_bits = Ipv6Addr::BITS.saturating_sub(length.into());
+            let prefix = it.to_bits().unbounded_shr(host_bits);
+            half(prefix >> 64).swap_bytes() ^ half(prefix)
         }
     };
-    let mixed = (bits ^ u64::from(length).rotate_right(8)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    fingerprint ^ mixed ^ (mixed >> 32)
+    let mixed = (prefix ^ u64::from(length).rotate_right(8)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    hash ^ mixed ^ (mixed >> 32)
 }
+
+/// The hash of the values in a table that has no text or mask column. A constant spares each check a SipHash.
+const NO_VALUES: u64 = 0;
