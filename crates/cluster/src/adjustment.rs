@@ -18,7 +18,8 @@ pub use self::{
 };
 
 /// A refund states the age of its charge, so that a token bucket does not refund units that it has already regained.
-/// The age must not be too low, so this is added: 2 s as refund receipts store whole seconds, and 0.1 s for delivery.
+/// The age must not be too low, so this is added: 0.1 s for delivery, and 2 s because a client's refund dates the
+/// charge by the check's id, which stores whole seconds.
 const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
 
 /// A change to a counter that its owner must apply once.

@@ -11,7 +11,15 @@
 //! Every message is idempotent, and is repeated until it is answered. If the holder has gone, the owner asks the
 //! next member that may have the counters, and finally opens the slot on its own replica.
 //!
-//! Each slot is in one [`Hold`] state. The actions are [`HandoffAction`]s, and `Give` is step 2:
+//! On each node, a slot is in one [`Hold`] state:
+//!
+//! - `Yes`: this node holds the slot. `No`: it does not, and sends checks to the owner.
+//! - `Given`: this node has handed the slot to a member, the *recipient*, and relays checks to it.
+//! - `Awaiting`: this node owns the slot, and checks wait for the handoff.
+//! - `Overdue`: the handoff took too long, so this node decides on its replica meanwhile.
+//!
+//! The actions are [`HandoffAction`]s. `Give` is step 2. A node in `No` gives too, because the owner awaits its
+//! replica.
 //!
 //! | State | Event | Next state | Action |
 //! | --- | --- | --- | --- |
@@ -25,7 +33,7 @@
 //! | `Yes` | `Take` arrives | `Given` | `Give` |
 //! | `Yes` | this node is declared down and joins again | `No` | `Close` |
 //! | `No` | `Take` arrives from the owner, and no other member seems to hold the slot | `Given` | `Give` |
-//! | `Given` | the transfer is acknowledged, the view agrees, and a second has passed | `No` | |
+//! | `Given` | `Acked` has arrived, the view agrees, and a second has passed | `No` | |
 //! | `Given` | the recipient has gone | `Yes` if this node is the owner, else `No` | `Open`, or `Offer` |
 //!
 //! While no member is active, the leaving members keep deciding. Each offers its slots to all members, which

@@ -1,5 +1,8 @@
 //! The operator state: a last-writer-wins map of overrides and switches, which every node holds in full.
 //!
+//! An *override* changes a limit for some keys, such as 500 per minute for one user. A *switch*, such as the kill
+//! switch, changes how the whole cluster enforces limits.
+//!
 //! A removed or expired override leaves a *tombstone*, so that an old copy cannot bring it back. Tombstones do not age,
 //! because a node may restart from an arbitrarily old disk. Beyond [`MAX_TOMBSTONES`], every node
 //! drops the oldest.
@@ -8,8 +11,8 @@
 //! not expired wins over such a tombstone, so a node whose clock is ahead cannot expire it for the others.
 //!
 //! The ids are divided into *buckets*. A bucket's *digest* is the XOR of the hashes of its entries, so two nodes can
-//! find the buckets in which they differ. Each entry also records its bucket's digest before it arrived. A peer that has
-//! that digest lacks only this entry and later ones, so it does not need the whole bucket.
+//! find the buckets in which they differ. Each entry also records the digest that its bucket had just before the entry
+//! was stored. A peer with that digest lacks only this entry and later ones, so it does not need the whole bucket.
 //!
 //! INV-STATE-CONVERGES: two maps that have merged the same entries at the same time are equal, whatever the order,
 //! unless tombstones were dropped.
@@ -31,10 +34,11 @@ pub const MAX_TOMBSTONES: usize = 200_000;
 #[derive(Debug)]
 pub struct StateMap {
     slots: BTreeMap<u64, Slot>,
-    digests: Vec<u64>,
+    bucket_digests: Vec<u64>,
+    /// The XOR of all buckets' digests.
     digest: u64,
     sequence: u64,
-    overrides: usize,
+    override_count: usize,
     /// The expiry and id of each override that has one.
     expiries: BTreeSet<(u64, u64)>,
     /// The version's time and the id of each tombstone.
@@ -65,10 +69,10 @@ impl Default for StateMap {
     fn default() -> Self {
         Self {
             slots: BTreeMap::new(),
-            digests: vec![0; StateMessage::BUCKETS],
+            bucket_digests: vec![0; StateMessage::BUCKETS],
             digest: 0,
             sequence: 0,
-            overrides: 0,
+            override_count: 0,
             expiries: BTreeSet::new(),
             tombstones: BTreeSet::new(),
             max_tombstones: MAX_TOMBSTONES,
@@ -119,11 +123,15 @@ impl StateMap {
     }
 
     fn store(&mut self, entry: Arc<StateEntry>) -> StateChange {
-        let digest_before = self.digests.get(bucket_of(entry.id)).copied().unwrap_or(0);
+        let digest_before = self
+            .bucket_digests
+            .get(bucket_of(entry.id))
+            .copied()
+            .unwrap_or(0);
         let old = self.take(entry.id);
         self.toggle(&entry);
         if let Some(value) = entry.as_override() {
-            self.overrides = self.overrides.saturating_add(1);
+            self.override_count = self.override_count.saturating_add(1);
             self.expiries
                 .extend(value.expires_at_ms.map(|at| (at, entry.id)));
         } else if entry.value == StateValue::Tombstone {
@@ -148,7 +156,7 @@ impl StateMap {
         let entry = self.slots.remove(&id)?.entry;
         self.toggle(&entry);
         if let Some(value) = entry.as_override() {
-            self.overrides = self.overrides.saturating_sub(1);
+            self.override_count = self.override_count.saturating_sub(1);
             self.expiries
                 .remove(&(value.expires_at_ms.unwrap_or(0), id));
         }
@@ -165,7 +173,7 @@ impl StateMap {
         }
         hasher.write(entry.version.node.as_bytes());
         self.digest ^= hasher.finish();
-        if let Some(digest) = self.digests.get_mut(bucket_of(entry.id)) {
+        if let Some(digest) = self.bucket_digests.get_mut(bucket_of(entry.id)) {
             *digest ^= hasher.finish();
         }
     }
@@ -192,14 +200,16 @@ impl StateMap {
     /// The entries of a bucket that a peer may lack, given the peer's digest of it.
     #[must_use]
     pub fn missing_from(&self, bucket: u8, digest: u64) -> Vec<Arc<StateEntry>> {
-        if self.digests.get(usize::from(bucket)) == Some(&digest) {
+        if self.bucket_digests.get(usize::from(bucket)) == Some(&digest) {
             return Vec::new();
         }
-        let first = u64::from(bucket).rotate_right(8);
-        let range = self.slots.range(first..=first | (u64::MAX >> 8));
-        let slots = range.map(|(_, slot)| slot);
-        let known = slots.clone().filter(|slot| slot.digest_before == digest);
-        let since = known.map(|slot| slot.sequence).max().unwrap_or(0);
+        // An id's top byte is its bucket.
+        let first_id = u64::from(bucket) << 56;
+        let last_id = first_id | (u64::MAX >> 8);
+        let slots = self.slots.range(first_id..=last_id).map(|(_, slot)| slot);
+        // The peer's bucket is as this node's was just before it stored such an entry.
+        let first_missing = slots.clone().filter(|slot| slot.digest_before == digest);
+        let since = first_missing.map(|slot| slot.sequence).max().unwrap_or(0);
         let missing = slots.filter(|slot| slot.sequence >= since);
         missing.map(|slot| Arc::clone(&slot.entry)).collect()
     }
@@ -213,7 +223,7 @@ impl StateMap {
     /// The digest of each bucket.
     #[must_use]
     pub fn bucket_digests(&self) -> &[u64] {
-        &self.digests
+        &self.bucket_digests
     }
 
     /// The number of changes so far.
@@ -225,7 +235,7 @@ impl StateMap {
     /// The number of overrides.
     #[must_use]
     pub const fn overrides(&self) -> usize {
-        self.overrides
+        self.override_count
     }
 
     /// The number of tombstones.

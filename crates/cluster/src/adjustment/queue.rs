@@ -48,7 +48,8 @@ impl<H> Entry<H> {
         let returned = Returned {
             amendment: self.adjustment,
             expires: self.expires,
-            // Some rollbacks name their charge by this owner's clock, which no other run can read.
+            // Some rollbacks identify their charge by a time slice on this owner's monotonic clock,
+            // which means nothing to another process.
             boot: (!self.adjustment.outlives_owner()).then_some(owner),
         };
         (returned, self.attached)
@@ -127,6 +128,7 @@ impl<H> AdjustmentQueue<H> {
     ) -> Result<u64, QueueFull<H>> {
         let sequence = self.next_sequence;
         let oldest = self.entries.keys().next();
+        // `WINDOW` is `AMEND_WINDOW` as a `u64`.
         if oldest.is_some_and(|oldest| sequence.saturating_sub(*oldest) >= WINDOW) {
             return Err(QueueFull(attached));
         }

@@ -26,7 +26,7 @@ pub struct Answer {
     pub degraded: bool,
 }
 
-/// Where a step decided, and so where its charges are.
+/// The place where a step was decided, and so where its charges are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
     /// In this node's store, as owner or as standby.
@@ -50,7 +50,7 @@ pub enum GiveBackTo {
     Peer(NodeId, Charge),
 }
 
-/// The combined result of a check.
+/// The combined result of a check, which a [`Settlement`] produces once it has all verdicts.
 #[derive(Debug)]
 pub struct Settled {
     /// The decision of each limit that was evaluated, in the order of the limits.
@@ -160,6 +160,7 @@ impl Settlement {
                 key: applied.key,
                 rule: applied.rule,
                 charged: if is_kept { applied.cost } else { Cost::ZERO },
+                // A store admits and counts an overdraft rule's excess. The caller must see a refusal.
                 verdict: applied.rule.for_caller(applied.cost, answer.verdict),
                 decided_by: answer.decided_by,
                 node: answer.node,

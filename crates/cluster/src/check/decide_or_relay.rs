@@ -8,6 +8,9 @@
 //! | owner | relays to the slots' holder | responds `NotOwner` |
 //! | standby | relays, because its replica lags | decides from its replica |
 //!
+//! A node that has handed the slots off (`Hold::Given`) relays to their recipient. A node that has waited too long for
+//! the handoff (`Hold::Overdue`) decides from its replica.
+//!
 //! No node relays a relayed check, so the longest path is entry node (which the client asked), standby, owner.
 
 use tollgate_limit::{Nanos, NodeId};
@@ -48,7 +51,7 @@ pub enum Disposition {
         /// Whether counts may be missing because the handoff is overdue.
         degraded: bool,
     },
-    /// Put the check on hold until the handoff ends or the deadline nears, then choose again.
+    /// Wait until the handoff ends or the deadline nears, then choose again.
     Hold,
     /// Relay to this node and wait until this instant. Without a response, do [`Disposition::after_relay`].
     Relay(NodeId, Nanos),

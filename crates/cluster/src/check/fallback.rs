@@ -27,9 +27,8 @@ pub enum Substitute {
 }
 
 impl Substitute {
-    /// The verdict for the client, given the local counter's (`decided`). `Count` copies only
-    /// `charged_slice`, which locates the charge for a rollback. A forced charge has no such
-    /// position.
+    /// The verdict for the client, given that of the local counter (`decided`). `Count` takes from it only
+    /// `charged_slice`, which locates the charge for a rollback. A forced charge has no verdict, so that field is 0.
     #[must_use]
     pub fn said(&self, decided: Option<Verdict>) -> Option<Verdict> {
         match self {
@@ -114,6 +113,7 @@ fn fair_share(rule: &Rule, members: usize) -> Rule {
             ..rule
         }),
     };
+    // `open_capacity` is the capacity less `set_aside`. `ceiling` is the most that a shared bucket may hold.
     let usable = share_of(rule.open_capacity());
     Rule {
         algorithm,

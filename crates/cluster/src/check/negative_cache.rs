@@ -10,7 +10,7 @@
 //!
 //! INV-DENIAL-SOUND: absent refunds, the owner would refuse every check that the cache refuses. An
 //! entry applies only to the same key and rule, and to at least the refused cost. Concurrency limits,
-//! whose permits are released all the time, and shadow limits are never cached.
+//! whose permits are released all the time, and shadow (unenforced) limits are never cached.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -133,6 +133,7 @@ impl NegativeCache {
             if others.any(|(other, one)| other != at && one.key == ask.key) {
                 continue;
             }
+            // An owner admits and counts an overdraft rule's excess, which the caller sees as a refusal.
             let verdict = ask.rule.for_caller(ask.cost, *verdict);
             if verdict.is_allowed() {
                 self.handle_allowed(sent_at, ask);
@@ -182,9 +183,11 @@ impl NegativeCache {
         }
     }
 
-    /// For callers that report `remaining`: removes the key's entry unless that is exact for `ask`.
-    /// It is exact under the same rule if nothing is left: a cost of 1 was refused, or the rule has
-    /// an *overdraft* (charges refused checks too). Otherwise smaller checks may have taken units.
+    /// Removes the key's entry if its `remaining` may be wrong for `ask`. It is for callers that report that number.
+    ///
+    /// Say a cost of 5 was refused with 3 units left. Smaller checks may have taken those 3 since. The number is exact
+    /// only under the same rule and if nothing is left: a cost of 1 was refused, or the rule charges refused checks too
+    /// (it has an *overdraft*).
     pub fn forget_inexact(&self, ask: &Ask) {
         let is_inexact = |entry: &Entry| {
             entry.rule != ask.rule || (entry.cost > Cost::ONE && !entry.rule.has_overdraft())
@@ -279,7 +282,7 @@ impl Entry {
 
     /// The cached verdict, adjusted for elapsed time and for a larger cost.
     ///
-    /// A retry after the stated delay must succeed if nothing else is charged (P5). Delays count down
+    /// A retry after the stated delay must succeed if nothing else is charged. Delays count down
     /// from when the response was received, so they err on the long side by its travel time. For a
     /// larger cost the delay is an upper bound on the owner's.
     fn verdict_at(&self, now: Nanos, cost: Cost) -> Verdict {
@@ -291,7 +294,8 @@ impl Entry {
         }
         verdict.retry_after = verdict.retry_after.map(|wait| wait.saturating_sub(elapsed));
         verdict.reset_after = verdict.reset_after.saturating_sub(elapsed);
-        // Once `more_after` has passed, the next known increase is when the refused cost fits.
+        // `more_after` is the wait until `remaining` rises. Once that has passed, the next known rise
+        // is when the refused cost fits.
         verdict.more_after = match verdict.more_after.saturating_sub(elapsed) {
             Nanos::ZERO => verdict.retry_after.unwrap_or(verdict.reset_after),
             more_after => more_after,
@@ -352,6 +356,7 @@ fn scale_to_cost(verdict: &mut Verdict, rule: &Rule, (cost, extra): (Cost, u64))
             verdict.outcome = Outcome::Refuse(Reason::CostExceedsLimit);
         }
     }
+    // The cost never fits into the part of the capacity that is not set aside for other callers.
     if cost.units() > rule.open_capacity() {
         verdict.retry_after = None;
         return;

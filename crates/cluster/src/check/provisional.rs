@@ -1,7 +1,7 @@
 //! Tracks keys with *provisional* charges: those of a check that still awaits the verdicts of other owners.
 //!
 //! If another owner refuses, the charge is rolled back a round trip later. Meanwhile it can make the owner refuse a
-//! check that fits (an exception to guarantee P9). The owner therefore *flags* the key, and nodes that forward checks
+//! check that fits, which normally never happens. The owner therefore *flags* the key, and nodes that forward checks
 //! cache a flagged key's refusal for only [`PROVISIONAL_KEPT`](crate::PROVISIONAL_KEPT).
 //!
 //! The owner never learns that a charge became final, so a key stays flagged for [`PROVISIONAL_FOR`] after its last

@@ -3,9 +3,11 @@
 //!
 //! - After a timeout, a `TooLate` response or an open circuit breaker, it fails over at once.
 //! - After a lost connection, it resends once and then fails over.
-//! - After `NotOwner`, it asks the newest owner if that is another member. If not, or if that fails
-//!   alike, it sends each limit separately. If the peer still appears to be the owner and the check
-//!   was never redirected, it fetches the peer's member list. Last, it fails over.
+//! - After `NotOwner`, it takes the first of these steps that applies and that it has not tried:
+//!   1. Ask the newest owner, if that is another member.
+//!   2. Send each limit separately, because a handoff may have left the limits' keys on different nodes.
+//!   3. Fetch the peer's member list, if the peer still appears to be the owner and step 1 was never taken.
+//!   4. Fail over.
 //! - If the failover fails too, or time runs out, each limit's fallback decides.
 //!
 //! The check must finish by its deadline (guarantee P3) without being counted twice. A retry is safe in three cases:

@@ -14,8 +14,8 @@ use crate::{
     sabotage::{self, Sabotage},
 };
 
-/// How long the view may lag behind a handoff. After that, a node reclaims slots that its view still assigns to
-/// it, and stops waiting for a member that is neither in the view nor connected.
+/// How long the view may lag behind a handoff. After that, a node requests back the slots that it handed off but
+/// still owns in its view. It also stops waiting for a member that is neither in the view nor connected.
 pub(super) const MAX_VIEW_LAG: Nanos = Nanos::from_millis(2_000);
 
 /// The cluster as this node sees it.
@@ -67,7 +67,8 @@ impl Assignment {
         let knows_future_slots = if view.placement.members().is_empty() {
             // No member is active, so this node will own every slot. But a leaving member may be
             // handing off to an active node that this node has not met yet.
-            view.members.iter().all(|member| member.2 != Phase::Leaving)
+            let mut phases = view.members.iter().map(|(_, _, phase)| *phase);
+            phases.all(|phase| phase != Phase::Leaving)
         } else {
             view.prospective.is_some()
         };
@@ -94,7 +95,8 @@ impl Assignment {
         self.placement.member(self.placement.owner(slot)?)
     }
 
-    pub(super) fn owned_by_or_ownerless(&self, member: &NodeId, slots: &SlotSet) -> SlotSet {
+    /// Those of `slots` that `member` may receive: the ones that it owns, or all while no member is active.
+    pub(super) fn receivable_by(&self, member: &NodeId, slots: &SlotSet) -> SlotSet {
         let member = self.placement.index_of(member);
         let owned = |slot: &SlotId| {
             let owner = self.placement.owner(*slot);
@@ -121,7 +123,8 @@ impl Assignment {
 
     /// Whether a member can take slots from this node, now or once it has joined.
     pub(super) fn has_recipients(&self) -> bool {
-        !self.is_vacant() || self.members.values().any(|m| m.1 == Phase::Joining)
+        let mut members = self.members.values();
+        !self.is_vacant() || members.any(|(_, phase)| *phase == Phase::Joining)
     }
 
     pub(super) fn boot(&self, member: &NodeId) -> Option<BootId> {
@@ -129,7 +132,7 @@ impl Assignment {
     }
 
     pub(super) fn is_in(&self, member: &NodeId, phase: Phase) -> bool {
-        self.members.get(member).is_some_and(|it| it.1 == phase)
+        matches!(self.members.get(member), Some((_, actual)) if *actual == phase)
     }
 }
 
@@ -146,6 +149,7 @@ fn owned_and_replicated(
     let future = prospective.and_then(|prospective| future_slots(view, prospective));
     let replicated = future.as_ref().unwrap_or(&replicas).without(&owned);
     let replicated = SlotsByMember::group(placement, &replicated, |slot| placement.owner(slot));
+    // A deliberate bug that only tests can switch on.
     if let Some(future) = future.filter(|_| sabotage::is(Sabotage::JoiningNodeOwns)) {
         owned = future;
     }
@@ -154,7 +158,7 @@ fn owned_and_replicated(
 
 /// The slots that this node will own once it has joined. It is the one member of `prospective` that is not a peer.
 fn future_slots(view: &HandoffView, prospective: &Placement) -> Option<SlotSet> {
-    let is_peer = |node: &NodeId| view.members.iter().any(|member| member.0 == *node);
+    let is_peer = |node: &NodeId| view.members.iter().any(|(peer, _, _)| peer == node);
     let own = prospective.members().iter().find(|it| !is_peer(&it.node))?;
     let own = prospective.index_of(&own.node);
     Some(SlotSet::which(|slot| prospective.owner(slot) == own))

@@ -1,10 +1,19 @@
-//! The old holder's side of a handoff. A node *holds* the slots (partitions of the keys) whose
-//! checks it decides. It hands a slot off when its *view* (member list) names another *owner*.
+//! The old holder's side of a handoff. A node *holds* the slots (partitions of the keys) whose checks it decides. It
+//! hands a slot off when its *view* (member list and placement) names another *owner*.
 //!
-//! This node sends `Offer`. The owner, a *follower* of this node's counters, replies `Take`. This
-//! node then *gives* the slots: it stops deciding, sends its last changes and `Final`, and *relays*
-//! later checks to the owner, which replies `Acked`. A *transfer* records what one member was
-//! given.
+//! Say this node holds a slot, and B becomes the owner. B is a *follower*: it receives this node's counters.
+//!
+//! | Event | What this node does | The slot is then |
+//! | --- | --- | --- |
+//! | the view names B | sends `Offer` | `held` and `offered` |
+//! | B sends `Take` | *gives* the slot: stops deciding, sends its last changes and `Final` | `unacknowledged` |
+//! | B sends `Acked` | may drop the counters | only in B's [`Transfer`], the record of what B was given |
+//!
+//! From giving until [`RELAY_FOR`] after `Acked`, this node *relays* the slot's checks to B. Checks learn where a slot
+//! is decided from the state that [`Output::publish`] sets.
+//!
+//! This node also gives slots that it does not hold. If the holder has crashed, B asks a member with a replica, and
+//! waits for that member's `Final`. Such a request must not start B while a third node still decides: see [`Doubts`].
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
@@ -14,16 +23,22 @@ use super::{
     assignment::{Assignment, MAX_VIEW_LAG},
     incoming::Incoming,
     slot_states::NewState,
-    takes::Takes,
+    takes::{PendingTake, Takes},
     transfers::{Transfer, Transfers},
 };
 use crate::sabotage::{self, Sabotage};
 
+/// How long this node withholds a requested slot that a third node may hold. That node can offer it meanwhile.
 pub(super) const ANSWER_DELAY: Nanos = Nanos::from_millis(1_000);
 
+/// How long this node waits for `Acked` before a repeated `Take` makes it send the slots again.
 const ACK_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
+/// How long this node keeps relaying after `Acked`, for members that still send it the slots' checks.
 const RELAY_FOR: Nanos = Nanos::from_millis(1_000);
+
+/// Stands for the *boot* (process run) of a follower that has no stream to this node and is not in the view.
+const UNKNOWN_BOOT: BootId = BootId(0);
 
 #[derive(Debug, Default)]
 pub(super) struct Holdings {
@@ -39,10 +54,29 @@ pub(super) struct Holdings {
     held_elsewhere_at: Nanos,
 }
 
+/// The slots that a third node may still decide, so that this node must not give them to a follower yet.
+struct Doubts {
+    /// This node owns these and waits for their holder to hand them off. It gives them only after that.
+    awaited: SlotSet,
+    /// This node has sent another member a `Take` for these, or has recently noted that another member holds them.
+    /// They wait for [`ANSWER_DELAY`].
+    maybe_held: SlotSet,
+    /// This node has recently given these to some member. Any other follower waits for [`ANSWER_DELAY`].
+    recently_given: SlotSet,
+}
+
+/// What remains of a cancelled [`Transfer`].
+pub(super) struct Cancelled {
+    /// The slots that this node owns, and so must get back.
+    pub(super) owned: SlotSet,
+    pub(super) recipient_boot: BootId,
+}
+
 impl Holdings {
+    /// Starts deciding `slots`.
     pub(super) fn open(&mut self, slots: &SlotSet, output: &mut Output) {
         output.push(HandoffAction::Open(slots.clone()));
-        output.publish(slots, NewState::Yes);
+        output.publish(slots, NewState::Held);
         self.held.extend(slots);
         self.unacknowledged.subtract(slots);
         self.offered.subtract(slots);
@@ -53,14 +87,14 @@ impl Holdings {
     /// Stops deciding every slot, and keeps the counters for the next owners.
     pub(super) fn close_all(&mut self, output: &mut Output) {
         let held = std::mem::take(&mut self.held);
-        output.publish(&held, NewState::No);
+        output.publish(&held, NewState::NotHeld);
         self.unacknowledged.extend(&held);
         output.push(HandoffAction::Close(held));
     }
 
-    /// Notes that counters have arrived from another node. Those of slots not held here must be
-    /// passed on, even if the slot was already given: that transfer is now *outdated*.
-    pub(super) fn receive(&mut self, slots: &SlotSet) {
+    /// Handles counters that have arrived from another node. Those of slots not held here must go on to their owner.
+    /// If this node has given such a slot already, what it sent is now *outdated*, so it must send the slot again.
+    pub(super) fn pass_on_unheld(&mut self, slots: &SlotSet) {
         let to_pass_on = slots.without(&self.held);
         for transfer in self.transfers.by_recipient.values_mut() {
             let already_sent = to_pass_on.common(&transfer.slots);
@@ -69,6 +103,7 @@ impl Holdings {
         self.unacknowledged.extend(&to_pass_on);
     }
 
+    /// Notes that another member may still decide `slots`, which delays giving them: see [`Doubts::maybe_held`].
     pub(super) fn note_held_elsewhere(&mut self, now: Nanos, slots: &SlotSet) {
         if !slots.is_empty() {
             self.held_elsewhere_at = now;
@@ -89,7 +124,8 @@ impl Holdings {
         outgoing
     }
 
-    /// Offers slots to their connected owners. While no member is active, offers the held ones to all members.
+    /// Offers slots to their connected owners. If the view is *vacant* (no member is active), the slots have no owner,
+    /// and this node offers the held ones to all connected members.
     pub(super) fn offer(
         &mut self,
         slots: &SlotSet,
@@ -103,12 +139,12 @@ impl Holdings {
         self.offered.extend(slots);
         if view.is_vacant() {
             let held = slots.common(&self.held);
-            for member in incoming.sources.keys() {
+            for member in incoming.connected.keys() {
                 output.push(HandoffAction::Offer(member.clone(), held.clone()));
             }
         }
         for (owner, slots) in view.by_owner(slots).iter() {
-            if incoming.sources.contains_key(owner) {
+            if incoming.connected.contains_key(owner) {
                 output.push(HandoffAction::Offer(owner.clone(), slots.clone()));
             }
         }
@@ -137,6 +173,7 @@ impl Holdings {
         self.held_elsewhere.subtract(slots);
         self.transfers.record(now, follower, boot, slots);
         self.takes.mark_answered(follower, slots);
+        // A deliberate bug that only tests can switch on.
         if sabotage::is(Sabotage::DeleteBeforeAck) {
             self.unacknowledged.subtract(slots);
             output.push(HandoffAction::Forget(slots.clone()));
@@ -144,14 +181,8 @@ impl Holdings {
         true
     }
 
-    /// Answers pending `Take`s by giving the slots. The follower then starts deciding, so the
-    /// answer waits while a third node may still decide. For each requested slot:
-    ///
-    /// - If this node holds it, it is given at once.
-    /// - If this node owns it and *awaits* its handoff from another node, it is given after that.
-    /// - If this node has requested it elsewhere, or another member recently held or was given it,
-    ///   it is given after [`ANSWER_DELAY`]. That member can offer it to the follower meanwhile.
-    /// - Any other slot is given at once. No slot is given if the view names a different owner.
+    /// Answers the pending `Take`s by giving each follower the slots that are ready. `backoff` is the extra delay
+    /// between a follower's requests under load.
     pub(super) fn answer_takes(
         &mut self,
         now: Nanos,
@@ -163,38 +194,60 @@ impl Holdings {
         if self.takes.is_empty() {
             return;
         }
-        let awaited = incoming.awaited.all();
-        let mut recently_given = self.transfers.recent(now, ANSWER_DELAY, |_| false);
-        let mut held_elsewhere = incoming.requested.all();
-        if now < self.held_elsewhere_at.saturating_add(ANSWER_DELAY) {
-            held_elsewhere.extend(&self.held_elsewhere);
-        }
+        let mut doubts = self.doubts(now, incoming);
         for (follower, take) in self.takes.unexpired(now, backoff) {
-            let mut ready = take.slots.without(&awaited);
-            if now < take.grown_at.saturating_add(ANSWER_DELAY) {
-                ready.subtract(&held_elsewhere);
-                let mut given_to_others = ready.common(&recently_given);
-                if let Some(transfer) = self.transfers.by_recipient.get(&follower) {
-                    given_to_others.subtract(&transfer.slots);
-                }
-                ready.subtract(&given_to_others);
-            }
-            ready.extend(&take.slots.common(&self.held));
-            // A request that had to wait may be outdated, so skip the slots that the view assigns to another member.
+            let mut ready = self.ready_slots(now, &follower, &take, &doubts);
+            // The view may have changed while the request waited, and now name another owner.
             if let Some(view) = view {
-                ready = view.owned_by_or_ownerless(&follower, &ready);
+                ready = view.receivable_by(&follower, &ready);
             }
             if self.give(now, &follower, &ready, view, output) {
-                // A `Final` that is still on its way to this node must not open them here.
+                // Say this node requested a slot from A, and has now given it to B. If A's `Final`
+                // still opened the slot here, both this node and B would decide it.
                 incoming.requested.remove_slots(&ready);
             }
-            recently_given.extend(&ready);
+            doubts.recently_given.extend(&ready);
         }
+    }
+
+    fn doubts(&self, now: Nanos, incoming: &Incoming) -> Doubts {
+        let mut maybe_held = incoming.requested.all();
+        if now < self.held_elsewhere_at.saturating_add(ANSWER_DELAY) {
+            maybe_held.extend(&self.held_elsewhere);
+        }
+        Doubts {
+            awaited: incoming.awaited.all(),
+            maybe_held,
+            recently_given: self.transfers.recent(now, ANSWER_DELAY, |_| false),
+        }
+    }
+
+    /// The requested slots that can be given now: those without [`Doubts`], and those that this node holds.
+    fn ready_slots(
+        &self,
+        now: Nanos,
+        follower: &NodeId,
+        take: &PendingTake,
+        doubts: &Doubts,
+    ) -> SlotSet {
+        let mut ready = take.slots.without(&doubts.awaited);
+        let has_waited = now >= take.last_slot_added_at.saturating_add(ANSWER_DELAY);
+        if !has_waited {
+            let mut given_to_others = doubts.recently_given.clone();
+            if let Some(to_follower) = self.transfers.by_recipient.get(follower) {
+                given_to_others.subtract(&to_follower.slots);
+            }
+            ready.subtract(&given_to_others);
+            ready.subtract(&doubts.maybe_held);
+        }
+        ready.extend(&take.slots.common(&self.held));
+        ready
     }
 
     pub(super) fn boot_of_follower(&self, follower: &NodeId, view: Option<&Assignment>) -> BootId {
         let boot = self.takes.boot_of(follower);
-        boot.or_else(|| view?.boot(follower)).unwrap_or(BootId(0))
+        boot.or_else(|| view?.boot(follower))
+            .unwrap_or(UNKNOWN_BOOT)
     }
 
     /// Handles `Acked`. Returns whether there is a transfer to that follower.
@@ -210,26 +263,29 @@ impl Holdings {
         true
     }
 
-    /// Removes a transfer. Returns its `owned` slots and the recipient's boot (process run). The
-    /// other slots will be offered to their owners.
+    /// Removes a transfer. Its slots that this node does not own will be offered to their owners.
     pub(super) fn cancel_transfer(
         &mut self,
         recipient: &NodeId,
         owned: &SlotSet,
         output: &mut Output,
-    ) -> Option<(SlotSet, BootId)> {
+    ) -> Option<Cancelled> {
         let transfer = self.transfers.by_recipient.remove(recipient)?;
         let not_owned = transfer.slots.without(owned);
         self.unacknowledged.extend(&not_owned);
-        output.publish(&transfer.relayed.common(&not_owned), NewState::No);
-        Some((transfer.slots.common(owned), transfer.boot))
+        output.publish(&transfer.relayed.common(&not_owned), NewState::NotHeld);
+        Some(Cancelled {
+            owned: transfer.slots.common(owned),
+            recipient_boot: transfer.boot,
+        })
     }
 
     /// Acts on how long each transfer has been idle, that is, neither sent nor acknowledged:
     ///
-    /// - After [`ACK_TIMEOUT`] plus `backoff` (extra delay under load), it may be sent again.
+    /// - After [`ACK_TIMEOUT`] plus `backoff` (extra delay under load), its slots may be sent again.
     /// - After [`RELAY_FOR`], this node stops relaying the acknowledged slots that it does not own.
-    /// - After [`MAX_VIEW_LAG`], it asks the recipient to return the slots that it still owns.
+    /// - After [`MAX_VIEW_LAG`], this node wants back the slots that its view still assigns to it. It marks them as
+    ///   awaited from the recipient, and the caller then sends the `Take`.
     pub(super) fn expire_transfers(
         &mut self,
         now: Nanos,
@@ -247,7 +303,7 @@ impl Holdings {
                 let mut finished = transfer.relayed.without(owned);
                 finished.subtract(&self.unacknowledged);
                 transfer.relayed.subtract(&finished);
-                output.publish(&finished, NewState::No);
+                output.publish(&finished, NewState::NotHeld);
             }
             if transfer.is_idle_for(now, MAX_VIEW_LAG) {
                 let reclaimed = transfer.slots.common(owned).without(&awaited);

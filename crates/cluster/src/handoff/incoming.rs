@@ -19,11 +19,11 @@ pub const RETRY: Nanos = Nanos::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct Incoming {
-    /// The connected sources, each with its *boot* (run of its process).
-    pub(super) sources: BTreeMap<NodeId, BootId>,
+    /// The members to which this node has a stream, each with its *boot* (run of its process).
+    pub(super) connected: BTreeMap<NodeId, BootId>,
     /// Slots that this node owns and does not decide yet, by the member that must hand them off.
     pub(super) awaited: SlotsByMember,
-    /// Slots with an unanswered `Take` on a current stream. A `Final` lets this node decide only these.
+    /// Slots with an unanswered `Take` on a current stream. A `Final` opens a slot only if it is listed here.
     pub(super) requested: SlotsByMember,
     /// Awaited members that are neither in the member list nor connected, and since when.
     missing_since: BTreeMap<NodeId, Nanos>,
@@ -32,18 +32,18 @@ pub(super) struct Incoming {
 impl Incoming {
     pub(super) fn connect(&mut self, source: &NodeId, boot: BootId, output: &mut Output) {
         self.requested.remove(source);
-        self.sources.insert(source.clone(), boot);
+        self.connected.insert(source.clone(), boot);
         self.request(source, &self.awaited.of(source), output);
     }
 
     pub(super) fn disconnect(&mut self, source: &NodeId) {
-        self.sources.remove(source);
+        self.connected.remove(source);
         self.requested.remove(source);
     }
 
     /// Sends `Take` if the source is connected. Otherwise `connect` requests the awaited slots later.
     pub(super) fn request(&mut self, source: &NodeId, slots: &SlotSet, output: &mut Output) {
-        if self.sources.contains_key(source) {
+        if self.connected.contains_key(source) {
             self.requested.add(source, slots);
             output.push(HandoffAction::Take(source.clone(), slots.clone()));
         }
@@ -64,7 +64,7 @@ impl Incoming {
     ) -> Vec<NodeId> {
         let previous = std::mem::take(&mut self.missing_since);
         for (source, _) in self.awaited.iter() {
-            if !is_member(source) && !self.sources.contains_key(source) {
+            if !is_member(source) && !self.connected.contains_key(source) {
                 let since = previous.get(source).copied().unwrap_or(now);
                 self.missing_since.insert(source.clone(), since);
             }
@@ -95,7 +95,7 @@ impl EarlyOffers {
         self.slots.add(member, slots);
     }
 
-    /// Removes all offers. Returns none after [`RETRY`] without any, because a valid offer would have been repeated.
+    /// Removes and returns all offers. Returns nothing if the last one is [`RETRY`] old: a valid offer is repeated.
     pub(super) fn take_recent(&mut self, now: Nanos) -> SlotsByMember {
         if now >= self.last_offer_at.saturating_add(RETRY) {
             self.slots = SlotsByMember::default();

@@ -14,6 +14,12 @@
 //!
 //! Members are joining, active or leaving, and only active ones own slots. A view without active members is *vacant*:
 //! the holders then keep deciding, and the others forward checks to them.
+//!
+//! The machine also chooses which counters this node keeps. It *subscribes* to the slots that it must replicate or is
+//! about to receive, and drops a slot's counters some time after it last needed them.
+//!
+//! Checks never call the machine. They read each slot's [`Hold`] state, which the machine *publishes* as a
+//! [`NewState`].
 
 use std::sync::Arc;
 
@@ -24,7 +30,7 @@ use super::{
     action::{HandoffAction, Output},
     assignment::{Assignment, HandoffView, MAX_VIEW_LAG},
     by_member::SlotsByMember,
-    holdings::{ANSWER_DELAY, Holdings},
+    holdings::{ANSWER_DELAY, Cancelled, Holdings},
     incoming::{EarlyOffers, Incoming, RETRY},
     replicas::{Retention, Subscriptions},
     slot_states::{Hold, NewState, SlotStates},
@@ -41,16 +47,19 @@ pub struct Handoff {
     states: Arc<SlotStates>,
     output: Output,
     view: Option<Assignment>,
-    /// The latest earlier view in which this node was active.
+    /// The latest earlier view in which this node was active. After a vacant view, it tells where the counters are.
     last_active_view: Option<Assignment>,
     incoming: Incoming,
     pub(super) holdings: Holdings,
+    /// Offers that this node could not accept, and tries again with the next view.
     early_offers: EarlyOffers,
     /// Who has offered each slot that this node does not own. In a vacant view, its checks go to that member.
     other_holders: SlotsByMember,
     /// Slots that this node charged while their owners were unreachable, and has yet to report to those owners.
-    unreported: SlotSet,
+    owed: SlotSet,
+    /// Which slots each source streams to this node, and which of those replicas are complete.
     subscriptions: Subscriptions,
+    /// When to drop the counters of slots that are no longer needed.
     retention: Retention,
     retry_at: Option<Nanos>,
     backoff: Nanos,
@@ -78,26 +87,27 @@ impl Handoff {
     pub fn handle_view(&mut self, now: Nanos, view: &HandoffView) {
         let assignment = Assignment::new(view, self.view.as_ref());
         let before = self.view.replace(assignment);
-        self.subscriptions.invalidate(self.incoming.sources.keys());
+        self.subscriptions
+            .invalidate(self.incoming.connected.keys());
         self.apply_view(now, before.as_ref());
         if let Some(before) = before.filter(Assignment::is_active) {
             self.last_active_view = Some(before);
         }
         for (member, slots) in self.early_offers.take_recent(now).iter() {
-            if self.incoming.sources.contains_key(member) {
+            if self.incoming.connected.contains_key(member) {
                 self.accept_offer(now, member, slots);
             }
         }
         self.finish_event(now);
     }
 
-    /// This node's replication stream to `source` is up.
+    /// This node's replication stream to `source` is up. The stream also carries this node's `Offer`s to that member.
     pub fn handle_connected(&mut self, now: Nanos, source: &NodeId, boot: BootId) {
         self.subscriptions
             .handle_connected(&self.states, source, boot);
         self.incoming.connect(source, boot, &mut self.output);
         if let Some(view) = &self.view {
-            self.offer(&view.owned_by_or_ownerless(source, &self.outgoing()));
+            self.offer(&view.receivable_by(source, &self.outgoing()));
         }
         self.finish_event(now);
     }
@@ -123,7 +133,7 @@ impl Handoff {
 
     /// A source has sent a complete copy of `slots`.
     pub fn handle_copied(&mut self, now: Nanos, source: &NodeId, slots: &SlotSet) {
-        let Some(boot) = self.incoming.sources.get(source).copied() else {
+        let Some(boot) = self.incoming.connected.get(source).copied() else {
             return;
         };
         self.subscriptions
@@ -131,13 +141,13 @@ impl Handoff {
         self.finish_event(now);
     }
 
-    /// A source has sent the final delta of `slots`. Opens those that this node still requests from
-    /// it. The counters of any others that it does not hold must be passed on to their owner.
+    /// A source has sent the final delta of `slots`. This node opens the slots that it still requests from that source.
+    /// If it does not hold one of the other slots, it must pass those counters on to the slot's owner.
     pub fn handle_final(&mut self, now: Nanos, source: &NodeId, slots: &SlotSet) {
         let requested = slots.common(&self.incoming.requested.of(source));
         self.incoming.requested.remove_slots_of(source, slots);
         self.open(&requested.without(&self.holdings.held));
-        self.holdings.receive(slots);
+        self.holdings.pass_on_unheld(slots);
         self.output
             .push(HandoffAction::Acked(source.clone(), slots.clone()));
         self.finish_event(now);
@@ -177,9 +187,9 @@ impl Handoff {
         self.finish_event(now);
     }
 
-    /// Checks of `slots` have reached their deadline. Opens the slots still awaited on this node's
-    /// replica, and returns them. Another member may end up with them, so the caller must report
-    /// what it counts.
+    /// Checks of `slots` have reached their deadline. Opens the slots whose handoff is still awaited, so that this node
+    /// decides them from its replica, and returns them. Another member may end up owning them, so the caller must
+    /// report this node's charges in these slots to their eventual owner.
     pub fn handle_overdue(&mut self, slots: &SlotSet) -> SlotSet {
         let is_awaited = |slot: &SlotId| self.states.hold(*slot) == Hold::Awaiting;
         let overdue: SlotSet = slots.iter().filter(is_awaited).collect();
@@ -190,7 +200,7 @@ impl Handoff {
 
     /// Sets the slots whose counts this node must still report to their owner, and so must not drop.
     pub fn handle_owed(&mut self, now: Nanos, slots: &SlotSet) {
-        self.unreported = slots.clone();
+        self.owed = slots.clone();
         self.finish_event(now);
     }
 
@@ -291,6 +301,7 @@ impl Handoff {
         self.retry_at = needs_retry.then_some(self.retry_at.unwrap_or(next_retry));
     }
 
+    /// The slots whose counters this node has yet to send to their owner.
     pub(super) fn outgoing(&self) -> SlotSet {
         self.holdings.outgoing(self.view.as_ref())
     }
@@ -306,7 +317,7 @@ impl Handoff {
         let mut needed = view.map_or_else(SlotSet::new, |view| view.owned_or_replicated.clone());
         needed.extend(&self.holdings.held);
         needed.extend(&self.holdings.unacknowledged);
-        needed.extend(&self.unreported);
+        needed.extend(&self.owed);
         needed
     }
 
@@ -315,15 +326,14 @@ impl Handoff {
         view.map_or_else(SlotSet::new, |view| view.owned.clone())
     }
 
-    /// Moves from the view `before` to the current one. First recovers slots from members that have
-    /// gone or are joining again, then stops awaiting the slots that this node no longer owns, and
-    /// last acquires the owned slots that it neither holds nor awaits.
+    /// Moves from the view `before` to the current one.
     fn apply_view(&mut self, now: Nanos, before: Option<&Assignment>) {
         let Some(view) = &self.view else { return };
         let owned = view.owned.clone();
         let change = before.map(|before| ViewChange::between(before, view, &self.holdings.offered));
         let change = change.unwrap_or_default();
         self.holdings.offered.subtract(&change.to_offer_again);
+        // `sabotage` is a deliberate bug that only tests can switch on.
         if view.phase == Phase::Joining && !sabotage::is(Sabotage::JoiningNodeOwns) {
             // This node is joining again, as after a pause, so others may have taken its slots.
             self.holdings.close_all(&mut self.output);
@@ -334,28 +344,40 @@ impl Handoff {
         for node in &change.rejoining {
             self.reclaim_from(node);
         }
+        self.stop_awaiting_unowned(now, &owned);
+        // Until a peer hands its slots off, it decides them, so this node must not give them away. The
+        // exception is slots whose counters this node has yet to deliver: it had those last.
+        let still_on_peers = change
+            .moving_from_peers
+            .without(&self.holdings.unacknowledged);
+        self.holdings.note_held_elsewhere(now, &still_on_peers);
+        self.acquire(&self.gained(&owned, before), before);
+        self.route_to_holders();
+    }
 
-        let lost = self.incoming.awaited.all().without(&owned);
-        self.incoming.awaited.retain_slots(&owned);
-        self.route_to_owner(&lost);
-        self.holdings.note_held_elsewhere(now, &lost);
+    /// Stops waiting for the slots that this node no longer owns. Their source may still hold them.
+    fn stop_awaiting_unowned(&mut self, now: Nanos, owned: &SlotSet) {
+        let unowned = self.incoming.awaited.all().without(owned);
+        self.incoming.awaited.retain_slots(owned);
+        self.route_to_owner(&unowned);
+        self.holdings.note_held_elsewhere(now, &unowned);
         // `handle_overdue` may have opened some of them without a handoff.
-        self.output.push(HandoffAction::Close(lost));
-        // A peer may still decide its moving slots, except those that this node had last.
-        let mut moving = change.moving_from_peers;
-        moving.subtract(&self.holdings.unacknowledged);
-        self.holdings.note_held_elsewhere(now, &moving);
+        self.output.push(HandoffAction::Close(unowned));
+    }
 
+    /// The `owned` slots that this node neither holds nor awaits, except those that it owned `before` and gave away.
+    ///
+    /// Say B joins, and takes a slot before this node learns that B is active. This node's next view may still assign
+    /// the slot to this node, but taking it back would undo the handoff. If the view never catches up,
+    /// [`Holdings::expire_transfers`] takes the slot back.
+    fn gained(&self, owned: &SlotSet, before: Option<&Assignment>) -> SlotSet {
         let mut gained = owned.without(&self.holdings.held);
         gained.subtract(&self.incoming.awaited.all());
         if let Some(before) = before {
-            // A follower with a newer view may have taken slots that this node owns in both views.
-            // Do not request them back: `expire_transfers` does if the view never catches up.
             let given = self.holdings.transfers.union(|it| &it.slots);
             gained.subtract(&given.common(&before.owned));
         }
-        self.acquire(&gained, before);
-        self.route_to_holders();
+        gained
     }
 
     /// Requests newly owned slots from the members that have their counters, and opens the rest.
@@ -382,6 +404,7 @@ impl Handoff {
         };
         for (member, slots) in self.other_holders.iter() {
             if let Some(boot) = view.boot(member) {
+                // This node gave nothing, but `Given` is the state that sends checks to a named member.
                 let route = NewState::Given(member.clone(), boot);
                 self.output
                     .publish(&slots.without(&self.holdings.held), route);
@@ -404,7 +427,8 @@ impl Handoff {
     /// Sends the checks of `slots` to their owner. Skips slots that a transfer still relays.
     fn route_to_owner(&mut self, slots: &SlotSet) {
         let relayed = self.holdings.transfers.union(|it| &it.relayed);
-        self.output.publish(&slots.without(&relayed), NewState::No);
+        self.output
+            .publish(&slots.without(&relayed), NewState::NotHeld);
     }
 
     /// Makes checks wait for `slots`, and stops relaying them: the recipient may already be handing the slots back.
@@ -425,32 +449,59 @@ impl Handoff {
         }
     }
 
-    /// Requests the offered slots that this node owns, and keeps the rest for the next view. It
-    /// requests those that it holds too, to add the counts that the member made, as in a partition.
-    /// Checks of those that it does not hold wait for the member's final delta.
+    /// Requests the offered slots that this node owns, and keeps the other offers for the next view.
+    ///
+    /// - If this node does not hold such a slot, checks wait for the member's final delta.
+    /// - If it does, it keeps deciding. It only wants the counts that the member made, as in a partition.
     fn accept_offer(&mut self, now: Nanos, member: &NodeId, slots: &SlotSet) {
         let Some(view) = self.view.as_ref() else {
             return;
         };
         let owned = slots.common(&view.owned);
+        let to_take_over = self.slots_to_take_over(now, view, member, &owned);
+        let newly_awaited = to_take_over.without(&self.incoming.awaited.all());
+        self.incoming.awaited.add(member, &newly_awaited);
+        self.make_checks_wait(&newly_awaited);
+
         let mut accepted = owned.common(&self.holdings.held);
-        // A joining member decides no slot, so no check should wait for its counters.
-        if !view.is_in(member, Phase::Joining) {
-            let mut missing = owned.without(&self.holdings.held);
-            // Skip slots just given to a third member that is staying: the offer may predate that transfer.
-            let is_exempt = |to: &NodeId| to == member || view.is_in(to, Phase::Leaving);
-            missing.subtract(&self.holdings.transfers.recent(now, ANSWER_DELAY, is_exempt));
-            accepted.extend(&missing);
-            missing.subtract(&self.incoming.awaited.all());
-            self.incoming.awaited.add(member, &missing);
-            self.make_checks_wait(&missing);
-        }
+        accepted.extend(&to_take_over);
         self.early_offers.add(member, &slots.without(&accepted));
-        // Skip slots already requested: a `Take` crossed the offer, and another would add delay.
+        self.request_offered(member, &accepted);
+    }
+
+    /// Those of the `offered` slots that this node does not hold, and for which checks should wait on `member`.
+    fn slots_to_take_over(
+        &self,
+        now: Nanos,
+        view: &Assignment,
+        member: &NodeId,
+        offered: &SlotSet,
+    ) -> SlotSet {
+        // A joining member decides no slot, so no check should wait for its counters.
+        if view.is_in(member, Phase::Joining) {
+            return SlotSet::new();
+        }
+        // If this node has just given a slot to a third member, the offer may be older than that
+        // transfer, and is ignored. A leaving recipient will not keep the slot, so it does not count.
+        let is_member_or_leaving = |to: &NodeId| to == member || view.is_in(to, Phase::Leaving);
+        let given_to_third =
+            self.holdings
+                .transfers
+                .recent(now, ANSWER_DELAY, is_member_or_leaving);
+        let mut unheld = offered.without(&self.holdings.held);
+        unheld.subtract(&given_to_third);
+        unheld
+    }
+
+    /// Answers an `Offer` with a `Take`.
+    fn request_offered(&mut self, member: &NodeId, slots: &SlotSet) {
+        // If an earlier `Take` crossed the offer, a second one would only add delay.
         let requested = self.incoming.requested.of(member);
-        accepted.subtract(&requested.common(&self.incoming.awaited.of(member)));
-        self.incoming.request(member, &accepted, &mut self.output);
-        // The `Final` of a held slot only adds counts, and must not open the slot again.
+        let under_way = requested.common(&self.incoming.awaited.of(member));
+        self.incoming
+            .request(member, &slots.without(&under_way), &mut self.output);
+        // `Final` opens the slots in `requested`. For a held slot it must only add counts, because
+        // this node may have given the slot away by then.
         self.incoming.requested.remove_slots(&self.holdings.held);
     }
 
@@ -497,23 +548,23 @@ impl Handoff {
     fn lose_recipient_if(&mut self, recipient: &NodeId, has_ended: impl Fn(BootId) -> bool) {
         let boot = self.holdings.transfers.boot_of(recipient);
         if boot.is_some_and(has_ended)
-            && let Some((owned, boot)) = self.cancel_transfer(recipient)
+            && let Some(cancelled) = self.cancel_transfer(recipient)
         {
-            self.open(&owned);
-            self.states.remove_peer(recipient, boot);
+            self.open(&cancelled.owned);
+            self.states.remove_peer(recipient, cancelled.recipient_boot);
         }
     }
 
     /// Requests this node's slots back from a recipient that is joining again: it has the newest counts.
     fn reclaim_from(&mut self, recipient: &NodeId) {
-        if let Some((owned, _)) = self.cancel_transfer(recipient) {
+        if let Some(Cancelled { owned, .. }) = self.cancel_transfer(recipient) {
             self.output.publish(&owned, NewState::Awaiting);
             self.incoming.awaited.add(recipient, &owned);
             self.incoming.request(recipient, &owned, &mut self.output);
         }
     }
 
-    fn cancel_transfer(&mut self, recipient: &NodeId) -> Option<(SlotSet, BootId)> {
+    fn cancel_transfer(&mut self, recipient: &NodeId) -> Option<Cancelled> {
         let (owned, output) = (self.owned(), &mut self.output);
         self.holdings.cancel_transfer(recipient, &owned, output)
     }
@@ -533,7 +584,7 @@ impl Handoff {
         let view = self.view.as_ref();
         let is_member = |node: &NodeId| view.is_some_and(|view| view.boot(node).is_some());
         let is_missing =
-            |node: &&NodeId| !is_member(node) && !self.incoming.sources.contains_key(*node);
+            |node: &&NodeId| !is_member(node) && !self.incoming.connected.contains_key(*node);
         let transfers = self.holdings.transfers.by_recipient.iter();
         let idle = transfers.filter(|(_, it)| it.is_idle_for(now, MAX_VIEW_LAG));
         let recipients: Vec<_> = idle.map(|it| it.0).filter(is_missing).cloned().collect();

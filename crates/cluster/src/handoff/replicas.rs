@@ -88,15 +88,16 @@ impl Subscriptions {
         incoming: &Incoming,
     ) -> Vec<(NodeId, SlotSet)> {
         let awaited = &incoming.awaited;
-        // `awaited` changes without `invalidate`. Recompute its sources now, and again in the next
-        // call, when they may have left it.
-        let sources = awaited.iter().map(|(source, _)| source.clone());
-        let stale = std::mem::replace(&mut self.stale, sources.collect());
+        // `awaited` changes without `invalidate`. So recompute its sources now, and again in the next
+        // call, when nothing may be awaited from them any more.
+        let awaited_sources = awaited.iter().map(|(source, _)| source.clone());
+        let mut to_recompute = std::mem::replace(&mut self.stale, awaited_sources.collect());
+        to_recompute.extend(self.stale.iter().cloned());
         let mut changed = Vec::new();
-        for source in stale.union(&self.stale) {
+        for source in &to_recompute {
             let mut desired = assigned.of(source);
             desired.extend(&awaited.of(source));
-            let is_connected = incoming.sources.contains_key(source);
+            let is_connected = incoming.connected.contains_key(source);
             if is_connected && desired == self.sent.of(source) {
                 continue;
             }

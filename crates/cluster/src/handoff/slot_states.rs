@@ -36,11 +36,11 @@ pub struct SlotStates {
     peers: PeerTable,
 }
 
-/// A [`Hold`] to publish. `Given` also names the process, so that the state can be cleared when it ends.
+/// A [`Hold`] to *publish*: to show to checks. `Given` also names the process, so that its end can clear the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NewState {
-    Yes,
-    No,
+    Held,
+    NotHeld,
     Awaiting,
     Overdue,
     Given(NodeId, BootId),
@@ -81,8 +81,8 @@ impl SlotStates {
     /// Sets the state of slots. An overdue slot does not return to `Awaiting`.
     pub(super) fn set(&self, slots: &SlotSet, state: &NewState) {
         let (bits, to) = match state {
-            NewState::Yes => (YES, PeerIndex::NONE),
-            NewState::No => (NO, PeerIndex::NONE),
+            NewState::Held => (YES, PeerIndex::NONE),
+            NewState::NotHeld => (NO, PeerIndex::NONE),
             NewState::Awaiting => (AWAITING, PeerIndex::NONE),
             NewState::Overdue => (OVERDUE, PeerIndex::NONE),
             NewState::Given(node, boot) => match self.peers.insert(node, *boot) {

@@ -1,8 +1,8 @@
-//! The unanswered requests that this node hand off *slots* (partitions of the keys).
+//! The pending `Take` requests, in which other members ask this node for *slots* (partitions of the keys).
 //!
-//! With `Take`, a *follower* (a member to which this node streams counters) asks to decide the
-//! slots' checks in its place, and repeats that for as long as it wants them. There is no cancel
-//! message, so a slot that it stops requesting expires.
+//! With `Take`, a *follower* (a member to which this node streams counters) asks to decide the slots' checks in this
+//! node's place. The follower repeats the request for as long as it wants the slots. There is no cancel message, so a
+//! slot that it stops requesting expires.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use tollgate_wire::identity::BootId;
 use crate::placement::MAX_MEMBERS;
 
 /// A request that is not repeated expires after one to two of these periods.
-const REQUEST_LIFETIME: Nanos = Nanos::from_millis(300);
+const EXPIRY_PERIOD: Nanos = Nanos::from_millis(300);
 
 /// The most followers, and the most pending requests. Further ones are ignored.
 const MAX_FOLLOWERS: usize = 2 * MAX_MEMBERS;
@@ -27,8 +27,8 @@ pub(super) struct Takes {
 #[derive(Clone, Debug, Default)]
 pub(super) struct PendingTake {
     pub(super) slots: SlotSet,
-    /// When `slots` last grew. Every slot has been pending since then at least.
-    pub(super) grown_at: Nanos,
+    /// Every slot has been pending at least since this time.
+    pub(super) last_slot_added_at: Nanos,
     /// The slots that were requested since `period_start`.
     repeated: SlotSet,
     period_start: Nanos,
@@ -67,7 +67,7 @@ impl Takes {
         });
         take.expire(now, backoff);
         if !slots.without(&take.slots).is_empty() {
-            take.grown_at = now;
+            take.last_slot_added_at = now;
         }
         take.slots.extend(slots);
         take.repeated.extend(slots);
@@ -100,11 +100,11 @@ impl Takes {
 }
 
 impl PendingTake {
-    /// Ends the period once it has lasted `REQUEST_LIFETIME + 2 * backoff`, and drops the slots that were not requested
+    /// Ends the period once it has lasted `EXPIRY_PERIOD + 2 * backoff`, and drops the slots that were not requested
     /// during it. `backoff` is the follower's extra delay between requests.
     fn expire(&mut self, now: Nanos, backoff: Nanos) {
-        let lifetime = REQUEST_LIFETIME.saturating_add(backoff.saturating_add(backoff));
-        if now >= self.period_start.saturating_add(lifetime) {
+        let period = EXPIRY_PERIOD.saturating_add(backoff.saturating_add(backoff));
+        if now >= self.period_start.saturating_add(period) {
             self.slots = std::mem::take(&mut self.repeated);
             self.period_start = now;
         }

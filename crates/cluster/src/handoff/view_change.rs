@@ -19,7 +19,7 @@ pub(super) struct ViewChange {
     pub(super) rejoining: Vec<NodeId>,
     /// The slots that peers must hand off: their owner survives, but no longer owns them.
     pub(super) moving_from_peers: SlotSet,
-    /// Slots with a new owner, whose previous owner this node had prompted to take their counters.
+    /// Slots that this node has offered to their owner, and whose owner has since changed.
     pub(super) to_offer_again: SlotSet,
 }
 
@@ -57,14 +57,21 @@ fn moving_from_peers(before: &Assignment, after: &Assignment) -> SlotSet {
     })
 }
 
-/// Picks the member to ask for each slot that this node has `gained`: the one with the [`newest_copy`].
+/// Picks, for each slot that this node has `gained`, the member that it must ask to hand the slot off. A slot that is
+/// missing from the result needs no handoff, and this node starts deciding it at once.
 ///
-/// Say this node gains a slot whose owner A has crashed. It asks the standby B, or no one if it was the standby itself.
-/// If no copy is left, a node that was active in `before` asks no one. Any other node, or one with
-/// no earlier view, asks the slot's successor in `after`, which would own the slot without it.
+/// | Case | Member to ask | Why |
+/// | --- | --- | --- |
+/// | a peer has the [`newest_copy`] | that peer | it has the counters, and may still decide |
+/// | this node has the newest copy | none | the counters are here |
+/// | no copy, and this node was active in `before` | none | the owner and both replicas have gone |
+/// | no copy, and this node was not active | the successor in `after` | it may have taken the slot over |
+/// | this node has no earlier view | the successor in `after` | it owned the slot until this node came |
 ///
-/// If `before` has no active member, it locates no counters. The search then uses `last_active`,
-/// the latest view in which this node was active, if there is one.
+/// For example, this node gains a slot whose owner A has crashed. It asks the standby B.
+///
+/// `last_active` is the latest view in which this node was active. It locates the copies if `before` cannot, because
+/// `before` is *vacant*: it has no active member.
 pub(super) fn sources_of(
     gained: &SlotSet,
     before: Option<&Assignment>,
@@ -74,11 +81,12 @@ pub(super) fn sources_of(
     let Some(before) = before else {
         return after.successors(gained);
     };
-    let old = last_active.filter(|_| before.is_vacant()).unwrap_or(before);
-    let survivors = survivors(old, after);
-    let newest = |slot| newest_copy(old, slot, &survivors);
-    let newest_on_peer = |slot| newest(slot).filter(|member| old.index != Some(*member));
-    let mut sources = SlotsByMember::group(&old.placement, gained, newest_on_peer);
+    let locating_view = last_active.filter(|_| before.is_vacant()).unwrap_or(before);
+    let survivors = survivors(locating_view, after);
+    let newest = |slot| newest_copy(locating_view, slot, &survivors);
+    let newest_on_peer = |slot| newest(slot).filter(|member| locating_view.index != Some(*member));
+    let mut sources = SlotsByMember::group(&locating_view.placement, gained, newest_on_peer);
+    // Not `locating_view`: this node may have been active there, but has been inactive since.
     if !before.is_active() {
         let without_copy = gained.iter().filter(|slot| newest(*slot).is_none());
         for (successor, slots) in after.successors(&without_copy.collect()).iter() {
@@ -88,12 +96,16 @@ pub(super) fn sources_of(
     sources
 }
 
-/// The member with the newest counters of a slot: the first of its owner, standby and successor
-/// that survives or is this node. If this node is not active in `view`, only the owner counts:
-/// without it, `sources_of` asks the successor in the new view, which may have taken over.
+/// The member with the newest counters of a slot: the first of its owner, standby and successor that survives or is
+/// this node. A node that was not active in `view` considers only the owner. If that owner has gone, another member
+/// may have taken the slot over before this node became active, and then has newer counters than the replicas.
 fn newest_copy(view: &Assignment, slot: SlotId, survivors: &[bool]) -> Option<MemberIndex> {
+    let this_node_was_active = view.is_active();
     let replicas = [view.placement.standby(slot), view.placement.successor(slot)];
-    let replicas = replicas.into_iter().flatten().filter(|_| view.is_active());
+    let replicas = replicas
+        .into_iter()
+        .flatten()
+        .filter(|_| this_node_was_active);
     let mut candidates = view.placement.owner(slot).into_iter().chain(replicas);
     candidates.find(|at| view.index == Some(*at) || survivors.get(at.index()) == Some(&true))
 }

@@ -2,23 +2,30 @@
 //!
 //! A majority is more than half of the *voters*, or exactly half including the lowest node id. An active, reachable
 //! member becomes a voter. A minority adds no voters, so new nodes cannot turn it into a second majority.
-//! A voter is *present* while it is a reachable member, and otherwise *absent*. It is *down* once
-//! it is no member. It is removed when it begins to leave, or some time after it went down.
 //!
-//! A node is *delisted* once the DNS name used to find peers no longer returns it. What a side does
-//! with that depends on whether its own present voters are all listed:
-//! - If they are, it removes the delisted voters that are down at once, since they were probably
-//!   stopped on purpose. If DNS lists only `c` of `a`, `b` and `c`, then `c` alone is a majority.
-//! - If not, it removes none early, and *yields* (is a minority) if some listed nodes are absent
-//!   and its listed present voters do not outnumber them. If `a` and `b` are merely cut off from
-//!   `c`, they count one listed node absent and none present, so they yield to `c`.
+//! | A voter is | when it is | It stops being a voter |
+//! | --- | --- | --- |
+//! | *present* | a member, and reachable | when it begins to leave |
+//! | *absent* | a member, but unreachable | when it begins to leave |
+//! | *absent* and *down* | missing from the member list | after a timeout, which is five minutes in a minority |
+//!
+//! The survivors of an abrupt scale-down should not have to wait those five minutes. DNS can tell them that the other
+//! nodes were stopped on purpose: a node is *delisted* once the DNS name used to find peers no longer returns it. But a
+//! delisted node may still be running, and one DNS answer must never give both sides a majority. So there are two
+//! rules. In the examples, the voters are `a`, `b` and `c`, DNS lists only `c`, and `c` cannot reach the other two.
+//!
+//! 1. A side whose present voters are all listed removes the voters that are down and delisted at once. So `c` removes
+//!    `a` and `b`, and is a majority alone.
+//! 2. A side with a delisted present voter must expect the other side to apply rule 1. It *yields* (is a minority) if a
+//!    listed node is absent, unless more listed nodes are present than absent. So `a` and `b`, which count no listed
+//!    node present and one absent, yield to `c`.
 
 use std::collections::BTreeMap;
 
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Phase;
 
-/// How long after a voter was declared down a minority stops counting it.
+/// How long after a voter was declared down a minority stops counting it. The minority can then become a majority.
 pub const MINORITY_TIMEOUT: Nanos = Nanos::from_millis(300_000);
 /// The same for a majority: long enough for this node to learn whether it lost other voters at the same time.
 const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
@@ -29,8 +36,8 @@ const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
 #[derive(Debug, Default)]
 pub struct Quorum {
     voters: BTreeMap<NodeId, Voter>,
-    /// Voters that `shrink` removed, and when each was last seen. They still count as absent while
-    /// DNS lists them: one may be alive across a partition, and become a majority by delisting.
+    /// Former voters that `shrink` removed, and when each was last seen. They do not count towards a majority. While
+    /// DNS lists them, they count as absent for rule 2, because one may be running across a partition and apply rule 1.
     timed_out: BTreeMap<NodeId, Nanos>,
     is_minority: bool,
 }
@@ -44,7 +51,11 @@ struct Voter {
 
 impl Voter {
     fn is_present(self, now: Nanos) -> bool {
-        self.last_seen == now && self.is_reachable
+        !self.is_down(now) && self.is_reachable
+    }
+
+    fn is_down(self, now: Nanos) -> bool {
+        self.last_seen != now
     }
 }
 
@@ -90,30 +101,36 @@ impl Quorum {
 
     /// Updates [`is_minority`](Self::is_minority) from the voters that were reported as reachable at `now`.
     pub fn count(&mut self, now: Nanos) {
-        self.count_listed(now, |_| false);
+        self.count_with_dns(now, |_| false);
     }
 
-    /// As [`count`](Self::count), with the rules for nodes that DNS no longer lists.
-    pub fn count_listed(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
-        let present = self.voters.iter().filter(|(_, it)| it.is_present(now));
-        let present_count = present.clone().count();
-        let listed_count = present.filter(|(node, _)| !is_delisted(node)).count();
+    /// As [`count`](Self::count), but first applies the two DNS rules, which may remove voters.
+    pub fn count_with_dns(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
         self.timed_out.retain(|node, _| !is_delisted(node));
-        let has_delisted_voter = listed_count < present_count;
-        let mut is_outvoted = false;
-        if has_delisted_voter {
-            // The other side may remove this side's delisted voters, so compare only listed nodes.
-            let listed_absent = self.absent(now).filter(|node| !is_delisted(node));
-            is_outvoted = listed_absent.count() >= listed_count.max(1);
+        let must_yield = if self.present(now).any(&is_delisted) {
+            // Rule 2.
+            let listed_present = self.present(now).filter(|node| !is_delisted(node)).count();
+            let listed_absent = self.absent(now).filter(|node| !is_delisted(node)).count();
+            listed_absent > 0 && listed_absent >= listed_present
         } else {
+            // Rule 1.
             self.voters
-                .retain(|node, voter| voter.last_seen == now || !is_delisted(node));
-        }
-        let doubled = present_count.saturating_mul(2);
+                .retain(|node, voter| !(voter.is_down(now) && is_delisted(node)));
+            false
+        };
+        self.is_minority = must_yield || !self.has_majority(now);
+    }
+
+    fn has_majority(&self, now: Nanos) -> bool {
+        let doubled = self.present(now).count().saturating_mul(2);
         let lowest_voter = self.voters.values().next();
         let wins_ties = lowest_voter.is_none_or(|voter| voter.is_present(now));
-        let is_majority = doubled > self.voters.len() || doubled == self.voters.len() && wins_ties;
-        self.is_minority = is_outvoted || !is_majority;
+        doubled > self.voters.len() || (doubled == self.voters.len() && wins_ties)
+    }
+
+    fn present(&self, now: Nanos) -> impl Iterator<Item = &NodeId> {
+        let voters = self.voters.iter().filter(move |it| it.1.is_present(now));
+        voters.map(|(node, _)| node)
     }
 
     /// The voters that were not reported as reachable at `now`, and those that timed out recently.
@@ -159,7 +176,7 @@ mod tests {
                 quorum.handle_member(now, &node, phase, true);
             }
             let is_last = steps.last().is_some_and(|last| last.0 == *seconds);
-            quorum.count_listed(now, |node| is_last && delisted.contains(node.as_str()));
+            quorum.count_with_dns(now, |node| is_last && delisted.contains(node.as_str()));
             quorum.shrink(now);
         }
         quorum.is_minority()

@@ -35,8 +35,8 @@ pub const MAX_KEPT: usize = 65_536;
 /// The least time between two reports of a slot without refunds.
 pub const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
-/// How long to wait for an acknowledgement before the slots are owed again. A peer that no longer holds
-/// them sends none, and a leaving node waits for this timeout.
+/// How long to wait for an acknowledgement before the slots are owed again. A peer that no longer holds the slots does
+/// not acknowledge their report, so a leaving node may have to wait this long.
 pub const REPORT_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
 /// The most slots whose owner one poll looks up.
@@ -129,7 +129,8 @@ impl Reports {
         Arc::clone(&self.marked)
     }
 
-    /// The slots that skip [`REPORT_INTERVAL`]. After a refund, mark `marked` first, then this set.
+    /// The set of urgent slots, which skip [`REPORT_INTERVAL`]. After a refund, mark the slot in `marked` first and
+    /// then here. A poll reads the sets in the opposite order, so a slot that it finds urgent is also owed.
     #[must_use]
     pub fn hurried(&self) -> Arc<OwedSlots> {
         Arc::clone(&self.urgent)
@@ -294,13 +295,14 @@ impl Reports {
             || self.marked.contains(slot)
     }
 
-    /// The number of withdrawn series that await acknowledgement.
+    /// The number of withdrawn series that await acknowledgement, whether in flight or waiting for a retry.
     #[must_use]
     pub const fn kept(&self) -> usize {
         self.withdrawn_count
     }
 
-    /// How many slots are owed and in no report.
+    /// How many slots wait for a report. Unlike [`owed_slots`](Self::owed_slots), this omits those in flight and those
+    /// marked since the last poll.
     #[must_use]
     pub fn owed(&self) -> usize {
         self.owed.len()

@@ -1,14 +1,28 @@
-//! A *follower* keeps replicas of this node's counters, and may read slowly. Each follower has a bounded send queue.
+//! Streams this node's counters to one *follower*, a member that keeps replicas of them. This node is the follower's
+//! *source*. A follower may read slowly, so each has its own [`Source`] with a bounded send queue.
 //!
 //! The follower subscribes to *slots* (partitions of the keys). It first gets a full copy of each slot. It then gets
 //! each changed *series* (one node's part of a counter). If the queue overflows, the slot gets a new full copy.
 //!
-//! `Copied` tells the follower that a copy is complete. Only the node that *holds* a slot (decides its checks) sends
-//! it. Any other node's copy may lack counts.
+//! `Copied` tells the follower that a copy is complete. This node sends it only for the slots that it *holds*: those
+//! that are *open* in its store, which means that it decides their checks. Any other node's copy may lack counts.
 //!
-//! A *handoff* gives slots to the follower. This node *closes* them (stops deciding their checks)
-//! at once, and sends what is already queued. It then sends the *final delta* (the counts that the
-//! follower still lacks) and `Final`. A slot that is *reopened* before then stays with this node.
+//! A *handoff* gives slots to the follower in two steps:
+//!
+//! 1. This node *closes* the slots at once (stops deciding their checks), and queues the handoff behind earlier
+//!    changes.
+//! 2. When the handoff's turn comes, this node *seals* the slots: it exports the *final delta* (the counts that the
+//!    follower still lacks). It sends the delta and `Final`. A slot that was *reopened* since step 1 stays here.
+//!
+//! | Event | Effect on the slot |
+//! | --- | --- |
+//! | it is subscribed, or a change does not fit the queue | is in `needs_copy`, and not `in_sync` |
+//! | its full copy is exported | moves from `needs_copy` to `in_sync`; also enters `copied_unheld` if it is not held |
+//! | it is opened while in `copied_unheld` | moves from there and from `in_sync` to `needs_copy` |
+//! | step 1 | enters `handing_off`; leaves `in_sync` if it is in `copied_unheld`, or changes before step 2 |
+//! | step 2 | leaves `handing_off`, and moves from `needs_copy` to `in_sync` |
+//!
+//! The `sabotage::is` branches are deliberate bugs that only tests can switch on.
 //!
 //! Invariants: `Final` is never dropped, and is sent only after everything that this node counted in those slots. The
 //! queue holds at most [`MAX_QUEUED`] series and, apart from the last one, at most [`MAX_QUEUED_BYTES`].
@@ -32,11 +46,17 @@ const MAX_QUEUED_HANDOFFS: usize = 256;
 /// The most queued acknowledgements of reports. Further ones are dropped, and the follower reports again.
 const MAX_QUEUED_ACKS: usize = 4_096;
 
-/// An *export* reads series from the store. It scans this many shards (runs of 64 slots) at a time until it has a
-/// *chunk* of either size below. Large chunks save work: the follower handles one `Copied` or `Final` per chunk.
+/// Full copies and final deltas are read from the store in *steps* of this many shards (runs of 64 slots).
 const SHARDS_PER_STEP: usize = 64;
+
+/// The steps stop once they have read a *chunk*: this many series, or [`CHUNK_BYTES`]. Large chunks save work, because
+/// the follower handles one `Copied` or `Final` per chunk.
 const CHUNK_SERIES: usize = 4_096;
 const CHUNK_BYTES: usize = 4 << 20;
+
+/// The values of the `all` argument of [`Store::seal`].
+const ALL_COUNTERS: bool = true;
+const UNSENT_COUNTERS: bool = false;
 
 /// The sending side of the replication stream to one follower.
 ///
@@ -54,12 +74,14 @@ pub struct Source {
     needs_copy: SlotSet,
     /// Subscribed slots that were copied while this node did not hold them. They are copied again once it does.
     copied_unheld: SlotSet,
+    /// Slots that are closed for a handoff and not sealed yet.
+    handing_off: SlotSet,
     queue: VecDeque<Queued>,
     queued_series: usize,
     queued_bytes: usize,
     queued_acks: usize,
     queued_handoffs: usize,
-    handing_off: SlotSet,
+    /// Messages that have left the queue or the store, and that `poll_delivery` returns next.
     ready: Batches,
     /// The queue and the full copies take turns, so that neither starves.
     queue_went_last: bool,
@@ -99,7 +121,8 @@ impl Source {
         for series in series {
             let slot = series.key.slot();
             if self.handing_off.contains(slot) {
-                // The final delta will export this slot in full instead.
+                // A charge made before the slot closed can arrive here afterwards. In the queue it
+                // would follow `Final`, so the final delta exports this slot in full instead.
                 self.in_sync.remove(slot);
                 continue;
             }
@@ -153,7 +176,7 @@ impl Source {
 
     /// The next message to send.
     pub fn poll_delivery(&mut self, now: Nanos, store: &Store) -> Option<Delivery> {
-        self.recopy_acquired(store);
+        self.recopy_opened(store);
         while self.ready.is_empty() {
             self.release_delayed(now);
             let copies_pending = !self.needs_copy.is_empty();
@@ -182,7 +205,7 @@ impl Source {
         queued.chain(delayed).next()
     }
 
-    /// The backlog: the number of queued series, and of slots that await a full copy.
+    /// The backlog, as `(queued series, slots that await a full copy)`.
     #[must_use]
     pub fn behind(&self) -> (usize, usize) {
         (self.queued_series, self.needs_copy.len())
@@ -237,15 +260,30 @@ impl Source {
                 return;
             }
             let (synced, unsynced) = (step.common(&self.in_sync), step.without(&self.in_sync));
-            sealed.extend(&store.seal(now, &synced, false, series));
-            sealed.extend(&store.seal(now, &unsynced, true, series));
+            sealed.extend(&store.seal(now, &synced, UNSENT_COUNTERS, series));
+            sealed.extend(&store.seal(now, &unsynced, ALL_COUNTERS, series));
         });
         slots.subtract(&chunk);
         self.handing_off.subtract(&chunk);
         self.ready.extend(series);
-        // Slots that were reopened since `give` belong to this node again, and are replicated as usual.
-        let reopened = chunk.without(&sealed).common(&self.subscribed);
-        self.needs_copy.extend(&reopened.without(&self.in_sync));
+        self.resume_replication(&chunk.without(&sealed));
+        self.announce_sealed(sealed);
+        if slots.is_empty() {
+            self.queued_handoffs = self.queued_handoffs.saturating_sub(1);
+        } else {
+            self.queue.push_front(Queued::Handoff(slots));
+        }
+    }
+
+    /// Handles slots that were reopened before their handoff's turn. Those not `in_sync` may have missed changes.
+    fn resume_replication(&mut self, reopened: &SlotSet) {
+        let subscribed = reopened.common(&self.subscribed);
+        self.needs_copy.extend(&subscribed.without(&self.in_sync));
+    }
+
+    /// Sends `Final` after the final delta of the `sealed` slots. The follower then has all their counts. So the delta
+    /// also serves as any pending full copy, and the slots are `in_sync`, which keeps a repeated handoff small.
+    fn announce_sealed(&mut self, sealed: SlotSet) {
         let copied = sealed.common(&self.needs_copy);
         if !copied.is_empty() {
             self.ready.push_marker(Delivery::Copied(copied));
@@ -255,14 +293,10 @@ impl Source {
         if !sealed.is_empty() {
             self.ready.push_marker(Delivery::Final(sealed));
         }
-        if slots.is_empty() {
-            self.queued_handoffs = self.queued_handoffs.saturating_sub(1);
-        } else {
-            self.queue.push_front(Queued::Handoff(slots));
-        }
     }
 
-    fn recopy_acquired(&mut self, store: &Store) {
+    /// Schedules a new full copy of the slots that this node has begun to hold since it copied them.
+    fn recopy_opened(&mut self, store: &Store) {
         if self.copied_unheld.is_empty() {
             return;
         }
@@ -274,7 +308,7 @@ impl Source {
 
     fn copy_chunk(&mut self, now: Nanos, store: &Store) {
         let mut series = Vec::new();
-        // Read this before the export, so that a slot acquired during it is copied again.
+        // Read this before the export, so that a slot opened during it is copied again.
         let held = store.opened(&self.needs_copy);
         let chunk = export_chunk(&self.needs_copy, &mut series, |step, series| {
             if !sabotage::is(Sabotage::NoReplication) {
@@ -298,7 +332,7 @@ impl Source {
     /// The `FinalAfterRedirect` mutant: sends the final delta long after `Final`.
     fn delay_final_delta(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
         let mut series = Vec::new();
-        drop(store.seal(now, slots, true, &mut series));
+        drop(store.seal(now, slots, ALL_COUNTERS, &mut series));
         let until = now.saturating_add(MUTANT_DELAY);
         let delayed = series.into_iter().map(|series| (until, series));
         self.delayed.extend(delayed);

@@ -73,7 +73,7 @@ impl Voters {
                 discovery.delisted.contains(address) || is_reused(view, id, *address)
             })
         };
-        self.quorum.count_listed(now, is_delisted);
+        self.quorum.count_with_dns(now, is_delisted);
         // With an expired certificate this node cannot connect, so silence does not show that the others are gone.
         if !node.transport.is_expired(&node.clock) {
             self.quorum.shrink(now);
