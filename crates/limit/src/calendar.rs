@@ -118,7 +118,7 @@ impl Zone {
         Self { index, start }
     }
 
-    /// The same zone, with periods that start at `start`.
+    /// The same zone, with periods that start at `start`, such as days from 06:00 or months from the 15th.
     ///
     /// The start decides only where a counter's next window lies. It is no part of the counter's identity, and
     /// replicas and saved counters record the window itself.
@@ -171,7 +171,7 @@ pub(crate) fn window_at(unit: CalendarUnit, zone: Zone, unix: Nanos) -> (Nanos, 
     let found = zone.with_time_zone(|zone| match unit {
         CalendarUnit::Hour => hour_at(zone, unix),
         CalendarUnit::Day | CalendarUnit::Week | CalendarUnit::Month | CalendarUnit::Year => {
-            dates_at(unit, zone, start, unix)
+            date_window_at(unit, zone, start, unix)
         }
     });
     // The lookup fails only outside the supported range of years.
@@ -211,34 +211,37 @@ fn hour_at(zone: &TimeZone, unix: Nanos) -> Option<(Nanos, Nanos)> {
     Some((start, end))
 }
 
-fn dates_at(
+/// The start and end of the day, week, month or year that contains `unix`. A period is identified by the first `date`
+/// of its calendar unit, and begins at the `period_start` within that unit.
+fn date_window_at(
     unit: CalendarUnit,
     zone: &TimeZone,
-    start: PeriodStart,
+    period_start: PeriodStart,
     unix: Nanos,
 ) -> Option<(Nanos, Nanos)> {
     // If a clock change repeats the start time, the first counts. If it skips the start time, the
     // start moves later by the length of the gap: 02:30 becomes 03:30.
-    let start_in = |first: Date| {
-        let local = start.within(unit, first)?;
+    let start_of = |date: Date| {
+        let local = period_start.within(unit, date)?;
         unix_nanos(zone.to_ambiguous_timestamp(local).compatible().ok()?)
     };
-    let mut first = first_of(unit, zone.to_datetime(timestamp(unix)?).date())?;
-    let mut begins = start_in(first)?;
-    while begins > unix {
-        first = first_of(unit, first.yesterday().ok()?)?;
-        begins = start_in(first)?;
+    let mut date = first_of(unit, zone.to_datetime(timestamp(unix)?).date())?;
+    let mut start = start_of(date)?;
+    // If months begin on the 15th, March 10 is still in February's period.
+    while start > unix {
+        date = first_of(unit, date.yesterday().ok()?)?;
+        start = start_of(date)?;
     }
+    // A period ends where the next begins. After a clock change, that may already be past.
     loop {
         // The last representable window never ends.
-        let Some((next, ends)) = next_of(unit, first).and_then(|it| Some((it, start_in(it)?)))
-        else {
-            return Some((begins, Nanos::MAX));
+        let Some((next, end)) = next_of(unit, date).and_then(|it| Some((it, start_of(it)?))) else {
+            return Some((start, Nanos::MAX));
         };
-        if ends > unix {
-            return Some((begins, ends));
+        if end > unix {
+            return Some((start, end));
         }
-        (first, begins) = (next, ends);
+        (date, start) = (next, end);
     }
 }
 

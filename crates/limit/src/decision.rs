@@ -72,7 +72,8 @@ impl LimitDecision {
         !self.verdict.is_allowed() && self.rule.is_enforced()
     }
 
-    /// Whether the check cost nothing on this limit, but an actual cost can be settled later.
+    /// Whether the check cost nothing on this limit, but an actual cost can be settled later. For example, a
+    /// client checks with a cost of 0, and reports the tokens that the request used once it has finished.
     #[must_use]
     pub fn awaits_cost(&self) -> bool {
         self.charged == Cost::ZERO && self.verdict.charged_slice == AWAITS_COST
@@ -80,7 +81,7 @@ impl LimitDecision {
 }
 
 /// The `charged_slice` of a limit that [awaits its cost](LimitDecision::awaits_cost). That field
-/// normally locates the charge, so it is free when nothing was charged.
+/// normally locates the charge, so it is unused when nothing was charged.
 const AWAITS_COST: u64 = u64::MAX;
 
 /// The id of a check: the boot of the node that received it (the *entry node*), and a sequence number.
@@ -119,8 +120,8 @@ impl Decision {
     pub fn await_costs(&mut self) {
         let is_allowed = self.is_allowed();
         for limit in self.limits.iter_mut().filter(|_| is_allowed) {
-            let is_free = limit.charged == Cost::ZERO && limit.verdict.is_allowed();
-            if is_free && !limit.limit.is_concurrency() {
+            let cost_nothing = limit.charged == Cost::ZERO && limit.verdict.is_allowed();
+            if cost_nothing && !limit.limit.is_concurrency() {
                 limit.verdict.charged_slice = AWAITS_COST;
             }
         }

@@ -3,7 +3,7 @@
 //! The check's rule *sets aside* (withholds) the part of the queue beyond the accepted delay. At 10
 //! units per second and a `max_delay` of 500 ms, at most 5 units may be ahead of the check. The
 //! node that decides the key thus refuses atomically and charges nothing. Charging and then
-//! refunding would give two callers the same turn.
+//! refunding would not do: if B queued behind A meanwhile, A's refund would give the next caller B's turn.
 
 use smallvec::SmallVec;
 
@@ -22,8 +22,8 @@ use crate::{
 pub struct DelayCap(SmallVec<[(KeyHash, u64); 2]>);
 
 impl DelayCap {
-    /// Shortens the queue of each enforced leaky bucket to the units that drain within the options' `max_delay`, and by
-    /// one place if the check `yields`.
+    /// Shortens the queue of each enforced leaky bucket to the units that drain within the options' `max_delay`. If the
+    /// check *yields*, it also leaves the queue's last place to other callers.
     #[must_use]
     pub fn apply(limits: &mut [Applied], options: CheckOptions) -> Self {
         let max_delay = options.max_delay.unwrap_or(Nanos::MAX);
@@ -37,6 +37,7 @@ impl DelayCap {
             let ahead = u64::try_from(ahead.unwrap_or(0)).unwrap_or(u64::MAX);
             let cost = limit.cost.units();
             let ahead = match options.yields {
+                // The queue must have room for this check, and for one more of the same cost.
                 true => ahead.min(bucket.capacity().saturating_sub(cost.saturating_mul(2))),
                 false => ahead,
             };
@@ -61,7 +62,7 @@ impl DelayCap {
             if verdict.outcome == Outcome::Refuse(Reason::SetAside) {
                 verdict.outcome = Outcome::Refuse(Reason::QueueFull);
             }
-            // A fallback may have decided with a share of the queue.
+            // A fallback may have decided with only a share of the queue, so its `remaining` stays.
             if verdict.is_allowed() && limit.decided_by != DecidedBy::Fallback {
                 verdict.remaining = limit.rule.open_capacity().saturating_sub(verdict.used);
             }

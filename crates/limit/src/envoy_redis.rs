@@ -110,7 +110,8 @@ impl<'a> DirectCounter<'a> {
         hasher.finish()
     }
 
-    /// A short, printable name for reports. `limit` masks what looks like a credential.
+    /// A short, printable name for reports. Text that looks like a credential is masked with the hash key of `limit`,
+    /// the placeholder that [`KeySpace::limit`] returns.
     #[must_use]
     pub fn describe(&self, limit: &Limit) -> String {
         if self.space == KeySpace::Redis {
@@ -234,9 +235,11 @@ impl CounterState {
     /// The state that `verdict`, the response of the key's owner to `ask`, describes at Unix time `unix`.
     #[must_use]
     pub fn new(ask: &Ask, verdict: &Verdict, unix: Nanos) -> Self {
+        // The owner counts an overdraft rule's excess without refusing it, so apply the limit here.
         let verdict = ask.rule.for_caller(ask.cost, *verdict);
         let is_over = !verdict.is_allowed();
         let reset_after = match verdict.reset_after {
+            // An unused window still reports when it ends.
             Nanos::ZERO => ask.rule.window_left(unix).unwrap_or_default(),
             reset_after => reset_after,
         };

@@ -29,7 +29,8 @@ pub struct Charge {
     pub rule: Rule,
     /// What was charged.
     pub cost: Cost,
-    /// The charge's position on the node that made it; see [`Verdict::charged_slice`].
+    /// The time slice or other position that locates the charge on the node that made it; see
+    /// [`Verdict::charged_slice`].
     pub slice: u64,
     /// The boot of the node that made the charge. Only this boot's counters hold it.
     pub boot: u64,
@@ -94,6 +95,7 @@ impl Receipt {
         let items = charged.filter_map(|limit| {
             let at = match limit.decided_by {
                 DecidedBy::Owner => ChargedAt::Owner,
+                // Nothing is charged yet: the client will settle the cost later, and that goes to the owner.
                 DecidedBy::Standby | DecidedBy::Fallback if limit.awaits_cost() => ChargedAt::Owner,
                 DecidedBy::Standby => ChargedAt::Standby,
                 DecidedBy::Fallback => ChargedAt::Local,

@@ -41,7 +41,7 @@ pub struct AttributeRules {
     pub ignore_trailing_slash: bool,
     /// Treat `/a;b=1` as `/a`.
     pub ignore_path_parameters: bool,
-    /// Also normalise the path, host, method and authorization that a caller passes to a check.
+    /// Also normalise the path, host, method and `Authorization` header that a caller passes to a check.
     pub normalize_checks: bool,
     /// Attributes that are compared without regard to case.
     pub ignore_case: Vec<String>,
@@ -82,6 +82,7 @@ impl AttributeRules {
         let first = |name: &str| Repeated::First.choose(field(name));
         let raw_target = first("path");
         let target = path::Target::split(raw_target.as_deref().unwrap_or_default());
+        // The values come from a client's request, so a bad one is not the fault of this function's caller.
         let mut attributes = Attributes::proxied();
         let mut add = |name: &'a str, value: Option<Cow<'a, str>>| {
             if let Some(value) = value {
@@ -110,8 +111,10 @@ impl AttributeRules {
                 let name = ascii_lowercase(name);
                 headers::value(&name, field(&name), self.repeated)
             } else if let Some(given) = first(name) {
+                // A log may have the attribute as a field of its own.
                 Some(given)
             } else if let Some(name) = name.strip_prefix("query.") {
+                // A log may also keep the query apart from the path.
                 let logged = first("query");
                 let logged = logged.as_deref().map(|it| it.trim_start_matches('?'));
                 let query = target.query.or(logged);

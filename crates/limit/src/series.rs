@@ -14,8 +14,8 @@ use smallvec::SmallVec;
 
 use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 
-/// Identifies a series by the node that began it. The id stays when another node continues the
-/// series. A node takes a new id whenever it has lost or handed off its counts, so that its new
+/// The id of a series. The node that begins the series chooses it, and it stays when another node becomes the
+/// series' writer. A node takes a new id whenever it has lost or handed off its counts, so that its new
 /// series do not overwrite the old ones, which other nodes still hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Writer(u64);

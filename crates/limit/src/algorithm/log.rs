@@ -46,12 +46,13 @@ impl Entry {
         units_of(self.cost)
     }
 
-    const fn cost_with(&self, units: u64) -> u64 {
+    const fn cost_plus(&self, units: u64) -> u64 {
         let sum = self.cost.cast_signed().saturating_add_unsigned(units);
         sum.cast_unsigned()
     }
 }
 
+/// The *units* that a signed `cost` counts for: zero if it is negative.
 const fn units_of(cost: u64) -> u64 {
     if cost.cast_signed() < 0 { 0 } else { cost }
 }
@@ -310,7 +311,7 @@ impl<'a> RingMut<'a> {
         if entry.instant != instant.as_nanos() || entry.number != 0 {
             return false;
         }
-        self.set_cost(last, entry.cost_with(units));
+        self.set_cost(last, entry.cost_plus(units));
         true
     }
 
@@ -345,6 +346,7 @@ impl<'a> RingMut<'a> {
         };
         let taken = units.min(entry.units());
         self.set_cost(at, entry.cost.wrapping_sub(taken));
+        // A negative cost never equals `taken`, so such an entry stays until its charge arrives.
         if taken == entry.cost {
             self.remove(at);
         }
@@ -370,14 +372,14 @@ impl<'a> RingMut<'a> {
         }
     }
 
-    fn set_cost(&mut self, at: usize, units: u64) {
+    fn set_cost(&mut self, at: usize, new_cost: u64) {
         let view = self.view();
         let index = view.word_index(at).saturating_add(1);
         let (head, length, sum) = (view.head(), view.length(), view.sum());
         if let Some(cost) = self.words.get_mut(index) {
             let sum = sum.saturating_sub(units_of(*cost));
-            let sum = sum.saturating_add(units_of(units));
-            *cost = units;
+            let sum = sum.saturating_add(units_of(new_cost));
+            *cost = new_cost;
             self.set_header((head, length), sum);
         }
     }

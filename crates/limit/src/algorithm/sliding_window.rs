@@ -48,7 +48,8 @@ pub(crate) fn decide(
     // The charge goes to the current slice, which counts in full, so the ring need not be summed again.
     let (used, total) = (usage.used, usage.total);
     let cursor = cursor.charge(counters, latest, cost.units());
-    let counter = counters.get(index_of(cursor.slice, counters.len()));
+    let counter = counters.get(index_of(cursor.current, counters.len()));
+    // If the counter was negative, part of the charge only cancelled that refund.
     let counted = units_of(counter.copied().unwrap_or(0)).min(cost.units());
     let (used, total) = (used.saturating_add(counted), total.saturating_add(counted));
     let charged = WindowUsage {
@@ -69,7 +70,7 @@ fn verdict_of(
     cost: Cost,
 ) -> Verdict {
     Verdict {
-        charged_slice: usage.cursor.slice,
+        charged_slice: usage.cursor.current,
         ..admission.verdict(usage, outcome, (cost, Cost::ZERO))
     }
 }
@@ -83,12 +84,12 @@ pub(crate) fn charge(
     units: u64,
 ) -> u64 {
     let cursor = Cursor::new(rule, *latest, now).charge(counters, latest, units);
-    cursor.slice
+    cursor.current
 }
 
 /// The slice that contains `now`, or `latest` if that is later.
 pub(crate) fn slice_at(rule: &SlidingWindow, latest: Nanos, now: Nanos) -> u64 {
-    Cursor::new(rule, latest, now).slice
+    Cursor::new(rule, latest, now).current
 }
 
 /// The charges in one slice.
@@ -107,9 +108,9 @@ pub(crate) fn since(
     slice: u64,
 ) -> Option<impl Iterator<Item = Slice>> {
     let cursor = Cursor::new(rule, latest, now);
-    let oldest = cursor.slice.saturating_sub(u64::from(rule.slices));
+    let oldest = cursor.current.saturating_sub(u64::from(rule.slices));
     (slice >= oldest).then(|| {
-        (slice..=cursor.newest).rev().map(move |number| {
+        (slice..=cursor.last_charged).rev().map(move |number| {
             let counter = counters.get(index_of(number, counters.len()));
             let end = number.saturating_add(1).saturating_mul(cursor.width());
             Slice {
@@ -129,8 +130,8 @@ pub(crate) fn refund_at(
     (slice, cost): (u64, Cost),
 ) -> bool {
     let cursor = Cursor::new(rule, latest, now);
-    let oldest = cursor.slice.saturating_sub(u64::from(rule.slices));
-    if slice > cursor.newest || slice < oldest {
+    let oldest = cursor.current.saturating_sub(u64::from(rule.slices));
+    if slice > cursor.last_charged || slice < oldest {
         return false;
     }
     let Some(counter) = counters.get_mut(index_of(slice, counters.len())) else {
@@ -160,9 +161,9 @@ pub(crate) fn refund_since(
     (first, cost): (u64, Cost),
 ) -> bool {
     let cursor = Cursor::new(rule, latest, now);
-    let oldest = cursor.slice.saturating_sub(u64::from(rule.slices));
+    let oldest = cursor.current.saturating_sub(u64::from(rule.slices));
     let mut remaining = cost.units();
-    for slice in oldest.max(first)..=cursor.newest {
+    for slice in oldest.max(first)..=cursor.last_charged {
         if let Some(counter) = counters.get_mut(index_of(slice, counters.len())) {
             let taken = remaining.min(units_of(*counter));
             *counter = counter.wrapping_sub(taken);
@@ -185,7 +186,7 @@ pub(crate) struct WindowUsage<'a> {
 }
 
 impl<'a> WindowUsage<'a> {
-    /// Reads a counter that was last charged at `latest`.
+    /// Reads a ring that was last charged at `latest`.
     pub(crate) fn at(
         rule: &'a SlidingWindow,
         counters: &'a [u64],
@@ -227,13 +228,15 @@ impl admission::Usage for WindowUsage<'_> {
         }
         // Step through future slices. In each, the oldest count is expiring and the `younger` ones count in full.
         let mut younger = self.total;
-        let mut expiry_slice = self.cursor.slice;
+        let mut expiry_slice = self.cursor.current;
         for counts in live_counts(self.counters, self.cursor) {
             for count in counts {
                 let count = units_of(*count);
                 younger = younger.saturating_sub(count);
                 if let Some(room) = room.checked_sub(younger)
-                    && let Some(offset) = self.cursor.offset_within(count, room, self.rule.oldest)
+                    && let Some(offset) =
+                        self.cursor
+                            .time_until_weight_fits(count, room, self.rule.oldest)
                 {
                     return self.cursor.wait_until(expiry_slice, offset);
                 }
@@ -249,7 +252,7 @@ impl admission::Usage for WindowUsage<'_> {
         let Some(age) = from_newest.position(|count| units_of(*count) > 0) else {
             return Nanos::ZERO;
         };
-        let newest_used = self.cursor.newest.saturating_sub(to_u64(age));
+        let newest_used = self.cursor.last_charged.saturating_sub(to_u64(age));
         let span = u64::from(self.rule.slices).saturating_add(1);
         self.cursor.wait_until(newest_used.saturating_add(span), 0)
     }

@@ -32,6 +32,7 @@ pub struct PeriodStart {
 impl PeriodStart {
     /// Reads a start for periods of `unit`: a weekday, a day of the month or `MM-DD`, then a time of day. A date, a
     /// timestamp or Unix seconds, such as those of a subscription, stand for their place in the unit in `zone`.
+    /// For months, `2024-03-15` means the 15th.
     ///
     /// # Errors
     /// A description of the valid forms.
@@ -42,6 +43,7 @@ impl PeriodStart {
             None => Self::parse_parts(text, unit),
         };
         start.ok_or(match unit {
+            // Hours take no start, so this names the windows that do.
             CalendarUnit::Hour => "a calendar window of a day or more",
             CalendarUnit::Day => "a time such as \"09:00\", or a timestamp",
             CalendarUnit::Week => {
@@ -158,10 +160,12 @@ impl PeriodStart {
 /// Reads Unix seconds or an ISO 8601 date, with or without a time and an offset, as a local time of `zone`.
 fn local_time(text: &str, zone: Zone) -> Option<DateTime> {
     let instant = match text.as_bytes() {
+        // A year and a hyphen begin an ISO 8601 date.
         [_, _, _, _, b'-', ..] => match text.parse() {
             Ok(instant) => instant,
             Err(_no_offset) => return text.parse().ok(),
         },
+        // Unix seconds have 9 or 10 digits from 1973 to 2286.
         digits if (9..=10).contains(&digits.len()) => {
             Timestamp::from_second(text.parse().ok()?).ok()?
         }

@@ -9,6 +9,7 @@
 //!
 //! Any order of deliveries therefore gives the same total, and no delivery loses a local count. A bucket differs: its
 //! usage drains as a whole and cannot be split by writer, so each of its series holds all usage known to the writer.
+//! Such a series also lists how much each writer has charged, from which the merge finds the charges that it lacks.
 //!
 //! - Foreign times are converted to the local clock and never placed in the future. Counts expire late by the
 //!   delivery delay, plus at most one slice in a sliding window, but never early.
@@ -46,7 +47,8 @@ const fn family(algorithm: &Algorithm) -> Family<'_> {
     }
 }
 
-/// Builds a total from all `series` of a counter. `total` must be zeroed. For `deleted`, see [`Writers::deleted`].
+/// Builds a total from all `series` of a counter. `total` must be zeroed. `deleted` lists the writers whose series
+/// a tombstone has replaced.
 pub(crate) fn combine(
     rule: &Rule,
     total: CounterMut<'_>,
@@ -140,9 +142,9 @@ pub(crate) fn phase(rule: &Rule, series: SeriesRef<'_>) -> u64 {
 pub(crate) fn charged_units(rule: &Rule, series: SeriesRef<'_>) -> u64 {
     let counts = match family(&rule.algorithm) {
         Family::Sliding(_) => series.words,
-        // The count follows the window's start and end.
+        // The words are the window's start, its end and the count.
         Family::Fixed(_) => series.words.get(2..).unwrap_or_default(),
-        // The sum of the entries follows the ring's position.
+        // The words are the ring's position, the sum of the entries, and the entries.
         Family::Log(_) => series.words.get(1..2).unwrap_or_default(),
         Family::Bucket(_) => return bucket::merge::charged_units(series),
     };
@@ -151,16 +153,16 @@ pub(crate) fn charged_units(rule: &Rule, series: SeriesRef<'_>) -> u64 {
 }
 
 /// Records the charges of the `inherited` series as a new total's own, when this node takes over as
-/// the writer of `heir`, one of them. Only a bucket records who charged it.
+/// the writer of `continued`, one of them. Only a bucket records who charged it.
 pub(crate) fn inherit_charges<'a>(
     rule: &Rule,
     words: &mut [u64],
     now: Nanos,
-    heir: Option<SeriesRef<'a>>,
+    continued: Option<SeriesRef<'a>>,
     inherited: impl Iterator<Item = SeriesRef<'a>>,
 ) {
     if let Family::Bucket(_) = family(&rule.algorithm) {
-        bucket::merge::inherit_charges(words, now, heir, inherited);
+        bucket::merge::inherit_charges(words, now, continued, inherited);
     }
 }
 

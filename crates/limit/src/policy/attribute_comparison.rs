@@ -140,7 +140,7 @@ impl Field {
             return false;
         };
         self.alternative(attributes).is_some()
-            || (self.value_step.is_none() && path::is_ambiguous(given))
+            || (self.value_step.is_none() && path::may_escape_directory(given))
     }
 
     /// The value to count by, before [`fold`](Self::fold).

@@ -1,8 +1,8 @@
 //! Validates a [`LimitSpec`], fills in its defaults and compiles it into rules. Every bound on a spec is checked here.
 //!
-//! Each *tier* (a number that an attribute selects, such as 60 for `plan = free`) gets two rules: one with the full
-//! capacity, and one for callers that may not use the `set_aside` share. The first error is returned, and names the
-//! field as it is written in a policy file.
+//! Each *tier* (a number that an attribute selects, such as 60 for `plan = free`) gets two rules. `set_aside` reserves
+//! a share of the capacity for listed callers. Their *privileged* rule has the full capacity, and the rule for all
+//! other callers lacks that share. The first error is returned, and names the field as it is written in a policy file.
 
 use std::collections::HashSet;
 
@@ -97,12 +97,14 @@ pub(super) fn check_tiers(
 
 /// The rule of the counter that bans a key for its refusals; `None` if the limit has no such ban.
 ///
-/// The store counts the refusals as reported failures under this rule. A key has one ban whatever its rule, so the
-/// limit's own rule then finds it.
+/// With `ban.after = 10`, the result is a sliding log of 10. Each refusal is recorded in it like a failure that a
+/// client reports, and filling it starts the ban. A ban belongs to the key and not to a rule, so the limit itself then
+/// refuses.
 pub(super) fn refusal_rule(
     tiers: &Tiers,
     options: &LimitOptions,
 ) -> Result<Option<Rule>, SpecError> {
+    // Any tier will do, because only the window and the ban are used.
     let rule = tiers.representative().map(|rules| rules.privileged);
     let Some((after, rule)) = options.ban_after.zip(rule) else {
         return Ok(None);
@@ -118,8 +120,8 @@ pub(super) fn refusal_rule(
         "ban.within",
         options.ban_within.unwrap_or_else(|| rule.window().span()),
     )?;
-    // Starting a ban deletes the counters with this rule's algorithm and window. The extra
-    // nanosecond keeps the limit's own charges, if it is a sliding log of the same window.
+    // Starting a ban deletes the counters with this rule's algorithm and window. If the limit is a
+    // sliding log of the same window, that would include its charges. One more nanosecond avoids that.
     let window = Window::new(within.span().saturating_add(Nanos::new(1))).unwrap_or(within);
     let log = SlidingLog {
         limit: after,
@@ -161,8 +163,8 @@ impl TierCompiler<'_> {
     }
 }
 
-/// A rule with an override's number as its limit, and nothing set aside. A burst or queue of the
-/// default size follows the limit, and any other stays, except that a limit of 0 has no burst.
+/// A rule with an override's number as its limit, and nothing set aside. A burst or queue of the default size follows
+/// the limit. One of another size is kept, except that a limit of 0 has no burst.
 /// `ceiling`, the most that a bucket may hold, never falls, so the bucket keeps its level.
 pub(super) fn renumbered(rule: &Rule, limit: u64) -> Result<Rule, SpecError> {
     const FIELD: &str = "value";

@@ -1,5 +1,5 @@
 //! Decides which checks a limit applies to: every `match` condition holds, no `except` table holds in full, and every
-//! attribute in `absent` is missing.
+//! attribute in `absent` is missing. A condition on `route` compares the path with *templates* such as `/users/{id}`.
 //!
 //! Servers disagree about the meaning of an *ambiguous* path such as `/a%2F..%2Fb`, so doubt is resolved towards
 //! limiting. A condition that imposes a limit needs to hold for only one interpretation. One that lifts a limit never
@@ -111,7 +111,8 @@ impl Selector {
         };
         let excepts = |it: &Condition| {
             if self.is_exemption {
-                it.may_hold(attributes) || it.compared(attributes).0.is_ambiguous(attributes)
+                // An ambiguous path might be the excepted one, whatever it looks like.
+                it.may_hold(attributes) || it.compared_field(attributes).is_ambiguous(attributes)
             } else {
                 it.certainly_holds(attributes)
             }
@@ -119,7 +120,7 @@ impl Selector {
         let is_present = |it: &&Field| it.read(attributes).is_some_and(|it| !it.is_empty());
         let (field, cause) = if let Some(failed) = self.matches.iter().find(|it| !selects(it)) {
             if self.is_exemption
-                && failed.compared(attributes).0.syntax == Syntax::Path
+                && failed.compared_field(attributes).syntax == Syntax::Path
                 && failed.may_hold(attributes)
             {
                 (&failed.field, MismatchCause::Ambiguous)
@@ -160,6 +161,7 @@ impl Condition {
             // `/v1/*` matches `/v1/`, which is read as `/v1`.
             let directory = text.strip_suffix("/*").filter(|_| strips_slash);
             condition.patterns.extend(directory.map(Pattern::new));
+            // An IPv6 address is also compared in its canonical form, which has lower-case digits.
             if condition.networks.is_some() {
                 condition
                     .patterns
@@ -193,6 +195,11 @@ impl Condition {
             Some(routes) if attributes.value(ROUTE).is_none() => (&routes.path, Some(routes)),
             Some(_) | None => (&self.field, None),
         }
+    }
+
+    fn compared_field(&self, attributes: &Attributes<'_>) -> &Field {
+        let (field, _) = self.compared(attributes);
+        field
     }
 
     /// Whether the value matches, or the second interpretation of an ambiguous path does.

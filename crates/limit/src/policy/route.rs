@@ -1,7 +1,9 @@
 //! Route templates such as `/users/{id}/orders`, which `match` and `except` compare with a check's path.
 //!
-//! A parameter matches one segment, or the part of it between a fixed prefix and suffix, and is never empty. A final
-//! `/*` matches the rest of the path. Matching takes time linear in the length of the path.
+//! A parameter matches one segment, or the part of it between a fixed prefix and suffix, and is never empty. A `*` does
+//! the same without a name, but a final `/*` matches the rest of the path. Matching takes linear time.
+//!
+//! A limit can also count by a template: by `route`, the template that matched, or by a parameter, as in `route.id`.
 
 use std::borrow::Cow;
 
@@ -14,6 +16,7 @@ pub(super) const ROUTE: &str = "route";
 /// The templates of one condition.
 #[derive(Debug)]
 pub(super) struct Routes {
+    /// Reads a check's path in the form in which the policy compares paths.
     pub(super) path: Field,
     templates: Vec<Template>,
 }
@@ -39,7 +42,8 @@ enum Segment {
 }
 
 impl Routes {
-    /// `None` unless the attribute is `route` and one of its values is a template.
+    /// `None` unless the attribute is `route` and one of its values is a template. Other values, such as `checkout`,
+    /// are skipped here: they can match only a `route` attribute that a check passes itself.
     pub(super) fn new(attribute: &str, values: &[String], rules: &AttributeRules) -> Option<Self> {
         if attribute != ROUTE {
             return None;
@@ -50,6 +54,8 @@ impl Routes {
             let Ok((starred, names)) = split_variables(text) else {
                 continue;
             };
+            // `/café/{id}` must match as written and as HTTP encodes it, `/caf%C3%A9/7`. Encoding would
+            // also change the braces, so the parameters are stars in this step.
             let mut spellings = Vec::from(path.spellings(&starred));
             spellings.dedup();
             templates.extend(spellings.iter().map(|it| Template::new(text, it, &names)));
@@ -61,21 +67,32 @@ impl Routes {
         self.templates.iter().any(|it| it.matches(path))
     }
 
-    /// The value of the parameter `name`, or without one the text of the first matching template.
-    /// Hidden dot segments, as in `/a%2F..%2Fb`, could give a client fresh counters. So the
-    /// resolved path is tried first, then the path as given, then its second interpretation.
-    pub(super) fn value(&self, name: Option<&str>, attributes: &Attributes<'_>) -> Option<String> {
-        let capture = |path: Cow<'_, str>| {
+    /// The value that a limit counts by: that of the `parameter`, or if that is `None`, the first matching template.
+    ///
+    /// Servers disagree about some paths, so three forms are tried in order. For the template `/users/{id}`:
+    ///
+    /// 1. The path with hidden dot segments *resolved*: `/users/x%2F..%2F7` has the id `7`. This comes first because a
+    ///    client could otherwise get a fresh counter for every `x`.
+    /// 2. The path as given: `/users/a%2F..` resolves to a path that does not match, so its id is `a%2F..`.
+    /// 3. The path as a lenient server reads it: `/users%2F7` matches only as `/users/7`.
+    pub(super) fn value(
+        &self,
+        parameter: Option<&str>,
+        attributes: &Attributes<'_>,
+    ) -> Option<String> {
+        let value_in = |path: Cow<'_, str>| {
             let mut matching = self.templates.iter().filter(|it| it.matches(&path));
-            matching.find_map(|it| match name {
+            matching.find_map(|it| match parameter {
                 Some(name) => it.capture(&path, name).map(str::to_owned),
                 None => Some(it.text.clone()),
             })
         };
-        let counted = self.path.key(attributes)?;
-        capture(self.path.fold(&counted))
-            .or_else(|| capture(self.path.read(attributes)?))
-            .or_else(|| capture(self.path.alternative(attributes)?))
+        let resolved = self.path.key(attributes)?;
+        let as_given = || self.path.read(attributes);
+        let lenient = || self.path.alternative(attributes);
+        value_in(self.path.fold(&resolved))
+            .or_else(|| value_in(as_given()?))
+            .or_else(|| value_in(lenient()?))
     }
 }
 

@@ -97,8 +97,9 @@ impl<'a> Attributes<'a> {
         self.proxied
     }
 
-    /// Makes a masked credential stand for the credential when overrides and aliases are looked up. Use it only for an
-    /// operator's query: a caller could otherwise pass for another.
+    /// Lets a *mask*, the `***SUFFIX#HASH` that reports show in place of a credential, stand for that credential when
+    /// its overrides and counters are looked up. Use it only for an operator's query: a caller could otherwise pass for
+    /// another.
     pub const fn accept_masks(&mut self) {
         self.accepts_masks = true;
     }

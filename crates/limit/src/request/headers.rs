@@ -95,8 +95,9 @@ pub(super) fn value<'a>(
     repeated.choose(lines.map(|line| chain(line, |line| split_joined(attribute, line, repeated))))
 }
 
-/// Chooses one value from a line that a proxy may have joined from several. Commas may also be part
-/// of a value, so the line is split only if it has a credential token or only equal parts.
+/// Chooses one value from a line that a proxy may have joined from several. Commas may also be part of a value, so the
+/// line is split in just two cases: it holds credential tokens (`Bearer a, Bearer b`), or its parts are equal (`x, x`).
+/// `Digest realm=a, nonce=b` stays whole.
 fn split_joined<'a>(attribute: &str, line: &'a str, repeated: Repeated) -> Cow<'a, str> {
     let canonical = |value: &'a str| {
         if is_authorization(attribute) {
@@ -109,6 +110,7 @@ fn split_joined<'a>(attribute: &str, line: &'a str, repeated: Repeated) -> Cow<'
         return canonical(line);
     }
     // A token has no commas. `name=value` parameters, as in Digest, are separated by them.
+    // A trailing `=` is base64 padding and no parameter.
     let is_token = || !before(line, ',').trim_end_matches(['=', ' ']).contains('=');
     let first = canonical(before(line, ','));
     let parts = line.split(',').map(canonical);

@@ -66,13 +66,13 @@ pub(crate) fn alternative(path: &str) -> Option<String> {
     if !encoded.contains("//") {
         return None;
     }
-    // In RFC 3986, `..` removes an empty segment. nginx merges slashes first.
+    // In RFC 3986, `..` removes an empty segment. nginx merges slashes first. So `/a//../b` is `/a/b` or `/b`.
     let strict = chain(resolve(&encoded, Slashes::Keep), normalize);
     (strict != normalize(&encoded)).then(|| strict.into_owned())
 }
 
 /// Whether a path that is not normalised could escape its directory, by a dot segment or by hidden structure.
-pub(crate) fn is_ambiguous(path: &str) -> bool {
+pub(crate) fn may_escape_directory(path: &str) -> bool {
     let encoded = encode(before(path, '?'));
     has_hidden_structure(&encoded) || encoded.split('/').any(is_dot)
 }
@@ -149,6 +149,8 @@ fn resolve(path: &str, slashes: Slashes) -> Cow<'_, str> {
 
 /// Finds escaped separators or controls, double encoding, overlong UTF-8, and `;` after a dot or empty segment.
 fn has_hidden_structure(encoded: &str) -> bool {
+    // What may follow a `%`: a slash or backslash, a control (`%00` to `%1F`), overlong UTF-8, and a
+    // doubly encoded dot, slash, backslash or percent sign.
     const ESCAPES: [&str; 10] = [
         "2F", "5C", "0", "1", "C0", "C1", "252E", "252F", "255C", "2525",
     ];

@@ -2,7 +2,8 @@
 //!
 //! Evicting a counter lets its key start again from zero, so the counters that lose the least go first:
 //!
-//! 1. Empty counters and *tombstones* (records that a writer's counts were deleted).
+//! 1. Empty counters and *tombstones* (records that a writer's counts were deleted). The exception is an unsent
+//!    tombstone whose loss would make replicas count twice, which is in class 3.
 //! 2. Counters below their limit, by the smallest fraction used and then the oldest last charge.
 //! 3. Counters at their limit, only when no others are left. They go one at a time, starting with the first to
 //!    *recover*: to have room for one more unit.
@@ -51,6 +52,7 @@ pub(super) struct DropCounts {
 pub(super) struct Evictor<'a> {
     pub(super) at: Moment,
     pub(super) table: &'a mut Table,
+    /// Methods take the cache out, and put it back only if it is still valid. Without one, the next eviction scans.
     pub(super) victims: &'a mut Option<Box<VictimCache>>,
     pub(super) dropped: &'a mut DropCounts,
 }
@@ -64,6 +66,7 @@ impl Evictor<'_> {
         let (removed, cache) = self.evict_batch();
         let Some(cache) = cache else { return };
         if removed == 0 {
+            // The scan found only cells at their limit.
             self.evict_at_limit(cache);
         } else {
             *self.victims = Some(cache);
@@ -104,7 +107,8 @@ impl Evictor<'_> {
         if cache.is_dirty_list_full() {
             self.refresh(&mut cache);
         }
-        // If the list is still full, a whole batch is evictable: drop the cache to force a scan.
+        // The list holds one batch, and `refresh` leaves only keys below their limit. If it is still
+        // full, a whole batch is evictable, so drop the cache to force a scan.
         if !cache.is_dirty_list_full() {
             cache.mark_dirty(key);
             *self.victims = Some(cache);

@@ -4,8 +4,8 @@
 //! origin, and a *step back* or *rewind* lowers it. For a limit per minute:
 //!
 //! - After a step from 12:01:10 to 12:00:50, keys stay in the 12:01 window, so none gets the allowance of 12:00 again.
-//! - After a longer step, waiting for the clock could lock keys out for days. Their counts move into the current
-//!   window instead, and move back if a later correction undoes the step.
+//! - After a step to before the previous window, waiting for the clock could lock keys out for days. Their counts move
+//!   into the current window instead, and move back if a later correction undoes the step.
 
 use super::{
     cell::{self, Role, Written},
@@ -59,11 +59,12 @@ impl Corrections {
         if at.unix_origin.saturating_add(at.now) >= self.rewound_from {
             return None;
         }
-        let (_, end) = rule.window_at(self.rewound_to);
-        let later = rule.window_at(self.rewound_from);
-        // A longer step is left to `carry_counts`. And if the shard began counting after the
-        // earlier window ended, no key has used that window.
-        (later.0 == end && self.counting_since < end).then_some(later)
+        let (_, earlier_end) = rule.window_at(self.rewound_to);
+        let (later_start, later_end) = rule.window_at(self.rewound_from);
+        // A step further back is left to `carry_counts`.
+        let are_adjacent = later_start == earlier_end;
+        let may_have_used_earlier = self.counting_since < earlier_end;
+        (are_adjacent && may_have_used_earlier).then_some((later_start, later_end))
     }
 
     /// Moves counts into the current window after a correction, and returns the keys to replicate. For a minute window:
@@ -81,7 +82,7 @@ impl Corrections {
         if self.rewound_from == Nanos::ZERO {
             return changed;
         }
-        let before = old_origin.saturating_add(at.now);
+        let old_unix = old_origin.saturating_add(at.now);
         let unix = at.unix_origin.saturating_add(at.now);
         let handles: Vec<_> = table.cells().map(|(handle, _)| handle).collect();
         for handle in handles {
@@ -94,20 +95,21 @@ impl Corrections {
             let Algorithm::FixedWindow(fixed) = &rule.algorithm else {
                 continue;
             };
-            let current = fixed.window_at(unix);
-            let undoes_rewind = (current.0..current.1).contains(&self.rewound_from);
-            let was_cut_short = |end| before < end && end <= current.0;
-            match cell::counter_words(cell) {
-                // A fixed window's words are its start, its end and its count.
-                [start, end, _]
-                    if *start > current.1.as_nanos()
-                        || undoes_rewind && was_cut_short(Nanos::new(*end)) =>
-                {
-                    (*start, *end) = (current.0.as_nanos(), current.1.as_nanos());
-                }
-                _ => continue,
+            let (current_start, current_end) = fixed.window_at(unix);
+            // A fixed window's words are its start, its end and its count.
+            let [start, end, _] = cell::counter_words(cell) else {
+                continue;
+            };
+            let is_too_far_ahead = Nanos::new(*start) > current_end;
+            let undoes_rewind = (current_start..current_end).contains(&self.rewound_from);
+            let was_cut_short = old_unix < Nanos::new(*end) && Nanos::new(*end) <= current_start;
+            let must_move = is_too_far_ahead || (undoes_rewind && was_cut_short);
+            if !must_move {
+                continue;
             }
-            // An empty write raises the version, so that replicas accept the moved window.
+            (*start, *end) = (current_start.as_nanos(), current_end.as_nanos());
+            // Record a write, which raises the version, so that replicas accept the moved window. It
+            // changes no count, but claims one unsent unit so that the counter is sent.
             if cell::role(cell) == Role::Total {
                 let written = cell::write(cell, &rule, |_| ((), Written::Adjustment(1)));
                 let urgency = written.map(|((), urgency)| urgency);

@@ -1,10 +1,13 @@
-//! Merges the replicas of a fixed window by adding the counts of the latest window.
+//! Merges the replicas of a fixed window by adding the counts of the newest window.
 //!
 //! A *series* is the counts of one writer (a node), and is *foreign* if that is another node. The *total*, on which
 //! checks are decided, is the sum of all series.
 //!
 //! Windows are in wall time, so all writers share their boundaries. A series is three words: start, end and count.
-//! Earlier windows are ignored: they have ended, or their writer's clock is behind.
+//! Earlier windows are ignored: they have ended, or their writer's clock is behind. A count is signed, because a writer
+//! that refunds another writer's charge goes below zero.
+//!
+//! A total is passed as `(words, latest)`: its three words, and the time of its last charge.
 
 use crate::{
     calendar::{CalendarUnit, epoch_window_at},
@@ -13,10 +16,10 @@ use crate::{
     units::Nanos,
 };
 
-/// An upper bound on how much a clock change can lengthen a calendar window.
+/// An upper bound on how much daylight saving, or another change of a zone's offset, can lengthen a calendar window.
 const CLOCK_CHANGE: Nanos = CalendarUnit::Day.nominal().span();
 
-/// The start and end of the latest window in `series`, and the sum of its counts.
+/// The start and end of the newest window in `series`, and the sum of its counts.
 fn sum<'a>(series: impl Iterator<Item = SeriesRef<'a>>) -> (u64, u64, i64) {
     let (mut window, mut sum) = ((0, 0), 0_i64);
     for source in series {
@@ -34,6 +37,7 @@ fn sum<'a>(series: impl Iterator<Item = SeriesRef<'a>>) -> (u64, u64, i64) {
     (window.0, window.1, sum)
 }
 
+/// Builds a total from all `series` of a counter. No charge is dated later than `now`.
 pub(crate) fn combine<'a>(
     (words, latest): (&mut [u64], &mut Nanos),
     now: Nanos,
@@ -72,12 +76,14 @@ pub(crate) fn replace(
     let local = local_series(words, others.iter().copied().chain(old));
     let local = SeriesRef::from_total(*latest, &local);
     let after = others.iter().copied().chain(new).chain([local]);
+    // If the clock went back, the total's last charge must keep its time.
     combine((words, latest), now.max(local.latest), after);
 }
 
 /// The end of the series' window on the local monotonic clock.
 pub(crate) fn expires_at(unix_origin: Nanos, words: &[u64]) -> Nanos {
     match words.get(1) {
+        // The last representable window never ends.
         Some(&u64::MAX) => Nanos::MAX,
         Some(end) => Nanos::new(*end).saturating_sub(unix_origin),
         None => Nanos::ZERO,

@@ -57,9 +57,11 @@ pub(crate) fn replace(
     {
         move_refunds(&mut local, now, (old, new));
     }
-    // The node that made a charge may have merged this node's refund of it at a slightly different
-    // instant, and then send the charge shifted. So let local refunds cancel nearby charges too.
-    if after.iter().any(|source| source.offset != 0) {
+    // Say this node refunds B's charge at 1,000 ms. B converts the refund to its own clock, and may
+    // cancel a charge at a slightly different instant. B's next series then no longer matches the
+    // refund exactly. So if any series is from another clock, local refunds cancel nearby charges too.
+    let is_from_another_clock = |source: &SeriesRef<'_>| source.offset != 0;
+    if after.iter().any(is_from_another_clock) {
         for refund in local.iter_mut().filter(|entry| entry.cost < 0) {
             refund.is_approximate = true;
         }
@@ -97,10 +99,12 @@ fn local_entries(
     now: Nanos,
     foreign: &[SeriesRef<'_>],
 ) -> Entries {
+    // Conversion clamps instants to `now`. If the clock went back, that must not move the total's entries.
     let now = now.max(latest);
     let total = to_local(kind, SeriesRef::from_total(latest, words), now);
     let minus_foreign = sum(kind, now, foreign).into_iter().map(|entry| LocalEntry {
         cost: entry.cost.saturating_neg(),
+        // The total stores this entry at the same converted instant.
         is_approximate: false,
         ..entry
     });

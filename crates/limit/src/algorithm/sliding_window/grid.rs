@@ -4,7 +4,8 @@
 //! partly inside the window. If weighted, it counts as `ceil(count * (width - t mod width) / width)`. For example,
 //! slices are 10 s wide and `t` is 63 s. Then 7 s of the oldest slice remain, so its 20 units count as 14.
 //!
-//! Invariant: the effective time is never before the last charge, so `newest <= slice`.
+//! Invariant: if the clock goes back, time stands still at the last charge. So the current slice is never before the
+//! slice of the last charge.
 
 use std::num::NonZeroU64;
 
@@ -18,13 +19,13 @@ use crate::{
 pub(super) struct Cursor {
     /// The caller's time, from which waits are measured.
     requested: u64,
-    /// The effective time: the later of `requested` and the last charge.
-    now: u64,
+    /// The later of `requested` and the time of the last charge.
+    effective: u64,
     width: NonZeroU64,
-    /// The slice of `now`.
-    pub(super) slice: u64,
+    /// The slice of `effective`.
+    pub(super) current: u64,
     /// The slice of the last charge.
-    pub(super) newest: u64,
+    pub(super) last_charged: u64,
 }
 
 impl Cursor {
@@ -36,17 +37,17 @@ impl Cursor {
         let slice = effective / width;
         // Most charges fall in the same slice as the previous one, which saves a division.
         let start = slice.saturating_mul(width.get());
-        let newest = if latest.as_nanos() >= start {
+        let last_charged = if latest.as_nanos() >= start {
             slice
         } else {
             latest.as_nanos() / width
         };
         Self {
             requested: now.as_nanos(),
-            now: effective,
+            effective,
             width,
-            slice,
-            newest,
+            current: slice,
+            last_charged,
         }
     }
 
@@ -57,24 +58,29 @@ impl Cursor {
     /// Clears the slices that began since the last charge, and adds `units` to the current one.
     pub(super) fn charge(self, counters: &mut [u64], latest: &mut Nanos, units: u64) -> Self {
         let length = counters.len();
-        if self.slice.saturating_sub(self.newest) >= to_u64(length) {
+        if self.current.saturating_sub(self.last_charged) >= to_u64(length) {
             counters.fill(0);
         } else {
-            for skipped in self.newest.saturating_add(1)..=self.slice {
+            for skipped in self.last_charged.saturating_add(1)..=self.current {
                 if let Some(counter) = counters.get_mut(index_of(skipped, length)) {
                     *counter = 0;
                 }
             }
         }
-        if let Some(counter) = counters.get_mut(index_of(self.slice, length)) {
+        if let Some(counter) = counters.get_mut(index_of(self.current, length)) {
             let sum = counter.cast_signed().saturating_add_unsigned(units);
             *counter = sum.cast_unsigned();
         }
-        *latest = Nanos::new(self.now);
+        *latest = Nanos::new(self.effective);
         Self {
-            newest: self.slice,
+            last_charged: self.current,
             ..self
         }
+    }
+
+    /// Moves the ring on to the current slice without adding anything.
+    pub(super) fn advance(self, counters: &mut [u64], latest: &mut Nanos) {
+        self.charge(counters, latest, 0);
     }
 
     /// The share of the oldest slice's `count` that is still in the window, rounded up.
@@ -83,16 +89,21 @@ impl Cursor {
             OldestSlice::Full => count,
             OldestSlice::Weighted if count == 0 => 0,
             OldestSlice::Weighted => {
-                let elapsed = self.now % self.width;
+                let elapsed = self.effective % self.width;
                 let remaining = self.width.get().saturating_sub(elapsed);
                 scale(count, remaining, self.width, Rounding::Up)
             }
         }
     }
 
-    /// The first offset in a slice at which the oldest slice's `count` has shrunk to `room`; `None`
-    /// if it does not in that slice.
-    pub(super) fn offset_within(self, count: u64, room: u64, oldest: OldestSlice) -> Option<u64> {
+    /// For a retry delay: how far into a slice the weight of the oldest slice's `count` has shrunk to `room` units.
+    /// `None` if that does not happen within the slice.
+    pub(super) fn time_until_weight_fits(
+        self,
+        count: u64,
+        room: u64,
+        oldest: OldestSlice,
+    ) -> Option<u64> {
         if count <= room {
             return Some(0);
         }
@@ -110,19 +121,19 @@ impl Cursor {
     /// The time from `requested` to `offset` within `slice`, or to the effective time if that is later.
     pub(super) fn wait_until(self, slice: u64, offset: u64) -> Nanos {
         let start = slice.saturating_mul(self.width.get());
-        let instant = start.saturating_add(offset).max(self.now);
+        let instant = start.saturating_add(offset).max(self.effective);
         Nanos::new(instant.saturating_sub(self.requested))
     }
 }
 
-/// The counts still in the window, from slice `slice - slices` to `newest`. They form two runs because the ring wraps.
+/// The counts still in the window, from `current - slices` to `last_charged`, in two runs because the ring wraps.
 pub(super) fn live_counts(counters: &[u64], cursor: Cursor) -> [&[u64]; 2] {
-    let head = index_of(cursor.newest, counters.len());
+    let head = index_of(cursor.last_charged, counters.len());
     let (younger, older) = match counters.split_at_checked(head.saturating_add(1)) {
         Some(runs) => runs,
         None => (counters, [].as_slice()),
     };
-    let expired = cursor.slice.saturating_sub(cursor.newest);
+    let expired = cursor.current.saturating_sub(cursor.last_charged);
     let expired = usize::try_from(expired).unwrap_or(usize::MAX);
     let expired_younger = expired.saturating_sub(older.len());
     [

@@ -10,8 +10,17 @@
 //! Example: slices last 10 s, and a foreign slice covers 13..23 s on the local clock. Its count goes to the local slice
 //! 20..30. If the writer's last charge was at 17 s, the count goes to 10..20 instead.
 //!
-//! A negative count is a refund of another writer's charge. The charge may be in either of the overlapped local slices.
-//! The refund lowers the older slice first, and takes the rest from the newer one.
+//! A negative count is a refund of another writer's charge. That charge may be in either of the two overlapped local
+//! slices, so the refund lowers the older slice first and takes the rest from the newer one. If the slices hold 2 and
+//! 4, a refund of 5 leaves 0 and 1. Three functions bring refunds and charges together:
+//!
+//! | Refund | Charge | Function |
+//! | --- | --- | --- |
+//! | foreign | foreign | [`Sums::cancel_foreign_charges`] |
+//! | foreign | local | [`Sums::cancel_local_charges`] |
+//! | local | foreign, and a new delivery maps it to another slice | [`move_local_refunds`] |
+//!
+//! A total is passed as `(words, latest)`: its ring of counts, and the time of its last charge.
 //!
 //! Invariants: the local series is exactly the total minus the sum of the foreign series, so the order of
 //! deliveries does not affect the total. A slice's sum does not depend on which slices the ring currently holds.
@@ -31,19 +40,20 @@ struct Frame {
     oldest: u64,
     newest: u64,
     width: u64,
-    /// The latest local time that a foreign charge can get, so that none lies in the future.
-    bound: Nanos,
+    /// The latest local time that a foreign charge can get, so that none lies in the future. A total's `latest` is
+    /// never before a charge that it includes. So any value from `latest` on maps those charges to the same slices.
+    not_after: Nanos,
 }
 
 impl Frame {
     /// The frame of a total that was last charged at `latest`.
-    fn ending_at(rule: &SlidingWindow, latest: Nanos, bound: Nanos) -> Self {
+    fn ending_at(rule: &SlidingWindow, latest: Nanos, not_after: Nanos) -> Self {
         let cursor = Cursor::new(rule, latest, latest);
         Self {
-            oldest: cursor.slice.saturating_sub(u64::from(rule.slices)),
-            newest: cursor.slice,
+            oldest: cursor.current.saturating_sub(u64::from(rule.slices)),
+            newest: cursor.current,
             width: cursor.width(),
-            bound,
+            not_after,
         }
     }
 
@@ -56,14 +66,14 @@ impl Frame {
     }
 }
 
-/// One slice of a foreign series, which overlaps the local slices `from..=to`.
+/// One slice of a foreign series, which overlaps the local slices `older..=newer`. These may be the same slice.
 #[derive(Clone, Copy, Debug)]
 struct MappedSlice {
     /// The slice number on the writer's grid.
     slice: u64,
     count: i64,
-    from: u64,
-    to: u64,
+    older: u64,
+    newer: u64,
 }
 
 /// The non-zero slices of a series, newest first.
@@ -83,11 +93,20 @@ fn mapped_slices(
         let mapped = MappedSlice {
             slice,
             count: word.cast_signed(),
-            from: frame.slice_of(source.local_time(first, frame.bound)),
-            to: frame.slice_of(source.local_time(last, frame.bound)),
+            older: frame.slice_of(source.local_time(first, frame.not_after)),
+            newer: frame.slice_of(source.local_time(last, frame.not_after)),
         };
         (mapped.count != 0).then_some(mapped)
     })
+}
+
+/// A foreign refund of a charge in the local slices `older..=newer`. Refunds sort by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Refund {
+    older: u64,
+    newer: u64,
+    /// Negative.
+    count: i64,
 }
 
 /// The sum of several series on the local grid, including slices outside the frame.
@@ -95,8 +114,8 @@ fn mapped_slices(
 struct Sums {
     /// `(slice, count)`, in order of time.
     counts: SmallVec<[(u64, i64); 12]>,
-    /// `(from, to, negative count)` of refunds that found no charge in the slices `from..=to`.
-    unmatched: SmallVec<[(u64, u64, i64); 2]>,
+    /// What remains of the refunds that found too few charges in `counts`.
+    unmatched: SmallVec<[Refund; 2]>,
 }
 
 impl Sums {
@@ -107,10 +126,20 @@ impl Sums {
     ) -> Self {
         let mut sums = Self::default();
         for mapped in series.flat_map(|source| mapped_slices(rule, frame, source)) {
-            if mapped.count < 0 {
-                sums.unmatched.push((mapped.from, mapped.to, mapped.count));
+            let MappedSlice {
+                count,
+                older,
+                newer,
+                ..
+            } = mapped;
+            if count < 0 {
+                sums.unmatched.push(Refund {
+                    older,
+                    newer,
+                    count,
+                });
             } else {
-                sums.counts.push((mapped.to, mapped.count));
+                sums.counts.push((newer, count));
             }
         }
         sums.counts.sort_unstable();
@@ -121,27 +150,31 @@ impl Sums {
             }
             is_same
         });
-        // Apply refunds in order of time, so that the order of the series does not matter.
-        sums.unmatched.sort_unstable();
-        for (from, to, unmatched) in &mut sums.unmatched {
-            let first = sums.counts.partition_point(|(slice, _)| slice < from);
-            let touched = sums.counts.iter_mut().skip(first);
-            for (_, count) in touched.take_while(|(slice, _)| slice <= to) {
-                let taken = unmatched.saturating_neg().min(*count);
-                *count = count.saturating_sub(taken);
-                *unmatched = unmatched.saturating_add(taken);
-            }
-        }
-        sums.unmatched.retain(|(_, _, unmatched)| *unmatched < 0);
+        sums.cancel_foreign_charges();
         sums
     }
 
-    /// The counts within `frame`. An unmatched refund is placed in the first slice that it overlaps.
+    /// Takes each refund from the counts that it overlaps. Refunds go in order of time, so that the order of the series
+    /// does not matter.
+    fn cancel_foreign_charges(&mut self) {
+        self.unmatched.sort_unstable();
+        for refund in &mut self.unmatched {
+            let first = self
+                .counts
+                .partition_point(|(slice, _)| *slice < refund.older);
+            let from_older = self.counts.iter_mut().skip(first);
+            for (_, count) in from_older.take_while(|(slice, _)| *slice <= refund.newer) {
+                let taken = deficit(refund.count).min(*count);
+                *count = count.saturating_sub(taken);
+                refund.count = refund.count.saturating_add(taken);
+            }
+        }
+        self.unmatched.retain(|refund| refund.count < 0);
+    }
+
+    /// The counts within `frame`. An unmatched refund is placed in its older slice.
     fn in_frame(&self, frame: Frame) -> impl Iterator<Item = (u64, i64)> {
-        let unmatched = self
-            .unmatched
-            .iter()
-            .map(|(from, _, count)| (*from, *count));
+        let unmatched = self.unmatched.iter().map(|it| (it.older, it.count));
         let all = self.counts.iter().copied().chain(unmatched);
         all.filter(move |(slice, _)| frame.contains(*slice))
     }
@@ -158,25 +191,30 @@ impl Sums {
         }
     }
 
-    /// Cancels unmatched foreign refunds against local charges. [`Self::add_to`] put each refund in slice `from`. If
-    /// that slice is now negative, the charge may be in slice `to`, so the excess moves there, up to that count.
-    fn match_refunds(&self, words: &mut [u64], frame: Frame) {
-        let length = words.len();
-        for (from, to, unmatched) in &self.unmatched {
-            if from == to || !frame.contains(*from) || !frame.contains(*to) {
+    /// Finishes the unmatched refunds, which [`Self::add_to`] took wholly from their older slice. If that made the
+    /// slice negative, the local charge may be in the newer slice. So counts of -3 and 4 become 0 and 1.
+    fn cancel_local_charges(&self, words: &mut [u64], frame: Frame) {
+        for refund in &self.unmatched {
+            let Refund { older, newer, .. } = *refund;
+            if older == newer || !frame.contains(older) || !frame.contains(newer) {
                 continue;
             }
-            let at = |slice: u64| {
-                words
-                    .get(index_of(slice, length))
-                    .map_or(0, |word| word.cast_signed())
-            };
-            let deficit = at(*from).max(*unmatched).min(0).saturating_neg();
-            let moved = deficit.min(at(*to).max(0));
-            update_slice(words, *from, |word| word.saturating_add(moved));
-            update_slice(words, *to, |word| word.saturating_sub(moved));
+            let left_to_refund = deficit(count_at(words, older)).min(deficit(refund.count));
+            let units = left_to_refund.min(count_at(words, newer).max(0));
+            update_slice(words, older, |word| word.saturating_add(units));
+            update_slice(words, newer, |word| word.saturating_sub(units));
         }
     }
+}
+
+/// How far a count is below zero: 3 for -3, and 0 for 3.
+fn deficit(count: i64) -> i64 {
+    count.min(0).saturating_neg()
+}
+
+fn count_at(words: &[u64], slice: u64) -> i64 {
+    let word = words.get(index_of(slice, words.len()));
+    word.map_or(0, |word| word.cast_signed())
 }
 
 fn update_slice(words: &mut [u64], slice: u64, change: impl FnOnce(i64) -> i64) {
@@ -186,6 +224,7 @@ fn update_slice(words: &mut [u64], slice: u64, change: impl FnOnce(i64) -> i64) 
     }
 }
 
+/// Builds a total from all `series` of a counter.
 pub(crate) fn combine<'a>(
     rule: &SlidingWindow,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -223,63 +262,68 @@ pub(crate) fn replace(
     others: &[SeriesRef<'_>],
     (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
 ) {
-    let bound = now.max(*latest);
-    let before = Frame::ending_at(rule, *latest, bound);
+    let not_after = now.max(*latest);
+    let before = Frame::ending_at(rule, *latest, not_after);
     let series = others.iter().copied().chain(old);
     Sums::of(rule, before, series).subtract_from(words, before);
     // Only the local series remains. Its negative slices are local refunds of foreign charges.
-    let deficits: SmallVec<[i64; 12]> =
-        words.iter().map(|word| word.cast_signed().min(0)).collect();
-    let until = new.map_or(*latest, |new| new.local_latest(bound));
-    Cursor::new(rule, *latest, until).charge(words, latest, 0);
-    let after = Frame::ending_at(rule, *latest, bound);
+    let refunded: SmallVec<[i64; 12]> = words
+        .iter()
+        .map(|word| deficit(word.cast_signed()))
+        .collect();
+    let until = new.map_or(*latest, |new| new.local_latest(not_after));
+    Cursor::new(rule, *latest, until).advance(words, latest);
+    let after = Frame::ending_at(rule, *latest, not_after);
     if let (Some(old), Some(new)) = (old, new)
-        && deficits.iter().any(|deficit| *deficit < 0)
+        && refunded.iter().any(|units| *units > 0)
     {
-        move_refunds(rule, (words, deficits), (before, old), (after, new));
+        move_local_refunds(rule, (words, refunded), (before, old), (after, new));
     }
     let series = others.iter().copied().chain(new);
     let sums = Sums::of(rule, after, series);
     sums.add_to(words, after);
-    sums.match_refunds(words, after);
+    sums.cancel_local_charges(words, after);
 }
 
 /// Moves local refunds along with the foreign charges that they cancel; otherwise those would count again.
 ///
 /// A foreign slice can map to another local slice in `new` than in `old`: it is dated by its last charge, and the
-/// conversion to the local clock varies with the delivery delay. `deficits` holds the local refunds, by ring index.
-fn move_refunds(
+/// conversion to the local clock varies with the delivery delay. Say a foreign 5 was in local slice 1, and this node
+/// refunded it there. If the 5 now maps to slice 2, the -5 must move to slice 2 as well.
+///
+/// `refunded` holds the units of the local refunds, by ring index.
+fn move_local_refunds(
     rule: &SlidingWindow,
-    (words, mut deficits): (&mut [u64], SmallVec<[i64; 12]>),
+    (words, mut refunded): (&mut [u64], SmallVec<[i64; 12]>),
     (before, old): (Frame, SeriesRef<'_>),
     (after, new): (Frame, SeriesRef<'_>),
 ) {
     let length = words.len();
-    for mapped in mapped_slices(rule, before, old).filter(|mapped| before.contains(mapped.to)) {
-        let moved = mapped_slices(rule, after, new).find(|moved| moved.slice == mapped.slice);
-        let Some(moved) = moved.filter(|moved| moved.to != mapped.to && after.contains(moved.to))
-        else {
+    for old_slice in mapped_slices(rule, before, old).filter(|it| before.contains(it.newer)) {
+        let new_slice = mapped_slices(rule, after, new).find(|it| it.slice == old_slice.slice);
+        let Some(new_slice) = new_slice else { continue };
+        let (from, to) = (old_slice.newer, new_slice.newer);
+        if from == to || !after.contains(to) {
             continue;
-        };
-        let Some(deficit) = deficits.get_mut(index_of(mapped.to, length)) else {
-            continue;
-        };
-        let count = mapped
-            .count
-            .min(moved.count)
-            .min(deficit.saturating_neg())
-            .max(0);
-        *deficit = deficit.saturating_add(count);
-        if after.contains(mapped.to) {
-            update_slice(words, mapped.to, |word| word.saturating_add(count));
         }
-        update_slice(words, moved.to, |word| word.saturating_sub(count));
+        let Some(refunded) = refunded.get_mut(index_of(from, length)) else {
+            continue;
+        };
+        let charged_in_both = old_slice.count.min(new_slice.count).max(0);
+        let units = charged_in_both.min(*refunded);
+        *refunded = refunded.saturating_sub(units);
+        if after.contains(from) {
+            update_slice(words, from, |word| word.saturating_add(units));
+        }
+        update_slice(words, to, |word| word.saturating_sub(units));
     }
 }
 
-/// What to add to the local clock to align its grid with that of `source`. Less than one slice.
+/// What to add to the local clock to align its grid with that of `source`. Less than one slice. A node that takes over
+/// writing `source` adopts that grid, so that the counts do not expire a slice later.
 pub(crate) fn phase(rule: &SlidingWindow, source: SeriesRef<'_>) -> u64 {
     let width = Cursor::new(rule, Nanos::ZERO, Nanos::ZERO).width();
+    // `offset` is the local clock minus the writer's.
     let behind = source.offset.wrapping_neg().cast_signed();
     let phase = behind.checked_rem_euclid(width.cast_signed());
     phase.map_or(0, i64::unsigned_abs)
@@ -290,6 +334,6 @@ pub(crate) fn expires_at(rule: &SlidingWindow, source: SeriesRef<'_>) -> Nanos {
     let latest = Nanos::new(shifted(source.latest.as_nanos(), source.offset));
     let cursor = Cursor::new(rule, latest, latest);
     let slices = u64::from(rule.slices).saturating_add(1);
-    let end = cursor.slice.saturating_add(slices);
+    let end = cursor.current.saturating_add(slices);
     Nanos::new(end.saturating_mul(cursor.width()))
 }

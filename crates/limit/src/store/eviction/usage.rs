@@ -2,7 +2,11 @@
 //!
 //! A cell is a counter's *total* (the sum of all stores' counts), a *foreign series* (the counts of one other store,
 //! its *writer*) or a *tombstone* (a record of a deleted series). Only empty cells are dropped while memory suffices.
-//! A cell without usage is not empty if dropping it would undo a deletion or a refund: it counts as below its limit.
+//!
+//! The classes are eviction priorities, so a cell without usage is not always empty. If dropping it would undo a
+//! deletion or a refund, it counts as below its limit, and one kind of tombstone even counts as at its limit.
+//!
+//! `at` is the present: `at.now` on this store's monotonic clock, and `at.unix_origin` to convert that to Unix time.
 
 use crate::{
     algorithm::admission::Usage as _,
@@ -25,10 +29,10 @@ pub(in crate::store) enum CellUsage {
     BelowLimit {
         used: u64,
         limit: u64,
-        /// The time of the last charge.
+        /// The time of the last charge, by which equally used cells are ranked.
         latest: Nanos,
     },
-    /// The limit is exhausted, and one unit becomes free after this time.
+    /// The cell is evicted last. A counter's limit is exhausted, and one unit becomes free after this time.
     AtLimit { recovers_after: Nanos },
 }
 
@@ -38,17 +42,7 @@ impl CellUsage {
     pub(in crate::store) fn of(table: &Table, cell: &[u64], at: Moment) -> Option<Self> {
         match cell::role(cell) {
             Role::Total => Some(Self::of_total(cell, at)),
-            // A *brief* tombstone deletes a series that was added into another. Replicas that got
-            // the sum without the tombstone would count that series twice, so keep it until sent.
-            Role::Tombstone if cell::is_brief(cell) && cell::is_unsent(cell) => {
-                let recovers_after = cell::expiry(cell).saturating_sub(at.now);
-                Some(Self::AtLimit { recovers_after })
-            }
-            // A brief tombstone may be needed past its expiry; `continuation::sweep` drops it.
-            Role::Tombstone if !cell::is_brief(cell) && cell::expiry(cell) <= at.now => {
-                Some(Self::Empty)
-            }
-            Role::Tombstone => Some(Self::barely_used(Nanos::ZERO)),
+            Role::Tombstone => Some(Self::of_tombstone(cell, at.now)),
             Role::Foreign => {
                 let usage = Self::of_foreign(cell, at);
                 let id = CounterId::of_cell(cell)?;
@@ -57,13 +51,34 @@ impl CellUsage {
         }
     }
 
+    /// A *brief* tombstone deletes a series whose counts were added into another series. Any other records a deletion.
+    fn of_tombstone(cell: &[u64], now: Nanos) -> Self {
+        let lifetime_left = cell::expiry(cell).saturating_sub(now);
+        if cell::is_brief(cell) {
+            // A replica that got the sum without this tombstone would count the series twice. So the
+            // tombstone is evicted last until it is sent. It is never empty: an absent node may return
+            // with the series, so the store's sweep drops it only once the cluster has settled.
+            if cell::is_unsent(cell) {
+                return Self::AtLimit {
+                    recovers_after: lifetime_left,
+                };
+            }
+        } else if lifetime_left == Nanos::ZERO {
+            return Self::Empty;
+        }
+        Self::barely_used(Nanos::ZERO)
+    }
+
     pub(in crate::store) fn of_total(cell: &[u64], at: Moment) -> Self {
         let Some(state) = cell::read(cell) else {
             return Self::Empty;
         };
         let Some(rule) = cell::rule_of(cell) else {
+            // Only a ban has no rule.
             return Self::of_ban(state.words, at.now);
         };
+        // A total's clock may run ahead of the store's by its *phase*, to keep the slice boundaries of
+        // a sliding window that it took over from another store.
         let at = cell::clock(cell, at);
         let usage = CounterUsage::at(&rule, state, at);
         // A total of zero may be another store's +5 and this store's refund of -5, or a refund that replicas have not
@@ -76,11 +91,8 @@ impl CellUsage {
         if usage.used() == 0 && !may_hide_a_refund() {
             return Self::Empty;
         }
-        Self::against_limit(
-            &usage,
-            rule.capacity(),
-            state.latest.saturating_sub(Nanos::new(cell::phase(cell))),
-        )
+        let local_latest = state.latest.saturating_sub(Nanos::new(cell::phase(cell)));
+        Self::against_limit(&usage, rule.capacity(), local_latest)
     }
 
     /// The usage of a foreign series, ignoring the other series of its counter.
@@ -88,8 +100,10 @@ impl CellUsage {
         let Some(series) = cell::foreign_series(cell) else {
             return Self::Empty;
         };
+        // `offset` is this store's clock minus the writer's. It may be negative, so the arithmetic wraps.
         let writer_now = Nanos::new(at.now.as_nanos().wrapping_sub(series.offset));
         let Some(rule) = cell::rule_of(cell) else {
+            // Only a ban has no rule.
             return Self::of_ban(series.words, writer_now);
         };
         if merge::expires_at(&rule, at, series) <= at.now {
@@ -99,9 +113,8 @@ impl CellUsage {
         if has_negative_count(&rule, series) {
             return Self::barely_used(local_latest);
         }
-        // A fixed window stores Unix times, and `at.unix_origin` converts only local times to
-        // those. The other algorithms store times of the writer's clock, and are read on that
-        // clock.
+        // A fixed window is read on this store's clock, the only one that can be converted to the Unix
+        // times in its words. The other algorithms store the writer's times, and are read on its clock.
         let (latest, now) = match &rule.algorithm {
             Algorithm::FixedWindow(_) => (local_latest, at.now),
             Algorithm::SlidingWindow(_)

@@ -89,8 +89,9 @@ pub(super) fn net_exact(mut entries: Entries) -> Entries {
         if entry.number != sum.number || (!is_permit && entry.instant != sum.instant) {
             return false;
         }
-        // A release may be dated later than its permit, and must not extend the permit's life.
-        if entry.cost > 0 || sum.cost < 0 {
+        // The sum takes the later instant, except that a release must not extend its permit's life.
+        let releases_permit = entry.cost <= 0 && sum.cost >= 0;
+        if !releases_permit {
             sum.instant = entry.instant;
         }
         sum.cost = sum.cost.saturating_add(entry.cost);
@@ -128,7 +129,8 @@ pub(super) fn drop_expired(kind: EntryKind, now: Nanos, entries: &mut Entries) {
     entries.retain(|entry| now.saturating_sub(Nanos::new(entry.instant)) < kind.lifetime());
 }
 
-/// Cuts the list to `max_entries`, losing no charge: drops the oldest refunds, then merges the oldest charges into one.
+/// Cuts the list to `max_entries`: drops the oldest refunds, then merges the oldest charges into one. Dropping a refund
+/// is an exception to the invariant, but it can only make the count too high.
 pub(super) fn truncate(entries: &mut Entries, max_entries: usize) {
     let mut surplus = entries.len().saturating_sub(max_entries);
     entries.retain(|entry| {
