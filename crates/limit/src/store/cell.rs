@@ -11,21 +11,29 @@
 //! | 3 | the window in nanoseconds, or a calendar unit and zone | the same | the same |
 //! | 4 | the capacity of the last rule (for a bucket, [`Rule::ceiling`]) | the same | the same |
 //! | 5 | `latest`: the time of the last charge | the same, on the writer's clock | the expiry |
-//! | 6 | units written since it was last sent | the writer | the writer |
-//! | body | the algorithm's words | the clock offset, then the writer's words | nothing |
+//! | 6 | its [`Phase`], and the units written since it was last sent | the writer | the writer |
+//! | body | the algorithm's words | the writer's words | nothing |
 //!
-//! A foreign series is normally *packed*: word 3 holds both the window and the capacity, and word 4 the clock offset.
-//! It is then as long as the total that it copies, so what fitted in memory before a restart or a handoff fits after.
+//! Two kinds of cell need an *extra field*. A foreign series stores the offset of its writer's clock. A total stores a
+//! writer id if its own counts do not belong to the store's current one, as when it continues another store's series.
 //!
-//! A total's own counts belong to the store's current writer id, unless the cell ends in a [`Trailer`] that names another.
+//! Such a cell is normally *packed*: word 3 holds both the window and the capacity, and word 4 the extra field. It is
+//! then as long as a new total, so what fitted in memory before a restart or a handoff fits after. If the two do not
+//! fit into one word, the cell is *wide*: the extra field takes one more word, between the header and the body.
 //!
 //! Invariants: a cell's [`CounterId`] and [`Role`] never change, while its capacity follows the last rule. A foreign
 //! series has exactly the version and words that its writer sent.
 
 mod identity;
 mod packed;
+mod phase;
 
-pub(super) use self::identity::{CounterId, Identity, Part, rule_of};
+use std::ops::Range;
+
+pub(super) use self::{
+    identity::{CounterId, Identity, Part, rule_of},
+    phase::Phase,
+};
 use super::replication::outbox::{self, Urgency};
 use crate::{
     algorithm::log,
@@ -43,14 +51,19 @@ const KEY_LOW: usize = 1;
 const META: usize = 2;
 const WINDOW: usize = 3;
 const RECORDED_CAPACITY: usize = 4;
+const LATEST: usize = 5;
 const EXPIRY: usize = 5;
 const UNSENT: usize = 6;
 const WRITER: usize = 6;
 
+// Fields of a total's `UNSENT` word.
+const UNSENT_MASK: u64 = outbox::MAX_UNSENT;
+const PHASE_SHIFT: u32 = UNSENT_MASK.count_ones();
+
 // Fields of the `meta` word.
 const SLICES_MASK: u64 = 0x7f;
-/// Only on a total: it ends in a [`Trailer`].
-const TRAILER_FLAG: u64 = 0x80;
+/// Only on a total: its extra field names its writer.
+const NAMED_WRITER_FLAG: u64 = 0x80;
 /// The same bit on a foreign series: this store wrote this version, before it closed the slot.
 const RETIRED_FLAG: u64 = 0x80;
 /// The same bit on a tombstone: see [`Tombstone::is_brief`].
@@ -135,42 +148,73 @@ pub(super) fn version(cell: &[u64]) -> u64 {
 }
 
 /// The [`Rule::recorded_capacity`] value of the rule that last charged the counter.
+#[inline]
 pub(super) fn recorded_capacity(cell: &[u64]) -> u64 {
     packed::capacity(word(cell, WINDOW)).unwrap_or_else(|| word(cell, RECORDED_CAPACITY))
 }
 
-pub(super) fn set_recorded_capacity(total: &mut [u64], recorded_capacity: u64) {
-    set_word(total, RECORDED_CAPACITY, recorded_capacity);
-}
-
 /// The algorithm's words. Empty for a tombstone.
+#[inline]
 pub(super) fn counter_words(cell: &mut [u64]) -> &mut [u64] {
-    let start = words_start(cell);
-    let in_use = words_in_use(word(cell, META), cell.len().saturating_sub(start));
-    let words = cell.get_mut(start..).unwrap_or_default();
-    words.get_mut(..in_use).unwrap_or_default()
+    cell.get_mut(body(cell)).unwrap_or_default()
 }
 
-/// Where the algorithm's words start. In a foreign series that is not packed, the clock offset comes first.
-fn words_start(cell: &[u64]) -> usize {
-    if role(cell) == Role::Total || packed::is_packed(word(cell, WINDOW)) {
-        HEADER_WORDS
+/// The positions of the algorithm's words. A sliding window needs exactly `slices + 1`, because its position wraps at
+/// that length. The others tolerate padding.
+#[inline]
+fn body(cell: &[u64]) -> Range<usize> {
+    let meta = word(cell, META);
+    let (mut start, mut end) = (HEADER_WORDS, cell.len());
+    if meta & (FOREIGN_FLAG | NAMED_WRITER_FLAG) != 0 && !is_packed(cell) {
+        start = HEADER_WORDS + 1;
+        // The extra word has added a whole step to a long ring. Using the padding would lead to new cell lengths.
+        if role(cell) == Role::Total && end > length(MAX_EXACT_BODY) && !is_sliding_window(meta) {
+            end = end.saturating_sub(LENGTH_STEP - 1);
+        }
+    }
+    if is_sliding_window(meta) {
+        let slices = usize::try_from(meta & SLICES_MASK).unwrap_or(0);
+        end = end.min(start.saturating_add(slices).saturating_add(1));
+    }
+    start..end
+}
+
+const fn is_sliding_window(meta: u64) -> bool {
+    (meta >> KIND_SHIFT) & KIND_MASK == SLIDING_WINDOW_KIND
+}
+
+#[inline]
+fn is_packed(cell: &[u64]) -> bool {
+    packed::is_packed(word(cell, WINDOW))
+}
+
+/// Gives a new cell its extra field, and packs it if possible.
+fn init_extra(cell: &mut [u64], value: u64) {
+    if let Some(packed) = packed::pack(word(cell, WINDOW), word(cell, RECORDED_CAPACITY)) {
+        set_word(cell, WINDOW, packed);
+    }
+    set_word(cell, extra_position(cell), value);
+}
+
+fn extra_position(cell: &[u64]) -> usize {
+    if is_packed(cell) {
+        RECORDED_CAPACITY
     } else {
-        HEADER_WORDS + 1
+        HEADER_WORDS
     }
 }
 
 /// Whether the cell has changed since it was last sent to the followers, the nodes that hold its replicas.
 pub(super) fn is_unsent(cell: &[u64]) -> bool {
     match role(cell) {
-        Role::Total => word(cell, UNSENT) > 0,
+        Role::Total => unsent_units(cell) > 0,
         Role::Foreign | Role::Tombstone => word(cell, META) & UNSENT_FLAG != 0,
     }
 }
 
 pub(super) fn mark_sent(cell: &mut [u64]) {
     match role(cell) {
-        Role::Total => set_word(cell, UNSENT, 0),
+        Role::Total => set_unsent_units(cell, 0),
         Role::Foreign | Role::Tombstone => set_word(cell, META, word(cell, META) & !UNSENT_FLAG),
     }
 }
@@ -178,15 +222,17 @@ pub(super) fn mark_sent(cell: &mut [u64]) {
 /// Flags a cell to be sent to the followers.
 pub(super) fn mark_unsent(cell: &mut [u64]) {
     match role(cell) {
-        Role::Total => set_word(cell, UNSENT, word(cell, UNSENT).max(1)),
+        Role::Total => set_unsent_units(cell, unsent_units(cell).max(1)),
         Role::Foreign | Role::Tombstone => set_word(cell, META, word(cell, META) | UNSENT_FLAG),
     }
 }
 
+#[inline]
 fn word(cell: &[u64], position: usize) -> u64 {
     cell.get(position).copied().unwrap_or(0)
 }
 
+#[inline]
 fn set_word(cell: &mut [u64], position: usize, value: u64) {
     if let Some(word) = cell.get_mut(position) {
         *word = value;
@@ -195,16 +241,26 @@ fn set_word(cell: &mut [u64], position: usize, value: u64) {
 
 // Totals.
 
+/// Writes an empty total of [`total_length`] words. `writer` is `None` for the store's current writer id.
 pub(super) fn init_total(
     cell: &mut [u64],
     id: CounterId,
-    recorded_capacity: u64,
-    latest: Nanos,
+    (recorded_capacity, latest): (u64, Nanos),
     version: u64,
+    writer: Option<u64>,
 ) {
     if let Some((header, body)) = cell.split_first_chunk_mut() {
-        *header = new_header(id, version, 0, [recorded_capacity, latest.as_nanos(), 0]);
+        let flags = writer.map_or(0, |_| NAMED_WRITER_FLAG);
+        *header = new_header(
+            id,
+            version,
+            flags,
+            [recorded_capacity, latest.as_nanos(), 0],
+        );
         body.fill(0);
+    }
+    if let Some(writer) = writer {
+        init_extra(cell, writer);
     }
 }
 
@@ -223,57 +279,71 @@ fn new_header(id: CounterId, version: u64, flags: u64, rest: [u64; 3]) -> [u64; 
     ]
 }
 
-/// The last words of a total that continues another store's series, or that counts during failover.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Trailer {
-    pub(super) writer: u64,
-    /// How far the total's clock is ahead of the store's, in nanoseconds. Only a sliding window stores this. It keeps
-    /// the slice boundaries of the series that it continues, or each change of writer would delay its counts by a slice.
-    pub(super) phase: u64,
+/// The writer of a total's own counts, unless that is the store's current writer id.
+pub(super) fn named_writer(total: &[u64]) -> Option<u64> {
+    (word(total, META) & NAMED_WRITER_FLAG != 0).then(|| word(total, extra_position(total)))
 }
 
+/// Whether a packed total must be [`widened`] before it can record this capacity.
 #[inline]
-pub(super) fn trailer(total: &[u64]) -> Option<Trailer> {
-    let meta = word(total, META);
-    let [.., phase, writer] = *total else {
-        return None;
-    };
-    has_trailer(meta).then_some(Trailer {
-        writer,
-        phase: if is_sliding_window(meta) { phase } else { 0 },
-    })
+pub(super) const fn needs_wide_cell(recorded_capacity: u64) -> bool {
+    recorded_capacity > packed::MAX_CAPACITY
 }
 
-/// Writes the trailer of a total of [`total_length`] words.
-pub(super) fn set_trailer(total: &mut [u64], trailer: Trailer) {
-    let meta = word(total, META);
-    set_word(total, META, meta | TRAILER_FLAG);
-    if let [.., phase, writer] = total {
-        *writer = trailer.writer;
-        if is_sliding_window(meta) {
-            *phase = trailer.phase;
-        }
+/// A wide copy of a total, or `None` if it is not packed.
+pub(super) fn widened(total: &[u64]) -> Option<Vec<u64>> {
+    let writer = named_writer(total).filter(|_| is_packed(total))?;
+    let words = total.get(body(total))?;
+    let mut wide = [total.get(..HEADER_WORDS)?, &[writer], words].concat();
+    wide.resize(length(words.len().saturating_add(1)), 0);
+    set_word(&mut wide, WINDOW, window(total));
+    set_word(&mut wide, RECORDED_CAPACITY, recorded_capacity(total));
+    Some(wide)
+}
+
+/// The caller has checked [`needs_wide_cell`].
+#[cold]
+pub(super) fn set_recorded_capacity(total: &mut [u64], recorded_capacity: u64) {
+    if is_packed(total) {
+        let packed = packed::with_capacity(word(total, WINDOW), recorded_capacity);
+        set_word(total, WINDOW, packed);
+    } else {
+        set_word(total, RECORDED_CAPACITY, recorded_capacity);
     }
 }
 
-/// See [`Trailer::phase`].
+#[inline]
+fn window(total: &[u64]) -> u64 {
+    packed::window(word(total, WINDOW))
+}
+
+#[inline]
+fn unsent_units(total: &[u64]) -> u64 {
+    word(total, UNSENT) & UNSENT_MASK
+}
+
+#[inline]
+fn set_unsent_units(total: &mut [u64], units: u64) {
+    let phase = word(total, UNSENT) & !UNSENT_MASK;
+    set_word(total, UNSENT, phase | units.min(UNSENT_MASK));
+}
+
+/// A total's [`Phase`] in nanoseconds. Zero unless it continues a sliding window.
 #[inline]
 pub(super) fn phase(total: &[u64]) -> u64 {
-    trailer(total).map_or(0, |trailer| trailer.phase)
+    let bits = word(total, UNSENT) >> PHASE_SHIFT;
+    Phase { bits }.as_nanos()
+}
+
+pub(super) fn set_phase(total: &mut [u64], phase: Phase) {
+    let units = unsent_units(total);
+    set_word(total, UNSENT, phase.bits << PHASE_SHIFT | units);
 }
 
 /// `at` on the clock of a total.
 #[inline]
 pub(super) fn clock(total: &[u64], at: Moment) -> Moment {
     at.ahead_by(phase(total))
-}
-
-const fn has_trailer(meta: u64) -> bool {
-    meta & (ROLE_MASK | TRAILER_FLAG) == TRAILER_FLAG
-}
-
-const fn is_sliding_window(meta: u64) -> bool {
-    (meta >> KIND_SHIFT) & KIND_MASK == SLIDING_WINDOW_KIND
 }
 
 pub(super) fn set_version(total: &mut [u64], version: u64) {
@@ -291,30 +361,11 @@ pub(super) fn record_oldest_slice(total: &mut [u64], rule: &Rule) {
 /// The counter in a total, in the form that the algorithms read.
 #[inline]
 pub(super) fn read(total: &[u64]) -> Option<CounterRef<'_>> {
-    let [_, _, meta, _, recorded_capacity, latest, _, words @ ..] = total else {
-        return None;
-    };
     Some(CounterRef {
-        recorded_capacity: *recorded_capacity,
-        latest: Nanos::new(*latest),
-        words: words.get(..words_in_use(*meta, words.len()))?,
+        recorded_capacity: recorded_capacity(total),
+        latest: Nanos::new(word(total, LATEST)),
+        words: total.get(body(total))?,
     })
-}
-
-/// How many of a cell's `available` words the algorithm gets. A sliding window needs exactly
-/// `slices + 1`, because its position wraps at that length. The others tolerate padding.
-#[inline]
-fn words_in_use(meta: u64, available: usize) -> usize {
-    if !is_sliding_window(meta) {
-        // A ring that is long enough to be rounded fills its cell exactly, so its trailer adds a whole step.
-        return match (has_trailer(meta), available) {
-            (false, _) => available,
-            (true, ..=MAX_EXACT_BODY) => available.saturating_sub(1),
-            (true, _) => available.saturating_sub(LENGTH_STEP),
-        };
-    }
-    let slices = usize::try_from(meta & SLICES_MASK).unwrap_or(0);
-    slices.saturating_add(1).min(available)
 }
 
 /// What a closure passed to [`write()`] did to the counter.
@@ -335,61 +386,51 @@ pub(super) fn write<T>(
     rule: &Rule,
     change: impl FnOnce(CounterMut<'_>) -> (T, Written),
 ) -> Option<(T, Urgency)> {
-    let [
-        _,
-        _,
-        meta,
-        window,
-        recorded_capacity,
-        latest,
-        unsent,
-        words @ ..,
-    ] = total
-    else {
-        return None;
-    };
-    let in_use = words_in_use(*meta, words.len());
-    let words = words.get_mut(..in_use)?;
-    let mut instant = Nanos::new(*latest);
+    // This spares the accessors below their bounds checks.
+    total.first_chunk::<HEADER_WORDS>()?;
+    let mut capacity = recorded_capacity(total);
+    let mut latest = Nanos::new(word(total, LATEST));
     let (result, written) = change(CounterMut {
-        recorded_capacity: *recorded_capacity,
-        latest: &mut instant,
-        words,
+        recorded_capacity: capacity,
+        latest: &mut latest,
+        words: total.get_mut(body(total))?,
     });
+    let meta = word(total, META);
     // Only a charge records the rule's limit and its `FULL_SLICE_FLAG`.
     let (full_slice, units) = match written {
         Written::Nothing => return Some((result, Urgency::None)),
-        Written::Adjustment(units) => (*meta & FULL_SLICE_FLAG, units),
+        Written::Adjustment(units) => (meta & FULL_SLICE_FLAG, units),
         Written::Charge(units) => {
-            *recorded_capacity = rule.recorded_capacity();
+            if capacity != rule.recorded_capacity() {
+                capacity = rule.recorded_capacity();
+                set_recorded_capacity(total, capacity);
+            }
             let is_full = has_full_oldest_slice(&rule.algorithm);
             (if is_full { FULL_SLICE_FLAG } else { 0 }, units)
         }
     };
-    *latest = instant.as_nanos();
-    *meta = (*meta & !FULL_SLICE_FLAG | full_slice).wrapping_add(VERSION_INCREMENT);
-    let before = *unsent;
-    *unsent = before.saturating_add(units.max(1));
-    let urgency = Urgency::after_write(*window, *recorded_capacity, before, *unsent);
+    set_word(total, LATEST, latest.as_nanos());
+    let meta = meta & !FULL_SLICE_FLAG | full_slice;
+    set_word(total, META, meta.wrapping_add(VERSION_INCREMENT));
+    let before = unsent_units(total);
+    let after = before.saturating_add(units.max(1));
+    set_unsent_units(total, after);
+    let urgency = Urgency::after_write(window(total), capacity, before, after);
     Some((result, urgency))
 }
 
 /// Applies a change that comes from a foreign series. This store's own counts stay the same, and so does the version.
-pub(super) fn write_unversioned<T: Default>(
+pub(super) fn write_unversioned<T>(
     total: &mut [u64],
     change: impl FnOnce(CounterMut<'_>) -> T,
 ) -> T {
-    let [_, _, meta, _, recorded_capacity, latest, _, words @ ..] = total else {
-        return T::default();
-    };
-    let in_use = words_in_use(*meta, words.len());
-    let mut instant = Nanos::new(*latest);
+    let mut latest = Nanos::new(word(total, LATEST));
     let result = change(CounterMut {
-        recorded_capacity: *recorded_capacity,
-        latest: &mut instant,
-        words: words.get_mut(..in_use).unwrap_or_default(),
+        recorded_capacity: recorded_capacity(total),
+        latest: &mut latest,
+        words: counter_words(total),
     });
-    *latest = instant.as_nanos();
+    set_word(total, LATEST, latest.as_nanos());
     result
 }
 
@@ -399,8 +440,8 @@ pub(super) const fn has_full_oldest_slice(algorithm: &Algorithm) -> bool {
 
 /// Whether a total has so many unsent units that it must be sent at once.
 pub(super) fn is_urgent(total: &[u64]) -> bool {
-    matches!(total, [_, _, _, window, recorded_capacity, _, unsent, ..]
-        if outbox::is_replicated(*window) && *unsent >= outbox::urgent_threshold(*recorded_capacity))
+    outbox::is_replicated(window(total))
+        && unsent_units(total) >= outbox::urgent_threshold(recorded_capacity(total))
 }
 
 pub(super) fn includes_foreign(total: &[u64]) -> bool {
@@ -411,7 +452,7 @@ pub(super) fn set_includes_foreign(total: &mut [u64]) {
     set_word(total, META, word(total, META) | INCLUDES_FOREIGN_FLAG);
 }
 
-/// The flags, version and unsent count of a total, which must survive a move to a longer cell.
+/// The flags, version, phase and unsent count of a total, which must survive a move to a longer cell.
 #[derive(Clone, Copy)]
 pub(super) struct ReplicationState {
     meta: u64,
@@ -460,10 +501,7 @@ pub(super) fn init_foreign(cell: &mut [u64], id: CounterId, series: &SeriesHeade
         series.writer,
     ];
     *header = new_header(id, series.version, flags, rest);
-    if let Some(packed) = packed::pack(id.identity.window, series.recorded_capacity) {
-        set_word(cell, WINDOW, packed);
-    }
-    set_word(cell, offset_position(cell), series.offset);
+    init_extra(cell, series.offset);
     let body = counter_words(cell);
     body.fill(0);
     if let Some(body) = body.get_mut(..words.len()) {
@@ -473,18 +511,9 @@ pub(super) fn init_foreign(cell: &mut [u64], id: CounterId, series: &SeriesHeade
 
 /// Moves a foreign series to a store whose clock is behind by `nanos`.
 pub(super) fn set_local_clock_back(cell: &mut [u64], nanos: Nanos) {
-    let position = offset_position(cell);
+    let position = extra_position(cell);
     let offset = word(cell, position).wrapping_sub(nanos.as_nanos());
     set_word(cell, position, offset);
-}
-
-/// Where a foreign series keeps its clock offset.
-fn offset_position(cell: &[u64]) -> usize {
-    if packed::is_packed(word(cell, WINDOW)) {
-        RECORDED_CAPACITY
-    } else {
-        HEADER_WORDS
-    }
 }
 
 /// Deletes the series of `writer` up to and including `version`.
@@ -534,15 +563,14 @@ pub(super) fn is_brief(cell: &[u64]) -> bool {
 
 /// The foreign series in a cell, or `None` if the cell has another role.
 pub(super) fn foreign_series(cell: &[u64]) -> Option<SeriesRef<'_>> {
-    let [_, _, meta, _, _, latest, writer, ..] = cell else {
+    if role(cell) != Role::Foreign {
         return None;
-    };
-    let words = cell.get(words_start(cell)..)?;
-    (role(cell) == Role::Foreign).then_some(SeriesRef {
-        writer: *writer,
-        latest: Nanos::new(*latest),
-        offset: word(cell, offset_position(cell)),
-        words: words.get(..words_in_use(*meta, words.len()))?,
+    }
+    Some(SeriesRef {
+        writer: writer(cell),
+        latest: Nanos::new(word(cell, LATEST)),
+        offset: word(cell, extra_position(cell)),
+        words: cell.get(body(cell))?,
     })
 }
 
@@ -624,12 +652,17 @@ pub(super) const fn length(body_words: usize) -> usize {
         .saturating_add(HEADER_WORDS)
 }
 
-/// The length of a cell for a foreign series of `words`.
-pub(super) fn foreign_length(id: CounterId, series: &SeriesHeader, words: usize) -> usize {
-    match packed::pack(id.identity.window, series.recorded_capacity) {
+/// The length of a cell with an extra field and a body of `words`.
+const fn length_with_extra(id: CounterId, recorded_capacity: u64, words: usize) -> usize {
+    match packed::pack(id.identity.window, recorded_capacity) {
         Some(_) => length(words),
         None => length(words.saturating_add(1)),
     }
+}
+
+/// The length of a cell for a foreign series of `words`.
+pub(super) const fn foreign_length(id: CounterId, series: &SeriesHeader, words: usize) -> usize {
+    length_with_extra(id, series.recorded_capacity, words)
 }
 
 /// Like [`foreign_length`], but rounds a ring up so that its cell can be reused. `rule` is `None` for a ban.
@@ -646,13 +679,17 @@ pub(super) fn series_length(
     foreign_length(id, series, words)
 }
 
-/// The length of a cell for a total of `words`.
-pub(super) const fn total_length(id: CounterId, words: usize, trailer: Option<Trailer>) -> usize {
-    length(words.saturating_add(match trailer {
-        None => 0,
-        Some(_) if is_sliding_window(id.identity.meta) => 2,
-        Some(_) => 1,
-    }))
+/// The length of a cell for a total of `words`. `writer` is as in [`init_total`].
+pub(super) const fn total_length(
+    id: CounterId,
+    recorded_capacity: u64,
+    words: usize,
+    writer: Option<u64>,
+) -> usize {
+    match writer {
+        Some(_) => length_with_extra(id, recorded_capacity, words),
+        None => length(words),
+    }
 }
 
 /// Whether the rule's counter is a *ring*: a growable circular buffer of entries.

@@ -75,6 +75,9 @@ impl Shard {
                 found = self.table.look_up(id);
             }
         }
+        if self.widen_for(id, rule.recorded_capacity()) {
+            found = self.table.look_up(id);
+        }
         if let Lookup::Total(handle) = found
             && let Some(cell) = self.table.cell_mut(handle)
         {
@@ -331,6 +334,7 @@ impl Shard {
         change: impl FnOnce(CounterMut<'_>, Moment) -> Written,
     ) {
         let at = self.moment(now);
+        self.widen_for(id, rule.recorded_capacity());
         if let Some(cell) = self.table.total_mut(id) {
             let at = cell::clock(cell, at);
             let written = cell::write(cell, rule, |state| ((), change(state, at)));

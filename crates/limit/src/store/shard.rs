@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //! - `INV-BUDGET`: allocated memory stays within the budget, except while an index is resized, or by one cell
-//!   for each shard that inserts at the same moment.
+//!   for each shard that inserts or widens one at the same moment.
 //! - A total that is created again starts above every version of a removed total, so that replicas accept it.
 //! - After a slot is closed or *forgotten* (emptied), its counts get a new writer id. Restarting a series at zero would
 //!   overwrite the counts that other stores hold for it.
@@ -20,7 +20,7 @@ pub(super) use super::table::slot_bit;
 use super::{
     SLOTS_PER_SHARD,
     budget::{Budget, Found, Victims},
-    cell::{self, CounterId, ReplicationState, SeriesHeader, Trailer},
+    cell::{self, CounterId, ReplicationState, SeriesHeader},
     eviction::{DropCounts, Evictor, victims::VictimCache},
     replication::{
         outbox::{Outbox, QueueBounds, Urgency},
@@ -144,15 +144,12 @@ impl Shard {
 
     /// The writer id of the series in a total.
     pub(super) fn writer_of(&self, key: KeyHash, total: &[u64]) -> u64 {
-        cell::trailer(total).map_or_else(|| self.local_writer(key), |trailer| trailer.writer)
+        cell::named_writer(total).unwrap_or_else(|| self.local_writer(key))
     }
 
-    /// The trailer of a total that starts a new series. In a closed slot, that is a failover series.
-    pub(super) fn trailer_of_new_series(&self, key: KeyHash) -> Option<Trailer> {
-        (!self.is_open(key)).then(|| Trailer {
-            writer: tenure::failover_writer(self.local_writer(key)),
-            phase: 0,
-        })
+    /// The writer id of a new series in a closed slot, or `None` if the key's slot is open.
+    pub(super) fn failover_writer(&self, key: KeyHash) -> Option<u64> {
+        (!self.is_open(key)).then(|| tenure::failover_writer(self.local_writer(key)))
     }
 
     /// Closes the slots in the mask `slots`.
@@ -217,21 +214,21 @@ impl Shard {
         (recorded_capacity, latest): (u64, Nanos),
         words: usize,
     ) -> &mut [u64] {
-        let trailer = self.trailer_of_new_series(id.key);
-        self.insert_total_as(now, id, (recorded_capacity, latest), words, trailer)
+        let writer = self.failover_writer(id.key);
+        self.insert_total_as(now, id, (recorded_capacity, latest), words, writer)
     }
 
-    /// Like [`insert_total`](Self::insert_total), for the writer in `trailer`, or else the local writer.
+    /// Like [`insert_total`](Self::insert_total), for `writer`, or else the local writer.
     pub(super) fn insert_total_as(
         &mut self,
         now: Nanos,
         id: CounterId,
         (recorded_capacity, latest): (u64, Nanos),
         words: usize,
-        trailer: Option<Trailer>,
+        writer: Option<u64>,
     ) -> &mut [u64] {
-        let trailer = trailer.filter(|it| it.phase > 0 || it.writer != self.local_writer(id.key));
-        let length = cell::total_length(id, words, trailer);
+        let writer = writer.filter(|it| *it != self.local_writer(id.key));
+        let length = cell::total_length(id, recorded_capacity, words, writer);
         // Evicting a total may raise `retired_version`, so eviction comes before the version is chosen.
         self.make_room(now, length);
         let age = now.saturating_sub(*self.first_total_at.get_or_insert(now));
@@ -241,10 +238,7 @@ impl Shard {
         let handle = self
             .table
             .insert(id.key, length, self.table_budget(), |cell| {
-                cell::init_total(cell, id, recorded_capacity, latest, version);
-                if let Some(trailer) = trailer {
-                    cell::set_trailer(cell, trailer);
-                }
+                cell::init_total(cell, id, (recorded_capacity, latest), version, writer);
             });
         self.record_size();
         self.table.cell_mut(handle).unwrap_or_default()
@@ -288,8 +282,8 @@ impl Shard {
         let Some(ring) = cell::read(total) else {
             return;
         };
-        let trailer = cell::trailer(total);
-        let length = cell::total_length(id, words, trailer);
+        let writer = cell::named_writer(total);
+        let length = cell::total_length(id, ring.recorded_capacity, words, writer);
         if words <= ring.words.len() || !self.could_ever_fit(length) {
             return;
         }
@@ -300,9 +294,30 @@ impl Shard {
         self.table.remove_total(id);
         let fits = self.try_make_room(now, length);
         let words = if fits { words } else { old_words };
-        let total = self.insert_total_as(now, id, last_charge, words, trailer);
+        let total = self.insert_total_as(now, id, last_charge, words, writer);
         replication_state.restore(total);
         log::copy_to(&copy, cell::counter_words(total));
+    }
+
+    /// Prepares a total to record `capacity`. Returns whether that moved it to a longer cell.
+    #[inline]
+    pub(super) fn widen_for(&mut self, id: CounterId, capacity: u64) -> bool {
+        cell::needs_wide_cell(capacity) && self.widen(id)
+    }
+
+    /// Evicts nothing, because the caller is about to write this counter. The next write reclaims the memory.
+    #[cold]
+    fn widen(&mut self, id: CounterId) -> bool {
+        let Some(wide) = self.table.total(id).and_then(cell::widened) else {
+            return false;
+        };
+        self.table.remove_total(id);
+        self.trim_unless_room(wide.len());
+        let init = |cell: &mut [u64]| cell.copy_from_slice(&wide);
+        self.table
+            .insert(id.key, wide.len(), self.table_budget(), init);
+        self.record_size();
+        true
     }
 
     // Bookkeeping after a write.

@@ -8,7 +8,7 @@
 
 use super::{
     FAILURES_FLAG, FULL_SLICE_FLAG, IDENTITY_MASK, KIND_MASK, KIND_SHIFT, SLICES_MASK,
-    SLIDING_WINDOW_KIND, key_of, packed, recorded_capacity, words_start,
+    SLIDING_WINDOW_KIND, body, key_of, packed, recorded_capacity,
 };
 use crate::{
     algorithm::bucket,
@@ -195,7 +195,7 @@ pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
     let [_, _, meta, window, _, _, _, ..] = cell else {
         return None;
     };
-    let words = cell.get(words_start(cell)..).unwrap_or_default();
+    let words = cell.get(body(cell)).unwrap_or_default();
     let (window, limit) = (packed::window(*window), recorded_capacity(cell));
     let span = Window::new(Nanos::new(window));
     let algorithm = match Kind::of(*meta)? {

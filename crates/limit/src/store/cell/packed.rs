@@ -1,5 +1,5 @@
-//! Packs a rule's window and capacity into one word of a *cell* (a stored record). A cell with
-//! another node's counts then has room in its header for the offset of that node's clock.
+//! Packs a rule's window and capacity into one word of a *cell* (a stored record). Its header then has room
+//! for another field: the offset of another node's clock, or the id of a series.
 //!
 //! | Bits | Content |
 //! | --- | --- |
@@ -10,7 +10,7 @@
 
 const PACKED_FLAG: u64 = 1 << 63;
 const CAPACITY_SHIFT: u32 = 26;
-const MAX_CAPACITY: u64 = (1 << 37) - 1;
+pub(super) const MAX_CAPACITY: u64 = (1 << 37) - 1;
 const SECONDS_FLAG: u64 = 1 << 25;
 const MAX_WINDOW: u64 = SECONDS_FLAG - 1;
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
@@ -49,7 +49,14 @@ pub(super) const fn window(word: u64) -> u64 {
     }
 }
 
+/// Replaces the capacity in a packed word.
+pub(super) fn with_capacity(word: u64, capacity: u64) -> u64 {
+    debug_assert!(capacity <= MAX_CAPACITY, "the cell was widened first");
+    word & !(MAX_CAPACITY << CAPACITY_SHIFT) | capacity.min(MAX_CAPACITY) << CAPACITY_SHIFT
+}
+
 /// The capacity in a word, if it is packed.
+#[inline]
 pub(super) fn capacity(word: u64) -> Option<u64> {
     is_packed(word).then_some((word >> CAPACITY_SHIFT) & MAX_CAPACITY)
 }

@@ -28,7 +28,7 @@ use crate::{
     rule::Rule,
     series::{LAST_VERSION, SEED, SeriesRef},
     store::{
-        cell::{self, CounterId, Part, Role, Snapshot, Tombstone, Trailer},
+        cell::{self, CounterId, Part, Phase, Role, Snapshot, Tombstone},
         shard::{Shard, slot_bit},
     },
     units::Nanos,
@@ -125,17 +125,24 @@ fn take_over(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) -> bool 
     }
     let heir = heir(rule, at, &stopped);
     let heir_series = heir.and_then(Snapshot::series);
-    let trailer = Trailer {
-        writer: heir.map_or_else(|| shard.local_writer(id.key), |it| it.writer),
-        phase: heir_series.map_or(0, |series| merge::phase(rule, series)),
+    let writer = heir.map_or_else(|| shard.local_writer(id.key), |it| it.writer);
+    let exact_phase = heir_series.map_or(0, |series| merge::phase(rule, series));
+    let phase = Phase::at_most(exact_phase);
+    // The heir's slices map one to one, as if it had arrived later by the rounding error.
+    let shift = |id| {
+        if id == writer {
+            exact_phase
+        } else {
+            phase.as_nanos()
+        }
     };
     let all = stopped.iter().chain(&running).filter_map(Snapshot::series);
-    let all: SmallVec<[SeriesRef<'_>; 2]> = all.map(|it| it.ahead_by(trailer.phase)).collect();
-    let mut sum = Sum::of(&shard.table, at.ahead_by(trailer.phase), id, rule, &all);
+    let all: SmallVec<[SeriesRef<'_>; 2]> = all.map(|it| it.ahead_by(shift(it.writer))).collect();
+    let mut sum = Sum::of(&shard.table, at.ahead_by(phase.as_nanos()), id, rule, &all);
     let inherited = stopped.iter().filter_map(Snapshot::series);
     merge::inherit_charges(rule, &mut sum.words, at.now, heir_series, inherited);
 
-    let length = cell::total_length(id, sum.words.len(), Some(trailer));
+    let length = sum.cell_length(id, Some(writer));
     // An eviction could take a running series, whose counts would then pass for this store's own.
     if !running.is_empty() && !shard.has_room(length) {
         return false;
@@ -147,12 +154,13 @@ fn take_over(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) -> bool 
         shard.table.remove_writer(id, part.writer);
     }
     shard.trim_unless_room(length);
-    let total = sum.store(shard, at.now, id, rule, Some(trailer));
+    let total = sum.store(shard, at.now, id, rule, Some(writer));
+    cell::set_phase(total, phase);
     if let Some(heir) = heir {
         cell::set_version(total, version_beyond(heir, at.now));
     }
     resend(shard, at.now, id);
-    for part in stopped.iter().filter(|it| it.writer != trailer.writer) {
+    for part in stopped.iter().filter(|it| it.writer != writer) {
         absorb(shard, at.now, id, rule, part);
     }
     if had_total {
@@ -294,8 +302,7 @@ pub(in crate::store) fn insert_new_total(
     shard
         .table
         .retire_version(version.saturating_add(VERSION_STEP));
-    let trailer = Some(Trailer { writer, phase: 0 });
-    let total = shard.insert_total_as(now, id, (recorded_capacity, now), words, trailer);
+    let total = shard.insert_total_as(now, id, (recorded_capacity, now), words, Some(writer));
     // The total now does the tombstone's job, so it must stay even if it is refunded to zero.
     cell::set_includes_foreign(total);
     total

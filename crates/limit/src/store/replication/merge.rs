@@ -166,6 +166,7 @@ fn update_total(
         deleted_before: &deleted_before,
     };
 
+    shard.widen_for(id, incoming.header.recorded_capacity);
     let Some(total) = shard.table.total_mut(id) else {
         return;
     };

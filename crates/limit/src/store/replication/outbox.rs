@@ -23,6 +23,8 @@ pub const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2000);
 
 /// A counter is urgent when its unsent units reach its limit divided by this.
 const URGENT_DIVISOR: u64 = 32;
+/// A cell counts this many unsent units at most, so they are urgent under any limit.
+pub(in crate::store) const MAX_UNSENT: u64 = (1 << 32) - 1;
 /// Deadlines are rounded down to a multiple of this, so that many shards share one packet.
 const DEADLINE_STEP_NANOS: u64 = 25_000_000;
 const CELLS_PER_ENTRY: usize = 8;
@@ -61,9 +63,8 @@ impl Urgency {
 }
 
 #[inline]
-pub(in crate::store) const fn urgent_threshold(limit: u64) -> u64 {
-    let units = limit / URGENT_DIVISOR;
-    if units == 0 { 1 } else { units }
+pub(in crate::store) fn urgent_threshold(limit: u64) -> u64 {
+    (limit / URGENT_DIVISOR).clamp(1, MAX_UNSENT)
 }
 
 /// Whether a counter is replicated, given its cell's `window` header word: a length in nanoseconds or, below

@@ -6,6 +6,7 @@ mod convergence;
 mod malformed;
 mod refunds;
 mod sending;
+mod size;
 mod tombstones;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

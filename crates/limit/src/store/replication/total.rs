@@ -21,7 +21,7 @@ use crate::{
     rule::Rule,
     series::SeriesRef,
     store::{
-        cell::{self, CounterId, Part, Trailer},
+        cell::{self, CounterId, Part},
         shard::Shard,
         table::{Lookup, Table},
     },
@@ -60,10 +60,10 @@ pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId
     {
         return;
     }
-    let trailer = shard.trailer_of_new_series(id.key);
+    let writer = shard.failover_writer(id.key);
     let sum = loop {
         let sum = Sum::of(&shard.table, at, id, rule, &shard.table.foreign_series(id));
-        let length = cell::total_length(id, sum.words.len(), trailer);
+        let length = sum.cell_length(id, writer);
         if shard.has_room(length) {
             break sum;
         }
@@ -73,7 +73,7 @@ pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId
             return;
         }
     };
-    sum.store(shard, at.now, id, rule, trailer);
+    sum.store(shard, at.now, id, rule, writer);
     shard.tenure.may_compact = true;
     // The number of series in a counter is bounded, and this store's own counts are now one more.
     if shard.table.foreign_series(id).len() >= COMPACT_THRESHOLD {
@@ -126,17 +126,22 @@ impl Sum {
         }
     }
 
-    /// Adds the sum as the counter's total.
+    /// The length of the cell that [`store`](Self::store) adds.
+    pub(super) const fn cell_length(&self, id: CounterId, writer: Option<u64>) -> usize {
+        cell::total_length(id, self.recorded_capacity, self.words.len(), writer)
+    }
+
+    /// Adds the sum as the counter's total, for `writer` or else the local writer.
     pub(super) fn store<'a>(
         &self,
         shard: &'a mut Shard,
         now: Nanos,
         id: CounterId,
         rule: &Rule,
-        trailer: Option<Trailer>,
+        writer: Option<u64>,
     ) -> &'a mut [u64] {
         let header = (self.recorded_capacity, self.latest);
-        let total = shard.insert_total_as(now, id, header, self.words.len(), trailer);
+        let total = shard.insert_total_as(now, id, header, self.words.len(), writer);
         // The store may allocate more words than requested. A log is a ring buffer, whose layout depends on its length.
         let allocated = cell::counter_words(total);
         if cell::uses_ring(rule) {

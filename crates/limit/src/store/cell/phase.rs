@@ -1,0 +1,35 @@
+//! Stores the *phase* of a sliding window in 32 bits: how far the clock of its total is ahead of the store's.
+//!
+//! Each store cuts time into slices by its own clock. A total that continues another store's series uses a phase to keep
+//! that store's slice boundaries. Otherwise, each change of writer would delay its counts by up to a slice.
+//!
+//! Invariant: a phase is rounded down, so counts never expire early. They expire less than 1 ms late, or less than a
+//! hundred-millionth of a slice if that is more.
+
+/// The upper two bits select a unit, in nanoseconds. The last reaches 34 years, which exceeds any window.
+const UNITS: [u64; 4] = [1_000_000, 10_000_000, 100_000_000, 1_000_000_000];
+const COUNT_BITS: u32 = 30;
+const MAX_COUNT: u64 = (1 << COUNT_BITS) - 1;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::store) struct Phase {
+    pub(super) bits: u64,
+}
+
+impl Phase {
+    /// Rounds `nanos` down to the finest unit in which it fits.
+    pub(in crate::store) fn at_most(nanos: u64) -> Self {
+        let bits = (0_u64..).zip(UNITS).find_map(|(selector, unit)| {
+            let count = nanos.checked_div(unit)?;
+            (count <= MAX_COUNT).then_some(selector << COUNT_BITS | count)
+        });
+        bits.map_or_else(Self::default, |bits| Self { bits })
+    }
+
+    #[inline]
+    pub(in crate::store) fn as_nanos(self) -> u64 {
+        let selector = usize::try_from(self.bits >> COUNT_BITS).unwrap_or(0);
+        let unit = UNITS.get(selector).copied().unwrap_or(0);
+        (self.bits & MAX_COUNT).saturating_mul(unit)
+    }
+}
