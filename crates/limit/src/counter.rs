@@ -217,6 +217,10 @@ pub(crate) fn decide(
             ..admission.verdict(&usage, outcome, (cost, Cost::ZERO))
         };
     }
+    let charged_bucket = match &usage {
+        CounterUsage::Bucket(bucket) => Some(bucket.after_charge(cost.units())),
+        CounterUsage::Window(_) | CounterUsage::Log(_) | CounterUsage::Fixed(_) => None,
+    };
     let (latest, words) = (counter.latest, counter.words);
     let reborrowed = CounterMut {
         recorded_capacity: counter.recorded_capacity,
@@ -229,7 +233,8 @@ pub(crate) fn decide(
         latest: *latest,
         words,
     };
-    let usage = CounterUsage::at(rule, charged, at);
+    let usage =
+        charged_bucket.map_or_else(|| CounterUsage::at(rule, charged, at), CounterUsage::Bucket);
     Verdict {
         delay,
         charged_slice: position,
@@ -275,7 +280,8 @@ pub(crate) fn charge(
                 words,
             };
             let usage = bucket_usage(bucket_params(rule), before, at.now);
-            *latest = at.now.max(*latest);
+            let (usage, now) = usage.backdated(at.now, units).unwrap_or((usage, at.now));
+            *latest = now.max(*latest);
             bucket::charge(words, &usage, *latest, units)
         }
     }
@@ -296,8 +302,8 @@ pub(crate) fn charge_adjustment(
         charge(rule, counter, at, (units, number));
         return;
     }
-    let usage = usage_with_stored_params(rule, counter.view(), at.now);
-    *counter.latest = at.now.max(*counter.latest);
+    let (usage, now) = usage_for_adjustment(rule, counter.view(), at.now, units);
+    *counter.latest = now.max(*counter.latest);
     bucket::charge(counter.words, &usage, *counter.latest, units);
 }
 
@@ -322,8 +328,8 @@ pub(crate) fn refund_at(
             fixed_window::refund_at(words, &usage, position, cost)
         }
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            refund_bucket(rule, counter, at.now, |words, usage| {
-                bucket::refund_at(words, usage, at.now, (position, age, cost))
+            refund_bucket(rule, counter, at.now, |words, usage, now| {
+                bucket::refund_at(words, usage, now, (position, age, cost))
             })
         }
     }
@@ -348,8 +354,8 @@ pub(crate) fn refund(
             fixed_window::refund(words, &usage, cost)
         }
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
-            refund_bucket(rule, counter, at.now, |words, usage| {
-                bucket::refund(words, usage, at.now, (cost, age))
+            refund_bucket(rule, counter, at.now, |words, usage, now| {
+                bucket::refund(words, usage, now, (cost, age))
             })
         }
     }
@@ -359,10 +365,10 @@ fn refund_bucket(
     rule: &Rule,
     counter: CounterMut<'_>,
     now: Nanos,
-    refund: impl FnOnce(&mut [u64], &BucketUsage) -> bool,
+    refund: impl FnOnce(&mut [u64], &BucketUsage, Nanos) -> bool,
 ) -> bool {
-    let usage = usage_with_stored_params(rule, counter.view(), now);
-    let changed = refund(counter.words, &usage);
+    let (usage, now) = usage_for_adjustment(rule, counter.view(), now, 0);
+    let changed = refund(counter.words, &usage, now);
     if changed {
         *counter.latest = now.max(*counter.latest);
     }
@@ -379,10 +385,19 @@ fn delay(rule: &Rule, before: &CounterUsage<'_>, outcome: Outcome, pending: Cost
     }
 }
 
-/// A bucket's usage under the limit and capacity of its last charge, rather than those of `rule`.
-fn usage_with_stored_params(rule: &Rule, counter: CounterRef<'_>, now: Nanos) -> BucketUsage {
-    let params = bucket_params(rule).as_stored(counter.words, counter.recorded_capacity);
-    bucket_usage(params, counter, now)
+/// A bucket's usage under the limit and capacity of its last charge, rather than those of `rule`, and the time at which
+/// to record an adjustment that adds `units`.
+fn usage_for_adjustment(
+    rule: &Rule,
+    counter: CounterRef<'_>,
+    now: Nanos,
+    units: u64,
+) -> (BucketUsage, Nanos) {
+    let params = bucket_params(rule);
+    let backdated = bucket_usage(params, counter, now).backdated(now, units);
+    let now = backdated.map_or(now, |(_, at)| at);
+    let params = params.as_stored(counter.words, counter.recorded_capacity);
+    (bucket_usage(params, counter, now), now)
 }
 
 fn bucket_usage(params: BucketParams, counter: CounterRef<'_>, now: Nanos) -> BucketUsage {

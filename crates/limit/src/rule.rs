@@ -30,7 +30,9 @@ pub struct Rule {
     /// The ban for too many reported failures, if the limit has one.
     pub ban: Option<Ban>,
     /// The largest capacity among the limit's *tiers* (its values for different callers), and so the most that their
-    /// shared bucket may hold. A fixed window uses it only to mark [an overdraft](Self::with_overdraft).
+    /// shared bucket may hold. It is one more if tiers of different rates can have that capacity, so that the bucket
+    /// can tell a switch of tiers from an edited limit. A fixed window uses it only to mark
+    /// [an overdraft](Self::with_overdraft).
     pub ceiling: u64,
 }
 

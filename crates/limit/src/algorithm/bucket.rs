@@ -22,15 +22,16 @@
 //! Invariants:
 //! - The state records usage, not the remaining capacity. A changed limit applies from the last charge on. A lowered
 //!   ceiling clamps the level, but debt is preserved.
-//! - After a switch between tiers, the level above the smaller tier's capacity drains at the larger tier's rate, and
-//!   the rest at the smaller tier's, until the next charge. Both tiers see that level, so a switch regains nothing.
+//! - A switch between tiers regains no quota, and ends a smaller tier's wait within a window; see [`tier_switch`].
 //! - A refund leaves the level where it would be without the charge, or higher if that cannot be determined.
 //!   It never removes a later charge, so unrefunded admissions stay within the limit.
 
 mod history;
 pub(crate) mod merge;
 mod position;
+mod tier_switch;
 
+use self::tier_switch::TierSwitch;
 use crate::{
     algorithm::admission,
     units::{Cost, Nanos, Window},
@@ -57,7 +58,7 @@ pub(crate) struct BucketParams {
     pub(crate) limit: u64,
     pub(crate) window: Window,
     pub(crate) capacity: u64,
-    /// The largest capacity among the tiers that share the bucket.
+    /// The most that the bucket may hold; see [`Rule::ceiling`](crate::Rule::ceiling).
     pub(crate) ceiling: u64,
 }
 
@@ -71,10 +72,6 @@ impl BucketParams {
             ceiling: self.ceiling.max(stored_ceiling),
             ..self
         }
-    }
-
-    const fn with_limit(self, limit: u64) -> Self {
-        Self { limit, ..self }
     }
 
     fn units_to_parts(&self, units: u64) -> u128 {
@@ -117,40 +114,6 @@ pub(crate) struct BucketUsage {
     switch: Option<TierSwitch>,
 }
 
-/// The two tiers of a switch, in either direction.
-#[derive(Clone, Copy, Debug)]
-struct TierSwitch {
-    smaller_limit: u64,
-    smaller_capacity: u64,
-    larger_limit: u64,
-}
-
-impl TierSwitch {
-    /// Compares the reader's tier with that of the last charge. A changed ceiling means that the limit itself was
-    /// edited; only a raised one can come with a downgrade.
-    fn of(params: &BucketParams, words: &[u64], stored_ceiling: u64) -> Option<Self> {
-        let (limit, capacity) = (limit_of(words), capacity_of(words));
-        if params.ceiling >= stored_ceiling && limit > params.limit && capacity > params.capacity {
-            Some(Self {
-                smaller_limit: params.limit,
-                smaller_capacity: params.capacity,
-                larger_limit: limit,
-            })
-        } else if params.ceiling == stored_ceiling
-            && (1..params.limit).contains(&limit)
-            && capacity < params.capacity
-        {
-            Some(Self {
-                smaller_limit: limit,
-                smaller_capacity: capacity,
-                larger_limit: params.limit,
-            })
-        } else {
-            None
-        }
-    }
-}
-
 impl BucketUsage {
     /// Reads a bucket that was last charged at `latest`, under `stored_ceiling`.
     pub(crate) fn at(
@@ -165,39 +128,47 @@ impl BucketUsage {
             let debt = stored.saturating_sub(params.units_to_parts(stored_ceiling));
             stored = stored.min(params.units_to_parts(params.ceiling).saturating_add(debt));
         }
-        let mut usage = Self {
+        let elapsed = now.saturating_sub(latest);
+        let switch = TierSwitch::of(&params, words, stored_ceiling, (stored, elapsed));
+        Self {
             params,
-            level: stored,
+            level: match &switch {
+                Some(switch) => switch.level(),
+                None => stored.saturating_sub(params.drained(elapsed)),
+            },
             latest,
             clock_regression: latest.saturating_sub(now),
-            switch: TierSwitch::of(&params, words, stored_ceiling),
+            switch,
+        }
+    }
+
+    /// The usage just after a charge of `units`.
+    pub(crate) fn after_charge(&self, units: u64) -> Self {
+        Self {
+            level: self.level.saturating_add(self.params.units_to_parts(units)),
+            switch: None,
+            ..*self
+        }
+    }
+
+    /// If the reader's tier is *paced* (see [`tier_switch`]): the earlier time at which to record a write that adds
+    /// `units`, and the larger tier's usage at that time.
+    pub(crate) fn backdated(&self, now: Nanos, units: u64) -> Option<(Self, Nanos)> {
+        let switch = self.switch.as_ref()?;
+        let (params, level) = switch.unseen_level()?;
+        // The reader's level is its capacity plus one window's drain, minus the drain since the last write.
+        let at_write = self.params.capacity.saturating_add(self.params.limit);
+        let drained =
+            (self.params.units_to_parts(at_write)).saturating_sub(self.after_charge(units).level);
+        let at = now.saturating_sub(self.params.time_to_drain(drained));
+        let at = at.max(self.latest);
+        let usage = Self {
+            params,
+            level: level.saturating_add(params.drained(now.saturating_sub(at))),
+            switch: None,
+            ..*self
         };
-        usage.drain(now.saturating_sub(latest));
-        usage
-    }
-
-    /// After a switch: the parameters by which the level drains down to the smaller capacity, and that capacity in parts.
-    fn excess_drain(&self) -> Option<(BucketParams, u128)> {
-        let switch = self.switch?;
-        let full = self.params.units_to_parts(switch.smaller_capacity);
-        (self.level > full).then_some((self.params.with_limit(switch.larger_limit), full))
-    }
-
-    /// The parameters by which the rest of the level drains.
-    fn base_drain(&self) -> BucketParams {
-        match self.switch {
-            Some(switch) => self.params.with_limit(switch.smaller_limit),
-            None => self.params,
-        }
-    }
-
-    fn drain(&mut self, mut time: Nanos) {
-        if let Some((larger, full)) = self.excess_drain() {
-            let until_full = larger.time_to_drain(self.level.saturating_sub(full));
-            self.level = self.level.saturating_sub(larger.drained(time)).max(full);
-            time = time.saturating_sub(until_full);
-        }
-        self.level = self.level.saturating_sub(self.base_drain().drained(time));
+        Some((usage, at))
     }
 
     /// The time for the level plus `pending` to drain.
@@ -214,13 +185,9 @@ impl BucketUsage {
         if surplus == 0 {
             return Nanos::ZERO;
         }
-        let base = self.base_drain();
-        let wait = match self.excess_drain() {
-            Some((larger, full)) => {
-                let excess = larger.time_to_drain(self.level.saturating_sub(full.max(parts)));
-                excess.saturating_add(base.time_to_drain(full.saturating_sub(parts)))
-            }
-            None => base.time_to_drain(surplus),
+        let wait = match &self.switch {
+            Some(switch) => switch.wait_until(parts),
+            None => self.params.time_to_drain(surplus),
         };
         wait.saturating_add(self.clock_regression)
     }
@@ -242,9 +209,7 @@ impl admission::Usage for BucketUsage {
 
 /// Adds `units` without checking the limit. Returns the charge's position, for [`refund_at`].
 pub(crate) fn charge(words: &mut [u64], usage: &BucketUsage, now: Nanos, units: u64) -> u64 {
-    let level = usage
-        .level
-        .saturating_add(usage.params.units_to_parts(units));
+    let level = usage.after_charge(units).level;
     let slice = history::charge(words, usage, now, units);
     write_level(words, usage, level);
     record_charged(words, now, units);

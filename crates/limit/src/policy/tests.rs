@@ -2,6 +2,7 @@
 
 mod any_specs;
 mod applying;
+mod switching_tiers;
 mod wrong_specs;
 
 use super::{Limit, MAX_LIMITS_PER_POLICY, Policies, PolicyError};

@@ -16,6 +16,7 @@ use crate::{
     },
     request::{Attributes, parse_address},
     rule::Rule,
+    units::MAX_UNITS,
 };
 
 /// The rules of one tier. They differ only if `set_aside` reserves a share of the capacity for privileged checks.
@@ -41,6 +42,11 @@ impl TierRules {
             },
         }
     }
+}
+
+/// The [`Rule::ceiling`] of a bucket whose tiers have different rates and can share this capacity.
+pub(super) fn ceiling_of_shared(capacity: u64) -> u64 {
+    capacity.saturating_add(1).min(MAX_UNITS)
 }
 
 /// Shares are stored in millionths.
@@ -71,15 +77,21 @@ pub(super) struct NetworkTiers {
 }
 
 impl Tiers {
-    /// Builds tiers selected by `field`. Tiers may share a bucket, so each rule's `ceiling` is their largest capacity.
+    /// Builds tiers selected by `field`. Tiers may share a bucket, so all rules get the same [`Rule::ceiling`].
     pub(super) fn by(
         field: Field,
         values: Vec<(String, Option<TierRules>)>,
         default: Option<TierRules>,
     ) -> Self {
         let all = values.iter().map(|(_, rules)| rules).chain([&default]);
-        let capacities = all.flatten().map(|rules| rules.privileged.capacity());
-        let ceiling = capacities.max().unwrap_or(0);
+        let all = all.flatten().map(|rules| rules.privileged.algorithm);
+        let largest = all.clone().map(|it| it.capacity()).max().unwrap_or(0);
+        let with_largest = all.filter(|it| it.capacity() == largest);
+        let rates = with_largest.map(|it| it.units_per_window());
+        let ceiling = match rates.clone().min() == rates.max() {
+            true => largest,
+            false => ceiling_of_shared(largest),
+        };
         let with_ceiling = |rules: TierRules| TierRules {
             privileged: Rule {
                 ceiling,

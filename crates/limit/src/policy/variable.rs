@@ -5,7 +5,7 @@
 use super::{
     attribute_comparison::Field,
     compile::{self, error},
-    tiers::{TierRules, Tiers},
+    tiers::{TierRules, Tiers, ceiling_of_shared},
 };
 use crate::{
     calendar::{CalendarUnit, PeriodStart},
@@ -30,7 +30,7 @@ pub(super) struct Variable {
     start_from: Option<String>,
     /// The share that is set aside, in millionths.
     share: Option<u64>,
-    /// The largest capacity that a check can state.
+    /// The [`Rule::ceiling`] for the capacities that a check can state.
     ceiling: u64,
 }
 
@@ -98,6 +98,10 @@ impl Variable {
         }
         if has_burst {
             variable.compile_burst(spec, options)?;
+        }
+        let has_one_rate = variable.limit.is_none() && matches!(spec.limit, LimitNumber::One(_));
+        if variable.size.is_some() && !has_one_rate {
+            variable.ceiling = ceiling_of_shared(variable.ceiling);
         }
         if has_start {
             variable.start = default_start(spec, options)?;
