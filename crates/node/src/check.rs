@@ -385,15 +385,17 @@ pub(crate) fn mode_of(question: &Question<'_>, options: CheckOptions) -> Mode {
     }
 }
 
-/// The limits for which a reservation states an estimate of zero, each with a cost of one.
+/// The limits for which a reservation has an estimate of zero, each with a cost of one. A sum's absent terms are zero.
+/// A limit whose only cost attribute is absent is left out: released versions never refuse such a reservation.
 fn zero_estimates(question: &Question<'_>, applied: &[Applied]) -> AppliedLimits {
     let (Subject::Policy { attributes, .. }
     | Subject::Inline {
         key: attributes, ..
     }) = &question.subject;
-    let zero = applied
-        .iter()
-        .filter(|it| it.cost == Cost::ZERO && it.limit.has_estimate(attributes));
+    let zero = applied.iter().filter(|it| {
+        let is_sum = it.limit.cost_attributes().count() > 1;
+        it.cost == Cost::ZERO && (is_sum || it.limit.has_estimate(attributes))
+    });
     zero.map(|it| Applied {
         cost: Cost::ONE,
         ..it.clone()

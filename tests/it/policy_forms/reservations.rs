@@ -43,6 +43,7 @@ fn reservations_are_settled_at_their_actual_cost() {
         an_estimate_of_zero_is_settled_and_needs_room(&cluster, node);
     }
     a_missing_estimate_and_a_cost_of_zero_are_settled(&cluster);
+    a_missing_sum_needs_room_and_a_missing_attribute_does_not(&cluster);
     let runtime = Runtime::new().unwrap();
     let client = connect(&runtime, &cluster, 1, &["--allow-adjust"]);
     let check = Check::policy("chat")
@@ -130,6 +131,21 @@ fn a_missing_estimate_and_a_cost_of_zero_are_settled(cluster: &Dev) {
         let actual =
             json!({ "id": reserved["id"], "cost": 7, "attributes": { "written": 600_000 } });
         assert_eq!(used(&post(cluster, 1, "settle", &actual).1), expected);
+    }
+}
+
+fn a_missing_sum_needs_room_and_a_missing_attribute_does_not(cluster: &Dev) {
+    let actual = json!({ "input": 0, "output": 400_000, "written": 1000 });
+    for (policy, denied_by) in [("llm", Some("tokens")), ("chat", None)] {
+        let key = json!({ "customer": "unknown-size", "team": "unknown-size" });
+        let reserve = json!({ "policy": policy, "attributes": key });
+        let (_, reserved) = post(cluster, 0, "reserve", &reserve);
+        let settle = json!({ "id": reserved["id"], "attributes": actual });
+        assert_eq!(post(cluster, 1, "settle", &settle).0, 200);
+        for node in 0..3 {
+            let (_, next) = post(cluster, node, "reserve", &reserve);
+            assert_eq!(next["denied_by"][0].as_str(), denied_by, "{next}");
+        }
     }
 }
 
