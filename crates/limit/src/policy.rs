@@ -20,7 +20,7 @@ mod tally;
 mod tiers;
 mod variable;
 
-use std::{borrow::Cow, collections::HashMap, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use smallvec::SmallVec;
 
@@ -64,7 +64,7 @@ pub struct Applied {
     pub limit: Arc<Limit>,
     /// The counter's key.
     pub key: KeyHash,
-    /// The rule of the check's tier.
+    /// The algorithm and its numbers for this check, which may depend on an attribute such as `plan`.
     pub rule: Rule,
     /// What the check costs on this limit.
     pub cost: Cost,
@@ -138,11 +138,28 @@ impl Policy {
         cost: Cost,
         call: Call,
     ) -> Result<AppliedLimits, CheckError> {
-        self.select_by(attributes, call, |limit| limit.apply(attributes, cost))
+        let mut applied = AppliedLimits::new();
+        self.select_into(attributes, cost, call, &mut applied)?;
+        Ok(applied)
     }
 
-    /// As [`select`](Self::select), for a reservation. A limit whose cost attribute is missing applies with a cost of
-    /// zero, so that its actual cost can be settled.
+    /// As [`select`](Self::select), but fills an empty list, which saves copying it.
+    ///
+    /// # Errors
+    /// Those of [`select`](Self::select).
+    pub fn select_into(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+        call: Call,
+        applied: &mut AppliedLimits,
+    ) -> Result<(), CheckError> {
+        let apply = |limit: &Limit| limit.apply(attributes, cost);
+        self.select_by(attributes, call, apply, applied)
+    }
+
+    /// As [`select`](Self::select), for a check whose costs are estimates. A limit whose cost attribute is missing
+    /// applies with a cost of zero, so that the caller can report the actual cost later.
     ///
     /// # Errors
     /// Those of [`select`](Self::select).
@@ -153,7 +170,9 @@ impl Policy {
     ) -> Result<AppliedLimits, CheckError> {
         let apply =
             |limit: &Limit| limit.apply_with_default_cost(attributes, cost, Some(Cost::ZERO));
-        self.select_by(attributes, Call::Check, apply)
+        let mut applied = AppliedLimits::new();
+        self.select_by(attributes, Call::Check, apply, &mut applied)?;
+        Ok(applied)
     }
 
     #[inline]
@@ -162,11 +181,11 @@ impl Policy {
         attributes: &Attributes<'_>,
         call: Call,
         apply: impl Fn(&Limit) -> Result<Option<Application>, CheckError>,
-    ) -> Result<AppliedLimits, CheckError> {
-        let mut applied = AppliedLimits::new();
+        applied: &mut AppliedLimits,
+    ) -> Result<(), CheckError> {
         // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
         if self.exemption(attributes).is_some() {
-            return Ok(applied);
+            return Ok(());
         }
         let mut skipped_concurrency = false;
         for limit in self.limits.iter().filter(|limit| limit.matches(attributes)) {
@@ -189,7 +208,7 @@ impl Policy {
         if skipped_concurrency && applied.is_empty() && is_caller_error {
             return Err(CheckError::OnlyConcurrency);
         }
-        Ok(applied)
+        Ok(())
     }
 
     /// The limit that exempts these attributes from the whole policy, if any.
@@ -210,7 +229,8 @@ impl Policy {
 /// All policies of a node. Immutable once built.
 #[derive(Debug, Default)]
 pub struct Policies {
-    policies: HashMap<String, Policy>,
+    /// A few comparisons of names cost a check less than one hash.
+    policies: BTreeMap<String, Policy>,
 }
 
 impl Policies {
@@ -267,12 +287,10 @@ impl Policies {
     /// A hash of every setting that affects decisions. Nodes with equal policies have equal fingerprints.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        let mut names: Vec<_> = self.policies.keys().collect();
-        names.sort_unstable();
         let mut hasher = KeyHasher::new(&HashKey::new(*b"policies of node"));
-        for name in names {
+        for (name, policy) in &self.policies {
             hasher.part(name.as_bytes());
-            for limit in self.policies.get(name).into_iter().flat_map(Policy::limits) {
+            for limit in policy.limits() {
                 hasher.part(&limit.fingerprint().to_le_bytes());
             }
         }
@@ -341,7 +359,7 @@ pub enum CheckError {
         /// The attribute.
         attribute: String,
     },
-    /// The inline limit is invalid, or a setting that a configured limit takes from the check.
+    /// The inline limit is invalid, or a configured limit reads an invalid setting from the check.
     #[error(transparent)]
     Spec(#[from] SpecError),
 }

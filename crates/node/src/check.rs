@@ -1,17 +1,25 @@
 //! Starts a check (one rate-limit request) on its *entry node*, the node that received it from the client.
 //!
-//! The [`Checker`] selects the limits that apply, sets the deadline, runs the [`Pipeline`], and records hot keys and
-//! trace spans. A check of cost zero charges nothing and tests whether one unit fits. The operator's kill switch admits
-//! every check without counting; the shadow switch counts but never refuses. `overrides` has the path of a check
-//! while the cluster has overrides or blocks.
+//! The [`Checker`] gives the check an id and a deadline, has the [`Pipeline`] decide it, and records
+//! the result for the hot-key report and for tracing. It has three kinds of caller:
+//!
+//! | Caller | Methods |
+//! | --- | --- |
+//! | A client that names a policy or brings its own limit | `select` finds the limits, and `start` decides them |
+//! | Envoy or a Redis client, which names one counter directly | `prepare_direct`, then `check_direct` |
+//! | This node, to mark a refund token as used | `claim` |
+//!
+//! The operator's *kill switch* makes all three admit without counting.
 
 mod forward;
 mod local;
 mod negative_cache;
-mod overrides;
 mod pipeline;
+mod reservation;
+mod selection;
 #[cfg(test)]
 mod tests;
+mod uncounted;
 
 use std::sync::{
     Arc,
@@ -22,14 +30,15 @@ use arc_swap::ArcSwap;
 use smallvec::SmallVec;
 use tollgate_cluster::{Answer, Settlement, Step, SwitchBoard, sabotage::NodeMutant};
 use tollgate_limit::{
-    Application, Applied, AppliedLimits, Ask, Call, CheckError, CheckId, CheckOptions, Cost,
-    Decision, DelayCap, DirectCounter, Enforcement, Mode, Nanos, Policies, Question, SpecError,
-    Subject, TraceContext,
+    Applied, AppliedLimits, Ask, CheckError, CheckId, CheckOptions, Cost, Decision, DelayCap,
+    DirectCounter, Mode, Nanos, Policies, Question, TraceContext,
 };
 use tollgate_wire::identity::BootId;
 
 pub use self::pipeline::Checked;
-pub(crate) use self::{forward::Forwarder, local::empty_verdict, pipeline::Pipeline};
+pub(crate) use self::{
+    forward::Forwarder, local::empty_verdict, pipeline::Pipeline, selection::Intent,
+};
 use crate::{
     clock::{Clock as _, TokioClock},
     link::Group,
@@ -51,6 +60,7 @@ pub(crate) struct Checker {
     spans: Arc<Spans>,
     clock: TokioClock,
     boot: BootId,
+    /// The time from the start of a check to its deadline.
     longest_wait: Nanos,
     next_number: AtomicU64,
 }
@@ -59,7 +69,16 @@ pub(crate) struct Checker {
 pub(crate) struct DirectCheck {
     pub(crate) applied: Applied,
     id: CheckId,
-    sample: Option<Sample>,
+    sample: Option<Box<Sample>>,
+}
+
+/// What waits for a check's decision besides the caller. Most checks have neither.
+#[derive(Default)]
+struct Observers {
+    /// Set if the check was drawn for the hot-key report.
+    sample: Option<Box<Sample>>,
+    /// Set if the check is part of a sampled trace.
+    span: Option<OpenSpan>,
 }
 
 impl Checker {
@@ -84,142 +103,55 @@ impl Checker {
         }
     }
 
-    pub(crate) fn check(
-        self: &Arc<Self>,
-        now: Nanos,
-        question: &Question<'_>,
-        purpose: Purpose,
-    ) -> Result<Checked, CheckError> {
-        let options = CheckOptions::default();
-        let applied = self.select(now, question, options)?;
-        let (request, sample, span) = self.prepare(now, question, &applied, options, purpose);
-        Ok(self.run(request, applied, sample, span))
-    }
-
-    /// The limits that apply to a check. A cost of zero is a peek at one unit, except in a
-    /// *reservation*: a check whose costs are estimates, to be corrected through its receipt.
-    #[inline]
-    pub(crate) fn select(
-        &self,
-        now: Nanos,
-        question: &Question<'_>,
-        options: CheckOptions,
-    ) -> Result<AppliedLimits, CheckError> {
-        let is_reservation = options.is_reservation && question.mode == Mode::Consume;
-        let cost = match is_reservation {
-            true => question.cost,
-            false => question.cost.max(Cost::ONE),
-        };
-        let Some(index) = self.state.overrides() else {
-            return self.switched(self.enforced(question, cost, is_reservation)?);
-        };
-        let applied =
-            self.overridden(
-                &index,
-                now,
-                (question, cost),
-                true,
-                |policy, it| match is_reservation {
-                    true => policy.select_for_reservation(it, cost),
-                    false => policy.select(it, cost, question.call),
-                },
-            );
-        self.switched(applied?)
-    }
-
-    /// Starts a client's check of the limits that [`select`](Self::select) returned.
+    /// Decides a client's check of the limits that [`select`](Self::select) found. It may empty `applied`.
     #[inline]
     pub(crate) fn start(
         self: &Arc<Self>,
         now: Nanos,
         question: &Question<'_>,
-        mut applied: AppliedLimits,
+        applied: &mut AppliedLimits,
         options: CheckOptions,
     ) -> Checked {
-        let (request, sample, span) =
-            self.prepare(now, question, &applied, options, Purpose::Client);
-        // A limit that is charged nothing now stays in the receipt, so its cost can follow later.
-        let awaits_costs =
+        let span = question
+            .trace
+            .and_then(|trace| self.spans.begin(trace, now));
+        let request = Request {
+            trace: span.map(|span| span.context),
+            ..self.new_request(now, mode_of(question, options), Purpose::Client)
+        };
+        let sample = (self.traffic.hot).sample(request.id.number, question, applied);
+        let observers = Observers { sample, span };
+        let has_free_limit =
             request.mode == Mode::Consume && applied.iter().any(|it| it.cost == Cost::ZERO);
-        if !awaits_costs && options.max_delay.is_none() {
-            return self.run(request, applied, sample, span);
+        if !has_free_limit && options.max_delay.is_none() {
+            return self.run(request, applied, observers);
         }
-        let probes = match options.is_reservation && awaits_costs {
-            true => zero_estimates(question, &applied),
+        let must_have_room = match options.is_reservation && has_free_limit {
+            true => reservation::zero_estimates(question, applied),
             false => AppliedLimits::new(),
         };
-        let cap = DelayCap::apply(&mut applied, options);
-        let checked = match probes.is_empty() {
-            true => self.run(request, applied, sample, span),
-            false => self.run_if_room(probes, request, applied, sample, span),
-        };
+        // A leaky bucket delays checks. For `max_delay`, the cap shortens its queue during this one check.
+        let cap = DelayCap::apply(applied, options);
+        let checked = self.run_if_room(must_have_room, request, applied, observers);
         checked.amended(move |decision| {
             cap.restore(decision);
-            if awaits_costs {
+            // The caller may still report the actual cost of a limit that was charged nothing.
+            if has_free_limit {
                 decision.await_costs();
             }
         })
     }
 
-    /// Runs a reservation only if one unit fits each of `probes`, its limits with an estimate of
-    /// zero. An owner admits any cost of zero, so it would otherwise pass an exhausted limit.
-    fn run_if_room(
+    /// Decides a *claim*: an internal check of a limit of one, whose key is a refund token. Only the first is admitted.
+    pub(crate) fn claim(
         self: &Arc<Self>,
-        probes: AppliedLimits,
-        request: Request,
-        applied: AppliedLimits,
-        sample: Option<Sample>,
-        span: Option<OpenSpan>,
-    ) -> Checked {
-        let checker = Arc::clone(self);
-        let peek = Request {
-            mode: Mode::Peek,
-            ..request
-        };
-        let peeked = self.run(peek, probes, None, None);
-        Checked::Later(Box::pin(async move {
-            let peeked = peeked.decision().await;
-            if !peeked.is_allowed() {
-                checker.pipeline.tally(&request, &peeked.limits);
-                return checker.observe(peeked, sample, span);
-            }
-            let now = checker.clock.now();
-            let checked = checker.run(Request { now, ..request }, applied, sample, span);
-            checked.decision().await
-        }))
-    }
-
-    #[inline]
-    fn prepare(
-        &self,
         now: Nanos,
         question: &Question<'_>,
-        applied: &AppliedLimits,
-        options: CheckOptions,
-        purpose: Purpose,
-    ) -> (Request, Option<Sample>, Option<OpenSpan>) {
-        let span = question
-            .trace
-            .and_then(|trace| self.spans.begin(trace, now));
-        let request = Request {
-            id: self.next_id(),
-            now,
-            deadline: now.saturating_add(self.longest_wait),
-            mode: mode_of(question, options),
-            purpose,
-            is_handoff_overdue: false,
-            is_ordered: false,
-            trace: span.map(|span| span.context),
-        };
-        let sample = match purpose {
-            Purpose::Client | Purpose::Blocked => {
-                self.traffic
-                    .hot
-                    .sample(request.id.number, question, applied)
-            }
-            Purpose::Claim => None,
-        };
-        (request, sample, span)
+    ) -> Result<Checked, CheckError> {
+        let mut applied = AppliedLimits::new();
+        self.select(now, question, Intent::Check, &mut applied)?;
+        let request = self.new_request(now, Mode::Consume, Purpose::Claim);
+        Ok(self.run(request, &mut applied, Observers::default()))
     }
 
     /// Assigns the id and hot-key sample of a check on a counter that Envoy or `CL.THROTTLE` addresses directly.
@@ -237,7 +169,7 @@ impl Checker {
         }
     }
 
-    /// Runs a prepared check. Unlike in [`Self::check`], cost zero reads the counter without testing if a unit fits.
+    /// Runs a prepared check. A cost of zero only reads the counter.
     pub(crate) fn check_direct(
         self: &Arc<Self>,
         now: Nanos,
@@ -259,7 +191,25 @@ impl Checker {
         };
         let mut applied = AppliedLimits::new();
         applied.push(check.applied);
-        self.run(request, applied, check.sample, None)
+        let observers = Observers {
+            sample: check.sample,
+            span: None,
+        };
+        self.run(request, &mut applied, observers)
+    }
+
+    #[inline]
+    fn new_request(&self, now: Nanos, mode: Mode, purpose: Purpose) -> Request {
+        Request {
+            id: self.next_id(),
+            now,
+            deadline: now.saturating_add(self.longest_wait),
+            mode,
+            purpose,
+            is_handoff_overdue: false,
+            is_ordered: false,
+            trace: None,
+        }
     }
 
     fn next_id(&self) -> CheckId {
@@ -269,138 +219,45 @@ impl Checker {
         }
     }
 
+    /// Decides the limits of any kind of check.
     #[inline]
     fn run(
         self: &Arc<Self>,
         request: Request,
-        applied: AppliedLimits,
-        sample: Option<Sample>,
-        span: Option<OpenSpan>,
+        applied: &mut AppliedLimits,
+        observers: Observers,
     ) -> Checked {
-        if applied.last().is_some_and(overrides::is_uncounted) {
-            return self.run_with_uncounted(request, applied, sample, span);
+        // `select` puts the limits whose verdict an override has fixed at the end.
+        if applied.last().is_some_and(uncounted::is_uncounted) {
+            return self.run_with_uncounted(request, applied, observers);
         }
         if self.switches.is_killed() {
-            return Checked::Now(self.pipeline.bypass(request, applied));
+            return Checked::Now(self.pipeline.bypass(request, std::mem::take(applied)));
         }
-        match self.pipeline.run(request, applied) {
-            checked if sample.is_none() && span.is_none() => checked,
-            Checked::Now(decision) => Checked::Now(self.observe(decision, sample, span)),
-            Checked::Later(decision) => {
-                let checker = Arc::clone(self);
-                let observed = async move { checker.observe(decision.await, sample, span) };
-                Checked::Later(Box::pin(observed))
-            }
+        let checked = self.pipeline.run(request, applied);
+        if observers.sample.is_none() && observers.span.is_none() {
+            return checked;
         }
+        let checker = Arc::clone(self);
+        checked.amended(move |decision| checker.notify(observers, decision))
     }
 
-    fn observe(
-        &self,
-        decision: Decision,
-        sample: Option<Sample>,
-        span: Option<OpenSpan>,
-    ) -> Decision {
-        if let Some(sample) = sample {
-            self.traffic.hot.record(self.clock.now(), sample, &decision);
+    fn notify(&self, observers: Observers, decision: &Decision) {
+        if let Some(sample) = observers.sample {
+            self.traffic.hot.record(self.clock.now(), *sample, decision);
         }
-        if let Some(span) = span {
-            self.spans.answered(span, &decision);
-        }
-        decision
-    }
-
-    /// The limits that apply to a check of that cost. The shadow switch makes all of them count without refusing.
-    fn applied(&self, question: &Question<'_>, cost: Cost) -> Result<AppliedLimits, CheckError> {
-        self.switched(self.enforced(question, cost, false)?)
-    }
-
-    /// Applies the shadow switch, and rejects rules that some member could not decide.
-    #[inline]
-    fn switched(&self, mut applied: AppliedLimits) -> Result<AppliedLimits, CheckError> {
-        if let Some(applied) = applied.iter().find(|it| it.rule.has_period_start())
-            && self.pipeline.forwarder.routes.load().view.cluster_version() < PERIOD_START_VERSION
-        {
-            return Err(CheckError::Spec(SpecError {
-                field: "starts".to_owned(),
-                wrong: format!(
-                    "limit `{}` has `starts`, which a member older than 0.3.0 cannot decide",
-                    applied.limit.name()
-                ),
-                right: "a cluster whose nodes are all upgraded".to_owned(),
-            }));
-        }
-        if self.switches.is_shadow() {
-            for applied in &mut applied {
-                applied.rule.enforcement = Enforcement::Shadow;
-            }
-        }
-        Ok(applied)
-    }
-
-    /// The limits that apply to a check of that cost, ignoring overrides and the shadow switch.
-    fn enforced(
-        &self,
-        question: &Question<'_>,
-        cost: Cost,
-        is_reservation: bool,
-    ) -> Result<AppliedLimits, CheckError> {
-        match &question.subject {
-            Subject::Policy { name, attributes } => {
-                let policies = self.policies.load();
-                let unknown = || CheckError::UnknownPolicy {
-                    name: (*name).to_owned(),
-                };
-                let policy = policies.policy(name).ok_or_else(unknown)?;
-                match is_reservation {
-                    true => policy.select_for_reservation(attributes, cost),
-                    false => policy.select(attributes, cost, question.call),
-                }
-            }
-            Subject::Inline { limit, key } => {
-                // A plain check takes no permits, so it would have no limit left to decide.
-                if question.call == Call::Check && limit.is_concurrency() {
-                    return Err(CheckError::OnlyConcurrency);
-                }
-                let applied = limit.apply(key, cost)?;
-                let applied = applied.map(|Application { key, rule, cost }| Applied {
-                    limit: Arc::clone(limit),
-                    key,
-                    rule,
-                    cost,
-                });
-                Ok(applied.into_iter().collect())
-            }
+        if let Some(span) = observers.span {
+            self.spans.answered(span, decision);
         }
     }
 }
 
-/// The peer protocol version that carries the start of a calendar period.
-const PERIOD_START_VERSION: u8 = 3;
-
-/// Whether a check charges. A cost of zero makes it a peek, except in a reservation.
+/// Whether a check charges or only *peeks*. A cost of zero is a peek, unless it is a reservation's estimate.
 pub(crate) fn mode_of(question: &Question<'_>, options: CheckOptions) -> Mode {
     match question.cost == Cost::ZERO && !options.is_reservation {
         true => Mode::Peek,
         false => question.mode,
     }
-}
-
-/// The limits for which a reservation has an estimate of zero, each with a cost of one. A sum's absent terms are zero.
-/// A limit whose only cost attribute is absent is left out: released versions never refuse such a reservation.
-fn zero_estimates(question: &Question<'_>, applied: &[Applied]) -> AppliedLimits {
-    let (Subject::Policy { attributes, .. }
-    | Subject::Inline {
-        key: attributes, ..
-    }) = &question.subject;
-    let zero = applied.iter().filter(|it| {
-        let is_sum = it.limit.cost_attributes().count() > 1;
-        it.cost == Cost::ZERO && (is_sum || it.limit.has_estimate(attributes))
-    });
-    zero.map(|it| Applied {
-        cost: Cost::ONE,
-        ..it.clone()
-    })
-    .collect()
 }
 
 /// Limits in the form that an owner decides: key, rule and cost.
@@ -427,8 +284,8 @@ struct Request {
     purpose: Purpose,
     /// Whether the check has waited as long as it may for a handoff, the transfer of its counters to a new owner.
     is_handoff_overdue: bool,
-    /// Whether later checks must not overtake this one. When a cached denial expires, one check
-    /// asks the owner again and the key's others may wait for it. An ordered check never does.
+    /// Whether later checks of the key must not overtake this one. It then never waits for the
+    /// response to another check, as it otherwise may when a cached denial has just expired.
     is_ordered: bool,
     /// The parent of the spans that peers record.
     trace: Option<TraceContext>,
@@ -443,6 +300,7 @@ impl Request {
             mode: self.mode,
             is_provisional: is_partial
                 && self.mode == Mode::Consume
+                // The simulator injects this bug to test its checker.
                 && !NodeMutant::PartialChargeIsFinal.is_active(),
         }
     }

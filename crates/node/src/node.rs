@@ -26,9 +26,9 @@ use std::{
 
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Ask, CheckError, CheckOptions, Cost, CounterOperation,
-    KeyHash, KeySpace, Limit, LimitSpec, Mode, Nanos, Policies, Question, Receipt, Rule, SlotId,
-    Tally,
+    Action, ActionError, AmendedLimit, AppliedLimits, Ask, CheckError, CheckOptions, Cost,
+    CounterOperation, KeyHash, KeySpace, Limit, LimitSpec, Mode, Nanos, Policies, Question,
+    Receipt, Rule, SlotId, Tally,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
 
@@ -40,7 +40,7 @@ pub use self::{
 };
 use crate::{
     adjustments::{Actions, Adjuster, CounterReading, CounterUnreachable, count_refusals},
-    check::{Checked, Checker, mode_of},
+    check::{Checked, Checker, Intent, mode_of},
     clock::{Clock as _, TokioClock},
     config::{InlineLimits, NodeConfig},
     credentials::Credentials,
@@ -115,13 +115,18 @@ impl Node {
         question: &Question<'_>,
         options: CheckOptions,
     ) -> Result<Checked, CheckError> {
-        let applied = self.checker.select(now, question, options)?;
+        let intent = match options.is_reservation && question.mode == Mode::Consume {
+            true => Intent::Reserve,
+            false => Intent::Check,
+        };
+        let mut applied = AppliedLimits::new();
+        self.checker.select(now, question, intent, &mut applied)?;
         // Some limits ban a key after repeated refusals. A caller with `max_delay` is exempt, because it is refused
         // while it waits for its turn.
         let may_ban = applied.iter().any(|it| it.limit.bans_for_refusals())
             && mode_of(question, options) == Mode::Consume
             && options.max_delay.is_none();
-        let checked = self.checker.start(now, question, applied, options);
+        let checked = self.checker.start(now, question, &mut applied, options);
         if !may_ban {
             return Ok(checked);
         }

@@ -67,6 +67,8 @@ struct Shared {
     attribute_rules: Arc<AttributeRules>,
     key: Vec<String>,
     key_fields: Vec<Field>,
+    /// The key attributes that are credentials, which reports must mask.
+    masked_key: Vec<String>,
     ipv6_prefix: u8,
     ipv4_prefix: u8,
     /// The rule of the counter of refusals, if they lead to a ban.
@@ -178,6 +180,7 @@ impl Limit {
         );
         let attribute_rules = options.rules;
         let field = |name: &String| Field::new(name, &attribute_rules);
+        let is_masked = |name: &&String| attribute_rules.is_masked(name);
         let privileged = spec.set_aside.as_ref().map(|it| {
             Box::new(Condition::literal(
                 &it.attribute,
@@ -190,6 +193,7 @@ impl Limit {
             origin,
             selector,
             key_fields: spec.key.iter().map(field).collect(),
+            masked_key: spec.key.iter().filter(is_masked).cloned().collect(),
             key: spec.key,
             attribute_rules,
             ipv6_prefix: spec.ipv6_prefix,
@@ -425,7 +429,7 @@ impl Limit {
     /// [`counted_key`](Self::counted_key) for reports: credentials are masked.
     pub fn display_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
         self.counted_key(attributes).map(|(name, value)| {
-            let is_secret = self.shared.attribute_rules.is_masked(name);
+            let is_secret = self.shared.masked_key.iter().any(|it| it == name);
             (name, if is_secret { self.mask(&value) } else { value })
         })
     }

@@ -35,8 +35,8 @@ use futures_util::future::join_all;
 use smallvec::SmallVec;
 use tollgate_cluster::{Adjustment, Returned};
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Ask, Change, ChargedAt, CheckError, Cost, Counted, Ending,
-    KeyHash, Nanos, Question, Receipt, ReceiptItem, Rule, SpecError,
+    Action, ActionError, AmendedLimit, AppliedLimits, Ask, Change, ChargedAt, CheckError, Cost,
+    Counted, Ending, KeyHash, Nanos, Question, Receipt, ReceiptItem, Rule, SpecError,
 };
 use tollgate_wire::identity::BootId;
 use tracing::debug;
@@ -47,7 +47,7 @@ use super::{
 };
 use crate::{
     adjustment_backlog::{FALLBACK_BOOT, Reservation, UNKNOWN_AGE, rollback_of},
-    check::Checker,
+    check::{Checker, Intent},
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
 };
@@ -188,7 +188,8 @@ impl Actions {
         impl Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send + use<>,
         CheckError,
     > {
-        let applied = self.checker.counted(now, question)?;
+        let mut applied = AppliedLimits::new();
+        (self.checker).select(now, question, Intent::Refund, &mut applied)?;
         let updates: Updates = applied
             .iter()
             .filter(|applied| !applied.limit.is_concurrency())

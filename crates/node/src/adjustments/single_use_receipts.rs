@@ -22,10 +22,7 @@ use tollgate_limit::{
 use tollgate_wire::identity::BootId;
 
 use super::Adjuster;
-use crate::{
-    adjustment_backlog::rollback_of,
-    check::{Checker, Purpose},
-};
+use crate::{adjustment_backlog::rollback_of, check::Checker};
 
 /// A receipt's lifetime is rounded up to one of these, so that three limits cover all receipts.
 const LIFETIMES: [Nanos; 3] = [
@@ -108,7 +105,7 @@ impl Claims {
         };
         let checked = self
             .checker
-            .check(now, &question, Purpose::Claim)
+            .claim(now, &question)
             .map_err(|_never| ActionError::Unknown)?;
         let decision = checked.decision().await;
         let is_fallback = |limit: &LimitDecision| limit.decided_by == DecidedBy::Fallback;

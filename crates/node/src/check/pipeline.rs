@@ -66,6 +66,7 @@ impl Checked {
         }
     }
 
+    /// Changes or inspects the decision as soon as it exists.
     pub(super) fn amended(self, amend: impl FnOnce(&mut Decision) + Send + 'static) -> Self {
         let amend = |mut decision| {
             amend(&mut decision);
@@ -129,29 +130,37 @@ impl Pipeline {
         }
     }
 
-    pub(super) fn run(self: &Arc<Self>, request: Request, applied: AppliedLimits) -> Checked {
-        if let [only] = applied.as_slice()
-            && let Some(decision) = self.fast_path(&request, only)
-        {
-            return Checked::Now(decision);
+    /// Decides a check, and empties `applied`.
+    pub(super) fn run(self: &Arc<Self>, request: Request, applied: &mut AppliedLimits) -> Checked {
+        match self.fast_path(&request, applied) {
+            Some(decision) => Checked::Now(decision),
+            None => self.run_stages(request, std::mem::take(applied)),
         }
-        self.run_stages(request, applied)
     }
 
     /// The fast path for one limit that this node owns and can decide exactly. Planning and combining would add half to
     /// its cost. Returns `None`, with nothing charged, in any other situation.
-    pub(super) fn fast_path(&self, request: &Request, applied: &Applied) -> Option<Decision> {
+    #[inline]
+    pub(super) fn fast_path(
+        &self,
+        request: &Request,
+        applied: &mut AppliedLimits,
+    ) -> Option<Decision> {
+        let [only] = applied.as_slice() else {
+            return None;
+        };
         let Request { id, now, mode, .. } = *request;
         let local = &self.local;
-        let ask = applied.ask();
+        let ask = only.ask();
         if local.is_degraded(now, std::slice::from_ref(&ask)) || local.pause.may_be_replaced(now) {
             return None;
         }
         let verdict = local.store.try_decide(now, &ask, mode)?;
         local.activity.touch();
         let is_charged = mode == Mode::Consume && verdict.is_allowed();
+        let applied = applied.pop()?;
         let limits = vec![LimitDecision {
-            limit: Arc::clone(&applied.limit),
+            limit: applied.limit,
             key: applied.key,
             rule: applied.rule,
             charged: if is_charged { applied.cost } else { Cost::ZERO },
@@ -439,7 +448,7 @@ impl Pipeline {
 
     /// Runs a check again after a wait. It must not have charged anything.
     fn restart_after(self: &Arc<Self>, wait: Wait, check: Check) -> Checked {
-        let (mut request, applied) = (check.request, check.applied);
+        let (mut request, mut applied) = (check.request, check.applied);
         let pipeline = Arc::clone(self);
         Checked::Later(Box::pin(async move {
             let Self { local, cache, .. } = &*pipeline;
@@ -460,7 +469,7 @@ impl Pipeline {
                 }
             }
             request.now = local.clock.now();
-            pipeline.run(request, applied).decision().await
+            pipeline.run(request, &mut applied).decision().await
         }))
     }
 

@@ -88,7 +88,9 @@ async fn the_local_shortcut_decides_as_the_full_pipeline_does() {
     };
     for mode in [Mode::Peek, Mode::Consume].repeat(3) {
         let request = request(now, mode);
-        let short = pipeline.fast_path(&request, &applied("a")).unwrap();
+        let short = pipeline
+            .fast_path(&request, &mut [applied("a")].into_iter().collect())
+            .unwrap();
         let full = pipeline.run_stages(request, [applied("b")].into_iter().collect());
         let mut full = full.decision().await;
         full.limits[0].key = short.limits[0].key;

@@ -115,7 +115,7 @@ impl HotKeys {
         number: u64,
         question: &Question<'_>,
         applied: &AppliedLimits,
-    ) -> Option<Sample> {
+    ) -> Option<Box<Sample>> {
         let weight = self.weight(number)?;
         let (Subject::Policy { attributes, .. }
         | Subject::Inline {
@@ -125,10 +125,8 @@ impl HotKeys {
         let aliases: Arc<[_]> = applied.iter().filter_map(alias).collect();
         let name = |it: &Applied| KeyName::new(&it.limit, attributes, Arc::clone(&aliases));
         let names = applied.iter().map(|it| (it.key, name(it)));
-        Some(Sample {
-            names: names.collect(),
-            weight,
-        })
+        let names = names.collect();
+        Some(Box::new(Sample { names, weight }))
     }
 
     /// Like [`sample`](Self::sample), for a counter that the caller names directly instead of through a policy.
@@ -137,14 +135,14 @@ impl HotKeys {
         number: u64,
         counter: &DirectCounter<'_>,
         applied: &Applied,
-    ) -> Option<Sample> {
+    ) -> Option<Box<Sample>> {
         let weight = self.weight(number)?;
         let name = KeyName {
             text: counter.describe(&applied.limit),
             ..KeyName::default()
         };
         let names = SmallVec::from_iter([(applied.key, name)]);
-        Some(Sample { names, weight })
+        Some(Box::new(Sample { names, weight }))
     }
 
     /// The number of checks that this check represents; `None` if it is not sampled.
@@ -252,11 +250,12 @@ impl HotKeys {
         }
         let length = now.saturating_sub(periods.last_since);
         drop(periods);
-        both.keys.sort_by(|one, other| {
+        let mut keys = both.keys;
+        keys.sort_by(|one, other| {
             let by_name = || one.name.text.cmp(&other.name.text);
             other.checks.cmp(&one.checks).then_with(by_name)
         });
-        (length, both.keys)
+        (length, keys)
     }
 }
 
@@ -361,6 +360,9 @@ struct KeyCount {
 #[derive(Clone, Debug, Default)]
 struct Sketch {
     keys: Vec<KeyCount>,
+    /// The low half of each entry's key, and its `checks`. Searching these dense copies avoids most cache misses.
+    hashes: Vec<u64>,
+    checks: Vec<u64>,
     total: u64,
 }
 
@@ -368,22 +370,24 @@ impl Sketch {
     /// Adds to a key's counts. If the sketch is full, a new key replaces the rarest one and inherits its checks.
     fn add(&mut self, entry: KeyCount) {
         self.total = self.total.saturating_add(entry.checks);
-        let mut known = self.keys.iter_mut();
-        if let Some(known) = known.find(|known| known.key == entry.key) {
+        let hash = entry.key.low();
+        let mut positions = 0..self.keys.len();
+        if let Some(at) =
+            positions.find(|at| self.hashes[*at] == hash && self.keys[*at].key == entry.key)
+        {
+            let known = &mut self.keys[at];
             known.checks = known.checks.saturating_add(entry.checks);
             known.refused = known.refused.saturating_add(entry.refused);
             known.name = entry.name;
-            return;
-        }
-        if self.keys.len() < MAX_KEYS {
+            self.checks[at] = known.checks;
+        } else if self.keys.len() < MAX_KEYS {
+            self.hashes.push(hash);
+            self.checks.push(entry.checks);
             self.keys.push(entry);
-            return;
-        }
-        if let Some(least) = self.keys.iter_mut().min_by_key(|known| known.checks) {
-            *least = KeyCount {
-                checks: least.checks.saturating_add(entry.checks),
-                ..entry
-            };
+        } else if let Some(at) = (0..MAX_KEYS).min_by_key(|at| self.checks[*at]) {
+            let checks = self.checks[at].saturating_add(entry.checks);
+            (self.hashes[at], self.checks[at]) = (hash, checks);
+            self.keys[at] = KeyCount { checks, ..entry };
         }
     }
 

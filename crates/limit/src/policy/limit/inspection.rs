@@ -93,7 +93,7 @@ impl Limit {
     /// The alias of the counter for these attributes; `None` if its key has no credential.
     #[must_use]
     pub fn alias_of(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
-        if !self.shared.key.iter().any(|name| self.masks(name)) {
+        if self.shared.masked_key.is_empty() {
             return None;
         }
         let mut hasher = self.shared.prefix.clone();

@@ -1,0 +1,66 @@
+//! Keeps a reservation with an estimate of zero from passing an exhausted limit.
+//!
+//! A *reservation* is a check whose costs are estimates, which the caller corrects later. A gateway
+//! may reserve 0 tokens before it calls a model, and report 1,372 afterwards. A counter admits any
+//! cost of zero, even when it is full. So the entry node first *peeks* (asks without charging)
+//! whether one unit fits, and refuses the reservation if it does not.
+
+use std::sync::Arc;
+
+use tollgate_limit::{Applied, AppliedLimits, Cost, Mode, Question, Subject};
+
+use super::{Checked, Checker, Observers, Request};
+use crate::clock::Clock as _;
+
+impl Checker {
+    /// Decides `applied`, but only if a peek at `must_have_room` is admitted or that list is empty.
+    pub(super) fn run_if_room(
+        self: &Arc<Self>,
+        mut must_have_room: AppliedLimits,
+        request: Request,
+        applied: &mut AppliedLimits,
+        observers: Observers,
+    ) -> Checked {
+        if must_have_room.is_empty() {
+            return self.run(request, applied, observers);
+        }
+        let peek = Request {
+            mode: Mode::Peek,
+            ..request
+        };
+        let peeked = self.run(peek, &mut must_have_room, Observers::default());
+        let (checker, mut applied) = (Arc::clone(self), std::mem::take(applied));
+        Checked::Later(Box::pin(async move {
+            let peeked = peeked.decision().await;
+            if !peeked.is_allowed() {
+                // The metrics ignore peeks, but this one is the check's refusal.
+                checker.pipeline.tally(&request, &peeked.limits);
+                checker.notify(observers, &peeked);
+                return peeked;
+            }
+            let now = checker.clock.now();
+            let checked = checker.run(Request { now, ..request }, &mut applied, observers);
+            checked.decision().await
+        }))
+    }
+}
+
+/// The limits for which a reservation has an estimate of zero, each with its cost changed to one.
+///
+/// If a limit's cost is a sum of attributes, absent ones count as zero. If it is a single attribute
+/// and that is absent, the limit is left out, because released versions never refuse such a reservation.
+pub(super) fn zero_estimates(question: &Question<'_>, applied: &[Applied]) -> AppliedLimits {
+    let (Subject::Policy { attributes, .. }
+    | Subject::Inline {
+        key: attributes, ..
+    }) = &question.subject;
+    let zero = applied.iter().filter(|it| {
+        let is_sum = it.limit.cost_attributes().count() > 1;
+        it.cost == Cost::ZERO && (is_sum || it.limit.has_estimate(attributes))
+    });
+    zero.map(|it| Applied {
+        cost: Cost::ONE,
+        ..it.clone()
+    })
+    .collect()
+}

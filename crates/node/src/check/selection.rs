@@ -1,0 +1,177 @@
+//! Selects the limits of a check, on the node that received it. Three things decide them, in this order:
+//!
+//! 1. The policy file, or the one limit that came with the check.
+//! 2. The operator's *overrides*. One may give a limit another number, make it `unlimited`, or be a
+//!    *block*, which refuses every check with certain attributes.
+//! 3. The operator's *shadow switch*, which makes all limits count without refusing.
+//!
+//! A request to another node carries the resulting rule, so no other node needs to know of an override.
+
+use std::sync::Arc;
+
+use tollgate_limit::{
+    Application, Applied, AppliedLimits, Attributes, Call, CheckError, Cost, Enforcement, Limit,
+    Nanos, Policy, Question, SpecError, Subject,
+};
+
+use super::{Checker, uncounted::is_uncounted};
+use crate::clock::Clock as _;
+
+/// The peer protocol version that carries the start of a calendar period.
+const PERIOD_START_VERSION: u8 = 3;
+
+/// What the caller will do with the limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Intent {
+    /// Charge or read them. A cost of zero tests whether one unit fits.
+    Check,
+    /// Charge them an estimate, which may be zero, and correct it later.
+    Reserve,
+    /// Subtract the cost from their counters. A block does not prevent that.
+    Refund,
+}
+
+impl Checker {
+    /// Adds the limits of a check to `selected`, which must be empty. The list is large, so it is not returned.
+    #[inline]
+    pub(crate) fn select(
+        &self,
+        now: Nanos,
+        question: &Question<'_>,
+        intent: Intent,
+        selected: &mut AppliedLimits,
+    ) -> Result<(), CheckError> {
+        let cost = match intent {
+            Intent::Check => question.cost.max(Cost::ONE),
+            Intent::Reserve | Intent::Refund => question.cost,
+        };
+        match &question.subject {
+            Subject::Policy { name, attributes } => {
+                let policies = self.policies.load();
+                let unknown = || CheckError::UnknownPolicy {
+                    name: (*name).to_owned(),
+                };
+                let query = PolicyQuery {
+                    name,
+                    policy: policies.policy(name).ok_or_else(unknown)?,
+                    attributes,
+                    cost,
+                    call: question.call,
+                    intent,
+                };
+                self.select_from_policy(now, &query, selected)?;
+            }
+            Subject::Inline { limit, key } => {
+                selected.extend(apply_inline(limit, key, cost, question.call)?);
+            }
+        }
+        self.reject_unsupported_rules(selected)?;
+        if self.switches.is_shadow() {
+            for applied in selected {
+                applied.rule.enforcement = Enforcement::Shadow;
+            }
+        }
+        Ok(())
+    }
+
+    /// Selects a policy's limits under the overrides. Unlimited limits and the block, which have no
+    /// counter to decide on, come last.
+    #[inline]
+    fn select_from_policy(
+        &self,
+        now: Nanos,
+        query: &PolicyQuery<'_, '_>,
+        selected: &mut AppliedLimits,
+    ) -> Result<(), CheckError> {
+        let Some(overrides) = self.state.overrides() else {
+            return query.select_without_overrides(selected);
+        };
+        let (policy, attributes) = ((query.name, query.policy), query.attributes);
+        let unix_ms = self.clock.unix_millis(now);
+        // The kill switch admits every check, even a blocked one.
+        let block = match query.intent != Intent::Refund && !self.switches.is_killed() {
+            true => overrides.block(policy, attributes, unix_ms),
+            false => None,
+        };
+        // A blocked check charges nothing, unless the shadow switch lets it pass.
+        if block.is_none() || self.switches.is_shadow() {
+            query.select_without_overrides(selected)?;
+            let terms = (query.cost, query.call);
+            for unlimited in overrides.apply(policy, attributes, terms, unix_ms, selected)? {
+                selected.push(unlimited.applied);
+            }
+        }
+        if let Some(block) = block {
+            selected.push(block.applied);
+        }
+        if query.intent == Intent::Refund {
+            selected.retain(|it| !is_uncounted(it));
+        }
+        Ok(())
+    }
+
+    /// Rejects a check whose rule some member of the cluster could not decide.
+    #[inline]
+    fn reject_unsupported_rules(&self, selected: &[Applied]) -> Result<(), CheckError> {
+        let Some(applied) = selected.iter().find(|it| it.rule.has_period_start()) else {
+            return Ok(());
+        };
+        if self.pipeline.forwarder.routes.load().view.cluster_version() >= PERIOD_START_VERSION {
+            return Ok(());
+        }
+        Err(CheckError::Spec(SpecError {
+            field: "starts".to_owned(),
+            wrong: format!(
+                "limit `{}` has `starts`, which a member older than 0.3.0 cannot decide",
+                applied.limit.name()
+            ),
+            right: "a cluster whose nodes are all upgraded".to_owned(),
+        }))
+    }
+}
+
+/// A check of a policy that exists.
+struct PolicyQuery<'a, 'v> {
+    name: &'a str,
+    policy: &'a Policy,
+    attributes: &'a Attributes<'v>,
+    cost: Cost,
+    call: Call,
+    intent: Intent,
+}
+
+impl PolicyQuery<'_, '_> {
+    #[inline]
+    fn select_without_overrides(&self, selected: &mut AppliedLimits) -> Result<(), CheckError> {
+        let (policy, attributes) = (self.policy, self.attributes);
+        match self.intent {
+            Intent::Check | Intent::Refund => {
+                policy.select_into(attributes, self.cost, self.call, selected)
+            }
+            Intent::Reserve => {
+                *selected = policy.select_for_reservation(attributes, self.cost)?;
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Applies a limit that came with its check. Overrides do not concern it.
+fn apply_inline(
+    limit: &Arc<Limit>,
+    key: &Attributes<'_>,
+    cost: Cost,
+    call: Call,
+) -> Result<Option<Applied>, CheckError> {
+    // A plain check skips concurrency limits, so it would have no limit left to decide.
+    if call == Call::Check && limit.is_concurrency() {
+        return Err(CheckError::OnlyConcurrency);
+    }
+    let application = limit.apply(key, cost)?;
+    Ok(application.map(|Application { key, rule, cost }| Applied {
+        limit: Arc::clone(limit),
+        key,
+        rule,
+        cost,
+    }))
+}

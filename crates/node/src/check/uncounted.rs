@@ -1,0 +1,66 @@
+//! Decides the *uncounted* limits of a check: those whose verdict an operator's override has fixed.
+//!
+//! A limit that is overridden to `unlimited` always admits. A *block*, which the operator sets on
+//! certain attributes, appears as an extra limit that always refuses. Neither has a counter, so both
+//! skip the pipeline, and their verdicts are appended to its decision.
+
+use std::sync::Arc;
+
+use tollgate_limit::{Applied, AppliedLimits, Cost, DecidedBy, Decision, LimitDecision, Mode};
+
+use super::{Checked, Checker, Observers, Purpose, Request};
+
+/// The response has no value of its own for an override, and reports it like the kill switch.
+const DECIDED_BY: DecidedBy = DecidedBy::Switch;
+
+impl Checker {
+    /// Decides the counted limits, and appends the uncounted ones to their decision.
+    #[cold]
+    pub(super) fn run_with_uncounted(
+        self: &Arc<Self>,
+        mut request: Request,
+        applied: &mut AppliedLimits,
+        observers: Observers,
+    ) -> Checked {
+        let (uncounted, mut counted): (AppliedLimits, _) =
+            applied.drain(..).partition(is_uncounted);
+        if uncounted
+            .iter()
+            .any(|it| it.limit.is_block() && it.rule.is_enforced())
+        {
+            // The pipeline sees no refusal, but its traffic statistics must count one.
+            request.purpose = Purpose::Blocked;
+        }
+        let checker = Arc::clone(self);
+        let checked = self.run(request, &mut counted, Observers::default());
+        checked.amended(move |decision: &mut Decision| {
+            let decide = |applied| checker.decide_uncounted(applied, request.mode);
+            decision
+                .limits
+                .extend(uncounted.into_iter().filter_map(decide));
+            checker.notify(observers, decision);
+        })
+    }
+
+    fn decide_uncounted(&self, applied: Applied, mode: Mode) -> Option<LimitDecision> {
+        let verdict = *applied.limit.uncounted_verdict()?;
+        if mode == Mode::Consume {
+            applied.limit.tally().count(&verdict, DECIDED_BY);
+        }
+        Some(LimitDecision {
+            limit: applied.limit,
+            key: applied.key,
+            rule: applied.rule,
+            charged: Cost::ZERO,
+            verdict,
+            decided_by: DECIDED_BY,
+            node: self.pipeline.forwarder.local.node.clone(),
+            boot: self.boot.0,
+            degraded: false,
+        })
+    }
+}
+
+pub(super) fn is_uncounted(applied: &Applied) -> bool {
+    applied.limit.uncounted_verdict().is_some()
+}
