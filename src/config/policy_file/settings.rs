@@ -1,6 +1,6 @@
 //! The `[[policy]]` tables: response headers and statuses for each policy.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use http::StatusCode;
 use tollgate_api::HeaderFamilies;
@@ -34,7 +34,7 @@ impl Default for PolicySettings {
 /// The settings of all policies. At most one entry for each policy that has a limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    by_policy: HashMap<String, PolicySettings>,
+    by_policy: BTreeMap<String, PolicySettings>,
     pub(super) warnings: Vec<ConfigError>,
 }
 
@@ -56,7 +56,7 @@ impl Settings {
         raw: Vec<RawPolicy>,
         policies: &Policies,
     ) -> Result<Self, ConfigError> {
-        let mut by_policy = HashMap::new();
+        let mut by_policy = BTreeMap::new();
         for policy in raw {
             let (name, span) = (policy.name.get_ref().clone(), policy.name.span());
             if policies.policy(&name).is_none() {

@@ -199,6 +199,9 @@ fn export_foreign(
     scope: Scope,
     out: &mut Vec<Series>,
 ) {
+    if shard.table.foreign_count() == 0 && shard.table.tombstone_count() == 0 {
+        return;
+    }
     let cells = || handles.iter().filter_map(|it| shard.table.cell(*it));
     let total = cells().find(|cell| cell::role(cell) == Role::Total);
     let local = total.map(|total| shard.writer_of(key, total));
