@@ -272,7 +272,7 @@ async fn an_invalid_frame_header_gets_a_fault_and_ends_the_stream() {
     assert!(matches!(client.end().await, Err(StreamError::Truncated)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_number_of_forwarded_checks_is_bounded() {
     let mut client = Client::new(64);
     let check = policy("later", &[("ip", "a")]);
