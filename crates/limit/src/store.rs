@@ -12,7 +12,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `decide` | Checks and adjustments on one shard |
-//! | `restore` | Taking over the tables of a store that was read from disk |
+//! | `restore` | Loading saved series into a store, and taking over its tables |
 //! | `replication` | Exporting, merging, compacting and deleting series; which slots this store decides |
 //! | `shard` | The state behind one lock: insertion within the budget, writer ids and versions |
 //! | `budget` | The memory that all shards share, and which of them evicts next |
@@ -190,6 +190,8 @@ pub struct Store {
     conflicts: AtomicU64,
     /// The shard at which the next `take_due` starts.
     next_due: AtomicUsize,
+    /// Whether `load` may still allocate ahead of need.
+    may_reserve: bool,
     signals: Arc<Signals>,
 }
 
@@ -222,6 +224,7 @@ impl Store {
             next_compact: AtomicUsize::new(0),
             conflicts: AtomicU64::new(0),
             next_due: AtomicUsize::new(0),
+            may_reserve: true,
             signals,
         }
     }

@@ -53,6 +53,29 @@ pub(crate) fn take<'a, T: Deserialize<'a>>(body: &mut &'a [u8]) -> Result<T, Cod
     Ok(value)
 }
 
+/// Like [`take`] for a `u64`, but several times faster, as it builds no decoder.
+#[inline]
+pub(crate) fn take_u64(body: &mut &[u8]) -> Result<u64, CodecError> {
+    let (value, rest) = match **body {
+        [small @ ..=250, ref rest @ ..] => (small.into(), rest),
+        [251, a, b, ref rest @ ..] => (u16::from_le_bytes([a, b]).into(), rest),
+        [252, a, b, c, d, ref rest @ ..] => (u32::from_le_bytes([a, b, c, d]).into(), rest),
+        [253, ref rest @ ..] => {
+            let (bytes, rest) = rest.split_first_chunk().ok_or(CodecError::Malformed)?;
+            (u64::from_le_bytes(*bytes), rest)
+        }
+        _ => return Err(CodecError::Malformed),
+    };
+    *body = rest;
+    Ok(value)
+}
+
+/// Like [`take_u64`], for a length or an index.
+#[inline]
+pub(crate) fn take_usize(body: &mut &[u8]) -> Result<usize, CodecError> {
+    usize::try_from(take_u64(body)?).map_err(|_error| CodecError::Malformed)
+}
+
 /// Appends a list of at most `max_len` values.
 pub(crate) fn put_list<T>(
     body: &mut Vec<u8>,
@@ -141,4 +164,21 @@ pub fn decode_gossip<T: DeserializeOwned>(mut packet: impl Buf) -> Result<T, Cod
     let (value, read) = decoded.map_err(|_error| CodecError::Malformed)?;
     packet.advance(read);
     Ok(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{take, take_u64};
+
+    #[test]
+    fn take_u64_agrees_with_bincode_on_every_prefix_and_length() {
+        for first in 0..=u8::MAX {
+            let bytes: Vec<u8> = std::iter::once(first).chain(1..20).collect();
+            for length in 0..bytes.len() {
+                let (mut ours, mut theirs) = (&bytes[..length], &bytes[..length]);
+                assert_eq!(take_u64(&mut ours), take::<u64>(&mut theirs));
+                assert_eq!(ours, theirs);
+            }
+        }
+    }
 }

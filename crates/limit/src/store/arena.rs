@@ -7,7 +7,8 @@
 //! The allocator rounds sizes up, so a full chunk holds as many cells as fit into a power of two bytes. For example,
 //! 240 cells of 17 words take 32,640 of 32,768 bytes. Cell `i` is then in chunk `i / 240`.
 //!
-//! Invariants: every chunk but the last is full, and the last has at most two steps of spare capacity.
+//! Invariants: every chunk but the last is full, and the last has at most two steps of spare capacity, unless
+//! [`Arena::reserve_chunk`] was called since the last trim.
 
 use std::num::NonZeroUsize;
 
@@ -20,6 +21,8 @@ const MAX_CHUNK_CELLS: usize = 256;
 const STEP_DIVISOR: usize = 16;
 /// The size of the smallest growth step, unless two cells need more.
 const SMALL_STEP_BYTES: usize = 1024;
+/// A larger chunk is never allocated in one piece.
+const MAX_RESERVED_BYTES: usize = 64 << 10;
 const WORD_BYTES: usize = 8;
 const LIST_ENTRY_BYTES: usize = size_of::<Vec<u64>>();
 
@@ -122,7 +125,9 @@ impl Arena {
     /// Appends a zeroed cell and returns its index. Allocates at most `spare_bytes`, or one cell if that is more.
     pub(super) fn push(&mut self, spare_bytes: usize) -> usize {
         if !self.has_room() {
-            self.grow(spare_bytes.saturating_sub(self.bytes_for_list()));
+            let spare_bytes = spare_bytes.saturating_sub(self.bytes_for_list());
+            let most = spare_bytes.checked_div(self.cell_bytes()).unwrap_or(0);
+            self.grow(self.step().min(most));
         }
         if let Some(chunk) = self.chunks.last_mut() {
             chunk.resize(chunk.len().saturating_add(self.length), 0);
@@ -130,6 +135,17 @@ impl Arena {
         let index = self.cells;
         self.cells = self.cells.saturating_add(1);
         index
+    }
+
+    /// Once the last chunk needs to grow, allocates all the rest of it, which saves the copy at each step.
+    pub(super) fn reserve_chunk(&mut self) {
+        let cells = self.chunk_cells.get();
+        if !self.has_room()
+            && !self.cells.is_multiple_of(cells)
+            && cells.saturating_mul(self.cell_bytes()) <= MAX_RESERVED_BYTES
+        {
+            self.grow(cells);
+        }
     }
 
     /// Removes a cell by moving the last one into its place. Returns the former index of the moved cell, if one moved.
@@ -184,18 +200,15 @@ impl Arena {
         }
     }
 
-    /// Reserves one step, in a new chunk if the last is full. `spare_bytes` and the end of the chunk cap the step, but
-    /// it is at least one cell.
-    fn grow(&mut self, spare_bytes: usize) {
+    /// Reserves `cells`, in a new chunk if the last is full: at least one, and at most up to the end of the chunk.
+    fn grow(&mut self, cells: usize) {
         let within = self.cells % self.chunk_cells;
         if within == 0 {
             self.chunks.reserve_exact(1);
             self.chunks.push(Vec::new());
         }
-        let most = spare_bytes.checked_div(self.cell_bytes()).unwrap_or(0);
         let left = self.chunk_cells.get().saturating_sub(within);
-        let step = self.step().min(most).min(left).max(1);
-        let words = step.saturating_mul(self.length);
+        let words = cells.min(left).max(1).saturating_mul(self.length);
         if let Some(chunk) = self.chunks.last_mut() {
             let before = chunk.capacity();
             chunk.reserve_exact(words);

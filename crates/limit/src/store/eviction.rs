@@ -90,7 +90,7 @@ impl Evictor<'_> {
 
     pub(super) fn remove_empty(&mut self) -> usize {
         let empty = self.table.cells().filter_map(|(handle, cell)| {
-            (CellUsage::of(self.table, cell, self.at) == Some(CellUsage::Empty)).then_some(handle)
+            CellUsage::is_empty(self.table, cell, self.at).then_some(handle)
         });
         let empty: Vec<_> = empty.collect();
         let removed = empty.len();

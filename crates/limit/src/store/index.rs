@@ -8,6 +8,8 @@
 //! Invariants: the number of entries is a power of two, and at most three quarters are occupied.
 //! There is no empty entry between a hash's home position and the entry that holds it.
 
+use smallvec::SmallVec;
+
 use super::arena::Handle;
 
 /// The hash bits kept in an entry. They rule out most other keys without reading their cells.
@@ -16,6 +18,8 @@ const TAG_MASK: u32 = (1 << TAG_BITS) - 1;
 /// Marks an empty entry. No handle has this value, because a shard has fewer than 64 arenas.
 const EMPTY: u32 = u32::MAX;
 const MIN_ENTRIES: usize = 8;
+/// A resize moves this many entries at a time.
+const RESIZE_GROUP: usize = 64;
 
 /// A multimap from hashes to handles.
 #[derive(Debug, Default)]
@@ -63,6 +67,12 @@ impl Index {
             }
             at = self.after(at);
         }
+    }
+
+    /// Reads the entry at which a lookup of `hash` starts, so that it is in the cache.
+    #[inline]
+    pub(super) fn prefetch(&self, hash: u64) {
+        std::hint::black_box(self.entries.get(self.home(hash)).copied());
     }
 
     /// Adds a handle that is not in the index yet.
@@ -144,9 +154,16 @@ impl Index {
 
     fn resize(&mut self, entries: usize, hash_of: impl Fn(Handle) -> u64) {
         let old = std::mem::replace(&mut self.entries, vec![EMPTY; entries].into_boxed_slice());
-        for entry in old.into_iter().filter(|entry| *entry != EMPTY) {
-            let handle = Handle::from_bits(entry >> TAG_BITS);
-            self.put(hash_of(handle), handle);
+        for group in old.chunks(RESIZE_GROUP) {
+            let occupied = group.iter().filter(|entry| **entry != EMPTY);
+            let handles = occupied.map(|entry| Handle::from_bits(entry >> TAG_BITS));
+            let handles: SmallVec<[Handle; RESIZE_GROUP]> = handles.collect();
+            // Each hash is in another cell. In a loop of their own, the cache misses overlap.
+            let hashes: SmallVec<[u64; RESIZE_GROUP]> =
+                handles.iter().map(|handle| hash_of(*handle)).collect();
+            for (hash, handle) in hashes.iter().zip(&handles) {
+                self.put(*hash, *handle);
+            }
         }
     }
 

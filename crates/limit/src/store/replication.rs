@@ -24,7 +24,7 @@
 mod compact;
 pub(super) mod continuation;
 mod export;
-mod merge;
+pub(super) mod merge;
 pub(super) mod outbox;
 pub(super) mod seed;
 pub(super) mod signals;

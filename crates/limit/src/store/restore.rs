@@ -1,4 +1,4 @@
-//! Moves restored counters from one store to another without merging them one by one.
+//! Loads saved series into a store of their own, and moves them to the live store without merging them one by one.
 //!
 //! After a restart, almost every saved key has one series and is unknown to the live store. Merging it would only copy
 //! it. The live shard therefore takes over the saved shard's table, and adds the few cells that it had itself.
@@ -6,12 +6,41 @@
 use super::{
     Store,
     cell::{self, Role},
+    replication::merge,
     shard::{Shard, slot_bit},
+    shard_of,
     table::Table,
 };
-use crate::{key::KeyHash, slot_set::SlotSet, units::Nanos};
+use crate::{key::KeyHash, series::Series, slot_set::SlotSet, units::Nanos};
 
 impl Store {
+    /// Like [`merge`](Self::merge) for each series, but faster for new keys in closed slots.
+    ///
+    /// It allocates ahead of need until three quarters of the budget are used. It then frees the spare capacity, so
+    /// that it evicts no sooner than `merge`.
+    pub fn load(&mut self, now: Nanos, batch: &[Series]) {
+        // A log has its keys in random order, so each lookup would wait for memory. Here the waits overlap.
+        for series in batch {
+            if let Some(shard) = self.shards.get_mut(shard_of(series.key)) {
+                shard.0.get_mut().table.prefetch(series.key);
+            }
+        }
+        for series in batch {
+            if self.may_reserve && self.used_bytes() > (self.max_bytes / 4).saturating_mul(3) {
+                self.may_reserve = false;
+                self.shards.iter_mut().for_each(|it| it.0.get_mut().trim());
+            }
+            self.reclaim(now);
+            let Some(shard) = self.shards.get_mut(shard_of(series.key)) else {
+                continue;
+            };
+            let shard = shard.0.get_mut();
+            if !merge::insert_if_new(shard, now, series, self.may_reserve) {
+                merge::merge(shard, now, series, &self.conflicts);
+            }
+        }
+    }
+
     /// Moves series of `slots` out of another store, `saved`, whose clock is `ahead` of this one's. Returns their number.
     /// They are not queued for replication.
     ///
@@ -83,7 +112,9 @@ mod tests {
         slot_set::SlotSet,
         store::{
             Change, Store, StoreConfig,
-            tests::{NOW, every_algorithm, key_in_shard, later, one},
+            tests::{
+                MEBIBYTE, NOW, every_algorithm, key, key_in_shard, later, one, per_minute, store,
+            },
         },
         units::Nanos,
         verdict::Mode,
@@ -106,6 +137,63 @@ mod tests {
         for series in exported(from.0, from.1) {
             to.0.merge(to.1, &series);
         }
+    }
+
+    /// The log has newer and stale versions, a tombstone, a second writer, an invalid series and the reader's own id.
+    #[test]
+    fn loading_equals_merging() {
+        for algorithm in every_algorithm(100, 60_000) {
+            let ask = |number| one(key_in_shard(0, number), algorithm.into());
+            let [first, second, own, mut loaded, merged] = [1, 2, 3, 3, 3].map(store_of);
+            let mut log = Vec::new();
+            for (store, keys) in [(&first, 0..300), (&second, 5..9), (&own, 299..302)] {
+                for _ in 0..2 {
+                    for number in keys.clone() {
+                        store.decide(NOW, &ask(number), Mode::Consume);
+                    }
+                    log.extend(exported(store, NOW));
+                }
+            }
+            first.amend(NOW, &ask(1), Change::Reset);
+            log.extend(exported(&first, NOW));
+            log.extend_from_within(..300);
+            log.push(Series {
+                key: key_in_shard(0, 400),
+                version: u64::MAX,
+                ..log[0].clone()
+            });
+            loaded.close(&SlotSet::all());
+            merged.close(&SlotSet::all());
+            loaded.load(NOW, &log);
+            log.iter().for_each(|series| _ = merged.merge(NOW, series));
+            let [loaded, merged] = [loaded, merged].map(|store| {
+                store.lock(0).trim();
+                store.lock(0).table.assert_invariants();
+                (exported(&store, later(1)), store.stats())
+            });
+            assert_eq!(loaded, merged, "{algorithm:?}");
+        }
+    }
+
+    /// A whole chunk for each shard would take twice the budget.
+    #[test]
+    fn spare_capacity_causes_no_eviction() {
+        let source = store_of(1);
+        source.decide(NOW, &one(key(0), per_minute(10)), Mode::Consume);
+        let template = exported(&source, NOW).remove(0);
+        let mut loaded = store(16 * MEBIBYTE);
+        loaded.close(&SlotSet::all());
+        for number in 0..20_000 {
+            let key = key(number);
+            loaded.load(
+                NOW,
+                &[Series {
+                    key,
+                    ..template.clone()
+                }],
+            );
+        }
+        assert_eq!(loaded.stats().foreign, 20_000);
     }
 
     /// Key 0 has two series, key 1 a tombstone, key 2 is also charged in the live store, and key 9 only there.

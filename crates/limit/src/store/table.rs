@@ -161,6 +161,12 @@ impl Table {
         total.map_or(without_total, Lookup::Total)
     }
 
+    /// See [`Index::prefetch`].
+    #[inline]
+    pub(super) fn prefetch(&self, key: KeyHash) {
+        self.index.prefetch(key.low());
+    }
+
     pub(super) fn any_handle_of_key(&self, key: KeyHash) -> Option<Handle> {
         self.index.find(key.low(), |handle| {
             let cell = self.cell(handle);
@@ -391,6 +397,14 @@ impl Table {
     }
 
     // Memory.
+
+    /// Calls [`Arena::reserve_chunk`] for cells of `length` words.
+    pub(super) fn reserve_chunk(&mut self, length: usize) {
+        let mut arenas = self.arenas.iter_mut();
+        if let Some(arena) = arenas.find(|arena| arena.cell_length() == length) {
+            arena.reserve_chunk();
+        }
+    }
 
     /// Frees unused capacity.
     pub(super) fn trim(&mut self) {

@@ -69,8 +69,8 @@ impl Replay {
                     self.sweep_if_full(at.log, batch.len());
                     for series in &*batch {
                         self.slots.insert(series.key.slot());
-                        self.store.merge(at.log, series);
                     }
+                    self.store.load(at.log, &batch);
                 }
                 Record::Forget(slots) => {
                     self.store.forget(&slots);

@@ -15,7 +15,7 @@ use tollgate_limit::{
 
 use super::MAX_BATCH;
 use crate::{
-    codec::{self, CodecError},
+    codec::{self, CodecError, take_u64, take_usize},
     rule::RawAlgorithm,
 };
 
@@ -87,12 +87,12 @@ pub(super) fn read_batch(body: &mut &[u8]) -> Result<Vec<Series>, CodecError> {
     let mut counters = Vec::new();
     let mut batch = Vec::with_capacity(count);
     for _ in 0..count {
-        let number: usize = codec::take(body)?;
+        let number = take_usize(body)?;
         if number == counters.len() {
             counters.push(codec::take::<RawCounter<'_>>(body)?.try_into()?);
         }
         let counter = counters.get(number).ok_or(CodecError::Malformed)?;
-        batch.push(read_series(body, *counter)?);
+        read_series(body, *counter, &mut batch)?;
     }
     Ok(batch)
 }
@@ -136,7 +136,7 @@ fn algorithm(raw: RawAlgorithm<'_>) -> Result<Algorithm, CodecError> {
 }
 
 /// The wire form of a [`Series`]. It follows the counter, and the words follow it.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize)]
 struct RawSeries {
     key_high: u64,
     key_low: u64,
@@ -147,7 +147,7 @@ struct RawSeries {
 }
 
 /// The wire form of a [`Body`]. Only append variants.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize)]
 enum RawBody {
     Void,
     Counts {
@@ -196,43 +196,51 @@ fn put_series(out: &mut Vec<u8>, series: &Series) -> Result<(), CodecError> {
     words.iter().try_for_each(|word| codec::put(out, word))
 }
 
-fn read_series(bytes: &mut &[u8], counter: Counter) -> Result<Series, CodecError> {
-    let raw: RawSeries = codec::take(bytes)?;
-    if raw.version >= VERSION_LIMIT {
+/// Reads the fields of a [`RawSeries`] one by one, and the words in place, because a restart decodes millions.
+fn read_series(
+    bytes: &mut &[u8],
+    counter: Counter,
+    batch: &mut Vec<Series>,
+) -> Result<(), CodecError> {
+    let key = KeyHash::from_halves(take_u64(bytes)?, take_u64(bytes)?);
+    let (writer, version, clock) = (take_u64(bytes)?, take_u64(bytes)?, take_u64(bytes)?);
+    if version >= VERSION_LIMIT {
         return Err(CodecError::Malformed);
     }
-    let body = match raw.body {
-        RawBody::Void => Body::Void,
-        RawBody::Counts {
-            seen,
-            latest_nanos,
-            words,
-        } => Body::Counts {
-            seen,
-            latest: Nanos::new(latest_nanos),
-            words: read_words(bytes, words)?,
+    let body = match codec::take::<u32>(bytes)? {
+        0 => Body::Void,
+        1 => Body::Counts {
+            seen: take_u64(bytes)?,
+            latest: Nanos::new(take_u64(bytes)?),
+            words: SeriesWords::new(),
         },
+        _ => return Err(CodecError::Malformed),
     };
-    Ok(Series {
-        key: KeyHash::from_halves(raw.key_high, raw.key_low),
+    batch.push(Series {
+        key,
         counter,
-        writer: Writer::new(raw.writer),
-        version: raw.version,
-        clock: raw.clock,
+        writer: Writer::new(writer),
+        version,
+        clock,
         body,
-    })
+    });
+    match batch.last_mut().map(|series| &mut series.body) {
+        Some(Body::Counts { words, .. }) => read_words(bytes, words),
+        Some(Body::Void) | None => Ok(()),
+    }
 }
 
-/// Rejects a count that the remaining bytes cannot hold, at one byte per word.
-fn read_words(bytes: &mut &[u8], count: usize) -> Result<SeriesWords, CodecError> {
+/// Reads a count and as many words. Rejects a count that the remaining bytes cannot hold, at one byte per word.
+fn read_words(bytes: &mut &[u8], words: &mut SeriesWords) -> Result<(), CodecError> {
+    let count = take_usize(bytes)?;
     if count > MAX_WORDS || count > bytes.len() {
         return Err(CodecError::Malformed);
     }
-    let mut words = SeriesWords::with_capacity(count);
+    words.reserve_exact(count);
     for _ in 0..count {
-        words.push(codec::take(bytes)?);
+        words.push(take_u64(bytes)?);
     }
-    Ok(words)
+    Ok(())
 }
 
 /// The encoded size of an integer.

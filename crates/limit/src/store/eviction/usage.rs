@@ -69,6 +69,16 @@ impl CellUsage {
         Self::barely_used(Nanos::ZERO)
     }
 
+    /// Whether [`of`](Self::of) gives `Empty`. For a foreign series, this needs neither its usage nor a lookup.
+    pub(in crate::store) fn is_empty(table: &Table, cell: &[u64], at: Moment) -> bool {
+        if let Some(series) = cell::foreign_series(cell)
+            && let Some(rule) = cell::rule_of(cell)
+        {
+            return merge::expires_at(&rule, at, series) <= at.now;
+        }
+        Self::of(table, cell, at) == Some(Self::Empty)
+    }
+
     pub(in crate::store) fn of_total(cell: &[u64], at: Moment) -> Self {
         let Some(state) = cell::read(cell) else {
             return Self::Empty;

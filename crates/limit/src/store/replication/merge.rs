@@ -29,7 +29,7 @@ use crate::{
 
 /// Stores a received series if it is newer than the stored one of the same writer. `conflicts` counts those that
 /// replace a series that this store is writing.
-pub(super) fn merge(
+pub(in crate::store) fn merge(
     shard: &mut Shard,
     now: Nanos,
     series: &Series,
@@ -89,6 +89,38 @@ pub(super) fn merge(
     }
     shard.note_write(now, id.key);
     Merged::Taken
+}
+
+/// Does what [`merge`] does with another writer's valid series of an unknown key in a closed slot, in fewer lookups.
+/// Returns false in any other case, and then changes nothing. `reserves` lets the arena allocate a whole chunk.
+pub(in crate::store) fn insert_if_new(
+    shard: &mut Shard,
+    now: Nanos,
+    series: &Series,
+    reserves: bool,
+) -> bool {
+    let (key, writer) = (series.key, series.writer.number());
+    let local = shard.local_writer(key);
+    let tenure_slots = shard.open_slots | shard.tenure.closing | shard.tenure.exclusive;
+    if tenure_slots & slot_bit(key) == 0
+        && writer != local
+        && writer != tenure::failover_writer(local)
+        && shard.table.any_handle_of_key(key).is_none()
+        && let Some(incoming) = &Incoming::validate(now, series)
+        && let Some(words) = incoming.words
+    {
+        let (id, header) = (incoming.id, &incoming.header);
+        let length = cell::series_length(id, header, incoming.rule.as_ref(), words.len());
+        if reserves {
+            shard.table.reserve_chunk(length);
+        }
+        shard.insert_cell(now, key, length, |cell| {
+            cell::init_foreign(cell, id, header, words);
+        });
+        shard.note_write(now, key);
+        return true;
+    }
+    false
 }
 
 const fn refuse(shard: &mut Shard) -> Merged {
