@@ -112,6 +112,11 @@ impl Policy {
         &self.rules
     }
 
+    /// The route templates that its limits match, possibly repeated.
+    fn route_templates(&self) -> impl Iterator<Item = &str> {
+        self.limits.iter().flat_map(|limit| limit.route_templates())
+    }
+
     /// The raw fields of a request that its limits depend on. See [`AttributeRules::fields`].
     #[must_use]
     pub fn request_fields(&self) -> Vec<String> {

@@ -166,6 +166,13 @@ impl AttributeRules {
         is_in(&self.mask) || (is_credential(attribute) && !is_in(&self.unmask))
     }
 
+    /// Whether both rules treat the case and the surrounding white space of an attribute's values alike.
+    pub(crate) fn folds_alike(&self, other: &Self, attribute: &str) -> bool {
+        let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, attribute));
+        is_in(&self.ignore_case) == is_in(&other.ignore_case)
+            && is_in(&self.trim) == is_in(&other.trim)
+    }
+
     pub(crate) fn path<'t>(&self, target: &'t str) -> Cow<'t, str> {
         let path = path::Target::split(target).path;
         if self.raw_path {
@@ -197,6 +204,16 @@ impl Repeated {
             }
         }
     }
+}
+
+/// Whether [`AttributeRules::extract`] can derive this attribute from an HTTP request.
+pub(crate) fn is_derived_from_requests(attribute: &str) -> bool {
+    STANDARD.contains(&attribute)
+        || attribute == AMBIGUOUS_PATH
+        || matches!(
+            attribute.split_once('.'),
+            Some(("header" | "query" | "cookie", _))
+        )
 }
 
 /// Applies a normalisation step to `value`. Allocates only if `value` is owned or the step has to.

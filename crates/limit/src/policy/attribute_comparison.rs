@@ -160,3 +160,28 @@ impl Field {
         Some(value.into())
     }
 }
+
+/// The form that an operator's value has in the attributes of an HTTP request. For example, the route parameter `josé`
+/// becomes `jos%C3%A9`, and the host `Example.org:8080` becomes `example.org`.
+pub(super) fn as_in_http(name: &str, written: &str, rules: &AttributeRules) -> String {
+    match name.split_once('.') {
+        // Dropping the query would extend the value to other requests.
+        None if name == "path" && !rules.raw_path => path::normalize(written).into_owned(),
+        None if name == "host" => headers::host(written).into_owned(),
+        None if name == "method" => headers::method(written).into_owned(),
+        Some(("route", _)) => {
+            let path = as_in_http("path", &format!("/{written}"), rules);
+            let path = Field::new("path", rules)
+                .folds
+                .iter()
+                .fold(path.into(), chain);
+            path.strip_prefix('/').unwrap_or(&path).to_owned()
+        }
+        Some(("header", _)) if headers::is_authorization(name) => {
+            headers::authorization(written).into_owned()
+        }
+        Some(("header", _)) => written.trim().to_owned(),
+        Some(("query" | "cookie", _)) => percent_decode_str(written).decode_utf8_lossy().into(),
+        Some(_) | None => written.to_owned(),
+    }
+}

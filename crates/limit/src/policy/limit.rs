@@ -368,6 +368,10 @@ impl Limit {
         &self.shared.attribute_rules
     }
 
+    pub(super) fn route_templates(&self) -> impl Iterator<Item = &str> {
+        self.shared.selector.route_templates()
+    }
+
     pub(super) fn fingerprint(&self) -> u64 {
         self.shared.fingerprint
     }

@@ -90,6 +90,12 @@ impl Selector {
         routes.value(name, attributes)
     }
 
+    /// The route templates in `match`, possibly repeated.
+    pub(super) fn route_templates(&self) -> impl Iterator<Item = &str> {
+        let routes = self.matches.iter().filter_map(|it| it.routes.as_ref());
+        routes.flat_map(Routes::texts)
+    }
+
     /// Whether `attribute` is `route`, and the path can take its place.
     pub(super) fn reads_path_for(&self, attribute: &str, attributes: &Attributes<'_>) -> bool {
         let mut conditions = self.matches.iter().chain(self.except.iter().flatten());

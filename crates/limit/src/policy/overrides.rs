@@ -1,8 +1,8 @@
 //! Overrides: an operator's run-time changes to the policies.
 //!
 //! An override either gives a limit another number, for one key or for all, or is a *block*, which refuses every check
-//! with certain attributes. This file turns an operator's [`OverrideSpec`] into an [`Override`], and `index` applies
-//! overrides to checks.
+//! with certain attributes. This file turns an operator's [`OverrideSpec`] into an [`Override`], `mistakes` finds
+//! values that would not match, and `index` applies overrides to checks.
 //!
 //! Invariants:
 //! - An override's id depends only on its *target*: its policy, limit and attributes. A second override of the same
@@ -10,6 +10,7 @@
 //! - An override never holds a credential, only its *mask*: a short suffix and a keyed hash.
 
 mod index;
+mod mistakes;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -23,7 +24,7 @@ use crate::{
     key::{HashKey, KeyHasher},
     policy::{
         DEFAULT_POLICY, Limit, Policies, Policy,
-        attribute_comparison::Field,
+        attribute_comparison::{Field, as_in_http},
         parse_network,
         spec::{SpecError, TierNumber},
     },
@@ -282,6 +283,11 @@ impl Override {
         Ok(new)
     }
 
+    /// Whether it applies in the policy of this name.
+    fn covers(&self, policy: &str) -> bool {
+        self.policy.as_deref().is_none_or(|it| it == policy)
+    }
+
     /// Its policy, or all policies. Of policies with equal attribute rules, only one is returned.
     fn scope<'p>(&self, policies: &'p Policies) -> Result<Vec<&'p Policy>, SpecError> {
         let Some(name) = &self.policy else {
@@ -371,10 +377,12 @@ fn key_attributes(
     for name in limit.key() {
         let missing = || attribute_error(name, "key attribute is missing", &right);
         let value = given.value(name).ok_or_else(missing)?;
-        let counted = limit.counted_value(name, value);
-        attributes.push(match limit.attribute_rules().is_masked(name) {
-            true => masked(name, value, &counted, hash_key),
-            false => OverrideAttribute::new(name.clone(), counted.into_owned(), false),
+        let rules = limit.attribute_rules();
+        mistakes::check_value(name, value, rules)?;
+        let counted = |value: &str| limit.counted_value(name, value).into_owned();
+        attributes.push(match rules.is_masked(name) {
+            true => masked(name, value, rules, counted, hash_key),
+            false => OverrideAttribute::new(name.clone(), counted(value), false),
         });
     }
     let is_key = |name: &str| limit.key().iter().any(|it| same_name(it, name));
@@ -390,6 +398,9 @@ fn block_attributes(
     hash_key: &HashKey,
 ) -> Result<Vec<OverrideAttribute>, SpecError> {
     let attribute = |(name, value): (&str, &str)| {
+        for policy in scope {
+            mistakes::check_value(name, value, policy.rules())?;
+        }
         let mut forms = scope
             .iter()
             .map(|policy| block_attribute(name, value, policy.rules(), hash_key));
@@ -413,22 +424,32 @@ fn block_attribute(
         Some(it) if it.prefix_len() < it.max_prefix_len() => it.to_string(),
         Some(it) => it.addr().to_string(),
         None if rules.is_masked(name) => {
-            return masked(name, value, &Field::new(name, rules).fold(value), hash_key);
+            let folded = |value: &str| Field::new(name, rules).fold(value).into_owned();
+            return masked(name, value, rules, folded, hash_key);
         }
         None => value.to_owned(),
     };
     OverrideAttribute::new(name.to_owned(), plain, false)
 }
 
-/// Masks a credential in its `counted` form, unless the `given` text is a mask already.
-fn masked(name: &str, given: &str, counted: &str, hash_key: &HashKey) -> OverrideAttribute {
-    let mask = Mask::parse(given).unwrap_or_else(|| Mask::of(counted, hash_key));
+/// Masks a credential, unless the `given` text is a mask already. A mask stands for only one spelling, so the
+/// credential is first normalised as in an HTTP request, and then by `compared_form`.
+fn masked(
+    name: &str,
+    given: &str,
+    rules: &AttributeRules,
+    compared_form: impl Fn(&str) -> String,
+    hash_key: &HashKey,
+) -> OverrideAttribute {
+    let credential = compared_form(&as_in_http(name, given, rules));
+    let mask = Mask::parse(given).unwrap_or_else(|| Mask::of(&credential, hash_key));
     OverrideAttribute::new(name.to_owned(), mask.to_string(), true)
 }
 
 fn one_of<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let mut names: Vec<_> = names.collect();
     names.sort_unstable();
+    names.dedup();
     names.truncate(super::MAX_LIMITS_PER_POLICY);
     format!("one of: {}", names.join(", "))
 }

@@ -63,6 +63,11 @@ impl Routes {
         (!templates.is_empty()).then_some(Self { path, templates })
     }
 
+    /// The templates as the policy spells them, possibly repeated.
+    pub(super) fn texts(&self) -> impl Iterator<Item = &str> {
+        self.templates.iter().map(|it| it.text.as_str())
+    }
+
     pub(super) fn accepts(&self, path: &str) -> bool {
         self.templates.iter().any(|it| it.matches(path))
     }
@@ -159,6 +164,19 @@ impl Segment {
 pub fn route_parameters(template: &str) -> Result<Vec<&str>, &'static str> {
     let (_, names) = split_variables(template)?;
     Ok(names.into_iter().flatten().collect())
+}
+
+/// Whether an attribute is `route` or `route.NAME`.
+pub(super) fn is_route_attribute(attribute: &str) -> bool {
+    attribute == ROUTE || attribute.starts_with("route.")
+}
+
+/// Whether a path that matches a template has this attribute: `route`, or `route.NAME` for one of its parameters.
+pub(super) fn supplies(template: &str, attribute: &str) -> bool {
+    match attribute.strip_prefix("route.") {
+        Some(name) => route_parameters(template).is_ok_and(|names| names.contains(&name)),
+        None => attribute == ROUTE,
+    }
 }
 
 /// The template with a `*` for each parameter, and the name of each `*` that has one.

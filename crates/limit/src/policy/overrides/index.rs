@@ -7,13 +7,19 @@
 //! A block belongs to no limit. But responses and metrics report refusals by limit, so each table of
 //! blocks has a placeholder limit called `blocked`, whose key is the blocks' attribute names.
 //!
+//! A check rarely states `route` or `route.id` itself; a route template derives them from its path. A block on such an
+//! attribute is therefore also in one table for each template that supplies it, whose placeholder matches that template.
+//!
 //! If several match, the block that lasts longest applies. A key's own override wins over an override
 //! of all keys. Between two overrides of one key, the later wins.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use super::{
-    Override, OverrideError, OverrideId, OverrideSpec, attribute_error, error,
+    Override, OverrideError, OverrideId, OverrideSpec, attribute_error, error, mistakes,
     table::{Column, Row, Table},
 };
 use crate::{
@@ -21,6 +27,7 @@ use crate::{
     policy::{
         Application, Applied, AppliedLimits, Call, CheckError, Limit, Policies, Policy, compile,
         parse_network,
+        route::{self, ROUTE},
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError, TierNumber},
     },
     request::Attributes,
@@ -33,7 +40,8 @@ use crate::{
 const BLOCKED: &str = "blocked";
 /// The policy of that limit in metrics. No configured policy can have this name.
 const METRICS_POLICY: &str = "(overrides)";
-/// The most tables of blocks that a change may lead to. A check looks up each one that applies to its policy.
+/// The most tables of blocks that a change may lead to, apart from those for route templates. A check looks up each
+/// one that applies to its policy.
 const MAX_BLOCK_TABLES: usize = 256;
 
 /// The overrides of a node, arranged for lookup by a check's attributes.
@@ -49,6 +57,8 @@ pub struct OverrideIndex {
     /// The attributes that blocks use.
     block_attributes: Arc<[String]>,
     inactive: usize,
+    /// The overrides with a [stale mask](Self::stale_masks), each with the last policies that fitted its mask.
+    stale_masks: BTreeMap<OverrideId, Arc<Policies>>,
 }
 
 /// A table of blocks.
@@ -57,7 +67,17 @@ struct Blocks {
     /// `None` for blocks of all policies. Policies may compare values differently, for example by
     /// ignoring the case of `user`. Such a block is then in one table for each set of attribute rules.
     policy: Option<String>,
+    /// The route template by which the table reads a check's path.
+    template: Option<String>,
     table: Table,
+}
+
+/// The checks that one table of blocks is for.
+struct BlockScope<'p> {
+    /// `None` for all policies that have the attribute rules of `policy`.
+    policy_name: Option<&'p str>,
+    policy: &'p Policy,
+    template: Option<&'p str>,
 }
 
 /// A limit that an override decides without a counter: a block, or a limit that is lifted.
@@ -95,6 +115,7 @@ impl OverrideIndex {
             limits: BTreeMap::new(),
             block_attributes: Arc::default(),
             inactive: 0,
+            stale_masks: BTreeMap::new(),
         }
     }
 
@@ -114,6 +135,24 @@ impl OverrideIndex {
     #[must_use]
     pub const fn inactive(&self) -> usize {
         self.inactive
+    }
+
+    /// The overrides whose credential is compared differently since a reload, so that their mask may no longer match.
+    #[must_use]
+    pub fn stale_masks(&self) -> usize {
+        self.stale_masks.len()
+    }
+
+    /// Why an override may not select the checks that the operator has in mind.
+    #[must_use]
+    pub fn warnings(&self, value: &Override) -> Vec<String> {
+        let mut warnings = mistakes::warnings(value, &self.policies);
+        if self.stale_masks.contains_key(&value.id) {
+            let stale = "a reload changed `ignore_case` or `trim` for its credential, so the stored mask may no \
+                         longer match; remove it, and set it again with the credential";
+            warnings.push(stale.to_owned());
+        }
+        warnings
     }
 
     /// Validates an operator's request at a Unix time. It does not change the index.
@@ -148,7 +187,8 @@ impl OverrideIndex {
         new: &Override,
         new_tables: &mut Vec<(Option<String>, Vec<String>)>,
     ) -> Result<(), SpecError> {
-        if !new.is_block() || self.blocks.iter().any(|it| it.has_names_of(new)) {
+        let counted = || self.blocks.iter().filter(|it| it.template.is_none());
+        if !new.is_block() || counted().any(|it| it.policy == new.policy && it.has_names_of(new)) {
             return Ok(());
         }
         let names = new.attributes.iter().map(|it| it.name.clone()).collect();
@@ -156,7 +196,7 @@ impl OverrideIndex {
         if !new_tables.contains(&table) {
             new_tables.push(table);
         }
-        if self.blocks.len().saturating_add(new_tables.len()) > MAX_BLOCK_TABLES {
+        if counted().count().saturating_add(new_tables.len()) > MAX_BLOCK_TABLES {
             let right = format!("at most {MAX_BLOCK_TABLES} among all blocks");
             let wrong = "too many combinations of policy and attribute names";
             return Err(error("attributes", wrong, right));
@@ -215,8 +255,19 @@ impl OverrideIndex {
         }
     }
 
+    /// Adds an override of the index that this one replaces after a reload.
+    pub fn carry_over(&mut self, value: &Arc<Override>, replaced: &Self) {
+        self.insert(value);
+        let earlier = replaced.stale_masks.get(&value.id);
+        let earlier = earlier.unwrap_or(&replaced.policies);
+        if mistakes::has_stale_mask(value, earlier, &self.policies) {
+            self.stale_masks.insert(value.id, Arc::clone(earlier));
+        }
+    }
+
     /// Removes an override that was added.
     pub fn remove(&mut self, value: &Override) {
+        self.stale_masks.remove(&value.id);
         if self.edit(value, |table| table.remove(value)).is_err() {
             self.inactive = self.inactive.saturating_sub(1);
         }
@@ -227,10 +278,9 @@ impl OverrideIndex {
         self.validate(value)?;
         let policies = Arc::clone(&self.policies);
         if value.is_block() {
-            let scope = value.scope(&policies)?;
-            return scope
+            return block_scopes(value, &policies)?
                 .iter()
-                .try_for_each(|policy| self.edit_blocks(value, policy, &change));
+                .try_for_each(|scope| self.edit_blocks(value, scope, &change));
         }
         let limit = value.target(&policies)?;
         let column = |name: &String| value.attributes.iter().find(|it| it.name == *name);
@@ -250,12 +300,15 @@ impl OverrideIndex {
     fn edit_blocks(
         &mut self,
         value: &Override,
-        policy: &Policy,
+        scope: &BlockScope<'_>,
         change: impl Fn(&mut Table),
     ) -> Result<(), SpecError> {
+        let policy = scope.policy;
         let columns = block_columns(value, policy);
         let is_it = |it: &Blocks| {
-            it.has_names_of(value)
+            it.policy.as_deref() == scope.policy_name
+                && it.template.as_deref() == scope.template
+                && it.has_names_of(value)
                 && it.table.columns == columns
                 && *it.table.limit.attribute_rules() == policy.rules
         };
@@ -266,10 +319,15 @@ impl OverrideIndex {
                 rules: Arc::clone(&policy.rules),
                 ..LimitOptions::default()
             };
-            let mut limit = Limit::with_options("", block_spec(names), options, &self.hash_key)?;
+            let template = scope.template.map(str::to_owned);
+            let mut spec = block_spec(names);
+            let condition = template.clone().map(|it| (ROUTE.to_owned(), vec![it]));
+            spec.matches.extend(condition);
+            let mut limit = Limit::with_options("", spec, options, &self.hash_key)?;
             limit.inherit(&self.blocked);
             self.blocks.push(Blocks {
-                policy: value.policy.clone(),
+                policy: scope.policy_name.map(str::to_owned),
+                template,
                 table: Table::new(Arc::new(limit), columns.clone(), self.hash_key),
             });
         }
@@ -297,7 +355,10 @@ impl OverrideIndex {
     ) -> Option<Uncounted> {
         let mut longest: Option<(&Row, &Limit)> = None;
         let rank = |it: &Row| (it.expires_at_ms, it.id);
-        for Blocks { policy: of, table } in &self.blocks {
+        for Blocks {
+            policy: of, table, ..
+        } in &self.blocks
+        {
             let applies = match of {
                 Some(of) => of == name,
                 None => *table.limit.attribute_rules() == policy.rules,
@@ -436,7 +497,7 @@ fn impose(
 impl Blocks {
     fn has_names_of(&self, block: &Override) -> bool {
         let names = block.attributes.iter().map(|it| &it.name);
-        self.policy == block.policy && self.table.limit.key().iter().eq(names)
+        self.table.limit.key().iter().eq(names)
     }
 }
 
@@ -489,6 +550,40 @@ const fn admitted(rule: &Rule) -> Verdict {
         delay: Nanos::ZERO,
         charged_slice: 0,
     }
+}
+
+/// The tables that a block belongs in: one for each set of attribute rules, and one for each template of a policy that
+/// supplies the block's route attributes.
+fn block_scopes<'p>(
+    block: &'p Override,
+    policies: &'p Policies,
+) -> Result<Vec<BlockScope<'p>>, SpecError> {
+    let without_template = |policy| BlockScope {
+        policy_name: block.policy.as_deref(),
+        policy,
+        template: None,
+    };
+    let scopes = block.scope(policies)?.into_iter().map(without_template);
+    let mut scopes: Vec<_> = scopes.collect();
+    let names = block.attributes.iter().map(|it| it.name.as_str());
+    let route_attributes: Vec<_> = names.filter(|it| route::is_route_attribute(it)).collect();
+    if route_attributes.is_empty() {
+        return Ok(scopes);
+    }
+    let supplies_all = |template: &&str| {
+        route_attributes
+            .iter()
+            .all(|it| route::supplies(template, it))
+    };
+    for (name, policy) in policies.iter().filter(|(name, _)| block.covers(name)) {
+        let templates: BTreeSet<_> = policy.route_templates().filter(supplies_all).collect();
+        scopes.extend(templates.into_iter().map(|template| BlockScope {
+            policy_name: Some(name),
+            policy,
+            template: Some(template),
+        }));
+    }
+    Ok(scopes)
 }
 
 fn validate_block(block: &Override, policy: &Policy) -> Result<(), SpecError> {

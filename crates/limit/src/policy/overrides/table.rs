@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 use super::{Override, OverrideAttribute, OverrideId};
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
-    policy::{Limit, attribute_comparison::Field, parse_network, spec::TierNumber},
+    policy::{Limit, attribute_comparison::as_in_http, parse_network, spec::TierNumber},
     request::{Attributes, credentials::Mask, parse_address},
 };
 
@@ -128,17 +128,14 @@ impl Table {
     /// An override has two fingerprints if a value has two spellings. A caller of the check API may
     /// pass `Example.com` as the operator wrote it, while an HTTP request yields `example.com`.
     fn fingerprints(&self, source: &Override) -> SmallVec<[u64; 2]> {
-        let (mut as_written, mut as_in_http) = (self.limit.key_prefix(), self.limit.key_prefix());
+        let (mut as_written, mut from_http) = (self.limit.key_prefix(), self.limit.key_prefix());
         for (position, (name, column)) in self.limit.key().iter().zip(&self.columns).enumerate() {
             let text = value_of(source, name);
-            let spellings = Field::new(name, self.limit.attribute_rules()).spellings(text);
-            for (hasher, spelling) in [&mut as_written, &mut as_in_http]
-                .into_iter()
-                .zip(spellings)
-            {
+            let spellings = [text, &as_in_http(name, text, self.limit.attribute_rules())];
+            for (hasher, spelling) in [&mut as_written, &mut from_http].into_iter().zip(spellings) {
                 match column {
                     Column::Text => {
-                        let normalised = self.limit.counted_value(name, &spelling);
+                        let normalised = self.limit.counted_value(name, spelling);
                         begin_column(hasher, position, name).part(normalised.as_bytes());
                     }
                     Column::Mask(_) => {
@@ -158,7 +155,7 @@ impl Table {
             };
             network.map_or(values, |it| mix_network(values, it.addr(), it.prefix_len()))
         };
-        let mut both = SmallVec::from_buf([fingerprint(&as_written), fingerprint(&as_in_http)]);
+        let mut both = SmallVec::from_buf([fingerprint(&as_written), fingerprint(&from_http)]);
         both.dedup();
         both
     }

@@ -39,10 +39,14 @@ struct Fixture(Arc<Policies>, OverrideIndex);
 
 impl Fixture {
     fn new(spec: &LimitSpec) -> Self {
+        Self::ignoring_case_of("user", spec)
+    }
+
+    fn ignoring_case_of(attribute: &str, spec: &LimitSpec) -> Self {
         let mut policies = Policies::new();
         for name in ["default", "other"] {
             let rules = AttributeRules {
-                ignore_case: vec!["user".to_owned()],
+                ignore_case: vec![attribute.to_owned()],
                 ..AttributeRules::default()
             };
             let options = LimitOptions {
@@ -276,4 +280,157 @@ fn an_override_that_could_never_apply_is_refused_or_inactive() {
     );
     reloaded.remove(&set);
     assert_eq!(reloaded.inactive(), 0);
+}
+
+fn routed(key: &[&str]) -> LimitSpec {
+    let templates = ["/users/{id}/orders", "/{any}/{id}/*"].map(str::to_owned);
+    LimitSpec {
+        matches: vec![("route".to_owned(), templates.into())],
+        ..spec(key)
+    }
+}
+
+#[test]
+fn a_block_on_a_route_attribute_reads_the_path() {
+    let mut fixture = Fixture::new(&routed(&["route.id"]));
+    for (block, blocked, admitted) in [
+        (("route.id", "42"), "/users/42/orders", "/users/43/orders"),
+        (("route.id", "42"), "/teams/42/a/b", "/42"),
+        (("route.any", "users"), "/users/1/orders", "/teams/1/a"),
+        (
+            ("route", "/users/{id}/orders"),
+            "/users/1/orders",
+            "/users/1/a",
+        ),
+        (("route", "/{any}/{id}/*"), "/users/1/orders", "/users"),
+    ] {
+        let set = fixture.set(OverrideSpec::block().with_attributes(&[block]));
+        assert_eq!(fixture.1.warnings(&set), [""; 0]);
+        assert!(fixture.is_blocked(&[block]), "{block:?}");
+        assert!(!fixture.is_blocked(&[("path", admitted)]), "{block:?}");
+        let check = [("path", blocked)];
+        let policy = ("other", fixture.0.policy("other").unwrap());
+        let refusal = fixture.1.block(policy, &attributes(&check), 0).unwrap();
+        let reported: Vec<_> = refusal
+            .applied
+            .limit
+            .display_key(&attributes(&check))
+            .collect();
+        assert_eq!(reported, [(block.0, block.1.to_owned())]);
+        fixture.1.remove(&set);
+        assert!(fixture.1.block_attributes().is_empty());
+    }
+    let mut block = OverrideSpec::block().with_attributes(&[("route.id", "7")]);
+    block.policy = Some("other".to_owned());
+    fixture.set(block);
+    let check = &[("path", "/users/7/orders")];
+    assert!(fixture.wait("other", check, 0).is_some() && !fixture.is_blocked(check));
+}
+
+#[test]
+fn a_value_selects_the_form_that_it_has_in_an_http_request() {
+    for (name, written, in_request) in [
+        (
+            "header.authorization",
+            "bearer  abc",
+            ("header.authorization", "Bearer abc"),
+        ),
+        ("cookie.sid", "a%3Db", ("cookie.sid", "a=b")),
+        ("host", "Ex.org:8080", ("host", "ex.org")),
+        ("route.id", "josé", ("path", "/users/jos%C3%A9/orders")),
+        ("route.id", "JOSE", ("path", "/users/Jose/orders")),
+        ("path", "/a/%2A", ("path", "/a/*")),
+    ] {
+        let spec = if name == "route.id" {
+            routed(&[name])
+        } else {
+            spec(&[name])
+        };
+        let mut fixture = Fixture::ignoring_case_of("path", &spec);
+        for spec in [raise(50), OverrideSpec::block()] {
+            fixture.set(spec.with_attributes(&[(name, written)]));
+        }
+        assert_eq!(fixture.capacity(&[in_request]), Some(50), "{written}");
+        assert!(fixture.is_blocked(&[in_request]), "{written}");
+    }
+}
+
+#[test]
+fn a_sure_mistake_is_refused() {
+    let cut = format!("{}…", "x".repeat(64));
+    for (name, value, cause) in [
+        ("path", "/admin/*", "no wildcards"),
+        ("host", "*.ex.org", "no wildcards"),
+        ("api_key", "***cdef", "incomplete mask"),
+        ("api_key", "***cdef#fbaafe9", "incomplete mask"),
+        ("user", &cut, "cut short"),
+    ] {
+        for spec_of_key in [raise(50), OverrideSpec::block()] {
+            let given = spec_of_key.with_attributes(&[(name, value)]);
+            let refusal = Fixture::new(&spec(&[name])).refusal(given);
+            assert!(refusal.contains(cause), "{value}: {refusal}");
+        }
+    }
+}
+
+#[test]
+fn a_doubtful_block_gets_one_warning() {
+    let mut fixture = Fixture::new(&routed(&["user", "api_key"]));
+    for (name, value, cause) in [
+        (
+            "usr",
+            "bob",
+            Some("did you mean one of: api_key, path, route, user?"),
+        ),
+        ("route.typo", "1", Some("no limit uses")),
+        ("route", "/users/42/orders", Some("no route template")),
+        ("path", "/x?y=1", Some("no query")),
+        ("host", "ex.org:8080", Some("every port")),
+        ("user", "bot*", Some("not a wildcard")),
+        ("user", "bob,", Some("copied from a report")),
+        ("user", "***#fbaafe90", Some("not masked")),
+        ("header.x-real-ip", "10.0.0.0/8", Some("only `ip`")),
+        ("api_key", "sk-*", Some("not a wildcard")),
+        ("api_key", "cdef#fbaafe90", Some("without its leading")),
+        ("header.authorization", "bearer abc", Some("normalised")),
+        ("header.authorization", "Bearer abc", None),
+        ("api_key", "***cdef#fbaafe90", None),
+        ("user", "bob", None),
+        ("ip", "10.0.0.0/8", None),
+        ("host", "[::1]", None),
+        ("query.bot", "1", None),
+    ] {
+        let block = OverrideSpec::block().with_attributes(&[(name, value)]);
+        let mut warnings = block.credential_warnings(&fixture.0);
+        let set = fixture.set(block);
+        warnings.extend(fixture.1.warnings(&set));
+        assert_eq!(warnings.len(), cause.iter().len(), "{value}: {warnings:?}");
+        assert!(
+            cause.is_none_or(|it| warnings[0].contains(it)),
+            "{warnings:?}"
+        );
+    }
+    assert!(!fixture.is_blocked(&[("path", "/x")]));
+}
+
+#[test]
+fn a_reload_that_folds_a_credential_differently_warns_until_it_is_undone() {
+    let spec = spec(&["api_key"]);
+    let mut fixture = Fixture::new(&spec);
+    let blocks = [
+        ("api_key", "K2"),
+        ("header.x-api-key", "K2"),
+        ("path", "/K2"),
+    ];
+    let blocks = blocks.map(|it| fixture.set(OverrideSpec::block().with_attributes(&[it])));
+    let mut index = fixture.1;
+    for (folded, stale) in [("api_key", 1), ("api_key", 1), ("path", 0), ("api_key", 1)] {
+        let mut reloaded = index.for_policies(Fixture::ignoring_case_of(folded, &spec).0);
+        blocks.iter().for_each(|it| reloaded.carry_over(it, &index));
+        index = reloaded;
+        assert_eq!(index.stale_masks(), stale);
+        assert_eq!(index.warnings(&blocks[0]).len(), stale);
+    }
+    index.remove(&blocks[0]);
+    assert_eq!(index.stale_masks(), 0);
 }
