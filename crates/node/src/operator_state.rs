@@ -1,7 +1,9 @@
 //! This node's copy of the *operator state*: the overrides, blocks and switches of the whole cluster.
 //!
 //! The replicated map is the truth. Each change to it is applied, under the map's lock, to what checks read: the index
-//! of overrides and the switch board. `sync` replicates the map, and `disk` saves it.
+//! of overrides and the switch board. `disk` saves the map, and `sync` replicates it: a node *announces* a hash of its
+//! map, and a peer with another hash *pulls* the entries that it lacks. A node has *caught up* once it has received
+//! the cluster's map since it started. Until then it neither lists nor changes overrides.
 //!
 //! Invariant: a change is acknowledged only once it is on this node's disk, if the node has persistence.
 
@@ -52,9 +54,10 @@ pub(crate) struct OperatorState {
     /// Lets a check skip the index and its lock.
     has_overrides: AtomicBool,
     pub(crate) switches: Arc<SwitchBoard>,
-    /// The map's sequence number, and the latest one that a peer is known to have.
+    /// The map's sequence number, which counts its changes.
     changed: watch::Sender<u64>,
-    replicated: watch::Sender<u64>,
+    /// The latest sequence number whose changes some peer is known to have.
+    replicated_up_to: watch::Sender<u64>,
     /// Set if the node has persistence.
     saved: OnceLock<watch::Receiver<Progress>>,
     peers: Peers,
@@ -78,6 +81,8 @@ pub struct OverridesReport {
     pub overrides: usize,
     /// Those that do not fit this node's policies, and so do not apply.
     pub inactive: usize,
+    /// Those whose credential is compared differently since a reload, and so may no longer match.
+    pub stale_masks: usize,
     /// Removed and expired overrides that the node remembers.
     pub tombstones: usize,
     /// Why changes are not being saved.
@@ -94,7 +99,7 @@ impl OperatorState {
             has_overrides: AtomicBool::new(false),
             switches: Arc::default(),
             changed: watch::Sender::new(0),
-            replicated: watch::Sender::new(0),
+            replicated_up_to: watch::Sender::new(0),
             saved: OnceLock::new(),
             peers: Peers::default(),
             context,
@@ -183,6 +188,7 @@ impl OperatorState {
             Switch::Kill => KILL_ID,
             Switch::Shadow => SHADOW_ID,
         };
+        // Older releases version a switch without a boot id. With 0, a version is the same after passing through them.
         let (writer, mut map) = ((self.context.node.as_str(), 0), self.map.lock());
         let change = map.write(self.unix_ms(), writer, id, StateValue::Switch(on));
         self.apply(&map, change);
@@ -227,14 +233,25 @@ impl OperatorState {
     /// Builds the index for new policies. Checks use the old one until it is complete.
     pub(crate) fn replace_policies(&self, policies: Arc<Policies>) {
         let map = self.map.lock();
-        let mut index = self.index().for_policies(policies);
+        let replaced = self.index();
+        let mut index = replaced.for_policies(policies);
         let overrides = map.entries_after(None).filter_map(|it| it.as_override());
-        overrides.for_each(|it| index.insert(it));
-        let count = index.inactive();
+        overrides.for_each(|it| index.carry_over(it, &replaced));
+        drop(replaced);
+        let (inactive, stale_masks) = (index.inactive(), index.stale_masks());
         let old = std::mem::replace(&mut *self.index.write(), index);
         drop((map, old));
-        if count > 0 {
-            warn!(count, "overrides do not fit the policies and are inactive");
+        if inactive > 0 {
+            warn!(
+                count = inactive,
+                "overrides do not fit the policies and are inactive"
+            );
+        }
+        if stale_masks > 0 {
+            warn!(
+                count = stale_masks,
+                "overrides of credentials may no longer match"
+            );
         }
     }
 
@@ -256,6 +273,7 @@ impl OperatorState {
         self.context.statuses.set_state_digest(map.digest());
         self.changed.send_replace(map.sequence());
         if let StateValue::Switch(on) = new.value {
+            // The switch board keeps the format of older releases, whose `counter` orders the writes.
             let register = Register {
                 counter: new.version.millis,
                 node: new.version.node.clone(),
@@ -275,6 +293,7 @@ impl OperatorState {
         }
     }
 
+    /// Sends the map's digest to every peer, or the switches themselves to one of an older release.
     fn announce(&self) {
         for link in self.context.routes.load().links() {
             link.send_state();
@@ -288,7 +307,7 @@ impl OperatorState {
         let can_pull = |version| version >= StateMessage::VERSION;
         let mut peers = routes.peers();
         if peers.any(|(it, link)| can_pull(it.newest_version) && link.is_usable()) {
-            let mut replicated = self.replicated.subscribe();
+            let mut replicated = self.replicated_up_to.subscribe();
             let is_replicated = replicated.wait_for(|it| *it >= sequence);
             drop(timeout(PEER_TIMEOUT, is_replicated).await);
         }
@@ -319,9 +338,11 @@ impl OperatorState {
 
     pub(crate) fn report(&self) -> OverridesReport {
         let map = self.map.lock();
+        let index = self.index();
         OverridesReport {
             overrides: map.overrides(),
-            inactive: self.index().inactive(),
+            inactive: index.inactive(),
+            stale_masks: index.stale_masks(),
             tombstones: map.tombstones(),
             save_error: self.saved.get().and_then(|it| it.borrow().error.clone()),
             older_members: older_members(&self.context.routes.load().view),

@@ -61,6 +61,12 @@ impl Node {
         self.operator_state.index().validate(value).err()
     }
 
+    /// Why an override may not select the checks that the operator has in mind.
+    #[must_use]
+    pub fn override_warnings(&self, value: &Override) -> Vec<String> {
+        self.operator_state.index().warnings(value)
+    }
+
     /// The override that sets a limit's number for these attributes. [`Limit::under`] gives the resulting rule.
     #[must_use]
     pub fn override_for(

@@ -1,4 +1,5 @@
-//! Saves the operator state to a log of its own, so that a change neither waits for nor fails with the counters.
+//! Saves the *operator state*, the cluster's map of overrides and switches. It has a log of its own, so that a change
+//! neither waits for nor fails with the counters.
 //!
 //! Each change is appended at once. Replay merges the entries, so their order does not matter. A *snapshot* replaces
 //! the log at the first write of a run, after a failure, and when the log has twice as many entries as the map.
@@ -85,26 +86,31 @@ impl Writer {
         let Some(state) = self.state.upgrade() else {
             return Ok(());
         };
-        let (sequence, logged, entries) = {
+        let (sequence, is_snapshot, entries) = {
             let map = state.map.lock();
             let most = (2 * (map.overrides() + map.tombstones())).max(MIN_LOG_ENTRIES);
-            let logged = self.logged.filter(|logged| *logged <= most);
-            let since = logged.map_or(0, |_| self.progress.borrow().sequence);
+            let is_snapshot = self.logged.is_none_or(|logged| logged > most);
+            let since = if is_snapshot {
+                0
+            } else {
+                self.progress.borrow().sequence
+            };
             let entries: Vec<_> = map.changed_since(since).cloned().collect();
-            (map.sequence(), logged, entries)
+            (map.sequence(), is_snapshot, entries)
         };
         drop(state);
         let blocks = entries.chunks(StateEntry::MAX_BATCH);
         let blocks: Result<Vec<_>, _> = blocks.map(StateEntry::to_block).collect();
         let blocks = blocks.map_err(io::Error::other)?;
-        if logged.is_none() {
+        if is_snapshot {
             self.storage.rotate();
             self.storage.append(blocks).await?;
             self.storage.trim()?;
+            self.logged = Some(entries.len());
         } else if !blocks.is_empty() {
             self.storage.append(blocks).await?;
+            self.logged = self.logged.map(|logged| logged + entries.len());
         }
-        self.logged = Some(logged.unwrap_or(0) + entries.len());
         let error = None;
         let before = self.progress.send_replace(Progress { sequence, error });
         if before.error.is_some() {

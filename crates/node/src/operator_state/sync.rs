@@ -1,19 +1,22 @@
-//! Replicates the *operator state* (overrides and switches) by comparing *digests*: hashes of the
-//! whole state, and of each *bucket* (range of entry ids).
+//! Replicates the *operator state*, the cluster's map of overrides (such as a higher limit for one key) and switches
+//! (such as the kill switch). Nodes compare *digests*: hashes of the whole map, and of each *bucket* (range of entry ids).
 //!
-//! A node sends its digest to a peer when it connects, with every ping, and at once after a change of its own. A peer
-//! whose digest differs *pulls*: it opens a stream, sends the digests of its buckets, and merges the entries that come
-//! back. A lost announcement is thus repaired by a later ping from any node that has the change.
+//! 1. Node A *announces* its digest to node B when it connects, with every ping, and at once after a change of its own.
+//! 2. If B's digest differs, B *pulls*: it opens a stream and sends the digests of its buckets.
+//! 3. A sends the entries that B lacks, and B merges them.
+//! 4. B sends its new digest. A thus learns which of its changes have a second copy, and records that in
+//!    `replicated_up_to`. A waits for this copy before it acknowledges an operator's change.
 //!
-//! A node pulls from one peer at a time, so one that joins copies the state once rather than from every member. It has
-//! *caught up* when it is active and has everything that the members announced to it when they first connected.
+//! A lost announcement is repaired by a later ping from any node that has the change. A node pulls from one peer at a
+//! time, so a joining node copies the state once rather than from every member.
+//!
+//! A node is not ready until it has *caught up*: it is active, it has received the state of at least one peer, and of
+//! every member that has announced a state. Once for each member is enough, so that a stream of changes cannot keep a
+//! node unready.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -40,7 +43,7 @@ use crate::{
 /// A pull fails if the peer is silent for this long. The entries that have arrived are kept.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How long failed pulls are retried. The peer's next announcement starts them again.
+/// How long a node that has caught up retries a failed pull. The peer's next announcement starts them again.
 const RETRY_FOR: Nanos = Nanos::from_millis(5_000);
 /// A digest that was pulled is not pulled again for this long. Digests keep differing while the peer lacks entries, or
 /// while the two clocks disagree about an expiry.
@@ -50,61 +53,118 @@ const PULLED_FOR: Nanos = Nanos::from_millis(10_000);
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     pulls: Mutex<Pulls>,
+    /// Wakes the task that pulls.
     wake: watch::Sender<()>,
-    is_caught_up: AtomicBool,
+}
+
+/// Decides which peers to pull from, and whether this node has caught up.
+#[derive(Debug, Default)]
+struct Pulls {
+    wanted: BTreeMap<NodeId, Wanted>,
+    last: LastPull,
+    /// The peers whose announced state this node has merged, or already had.
+    received_from: BTreeSet<NodeId>,
+    is_caught_up: bool,
+}
+
+/// A peer's state that this node lacks.
+#[derive(Clone, Copy, Debug)]
+struct Wanted {
+    /// The digest that the peer announced last.
+    digest: u64,
+    /// When this node began to lack the peer's state.
+    since: Nanos,
 }
 
 #[derive(Debug, Default)]
-struct Pulls {
-    /// The peers to pull from: the latest digest of each, and when it first differed.
-    wanted: BTreeMap<NodeId, (u64, Nanos)>,
-    /// The digest that was pulled last, and when it may be pulled again.
-    last: (u64, Nanos),
-    /// The peers whose state this node has had. Only kept until it has caught up.
-    matched: BTreeSet<NodeId>,
+struct LastPull {
+    digest: u64,
+    /// When that digest may be pulled again.
+    until: Nanos,
 }
 
-impl OperatorState {
-    pub(crate) fn handle_digest(&self, now: Nanos, peer: &NodeId, digest: u64) {
-        let mut pulls = self.peers.pulls.lock();
-        if self.has_state(&pulls, now, digest) {
-            pulls.wanted.remove(peer);
-            self.record_match(&mut pulls, peer);
-        } else {
-            pulls.wanted.entry(peer.clone()).or_insert((digest, now)).0 = digest;
-            self.peers.wake.send_replace(());
+impl Pulls {
+    /// Whether a peer's state is not empty (digest 0), differs from this node's, and was not just pulled.
+    fn needs_pull(&self, now: Nanos, digest: u64, own_digest: u64) -> bool {
+        let was_just_pulled = digest == self.last.digest && now < self.last.until;
+        digest != 0 && digest != own_digest && !was_just_pulled
+    }
+
+    fn want(&mut self, now: Nanos, peer: &NodeId, digest: u64) {
+        let since = self.wanted.get(peer).map_or(now, |it| it.since);
+        self.wanted.insert(peer.clone(), Wanted { digest, since });
+    }
+
+    /// Records that this node has the state that a peer announced last.
+    fn handle_received(&mut self, peer: &NodeId) {
+        self.wanted.remove(peer);
+        if !self.is_caught_up {
+            self.received_from.insert(peer.clone());
         }
     }
 
-    /// Whether a pull is needless: the peer's state is empty (0), equals ours, or was just pulled.
-    fn has_state(&self, pulls: &Pulls, now: Nanos, digest: u64) -> bool {
-        let (last, until) = pulls.last;
-        [0, self.context.statuses.state_digest()].contains(&digest)
-            || (digest == last && now < until)
+    /// Records a successful pull of the state with this digest.
+    fn handle_pulled(&mut self, now: Nanos, peer: &NodeId, digest: u64) {
+        let until = now.saturating_add(PULLED_FOR);
+        self.last = LastPull { digest, until };
+        let latest = self.wanted.get(peer).map(|it| it.digest);
+        self.handle_received(peer);
+        // The peer may have announced another change during the pull.
+        if let Some(latest) = latest.filter(|it| *it != digest) {
+            self.want(now, peer, latest);
+        }
     }
 
-    fn record_match(&self, pulls: &mut Pulls, peer: &NodeId) {
-        if !self.peers.is_caught_up.load(Ordering::Relaxed) {
-            pulls.matched.insert(peer.clone());
+    /// Records a failed pull, and returns whether this node gives up. Until it has caught up, it never gives up on a
+    /// member, because it would then become ready without that member's state.
+    fn handle_failure(&mut self, now: Nanos, peer: &NodeId, is_member: bool) -> bool {
+        let wanted = self.wanted.get(peer);
+        let is_overdue = wanted.is_some_and(|it| now >= it.since.saturating_add(RETRY_FOR));
+        let gives_up = is_overdue && (self.is_caught_up || !is_member);
+        if gives_up {
+            self.wanted.remove(peer);
+        }
+        gives_up
+    }
+
+    /// Updates and returns whether an active node has caught up. Without a peer that replicates operator state, there
+    /// is no announcement to wait for.
+    fn update_caught_up(&mut self, has_replicating_peer: bool) -> bool {
+        let awaits_announcement = has_replicating_peer && self.received_from.is_empty();
+        let awaits_pull = self
+            .wanted
+            .keys()
+            .any(|it| !self.received_from.contains(it));
+        if !awaits_announcement && !awaits_pull {
+            self.is_caught_up = true;
+            self.received_from.clear();
+        }
+        self.is_caught_up
+    }
+}
+
+impl OperatorState {
+    /// Handles a peer's announcement.
+    pub(crate) fn handle_digest(&self, now: Nanos, peer: &NodeId, digest: u64) {
+        let mut pulls = self.peers.pulls.lock();
+        if pulls.needs_pull(now, digest, self.context.statuses.state_digest()) {
+            pulls.want(now, peer, digest);
+            self.peers.wake.send_replace(());
+        } else {
+            pulls.handle_received(peer);
         }
     }
 
     /// Whether this node has received the cluster's state. Once true, it stays true.
     pub(crate) fn is_caught_up(&self) -> bool {
-        if self.peers.is_caught_up.load(Ordering::Relaxed) {
+        let mut pulls = self.peers.pulls.lock();
+        if pulls.is_caught_up {
             return true;
         }
-        let (routes, mut pulls) = (self.context.routes.load(), self.peers.pulls.lock());
-        let mut members = routes.view.members.iter();
-        let is_alone = members.all(|it| it.newest_version < StateMessage::VERSION);
-        let is_caught_up = routes.view.phase() != Phase::Joining
-            && (is_alone || !pulls.matched.is_empty())
-            && pulls.wanted.keys().all(|it| pulls.matched.contains(it));
-        if is_caught_up {
-            pulls.matched.clear();
-            self.peers.is_caught_up.store(true, Ordering::Relaxed);
-        }
-        is_caught_up
+        let view = &self.context.routes.load().view;
+        let mut members = view.members.iter();
+        let has_replicating_peer = members.any(|it| it.newest_version >= StateMessage::VERSION);
+        view.phase() != Phase::Joining && pulls.update_caught_up(has_replicating_peer)
     }
 
     /// Pulls from the peers whose digests differ, until the state is dropped.
@@ -129,34 +189,27 @@ impl OperatorState {
 
     async fn pull_if_wanted(&self, peer: &NodeId, hello: &Hello) {
         let clock = &self.context.clock;
-        let (digest, since, is_needed) = {
-            let pulls = self.peers.pulls.lock();
-            let Some(&(digest, since)) = pulls.wanted.get(peer) else {
+        let digest = {
+            let mut pulls = self.peers.pulls.lock();
+            let Some(&Wanted { digest, .. }) = pulls.wanted.get(peer) else {
                 return;
             };
-            (digest, since, !self.has_state(&pulls, clock.now(), digest))
+            // A pull from another peer may have brought this state meanwhile.
+            if !pulls.needs_pull(clock.now(), digest, self.context.statuses.state_digest()) {
+                return pulls.handle_received(peer);
+            }
+            digest
         };
-        let pulled = match is_needed {
-            true => self.pull(peer, hello).await,
-            false => Ok(()),
-        };
+        let pulled = self.pull(peer, hello).await;
         let (now, mut pulls) = (clock.now(), self.peers.pulls.lock());
         match pulled {
-            Ok(()) => {
-                if is_needed {
-                    pulls.last = (digest, now.saturating_add(PULLED_FOR));
-                }
-                self.record_match(&mut pulls, peer);
-                match pulls.wanted.get_mut(peer) {
-                    Some((latest, since)) if *latest != digest => *since = now,
-                    Some(_) | None => drop(pulls.wanted.remove(peer)),
+            Ok(()) => pulls.handle_pulled(now, peer, digest),
+            Err(error) => {
+                let is_member = self.context.routes.load().view.member(peer).is_some();
+                if pulls.handle_failure(now, peer, is_member) {
+                    debug!(%peer, ?error, "cannot pull the operator state");
                 }
             }
-            Err(error) if now >= since.saturating_add(RETRY_FOR) => {
-                debug!(%peer, ?error, "cannot pull the operator state");
-                pulls.wanted.remove(peer);
-            }
-            Err(_) => {}
         }
     }
 
@@ -208,7 +261,8 @@ impl OperatorState {
         if response == StateMessage::Digest(map.digest()) {
             sequence = map.sequence();
         }
-        self.replicated.send_modify(|it| *it = sequence.max(*it));
+        self.replicated_up_to
+            .send_modify(|it| *it = sequence.max(*it));
         Ok(())
     }
 }
@@ -237,4 +291,42 @@ async fn read(frames: &mut FrameReader) -> Result<StateMessage, StreamError> {
 async fn within_timeout<T, E>(io: impl Future<Output = Result<T, E>>) -> Result<T, StreamError> {
     let result = timeout(SILENCE_TIMEOUT, io).await;
     result.ok().and_then(Result::ok).ok_or(StreamError::Ended)
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_limit::{Nanos, NodeId};
+
+    use super::{Pulls, RETRY_FOR};
+
+    /// A joining node. Another joiner has announced an empty state, and the member that is returned a full one.
+    fn joining() -> (Pulls, NodeId) {
+        let [joiner, member] = ["joiner", "member"].map(|it| NodeId::new(it).unwrap());
+        let mut pulls = Pulls::default();
+        pulls.handle_received(&joiner);
+        pulls.want(Nanos::ZERO, &member, 7);
+        (pulls, member)
+    }
+
+    #[test]
+    fn a_joining_node_waits_for_a_members_state_however_long_pulls_fail() {
+        let (mut pulls, member) = joining();
+        assert!(!pulls.handle_failure(RETRY_FOR, &member, true));
+        assert!(!pulls.update_caught_up(true));
+        // A change during the pull does not keep it waiting, and is not retried for ever.
+        pulls.want(RETRY_FOR, &member, 8);
+        pulls.handle_pulled(RETRY_FOR, &member, 7);
+        assert!(pulls.update_caught_up(true));
+        assert!(!pulls.handle_failure(RETRY_FOR, &member, true));
+        assert!(pulls.handle_failure(RETRY_FOR.saturating_add(RETRY_FOR), &member, true));
+    }
+
+    #[test]
+    fn a_joining_node_stops_waiting_for_a_node_that_has_left() {
+        let (mut pulls, former) = joining();
+        assert!(!pulls.handle_failure(Nanos::ZERO, &former, false));
+        assert!(!pulls.update_caught_up(true));
+        assert!(pulls.handle_failure(RETRY_FOR, &former, false));
+        assert!(pulls.update_caught_up(true));
+    }
 }
