@@ -27,7 +27,8 @@ use tollgate_api::{
 };
 use tollgate_limit::{
     Action, CheckError, CheckOptions, Cost, CounterOperation, DecidedBy, DirectCounter, HashKey,
-    KeyHash, Limit, LimitDecision, LimitSpec, Nanos, Policies, Question, Receipt, Rule,
+    KeyHash, Limit, LimitDecision, LimitSpec, Nanos, Outcome, Policies, Question, Reason, Receipt,
+    Rule,
 };
 use tollgate_node::{
     Clock as _, InlineLimits, Node, TokioClock,
@@ -292,7 +293,13 @@ async fn read_counter(
 ) -> Result<CounterView, CounterError> {
     let was_restoring = node.persistence().is_some_and(|it| it.incomplete);
     let reading = node.counter(key, rule).await;
-    let reading = reading.map_err(|_unreachable| CounterError::Unreachable)?;
+    let mut reading = reading.map_err(|_unreachable| CounterError::Unreachable)?;
+    // The verdict of a banned key reports the whole limit as used. A read that ignores the ban has the real usage.
+    if reading.verdict.outcome == Outcome::Refuse(Reason::Banned) {
+        let unbanned = node.counter(key, Rule { ban: None, ..rule }).await;
+        let unbanned = unbanned.map_err(|_unreachable| CounterError::Unreachable)?;
+        reading.verdict.used = unbanned.verdict.used;
+    }
     Ok(CounterView {
         state: LimitDecision {
             limit,

@@ -39,6 +39,10 @@ impl OverrideStore for NodeAdapter {
         self.node.why_inactive(value)
     }
 
+    fn warnings(&self, value: &Override) -> Vec<String> {
+        self.node.override_warnings(value)
+    }
+
     fn override_metrics(&self) -> OverrideMetrics {
         let (report, mut metrics) = (self.node.overrides_report(), OverrideMetrics::default());
         metrics.overrides = to_u64(report.overrides);
@@ -56,6 +60,12 @@ pub(super) fn warnings(node: &Node) -> Vec<String> {
         warnings.push(format!(
             "{} of the overrides do not fit this node's policies; `tollgate overrides list` says why",
             report.inactive
+        ));
+    }
+    if report.stale_masks > 0 {
+        warnings.push(format!(
+            "{} of the overrides may no longer match their credential after a reload; `tollgate overrides list` marks them",
+            report.stale_masks
         ));
     }
     if report.overrides > 0 && !report.older_members.is_empty() {

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The fields of `GET /v1/keys` in the table, in order.
-const KEY_FIELDS: [&str; 15] = [
+const KEY_FIELDS: [&str; 17] = [
     "name",
     "algorithm",
     "limit",
@@ -34,7 +34,11 @@ const KEY_FIELDS: [&str; 15] = [
     "owner",
     "standby",
     "override",
+    "blocked_by",
+    "unlimited_by",
 ];
+const HOW_TO_LIFT_A_BAN: &str =
+    "only `tollgate keys reset` lifts the ban; it also clears the usage";
 
 pub(super) async fn run(command: KeysCommand) -> Result<Exit, Failure> {
     match command {
@@ -44,6 +48,9 @@ pub(super) async fn run(command: KeysCommand) -> Result<Exit, Failure> {
                 output::json(&body)?;
             } else if names_one_counter(&key) {
                 output::line(counter_table(&body))?;
+                if is_banned(&body) {
+                    output::note(HOW_TO_LIFT_A_BAN);
+                }
             } else {
                 output::line(usage_text(&body))?;
             }
@@ -71,10 +78,20 @@ async fn reset(key: &KeyArguments) -> Result<(), Failure> {
     };
     send(&key.target, call).await?;
     output::line("reset")?;
-    if before.is_ok_and(|counter| counter["used"] == 0 && counter["reason"] != "banned") {
+    let before = before.unwrap_or_default();
+    if let Some(id) = before["blocked_by"].as_str().map(printable) {
+        output::note(format_args!(
+            "warning: this key stays blocked; `tollgate overrides remove {id}` lifts the block"
+        ));
+    } else if before["used"] == 0 && !is_banned(&before) {
         output::note("warning: this key had no usage and no ban; check its attributes");
     }
     Ok(())
+}
+
+/// Whether the response of `GET /v1/keys` shows a ban. A block has the same `reason`.
+fn is_banned(counter: &Value) -> bool {
+    counter["reason"] == "banned" && counter["blocked_by"].is_null()
 }
 
 const fn names_one_counter(key: &KeyArguments) -> bool {
@@ -133,7 +150,13 @@ fn split_limit<'a>(
 }
 
 fn counter_table(counter: &Value) -> Table {
-    let mut table = Table::default();
+    let (mut table, mut counter) = (Table::default(), counter.clone());
+    if !counter["unlimited_by"].is_null() {
+        (counter["limit"], counter["remaining"]) = ("unlimited".into(), Value::Null);
+    }
+    if !counter["blocked_by"].is_null() {
+        counter["reason"] = "blocked".into();
+    }
     for field in KEY_FIELDS.iter().filter(|it| !counter[**it].is_null()) {
         table.row([*field, &text(&counter[*field])]);
     }
@@ -200,6 +223,9 @@ fn notes_of(limit: &Value) -> Vec<String> {
     }
     if !limit["override"].is_null() {
         notes.push(format!("set by {}", override_text(&limit["override"])));
+    }
+    if limit["counter"]["reason"] == "banned" {
+        notes.push(HOW_TO_LIFT_A_BAN.to_owned());
     }
     if limit["attributes"]
         .as_object()

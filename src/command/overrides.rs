@@ -1,6 +1,6 @@
 //! `tollgate overrides`: sets, lists, removes, exports and imports overrides and blocks.
 
-use std::{io, path::Path};
+use std::{collections::BTreeSet, io, path::Path};
 
 use http::Method;
 use serde::{Deserialize, Serialize};
@@ -68,6 +68,10 @@ pub(super) async fn run(command: OverridesCommand) -> Result<Exit, Failure> {
         }
         OverridesCommand::List { json, target } => {
             let (overrides, next) = (list(&target).await?, None);
+            for one in overrides.iter().filter(|_| !json) {
+                let id = printable(one["id"].as_str().unwrap_or_default());
+                warnings(one).for_each(|it| output::note(format_args!("warning: {id}: {it}")));
+            }
             match json {
                 true => output::json(&Page { overrides, next })?,
                 false if overrides.is_empty() => output::line("no overrides")?,
@@ -110,9 +114,15 @@ async fn set(
     let set: Value = parse(&send(&options.target, call).await?)?;
     match options.json {
         true => output::json(&set)?,
-        false => output::line(table(&[set]))?,
+        false => output::line(table(std::slice::from_ref(&set)))?,
     }
+    warnings(&set).for_each(|it| output::note(format_args!("warning: {it}")));
     Ok(())
+}
+
+fn warnings(one: &Value) -> impl Iterator<Item = String> {
+    let warnings = one["warnings"].as_array().into_iter().flatten();
+    warnings.filter_map(Value::as_str).map(printable)
 }
 
 /// All overrides, oldest first.
@@ -179,35 +189,114 @@ async fn import(file: &Path, target: &OperatorTarget) -> Result<(), Failure> {
     };
     let all = read_overrides(&text);
     let all = all.map_err(|error| Failure::Usage(format!("{}: {error}", file.display())))?;
-    let (mut next, mut imported) = (0, 0);
+    let (mut next, mut progress) = (0, Import::default());
     while next < all.len() {
-        // An override that expires before its request arrives would fail the whole batch.
-        let soon_ms = (TokioClock::system_unix_seconds() + 2) * 1000;
-        let (mut positions, mut texts, mut bytes) = (Vec::new(), Vec::new(), 0);
-        while let Some(one) = all.get(next)
-            && texts.len() < BATCH_OVERRIDES
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some(value) = all.get(next)
+            && batch.len() < BATCH_OVERRIDES
             && bytes < BATCH_BYTES
         {
             next += 1;
-            if one["expires_at_ms"].as_u64().is_none_or(|at| at > soon_ms) {
-                let text = one.to_string();
-                bytes += text.len();
-                texts.push(text);
-                positions.push(next);
-            }
+            bytes += value.to_string().len();
+            batch.push(FileEntry {
+                position: next,
+                value,
+            });
         }
-        if !texts.is_empty() {
-            let body = format!("{{\"overrides\":[{}]}}", texts.join(","));
-            let sent = send(target, Call::post(PATH, body.into())).await;
-            sent.map_err(|failure| import_failure(&failure, &positions, imported))?;
-            imported += texts.len();
+        progress.send_batch(batch, target).await?;
+    }
+    let Import {
+        imported,
+        unfit,
+        warnings,
+    } = progress;
+    for warning in warnings {
+        output::note(format_args!("warning: {warning}"));
+    }
+    let expired = all.len() - imported - unfit;
+    let mut summary = format!("imported {imported}, skipped {expired} expired");
+    if unfit > 0 {
+        summary = format!("{summary} and {unfit} inactive");
+    }
+    output::line(summary)?;
+    Ok(())
+}
+
+/// The progress of an import.
+#[derive(Default)]
+struct Import {
+    imported: usize,
+    /// The exported overrides that were skipped, because they do not fit the node's policies.
+    unfit: usize,
+    /// The node's distinct warnings about the imported overrides.
+    warnings: BTreeSet<String>,
+}
+
+/// An override of the imported file.
+struct FileEntry<'a> {
+    /// Counted from 1.
+    position: usize,
+    value: &'a Value,
+}
+
+impl Import {
+    /// Sends a batch, which the node accepts whole or not at all.
+    ///
+    /// An exported override has an `id`, and was valid once. If the node refuses it, it no longer fits the policies and
+    /// is skipped. Any other refused override is a mistake in the file, and ends the import.
+    async fn send_batch(
+        &mut self,
+        batch: Vec<FileEntry<'_>>,
+        target: &OperatorTarget,
+    ) -> Result<(), Failure> {
+        let mut unsent = vec![batch];
+        while let Some(mut part) = unsent.pop() {
+            // An override that expires before its request arrives would fail the whole request.
+            let soon_ms = (TokioClock::system_unix_seconds() + 2) * 1000;
+            part.retain(|it| {
+                it.value["expires_at_ms"]
+                    .as_u64()
+                    .is_none_or(|at| at > soon_ms)
+            });
+            if part.is_empty() {
+                continue;
+            }
+            let values: Vec<_> = part.iter().map(|it| it.value).collect();
+            let body = json!({"overrides": values}).to_string();
+            let failure = match send(target, Call::post(PATH, body.into())).await {
+                Ok(response) => {
+                    let set: Page = parse(&response)?;
+                    self.warnings
+                        .extend(set.overrides.iter().flat_map(warnings));
+                    self.imported += part.len();
+                    continue;
+                }
+                Err(failure) => failure,
+            };
+            let Some((index, message)) = refused_entry(&failure, &part) else {
+                return Err(self.stopped(&failure, &failure.to_string()));
+            };
+            if part.remove(index).value["id"].is_null() {
+                return Err(self.stopped(&failure, &message));
+            }
+            output::note(format_args!("skipped: {message}"));
+            self.unfit += 1;
+            // Each response names only one override. Halving keeps the requests small if many are refused.
+            let second_half = part.split_off(part.len() / 2);
+            unsent.extend([second_half, part]);
+        }
+        Ok(())
+    }
+
+    fn stopped(&self, failure: &Failure, message: &str) -> Failure {
+        let imported = self.imported;
+        let message =
+            format!("{message} ({imported} were imported before this; importing again is safe)");
+        match failure.exit() == Exit::Usage {
+            true => Failure::Usage(message),
+            false => Failure::Runtime(message),
         }
     }
-    let expired = all.len() - imported;
-    output::line(format_args!(
-        "imported {imported}, skipped {expired} expired"
-    ))?;
-    Ok(())
 }
 
 /// Reads a sequence of JSON values, each an override, a list of them, or a page of `GET /v1/overrides`.
@@ -227,19 +316,16 @@ fn read_overrides(text: &str) -> Result<Vec<Value>, serde_json::Error> {
     Ok(all)
 }
 
-/// Names the override by its position in the file, where the node's message has its index in the request.
-fn import_failure(failure: &Failure, positions: &[usize], imported: usize) -> Failure {
-    let mut message = failure.to_string();
-    if let Some((before, rest)) = message.split_once("overrides[")
-        && let Some((index, after)) = rest.split_once("].")
-        && let Some(position) = index.parse().ok().and_then(|it: usize| positions.get(it))
-    {
-        message = format!("{before}override {position} of the file: {after}");
-    }
-    let message =
-        format!("{message} ({imported} were imported before this; importing again is safe)");
-    match failure.exit() == Exit::Usage {
-        true => Failure::Usage(message),
-        false => Failure::Runtime(message),
-    }
+/// The index of the override that the node refused among those `sent`, and the node's message, reworded to name the
+/// override by its position in the file.
+fn refused_entry(failure: &Failure, sent: &[FileEntry<'_>]) -> Option<(usize, String)> {
+    let message = failure.to_string();
+    let (before, rest) = message.split_once("overrides[")?;
+    let (index, after) = rest.split_once("].")?;
+    let index: usize = index.parse().ok()?;
+    let position = sent.get(index)?.position;
+    Some((
+        index,
+        format!("{before}override {position} of the file: {after}"),
+    ))
 }

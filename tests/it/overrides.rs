@@ -20,9 +20,13 @@ const SECRET: &str = "sk-live-0123456789abcdef0001";
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn start(nodes: u16) -> Dev {
+    start_with(nodes, POLICIES)
+}
+
+fn start_with(nodes: u16, policies: &str) -> Dev {
     let dev = Dev::start(&DevOptions {
         nodes,
-        policies: POLICIES,
+        policies,
         more: &PATIENT,
     });
     until_listed(&dev, &json!([]));
@@ -40,11 +44,11 @@ fn overrides(dev: &Dev, node: usize, arguments: &str) -> Result<String, String> 
     }
 }
 
-fn set(dev: &Dev, node: usize, arguments: &str) -> Value {
+pub(crate) fn set(dev: &Dev, node: usize, arguments: &str) -> Value {
     serde_json::from_str(&overrides(dev, node, &format!("{arguments} --json")).unwrap()).unwrap()
 }
 
-fn remove(dev: &Dev, node: usize, set: &Value) {
+pub(crate) fn remove(dev: &Dev, node: usize, set: &Value) {
     overrides(
         dev,
         node,
@@ -58,7 +62,7 @@ fn listed(dev: &Dev, node: usize) -> Option<Value> {
     (response.status == 200).then(|| response.body["overrides"].take())
 }
 
-fn until_listed(dev: &Dev, expected: &Value) {
+pub(crate) fn until_listed(dev: &Dev, expected: &Value) {
     let is_on = |node| listed(dev, node).as_ref() == Some(expected);
     until(&format!("all nodes list {expected}"), PATIENCE, || {
         (0..dev.nodes.len()).all(is_on).then_some(())
@@ -195,6 +199,91 @@ fn an_export_is_imported_and_a_mistake_changes_nothing() {
         check(&dev, 0, &json!({"ip": "192.0.2.9"})).limit()["override"],
         blocked["id"]
     );
+}
+
+/// Runs a command against the first node, and returns both of its outputs with single spaces.
+fn command(dev: &Dev, line: &str) -> String {
+    let line = format!("{line} --to {}", dev.nodes[0].http);
+    let output = run(&line.split_whitespace().collect::<Vec<_>>());
+    assert!(output.status.success(), "{line}: {output:?}");
+    let both = text(&output.stdout) + &text(&output.stderr);
+    both.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+#[track_caller]
+fn assert_says(dev: &Dev, line: &str, parts: &[&str]) {
+    let output = command(dev, line);
+    for part in parts {
+        assert!(output.contains(part), "{line}: {part:?} in {output}");
+    }
+}
+
+#[test]
+fn keys_show_agrees_with_checks_and_says_how_to_lift_a_ban() {
+    let dev = start_with(
+        1,
+        "[[limit]]\nname = 'l'\nkey = ['user']\nlimit = 2\nwindow = '1h'\nban = { after = 2, for = '1h' }\n",
+    );
+    let (user, show) = (json!({"user": "a"}), "keys show --limit l user=a");
+    until("the key is banned", PATIENCE, || {
+        (check(&dev, 0, &user).body["reason"] == "banned").then_some(())
+    });
+    assert_says(
+        &dev,
+        "overrides set --limit l --value unlimited user=a",
+        &[],
+    );
+    assert!(check(&dev, 0, &user).is_allowed());
+    assert_says(&dev, show, &["limit unlimited", "allowed true"]);
+
+    let raise = "overrides set --limit l --value 100 user=a";
+    assert_says(&dev, raise, &["is banned", "keys reset --limit default/l"]);
+    assert_says(&dev, show, &["used 2 ", "reason banned", "keys reset"]);
+    assert_says(&dev, "keys show user=a", &["ban of 1h 2 0", "keys reset"]);
+    command(&dev, "keys reset --limit l user=a");
+    assert!(!command(&dev, raise).contains("warning"));
+    assert_says(&dev, show, &["allowed true"]);
+
+    command(&dev, "overrides block ip=192.0.2.0/24");
+    let blocked = format!("{show} ip=192.0.2.1");
+    assert_says(
+        &dev,
+        &blocked,
+        &["allowed false", "reason blocked", "blocked_by"],
+    );
+    for line in ["overrides block usr=a", "overrides list"] {
+        assert_says(&dev, line, &["warning:", "`usr`: no limit uses"]);
+    }
+}
+
+#[test]
+fn a_reload_warns_of_a_stale_mask_and_an_import_skips_what_is_inactive() {
+    let dev = start(1);
+    for line in [
+        "block api_key=K2",
+        "set --limit per-key --value 7",
+        "set --limit per-key --value 8 api_key=K3",
+        "block ip=192.0.2.1",
+    ] {
+        set(&dev, 0, line);
+    }
+    let renamed = POLICIES.replace("per-key", "renamed");
+    let folded = format!("[attributes]\nignore_case = ['api_key']\n{renamed}");
+    fs::write(crate::reload::policies(&dev), folded).unwrap();
+    dev.until_logged(0, "overrides of credentials may no longer match", 1);
+    assert_says(&dev, "overrides list", &["INACTIVE", "set it again"]);
+
+    let file = dev.folder.join("overrides.jsonl");
+    fs::write(&file, overrides(&dev, 0, "export").unwrap()).unwrap();
+    let all = listed(&dev, 0).unwrap();
+    all.as_array()
+        .unwrap()
+        .iter()
+        .for_each(|it| remove(&dev, 0, it));
+    let import = format!("overrides import {}", file.display());
+    let summary = "imported 2, skipped 0 expired and 2 inactive";
+    assert_says(&dev, &import, &[summary, "of the file: limit"]);
+    assert!(!check(&dev, 0, &json!({"ip": "192.0.2.1"})).is_allowed());
 }
 
 #[test]

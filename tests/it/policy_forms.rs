@@ -1,5 +1,6 @@
 //! Costs, routes, numbers from the request, billing periods and bans decide alike through every interface.
 
+mod overrides;
 mod reservations;
 
 use std::{

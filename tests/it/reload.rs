@@ -38,7 +38,7 @@ fn folder(cluster: &Dev) -> PathBuf {
     cluster.nodes[0].config.parent().unwrap().to_owned()
 }
 
-fn policies(cluster: &Dev) -> PathBuf {
+pub(crate) fn policies(cluster: &Dev) -> PathBuf {
     folder(cluster).join("policies.toml")
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
 
 use super::{
     PATIENCE, hold,
@@ -14,6 +15,7 @@ use super::{
 use crate::{
     certificates::expire_first_node,
     harness::{Dev, until},
+    overrides::{remove, set, until_listed},
 };
 
 /// Enough to cover the 20 pairs of owner and standby.
@@ -75,6 +77,49 @@ fn the_minority_of_a_partition_is_degraded() {
     network.heal();
     println!("healed in {:.1?}", settle(&cluster, 0..5));
     assert_eq!(minorities(), [0; 5]);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn the_later_override_wins_when_a_partition_heals() {
+    let (cluster, network) = five_behind_a_proxy(LIMIT);
+    let (left, right) = (0, 4);
+    let until_all_list = |mut expected: Vec<&Value>| {
+        expected.sort_by_key(|it| it["id"].as_str());
+        until_listed(&cluster, &json!(expected));
+    };
+    until_all_list(Vec::new());
+    let removed = set(&cluster, left, "block ip=192.0.2.1");
+    let renewed = set(&cluster, left, "block ip=192.0.2.2");
+    until_all_list(vec![&removed, &renewed]);
+
+    network.cut(&[0, 1], &[2, 3, 4]);
+    until("the left side is a minority", PATIENCE, || {
+        (cluster.node(left).metric("tollgate_cluster_minority ") == 1).then_some(())
+    });
+    set(&cluster, left, "block --for 1h ip=192.0.2.1");
+    remove(&cluster, right, &removed);
+    remove(&cluster, right, &renewed);
+    let renewed = set(&cluster, left, "block --for 1h ip=192.0.2.2");
+    set(&cluster, left, "set --limit per-ip --value 1 ip=192.0.2.3");
+    let later = set(&cluster, right, "set --limit per-ip --value 2 ip=192.0.2.3");
+    let only_left = set(&cluster, left, "set --limit per-ip --value 3 ip=192.0.2.4");
+    let limits_on = |node: usize| {
+        [1, 2, 3, 4].map(|host| {
+            let check = json!({"attributes": {"ip": format!("192.0.2.{host}")}, "peek": true});
+            let response = cluster.node(node).post("/v1/check", check.to_string());
+            response.unwrap().limit()["limit"].as_u64().unwrap()
+        })
+    };
+    let usual = u64::from(LIMIT);
+    assert_eq!(limits_on(left), [0, 0, 1, 3]);
+    assert_eq!(limits_on(right), [usual, usual, 2, usual]);
+
+    network.heal();
+    until_all_list(vec![&renewed, &later, &only_left]);
+    for node in 0..5 {
+        assert_eq!(limits_on(node), [usual, 0, 2, 3]);
+    }
 }
 
 #[test]

@@ -1,10 +1,12 @@
 //! An [`Inspector`] of three members, one of them missing. Every counter is exhausted, and no mask is known.
+//! The `ip` values `blocked` and `unlimited` have such an override.
 
 use std::{collections::BTreeMap, future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tollgate_limit::{
-    Applied, Attributes, Cost, DecidedBy, KeyHash, Limit, LimitDecision, Override,
+    Applied, Attributes, Cost, DecidedBy, KeyHash, Limit, LimitDecision, Override, OverrideId,
+    TierNumber,
 };
 use tollgate_wire::peer::{CheckCounts, KeyCounts, LimitCounts, TrafficReport};
 
@@ -50,12 +52,16 @@ impl Inspector for FakeInspector {
         None
     }
 
-    fn override_for(&self, _: &Limit, _: &Attributes<'_>) -> Option<Arc<Override>> {
-        None
+    fn override_for(&self, limit: &Limit, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+        let mut unlimited = Override::new(OverrideId::new(0xa00));
+        unlimited.limit = Some(limit.name().to_owned());
+        unlimited.value = TierNumber::Unlimited;
+        (attributes.value("ip") == Some("unlimited")).then(|| Arc::new(unlimited))
     }
 
-    fn block_for(&self, _: &str, _: &Attributes<'_>) -> Option<Arc<Override>> {
-        None
+    fn block_for(&self, _: &str, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+        let block = Override::new(OverrideId::new(0xb00));
+        (attributes.value("ip") == Some("blocked")).then(|| Arc::new(block))
     }
 
     fn read(&self, counter: Applied) -> BoxFuture<'_, Result<CounterView, CounterError>> {

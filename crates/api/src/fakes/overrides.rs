@@ -98,6 +98,11 @@ impl OverrideStore for FakeOverrides {
         None
     }
 
+    fn warnings(&self, value: &Override) -> Vec<String> {
+        let index = OverrideIndex::new(policies(), HASH_KEY).unwrap();
+        index.warnings(value)
+    }
+
     fn override_metrics(&self) -> OverrideMetrics {
         OverrideMetrics::default()
     }

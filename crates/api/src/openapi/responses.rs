@@ -138,6 +138,12 @@ pub(super) struct Counter {
     /// The attribute that selects the limit's tier, if the query lacks its value. The default tier was assumed.
     #[schema(nullable = false)]
     assumed_tier: Option<String>,
+    /// The id of the block that refuses the key's checks, whatever the counter holds.
+    #[schema(nullable = false)]
+    blocked_by: Option<String>,
+    /// The id of the `unlimited` override that admits the key's checks, whatever the counter holds.
+    #[schema(nullable = false)]
+    unlimited_by: Option<String>,
     #[serde(flatten)]
     state: LimitState,
 }

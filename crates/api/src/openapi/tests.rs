@@ -397,11 +397,12 @@ async fn every_documented_field_of_an_operator_response_is_written() {
     let counter = tester
         .get("/v1/keys?policy=api&limit=per-key&attr.api_key=k")
         .await;
-    let tiered = "/v1/keys?policy=tiered&limit=plan&attr.ip=a&attr.plan=***%2301234567";
-    let tiered = tester.get(tiered).await.json();
+    let tiered = "/v1/keys?policy=tiered&limit=plan&attr.plan=***%2301234567&attr.ip";
+    let unlimited = tester.get(&format!("{tiered}=unlimited")).await.json();
+    let refused = tester.get(&format!("{tiered}=blocked")).await.json();
     let reported = &DOCUMENT["components"]["schemas"]["Counter"]["allOf"][1]["properties"];
     assert_eq!(
-        all(&[&counter.json(), &blocked, &tiered]),
+        all(&[&counter.json(), &blocked, &unlimited, &refused]),
         &names(reported) | &properties("LimitState")
     );
 }

@@ -34,6 +34,9 @@ pub trait OverrideStore: Send + Sync {
     /// Why an override does not apply under this node's policies; `None` if it does.
     fn why_inactive(&self, value: &Override) -> Option<SpecError>;
 
+    /// Why an override may not select the checks that the operator has in mind.
+    fn warnings(&self, value: &Override) -> Vec<String>;
+
     /// The numbers for `GET /metrics`.
     fn override_metrics(&self) -> OverrideMetrics;
 }
@@ -80,6 +83,8 @@ pub(crate) struct OverrideBody<'a> {
     /// Why it does not apply under the responding node's policies; `null` if it applies.
     #[schema(required = true)]
     inactive: Option<String>,
+    /// Why it may not have the intended effect, such as an attribute that no limit uses.
+    pub(crate) warnings: Vec<String>,
 }
 
 /// A limit's number, or `"unlimited"`.
@@ -125,6 +130,7 @@ impl<'a> OverrideBody<'a> {
             set_at_ms: value.set_at_ms,
             expires_at_ms: value.expires_at_ms,
             inactive: store.why_inactive(value).map(|it| it.wrong),
+            warnings: store.warnings(value),
         }
     }
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use thiserror::Error;
 use tollgate_limit::{
     Applied, AttributeError, Attributes, Cost, KeyHash, Limit, MismatchCause, NodeId, Outcome,
-    Override, Policy, Rule, is_mask, parse_network,
+    Override, Policy, Rule, TierNumber, is_mask, parse_network,
 };
 use tollgate_wire::peer::Inspection;
 use utoipa::ToSchema;
@@ -39,6 +39,12 @@ pub(crate) enum UsageError {
     UnknownMask { attribute: String },
     #[error(transparent)]
     Counter(#[from] CounterError),
+}
+
+/// An override that decides a customer's checks of a limit, whatever the counter holds.
+pub(crate) enum Ruling {
+    Blocked(Arc<Override>),
+    Unlimited(Arc<Override>),
 }
 
 /// What a query found, before it is written as JSON.
@@ -87,6 +93,17 @@ impl<'a> Customer<'a> {
         found.rule = found.rule.or_else(|| limit.rule_of(&self.attributes));
         let keys = self.resolve(std::slice::from_ref(&found)).await;
         self.identify(&found, &keys)
+    }
+
+    /// The block or `unlimited` override that decides the customer's checks of a limit of `policy`, if any.
+    pub(crate) fn ruling(&self, policy: &Policy, limit: &Limit) -> Option<Ruling> {
+        let block = self
+            .inspector
+            .block_for(limit.policy(), &self.as_one_caller(policy));
+        block.map(Ruling::Blocked).or_else(|| {
+            let by = self.inspector.override_for(limit, &self.attributes)?;
+            (by.value == TierNumber::Unlimited).then_some(Ruling::Unlimited(by))
+        })
     }
 
     /// Reads the customer's counters in `policies`, and finds the blocks there. `None` if there are too many counters.

@@ -107,6 +107,10 @@ pub(crate) fn block_and_lift_under_load(nodes: u16) {
             "no override is listed",
             "!!document.querySelector('#overrides .empty')",
         );
+        page.until(
+            "the section has the focus",
+            "document.activeElement.id === 'overrides-section'",
+        );
     }
     for (kind, sent) in ["admitted", "refused"].into_iter().zip(load.stop()) {
         let shown = format!("Number(byId('{kind}-total').textContent.replace(/\\D/g, ''))");
@@ -156,11 +160,22 @@ fn block(page: &mut Page, cluster: &Dev) {
 fn raise_and_reset(page: &mut Page, cluster: &Dev) {
     let mut last = cluster.node(cluster.nodes.len() - 1);
     page.click("#usage button[aria-label^='Raise']");
+    page.type_into("[name=value]", "9999999999999999");
+    page.click("#confirm");
+    page.until(
+        "a refusal keeps the focus in the dialog",
+        "!!byId('dialog-error').textContent && document.activeElement.id === 'confirm'",
+    );
+    page.say("byId('confirmation').elements.value.value = ''");
     page.type_into("[name=value]", "5000");
     page.click("#confirm");
     page.until(
         "the new limit is shown",
         "/5.000 per hour.*10 used/.test(byId('usage').textContent)",
+    );
+    page.until(
+        "the customer has the focus",
+        "byId('usage').contains(document.activeElement)",
     );
     page.click("#usage button[aria-label^='Reset']");
     page.click("#confirm");

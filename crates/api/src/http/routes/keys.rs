@@ -11,7 +11,9 @@ use bytes::BytesMut;
 use http::{Request, StatusCode, Uri};
 use serde::Serialize;
 use serde_json::Value;
-use tollgate_limit::{Applied, DEFAULT_POLICY, Limit, NodeId, Outcome, is_mask};
+use tollgate_limit::{
+    Applied, DEFAULT_POLICY, Limit, LimitDecision, Nanos, NodeId, Outcome, Reason, is_mask,
+};
 
 use super::{admin::no_content, envoy::DescriptorQuery};
 use crate::{
@@ -30,7 +32,7 @@ use crate::{
     limiter::Checker,
     operator::{
         CounterError, CounterQuery, CounterView, Inspector, Operator,
-        usage::{Customer, UsageError},
+        usage::{Customer, Ruling, UsageError},
     },
 };
 
@@ -61,7 +63,9 @@ pub(super) async fn read<C: Checker, O: Operator>(
     let uri = authorize(&shared, &request).map(|()| request.uri().clone());
     let read = async {
         let uri = uri?;
-        let (policy, view) = match target(&shared, &uri).await? {
+        let target = target(&shared, &uri).await?;
+        let is_descriptor = matches!(target, Target::Descriptor(_));
+        let (policy, view) = match target {
             Target::Descriptor(query) => {
                 let reading = query.apply(&shared, |limiter, it| limiter.read_counter(it))?;
                 (query.domain(), reading.await)
@@ -74,9 +78,14 @@ pub(super) async fn read<C: Checker, O: Operator>(
                 inspector.read(counter).await,
             ),
         };
-        let view =
+        let mut view =
             view.map_err(|it| Problem::of_counter(it, &policy, &shared.checker.policies()))?;
-        Ok(counter_response(&policy, &view, &pairs(&uri)?))
+        let query = pairs(&uri)?;
+        let mut ruling = None;
+        if !is_descriptor {
+            ruling = apply_ruling(&shared, &mut view.state, &query);
+        }
+        Ok(counter_response(&policy, &view, &query, ruling.as_ref()))
     };
     read.await
         .unwrap_or_else(|problem: Problem| boxed(problem.into_response()))
@@ -206,6 +215,31 @@ impl<const N: usize> AttributeQuery<N> {
     }
 }
 
+/// Finds the block or `unlimited` override that decides the checks with the query's attributes, and makes the counter's
+/// verdict agree with such a check. The counter's numbers stay.
+fn apply_ruling<C: Checker, O: Operator>(
+    shared: &Shared<C, O>,
+    state: &mut LimitDecision,
+    query: &[(String, String)],
+) -> Option<Ruling> {
+    let attribute = |(name, value): &(String, String)| {
+        Some((name.strip_prefix("attr.")?.to_owned(), value.clone()))
+    };
+    let attributes: Vec<_> = query.iter().filter_map(attribute).collect();
+    let (inspector, policies) = (shared.operator.inspector()?, shared.checker.policies());
+    let customer = Customer::new(inspector, &attributes).ok()?;
+    let ruling = customer.ruling(policies.policy(state.limit.policy())?, &state.limit)?;
+    let time_until = |unix_ms: u64| Nanos::from_millis(unix_ms.saturating_sub(inspector.unix_ms()));
+    (state.verdict.outcome, state.verdict.retry_after) = match &ruling {
+        Ruling::Blocked(by) => (
+            Outcome::Refuse(Reason::Banned),
+            by.expires_at_ms.map(time_until),
+        ),
+        Ruling::Unlimited(_) => (Outcome::Allow, Some(Nanos::ZERO)),
+    };
+    Some(ruling)
+}
+
 /// The body of `GET /v1/keys`, without the counter's state.
 #[derive(Serialize)]
 struct CounterBody<'a> {
@@ -217,9 +251,25 @@ struct CounterBody<'a> {
     /// The attribute that selects the limit's tier, if the query lacks its value.
     #[serde(skip_serializing_if = "Option::is_none")]
     assumed_tier: Option<&'a str>,
+    /// The id of the block that refuses the key's checks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    blocked_by: Option<String>,
+    /// The id of the `unlimited` override that admits the key's checks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unlimited_by: Option<String>,
 }
 
-fn counter_response(policy: &str, view: &CounterView, query: &[(String, String)]) -> Response {
+fn counter_response(
+    policy: &str,
+    view: &CounterView,
+    query: &[(String, String)],
+    ruling: Option<&Ruling>,
+) -> Response {
+    let (blocked_by, unlimited_by) = match ruling {
+        Some(Ruling::Blocked(by)) => (Some(by.id.to_string()), None),
+        Some(Ruling::Unlimited(by)) => (None, Some(by.id.to_string())),
+        None => (None, None),
+    };
     let is_given = |attribute: &str| {
         let mut values = query
             .iter()
@@ -235,6 +285,8 @@ fn counter_response(policy: &str, view: &CounterView, query: &[(String, String)]
             Outcome::Refuse(reason) => Some(reason.as_str()),
         },
         assumed_tier: view.state.limit.tier_attribute().filter(|it| !is_given(it)),
+        blocked_by,
+        unlimited_by,
     });
     // Append the counter's state in the same form as in a decision.
     let open = json.strip_suffix(b"}").unwrap_or(&json);

@@ -12,7 +12,9 @@ use axum::{
     response::Response,
 };
 use http::{Request, StatusCode, Uri};
-use tollgate_limit::{OverrideError, OverrideId};
+use tollgate_limit::{
+    DEFAULT_POLICY, Outcome, OverrideError, OverrideId, OverrideSpec, Policies, Reason, TierNumber,
+};
 
 use super::admin::no_content;
 use crate::{
@@ -30,8 +32,9 @@ use crate::{
     },
     limiter::Checker,
     operator::{
-        Operator,
+        Inspector, Operator,
         overrides::{OverrideBody, OverrideStore, OverridesBody},
+        usage::Customer,
     },
 };
 
@@ -52,9 +55,18 @@ pub(super) async fn set<C: Checker, O: Operator>(
         let json = serde_json::from_slice(&bytes);
         let json = json.map_err(|error| request::not_json(&bytes, &error, EXAMPLE))?;
         let (specs, is_batch) = body::parse(json)?;
-        let set = store.set(specs).await;
+        let policies = shared.checker.policies();
+        let set = store.set(specs.clone()).await;
         let set = set.map_err(|error| problem(error, is_batch))?;
-        let overrides: Vec<_> = set.iter().map(|it| OverrideBody::new(it, store)).collect();
+        let mut overrides: Vec<_> = set.iter().map(|it| OverrideBody::new(it, store)).collect();
+        for (body, spec) in overrides.iter_mut().zip(&specs) {
+            body.warnings.extend(spec.credential_warnings(&policies));
+            // Finding a ban takes a request to the key's owner, which a batch cannot afford.
+            if let Some(inspector) = shared.operator.inspector().filter(|_| !is_batch) {
+                body.warnings
+                    .extend(ban_warning(inspector, &policies, spec).await);
+            }
+        }
         Ok(match overrides.as_slice() {
             [only] if !is_batch => to_json(only),
             _ => to_json(&OverridesBody {
@@ -64,6 +76,30 @@ pub(super) async fn set<C: Checker, O: Operator>(
         })
     };
     json_response(setting.await)
+}
+
+/// Warns if an override gives a new number to a banned key, because the ban stays.
+async fn ban_warning(
+    inspector: &dyn Inspector,
+    policies: &Policies,
+    spec: &OverrideSpec,
+) -> Option<String> {
+    let policy = policies.policy(spec.policy.as_deref().unwrap_or(DEFAULT_POLICY))?;
+    let limit = policy.limit(spec.limit.as_ref()?)?;
+    if spec.value == TierNumber::Unlimited || limit.usual_rule()?.ban.is_none() {
+        return None;
+    }
+    let customer = Customer::new(inspector, spec.attributes.as_deref().unwrap_or_default()).ok()?;
+    let counter = customer.counter(limit).await.ok()?;
+    let verdict = inspector.read(counter).await.ok()?.state.verdict;
+    (verdict.outcome == Outcome::Refuse(Reason::Banned)).then(|| {
+        format!(
+            "this key is banned, and a new limit does not lift the ban; a reset does: \
+             `tollgate keys reset --limit {}/{}` with the same attributes",
+            limit.policy(),
+            limit.name()
+        )
+    })
 }
 
 /// `GET /v1/overrides?after=&page_size=`.

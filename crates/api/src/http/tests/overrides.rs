@@ -104,3 +104,19 @@ async fn pages_cover_the_list_and_an_id_removes_one() {
         assert_eq!(response.status, status, "{id}");
     }
 }
+
+#[tokio::test]
+async fn a_response_warns_of_a_block_that_may_never_match() {
+    let tester = Tester::new();
+    for (attributes, warnings) in [
+        (json!({"user": "bob"}), 0),
+        (json!({"usr": "bob"}), 1),
+        (json!({"header.authorization": "bearer hunter2"}), 1),
+    ] {
+        let body = json!({"block": true, "attributes": attributes});
+        let response = tester.post(PATH, body.to_string()).await;
+        let listed = response.json()["warnings"].as_array().map(Vec::len);
+        assert_eq!(listed, Some(warnings), "{}", response.text);
+        assert!(!response.text.contains("hunter2"), "{}", response.text);
+    }
+}

@@ -11,7 +11,7 @@ use crate::{duration, fault::Fault};
 
 const FIELDS: &str =
     "`policy`, `limit`, `attributes`, `value`, `block`, `for`, `expires_at_ms` or `note`";
-const RESPONSE_FIELDS: [&str; 3] = ["id", "set_at_ms", "inactive"];
+const RESPONSE_FIELDS: [&str; 4] = ["id", "set_at_ms", "inactive", "warnings"];
 const VALUE: &str = "a whole number from 0, or \"unlimited\"";
 const DURATION: &str = "a duration such as \"30m\" or \"7d\"";
 

@@ -1,6 +1,7 @@
 // The changes that an operator can make. Each one opens a dialog that names its target, and waits for a confirmation.
 
 const TOAST_MS = 5000;
+const WARNING_TOAST_MS = 30000;
 let toastTimer = null;
 
 /**
@@ -18,19 +19,25 @@ function confirmChange({ title, subject = "", text, fields = {}, verb, isDangero
   byId("confirm").classList.toggle("danger", isDangerous);
   form.onsubmit = async (event) => {
     event.preventDefault();
+    const restoreFocus = rememberFocus();
     byId("confirm").disabled = true;
     try {
-      await run(Object.fromEntries([...new FormData(form)].filter(([, value]) => value !== "")));
+      const response = await run(Object.fromEntries([...new FormData(form)].filter(([, value]) => value !== "")));
       byId("dialog").close();
-      setText(byId("toast"), done);
+      const warnings = (response?.warnings ?? []).map((warning) => `Warning: ${warning}.`);
+      setText(byId("toast"), [done, ...warnings].join(" "));
       clearTimeout(toastTimer);
-      toastTimer = setTimeout(() => setText(byId("toast"), ""), TOAST_MS);
+      toastTimer = setTimeout(() => setText(byId("toast"), ""), warnings.length ? WARNING_TOAST_MS : TOAST_MS);
       refresh();
     } catch (error) {
       setText(byId("dialog-error"), error.status ? error.message : "The node did not respond. The change may or may not have been made.");
     }
     byId("confirm").disabled = false;
+    // Disabling the button took the focus from it.
+    if (byId("dialog").open) restoreFocus();
   };
+  // A refresh may remove the button that opened the dialog.
+  byId("dialog").onclose = rememberFocus();
   byId("dialog").showModal();
 }
 
@@ -45,7 +52,7 @@ function keyActions({ policy, name, attributes, tier = {}, rule }) {
     confirmChange({
       title: `Change the limit ${limitName(policy, name)}?`,
       subject,
-      text: "Enter a number, or “unlimited”. It applies on all nodes, and the usage so far is kept.",
+      text: "Enter a number, or “unlimited”. It applies on all nodes, and the usage so far is kept. A ban stays until you reset the key.",
       fields: { value: "", for: "7d", note: "" },
       verb: "Change limit",
       isDangerous: false,

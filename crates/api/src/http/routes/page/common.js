@@ -70,12 +70,19 @@ function setText(target, text) {
   if (target.textContent !== text) target.textContent = text;
 }
 
+/** Returns a function that gives the keyboard focus back to the element that has it now, or to its section if it is gone. */
+function rememberFocus() {
+  const focused = document.activeElement;
+  const section = focused.closest("#usage, section");
+  return () => focused === document.activeElement || (focused.isConnected ? focused : section)?.focus({ preventScroll: true });
+}
+
 /**
  * Makes `parent`'s children equal to `children`, matched by `data-id`, and replaces only the parts that differ.
  * A refresh thus keeps the keyboard focus and does not swallow a click.
  */
 function reconcile(parent, children) {
-  const focused = document.activeElement;
+  const restoreFocus = rememberFocus();
   const known = new Map([...parent.children].map((child) => [child.dataset.id, child]));
   const kept = children.map((child) => {
     const old = known.get(child.dataset.id);
@@ -85,7 +92,7 @@ function reconcile(parent, children) {
   });
   for (const child of [...parent.children]) if (!kept.includes(child)) child.remove();
   kept.forEach((child, at) => parent.children[at] === child || parent.insertBefore(child, parent.children[at] ?? null));
-  if (focused !== document.activeElement && parent.contains(focused)) focused.focus({ preventScroll: true });
+  restoreFocus();
 }
 
 function withId(id, made) {
