@@ -1,16 +1,17 @@
 //! Remembers the *absent* nodes: members that disappeared without leaving, and may still be running behind a partition.
 //!
-//! Each node that charges a counter writes a *series* of its own. To save memory, a new owner *continues* (goes on
-//! writing) the old owner's series. If the old owner still writes it too, one node's counts overwrite the other's. So
-//! the store waits while any node is absent. An absence ends when a member appears that has:
+//! Each node that charges a counter writes its own part of the count, a *series*. Say that A disappears and B takes
+//! over its counters. To save memory, B wants to *continue* A's series, instead of keeping a second one. But if A is
+//! still writing that series, one node's counts overwrite the other's. So B keeps the series apart while it *awaits* A.
 //!
-//! - the absent node's id, so that node has returned or restarted; or
-//! - its address, which proves that it has stopped.
+//! B knows that the wait is over when a member appears with A's id (A is back) or with A's address (A has stopped).
+//! Otherwise B eventually *presumes* that A has stopped:
 //!
-//! Otherwise the node is *presumed stopped* after [`PRESUMED_STOPPED_AFTER`], or after
-//! [`MAJORITY_PRESUMED_STOPPED_AFTER`] if it was on the majority's side, or as soon as the store is too short of memory
-//! to wait. That is a guess, so its entry stays. If the same process returns, this node warns that counts may be lost.
+//! - after an hour, or earlier if B's store is short of memory;
+//! - after 24 hours if A is on the majority side of a partition. That side continues the series after its own hour, so
+//!   the minority must hold back for much longer.
 //!
+//! A presumption can be wrong, so A's entry stays. If the same process returns, B warns that counts may be lost.
 //! A node sends its entries to each peer that connects, so that they outlast a rolling restart.
 
 use std::{collections::BTreeMap, net::SocketAddr};
@@ -27,23 +28,24 @@ use crate::view::View;
 
 const HOUR_MS: u64 = 3_600_000;
 const PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(HOUR_MS);
-/// In a partition that lasts longer, both sides continue the same series, and what one of them adds is lost.
+/// If a partition lasts longer, the majority and the minority both continue the same series, and counts are lost.
 const MAJORITY_PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(24 * HOUR_MS);
 /// How long an entry stays, so that its return is noticed.
 const REMEMBERED_FOR: Nanos = Nanos::from_millis(7 * 24 * HOUR_MS);
-/// How long the status shows a loss.
+/// How long the status warns of lost counts.
 const LOSS_SHOWN_FOR: Nanos = Nanos::from_millis(HOUR_MS);
 
 #[derive(Debug, Default)]
 pub(crate) struct Absences {
     /// At most [`MemberStatus::MAX_VOTERS`]. Beyond that, the oldest is dropped.
     entries: Mutex<BTreeMap<NodeId, Entry>>,
-    losses: Mutex<Losses>,
+    losses: Mutex<CountLosses>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Entry {
     address: Option<SocketAddr>,
+    /// Identifies the absent process, as opposed to a later one with the same node id.
     boot: Option<BootId>,
     /// How long the node had been absent at `recorded_at`. That may be longer than this process has run.
     age: Nanos,
@@ -56,7 +58,7 @@ struct Entry {
 
 /// What wrong guesses have cost since the start.
 #[derive(Debug, Default)]
-struct Losses {
+struct CountLosses {
     /// Members that returned after they were presumed to have stopped.
     members: u64,
     /// Counters of which this node and another wrote the same series.
@@ -64,12 +66,13 @@ struct Losses {
     last_at: Option<Nanos>,
 }
 
-/// Which nodes are absent and not yet past their timeout. A later variant takes precedence over an earlier one.
+/// Which absent nodes this node still awaits. A later variant takes precedence over an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Absent {
-    None,
+pub(crate) enum Awaited {
+    /// No node is absent, or every absent node is past its timeout.
+    Nobody,
     /// Only nodes that are not known to have the majority.
-    Minority,
+    Others,
     /// At least one node on the majority side of a partition.
     Majority,
 }
@@ -80,16 +83,16 @@ impl Entry {
             .saturating_add(now.saturating_sub(self.recorded_at))
     }
 
-    fn absent(&self, now: Nanos) -> Absent {
-        let (absent, timeout) = if self.is_in_majority {
-            (Absent::Majority, MAJORITY_PRESUMED_STOPPED_AFTER)
+    fn awaited(&self, now: Nanos) -> Awaited {
+        let (awaited, timeout) = if self.is_in_majority {
+            (Awaited::Majority, MAJORITY_PRESUMED_STOPPED_AFTER)
         } else {
-            (Absent::Minority, PRESUMED_STOPPED_AFTER)
+            (Awaited::Others, PRESUMED_STOPPED_AFTER)
         };
         if self.age(now) < timeout {
-            absent
+            awaited
         } else {
-            Absent::None
+            Awaited::Nobody
         }
     }
 }
@@ -118,10 +121,10 @@ impl Absences {
         }
     }
 
-    /// Records that the absent nodes have the majority, until one of them returns.
+    /// Called once this node has been in a minority for minutes: the nodes that it awaits must be the majority.
     pub(crate) fn mark_absent_as_majority(&self, now: Nanos) {
         for entry in self.entries.lock().values_mut() {
-            entry.is_in_majority |= entry.absent(now) != Absent::None;
+            entry.is_in_majority |= entry.awaited(now) != Awaited::Nobody;
         }
     }
 
@@ -133,16 +136,15 @@ impl Absences {
     }
 
     /// Removes the entries of nodes that have returned or been replaced, and those older than [`REMEMBERED_FOR`].
-    /// Returns which nodes remain absent.
-    pub(crate) fn review(&self, now: Nanos, view: &View) -> Absent {
+    /// Returns which nodes are still awaited.
+    pub(crate) fn review(&self, now: Nanos, view: &View) -> Awaited {
         let (mut entries, mut has_majority_returned) = (self.entries.lock(), false);
         entries.retain(|node, entry| {
             let mut members = view.members.iter().chain([&view.identity]);
             let member = members.find(|it| it.node == *node || Some(it.peer) == entry.address);
             let Some(member) = member else {
-                if entry.absent(now) == Absent::None
-                    && !std::mem::replace(&mut entry.was_presumed_stopped, true)
-                {
+                if entry.awaited(now) == Awaited::Nobody && !entry.was_presumed_stopped {
+                    entry.was_presumed_stopped = true;
                     info!(node_id = %node, "assuming that a lost member has stopped");
                 }
                 return entry.age(now) < REMEMBERED_FOR;
@@ -155,15 +157,16 @@ impl Absences {
             }
             false
         });
-        // The partition has healed. The majority's other nodes will either reappear soon or have been replaced, so they
-        // start again with the shorter timeout.
-        for entry in entries.values_mut() {
-            if has_majority_returned && std::mem::take(&mut entry.is_in_majority) {
+        if has_majority_returned {
+            // The partition has healed. The majority's other nodes will either reappear soon or have been replaced, so
+            // they start again with the shorter timeout.
+            for entry in entries.values_mut().filter(|it| it.is_in_majority) {
+                entry.is_in_majority = false;
                 (entry.age, entry.recorded_at) = (Nanos::ZERO, now);
             }
         }
-        let absent = entries.values().map(|entry| entry.absent(now));
-        absent.max().unwrap_or(Absent::None)
+        let awaited = entries.values().map(|entry| entry.awaited(now));
+        awaited.max().unwrap_or(Awaited::Nobody)
     }
 
     pub(crate) fn all(&self, now: Nanos) -> Vec<Absence> {

@@ -1,14 +1,18 @@
-//! Applies an *adjustment* to a counter, and reads the result. An adjustment is any change outside a check: a rollback,
-//! refund, extra charge, release or reset, or a failure that counts towards a ban.
+//! Applies an *adjustment*, which is any change to a counter outside a check, and reads the result.
 //!
-//! The counter is at its key's *owner*, which is often another node. An adjustment travels in an *envelope* (the type
-//! [`Returned`]), which adds its expiry and the *boot* (run of a node process) that made the original charge.
-//! When the owner changes, the new one waits for the old one's counters. They are *overdue* once that wait times out.
+//! Say that a client takes back a charge that node A made. The adjustment goes to the key's *owner*, the node that
+//! decides the key. If that is still the same *boot* (process run) of A, it does a *rollback*: it undoes exactly that
+//! charge. Any other owner cannot identify the charge, so it does a *refund*: it subtracts the cost, going by the
+//! charge's age. An adjustment therefore travels in an *envelope*, of type [`Returned`], with its expiry and the boot
+//! that made the charge.
+//!
+//! Other adjustments add a charge, release a permit, reset a counter, or count a failure towards a ban.
 //!
 //! - `actions` creates the adjustments that clients request.
 //! - `refusals` creates those that lead to a ban.
-//! - This file makes the first attempt, while the client waits.
-//! - `redelivery` retries the others. It also delivers those for a charge that a standby made in place of the owner.
+//! - This file makes the first attempt at delivery, while the client waits.
+//! - `redelivery` retries from a queue, the *backlog*. It also delivers the adjustments for charges that a key's
+//!   *standby* made on its replica while the owner was unreachable.
 
 mod actions;
 mod redelivery;
@@ -60,7 +64,7 @@ impl Adjuster {
     /// Sends the adjustment in `envelope`, if any, to the owner, and then reads the key and rule of `counter`.
     ///
     /// An undeliverable adjustment is queued if it has a `reservation` (room in the backlog), and dropped otherwise.
-    /// One whose charge has expired has nothing left to undo, and the call succeeds without it.
+    /// So an error does not mean that the adjustment will never be applied, and sending it again may apply it twice.
     pub(crate) async fn apply(
         &self,
         now: Nanos,
@@ -69,16 +73,12 @@ impl Adjuster {
         envelope: Option<Returned>,
         reservation: Option<Reservation>,
     ) -> Result<CounterReading, CounterUnreachable> {
+        // If this node has just become the owner, wait for the previous owner to hand off its counters.
         if self.local.hold(&[counter]) == Hold::Awaiting {
             self.local.await_handoff(&[counter], deadline).await;
         }
         let (routes, slot) = (self.routes.load_full(), counter.key.slot());
-        // Say that a refund comes 5 s after a charge in a 1 s window. The boot that made the charge knows that it has
-        // expired. Any other owner would refund a newer charge instead, so it must not get the adjustment.
-        let owner_boot = routes.owner_boot(slot);
-        let is_stale =
-            |it: &Returned| it.expires <= now && it.boot.is_some() && it.boot != owner_boot;
-        let Some(envelope) = envelope.filter(|it| !is_stale(it)) else {
+        let Some(envelope) = envelope.filter(|it| !is_stale(it, now, &routes)) else {
             return self.read_counter(&routes, deadline, counter).await;
         };
         let undelivered = match self.local.target(&routes, slot) {
@@ -88,10 +88,11 @@ impl Adjuster {
             Target::Local | Target::Unavailable => reservation,
             Target::Peer(link) => match link.adjust(now, envelope, reservation) {
                 Ok(sequence) => {
-                    // The read follows the adjustment on one stream. It can overtake it only if the stream is reopened.
+                    // The read follows the adjustment on one stream, but can overtake it if the stream is reopened. The
+                    // adjustment is then still in the link's queue, unacknowledged, and the reading is out of date.
                     let reading = self.read_counter(&routes, deadline, counter).await?;
-                    let is_applied = link.has_left_queue(sequence);
-                    return is_applied.then_some(reading).ok_or(CounterUnreachable);
+                    let is_current = link.has_left_queue(sequence);
+                    return is_current.then_some(reading).ok_or(CounterUnreachable);
                 }
                 Err(AdjustmentRejected(reservation)) => reservation,
             },
@@ -109,8 +110,8 @@ impl Adjuster {
         deadline: Nanos,
         Ask { key, rule, .. }: Ask,
     ) -> Result<CounterReading, CounterUnreachable> {
-        // A reading shows whether one more unit fits the limit itself. So ignore an *overdraft*, by which a rule
-        // charges beyond its limit.
+        // A reading shows whether one more unit fits the limit itself. A rule with an *overdraft* charges beyond its
+        // limit, so use its bare algorithm instead.
         let rule = match rule.has_overdraft() {
             true => Rule::new(rule.algorithm),
             false => rule,
@@ -144,6 +145,8 @@ impl Adjuster {
     }
 
     /// Applies an adjustment to this node's store. Returns false if it must be retried.
+    ///
+    /// This succeeds if the node decides the key, or if the charge is on the node's own replica.
     fn apply_locally(&self, now: Nanos, envelope: Returned) -> bool {
         let local = &self.local;
         // This turns the rollback of another boot's charge into a refund, and updates the charge's age.
@@ -151,18 +154,30 @@ impl Adjuster {
         let is_own_charge = envelope.boot == Some(local.boot);
         let adjustment = envelope.amendment;
         let Adjustment { ask, change } = adjustment;
-        // While the previous owner's counters are overdue, another node's charge may still arrive with them.
+        // `Overdue` means that this node has given up waiting for the previous owner's counters. Another node's charge
+        // may still arrive with them, and cannot be undone before that.
         let may_lack_charge = !is_own_charge && local.states.hold(ask.key.slot()) == Hold::Overdue;
         // The store accepts the change only while this node decides the key.
         if !may_lack_charge && local.store.try_amend(now, &ask, change) {
             local.activity.touch();
             return true;
         }
-        // Otherwise this node can adjust only a charge that it made itself as standby, on its replica.
+        // Otherwise this node can adjust only a charge that it made itself as standby, and has not yet reported to the
+        // owner. Such a charge is on its replica.
         let is_on_replica = is_own_charge && local.unreported.has_replica_charges(ask.key.slot());
         if is_on_replica {
             local.adjust_replica(now, &adjustment);
         }
         is_on_replica
     }
+}
+
+/// Whether an adjustment must be skipped because its charge has expired and the owner could not tell.
+///
+/// Say that a rollback comes 5 s after a charge in a 1 s window. The boot that made the charge knows that it has
+/// expired, so sending the rollback there is harmless. Any other owner would refund a newer charge instead.
+/// An envelope without a boot suits any owner, and is never skipped.
+fn is_stale(envelope: &Returned, now: Nanos, routes: &Routes) -> bool {
+    let owner_boot = routes.owner_boot(envelope.amendment.ask.key.slot());
+    envelope.expires <= now && envelope.boot.is_some() && envelope.boot != owner_boot
 }

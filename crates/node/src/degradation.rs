@@ -1,14 +1,15 @@
-//! Decides when a response is `degraded`: another node may be deciding the same key, or counts may be missing.
+//! Decides when a response is marked `degraded`, which tells the client that the count behind it may be too low.
 //!
-//! An owner's or standby's decision is degraded:
+//! A decision by a key's owner or standby is degraded in these cases:
 //!
-//! 1. while counts for its rule may still arrive from a disk;
-//! 2. while this node is cut off from the majority, or is *contested* (peers may be deciding its keys);
-//! 3. after the key's slot (its partition of the key space) has lost all copies.
+//! 1. A running node is still *restoring*: sending the cluster the counts that it saved to disk before a restart.
+//! 2. A stopped node that has saved counts is expected back.
+//! 3. This node is cut off from the majority, or is *contested*: peers may be deciding its keys too.
+//! 4. The key's slot (its partition of the key space) lost all copies, at most one window or five minutes ago.
 //!
-//! *Receipt counters* are an exception. A receipt is the token with which a client refunds a charge, and a counter
-//! records its use so that it works only once. A refund waits for as long as that counter is degraded, and must not
-//! wait minutes for a lost node. So only a restore on a running node degrades a receipt counter.
+//! Only case 1 applies to *receipt counters*. A receipt is the token with which a client refunds a charge, and a counter
+//! records its use so that it works only once. If that counter is degraded, a used receipt may look unused, so the
+//! refund waits. Cases 2 to 4 can last minutes, so there the node accepts the risk of a second refund instead.
 //!
 //! On a healthy node the test costs four atomic reads.
 
@@ -27,11 +28,11 @@ pub(crate) struct Degradation {
     cluster_size_if_minority: AtomicUsize,
     /// Until this instant, other nodes may be deciding any of this node's keys.
     contested_until: AtomicU64,
+    /// The slots of case 4.
     pub(crate) lost: Arc<LostSlots>,
     /// The rules by which receipt counters are recognised.
     pub(crate) receipt_rules: OnceLock<Vec<Rule>>,
-    /// Whether the cluster may lack saved counters: a running node is restoring them, or a stopped node that has some
-    /// is expected back.
+    /// Whether case 1 or 2 applies, so that the cluster may lack saved counts.
     is_restoring: AtomicBool,
     pub(crate) persistence: OnceLock<Arc<PersistenceState>>,
 }
@@ -52,7 +53,7 @@ impl Degradation {
         self.receipt_rules.get().is_some_and(|it| it.contains(rule))
     }
 
-    /// During a restore: whether it affects the counters of this rule.
+    /// Given that case 1 or 2 applies: whether it affects the counters of this rule.
     fn is_affected_by_restore(&self, rule: &Rule) -> bool {
         self.persistence.get().is_some_and(|persistence| {
             if self.is_receipt_rule(rule) {
@@ -64,6 +65,7 @@ impl Degradation {
         })
     }
 
+    /// Whether the cluster may lack saved counts. This includes case 2, in which no node is restoring yet.
     pub(crate) fn is_restoring(&self) -> bool {
         self.is_restoring.load(Ordering::Relaxed)
     }
@@ -84,7 +86,10 @@ impl Degradation {
         self.cluster_size_if_minority.store(size, Ordering::Relaxed);
     }
 
-    /// Degrades decisions until `until`, for example while this process pauses repeatedly or its seeds refuse it.
+    /// Degrades decisions until `until`, because peers may be deciding this node's keys.
+    ///
+    /// For example, peers fail over while this process pauses repeatedly. And if its seed nodes refuse to let it join,
+    /// they serve the same keys as a separate cluster.
     pub(crate) fn set_contested(&self, until: Nanos) {
         self.contested_until
             .fetch_max(until.as_nanos(), Ordering::Relaxed);

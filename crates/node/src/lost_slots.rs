@@ -1,12 +1,13 @@
-//! A *slot* (a group of keys) can lose every copy of its counters. Its responses must then say `degraded`.
+//! Tracks the *slots* (groups of keys) that have lost every copy of their counters, so that responses say `degraded`.
 //!
-//! A slot is lost when its owner disappears and the node that should have a replica has none. That
-//! node announces a `Loss`: the owner's process and the slots. Every member records it, because the
-//! slots may move. It marks their responses for the limit's window, at most [`MARKED_FOR`].
+//! Say that A owns a slot and crashes before its standby B has copied it. The slot's counts restart from zero, and
+//! clients must be told. B detects this and announces a `Loss`, which names A's *boot* (run of its process) and the
+//! slots. Every member records the loss, because the slots may move. Responses for those slots are then marked as
+//! degraded for the limit's window, but for at most [`MARKED_FOR`].
 //!
-//! The owner may return with its counters, as after a partition, which cancels the loss. Some peers
-//! may miss the return and keep announcing the loss. So a node that sees the process rejoin
-//! announces a *tombstone*: a loss without slots, which overrides the original.
+//! If A was only partitioned, it returns with its counters, which cancels the loss. A peer that missed the return would
+//! keep announcing the loss. So a node that sees A rejoin announces a *tombstone*: a loss without slots, which overrides
+//! the original. A boot's *generation* rises each time it rejoins, which tells one loss of that boot from the next.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,9 +21,9 @@ use tollgate_wire::{
 
 use crate::view::View;
 
-/// The longest that a loss marks its slots: five minutes, as long as a minority marks its responses for a lost member.
+/// The longest that a loss marks its slots: five minutes. A node in a minority marks its responses equally long.
 const MARKED_FOR: Nanos = MINORITY_TIMEOUT;
-/// How long this node waits to see a process go down whose loss a peer has announced.
+/// A peer may see a crash before this node does. If this node still sees the process after this long, it drops the loss.
 const DETECTION_SKEW: Nanos = Nanos::from_millis(10_000);
 
 /// The losses that this node has detected or received from its peers.
@@ -63,12 +64,21 @@ impl Entry {
         };
         let is_same_process = member.boot == self.loss.boot;
         let has_rejoined = member.generation > self.loss.generation;
-        match is_same_process {
-            true if has_rejoined => Review::Tombstone,
-            // The process has never gone down in this node's view.
-            true if self.age(now) >= DETECTION_SKEW => Review::Remove,
-            false if has_restored(member) => Review::Remove,
-            true | false => Review::Keep,
+        if is_same_process && has_rejoined {
+            // The process went down and came back with its counters. Tell the peers that missed its return.
+            return Review::Tombstone;
+        }
+        let is_obsolete = if is_same_process {
+            // A peer saw the process go down, but this node still has not.
+            self.age(now) >= DETECTION_SKEW
+        } else {
+            // The node has restarted. If it has restored its counters from disk, it tells every peer so itself.
+            has_restored(member)
+        };
+        if is_obsolete {
+            Review::Remove
+        } else {
+            Review::Keep
         }
     }
 }
@@ -113,7 +123,8 @@ impl LostSlots {
         aged.collect()
     }
 
-    /// Adds losses, keeping one entry per *boot* (run of a process). A boot's *generation* rises when it rejoins.
+    /// Adds losses, keeping one entry per boot.
+    ///
     /// A loss of a higher generation replaces the entry. So does a tombstone of the same or a higher generation.
     /// Any other loss adds its slots to the entry, unless the entry is a tombstone.
     pub(crate) fn merge(&self, now: Nanos, losses: Vec<Loss>, view: &View) {
@@ -180,6 +191,7 @@ impl LostSlots {
         let mut surviving = self.surviving.lock();
         let mut losses = Vec::new();
         for member in last.members.iter().filter(|it| !is_running(view, it)) {
+            // First, remember which of the member's slots have survived on this node.
             let (owned, awaited) = (owned_by(last, member), awaited_from(&member.node));
             let copied = copied_from(member);
             let has_counters =
@@ -187,10 +199,11 @@ impl LostSlots {
             let at_risk = owned.iter().chain(awaited.iter());
             surviving.extend(&at_risk.filter(has_counters).collect());
 
-            let replicated = owned
+            // Then, lost = the slots expected on this node - those that have survived, now or in an earlier call.
+            let watched = owned
                 .iter()
-                .filter(|slot| should_have_replica(last, view, *slot));
-            let expected_here: SlotSet = replicated.chain(awaited.iter()).collect();
+                .filter(|slot| must_detect_loss(last, view, *slot));
+            let expected_here: SlotSet = watched.chain(awaited.iter()).collect();
             let lost = expected_here.without(&surviving);
             if !lost.is_empty() {
                 losses.push(Loss::new(member, lost));
@@ -200,7 +213,8 @@ impl LostSlots {
             .iter()
             .filter(|slot| is_still_replica(view, states, *slot))
             .collect();
-        // A status message has limited room, so the first loss takes over the slots of any excess ones.
+        // A status message has limited room, so the first loss takes over the slots of any excess ones. The price is
+        // that those slots are unmarked when the first loss's member returns, instead of their own.
         while losses.len() > MemberStatus::MAX_ENTRIES
             && let Some(extra) = losses.pop()
         {
@@ -269,7 +283,7 @@ fn is_running(view: &View, member: &Identity) -> bool {
 
 /// Whether this node is responsible for detecting the loss of a slot whose owner is gone: it is the
 /// standby, or the standby was lost too and this node is the new owner.
-fn should_have_replica(last: &View, view: &View, slot: SlotId) -> bool {
+fn must_detect_loss(last: &View, view: &View, slot: SlotId) -> bool {
     let standby = last.placement.standby(slot);
     if standby.is_some() && standby == last.own {
         return true;

@@ -1,12 +1,16 @@
 //! The state that persistence shares with replication and checks. It is a module of its own to avoid an import cycle.
 //!
-//! - [`Journal`] has the changed counters that wait to be written to the *log* on disk.
-//! - [`Staging`] has the counters that were read from the log at startup.
-//! - [`RecoveryStatuses`] has each member's progress in restoring its counters, and the known departures.
+//! A running node collects changed counters in the [`Journal`], from which they are written to a *log* on disk. After a
+//! restart, the node reads the log into [`Staging`], and *restores* the counters: it sends them to their current owners.
+//! The members tell each other how far they are with that, which [`RecoveryStatuses`] records.
 //!
-//! A [`Departure`] is a record that the cluster continued without a *boot* (one run of a node's process). Say that A
-//! stops, and B takes over A's counters and resets one. When A restarts, its log would bring the old count back.
-//! B's departure record for A's old boot tells A that B's counters are newer.
+//! A saved counter may be stale. Say that A stops, and B takes over A's counters and resets one. A's log would bring the
+//! old count back. So B announces a [`Departure`]: a record that the cluster continued without A's *boot* (process run).
+//! A then discards every saved counter of which a *survivor*, a member that outlived that boot, had a copy. A departure
+//! has these fields:
+//!
+//! - `saved_before_ms`: it applies only to logs from before this time.
+//! - `lost_with`: the boots that crashed together with A. Every other member counts as a survivor.
 
 mod journal;
 
@@ -40,8 +44,9 @@ impl PersistenceState {
 
 /// Saved counters that have not reached their owners. They stay apart from the live store because they may be stale.
 ///
-/// 1. Recovery marks a few *slots* (partitions of the keys) at a time as reportable.
-/// 2. Replication sends the counters of those slots to their owners, or moves them to the live store.
+/// 1. Recovery marks *slots* (partitions of the keys) as *reportable*: ready to be sent to their owners. It marks a few
+///    at a time, so that checks run in between.
+/// 2. Replication sends the counters of those slots, or moves them to the live store if this node is the owner.
 /// 3. Recovery drops each slot here once its owner has acknowledged it.
 #[derive(Debug, Default)]
 pub(crate) struct Staging {
@@ -55,7 +60,7 @@ pub(crate) struct Staging {
 #[derive(Debug)]
 struct SavedCounters {
     store: Store,
-    /// The log's clock continues across restarts, while this boot's starts at zero. This is the log's lead.
+    /// The times in `store` are log times, which continue across restarts: log time = `now` + `clock_offset`.
     clock_offset: Nanos,
 }
 
@@ -90,8 +95,12 @@ impl Staging {
         self.forgotten.lock().extend(slots);
     }
 
-    /// Whether this boot has logged a `Record::Forget` for any of these slots. The next restart would replay their
-    /// saved counters and then that record, which deletes them. So a caller that restores them must log them again.
+    /// Whether this boot has logged a `Record::Forget` for any of these slots. If so, a caller that restores their
+    /// counters must log them again.
+    ///
+    /// Say that the log has counters for slot 7. This boot drops slot 7 from its live store because other nodes hold it,
+    /// and logs `Forget`. Later it gets slot 7 back and restores the staged counters. After another crash, the replay
+    /// would read those counters and then the `Forget`, and lose them.
     pub(crate) fn is_forgotten_in_log(&self, slots: &SlotSet) -> bool {
         !slots.common(&self.forgotten.lock()).is_empty()
     }
@@ -129,8 +138,7 @@ pub(crate) struct PeerStatus {
     pub(crate) boot: BootId,
     /// The state of the peer's own log: `Restoring`, `Restored`, or `Unavailable` if it was missing or damaged.
     pub(crate) progress: Progress,
-    /// Whether the peer knows of any log that the cluster still lacks, such as that of a node that has not restarted
-    /// yet.
+    /// Whether the peer's recovery is still waiting for any log: its own, or that of another node that stopped.
     pub(crate) is_incomplete: bool,
 }
 
@@ -153,6 +161,7 @@ impl RecoveryStatuses {
         let mut is_new = false;
         self.own.send_if_modified(|own| {
             is_new = merge(&mut own.departures, status.departures);
+            // Keep the change, but do not notify the streams.
             false
         });
         self.peers.lock().insert(peer.clone(), peer_status);
@@ -164,9 +173,8 @@ impl RecoveryStatuses {
     }
 
     pub(crate) fn announce_departures(&self, mut departures: Vec<Departure>) {
-        // `lost_with` lists the boots that crashed at the same time, and so have no newer counters. A list that is too
-        // long to encode cannot be cut, or the omitted boots would pass for survivors and saved counts would be
-        // discarded.
+        // A `lost_with` that is too long to encode cannot be cut: the omitted boots would pass for survivors, and the
+        // only copy of some counts would be discarded. Dropping the departure at worst brings old counts back.
         departures.retain(|it| it.lost_with.len() <= MAX_LOST_WITH);
         self.own
             .send_if_modified(|own| merge(&mut own.departures, departures));
@@ -181,7 +189,7 @@ impl RecoveryStatuses {
         });
     }
 
-    /// Whether this node or a peer has saved counters that have not reached their owners.
+    /// Whether any node, this one included, has announced saved counters that have not reached their owners.
     pub(crate) fn is_running_node_restoring(&self) -> bool {
         let own = self.own.borrow().progress;
         let peers = self.peers.lock();
@@ -199,7 +207,7 @@ impl RecoveryStatuses {
         is_restored(own.boot, own.progress)
     }
 
-    /// Whether one of these members is restoring, or is joining and has not sent its status yet.
+    /// Whether one of these members is restoring, or might be: it is joining and has not sent its status yet.
     pub(crate) fn may_be_restoring(&self, members: &[Identity]) -> bool {
         let peers = self.peers.lock();
         members.iter().any(|member| match peers.get(&member.node) {

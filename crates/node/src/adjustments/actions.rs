@@ -1,30 +1,27 @@
 //! Client actions on earlier charges: refund, settle (correct the cost), report (an outcome), release and reset.
 //!
-//! A check returns a *receipt* that lists its charges, so any node can act on it. The node turns the action into one
-//! *adjustment* for each counter, which the counter's *owner* (the node that decides its key) applies:
+//! A check returns a *receipt* that lists its charges, so any node can act on it. The action must take effect only once,
+//! even if a counter's *owner* (the node that decides its key) is unreachable just then. So the node takes three steps:
 //!
-//! 1. Reserve room in the adjustment backlog for every affected counter. If there is none, the action fails as
-//!    unreachable and the receipt stays valid.
-//! 2. *Claim* the receipt: mark it as used, in a counter of its own. If that counter's owner does not respond, report
-//!    the action as pending and retry in the background.
+//! 1. Reserve room in the *backlog*, the queue of retries, for one *adjustment* (change) per counter. If there is no
+//!    room, the action fails as unreachable and the receipt stays valid.
+//! 2. *Claim* the receipt: mark it as used, in a counter of its own. If that counter's owner does not respond, tell the
+//!    client that the action is pending, and retry in the background.
 //! 3. Send each adjustment, and read its counter on the same stream, so that the response reflects the adjustment.
 //!
-//! After the claim, an adjustment is lost only if this node fails. It keeps its reservation and is resent to the key's
-//! current owner until it is acknowledged or its window has passed.
+//! After the claim, an adjustment is lost only if this node fails. The backlog resends it until it is acknowledged or
+//! its window has passed. The client gets its response within the check deadline in any case.
 //!
-//! A *rollback* (`Change::GiveBack`) undoes one particular charge, while a *refund* only subtracts a cost. Only the
-//! *boot* (one run of a node process) that made a charge can identify it, so any other applies a rollback as a refund.
-//! A rollback therefore follows its charge, which the owner may not have made:
+//! A refund of a receipt becomes a *rollback* (`Change::GiveBack`), which undoes one particular charge. Only the *boot*
+//! (process run) that made the charge can identify it; any other just subtracts the cost. A refund without a receipt
+//! (`Change::Refund`) always just subtracts.
 //!
-//! | Adjustment | Charge made by | Destination |
-//! | --- | --- | --- |
-//! | Rollback | the owner | The current owner |
-//! | Rollback | the *standby*, which has the replica and decides in a failover | That standby, through the backlog |
-//! | Release of a concurrency *permit* | the owner or the standby | The owner, and also the standby that granted it |
-//! | Any | this node, on a *fallback counter*, as neither responded | That counter, or its owner once reported |
-//! | Any other | | The current owner |
+//! Adjustments go to the key's current owner, unless another node made the charge in the owner's place:
 //!
-//! Invariant: an action gets its response within the check deadline.
+//! - The key's *standby* made it, on its replica. A rollback goes to that standby, through the backlog. The release of a
+//!   concurrency *permit* goes to both the owner and the standby.
+//! - This node made it on a *fallback counter*, because neither of those responded. The adjustment is applied to that
+//!   counter, unless this node has since sent the counter's counts to the owner.
 
 use std::{
     sync::{Arc, Weak},
@@ -165,6 +162,7 @@ impl Actions {
             if actions.claims.claim(now, &receipt).await? == Claim::First {
                 return Ok(actions.apply_all(timing, updates, reservation).await);
             }
+            // The claim is `Undecided`: respond that the action is pending, and keep trying.
             let limits = updates.iter().map(|update| update.result(None)).collect();
             let pending = PendingAction {
                 requested: timing,
@@ -263,6 +261,7 @@ impl Actions {
                 // The owner imposes bans, so it needs the failure too.
                 FallbackResult::Done if update.reports_failure() => {}
                 FallbackResult::Done => return update.result(None),
+                // `FALLBACK_BOOT` matches no process, so the owner just subtracts the cost.
                 FallbackResult::MovedToOwner => update.boot = Some(FALLBACK_BOOT),
             }
         } else if let (Some(granted_by), Some(release)) = (update.granted_by, update.adjustment) {
@@ -292,6 +291,7 @@ impl Actions {
         update: &CounterUpdate,
         reservation: Option<Reservation>,
     ) -> Option<CounterReading> {
+        // `Returned` is the envelope in which an adjustment travels, with its expiry and the boot that it is meant for.
         let envelope = update.adjustment.map(|adjustment| Returned {
             amendment: adjustment,
             // By then the charge has left the window: a later rollback would remove another one.
@@ -377,17 +377,20 @@ impl PendingAction {
                     debug!("a pending receipt was used on another node");
                     return;
                 }
+                // The other errors mean that the claim's own request is malformed, which cannot happen.
                 Err(_never) => return,
             }
         }
     }
 }
 
-/// Checks the updates of a receipt that another boot issued. Only that boot holds its fallback charges, so adjusting
-/// one is an error. Failures are redirected to the owner instead.
+/// Checks the updates of a receipt that another boot issued.
+///
+/// Only that boot holds its fallback counters, so adjusting a charge on one is an error. A client's report of a failed
+/// request needs no such counter, and goes to the owner instead.
 fn reject_remote_fallback_charges(updates: &mut Updates) -> Result<(), ActionError> {
-    let is_local = |update: &&mut CounterUpdate| update.charged_by == ChargedAt::Local;
-    for update in updates.iter_mut().filter(is_local) {
+    let is_on_fallback = |update: &&mut CounterUpdate| update.charged_by == ChargedAt::Local;
+    for update in updates.iter_mut().filter(is_on_fallback) {
         if !update.reports_failure() {
             return Err(ActionError::Unknown);
         }
@@ -402,6 +405,7 @@ fn reject_remote_fallback_charges(updates: &mut Updates) -> Result<(), ActionErr
 fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionError> {
     let mut updates = Updates::new();
     for item in &receipt.items {
+        // The age of the charge is filled in on delivery, because it grows while the adjustment is queued.
         let rollback = rollback_of(&item.charge, UNKNOWN_AGE);
         let adjustment = match action {
             Action::Refund | Action::Settle(_) if item.is_permit() => continue,
@@ -435,12 +439,13 @@ fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionErro
         Action::Report(_) => "report on",
         Action::Release => "release",
     };
-    // Other actions fail if they apply to none of the receipt's charges. But a client cannot know that its check
-    // matched no limit or charged nothing, so that is no error. Only settling considers charges of cost zero, which it
-    // can raise.
+    // Other actions fail if the receipt has charges and the action applies to none of them. A receipt without charges
+    // is no error, because a client cannot know that its check charged nothing. A cost of zero counts as a charge only
+    // for settling, which can raise it.
     let is_settle = matches!(action, Action::Settle(_));
     let mut items = receipt.items.iter();
-    if updates.is_empty() && items.any(|item| is_settle || item.charge.cost > Cost::ZERO) {
+    let has_charges = items.any(|item| is_settle || item.charge.cost > Cost::ZERO);
+    if has_charges && updates.is_empty() {
         return Err(ActionError::Nothing { action: name });
     }
     Ok(updates)

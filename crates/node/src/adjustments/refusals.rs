@@ -1,9 +1,11 @@
 //! Counts refusals towards a ban, for limits with `ban.after`.
 //!
-//! The node that received the check reports each refusal to the key's owner, so that denials
-//! repeated from its cache count too. The response waits for the report, within the check's
-//! deadline, so the refusal that starts a ban already says how long the ban lasts. Refusals of a
-//! banned key are not reported, and neither are those whose owner is unreachable.
+//! Such a limit has two counters for each key, both at the key's owner: its own, and one that counts refusals. The node
+//! that received the check reports each refusal to the owner, so that refusals repeated from its cache count too. It
+//! then reads the limit's own counter, which shows whether the key is now banned.
+//!
+//! The response waits for this, within the check's deadline, so the refusal that starts a ban already says how long the
+//! ban lasts. Refusals of a banned key are not reported, and neither are those whose owner is unreachable.
 
 use std::sync::Arc;
 
@@ -32,8 +34,9 @@ pub(crate) fn count_refusals(
         let mut decision = checked.decision().await;
         for limit in &mut decision.limits {
             if let Some(banned) = report(&adjuster, limit, deadline).await {
+                // The cached refusal dates from before the ban.
                 checker.pipeline.cache.forget(limit.key);
-                // The owner's verdict is for one unit. The check's own cost may have to wait longer, or never fit.
+                // `banned` is the verdict for a cost of one. The check's own cost may have to wait longer, or never fit.
                 let waits = limit.verdict.retry_after.zip(banned.retry_after);
                 let retry_after = waits.map(|(own, ban)| own.max(ban));
                 limit.verdict = Verdict {
@@ -46,27 +49,32 @@ pub(crate) fn count_refusals(
     }))
 }
 
+/// The key and rule of the counter of refusals, with a cost of one. `None` if this verdict does not count.
 fn refusal_of(limit: &LimitDecision) -> Option<Ask> {
     limit.limit.refusal_to_count(limit.key, &limit.verdict)
 }
 
 /// Reports one limit's refusal, if it counts. Returns the owner's verdict if the key is now banned.
 async fn report(adjuster: &Adjuster, limit: &LimitDecision, deadline: Nanos) -> Option<Verdict> {
-    // The owner counts a refusal as a failure, under the ban's rule.
-    let (ask, change) = (refusal_of(limit)?, Change::Failure);
+    let refusal_counter = refusal_of(limit)?;
+    let limit_counter = Ask {
+        rule: limit.rule,
+        ..refusal_counter
+    };
     let now = adjuster.local.clock.now();
-    let refusal = Returned {
-        amendment: Adjustment { ask, change },
-        expires: now.saturating_add(ask.rule.window().span()),
+    // `Returned` is the envelope in which any change to a counter travels to the owner.
+    let envelope = Returned {
+        amendment: Adjustment {
+            ask: refusal_counter,
+            change: Change::Failure,
+        },
+        expires: now.saturating_add(refusal_counter.rule.window().span()),
+        // Any process that owns the key may apply it.
         boot: None,
     };
-    // The verdict comes from the limit's own counter.
-    let counter = Ask {
-        rule: limit.rule,
-        ..ask
-    };
-    // No room in the backlog is reserved, so that a flood of refusals cannot displace refunds.
-    let reading = adjuster.apply(now, deadline, counter, Some(refusal), None);
+    // Reserve no room in the retry queue, so that a flood of refusals cannot displace refunds.
+    let no_reservation = None;
+    let reading = adjuster.apply(now, deadline, limit_counter, Some(envelope), no_reservation);
     let verdict = reading.await.ok()?.verdict;
     (verdict.outcome == Outcome::Refuse(Reason::Banned)).then_some(verdict)
 }

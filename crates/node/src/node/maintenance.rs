@@ -1,13 +1,20 @@
-//! The one periodic task of the data plane. Each run detects pauses of this process and sends the changes that are due
-//! for replication. At most every [`INSPECTION_INTERVAL`], a run also includes an *inspection*: the monitor examines
-//! the links to the peers, and expired state is removed.
+//! The node's periodic task. All timed work on counters shares one task, because a wakeup costs more than the work.
 //!
-//! The task runs when a counter changes and when that change is due for replication, at most every 5 ms.
-//! Otherwise it runs every 50 ms under load, every 100 ms while a link is in trouble, and every 500 ms
-//! when idle. Waking a process costs more than any of this work.
+//! Each run detects pauses of this process and replicates the changes that are due. At most every 100 ms, a run also
+//! includes an *inspection*, which examines the links to the peers and removes expired state.
+//!
+//! The task then sleeps until the first of these times, but for at least 5 ms:
+//!
+//! | Wakeup | Condition |
+//! | --- | --- |
+//! | At once | An event, such as a changed counter, wakes the task, or the last run left work over |
+//! | When a change is due for replication | |
+//! | After 50 ms | A counter has changed in the last 300 ms |
+//! | 100 ms after the last inspection | The node is not idle |
+//! | 500 ms after the last inspection | The node is idle: no event woke that run, and no link is in trouble |
 //!
 //! Late wakeups and slow pings show that this node is overloaded. From both, the task derives the node's *slack*: the
-//! time added to failure detection timeouts.
+//! time added to failure detection timeouts, so that the node does not blame its peers for its own delays.
 
 use std::sync::{Arc, Weak};
 
@@ -29,8 +36,8 @@ const INSPECTION_INTERVAL: Nanos = PING_INTERVAL;
 const IDLE_TICK: Nanos = Nanos::from_millis(500);
 /// How long a node counts as loaded after a counter has changed.
 const BUSY_FOR: Nanos = Nanos::from_millis(300);
-/// How often reports are scheduled for the counts that this node has made on behalf of unreachable owners.
-const UNREPORTED_INTERVAL: Nanos = Nanos::from_millis(1_000);
+/// While the owner of a key is unreachable, this node counts in its place. It tries this often to report those counts.
+const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
 /// The sweep covers one of the store's 1,024 shards per this many milliseconds, so a round takes about ten seconds.
 const SWEEP_MS_PER_SHARD: u64 = 9;
 /// How often expired entries are dropped from the caches.
@@ -42,11 +49,13 @@ const STARVED_FOR: Nanos = Nanos::from_millis(500);
 struct Maintenance {
     health: LocalHealth,
     pauses: PauseLog,
+    /// Determines whether the cluster is stable enough for the store to compact counters.
     settling: Settling,
+    /// When the last pause ended.
     resumed_at: Nanos,
     busy_until: Nanos,
     last_inspection: Nanos,
-    next_unreported: Nanos,
+    next_report: Nanos,
     next_caches: Nanos,
     scratch: Vec<Series>,
 }
@@ -61,7 +70,7 @@ pub(super) async fn run(node: Weak<Node>, seed: u64) {
         state.health.handle_delay(now, lateness);
         state.detect_pause(&node, now);
         let next_send = state.restore_and_replicate(&node, now);
-        let mut interval = INSPECTION_INTERVAL;
+        let mut inspection_interval = INSPECTION_INTERVAL;
         if now >= state.last_inspection.saturating_add(INSPECTION_INTERVAL) {
             let has_link_work = state.inspect_links(&node, &mut monitor, now);
             state.clean_up(&node, now);
@@ -69,10 +78,10 @@ pub(super) async fn run(node: Weak<Node>, seed: u64) {
             // The node is idle only if no event woke this task ahead of its timer.
             let was_woken_early = now < planned_wakeup;
             if !has_link_work && !was_woken_early {
-                interval = IDLE_TICK;
+                inspection_interval = IDLE_TICK;
             }
         }
-        let next_inspection = state.last_inspection.saturating_add(interval);
+        let next_inspection = state.last_inspection.saturating_add(inspection_interval);
         let earliest = now.saturating_add(MIN_TICK);
         let latest = next_inspection.min(next_send).max(earliest);
         let local = Arc::clone(&node.local);
@@ -81,8 +90,10 @@ pub(super) async fn run(node: Weak<Node>, seed: u64) {
     }
 }
 
-/// Sleeps until `latest` or until an event wakes the task, but at least until `earliest`. Returns the time of the last
-/// timer that it set. It announces each timer to the pause detector, which would otherwise take the sleep for a pause.
+/// Sleeps until `latest` or until an event wakes the task, but at least until `earliest`.
+///
+/// Returns the planned wakeup. If the next run starts before that time, an event woke it. If it starts after that time,
+/// the process is running late. The pause detector is told of each timer, or it would take the sleep for a pause.
 async fn sleep(local: &LocalNode, earliest: Nanos, latest: Nanos) -> Nanos {
     let clock = &local.clock;
     local.pause.rest_until(latest);
@@ -106,7 +117,8 @@ impl Maintenance {
         let ran_for = now
             .saturating_sub(pause.length)
             .saturating_sub(self.resumed_at);
-        // Peers fail over while this node is starved, so they decide its keys too and its decisions are degraded.
+        // Peers fail over while this node is starved. Its keys are then *contested*: two nodes may decide them, so this
+        // node marks its responses as degraded.
         if ran_for < STARVED_FOR && !node.view().members.is_empty() {
             node.local
                 .degradation
@@ -118,10 +130,11 @@ impl Maintenance {
     /// Advances the restore from disk, if any. Then sends due changes to replicas, and counts made for other owners to
     /// those owners. Returns when to call it again.
     fn restore_and_replicate(&mut self, node: &Node, now: Nanos) -> Nanos {
-        if now >= self.next_unreported {
-            self.next_unreported = now.saturating_add(UNREPORTED_INTERVAL);
+        if now >= self.next_report {
+            self.next_report = now.saturating_add(REPORT_INTERVAL);
             node.replication.review_unreported();
         }
+        // This reads and clears a flag that every change of a counter sets.
         let has_counter_changed = node.local.activity.take();
         let persister = node.persister.as_ref();
         let has_more_to_restore = persister.is_some_and(|it| it.turn(now, &node.view()));
@@ -145,12 +158,13 @@ impl Maintenance {
         monitor.inspect(node, now, slack)
     }
 
-    /// Updates the state that changes with time alone.
+    /// Updates the state that changes with time alone. The first step realigns fixed windows if the wall clock was set.
     fn clean_up(&mut self, node: &Node, now: Nanos) {
         node.follow_wall_clock();
         node.traffic.sample(now);
         node.operator_state.expire();
-        // The first `true` is latched. Ask regularly, so that the latch does not depend on when a client first asks.
+        // This call records that the node has received the operators' changes from its peers, which then stays true.
+        // Make it regularly, so that the result does not depend on when a client first asks.
         let _is_caught_up = node.operator_state.is_caught_up();
         retract_losses(node, now);
         self.sweep_counters(node, now);
@@ -158,17 +172,22 @@ impl Maintenance {
         self.sweep_caches(node, now);
     }
 
-    /// Removes expired counters from the next few shards, and compacts the others as far as the cluster's state allows.
+    /// Removes expired counters from the next few shards, and compacts the others.
+    ///
+    /// A counter has one part for each node that has charged it, and compaction merges those parts. That is safe only
+    /// once the other nodes have stopped writing, which `cluster_state` tells the store.
     fn sweep_counters(&mut self, node: &Node, now: Nanos) {
         let elapsed = now.saturating_sub(self.last_inspection).min(IDLE_TICK);
         let shards = usize::try_from(elapsed.ceil_millis() / SWEEP_MS_PER_SHARD).unwrap_or(1);
         node.local.store.sweep(now, shards);
         let cluster_state = self.settling.review(node, now);
         node.local.store.compact(now, shards, cluster_state);
+        // `shares` has the fallback counters, which decide checks while neither owner nor standby responds.
         node.checker.pipeline.shares.sweep(now, shards);
     }
 
-    /// The statistics lock every shard, so while memory is plentiful they are read only when the caches are swept.
+    /// Updates the memory warning. That locks every shard, so it is done only when a cache sweep is due, or when usage
+    /// is high enough for a warning to last. Call it before `sweep_caches`, which resets `next_caches`.
     fn watch_memory(&self, node: &Node, now: Nanos) {
         let (store, budget) = (&node.local.store, node.config.max_memory_bytes);
         if now >= self.next_caches || store.used_bytes() >= budget / 100 * CLEAR_BELOW_PERCENT {
@@ -177,6 +196,7 @@ impl Maintenance {
         }
     }
 
+    /// Drops the expired entries of the caches that are kept beside the store.
     fn sweep_caches(&mut self, node: &Node, now: Nanos) {
         if now >= self.next_caches {
             self.next_caches = now.saturating_add(CACHES_INTERVAL);

@@ -1,16 +1,17 @@
-//! Tells the store whether another node may still be writing the counters that this node owns.
+//! Tells the store when it is safe to merge the parts of a counter.
 //!
 //! A counter is the sum of *series*, one for each node that has charged it. If node A fails and B takes over, B counts
-//! in a second series, because A may still be running. That costs memory. Once A is known to have stopped writing, B
-//! may *continue* A's series: add its own counts to it and keep only that one. Doing so too early loses counts.
+//! in a second series, which costs memory. B would rather *continue* A's series: merge the two and go on writing A's.
+//! But A may only be partitioned from B. Both would then write the same series, and one's counts would overwrite the
+//! other's. So B waits while A is *absent*: gone without leaving, and not yet back, replaced or timed out.
 //!
-//! A planned handoff proves that the old owner has stopped. After a start, a failover or a partition, the store relies
-//! on the [`ClusterState`] that this module chooses. The first row that applies wins:
+//! A planned handoff proves that the old owner has stopped writing. After a start, a failover or a partition, the store
+//! relies on the [`ClusterState`] that this module chooses. The first row that applies wins:
 //!
 //! | State | Condition | Series are continued |
 //! | --- | --- | --- |
-//! | `Mixed` | A member's release is too old to stop writing after a handoff | never |
-//! | `CutOff` | This node is in a minority, or the majority is [absent](crate::absences) | never |
+//! | `Mixed` | A member runs a release older than [`EXCLUSIVE_VERSION`], whose handoffs prove nothing | never |
+//! | `CutOff` | This node is in a minority, or was in a [lasting one](LASTING_MINORITY) and is still cut off | never |
 //! | `Unsettled` | A node is absent, or [`is_in_transition`] | after a handoff, or if memory is short |
 //! | `Alone` | There is no other member | in all its slots |
 //! | `Settled` | Nothing has changed for [`STABLE_AFTER`]; until then, `Unsettled` | in all its slots |
@@ -21,16 +22,20 @@ use tollgate_limit::{ClusterState, Nanos};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::EXCLUSIVE_VERSION};
 
 use super::Node;
-use crate::{absences::Absent, owner::LocalNode, view::View};
+use crate::{absences::Awaited, owner::LocalNode, view::View};
 
 /// Time for a member that has returned to offer its counts.
 const STABLE_AFTER: Nanos = Nanos::from_millis(3_000);
-/// After five minutes a minority becomes a cluster of its own. Only one side of a partition may continue series, so
-/// shortly before that, it marks the absent nodes as the majority. That keeps it `CutOff` until their absence ends.
+/// How long this node is in a minority before it records that the absent nodes are the majority.
+///
+/// Only one side of a partition may continue series. Say that C is cut off from A and B. After five minutes C stops
+/// counting them as voters, and `is_minority` turns false. So after four minutes C records that they were the majority.
+/// That record keeps C `CutOff` until their absence ends.
 const LASTING_MINORITY: Nanos = Nanos::from_millis(240_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Settling {
+    /// The membership at the last review. The `members` of a view exclude this node.
     view: Option<Arc<View>>,
     /// The last time at which the cluster was changing.
     changed_at: Nanos,
@@ -49,23 +54,30 @@ impl Settling {
     /// Determines the cluster's state, passes it to the store and returns it.
     pub(super) fn review(&mut self, node: &Node, now: Nanos) -> ClusterState {
         let (view, local) = (node.view(), &node.local);
-        self.record_absences(node, now, &view);
-        let (absences, is_minority) = (
-            &node.server.statuses.absences,
-            local.degradation.is_minority(),
-        );
+        let absences = &node.server.statuses.absences;
+        if let Some(persister) = &node.persister {
+            // After a restart, the former members whose saved counters never arrived are absent too.
+            absences.record(now, persister.take_missing_members());
+        }
+        let last_view = self.view.replace(Arc::clone(&view));
+        if let Some(last_view) = last_view.filter(|last| !Arc::ptr_eq(last, &view)) {
+            self.changed_at = now;
+            record_view_change(node, now, &last_view, &view);
+        }
+        let is_minority = local.degradation.is_minority();
         self.minority_since = is_minority.then(|| self.minority_since.unwrap_or(now));
-        let absent = absences.review(now, &view);
+        let awaited = absences.review(now, &view);
         if now.saturating_sub(self.minority_since.unwrap_or(now)) >= LASTING_MINORITY {
             absences.mark_absent_as_majority(now);
         }
-        let is_changing = absent != Absent::None || is_minority || is_in_transition(local, &view);
+        let is_changing =
+            awaited != Awaited::Nobody || is_minority || is_in_transition(local, &view);
         if is_changing {
             self.changed_at = now;
         }
         let state = if view.cluster_version() < EXCLUSIVE_VERSION {
             ClusterState::Mixed
-        } else if is_minority || absent == Absent::Majority {
+        } else if is_minority || awaited == Awaited::Majority {
             ClusterState::CutOff
         } else if is_changing {
             ClusterState::Unsettled
@@ -79,38 +91,32 @@ impl Settling {
         if std::mem::replace(&mut self.state, state) != state {
             local.store.set_cluster_state(now, state);
         }
+        // A conflict is a series that two nodes did write at once. `absences` warns of the lost counts.
         absences.record_conflicts(now, local.store.take_conflicts());
         state
     }
+}
 
-    /// Records the members that have gone without leaving, and those whose saved counters have not returned.
-    fn record_absences(&mut self, node: &Node, now: Nanos, view: &Arc<View>) {
-        let absences = &node.server.statuses.absences;
-        if let Some(persister) = &node.persister {
-            absences.record(now, persister.take_missing_members());
-        }
-        let last = self.view.replace(Arc::clone(view));
-        let Some(last) = last.filter(|last| !Arc::ptr_eq(last, view)) else {
-            return;
-        };
-        self.changed_at = now;
-        // A store that is short of memory continues series without waiting. That matters only if an absent node
-        // returns, which changes the view, so it is enough to ask here.
-        if node.local.store.take_forced_continuation() {
-            absences.set_presumed_stopped();
-        }
-        let gone = last
-            .members
-            .iter()
-            .filter(|it| view.member(&it.node).is_none());
-        let lost = gone.filter(|it| it.phase != Phase::Leaving);
-        let lost = lost.map(|member| {
-            let mut absence = Absence::new(member.node.clone(), Some(member.peer), Nanos::ZERO);
-            absence.boot = Some(member.boot);
-            absence
-        });
-        absences.record(now, lost);
+/// Records as absent the members that have gone without leaving.
+fn record_view_change(node: &Node, now: Nanos, last: &View, view: &View) {
+    let absences = &node.server.statuses.absences;
+    // A store that is short of memory presumes that the absent nodes have stopped, and continues their series. Note
+    // that now, so that a warning is logged if this change of view is the return of one of them.
+    if node.local.store.take_forced_continuation() {
+        absences.set_presumed_stopped();
     }
+    let gone = last
+        .members
+        .iter()
+        .filter(|it| view.member(&it.node).is_none());
+    let lost = gone.filter(|it| it.phase != Phase::Leaving);
+    let lost = lost.map(|member| {
+        let age = Nanos::ZERO;
+        let mut absence = Absence::new(member.node.clone(), Some(member.peer), age);
+        absence.boot = Some(member.boot);
+        absence
+    });
+    absences.record(now, lost);
 }
 
 /// Whether a member is joining or leaving, or counters are still on their way from a disk or between nodes.

@@ -1,15 +1,15 @@
 //! Saves the membership history that this node needs when it restarts and reads its log from disk.
 //!
 //! Say that A stops, and B takes over A's counters and resets one. If A then restored that counter, it would undo the
-//! reset. So A must find out which members outlived its last *boot* (process run), and skip the counters that they
-//! held. Two records tell it:
+//! reset. So A must skip the counters of which a member that outlived A's last *boot* (process run) had a copy. Two
+//! records tell it which those are:
 //!
-//! - A's *manifest* lists the boots that held counters, which shows who had a copy of each of A's. A node saves a
-//!   manifest once the membership is stable and replicated.
-//! - B's *departure* record states that the cluster continued without A's boot. A node records a departure when a boot
-//!   has been gone for [`LOSS_WINDOW`], provided that the node is active and in a majority.
+//! - A's [`Roster`] is its member list (the *manifest*) and the members' zones. From it, A recomputes the placement, and
+//!   so which members had a copy of each counter. A node saves a roster once the membership is stable and replicated.
+//! - B's [`Departure`] states that the cluster continued without A's boot, whether that boot crashed or left gracefully.
+//!   A node records one when a boot has been gone for [`LOSS_WINDOW`].
 //!
-//! [`History`] decides when to save each record. [`Roster`] and [`RosterReader`] write and read manifests.
+//! [`History`] decides when to save each record, and [`RosterReader`] reads rosters back.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -30,7 +30,7 @@ use crate::{
 /// Members that crash within this time of each other count as lost together: neither is assumed to
 /// have taken over the other's counters.
 pub(super) const LOSS_WINDOW: Nanos = Nanos::from_millis(10_000);
-/// How long a *view* (membership snapshot) must last before replicas are assumed to be subscribed.
+/// How long a *view* (the current member list) must last before replicas are assumed to be subscribed.
 const STABLE_AFTER: Nanos = Nanos::from_millis(1_000);
 
 /// Follows the view to determine when to save a manifest or a departure.
@@ -48,7 +48,8 @@ struct LostProcess {
     boot: BootId,
     at: Nanos,
     was_graceful: bool,
-    is_recorded: bool,
+    /// Whether this node has considered a departure for the process. It does so only once.
+    is_handled: bool,
 }
 
 impl History {
@@ -75,12 +76,15 @@ impl History {
         while let Some(loss) = self
             .losses
             .iter_mut()
-            .find(|it| !it.is_recorded && age(it) >= LOSS_WINDOW)
+            .find(|it| !it.is_handled && age(it) >= LOSS_WINDOW)
         {
-            loss.is_recorded = true;
+            loss.is_handled = true;
             let (boot, lost_at_ms) = (loss.boot, local.clock.unix_millis(loss.at));
             let known = shared.statuses.departure_of(boot);
+            // A boot can be lost, rejoin and be lost again. `saved_before_ms` is when a departure was announced, so
+            // only a departure from after this loss covers it.
             let is_already_announced = known.is_some_and(|it| it.saved_before_ms > lost_at_ms);
+            // A node that is inactive or in a minority cannot claim that the cluster has continued.
             let may_announce = view.phase() == Phase::Active && !local.degradation.is_minority();
             if is_already_announced || !may_announce {
                 continue;
@@ -89,8 +93,9 @@ impl History {
             let crashed = others.filter(|it| !it.was_graceful);
             shared.statuses.announce_departures(vec![Departure {
                 boot,
-                // The departure applies at once, to every manifest that the boot has saved until now.
+                // The departure covers every manifest that the boot has saved until now.
                 saved_before_ms: local.clock.unix_millis(now),
+                // It takes effect at once.
                 effective_at_ms: 0,
                 lost_with: crashed.map(|it| it.boot).collect(),
             }]);
@@ -108,7 +113,7 @@ impl History {
                 boot: it.boot,
                 at: now,
                 was_graceful: it.phase == Phase::Leaving,
-                is_recorded: false,
+                is_handled: false,
             }));
         }
         self.losses.retain(|it| is_gone(it.boot));
@@ -122,16 +127,17 @@ impl History {
         view: &View,
         local: &LocalNode,
     ) -> Option<Roster> {
+        // Whether this peer has received every slot that it replicates from this node.
         let has_copied = |node| {
             let backlog = local.replicator.backlog(now, node);
             backlog.is_some_and(|it| it.slots_to_copy == 0)
         };
-        let mut active = view.members.iter().filter(|it| it.phase == Phase::Active);
+        let mut active_peers = view.members.iter().filter(|it| it.phase == Phase::Active);
         self.unsaved_since.take_if(|since| {
             now.saturating_sub(*since) >= STABLE_AFTER
                 && view.phase() == Phase::Active
                 && !local.handoff.has_moving_slots()
-                && active.all(|it| has_copied(&it.node))
+                && active_peers.all(|it| has_copied(&it.node))
         })?;
         Some(Roster::new(now, view, local))
     }

@@ -1,10 +1,12 @@
-//! After a restart, sends the counters that this node read from disk to the nodes that now own them.
+//! After a restart, *reports* (sends) the counters that this node read from its log on disk to their current owners.
 //!
 //! Saved counters may be stale. Say that a key is at 90 when this node stops, and another node then resets it. Sending
 //! the 90 could undo the reset. Recovery therefore discards each *slot* (partition of the keys) that was also held by
-//! a *survivor*, a member that kept running after this node stopped. [`FormerCluster`] identifies the survivors.
+//! a *survivor*, a member that kept running after this node stopped. [`FormerCluster`] identifies the survivors. It also
+//! lists the *missing* members, which stopped too and have not reported their saved counters yet.
 //!
-//! [`Stage`] lists the steps. Responses are marked as degraded until the last one.
+//! [`Stage`] lists the steps. Responses are marked as degraded until the last one. Afterwards the cluster's counts move
+//! on, so [`Recovery::finish`] declares the old logs stale.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +44,7 @@ enum Stage {
     },
     /// Reporting the remaining slots to their owners, a few at a time.
     Reporting,
-    /// Waiting for the other members that stopped to report their saved counters.
+    /// Waiting for missing members, until the reported logs cover every counter or the wait times out.
     AwaitingPeers,
     Complete,
 }
@@ -100,10 +102,12 @@ impl Recovery {
         self.stage == Stage::Complete
     }
 
+    /// The missing members, as absences: for all that this node knows, they are still running behind a partition.
     pub(super) fn missing_members(&self) -> Vec<Absence> {
         let missing = self.former.iter().flat_map(FormerCluster::missing);
         let absences = missing.map(|member| {
-            let mut absence = Absence::new(member.node.clone(), None, Nanos::ZERO);
+            let (address, age) = (None, Nanos::ZERO);
+            let mut absence = Absence::new(member.node.clone(), address, age);
             absence.boot = Some(member.boot);
             absence
         });
@@ -122,15 +126,9 @@ impl Recovery {
         local: &LocalNode,
         shared: &PersistenceState,
     ) -> bool {
-        let (recovery_statuses, unix_ms) = (&shared.statuses, local.clock.unix_millis(now));
-        let statuses = recovery_statuses.peers.lock().clone();
-        if let Some(former) = &mut self.former
-            && former.review(unix_ms, &view.members, &statuses, recovery_statuses)
-        {
-            let stale = former.held_by_survivors(&self.unsent);
-            self.discarded_slots += stale.len();
-            self.unsent.subtract(&stale);
-        }
+        let unix_ms = local.clock.unix_millis(now);
+        let statuses = shared.statuses.peers.lock().clone();
+        self.discard_stale_slots(unix_ms, view, &statuses, shared);
         let is_active = view.phase() == Phase::Active;
         if let Stage::AwaitingStatus { active_since } = self.stage {
             let active_since = is_active.then_some(active_since.unwrap_or(now));
@@ -142,12 +140,14 @@ impl Recovery {
             }
         }
         if self.stage == Stage::Reporting && self.report_next_slots(local, shared) {
-            // A node that is alone saves the counters with the snapshot that precedes the trim.
+            // The old log must stay until the owners have saved the reported counters. A node that is alone need not
+            // wait, because it writes all its counters to the new log before it deletes the old one.
             let time_to_save = match view.members.is_empty() {
                 true => Nanos::ZERO,
                 false => self.save_interval.saturating_add(WRITE_TIME),
             };
-            self.end_reporting(now.saturating_add(time_to_save), local, shared);
+            let trim_at = now.saturating_add(time_to_save);
+            self.end_reporting(trim_at, local, shared);
         }
         if self.stage == Stage::AwaitingPeers && self.is_done_waiting(now, &statuses) {
             self.stage = Stage::Complete;
@@ -155,10 +155,32 @@ impl Recovery {
         let progress = match self.stage {
             Stage::AwaitingStatus { .. } | Stage::Reporting => Progress::Restoring,
             Stage::AwaitingPeers | Stage::Complete if self.has_intact_log() => Progress::Restored,
+            // The log was empty or damaged, so peers must not assume that its counters are back.
             Stage::AwaitingPeers | Stage::Complete => Progress::Unavailable,
         };
-        recovery_statuses.announce(progress, is_active && !self.is_complete());
+        // Peers mark their responses as degraded while this is true.
+        let is_incomplete = is_active && !self.is_complete();
+        shared.statuses.announce(progress, is_incomplete);
         self.stage == Stage::Reporting
+    }
+
+    /// Looks for new survivors, and discards the unsent slots that they held.
+    fn discard_stale_slots(
+        &mut self,
+        unix_ms: u64,
+        view: &View,
+        statuses: &BTreeMap<NodeId, PeerStatus>,
+        shared: &PersistenceState,
+    ) {
+        let Some(former) = &mut self.former else {
+            return;
+        };
+        let has_new_survivor = former.review(unix_ms, &view.members, statuses, &shared.statuses);
+        if has_new_survivor {
+            let stale = former.held_by_survivors(&self.unsent);
+            self.discarded_slots += stale.len();
+            self.unsent.subtract(&stale);
+        }
     }
 
     const fn has_intact_log(&self) -> bool {
@@ -185,14 +207,17 @@ impl Recovery {
             || now.saturating_sub(active_since) >= STATUS_TIMEOUT
     }
 
-    /// Passes more slots to replication, which reports them. Returns whether owners have acknowledged all slots.
+    /// Lets replication report more slots from `staging`, the store that holds the saved counters. Returns whether the
+    /// owners have acknowledged all slots.
     fn report_next_slots(&mut self, local: &LocalNode, shared: &PersistenceState) -> bool {
         let unacknowledged = local.unreported.reports().owed_slots();
         let in_flight = shared.staging.drop_acknowledged(&unacknowledged);
         let room = self.max_slots_in_flight.saturating_sub(in_flight);
         let mut next: SlotSet = self.unsent.iter().take(room).collect();
-        // Exporting or dropping any slots of a shard scans all of it, so release whole shards unless they are large.
-        if self.max_slots_in_flight >= SLOT_COUNT / SHARD_COUNT / 4 {
+        // The store keeps slots in *shards*, and scans a whole shard to export or drop any slot of it. So round up to
+        // whole shards, unless a shard is more than four times the limit on slots in flight.
+        let slots_per_shard = SLOT_COUNT / SHARD_COUNT;
+        if self.max_slots_in_flight >= slots_per_shard / 4 {
             for shard in next.clone().shards() {
                 next.set_shard(shard, self.unsent.of_shard(shard));
             }
@@ -219,12 +244,13 @@ impl Recovery {
         }
     }
 
-    /// Whether enough members have reported their saved counters, or the wait for them has timed out.
+    /// Whether the cluster can do without the members that are still missing, or the wait for them has timed out.
     fn is_done_waiting(&self, now: Nanos, statuses: &BTreeMap<NodeId, PeerStatus>) -> bool {
         let waited = now.saturating_sub(self.started);
         let has_enough_state = match &self.former {
             Some(former) => former.has_enough_state(waited, statuses),
-            // A damaged log may have lost its member list, so wait to hear from any peer.
+            // Without a member list, no member is known to be missing. But a damaged log may have lost its list, so
+            // wait until some peer shows that this node has found its cluster.
             None => !self.is_damaged || !statuses.is_empty(),
         };
         let gives_up = !has_enough_state && waited >= MISSING_TIMEOUT;
@@ -236,8 +262,12 @@ impl Recovery {
         has_enough_state || gives_up
     }
 
-    /// Tells the cluster that the old logs are stale, by a [`Departure`] for each process that wrote one. This node's
-    /// applies at once. Those of missing members apply after [`MISSING_TIMEOUT`]: until then they can still restore.
+    /// Declares the logs from before the restart stale, by announcing a [`Departure`] for each process that wrote one.
+    ///
+    /// A departure records that the cluster has continued without a process. Say that A, B and C stop together, and
+    /// only A and B restart. If C returns a day later, its departure makes it treat A and B as survivors and discard
+    /// what they held. That departure takes effect only after [`MISSING_TIMEOUT`], so a C that is just slow can still
+    /// report. The departure of this node's own old process takes effect at once.
     pub(super) fn finish(self, now: Nanos, local: &LocalNode, shared: &PersistenceState) {
         let Some(former) = &self.former else {
             return;
@@ -245,13 +275,16 @@ impl Recovery {
         let missing: Vec<BootId> = former.missing().map(|it| it.boot).collect();
         let departure = |boot, effective_at_ms| Departure {
             boot,
+            // The other members may have stopped a little later than this node.
             saved_before_ms: self.stopped_at_ms.saturating_add(LOSS_WINDOW.ceil_millis()),
             effective_at_ms,
+            // The missing members have passed on no counters, so they must not count as survivors.
             lost_with: missing.clone(),
         };
         let later = local.clock.unix_millis(now.saturating_add(MISSING_TIMEOUT));
         let mut departures: Vec<_> = missing.iter().map(|boot| departure(*boot, later)).collect();
-        departures.push(departure(former.manifest.boot, 0));
+        let at_once = 0;
+        departures.push(departure(former.manifest.boot, at_once));
         shared.statuses.announce_departures(departures);
         shared.save_departures(now);
     }

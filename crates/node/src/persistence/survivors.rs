@@ -1,14 +1,15 @@
-//! After a restart, finds out what became of the members in this node's saved member list, the *manifest*.
+//! After a restart, decides which saved counters are stale, and how long to wait for other nodes' saved counters.
 //!
-//! Each member is in one of three states:
-//! - A *survivor* kept running after this node stopped, so its counters are newer than this node's saved ones.
-//! - A *restored* member stopped too, and has since given its own saved counters back to the cluster.
-//! - A *missing* member has done neither, so the cluster may still lack counters that it saved.
+//! Both depend on what became of the members in the *manifest*, the member list that this node saved. Say that A and B
+//! crash together while C keeps running, and this node is A:
 //!
-//! A member has survived if it still runs the *boot* (run of its process) that the manifest lists.
-//! The cluster may also have a [`Departure`]: a record that it went on without this node's previous
-//! boot. Then every member has survived, except those that the record lists as lost together with
-//! that boot. If A and B crash together and C records that, then A finds that only C has survived.
+//! - C is a *survivor*. Its counters are newer than A's saved ones, so A discards those of which C had a copy.
+//! - B is *missing*: the cluster may lack counters that only A and B saved, so A waits for B.
+//! - B becomes *restored* once it has restarted and sent its saved counters to their owners. A itself is missing too,
+//!   until `recovery` adds it to the restored members.
+//!
+//! A recognises C as a survivor in either of two ways. C still runs the *boot* (process run) that the manifest lists. Or
+//! the cluster has a [`Departure`], a record that it continued without A's old boot, which does not list C as lost too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,18 +45,21 @@ impl FormerCluster {
         }
     }
 
-    /// Classifies the former members by the `current` ones and their statuses. Returns whether it found a new survivor.
+    /// Classifies the former members. Returns whether it found a new survivor.
+    ///
+    /// `current` lists the present peers, and `statuses` has the progress of the restore that each has announced.
     pub(super) fn review(
         &mut self,
         unix_ms: u64,
         current: &[Identity],
         statuses: &BTreeMap<NodeId, PeerStatus>,
-        departures: &RecoveryStatuses,
+        recovery_statuses: &RecoveryStatuses,
     ) -> bool {
         let (own_boot, saved_at_ms) = (self.manifest.boot, self.manifest.saved_at_ms);
-        // A manifest saved after the departure shows that this node had rejoined, so the departure does not apply.
-        // Nor does it apply before `effective_at_ms`, until which the cluster still accepts this node's saved counters.
-        let departure = departures
+        // A manifest saved after `saved_before_ms` shows that the boot had rejoined, so the departure is out of date.
+        // `effective_at_ms` grants a grace period: if the whole cluster stopped and the others restarted first, they
+        // accept this node's saved counters for some minutes more.
+        let departure = recovery_statuses
             .departure_of(own_boot)
             .filter(|it| saved_at_ms < it.saved_before_ms && it.effective_at_ms <= unix_ms);
         let mut has_new_survivor = false;
@@ -99,10 +103,9 @@ impl FormerCluster {
         members.filter(|it| !self.survivors.contains(&it.node) && !self.restored.contains(&it.node))
     }
 
-    /// Whether to stop waiting for missing members. At least two nodes save each counter, so the cluster can
-    /// do without one member, but not without two. If that one has sent a status, this node waits
-    /// while it restores. If not, this node waits for `ONE_MISSING_MEMBER_TIMEOUT`, unless a survivor
-    /// shows that the cluster kept running.
+    /// Whether to stop waiting for missing members.
+    ///
+    /// At least two nodes save each counter, so the cluster can do without one member, but not without two.
     pub(super) fn has_enough_state(
         &self,
         waited: Nanos,
@@ -112,10 +115,12 @@ impl FormerCluster {
         match (missing.next(), missing.next()) {
             (None, _) => true,
             (Some(only), None) => match statuses.get(&only.node) {
+                // The member is back, so wait until it has sent what it has.
                 Some(status) => status.progress != Progress::Restoring,
+                // The cluster kept running, so it has already taken over the member's counters.
                 None if !self.survivors.is_empty() => true,
-                // A pair has no such timeout: the other node may have continued alone, and then has
-                // the only copy of its counts.
+                // Give the member some time to restart. A pair has no such timeout: the other node may have continued
+                // alone, and then has the only copy of its counts.
                 None => self.manifest.members.len() > 2 && waited >= ONE_MISSING_MEMBER_TIMEOUT,
             },
             (Some(_), Some(_)) => false,
