@@ -9,7 +9,12 @@
 //! | Envoy or a Redis client, which names one counter directly | `prepare_direct`, then `check_direct` |
 //! | This node, to mark a refund token as used | `claim` |
 //!
-//! The operator's *kill switch* makes all three admit without counting.
+//! A client's [`Question`] resolves to a list of [`Applied`] limits, each with its key, rule and cost. That list and a
+//! [`Request`] (the id, deadline and mode) make up a [`Check`]. The pipeline sends each limit to its owner as an
+//! [`Ask`], and returns [`Checked`]: the decision, or a future of it.
+//!
+//! Operators can intervene. An *override* can fix a limit's verdict, a *block* refuses the checks that match it, and
+//! the *kill switch* makes all three kinds of check admit without counting.
 
 mod forward;
 mod local;
@@ -103,7 +108,9 @@ impl Checker {
         }
     }
 
-    /// Decides a client's check of the limits that [`select`](Self::select) found. It may empty `applied`.
+    /// Decides a client's check of the limits that [`select`](Self::select) found.
+    ///
+    /// The limits may be moved out of `applied`, so the caller must not read it afterwards.
     #[inline]
     pub(crate) fn start(
         self: &Arc<Self>,
@@ -121,22 +128,26 @@ impl Checker {
         };
         let sample = (self.traffic.hot).sample(request.id.number, question, applied);
         let observers = Observers { sample, span };
-        let has_free_limit =
+        let has_zero_cost_limit =
             request.mode == Mode::Consume && applied.iter().any(|it| it.cost == Cost::ZERO);
-        if !has_free_limit && options.max_delay.is_none() {
+        if !has_zero_cost_limit && options.max_delay.is_none() {
             return self.run(request, applied, observers);
         }
-        let must_have_room = match options.is_reservation && has_free_limit {
+        // The rest handles two rare cases. First, a *reservation* is a check whose costs are estimates, which the
+        // client corrects later. Even a full counter admits a cost of zero, so a limit with an estimate of zero must
+        // first show that it has room for one unit.
+        let limits_needing_room = match options.is_reservation && has_zero_cost_limit {
             true => reservation::zero_estimates(question, applied),
             false => AppliedLimits::new(),
         };
-        // A leaky bucket delays checks. For `max_delay`, the cap shortens its queue during this one check.
+        // Second, a leaky bucket delays checks, and the client may accept at most `max_delay`. The cap shortens the
+        // bucket's queue for this one check. `restore` makes the decision show the configured queue again.
         let cap = DelayCap::apply(applied, options);
-        let checked = self.run_if_room(must_have_room, request, applied, observers);
+        let checked = self.run_if_room(limits_needing_room, request, applied, observers);
         checked.amended(move |decision| {
             cap.restore(decision);
             // The caller may still report the actual cost of a limit that was charged nothing.
-            if has_free_limit {
+            if has_zero_cost_limit {
                 decision.await_costs();
             }
         })
@@ -186,6 +197,7 @@ impl Checker {
             },
             purpose: Purpose::Client,
             is_handoff_overdue: false,
+            // A batch of direct operations must apply in order.
             is_ordered: true,
             trace: None,
         };
@@ -284,8 +296,10 @@ struct Request {
     purpose: Purpose,
     /// Whether the check has waited as long as it may for a handoff, the transfer of its counters to a new owner.
     is_handoff_overdue: bool,
-    /// Whether later checks of the key must not overtake this one. It then never waits for the
-    /// response to another check, as it otherwise may when a cached denial has just expired.
+    /// Whether later checks of the key must not overtake this one.
+    ///
+    /// When a cached refusal expires, one check asks the owner again, and the others normally wait for its response.
+    /// A later check could pass them meanwhile, so an ordered check never waits in this way.
     is_ordered: bool,
     /// The parent of the spans that peers record.
     trace: Option<TraceContext>,
@@ -306,11 +320,12 @@ impl Request {
     }
 }
 
-/// A check in progress. `settlement` collects the verdicts. The stages refer to a limit by its index in `applied`.
+/// A check in progress. The pipeline refers to a limit by its index in `applied`.
 #[derive(Clone)]
 struct Check {
     request: Request,
     applied: AppliedLimits,
+    /// Collects the verdict of each limit as it arrives.
     settlement: Settlement,
 }
 
@@ -339,7 +354,7 @@ impl Check {
     reason = "the large variant is the hot path, which must not allocate"
 )]
 enum Outcome {
-    /// One answer per limit. `step` says which counters were charged, for a rollback.
+    /// One answer per limit. `step` says where the charge was made, such as on a peer, so that it can be rolled back.
     Decided {
         step: Step,
         answers: SmallVec<[Answer; 2]>,

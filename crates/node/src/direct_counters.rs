@@ -1,16 +1,19 @@
 //! Runs operations on counters that Envoy's protocol or Redis's `CL.THROTTLE` addresses directly, without a policy.
 //!
-//! A charge or read runs as a check of one limit. A refund takes another path, through the [`Adjuster`], so operations
-//! could overtake each other. These rules keep a batch's operations on one key in order:
+//! A charge or read runs as a check of one limit, through the [`Checker`]. A refund takes another path, through the
+//! [`Adjuster`]. In the batch "charge 5, refund 5", the refund could therefore overtake the charge and find nothing to
+//! undo. A queue for each key keeps the batch in order:
 //!
 //! - A refund waits for all earlier operations, and all later operations wait for the refund.
-//! - A local check may wait for its counter to arrive from the key's previous owner. All later
+//! - A check on this node may have to wait for its counter to arrive from the key's previous owner. All later
 //!   operations then wait for that check.
 //! - Checks that are forwarded to a remote owner share one ordered stream, and so need not wait.
 //!
-//! These protocols report the remaining units, so they cannot use every refusal in the *negative cache*, by which this
-//! node repeats an owner's recent refusals. A refused cost of 5 leaves anything from 0 to 4 units. Such an entry is
-//! *inexact*, and is removed so that the check goes to the owner.
+//! A node caches an owner's refusals, and normally repeats them without asking. But these protocols must report the
+//! remaining units. A refused cost of 1 shows that none remain, whereas a refused cost of 5 leaves anything from 0
+//! to 4. Such an *inexact* refusal is removed from the cache, so that the check goes to the owner.
+//!
+//! A state is *degraded* if it may be wrong, for example because counts were lost or the cluster is partitioned.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -172,6 +175,7 @@ impl DirectCounters {
             queue.is_blocked = true;
             return None;
         }
+        // An `Ask` is what an owner needs to decide: the key, the rule and the cost.
         let ask = check.applied.ask();
         let is_remote = self.adjuster.local.is_decided_elsewhere(ask);
         if is_remote {
@@ -189,10 +193,12 @@ impl DirectCounters {
             this.checker.pipeline.cache.denials.forget_inexact(&ask);
             (index, this.state_of(this.now(), &ask, &decision))
         }));
+        // This may clear the flag, which is safe: a blocked queue starts an operation only when nothing is running.
         queue.is_blocked = !is_remote;
         None
     }
 
+    /// Starts the waiting operations of one key in order, and returns all results with their positions in the batch.
     async fn finish(
         self: &Arc<Self>,
         deadline: Nanos,
@@ -209,8 +215,10 @@ impl DirectCounters {
         states
     }
 
-    /// Refunds, and returns the counter's state. Without the owner's confirmation, the state comes from
-    /// a separate read and is degraded.
+    /// Refunds, and returns the counter's state.
+    ///
+    /// The owner confirms a refund with the new state. Without that confirmation, a separate read supplies the state,
+    /// which is marked degraded because it may not include the refund.
     async fn refund(&self, deadline: Nanos, mut check: DirectCheck) -> CounterState {
         let ask = check.applied.ask();
         // The kill switch disables all counting.
@@ -241,8 +249,11 @@ impl DirectCounters {
         state
     }
 
-    /// Returns the owner's state after the refund, or `None` without a confirmation. If the owner is unreachable, the
-    /// refund goes to the key's local fallback counter, or else waits in the backlog if that has room.
+    /// Sends a refund to the key's owner. Returns the counter's new state if the owner confirms it.
+    ///
+    /// While the owner is unreachable, this node may have charged a *fallback counter* of its own instead. That counter
+    /// then takes the refund. Any other refund that cannot be delivered now goes to the *backlog*, a bounded queue
+    /// from which the node delivers it later. If the backlog is full, the refund is dropped.
     async fn send_refund(&self, deadline: Nanos, ask: Ask) -> Option<Verdict> {
         let (local, backlog) = (&self.adjuster.local, &self.adjuster.backlog);
         let (now, slot) = (self.now(), ask.key.slot());
@@ -255,14 +266,16 @@ impl DirectCounters {
             Target::Peer(link) => link.is_usable(),
             Target::Unavailable => false,
         };
-        if !is_reachable && self.checker.pipeline.shares.adjust(now, &refund) {
-            // The changed fallback counter must later be reported to the owner.
+        let fallback = &self.checker.pipeline.shares;
+        // `adjust` applies the refund, or returns false if no fallback counter has the charge.
+        if !is_reachable && fallback.adjust(now, &refund) {
+            // Mark the slot (the key's partition), so that the changed counter is later reported to the owner.
             local.unreported.record_share(slot);
             return None;
         }
         // A late refund must not reduce the next window's count.
         let life = ask.rule.window_left(self.unix(now));
-        let envelope = Returned {
+        let pending_refund = Returned {
             amendment: refund,
             expires: now.saturating_add(life.unwrap_or_else(|| refund.life())),
             // The refund names no particular charge, so any owner can apply it.
@@ -271,15 +284,17 @@ impl DirectCounters {
         let backlog_room = backlog.reserve(1);
         if now >= deadline {
             if let Some(room) = backlog_room {
-                backlog.put(now, room, envelope);
+                backlog.put(now, room, pending_refund);
             }
             return None;
         }
+        // `apply` delivers the refund, and then reads the counter that `ask` names.
         let adjuster = &self.adjuster;
-        let counter_after = adjuster.apply(now, deadline, ask, Some(envelope), backlog_room);
+        let counter_after = adjuster.apply(now, deadline, ask, Some(pending_refund), backlog_room);
         counter_after.await.ok().map(|counter| counter.verdict)
     }
 
+    /// The counter's state according to a check's decision. A decision that lists no limit reads as an unused counter.
     fn state_of(&self, now: Nanos, ask: &Ask, decision: &Decision) -> CounterState {
         let Some(limit) = decision.limits.first() else {
             return CounterState::new(ask, &empty_verdict(&ask.rule), self.unix(now));

@@ -1,12 +1,19 @@
-//! Fallback: the node that received a check decides it when neither the key's owner nor its standby (replica) responds.
+//! Fallback: decides a check on the node that received it, when the key's owner cannot.
 //!
-//! A *share* is a local counter that stands in for the owner's, and is later reported to it. Each limit chooses:
-//! - `LocalFull`: the share has the whole limit, and starts from the count in the owner's last response.
-//! - `LocalFair`: the share has the limit divided by the number of members.
-//! - `Allow` admits and still counts in a share; `Deny` refuses.
+//! A limit falls back in three cases: neither the owner nor its standby (replica) responds; all nodes are stopping, so
+//! that no key has an owner; or this node is on the minority side of a partition and the limit is set to fall back
+//! there. The node then counts in a *share*: a local counter that stands in for the owner's, and is later reported to
+//! the owner. The limit's [`Fallback`] setting selects a [`Substitute`], which says how to decide:
+//!
+//! | Setting | Substitute | The share | The client gets |
+//! | --- | --- | --- | --- |
+//! | `LocalFull` | `Decide` | has the whole limit, and starts from the owner's last count | the share's verdict |
+//! | `LocalFair` | `Decide` | has the limit divided by the number of members | the share's verdict |
+//! | `Allow` | `Count` | is charged even over the limit | an admission |
+//! | `Deny` | `Say` | does not exist | a refusal |
 //!
 //! Shares have a store of their own, so that they are never mistaken for an owner's counts. It has a fixed budget,
-//! above which the least used are evicted.
+//! above which the least used are evicted. A [`NodeMutant`] is a bug that only tests switch on.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -56,27 +63,29 @@ impl LocalShares {
     /// Applies a refund, rollback or other adjustment. Returns `false` if no share has the charge,
     /// for example because it has been reported to the owner.
     pub(crate) fn adjust(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) -> bool {
-        // A rollback (`GiveBack`) names the time slice that was charged. A charge forced over the limit has none, so it
-        // is undone by a `Refund`, which only subtracts the cost.
+        // A rollback (`GiveBack`) names the time slice that was charged. `force_charge` cannot name one when it charges
+        // over the limit, so a `Refund`, which only subtracts the cost, undoes that charge.
         let is_rollback = matches!(change, Change::GiveBack { .. });
         self.counters.amend(now, ask, *change)
             || is_rollback && self.counters.amend(now, ask, Change::Refund)
     }
 
-    /// Moves the shares in `slots` (partitions of the key space) to `out` for reporting, a shard at a time, until `out`
-    /// has gained `limit` series (one store's counts for one key). Returns the slots that were skipped.
+    /// Moves the shares in `slots` (partitions of the keys) to `out`, one [`Series`] each, to be reported or saved.
+    ///
+    /// The store is emptied one shard (a group of slots under one lock) at a time. Once `out` has gained `max_series`,
+    /// the remaining slots are skipped and returned.
     pub(crate) fn withdraw(
         &self,
         now: Nanos,
         slots: &SlotSet,
-        limit: usize,
+        max_series: usize,
         out: &mut Vec<Series>,
     ) -> SlotSet {
         let mut skipped = SlotSet::new();
         if !self.in_use.load(Ordering::Relaxed) || NodeMutant::FallbackNotReported.is_active() {
             return skipped;
         }
-        let end = out.len().saturating_add(limit);
+        let end = out.len().saturating_add(max_series);
         for shard in slots.shards() {
             let mut part = SlotSet::new();
             part.set_shard(shard, slots.of_shard(shard));
@@ -124,8 +133,10 @@ impl LocalShares {
         }
     }
 
-    /// Starts a new share at the `used` units in this node's main store, for a limit that falls back in a minority or
-    /// while all nodes are stopping. `LocalFair` divides the units by `members`.
+    /// Starts a new share at `used` units, of which a `LocalFair` share takes one member's part.
+    ///
+    /// In a minority or while all nodes are stopping, this node may have the key's count itself, as its owner or
+    /// standby. The caller passes that count, so that the share does not start from zero.
     pub(crate) fn seed(&self, now: Nanos, applied: &Applied, used: u64, members: usize) {
         let fallback = applied.limit.fallback();
         if let Substitute::Decide(rule) = substitute_for(&applied.rule, fallback, members) {
@@ -141,6 +152,7 @@ impl LocalShares {
 
     /// Starts a `LocalFull` share from the owner's last response, unless that was about an earlier fixed window.
     fn start_from_last_answer(&self, now: Nanos, ask: &Ask) {
+        // When the fixed window of that response ends. Windows follow Unix time, whereas `at` and `now` are monotonic.
         let window_end = self.last_answers.answered_at(ask.key).and_then(|at| {
             let unix = self.counters.unix_origin().saturating_add(at);
             Some(at.saturating_add(ask.rule.window_left(unix)?))
@@ -163,10 +175,10 @@ impl LocalShares {
         verdict
     }
 
-    /// Decides `limits` by their fallbacks, in a cluster of `members` active nodes, and charges all or none.
+    /// Decides the `limits` of one check by their fallbacks, and charges all or none. Returns one verdict per limit.
     ///
-    /// After a refusal, the remaining limits are only read. So those that can refuse go first:
-    /// `Deny` (whose substitute is `Say`), then `LocalFull` and `LocalFair` (`Decide`), then `Allow` (`Count`).
+    /// `members` is the number of nodes among which `LocalFair` divides a limit. The limits that can refuse go first.
+    /// A refusal changes `mode` to `Peek`, so that the remaining limits are read but not charged.
     pub(crate) fn fall_back(
         &self,
         now: Nanos,
@@ -179,9 +191,11 @@ impl LocalShares {
             .map(|applied| substitute_for(&applied.rule, applied.limit.fallback(), members))
             .collect();
         let substituted = || limits.iter().zip(&substitutes);
+        // 1. `Deny` refuses without a share.
         if substitutes.iter().any(denies) {
             mode = Mode::Peek;
         }
+        // 2. `LocalFull` and `LocalFair` are decided together on their shares.
         let mut asks = SmallVec::<[Ask; 2]>::new();
         for (applied, substitute) in substituted() {
             if let Substitute::Decide(rule) = substitute {
@@ -202,6 +216,7 @@ impl LocalShares {
         if asks.iter().zip(&decided).any(refuses) {
             mode = Mode::Peek;
         }
+        // 3. `Allow` is charged, and the verdicts are collected in the order of `limits`.
         let mut decided = decided.into_iter();
         let verdicts: SmallVec<[Verdict; 2]> = substituted()
             .filter_map(|(applied, substitute)| {
@@ -212,6 +227,7 @@ impl LocalShares {
                     }
                     Substitute::Say(_) => None,
                 };
+                // The client's verdict, as in the table above.
                 substitute.said(share_verdict)
             })
             .collect();
@@ -228,6 +244,7 @@ pub(crate) struct FallbackVerdicts {
     pub(crate) is_charged: bool,
 }
 
+/// The key and cost of a check's limit, under the rule of its share.
 fn with_rule(applied: &Applied, rule: Rule) -> Ask {
     let Ask { key, cost, .. } = applied.ask();
     Ask { key, rule, cost }

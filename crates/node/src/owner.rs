@@ -1,4 +1,4 @@
-//! The counters on this node, and decisions on them.
+//! Decides checks on this node's own counters, as their owner or as their standby.
 //!
 //! Keys map to *slots*. Each slot has an *owner*, and a *standby* that keeps a replica. A *handoff*
 //! moves a slot to a new owner. A slot's [`Hold`] state says what this node does with its checks:
@@ -13,17 +13,17 @@
 //! closed one. The store tests the flag under the lock of the charge, so no charge can miss the final delta. The `Hold`
 //! state needs no lock and serves for routing. During a handoff, the two can briefly disagree.
 //!
-//! [`HandoffDriver`] moves slots, [`Replicator`] passes changes on, and [`Unreported`] tracks the
-//! charges on replicas, which must be reported to the owner.
+//! A decision is *degraded* if it may be inexact: counts may be missing, or another node may be deciding the same key.
 //!
 //! # Lock order
 //!
-//! 1. `HandoffDriver::state` or `Unreported::reports`, never both.
-//! 2. `Replicator::followers` or `Replicator::sources`.
-//! 3. The send queue of one replication stream: `Follower::queue` or an [`OrderQueue`].
-//! 4. A shard of the store, the journal, or `Unreported::slots`.
+//! The submodules take their locks in this order. A check takes only the last level, unless it times out waiting for a
+//! handoff.
 //!
-//! A check locks only the last level, unless it times out waiting for a handoff.
+//! 1. `HandoffDriver::state` or `Unreported::reports`, never both.
+//! 2. The tables of replication streams: `Replicator::followers` (outgoing) or `Replicator::sources` (incoming).
+//! 3. The send queue of one such stream: `Follower::queue` or an [`OrderQueue`].
+//! 4. A shard of the store, the store's journal of changes, or `Unreported::slots`.
 
 mod handoff;
 mod orders;
@@ -59,18 +59,29 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct LocalNode {
     pub(crate) node: NodeId,
+    /// Identifies this run of the process.
     pub(crate) boot: BootId,
     pub(crate) clock: TokioClock,
     pub(crate) store: Store,
+    /// The [`Hold`] state of each slot.
     pub(crate) states: Arc<SlotStates>,
+    /// Moves slots to and from other nodes.
     pub(crate) handoff: HandoffDriver,
+    /// Sends changes to the *followers*: the nodes that keep replicas.
     pub(crate) replicator: Arc<Replicator>,
+    /// The slots in which this node has counted in the owner's place, and must report those counts to the owner.
     pub(crate) unreported: Arc<Unreported>,
+    /// Detects that this process was paused.
     pub(crate) pause: PauseWatch,
+    /// Wakes the maintenance task, which sleeps while the node is idle.
     pub(crate) activity: Arc<Activity>,
+    /// The conditions that degrade decisions, such as being on the minority side of a partition.
     pub(crate) degradation: Degradation,
+    /// Metrics. The rate-limit counters are in `store`.
     pub(crate) counters: NodeCounters,
+    /// Warns when the store is nearly full.
     pub(crate) memory: Mutex<MemoryWatch>,
+    /// The keys with recent provisional charges: see [`try_decide`](Self::try_decide).
     provisional: ProvisionalCharges,
 }
 
@@ -141,8 +152,8 @@ impl LocalNode {
             }
             let wait = timeout_at(self.clock.instant(until), changed);
             if wait.await.is_err() {
-                // Mark the slots before their first charge: if another node turns out to hold them,
-                // it needs a report of what this node counts from now on.
+                // The old holder may be slow rather than gone, and the slots may stay there or move on to a third
+                // node. That node then needs a report of what this one counts, so mark them before the first charge.
                 self.handoff_event(|machine, _| {
                     let overdue = machine.handle_overdue(&slots);
                     self.unreported.record_replica_charges(overdue.iter());
@@ -162,8 +173,11 @@ impl LocalNode {
         })
     }
 
-    /// Decides a group of limits atomically. Returns false, with nothing charged, if a handoff has just closed one of
-    /// the slots. A *provisional* charge, which a denial on another node may still roll back, is remembered.
+    /// Decides a group of limits atomically. Returns false, with nothing charged, if a handoff has just closed a slot.
+    ///
+    /// The charge is *provisional* if other nodes decide further limits of the same check, because a refusal there
+    /// rolls it back. Until then it can cause refusals here that would not last, which peers must not cache for long.
+    /// So the keys are remembered for [`decider_as_owner`](Self::decider_as_owner).
     pub(crate) fn try_decide<V>(&self, now: Nanos, group: Group<'_>, verdicts: &mut V) -> bool
     where
         V: Extend<Verdict> + AsRef<[Verdict]>,
@@ -186,6 +200,7 @@ impl LocalNode {
         if is_provisional {
             self.provisional.charge(now, asks, || {
                 is_decided = decide(verdicts);
+                // The closure returns whether anything was charged.
                 is_decided && refusing(asks, verdicts.as_ref()).next().is_none()
             });
         } else {
@@ -201,8 +216,10 @@ impl LocalNode {
             .any(|ask| !self.states.holds(ask.key.slot()) || self.degradation.applies(now, ask))
     }
 
-    /// The attribution for an owner's response. `None` stands for the usual case: this node decided,
-    /// the decision is not degraded, and no refusal rests on a provisional charge.
+    /// The [`Decider`] for an owner's response, which tells the peer who decided and how far to trust the verdicts.
+    ///
+    /// The peer does not cache a degraded refusal, and caches one only briefly if its key has a provisional charge.
+    /// In the usual case neither applies, and the response needs no `Decider`.
     pub(crate) fn decider_as_owner(
         &self,
         now: Nanos,
@@ -254,12 +271,14 @@ impl LocalNode {
         self.activity.touch();
     }
 
-    /// For a failover: whether this node's replica has all counts of these keys. That requires that:
+    /// Whether this node's replica has all counts of these keys, so that a failover to it is not degraded.
     ///
-    /// - the window is long enough to be replicated;
-    /// - this node is not degraded, as it is in a minority;
-    /// - it has a full copy from the owner's current boot (process run);
-    /// - the unresponsive owner does not appear to be serving other nodes.
+    /// All of these must hold:
+    ///
+    /// - The window is long enough to be replicated.
+    /// - Nothing else degrades this node's decisions, such as being in a minority.
+    /// - The replica is a full copy from the owner's current boot.
+    /// - The unresponsive owner does not seem to be serving other nodes, whose charges the replica could lack.
     pub(crate) fn has_copy(&self, routes: &Routes, asks: &[Ask]) -> bool {
         let now = self.clock.now();
         asks.iter().all(|ask| {
@@ -304,7 +323,7 @@ impl LocalNode {
     }
 }
 
-/// The progress of replication and handoff on one node.
+/// Statistics on one node's replication and handoffs. A *series* is the counts that one node has made for one key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaReport {
     /// Slots that this node owns and whose final delta has not arrived.
@@ -313,7 +332,7 @@ pub struct ReplicaReport {
     pub outgoing_slots: usize,
     /// While joining: whether this node has replicated all the slots that it will own.
     pub is_warm: bool,
-    /// Series sent to followers.
+    /// Series sent to the nodes that keep replicas.
     pub sent: u64,
     /// Slots whose final delta was sent to their new owner.
     pub handed_over_slots: u64,

@@ -1,6 +1,7 @@
 //! Forwards a *group* (the limits of a check that one node decides together) to its owner, with retries and failover.
 //!
-//! After a failure, [`next_step`] chooses among these steps. [`Attempts`] records them, so that none is taken twice:
+//! An *attempt* is one request on a *link* (this node's channel to one peer). The first is sent before anything is
+//! awaited, so checks of one key keep their order. After a failure, [`next_step`] chooses among these steps:
 //!
 //! - `AskAgain` resends the request after a lost connection.
 //! - `AskNewOwner` sends it to the node that owns the keys now.
@@ -9,9 +10,11 @@
 //! - `AskStandby` fails over to the *standby*, the node with the replica.
 //! - `FallBack` gives up, so that each limit's local fallback decides.
 //!
-//! An *attempt* is one request on a *link* (this node's channel to one peer). The first is sent
-//! before anything is awaited, so checks of one key keep their order. A peer may charge an attempt
-//! and respond too late. Such charges are rolled back, except the one behind the check's result.
+//! Retries must not charge a check twice. Say attempt 7 on link 3 to the owner times out. It is now *in doubt*: the
+//! owner may have charged it. The failover is attempt 2 on link 5, but carries the [`RequestId`] (3, 7). If the standby
+//! relays it to the owner, the owner recognises that id and charges only once. If the standby decides by itself and the
+//! owner responds late, link 3 rolls back the owner's charge. So a `number` matches a response to its attempt on one
+//! link, whereas an `id` names the charge on all links.
 //!
 //! Besides clients' checks, this forwards *claims*: internal checks that mark a refund token as used.
 
@@ -46,7 +49,9 @@ pub(crate) struct Forwarder {
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) control: Control,
     pub(crate) timeouts: Timeouts,
+    /// The owners' recent refusals, which this node repeats without asking.
     pub(crate) cache: Arc<SharedNegativeCache>,
+    /// The counters on which the local fallback decides.
     pub(crate) shares: Arc<LocalShares>,
 }
 
@@ -65,10 +70,10 @@ impl Forward {
         self.request.group(&self.asks, self.is_partial)
     }
 
-    /// The id by which peers deduplicate this attempt. An attempt at the standby reuses the id of the owner's
-    /// unanswered attempt, if there was one. The route carries that id as two numbers, which are otherwise zero.
+    /// The id by which peers deduplicate the attempt with this number: its own, or the one that a failover carries.
     fn id(&self, attempt: u64) -> RequestId {
         match self.route {
+            // Here `link` is the number of a link. The id is (0, 0) if no attempt was in doubt at the failover.
             Route::Standby { link, number } if number != 0 => RequestId { link, number },
             Route::Standby { .. } | Route::Owner | Route::Relayed { .. } => {
                 self.link.request_id(attempt)
@@ -110,7 +115,8 @@ impl Forwarder {
 
     fn timeout(&self, forward: &Forward) -> Nanos {
         let budget = forward.request.deadline.saturating_sub(forward.request.now);
-        // Overload delays each network hop of this node. It then waits longer, as a failover would multiply its work.
+        // `delay` is how late this node runs its tasks. An overloaded node waits longer for a response, because
+        // failovers would multiply its work.
         let round_trip = forward.link.round_trip().max(self.local.activity.delay());
         timeouts::timeout(&self.timeouts, forward.route, round_trip, budget)
     }
@@ -121,13 +127,13 @@ impl Forwarder {
             Ok(outcome) => return outcome,
             Err(failure) => failure,
         };
-        let attempts = Attempts {
+        let steps_taken = Attempts {
             standby: matches!(forward.route, Route::Standby { .. }),
             ..Attempts::default()
         };
-        let mut retry = Retry::new(self, forward, failure, attempts);
+        let mut retry = Retry::new(self, forward, failure, steps_taken);
         retry.record_failure(failure, sent.number);
-        retry.run(Plan::Choose).await
+        retry.run(FirstStep::Choose).await
     }
 
     /// Awaits one response. For a client's check, caches the owner's refusals unless they are
@@ -170,6 +176,7 @@ impl Forwarder {
             degraded,
         });
         Ok(Outcome::Decided {
+            // Where the charge was made, in case it must be rolled back.
             step: Step::Peer,
             answers: answers.collect(),
         })
@@ -180,20 +187,22 @@ impl Forwarder {
 struct Retry<'a> {
     forwarder: &'a Forwarder,
     forward: &'a mut Forward,
-    /// The steps not to take again.
-    attempts: Attempts,
+    /// No step is taken twice, which bounds the retries.
+    steps_taken: Attempts,
     failure: Failure,
     /// The number of the latest attempt on its link.
     number: u64,
     in_doubt: SmallVec<[InDoubt; 1]>,
 }
 
-/// How a [`Retry`] selects its next step. A limit that was split off starts with the step for which it was split.
+/// How a [`Retry`] selects its first step.
 #[derive(Clone, Copy)]
-enum Plan {
+enum FirstStep {
     /// Let [`next_step`] choose.
     Choose,
+    /// The limit was split off to ask its own owner. That does not use up the `AskNewOwner` step.
     AskOwner,
+    /// The limit was split off to ask its own standby.
     AskStandby,
 }
 
@@ -209,36 +218,35 @@ impl<'a> Retry<'a> {
         forwarder: &'a Forwarder,
         forward: &'a mut Forward,
         failure: Failure,
-        mut attempts: Attempts,
+        mut steps_taken: Attempts,
     ) -> Self {
         // A single limit cannot be split, so that step counts as taken.
-        attempts.apart = forward.asks.len() == 1;
+        steps_taken.apart = forward.asks.len() == 1;
         Self {
             forwarder,
             forward,
-            attempts,
+            steps_taken,
             failure,
             number: 0,
             in_doubt: SmallVec::new(),
         }
     }
 
-    /// Takes steps until one has an outcome. `plan` applies to the first. Boxed because it is recursive, large and
-    /// rare.
-    fn run(mut self, mut plan: Plan) -> BoxFuture<'a, Outcome> {
+    /// Takes steps until one has an outcome. Boxed because it is recursive, large and rare.
+    fn run(mut self, mut first_step: FirstStep) -> BoxFuture<'a, Outcome> {
         Box::pin(async move {
             loop {
-                if let Some(outcome) = self.step(plan).await {
+                if let Some(outcome) = self.step(first_step).await {
                     self.roll_back_late_charges(&outcome);
                     return outcome;
                 }
-                plan = Plan::Choose;
+                first_step = FirstStep::Choose;
             }
         })
     }
 
     /// Takes one step. Returns `None` if another must follow.
-    async fn step(&mut self, plan: Plan) -> Option<Outcome> {
+    async fn step(&mut self, first_step: FirstStep) -> Option<Outcome> {
         let (local, table) = (&self.forwarder.local, &self.forwarder.routes);
         if let Some(outcome) = self.decide_after_handoff().await {
             return Some(outcome);
@@ -255,14 +263,14 @@ impl<'a> Retry<'a> {
             Target::Local | Target::Peer(_) => NewestOwner::Other,
             Target::Unavailable => NewestOwner::None,
         };
-        let step = match plan {
-            Plan::Choose => next_step(self.failure, self.attempts, left, newest),
-            Plan::AskOwner => return self.ask_owner(target).await,
-            Plan::AskStandby => NextStep::AskStandby,
+        let step = match first_step {
+            FirstStep::Choose => next_step(self.failure, self.steps_taken, left, newest),
+            FirstStep::AskOwner => return self.ask_owner(target).await,
+            FirstStep::AskStandby => NextStep::AskStandby,
         };
         match step {
             NextStep::AskAgain => {
-                self.attempts.repeated = true;
+                self.steps_taken.repeated = true;
                 if timeout(wait, self.forward.link.usable()).await.is_err() {
                     self.failure = PEER_UNAVAILABLE;
                     return None;
@@ -270,12 +278,12 @@ impl<'a> Retry<'a> {
                 self.attempt(Some(self.number)).await
             }
             NextStep::AskNewOwner => {
-                self.attempts.redirected = true;
+                self.steps_taken.redirected = true;
                 self.ask_owner(target).await
             }
-            NextStep::AskApart => Some(self.split(Plan::AskOwner).await),
+            NextStep::AskApart => Some(self.split(FirstStep::AskOwner).await),
             NextStep::PullMembers => {
-                self.attempts.pulled = true;
+                self.steps_taken.pulled = true;
                 let changed = table.changed();
                 self.forwarder.control.pull(self.forward.link.peer());
                 // If the routes do not change in time, the next step is the standby.
@@ -294,8 +302,8 @@ impl<'a> Retry<'a> {
     async fn ask_owner(&mut self, target: Target<'_>) -> Option<Outcome> {
         match target {
             Target::Local => {
-                // If this node cannot decide after all, this counts as the one `AskNewOwner` step.
-                self.attempts.redirected = true;
+                // Use up the `AskNewOwner` step, so that the retries end even if this node cannot decide after all.
+                self.steps_taken.redirected = true;
                 return self.decide_after_handoff().await;
             }
             Target::Peer(link) => self.forward.link = Arc::clone(link),
@@ -308,7 +316,7 @@ impl<'a> Retry<'a> {
     /// handed off the counters or the deadline has passed. Returns `None` if it cannot decide.
     async fn decide_after_handoff(&self) -> Option<Outcome> {
         let (local, Forward { asks, request, .. }) = (&self.forwarder.local, &*self.forward);
-        // If a peer may have accepted a claim, only it can tell a retry from a second use.
+        // A peer may have accepted the claim. Only that peer can tell this retry from a second use of the token.
         if request.purpose == Purpose::Claim && !self.in_doubt.is_empty() {
             return None;
         }
@@ -342,7 +350,7 @@ impl<'a> Retry<'a> {
     /// Asks the group's standby, which first tries to relay to the owner. The request has the id of the last unanswered
     /// attempt, so that the owner charges only once. Splits the group if its limits have no standby in common.
     async fn fail_over(&mut self, now: Nanos, routes: &Routes) -> Option<Outcome> {
-        self.attempts.standby = true;
+        self.steps_taken.standby = true;
         let Forward { asks, link, .. } = &*self.forward;
         let common = asks
             .iter()
@@ -369,13 +377,13 @@ impl<'a> Retry<'a> {
                 self.forward.route = Route::Standby { link, number };
                 self.attempt(None).await
             }
-            Target::Unavailable if self.attempts.apart => Some(Outcome::Undecided),
-            Target::Unavailable => Some(self.split(Plan::AskStandby).await),
+            Target::Unavailable if self.steps_taken.apart => Some(Outcome::Undecided),
+            Target::Unavailable => Some(self.split(FirstStep::AskStandby).await),
         }
     }
 
-    /// Retries each limit separately, starting with `plan`.
-    async fn split(&self, plan: Plan) -> Outcome {
+    /// Retries each limit separately, starting with `first_step`.
+    async fn split(&self, first_step: FirstStep) -> Outcome {
         let parts = self.forward.asks.iter().map(|ask| async move {
             let mut part = Forward {
                 link: Arc::clone(&self.forward.link),
@@ -383,8 +391,8 @@ impl<'a> Retry<'a> {
                 is_partial: true,
                 ..*self.forward
             };
-            let retry = Retry::new(self.forwarder, &mut part, self.failure, self.attempts);
-            retry.run(plan).await
+            let retry = Retry::new(self.forwarder, &mut part, self.failure, self.steps_taken);
+            retry.run(first_step).await
         });
         Outcome::Split(join_all(parts).await)
     }
@@ -420,18 +428,20 @@ impl<'a> Retry<'a> {
 
     /// Makes the links roll back what the attempts in doubt have charged, except for the charge that `outcome` uses.
     fn roll_back_late_charges(self, outcome: &Outcome) {
+        // A `NodeMutant` is a bug that only tests switch on.
         if self.forward.request.mode == Mode::Peek
             || self.in_doubt.is_empty()
             || NodeMutant::LateChargeKept.is_active()
         {
             return;
         }
-        let used = match outcome {
+        let used_answer = match outcome {
             Outcome::Decided { step, answers } if *step == Step::Peer => answers.first(),
             Outcome::Decided { .. } | Outcome::Undecided | Outcome::Split(_) => None,
         };
-        let used = used.map(|answer| (BootId(answer.boot), self.forward.id(self.number)));
-        let charges = Arc::new(Charges::new(self.forward.asks.clone(), used));
+        let charge_to_keep =
+            used_answer.map(|answer| (BootId(answer.boot), self.forward.id(self.number)));
+        let charges = Arc::new(Charges::new(self.forward.asks.clone(), charge_to_keep));
         for InDoubt { link, number, id } in self.in_doubt {
             link.handle_check_finished(number, id, Arc::clone(&charges));
         }

@@ -1,16 +1,22 @@
 //! Finds the cluster through the *seeds* (configured addresses or DNS names), and decides when joining is over.
 //!
 //! A node that became active without finding a running cluster would count the same keys separately. So it joins in
-//! two steps, each with a timeout:
-//! 1. It searches for members, until a fetched member list names an active one. If every address responds and none
-//!    is active, the whole cluster is starting (a *cold start*), which also ends the search.
-//! 2. It waits for the counters of the keys that it will own.
+//! two steps, each with a timeout. [`Joining`] holds the current step and its deadline, and [`Joiner`] feeds it events.
 //!
-//! No timeout ends joining while the node is *refused*: its seeds reject it, or another process has its node id.
+//! 1. The node *searches* for members, until a fetched member list names an active one. If every address responds and
+//!    none is active, the whole cluster is starting (a *cold start*), which also ends the search.
+//! 2. The node waits for the counters of the keys that it will own. Once they have arrived, it is *warm*.
+//!
+//! Three things keep a timeout from ending the join:
+//!
+//! - Another process, a *duplicate*, has this node's id.
+//! - The seeds *refuse* this node. [`Joining`] is told so, and its timeout then only yields a message for the log.
+//! - DNS may be out of date, and hide a running cluster: see [`dns_wait`].
+//!
+//! A running node goes through both steps again when it *rejoins*, for example after a pause or a change of address.
 //!
 //! The search runs in [`rounds`] of lookups and dials: *urgent* ones every second while the node is joining or alone,
-//! and *routine* ones every few seconds otherwise. [`dns_wait`] delays a cold start while DNS may be out of date, and
-//! [`report`] tells the operator what went wrong.
+//! and *routine* ones every few seconds otherwise. [`report`] tells the operator what went wrong.
 
 mod attempts;
 mod dns_wait;
@@ -58,6 +64,7 @@ impl KnownMembers {
 #[derive(Debug)]
 pub(super) struct Joiner {
     seed_addresses: SeedAddresses,
+    /// The result of dialling each address.
     attempts: Attempts,
     join_timeout: Nanos,
     /// The current step of joining, and its deadline.
@@ -67,14 +74,16 @@ pub(super) struct Joiner {
     dns_ttl: Option<Nanos>,
     /// `None` without `dns_ttl`, and once the wait is over.
     dns_wait: Option<DnsWait>,
-    /// Whether this process has ever *rejoined* (as after a pause) while it knew other members.
+    /// Whether this process has ever rejoined while it had other members.
     has_rejoined: bool,
-    /// The members from before a rejoin that have not responded since. Once all have, the search is over.
+    /// The members from before a rejoin that have not responded since. Once all have, the search is over even if none
+    /// is active: they may all be rejoining too.
     members_before_rejoin: BTreeSet<SocketAddr>,
     /// The nodes whose member list has been fetched since joining began.
     fetched_from: BTreeSet<NodeId>,
     /// The address of another process with this node's id. This node sends no gossip meanwhile.
     duplicate: Option<SocketAddr>,
+    /// Performs the lookups and dials of a round.
     round_io: RoundIo,
     random: StdRng,
     round: Option<ActiveRound>,
@@ -119,14 +128,23 @@ impl Joiner {
         }
     }
 
-    /// Starts joining again. `knew_others` says whether this node ever knew a member; `up` has the current members.
-    pub(super) fn restart(&mut self, now: Nanos, knew_others: bool, up: BTreeSet<SocketAddr>) {
+    /// Starts joining again.
+    ///
+    /// `knew_others` says whether this node has ever known another member, even one that is down now.
+    /// `current_members` has the addresses of those that are up.
+    pub(super) fn restart(
+        &mut self,
+        now: Nanos,
+        knew_others: bool,
+        current_members: BTreeSet<SocketAddr>,
+    ) {
+        // With `Seeds::None`, joining is over at once. Former members are worth a search, as seeds are.
         let has_others = knew_others || !self.seed_addresses.seeds().is_empty();
         let others = if has_others { Seeds::Some } else { Seeds::None };
         self.joining = Joining::new(now, others, self.join_timeout);
         (self.step_started, self.next_urgent) = (now, now);
-        self.has_rejoined |= !up.is_empty();
-        self.members_before_rejoin = up;
+        self.has_rejoined |= !current_members.is_empty();
+        self.members_before_rejoin = current_members;
         self.fetched_from.clear();
         self.attempts = Attempts::default();
         self.round = None;
@@ -137,7 +155,7 @@ impl Joiner {
         self.joining.is_done() && self.duplicate.is_none()
     }
 
-    /// Whether a member list has yet to be fetched.
+    /// Whether the search must go on: step 1 is not over, or rounds must find out when a duplicate has stopped.
     pub(super) fn needs_members(&self) -> bool {
         self.joining.needs_members() || self.duplicate.is_some()
     }
@@ -158,14 +176,14 @@ impl Joiner {
         }
     }
 
-    /// With `dns_ttl`, expects DNS to list a new member's address within that time.
+    /// Gives DNS `dns_ttl` to list a new member's address. Only a later answer without it suggests that it was removed.
     pub(super) fn handle_new_member(&mut self, now: Nanos, address: SocketAddr) {
         if let Some(ttl) = self.dns_ttl {
             self.seed_addresses.expect(address, now.saturating_add(ttl));
         }
     }
 
-    /// The member list of `node` has been merged. The first list from each node extends the search's timeout.
+    /// The member list of `node` has been merged.
     pub(super) fn handle_member_list(
         &mut self,
         now: Nanos,
@@ -173,6 +191,7 @@ impl Joiner {
         has_active_member: bool,
     ) {
         if self.joining.needs_members() && self.fetched_from.insert(node.clone()) {
+            // The first list from each node extends the timeout of step 1, and overrides refusals by other nodes.
             self.joining.handle_found(now);
         }
         if has_active_member {
@@ -186,7 +205,7 @@ impl Joiner {
         if self.joining.needs_members() {
             self.step_started = now;
         }
-        // Step 1 is complete: the member list is copied.
+        // Moves on to step 2. "Copied" refers to the member list.
         self.joining.handle_copied(now);
     }
 
@@ -215,7 +234,7 @@ impl Joiner {
         match self.joining.handle_timeout(now.saturating_sub(slack)) {
             Some(JoinNews::Refused) => self.log_refusal(now),
             Some(JoinNews::Alone) => self.log_starting_alone(now),
-            // Step 2 has timed out. This is unrelated to a cold start.
+            // Step 2 has timed out before this node was warm.
             Some(JoinNews::Cold) => {
                 tracing::warn!(
                     "the counts of this node's slots have not come in time: it goes on without"
@@ -243,14 +262,21 @@ impl Joiner {
         }
     }
 
+    /// Draws the conclusions from a finished round, and returns the state of discovery for the operator.
     pub(super) fn finish_round(&mut self, now: Nanos, known: &KnownMembers) -> Discovery {
         let round = self.round.take();
         if let Some(round) = round.filter(|round| round.urgency == Urgency::Urgent) {
             let is_duplicate_gone = self.duplicate.is_some() && round.duplicate.is_none();
             if is_duplicate_gone {
                 self.duplicate = None;
-                self.restart(now, true, BTreeSet::new());
+                // This node has stayed out of the cluster meanwhile, so the search starts over. The duplicate may have
+                // been part of a cluster, so the search is needed even without seeds.
+                let knew_others = true;
+                self.restart(now, knew_others, BTreeSet::new());
             } else {
+                if !self.attempts.has_refusals() {
+                    self.joining.handle_refusals_over(now);
+                }
                 self.detect_cold_start(now, &round, known);
             }
         }
@@ -261,9 +287,6 @@ impl Joiner {
     /// Ends the search if every lookup and dial of the round succeeded and the DNS wait is over. An
     /// active member would have ended it already, so this is a cold start.
     fn detect_cold_start(&mut self, now: Nanos, round: &ActiveRound, known: &KnownMembers) {
-        if !self.attempts.has_refusals() {
-            self.joining.handle_refusals_over(now);
-        }
         let listed = self.seed_addresses.addresses();
         self.dns_wait
             .take_if(|wait| wait.is_over(now, round, known, &listed));
@@ -275,14 +298,16 @@ impl Joiner {
         }
     }
 
-    /// Whether the join timeout may fire: not while another process has this node's id, or while this node waits for a
-    /// fresh DNS answer. If seeds refuse this node, it fires even during that wait, but only logs the refusal.
+    /// Whether to run the timeout of [`Joining`]: not while there is a duplicate, nor during the DNS wait.
+    ///
+    /// A refused node runs it even during that wait. The timeout cannot end its join, and gets the refusal logged.
     fn may_time_out(&self) -> bool {
         self.duplicate.is_none() && (self.dns_wait.is_none() || self.is_refused())
     }
 
+    /// Whether there is a duplicate, or the search has so far met a refusal and fetched no member list.
     fn is_refused(&self) -> bool {
-        let is_accepted = !self.joining.needs_members() || !self.fetched_from.is_empty();
-        self.duplicate.is_some() || (!is_accepted && self.attempts.has_refusals())
+        let awaits_first_list = self.joining.needs_members() && self.fetched_from.is_empty();
+        self.duplicate.is_some() || (awaits_first_list && self.attempts.has_refusals())
     }
 }

@@ -1,14 +1,17 @@
-//! Matches a peer's replies to their requests, and sends it *adjustments*: later changes to a counter, such as refunds.
+//! Handles a peer's replies, rolls back the charges of replies that came too late, and sends the peer adjustments.
 //!
-//! The frame id shows whether a reply is for a check, a ping or an adjustment. A reply to a check goes to its caller.
+//! **Replies.** The frame id shows whether a reply is for a check, a ping or an adjustment. For a check, the frame id
+//! is the request's `number` on this link, and the reply goes to the task that waits for it.
 //!
-//! A reply can come too late. Say node A forwards a check to B, times out, and lets C decide it instead. If B then
-//! replies that it has charged the check too, that reply is *unused*, and A sends B a *rollback*: an adjustment that
-//! undoes the charge. B may also have *relayed* the check to another node. The reply then names that node as its
-//! *decider*, and the rollback goes there. A reply without a decider was decided by the peer itself.
+//! **Late replies.** Say node A forwards a check to B, times out, and lets C decide it instead. If B then replies that
+//! it has charged the check too, that reply is *unused*, and A sends B a *rollback*, which undoes that charge. B may
+//! also have *relayed* the check to another node. The reply then names that node as its *decider*, and the rollback
+//! goes there. A reply without a decider was decided by the peer itself.
 //!
-//! An adjustment stays in this link's queue until the peer acknowledges it or it expires. If the peer does not own the
-//! counter, the adjustment moves to the *backlog*: the node-wide queue that finds the counter's current owner.
+//! **Adjustments.** An adjustment is a later change to a counter. A rollback usually names its charge by the clock of
+//! the *boot* (process run) that made it, so only that boot can apply it. Any owner of the key can apply a *refund*.
+//! An adjustment gets a `sequence` number, and stays in this link's queue until the peer acknowledges it or it expires.
+//! If the peer does not own the counter, it moves to the *backlog*: the node-wide queue that finds the current owner.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -34,7 +37,8 @@ use super::{
 };
 use crate::{adjustment_backlog::Reservation, clock::Clock as _};
 
-/// How much longer a node that relays another node's check waits for the reply after the request has timed out.
+/// How much longer a relaying node waits after its request has timed out. It passes a late reply on to the check's
+/// sender, which knows whether the charge must be rolled back.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 const WARNING_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
@@ -45,6 +49,7 @@ impl Link {
         frame_id: u64,
         mut body: &[u8],
     ) -> Result<(), CodecError> {
+        // An interim reply: the peer is still working on the check.
         if is_pending(body) {
             self.extend_deadline(frame_id);
             return Ok(());
@@ -122,6 +127,7 @@ impl Link {
     fn deliver(&self, now: Nanos, number: u64, response: Response) {
         let mut state = self.state.lock();
         let pending = state.in_flight.take(number);
+        // The peer is running, but too slow for this node. It may therefore still be serving other nodes.
         if pending.is_none() || response == Response::Failed(Failure::TooLate) {
             state.health.handle_unreliable(now);
         }
@@ -129,7 +135,7 @@ impl Link {
             Some(pending) => {
                 state.breaker.handle_answer();
                 if state.in_flight.is_empty() {
-                    // Cancelling the timer is cheaper than being woken by it.
+                    // Tell the timer task that no deadline is left, which is cheaper than letting its timer fire.
                     self.timer.notify_one();
                 }
                 if response == Response::Failed(Failure::Timeout) {
@@ -157,8 +163,10 @@ impl Link {
         }
     }
 
-    /// Records that a check has finished without the reply to its timed-out request `number`. If that reply has arrived
-    /// or arrives later, the link rolls back its charge. `id` names the check on every link by which it was sent.
+    /// Records that a check has finished without the reply to its timed-out request `number`.
+    ///
+    /// If that reply has arrived or arrives later, the link rolls back its charge. `id` names the check on every link
+    /// by which it was sent. Those links share `charges`, which lists the charges that must not be rolled back.
     pub(crate) fn handle_check_finished(&self, number: u64, id: RequestId, charges: Arc<Charges>) {
         let unused = self
             .state
@@ -181,18 +189,21 @@ impl Link {
         Some((late.decider, late.verdicts))
     }
 
-    /// Rolls back the charges that an unused reply reports. A check that was sent by two routes can get two replies
-    /// for one charge, so this first rules out that the charge is kept, or is rolled back elsewhere.
+    /// Rolls back the charges that an unused reply reports, unless another reply accounts for them.
+    ///
+    /// Say A times out on the owner B and asks the standby C, which relays the check to B. B charges it once, but
+    /// replies twice: directly, and through C. If A uses either reply, the charge must stay. If A uses neither, the
+    /// charge must be rolled back only once.
     fn roll_back_unused(&self, now: Nanos, unused: Option<UnusedReply>) {
         let Some(unused) = unused else { return };
         let LateReply { decider, verdicts } = unused.reply;
-        // The decider had already replied by the other route. The node that gets that first reply
-        // accounts for the charge.
+        // This reply only repeats an earlier one, and the charge is kept or rolled back on account of that one.
         if decider.as_ref().is_some_and(|decider| decider.repeated) {
             return;
         }
         let named_boot = decider.as_ref().map(|decider| decider.boot);
         let charged_by = named_boot.unwrap_or_else(|| self.state.lock().peer_boot());
+        // The claim fails if the check's result rests on this charge, or if another link has rolled it back.
         if !unused.charges.claim_rollback(charged_by, unused.id) {
             return;
         }
@@ -210,9 +221,11 @@ impl Link {
         }
     }
 
-    /// Queues the rollback of a charge made at most `age` ago by `boot`, one run of the peer's process. If
-    /// the peer has restarted since, the rollback becomes a refund, which locates the charge only by its age. If the
-    /// queue is full, the charge stays as an over-count.
+    /// Queues the rollback of a charge that the peer made at most `age` ago.
+    ///
+    /// `boot` is the run of the peer that made the charge, and `None` stands for its current run. If the peer has
+    /// restarted since, the rollback becomes a refund, which finds the charge by its age instead of by that boot's
+    /// clock. If the queue is full, the charge stays as an over-count.
     pub(crate) fn roll_back(
         &self,
         now: Nanos,
@@ -220,13 +233,13 @@ impl Link {
         rollback: Adjustment,
         boot: Option<BootId>,
     ) {
-        let pending = Returned {
+        let unsent = Returned {
             amendment: rollback,
             expires: now.saturating_add(rollback.life_left(age)),
-            // Most rollbacks locate their charge by the clock of the boot that made it. Any owner can apply the others.
+            // Any owner can roll back a fixed window or a concurrency permit, so those rollbacks need no boot.
             boot: boot.filter(|_| !rollback.outlives_owner()),
         };
-        if self.adjust(now, pending, None).is_err() {
+        if self.adjust(now, unsent, None).is_err() {
             let mut state = self.state.lock();
             if now >= state.next_rollback_warning {
                 state.next_rollback_warning = now.saturating_add(WARNING_INTERVAL);
@@ -235,15 +248,17 @@ impl Link {
         }
     }
 
-    /// Queues an adjustment, new or from the backlog, and returns its sequence number. The link retransmits it,
-    /// and holds `reservation` (its capacity in the backlog), until it is acknowledged or expires.
+    /// Queues an adjustment, new or from the backlog, and returns its sequence number.
+    ///
+    /// [`Returned`] is an adjustment with its expiry and the boot that it is meant for. The link retransmits it, and
+    /// holds `reservation` (its capacity in the backlog), until it is acknowledged or expires.
     ///
     /// # Errors
     /// [`AdjustmentRejected`]: nothing is sent.
     pub(crate) fn adjust(
         &self,
         now: Nanos,
-        pending: Returned,
+        unsent: Returned,
         reservation: Option<Reservation>,
     ) -> Result<u64, AdjustmentRejected> {
         let mut state = self.state.lock();
@@ -251,14 +266,14 @@ impl Link {
             amendment: adjustment,
             expires,
             ..
-        } = pending.for_owner(now, state.peer_boot());
+        } = unsent.for_owner(now, state.peer_boot());
         if state.is_retired || expires <= now {
             return Err(AdjustmentRejected(reservation));
         }
         let pushed = state.unacked.push_until(expires, adjustment, reservation);
         let sequence = pushed.map_err(|QueueFull(reservation)| AdjustmentRejected(reservation))?;
-        // Hold it back while the link is unusable. The peer may still receive while its replies are
-        // lost. It would apply the adjustment unacknowledged, and so would the key's next owner.
+        // Hold it back while the link is unusable, because the peer may still receive although its replies are lost.
+        // Without an acknowledgement, the adjustment would also go to the key's next owner, and be applied twice.
         let is_sent = self.is_usable();
         if is_sent {
             state.unacked.mark_sent(now, sequence);

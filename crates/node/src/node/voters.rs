@@ -1,12 +1,15 @@
-//! Decides whether this node is in a minority. In a partition, each side declares the other down and decides the same
-//! keys. A node in a minority therefore marks its responses as degraded.
+//! Decides whether this node is in a minority, in which case it marks its responses as degraded.
 //!
-//! The *voters* are the active members, plus those lost recently. This node is in a minority if
-//! [`Quorum`] finds that it reaches no majority of them, or if it joined members that report being in a minority.
-//! A voter that a node cannot reach is *absent*. A node in a minority announces its absent voters as *missing*.
+//! Say a partition splits five nodes into A, B, C and D, E. Each side declares the other down and decides the same
+//! keys, and neither member list shows that anything is wrong. So each node also counts *voters*: the active members,
+//! and those that went down recently. D reaches two of five voters, so [`Quorum`] finds it in a minority. D then
+//! announces the voters that it cannot reach, A, B and C, as *missing*.
 //!
-//! A lost voter stops counting after a timeout, or when an operator calls [`Node::forget_member`].
-//! It may go sooner if it is *delisted*: DNS no longer lists it, or another member has its address.
+//! A new node F that joins D and E has never seen A, B and C, and would count a majority. F therefore *inherits* the
+//! minority from the members that announce missing voters.
+//!
+//! A voter that is down stops counting after a timeout, or when an operator calls [`Node::forget_member`]. [`Quorum`]
+//! can drop it sooner if it is *delisted*: DNS no longer lists it, or another member has its address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +28,7 @@ use crate::{routes::Routes, view::View};
 #[derive(Debug, Default)]
 pub(super) struct Voters {
     quorum: Quorum,
-    /// The last address of each member and absent voter.
+    /// The last address of each member and each unreachable voter, to test whether it is delisted.
     addresses: BTreeMap<NodeId, SocketAddr>,
     /// The processes that were members while this node was joining. It inherits a minority only from them.
     prior_members: BTreeSet<BootId>,
@@ -54,6 +57,7 @@ impl Voters {
         peers: impl Iterator<Item = (&'a Identity, bool)>,
     ) {
         let (view, statuses) = (&*routes.view, &node.server.statuses);
+        // Drop the voters that an operator has told the cluster to forget, unless they are members again.
         for forgotten in statuses.take_forgotten() {
             if view.member_or_self(&forgotten).is_none() {
                 self.quorum.forget(&forgotten);
@@ -67,6 +71,23 @@ impl Voters {
             self.prior_members = view.members.iter().map(|it| it.boot).collect();
         }
         self.has_joined = view.phase() != Phase::Joining;
+        self.recount_quorum(node, view, now);
+        let unreachable: Vec<_> = self.quorum.absent(now).cloned().collect();
+        // Forget the addresses of former voters. There can be some only if there are more addresses than the peers
+        // in `view.members` plus this node.
+        if self.addresses.len() > view.members.len() + 1 {
+            self.addresses
+                .retain(|id, _| view.member_or_self(id).is_some() || unreachable.contains(id));
+        }
+        self.publish_minority(node, view);
+        let missing = self.quorum.is_minority().then_some(unreachable);
+        if statuses.set_unreachable_voters(missing.unwrap_or_default()) {
+            routes.announce_status(&statuses.own());
+        }
+    }
+
+    /// Counts the voters that this node reaches, and drops those that are delisted or have been down for too long.
+    fn recount_quorum(&mut self, node: &Node, view: &View, now: Nanos) {
         let discovery = node.control.discovery();
         let is_delisted = |id: &NodeId| {
             self.addresses.get(id).is_some_and(|address| {
@@ -74,16 +95,16 @@ impl Voters {
             })
         };
         self.quorum.count_with_dns(now, is_delisted);
-        // With an expired certificate this node cannot connect, so silence does not show that the others are gone.
+        // `shrink` drops the voters that have timed out. With an expired certificate this node cannot connect, so
+        // silence does not show that they are gone.
         if !node.transport.is_expired(&node.clock) {
             self.quorum.shrink(now);
         }
-        let absent: Vec<_> = self.quorum.absent(now).cloned().collect();
-        if self.addresses.len() > view.members.len() + 1 {
-            self.addresses
-                .retain(|id, _| view.member_or_self(id).is_some() || absent.contains(id));
-        }
-        // In a minority, a fallback may divide its limit by the size of the whole cluster.
+    }
+
+    /// Tells the check path whether this node is in a minority, its own or an inherited one, and logs any change.
+    fn publish_minority(&self, node: &Node, view: &View) {
+        // A limit can be set to give each node of a minority an equal part, which needs the whole cluster's size.
         let cluster_size_if_minority = match self.quorum.is_minority() {
             true => Some(self.quorum.voters()),
             false => self
@@ -94,7 +115,7 @@ impl Voters {
             node.local.degradation.is_minority(),
             cluster_size_if_minority.is_some(),
         ) {
-            // A leaving node outlives its connections by a moment.
+            // A leaving node outlives its connections by a moment, and would log a false loss of the majority.
             _ if view.phase() == Phase::Leaving => {}
             (false, true) => warn!("lost the majority of the cluster: responses are degraded"),
             (true, false) => info!("regained the majority of the cluster"),
@@ -103,10 +124,6 @@ impl Voters {
         node.local
             .degradation
             .set_cluster_size_if_minority(cluster_size_if_minority.unwrap_or(0));
-        let missing = self.quorum.is_minority().then_some(absent);
-        if statuses.set_unreachable_voters(missing.unwrap_or_default()) {
-            routes.announce_status(&statuses.own());
-        }
     }
 
     fn handle_member(&mut self, now: Nanos, member: &Identity, is_reachable: bool) {
@@ -117,25 +134,28 @@ impl Voters {
         }
     }
 
-    /// If this node has joined a minority, the number of voters that the minority cannot reach.
-    /// Without this, the nodes that start on that side of a partition would form a second majority.
+    /// If this node has joined a minority, the largest number of missing voters that one of its members announces.
     fn inherited_missing_voters(&self, node: &Node, view: &View) -> Option<usize> {
         let prior_members = view
             .members
             .iter()
             .filter(|it| self.prior_members.contains(&it.boot));
-        let missed = prior_members.filter_map(|member| {
+        let missing_counts = prior_members.filter_map(|member| {
             node.server.statuses.read(member, |status| {
                 // If this node sees one of those voters as a member, it is not cut off from them, so the report does
                 // not apply to it.
-                let are_unknown = status
+                let is_cut_off_too = status
                     .missing
                     .iter()
                     .all(|id| view.member_or_self(id).is_none());
-                if are_unknown { status.missing.len() } else { 0 }
+                if is_cut_off_too {
+                    status.missing.len()
+                } else {
+                    0
+                }
             })
         });
-        missed.max().filter(|missed| *missed > 0)
+        missing_counts.max().filter(|count| *count > 0)
     }
 }
 

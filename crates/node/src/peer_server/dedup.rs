@@ -1,15 +1,16 @@
-//! Deduplicates the checks and adjustments (refunds, rollbacks) of peers: a request whose caller and number are known
-//! gets its earlier result.
+//! Applies each check and each *adjustment* (a refund or rollback) from a peer at most once.
+//!
+//! Say node A sends check 7 to this node, loses the connection and sends it again. Without a record of the first, the
+//! check would be charged twice. So this node keeps a [`CallerHistory`], and answers a known number with its earlier
+//! result. A *caller* is whatever numbers the requests: one link (a channel to a peer, which outlives its connections)
+//! of one boot (process run). Verdicts are dropped once the caller can no longer retry them. The numbers of adjustments
+//! are kept, because a link may resend one minutes later.
 //!
 //! A request that waited through a pause of this process is *late*. Its caller may have failed over to another node,
 //! so applying it here could count it twice. It is rejected, and so is every later copy of it.
 //!
-//! A *caller* is one link of one boot (process run) of a peer, because each link numbers its own requests. All streams
-//! of a caller share its [`CallerHistory`]. Verdicts are dropped once the caller can no longer retry them. The sequence
-//! numbers of adjustments are kept, because a broken link may resend one minutes later.
-//!
-//! A *slot* is a partition of the keys. [`LocalNode`] is this node's counter store, which has both the slots that the node
-//! holds and the replicas that it keeps as standby. A decision is *degraded* if counts may have been missing.
+//! Keys are partitioned into *slots*, which a *handoff* moves between nodes. [`LocalNode`] stores both the slots that
+//! this node holds and the replicas that it keeps as standby. A decision is *degraded* if counts may have been missing.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -67,8 +68,9 @@ enum Decided {
 
 impl CallerHistory {
     /// Decides a check in slots that this node holds, or repeats its earlier verdicts, into the empty `verdicts`.
-    /// Returns the [`Decider`]: the part of the reply that says which node decided, and how. The reply omits it
-    /// (`None`) for an ordinary first decision by the owner.
+    ///
+    /// `group` has the check's limits that this node decides together. The [`Decider`] is the part of the reply that
+    /// says which node decided, and how. The reply omits it (`None`) for an ordinary first decision by the owner.
     #[inline]
     pub(super) fn decide_as_owner<V: Extend<Verdict> + AsRef<[Verdict]>>(
         &self,
@@ -79,7 +81,7 @@ impl CallerHistory {
     ) -> Result<Option<Decider>, Undecided> {
         let (now, asks) = (arrival.now, group.asks);
         let decided = self.decide_once(local, arrival, verdicts, |verdicts| {
-            // Read first: counts that arrive after the decision do not make it exact.
+            // Test this before deciding. Missing counts could arrive just after the decision, and make it look exact.
             let is_degraded = local.is_degraded(now, asks);
             let is_decided = local.try_decide(now, group, verdicts);
             is_decided.then_some(is_degraded)
@@ -134,7 +136,7 @@ impl CallerHistory {
         if let Some(is_degraded) = look_up(&checks, number, verdicts) {
             return Ok(Decided::Earlier { is_degraded });
         }
-        // This also records a late arrival, so that a later copy is rejected too.
+        // `is_too_late` also records a late arrival, so that a later copy is rejected too.
         if checks.is_too_late(now, number, arrival.is_late) {
             local.counters.too_late.increment();
             return Err(Undecided::TooLate);
@@ -147,9 +149,10 @@ impl CallerHistory {
         Ok(Decided::Now { is_degraded })
     }
 
-    /// Appends the verdicts of a check that this node decided before its slots moved away, and returns the [`Decider`]
-    /// for the reply; `None` if it has no record of the check. A standby's repetition is always degraded,
-    /// because the standby was about to relay the check to another node that is counting the same keys.
+    /// Repeats the verdicts of a check that this node has decided before, in place of relaying or rejecting it.
+    ///
+    /// Returns the [`Decider`] for the reply, or `None` if there is no record of the check. If `by` is the standby,
+    /// the reply is degraded: the node to which the check was about to be relayed is counting the same keys.
     pub(super) fn repeat(
         &self,
         local: &LocalNode,
@@ -205,13 +208,14 @@ impl CallerHistory {
         }
         local.activity.touch();
         if is_rollback(adjustment) {
+            // The metric of rollbacks.
             local.counters.given_back.increment();
         }
         Reply::Done
     }
 }
 
-/// Where an adjustment must be applied.
+/// Where the charge is that an adjustment changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Destination {
     /// The counters that this node holds.
@@ -225,20 +229,21 @@ enum Destination {
 impl Destination {
     fn of(local: &LocalNode, adjustment: &Adjustment) -> Self {
         let ask = &adjustment.ask;
-        // Most rollbacks name their charge by the clock of the node that made it, and so are sent to that node alone.
-        // Every other adjustment "outlives the owner": it goes to the key's current owner, wherever
-        // the charge was made.
+        // Any owner can apply a refund, which therefore "outlives the owner". Most rollbacks instead say "undo the
+        // charge in time slice 12 of your clock", and are sent only to the node that made the charge. So the
+        // arrival of such a rollback shows that the charge was made here.
         let is_for_charge_made_here = !adjustment.outlives_owner();
+        // `has_replica_charges`: this node has charged its replica of the slot, as standby during a failover.
         let is_for_standby_charge =
             || is_rollback(adjustment) && local.unreported.has_replica_charges(ask.key.slot());
         match local.hold(std::slice::from_ref(ask)) {
+            // This node holds the slot.
             Hold::Yes => Self::Store,
-            // The previous owner's handoff is overdue, so this node is only sure to have the
-            // charges that it made itself.
+            // This node has stopped waiting for the handoff, so it is only sure to have its own charges.
             Hold::Overdue if is_for_charge_made_here => Self::Store,
-            // Another node holds the slot, but this one has charged it during a failover.
+            // Another node holds the slot (`No`), or has just been handed it by this one (`Given`).
             Hold::No | Hold::Given(_) if is_for_standby_charge() => Self::Replica,
-            // The charge is on another node. If the slot is awaited or overdue, the charge may yet arrive by handoff.
+            // The charge is on another node. If the handoff to this node is unfinished, the charge may yet arrive.
             Hold::Awaiting | Hold::Overdue | Hold::No | Hold::Given(_) => Self::OtherNode,
         }
     }
@@ -364,19 +369,19 @@ mod tests {
     #[test]
     fn adjustments_are_remembered_after_verdicts_expire() {
         let callers = Callers::new(RETENTION);
-        let is_recorded = |callers: &Callers| {
+        let test_and_record = |callers: &Callers| {
             let history = callers.history(on_link(7));
             let mut checks = history.checks.lock();
             let known = checks.is_too_late(Nanos::ZERO, 1, false);
             checks.is_too_late(Nanos::ZERO, 1, true);
             known
         };
-        assert!(!is_recorded(&callers));
+        assert!(!test_and_record(&callers));
         assert_eq!(accept(&callers, 7, 0), Acceptance::Fresh);
         callers.sweep(Nanos::ZERO);
-        assert!(is_recorded(&callers));
+        assert!(test_and_record(&callers));
         callers.sweep(Nanos::from_millis(60_000));
-        assert!(!is_recorded(&callers));
+        assert!(!test_and_record(&callers));
         assert_eq!(accept(&callers, 7, 0), Acceptance::Repeated);
     }
 

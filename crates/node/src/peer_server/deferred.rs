@@ -1,9 +1,15 @@
 //! Handles a peer's check that this node cannot decide on arrival, because it does not hold the key's *slot*.
 //!
-//! A slot is a partition of the keys, and a *handoff* moves it between nodes. Each such check has its own task, which
-//! follows [`Disposition`]. If the slot is on its way to this node, the task waits. If another node holds the slot, the
-//! task *relays* the check there. If the owner does not respond and this node was asked as *standby* (the owner's
-//! backup), the task decides on its replica.
+//! A slot is a partition of the keys, and a *handoff* moves it between nodes. Nodes learn of a move at different times,
+//! so node A may send this node a check for a slot that is on node C. Each such check gets a task, which follows
+//! [`Disposition`]:
+//!
+//! - If the slot is on its way to this node, the task waits for it, and then decides as owner.
+//! - If C holds the slot, the task *relays* the check to C, and passes the response on to A.
+//! - If C does not respond, and A asked this node as *standby* (C's backup), the task decides on its replica.
+//!
+//! A failure tells A whether the check may have been charged. After `NotOwner` or `TooLate` it was not, and after
+//! `NoAnswer` it may have been.
 //!
 //! Invariants:
 //! - A check is not charged here after the sender's deadline.
@@ -60,20 +66,20 @@ pub(super) struct DeferredCheck {
 /// The response to a deferred check.
 #[derive(Debug)]
 pub(super) enum Answer {
+    /// The [`Decider`] says which node decided, and how. `None` stands for an ordinary decision by this node as owner.
     Verdicts(Option<Decider>, Verdicts),
     Other(Reply),
 }
 
 impl DeferredCheck {
-    /// Decides or relays the check. `report_relay_timeout` sends an interim reply if the relayed request times out.
+    /// Decides or relays the check, and returns the final response.
     ///
-    /// Returns `None` if there is nothing more to send: the deadline has passed, or no verdicts
-    /// followed that interim reply.
-    pub(super) async fn respond(
-        self,
-        report_relay_timeout: impl Fn() -> Option<()>,
-    ) -> Option<Answer> {
-        let answer = self.resolve(report_relay_timeout).await;
+    /// If a relayed request times out, `send_no_answer` may send the reply `NoAnswer` ahead of that response. It does
+    /// so on a best-effort basis, and its result is ignored.
+    ///
+    /// Returns `None` if nothing is left to send: the deadline has passed, or no verdicts followed the `NoAnswer`.
+    pub(super) async fn respond(self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
+        let answer = self.resolve(send_no_answer).await;
         if let (Some(span), Some(Answer::Verdicts(decider, verdicts))) = (self.span, &answer) {
             let is_own = |decider: &Decider| decider.boot == self.server.local.boot;
             let is_relayed = !decider.as_ref().is_none_or(is_own);
@@ -82,7 +88,7 @@ impl DeferredCheck {
         answer
     }
 
-    async fn resolve(&self, report_relay_timeout: impl Fn() -> Option<()>) -> Option<Answer> {
+    async fn resolve(&self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
         loop {
             let now = self.server.local.clock.now();
             if now >= self.deadline {
@@ -91,14 +97,14 @@ impl DeferredCheck {
             match self.disposition(now) {
                 Disposition::Decide { .. } => match self.decide_as_owner(now) {
                     Some(answer) => return Some(answer),
-                    // A handoff has just closed a slot. Wait until its new holder is known.
+                    // A handoff has just closed a slot to further decisions here. Wait until its new holder is known.
                     None if !self.await_handoff().await => return Some(self.not_owner()),
                     None => {}
                 },
-                // The slot is on its way to this node.
+                // Hold the check back, because the slot is on its way to this node.
                 Disposition::Hold => drop(self.await_handoff().await),
                 Disposition::Relay(to, until) => {
-                    return self.relay(now, until, &to, report_relay_timeout).await;
+                    return self.relay(now, until, &to, send_no_answer).await;
                 }
                 Disposition::DecideOnCopy { degraded } => return self.decide_as_standby(degraded),
                 Disposition::NotOwner => return Some(self.not_owner()),
@@ -162,6 +168,7 @@ impl DeferredCheck {
         Arrival {
             now,
             number: self.number,
+            // Unlike the deadline, this tests whether the check may have waited through a pause of this process.
             is_late: self.server.local.pause.is_late(now),
         }
     }
@@ -180,7 +187,7 @@ impl DeferredCheck {
         now: Nanos,
         until: Nanos,
         to: &NodeId,
-        report_relay_timeout: impl Fn() -> Option<()>,
+        send_no_answer: impl Fn() -> Option<()>,
     ) -> Option<Answer> {
         if let Some(answer) = self.earlier_answer() {
             return Some(answer);
@@ -196,20 +203,22 @@ impl DeferredCheck {
         match self.receive(link, sent).await {
             Ok(answer) => Some(answer),
             Err(Failure::Timeout) if self.mode == Mode::Consume => match self.asked_as() {
-                // A asked this node as owner, and this node relayed to C. A now fails over, and only A knows whether
-                // to keep C's charge or roll it back. So pass on even a late response.
+                // C may still charge the check. A now fails over, and only A knows whether to keep that charge or roll
+                // it back. So pass on even a late response.
                 AskedAs::Owner => {
-                    // Keeps the caller from treating this node as unresponsive for its other keys.
-                    report_relay_timeout();
+                    // Without a reply, A would treat this node as unresponsive for its other keys too.
+                    send_no_answer();
                     let (decider, verdicts) = link.await_late_reply(number).await?;
                     Some(relayed_answer(link, boot, decider, verdicts))
                 }
+                // Only a standby gets here, because a relayed check is not relayed again. The standby now answers A
+                // without C, so it must itself roll back C's charge if C responds late.
                 AskedAs::Standby | AskedAs::Relayed => {
-                    // A asked this node as standby, and this node relayed to the owner C. This node now answers A
-                    // without C, so it must itself roll back C's charge if C responds late.
                     let answer = self.handle_relay_failure(Failure::Timeout);
                     let id = link.request_id(number);
-                    let charges = Charges::new(self.asks.clone(), None);
+                    let charge_to_keep = None;
+                    let charges = Charges::new(self.asks.clone(), charge_to_keep);
+                    // The link rolls back the charge when the late response arrives.
                     link.handle_check_finished(number, id, Arc::new(charges));
                     answer
                 }
@@ -218,6 +227,9 @@ impl DeferredCheck {
         }
     }
 
+    /// The recorded verdicts, if this node has already decided the check. Relaying it would then charge it twice.
+    ///
+    /// The reply names this node in the role in which it is asked now.
     fn earlier_answer(&self) -> Option<Answer> {
         let by = match self.asked_as() {
             AskedAs::Standby => DecidedBy::Standby,
@@ -237,6 +249,7 @@ impl DeferredCheck {
         }
         Some(match failure {
             Failure::NotOwner => self.not_owner(),
+            // Even if nothing was late, `TooLate` is the reply that means "not charged, so fail over".
             Failure::TooLate | Failure::BreakerOpen => Answer::Other(Reply::TooLate),
             // The other node may have charged it.
             Failure::Timeout | Failure::ConnectionLost => Answer::Other(Reply::NoAnswer),

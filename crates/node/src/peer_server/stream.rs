@@ -1,13 +1,16 @@
-//! Decodes and dispatches the requests on one peer's stream. Frames that arrive together are handled as a batch, with
-//! one clock reading and one write.
+//! Decodes and dispatches the requests on one peer's stream.
 //!
-//! A check is decided at once if this node holds all of its slots. Otherwise it is *deferred* to a task that waits for
-//! the handoff or relays it. A peer sends each rule once, as a numbered *shape*, and then refers to the number. An
-//! unknown request gets a fault and the stream continues; a malformed one ends the stream.
+//! Frames that arrive together are handled as a batch, with one clock reading and one write. A peer sends each rule
+//! once, as a numbered *shape*, and then refers to the number. An unknown request gets a fault and the stream
+//! continues; a malformed one ends the stream.
 //!
-//! [`Hold`] is a slot's state on this node. The node decides in a slot that it holds (`Yes`), and in one whose handoff
-//! it has stopped waiting for (`Overdue`). It defers if the slot is on its way here (`Awaiting`), has been handed off
-//! (`Given`), or belongs to another node (`No`).
+//! A check is decided at once if this node holds the *slots* (partitions) of its keys. Otherwise it is *deferred* to a
+//! task that waits for the slots or *relays* the check to their holder. [`Hold`] is a slot's state here: held (`Yes`),
+//! on its way (`Awaiting`), no longer waited for (`Overdue`), handed off (`Given`), or another node's (`No`).
+//!
+//! One check can arrive twice. Say node A sends it to B, and B relays it here. A times out, and fails over to this
+//! node as B's *standby* (backup). Both copies name the original *caller*, A's link to B, and the check's number on
+//! that link. The second copy finds the verdicts of the first in the caller's *history*, and is not charged.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -40,10 +43,11 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Stream {
     peer: NodeId,
+    /// The link at the other end of this stream.
     pub(super) caller: Caller,
     history: Arc<CallerHistory>,
-    /// The original caller of the last relayed or failed-over check, cached to avoid a lookup.
-    relayed: Option<(Caller, Arc<CallerHistory>)>,
+    /// The original caller of the last relayed or failed-over check, and its history. Saves a lookup.
+    other_caller: Option<(Caller, Arc<CallerHistory>)>,
     /// Queues the responses to deferred checks. Created when the first check is deferred.
     pub(super) outbox: Option<Arc<Outbox>>,
     protocol: Protocol,
@@ -61,7 +65,7 @@ pub(super) struct Stream {
 pub(super) enum StreamKind {
     Requests,
     Replication,
-    /// The operator state that a peer with these bucket digests lacks.
+    /// The *operator state* (what operators set at run time) that the peer lacks, given a digest of each part of it.
     Pull(Vec<u64>),
 }
 
@@ -82,7 +86,8 @@ impl<E: Into<StreamError>> From<E> for RequestError {
 struct Batch<'a> {
     server: &'a Arc<PeerServer>,
     now: Nanos,
-    /// Whether the batch may have waited through a pause of this process.
+    /// Whether the batch may have waited through a pause of this process. The peer may have failed over since, so new
+    /// checks and adjustments are then rejected.
     is_late: bool,
 }
 
@@ -110,7 +115,7 @@ impl Stream {
             protocol,
             caller,
             history: server.callers.history(caller),
-            relayed: None,
+            other_caller: None,
             outbox: None,
             rules: Vec::new(),
             traced: None,
@@ -160,6 +165,7 @@ impl Stream {
         if !self.protocol.supports(frame.version) {
             return Err(RequestError::Unsupported("version"));
         }
+        // All control messages share this frame version.
         if frame.version == MemberStatus::VERSION
             && let Some(kind) = self.handle_control_message(batch, frame, out)?
         {
@@ -213,8 +219,7 @@ impl Stream {
         Ok(StreamKind::Requests)
     }
 
-    /// Handles operator queries, member statuses and operator state, which all have the same frame version. Returns
-    /// `None` for any other request.
+    /// Handles operator queries, member statuses and operator state. Returns `None` for any other request.
     fn handle_control_message(
         &self,
         Batch { server, now, .. }: Batch<'_>,
@@ -245,6 +250,7 @@ impl Stream {
         }
     }
 
+    /// Responds to a check at once if it can. Every case that does not return early defers the check.
     fn handle_check(
         &mut self,
         batch: Batch<'_>,
@@ -254,10 +260,11 @@ impl Stream {
     ) -> Result<(), StreamError> {
         let server = batch.server;
         let (caller, number) = self.dedup_key(id, head.way);
-        let history = match &mut self.relayed {
+        // The caller's history is this stream's own, the cached one, or else is looked up and cached.
+        let history = match &mut self.other_caller {
             _ if caller == self.caller => &self.history,
             Some((last, history)) if *last == caller => &*history,
-            relayed => &relayed.insert((caller, server.callers.history(caller))).1,
+            cached => &cached.insert((caller, server.callers.history(caller))).1,
         };
         let (local, verdicts) = (&*server.local, &mut self.verdicts);
         verdicts.clear();
@@ -279,10 +286,11 @@ impl Stream {
                         return write_verdicts(out, id, decider.as_ref(), verdicts);
                     }
                     Err(Undecided::TooLate) => return write_reply(out, id, &Reply::TooLate),
+                    // A handoff has just taken a slot away: defer.
                     Err(Undecided::SlotClosed) => {}
                 }
             }
-            // A check is relayed only once.
+            // A relayed check is never relayed again. Repeat its earlier verdicts, or else reject it.
             Hold::No if matches!(head.way, Route::Relayed { .. }) => {
                 if let Some(decider) = history.repeat(local, number, DecidedBy::Owner, verdicts) {
                     return write_verdicts(out, id, Some(&decider), verdicts);
@@ -290,6 +298,7 @@ impl Stream {
                 local.counters.not_owner.increment();
                 return write_reply(out, id, &server.not_owner());
             }
+            // Defer. The task waits, relays or rejects, and also never relays a check twice.
             Hold::No | Hold::Awaiting | Hold::Given(_) => {}
         }
         let budget = Nanos::new(u64::from(head.budget_micros) * 1000);
@@ -309,13 +318,13 @@ impl Stream {
         self.defer(id, batch.now, check, out)
     }
 
-    /// The caller and number under which a check was first sent: its deduplication key.
+    /// The caller and number under which a check was first sent, and under which its verdicts are recorded.
     const fn dedup_key(&self, id: u64, route: Route) -> (Caller, u64) {
         let boot = self.caller.boot;
         match route {
             // Number 0 means that the caller failed over without sending a request to the owner.
             Route::Owner | Route::Standby { number: 0, .. } => (self.caller, id),
-            // A failover keeps the key of its request to the owner, which may already have relayed it to this node.
+            // A failover, as in the example above: `link` and `number` name the peer's earlier request to the owner.
             Route::Standby { link, number } => (Caller { boot, link }, number),
             Route::Relayed { boot, link, number } => (Caller { boot, link }, number),
         }
@@ -335,8 +344,14 @@ impl Stream {
         }
     }
 
-    /// Hands a check to a task of its own, which reserves room for its response in the outbox. If there is none,
-    /// the reply is `TooLate`: it tells the caller that nothing was charged, and to fail over at once.
+    /// Hands a check to a task of its own. The check gets up to three replies, in this order:
+    ///
+    /// 1. "Pending", if this node was asked as owner. It tells the peer to wait longer.
+    /// 2. `NoAnswer`, if the check was relayed and that request timed out.
+    /// 3. The final response, unless the task gives up.
+    ///
+    /// The last two go through the outbox, where each needs a ticket. If there is no ticket for the final response,
+    /// the only reply is `TooLate`, which tells the peer that nothing was charged, and to fail over at once.
     fn defer(
         &mut self,
         id: u64,
@@ -349,7 +364,6 @@ impl Stream {
             check.history.reject(&check.server.local, now, check.number);
             return write_reply(out, id, &Reply::TooLate);
         };
-        // An interim response tells the caller that this node is running and the check is waiting.
         if check.route == Route::Owner && self.protocol.supports(PENDING_VERSION) {
             frame::put_versioned(out, PENDING_VERSION, id, |body| {
                 put_pending(body);
@@ -357,15 +371,15 @@ impl Stream {
             })?;
         }
         let outbox = Arc::clone(outbox);
-        // On one thread, tasks start in the order of their checks.
+        // `main` is a single-threaded runtime, so tasks start in the order of their checks.
         check.server.main.clone().spawn(async move {
-            let report_relay_timeout = || {
+            let send_no_answer = || {
                 // If the outbox is full, the caller times out instead.
                 let ticket = outbox.reserve()?;
                 let put = |body: &mut Vec<u8>| put_reply(body, &Reply::NoAnswer);
                 outbox.put(ticket, |out| frame::put(out, id, put)).ok()
             };
-            let Some(answer) = check.respond(report_relay_timeout).await else {
+            let Some(answer) = check.respond(send_no_answer).await else {
                 return;
             };
             let written = outbox.put(ticket, |out| {
@@ -383,6 +397,7 @@ impl Stream {
         Ok(())
     }
 
+    /// Applies a refund, rollback or other later change to a counter. The wire calls such an adjustment `Amend`.
     fn handle_adjustment(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, RequestError> {
         let adjustment = Adjustment {
             ask: self.resolve(&amend.ask)?,

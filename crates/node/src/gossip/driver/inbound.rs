@@ -1,12 +1,16 @@
 //! Handles input from other nodes: gossip packets, closed connections and member lists.
 //!
-//! Packets go to foca, the SWIM library. Lists come from a known peer or from a discovery *round*,
-//! which dials seeds and other addresses. An urgent round finds the cluster for this node
-//! (`merge_member_list`); a routine one finds groups that started separately (`merge_group`).
+//! Packets go to foca, the SWIM library. Gossip only reaches nodes that are already known, so a node also fetches whole
+//! member lists: from a known peer, or in a discovery *round*, which dials seeds and other addresses.
 //!
-//! An identity's *boot* is one run of a process, and its *generation* rises with every change.
-//! While a *duplicate* (another process with this node's id) runs, packets and rounds add no
-//! members.
+//! - A node that is joining or alone runs *urgent* rounds. It adopts the list that it finds (`merge_member_list`), and
+//!   does not gossip the entries, because the cluster already has them.
+//! - Any other node runs *routine* rounds, to find a group that started separately. It gossips that group's members
+//!   (`merge_group`), because they are news to its own group.
+//!
+//! An [`Identity`] has a node id, an address (the field `peer`), a *boot* (one run of the process) and a *generation*,
+//! which rises with every change. An identity that was declared down stays down, so its node must *rejoin* under a new
+//! one. While a *duplicate* (another process with this node's id) runs, packets and rounds add no members.
 //!
 //! Invariant: a packet whose sender does not match the connection's certificate changes nothing.
 
@@ -77,9 +81,15 @@ impl Driver {
         }
     }
 
-    /// Joins again under a new identity if this node was cut off and marked running members down. Hearing from `sender`
-    /// shows that in two cases: this node marked members down while it received no gossip at all, or it has marked
-    /// every peer down, including `sender`. A leaving sender proves nothing: it keeps sending after it is down.
+    /// Rejoins if hearing from `sender` shows that this node was cut off, and has marked running members down.
+    ///
+    /// Rejoining discards the member list with those wrong entries. Either of two signs is enough:
+    ///
+    /// - `was_isolated`: this node marked members down while it received no gossip at all. If it already knows the
+    ///   sender's identity, then the sender has not restarted, and the cluster was running all along.
+    /// - `is_alone`: this node has marked every peer down, including `sender`.
+    ///
+    /// A leaving sender proves nothing, because it keeps sending after it is down.
     fn rejoin_if_isolated(&mut self, now: Nanos, sender: &Identity) {
         let is_known = self.is_known(sender);
         let was_isolated = self.isolation.handle_heard(now, sender, is_known);
@@ -185,8 +195,7 @@ impl Driver {
         }
     }
 
-    /// Merges a fetched member list, and announces this node to the responder. If the list has a higher generation for
-    /// this node's id or address, this node first raises its own above it, so that peers accept its identity.
+    /// Adopts a fetched member list, announces this node to the responder, and reports the progress to the joiner.
     pub(super) fn merge_member_list(&mut self, now: Nanos, fetched: MemberList) {
         let has_active_member = fetched.has_active_member();
         let MemberList {
@@ -197,12 +206,12 @@ impl Driver {
         self.pool.add(now, from);
         let own = self.membership.own().clone();
         let is_up = |member: &&Member<Gossiped>| member.state() != State::Down;
-        let is_own = |member: &&Member<Gossiped>| {
-            member.id().0.node == own.node || member.id().0.peer == own.peer
-        };
+        let is_own = |member: &&Member<Gossiped>| shares_id_or_address(&member.id().0, &own);
         for member in members.iter().filter(is_up) {
             self.detect_duplicate(now, &member.id().0);
         }
+        // Peers prefer the highest generation for an id or address. If they remember a higher one than this node's,
+        // from an earlier process, this node must outrank it to be accepted.
         let newest_own = members
             .iter()
             .filter(is_own)
@@ -213,13 +222,13 @@ impl Driver {
         } else {
             self.rejoin_if_isolated(now, &responder);
         }
-        // Skip the earlier identities of this node.
+        // Either branch may have changed this node's identity. Skip the entries for its earlier identities, but keep
+        // the one for the current identity, so that foca learns whether peers suspect it.
         let own = self.membership.own().clone();
-        let others = members.into_iter().filter(|member| {
-            member.id().0 == own
-                || (member.id().0.node != own.node && member.id().0.peer != own.peer)
-        });
-        self.apply_members(others, Spread::KeepLocal);
+        let entries = members
+            .into_iter()
+            .filter(|member| member.id().0 == own || !shares_id_or_address(&member.id().0, &own));
+        self.apply_members(entries, Spread::KeepLocal);
         self.announce_to(responder.clone());
         self.flush_foca(now);
         self.joiner
@@ -234,21 +243,27 @@ impl Driver {
                 Some(Urgency::Urgent)
             }
             Lifecycle::Member => Some(Urgency::Routine),
-            // If every peer is leaving too, look for a new node that can take the counters.
+            // A leaving node hands off its counters. If every peer is leaving too, look for a new node to take them.
             Lifecycle::Leaving if phases.all(|it| it == Phase::Leaving) => Some(Urgency::Routine),
+            // Departing is the step after that handoff.
             Lifecycle::Leaving | Lifecycle::Departing { .. } | Lifecycle::Gone => None,
         }
     }
 
-    /// Prolongs the join while an active member is silent, runs its timeout, and starts a discovery round if due.
+    /// Runs the timers of joining, and starts a discovery round if one is due.
+    ///
+    /// A joining node waits for the counters of its future keys. If their owner has crashed, they can come from a
+    /// replica only once that owner is declared down. So a silent member extends the wait.
     pub(super) fn discover(&mut self, now: Nanos) {
         let is_silent = |member: &Identity| {
+            // The data plane has the connections that carry checks.
             let silence = self.data_plane.silence(&member.node);
             member.phase == Phase::Active && silence.is_some_and(|it| it >= SILENT_AFTER)
         };
         if !self.joiner.is_done() && self.membership.peers().any(|it| is_silent(it.identity)) {
             self.joiner.handle_silent_member(now);
         }
+        // The slack extends the timeout while this node is overloaded.
         self.joiner.handle_timeout(now, self.slack(now));
         if let Some(urgency) = self.discovery_urgency() {
             self.joiner.start_round(now, urgency);
@@ -279,8 +294,8 @@ impl Driver {
                 address,
                 result: Err(error),
             } => {
-                // `is_own` means that the id which two processes share is this node's. If this node is
-                // active but alone, it yields to the other process.
+                // `is_own` means that the id which two processes share is this node's. If this node is active but
+                // alone, it yields: it goes back to joining, and stays there for as long as the other process runs.
                 if let FetchError::DuplicateId {
                     address,
                     is_own: true,
@@ -312,9 +327,7 @@ impl Driver {
         self.pool.add(now, fetched.from);
         let own = self.membership.own().clone();
         let running = fetched.members.into_iter().filter(|member| {
-            member.state() != State::Down
-                && member.id().0.node != own.node
-                && member.id().0.peer != own.peer
+            member.state() != State::Down && !shares_id_or_address(&member.id().0, &own)
         });
         self.apply_members(running, Spread::Gossip);
         self.announce_to(fetched.responder);
@@ -325,8 +338,7 @@ impl Driver {
     pub(super) fn introduce(&mut self, identity: Identity) {
         let own = self.membership.own();
         let known = self.membership.member(&identity.node);
-        let is_plausible = identity.node != own.node
-            && identity.peer != own.peer
+        let is_plausible = !shares_id_or_address(&identity, own)
             && known.is_none_or(|it| it.identity.boot == identity.boot);
         if is_plausible
             && !self.joiner.has_duplicate()
@@ -346,4 +358,8 @@ impl Driver {
             addresses: self.known_addresses(),
         }
     }
+}
+
+fn shares_id_or_address(one: &Identity, other: &Identity) -> bool {
+    one.node == other.node || one.peer == other.peer
 }
