@@ -4,7 +4,7 @@
 //! slot's checks is the *holder*. When the two differ, the holder hands the slot off over the replication stream, on
 //! which it is the *source* and the owner is the *follower*:
 //!
-//! 1. The owner sends `Take` to the holder. A holder that sees the new placement first prompts it with `Offer`.
+//! 1. The owner sends `Take` to the holder. If the holder learns of the change before the owner, it sends `Offer`.
 //! 2. The holder *closes* the slot (stops deciding), sends its last changes and `Final`, and relays later checks.
 //! 3. The owner *opens* the slot (starts deciding) and sends `Acked`. Only then may the old holder drop its counters.
 //!
@@ -18,8 +18,8 @@
 //! - `Awaiting`: this node owns the slot, and checks wait for the handoff.
 //! - `Overdue`: the handoff took too long, so this node decides on its replica meanwhile.
 //!
-//! The actions are [`HandoffAction`]s. `Give` is step 2. A node in `No` gives too, because the owner awaits its
-//! replica.
+//! The actions are [`HandoffAction`]s. `Give` is step 2. A node in `No` gives too: if the holder has crashed, the owner
+//! asks for that node's replica.
 //!
 //! | State | Event | Next state | Action |
 //! | --- | --- | --- | --- |
@@ -33,7 +33,7 @@
 //! | `Yes` | `Take` arrives | `Given` | `Give` |
 //! | `Yes` | this node is declared down and joins again | `No` | `Close` |
 //! | `No` | `Take` arrives from the owner, and no other member seems to hold the slot | `Given` | `Give` |
-//! | `Given` | `Acked` has arrived, the view agrees, and a second has passed | `No` | |
+//! | `Given` | `Acked` has arrived, this node is not the owner, and a second has passed | `No` | |
 //! | `Given` | the recipient has gone | `Yes` if this node is the owner, else `No` | `Open`, or `Offer` |
 //!
 //! While no member is active, the leaving members keep deciding. Each offers its slots to all members, which

@@ -7,8 +7,8 @@
 //!
 //! An identity has a *boot* (one run of the process), a *phase* (joining, active, leaving) and a rising *generation*.
 //!
-//! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node. The
-//! placement is computed from the active members, including this node.
+//! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node. The *placement*, which
+//! maps slots to owners, is computed from the active members, including this node.
 
 pub(crate) mod joining;
 pub(crate) mod quorum;
@@ -347,7 +347,7 @@ impl Membership {
             .collect();
         let active: Vec<_> = active.into_iter().collect();
         let placed: Vec<_> = self.placement.members().iter().map(pair).collect();
-        // Older members ignore zones, and all members must compute the same standbys.
+        // Members on an older release ignore zones, and all members must place replicas alike.
         let uses_zones = self
             .members()
             .all(|it| it.identity.newest_version >= ZONES_VERSION);

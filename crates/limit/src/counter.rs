@@ -4,6 +4,10 @@
 //! passes in the time and the counter's state, a slice of `u64` *words*. A charge returns its *position*, such as its
 //! time slice, by which a refund finds it. [`merge`] does the same dispatch for replication.
 //!
+//! Buckets need extra care, because rules with different limits and capacities (*tiers*, such as a free and a paid
+//! plan) can share one bucket. The bucket stores the parameters of its last charge, which may differ from those of
+//! `rule`.
+//!
 //! Invariants: a refusal or a *peek* (a check that only reads) writes nothing, which is P4 in `docs/guarantees.md`. A
 //! refund never exceeds the charges that still count, so it cannot cause admissions beyond the algorithm's guarantee.
 
@@ -44,7 +48,8 @@ impl Moment {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CounterRef<'a> {
-    /// The [`Rule::recorded_capacity`] of the rule that last charged the counter.
+    /// The capacity of the rule that last charged the counter. A bucket records that rule's `ceiling` instead, the
+    /// largest capacity of any tier, by which it tells an edited limit from a switch of tiers.
     pub(crate) recorded_capacity: u64,
     /// The time of the last charge.
     pub(crate) latest: Nanos,
@@ -63,7 +68,7 @@ impl CounterRef<'_> {
 
 #[derive(Debug)]
 pub(crate) struct CounterMut<'a> {
-    /// The [`Rule::recorded_capacity`] of the rule that last charged the counter.
+    /// See [`CounterRef::recorded_capacity`].
     pub(crate) recorded_capacity: u64,
     /// The time of the last charge.
     pub(crate) latest: &'a mut Nanos,
@@ -194,13 +199,13 @@ pub(crate) fn should_charge(outcome: Outcome, cost: Cost, mode: Mode) -> bool {
     outcome == Outcome::Allow && mode == Mode::Consume && cost > Cost::ZERO
 }
 
-/// Decides one check, and charges it if it is admitted and not a peek. A concurrency limit's new permit gets `number`.
+/// Decides one check, and charges it if it is admitted and not a peek. A concurrency limit's permit gets `permit_id`.
 pub(crate) fn decide(
     rule: &Rule,
     counter: CounterMut<'_>,
     at: Moment,
     (cost, mode): (Cost, Mode),
-    number: u64,
+    permit_id: u64,
 ) -> Verdict {
     let admission = Admission::of(rule);
     // The default algorithm has a fast path that reads its slices only once.
@@ -217,6 +222,7 @@ pub(crate) fn decide(
             ..admission.verdict(&usage, outcome, (cost, Cost::ZERO))
         };
     }
+    // A bucket's usage after the charge follows from its usage before. The other algorithms read their words again.
     let charged_bucket = match &usage {
         CounterUsage::Bucket(bucket) => Some(bucket.after_charge(cost.units())),
         CounterUsage::Window(_) | CounterUsage::Log(_) | CounterUsage::Fixed(_) => None,
@@ -227,7 +233,7 @@ pub(crate) fn decide(
         latest,
         words,
     };
-    let position = charge(rule, reborrowed, at, (cost.units(), number));
+    let position = charge(rule, reborrowed, at, (cost.units(), permit_id));
     let charged = CounterRef {
         recorded_capacity: rule.recorded_capacity(),
         latest: *latest,
@@ -242,12 +248,12 @@ pub(crate) fn decide(
     }
 }
 
-/// Charges `units` without checking the limit. `number` identifies a permit. Returns the position for [`refund_at`].
+/// Charges `units` without checking the limit. Returns the position for [`refund_at`].
 pub(crate) fn charge(
     rule: &Rule,
     counter: CounterMut<'_>,
     at: Moment,
-    (units, number): (u64, u64),
+    (units, permit_id): (u64, u64),
 ) -> u64 {
     let (words, latest) = (counter.words, counter.latest);
     match &rule.algorithm {
@@ -255,16 +261,17 @@ pub(crate) fn charge(
             sliding_window::charge(rule, words, latest, at.now, units)
         }
         Algorithm::SlidingLog(rule) => {
+            // A log's entries are not permits, so their id is 0.
             log::charge(words, rule.window, latest, (at.now, units), 0).as_nanos()
         }
         Algorithm::Concurrency(rule) => {
-            log::charge(words, rule.ttl, latest, (at.now, units), number);
-            number
+            log::charge(words, rule.ttl, latest, (at.now, units), permit_id);
+            permit_id
         }
         Algorithm::FixedWindow(window) => {
             let (before, now) = (at.unix(*latest), at.unix(at.now));
             let usage = fixed_window::FixedUsage::at(window, words, before, now);
-            // An *overdraft* lets the count exceed the limit, so only this cap bounds it.
+            // A rule with an *overdraft* also counts refused requests. Its count can exceed the limit, so cap it here.
             let units = match rule.has_overdraft() {
                 true => units.min(MAX_UNITS.saturating_sub(admission::Usage::used(&usage))),
                 false => units,
@@ -280,8 +287,11 @@ pub(crate) fn charge(
                 words,
             };
             let usage = bucket_usage(bucket_params(rule), before, at.now);
-            let (usage, now) = usage.backdated(at.now, units).unwrap_or((usage, at.now));
-            *latest = now.max(*latest);
+            // While a small tier reads a bucket that a larger tier has filled, its room grows with the time since
+            // `latest`. Setting `latest` to now would use up all that room. So the charge is *backdated*: `latest`
+            // advances only by the time that `units` take to drain.
+            let (usage, recorded_at) = usage.backdated(at.now, units).unwrap_or((usage, at.now));
+            *latest = recorded_at.max(*latest);
             bucket::charge(words, &usage, *latest, units)
         }
     }
@@ -293,13 +303,13 @@ pub(crate) fn charge_adjustment(
     rule: &Rule,
     counter: CounterMut<'_>,
     at: Moment,
-    (units, number): (u64, u64),
+    (units, permit_id): (u64, u64),
 ) {
     if !matches!(
         rule.algorithm,
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)
     ) {
-        charge(rule, counter, at, (units, number));
+        charge(rule, counter, at, (units, permit_id));
         return;
     }
     let (usage, now) = usage_for_adjustment(rule, counter.view(), at.now, units);
@@ -385,8 +395,10 @@ fn delay(rule: &Rule, before: &CounterUsage<'_>, outcome: Outcome, pending: Cost
     }
 }
 
-/// A bucket's usage under the limit and capacity of its last charge, rather than those of `rule`, and the time at which
-/// to record an adjustment that adds `units`.
+/// The usage to which a bucket's refund or extra charge of `units` applies, and the time at which to record it.
+///
+/// The time is backdated as in [`charge`], which depends on the caller's tier, `rule`. The usage is read with the
+/// bucket's stored parameters, so that an outdated `rule` does not replace them.
 fn usage_for_adjustment(
     rule: &Rule,
     counter: CounterRef<'_>,
@@ -395,9 +407,10 @@ fn usage_for_adjustment(
 ) -> (BucketUsage, Nanos) {
     let params = bucket_params(rule);
     let backdated = bucket_usage(params, counter, now).backdated(now, units);
-    let now = backdated.map_or(now, |(_, at)| at);
-    let params = params.as_stored(counter.words, counter.recorded_capacity);
-    (bucket_usage(params, counter, now), now)
+    let recorded_at = backdated.map_or(now, |(_, at)| at);
+    let stored_params = params.as_stored(counter.words, counter.recorded_capacity);
+    let usage = bucket_usage(stored_params, counter, recorded_at);
+    (usage, recorded_at)
 }
 
 fn bucket_usage(params: BucketParams, counter: CounterRef<'_>, now: Nanos) -> BucketUsage {

@@ -9,7 +9,7 @@ use crate::{
     verdict::Mode,
 };
 
-/// The request for one check: its limits, its cost and whether to charge that cost.
+/// One check: its limits, its cost and whether to charge that cost.
 #[derive(Clone, Debug)]
 pub struct Question<'a> {
     /// The limits to check.
@@ -18,23 +18,27 @@ pub struct Question<'a> {
     pub cost: Cost,
     /// Whether the check charges its cost or only reads the counters.
     pub mode: Mode,
-    /// Whether concurrency limits take part.
+    /// The kind of call. [`Call::Acquire`] also takes permits from concurrency limits, which [`Call::Check`] skips.
     pub call: Call,
     /// The sampled trace that the check belongs to.
     pub trace: Option<TraceContext>,
 }
 
-/// Further terms of a check, which the node that receives it applies.
+/// Options that accompany a [`Question`]. The node that the client asked applies them, before it forwards the check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckOptions {
     /// The longest delay that the caller accepts. A leaky bucket refuses the check rather than delay it for longer.
     pub max_delay: Option<Nanos>,
-    /// Whether to leave the last place in a leaky bucket's queue to callers that are waiting to
-    /// enter. A full queue frees a place just as it serves a caller, whose next check would always
-    /// take it.
+    /// Whether the check must leave the last place in a leaky bucket's queue free for other callers.
+    ///
+    /// A full queue frees a place just as it serves a caller. If that caller checks again at once, it always wins the
+    /// place, and callers that retry after a refusal starve.
     pub yields: bool,
-    /// Whether the costs are estimates. An estimate of zero then needs room for one unit, and can be settled.
+    /// Whether the check is a *reservation*: its cost is an estimate, which the caller corrects later.
+    ///
+    /// An ordinary check with a cost of zero only reads the counters. A reservation of zero is admitted only if there
+    /// is room for one unit, and can be corrected like any other.
     pub is_reservation: bool,
 }
 

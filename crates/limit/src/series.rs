@@ -1,10 +1,11 @@
-//! Series: one writer's contribution to a counter, and the unit of replication, handoff and persistence.
+//! Series: one node's contribution to a counter, and the unit of replication, handoff and persistence.
 //!
-//! A *writer* is a node that charges the counter. A series has one writer at a time, which
-//! increments the version with each change. After a handoff, the key's new owner may *continue* the
-//! series as its writer. Every store keeps the highest version, so reordered and repeated
-//! deliveries give the same state. `counter::merge` combines the series into the *total*, on which
-//! checks are decided.
+//! Several nodes may charge one counter, for example during a partition. If they exchanged plain counts, a repeated
+//! message would count twice. So each node, a *writer*, keeps its counts in its own series, and increments the series'
+//! version with each change. Every store keeps the highest version of each series, so reordered and repeated deliveries
+//! give the same state. If A's series holds 4 and B's holds 5, checks are decided on their *total*, 9.
+//!
+//! To bound the number of series, a store may *compact* two old ones: it replaces them with their sum.
 //!
 //! Nodes share no clock, so times in a series are on its writer's monotonic clock, and the sender attaches that clock's
 //! reading. If a series sent at 100 s arrives when the local clock reads 530 s, its charge at 97 s is dated 527 s. This
@@ -14,20 +15,22 @@ use smallvec::SmallVec;
 
 use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 
-/// The id of a series. The node that begins the series chooses it, and it stays when another node becomes the
-/// series' writer. A node takes a new id whenever it has lost or handed off its counts, so that its new
-/// series do not overwrite the old ones, which other nodes still hold.
+/// The id that tells a counter's series apart. Despite its name, it does not identify a node.
+///
+/// A node begins the series of many keys under one id, say 7. When it hands those keys off to another node, that node
+/// may *continue* the series: it writes the next versions, still under 7. The first node takes a new id, as it also
+/// does after losing its counts. Its new series then cannot overwrite the old ones, which other nodes still hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Writer(u64);
 
 impl Writer {
-    /// The writer with this number.
+    /// The id with this number.
     #[must_use]
     pub const fn new(number: u64) -> Self {
         Self(number)
     }
 
-    /// The writer's number.
+    /// The id as a number.
     #[must_use]
     pub const fn number(self) -> u64 {
         self.0
@@ -46,7 +49,7 @@ pub enum Counter {
     Ban,
 }
 
-/// The highest version. It marks a series that can never change, such as the sum of two old ones.
+/// The highest version. It marks a series that can never change, such as the result of a compaction.
 pub(crate) const LAST_VERSION: u64 = (1 << 48) - 1;
 
 /// The counts of a series as `u64` words, in its algorithm's layout. Up to twelve need no allocation.
@@ -57,14 +60,15 @@ pub type SeriesWords = SmallVec<[u64; 12]>;
 pub enum Body {
     /// All of the writer's counts. A negative count, in two's complement, is a refund of another writer's charge.
     Counts {
-        /// The capacity of the rule that last charged the counter. For a bucket, the largest of the rules sharing it.
+        /// The capacity of the rule that last charged the counter, so that a store without that rule can tell how full
+        /// the counter is. If several rules share a bucket, it is the largest of their capacities.
         seen: u64,
         /// The time of the last charge.
         latest: Nanos,
         /// The counts, in the layout of the counter's algorithm.
         words: SeriesWords,
     },
-    /// A tombstone: the series is deleted up to this version, by a reset or because it was summed into another.
+    /// A tombstone: the series is deleted up to this version, by a reset or by a compaction.
     Void,
 }
 
@@ -110,7 +114,8 @@ pub(crate) struct SeriesRef<'a> {
 }
 
 impl<'a> SeriesRef<'a> {
-    /// Wraps the words of a total as a series on the local clock. A total has no writer, so the id is a placeholder.
+    /// Wraps the words of a total as a series on the local clock. A total has no writer, so the id is only a
+    /// placeholder, and does not make the total a seed.
     pub(crate) const fn from_total(latest: Nanos, words: &'a [u64]) -> Self {
         Self {
             writer: SEED,
@@ -139,14 +144,17 @@ impl<'a> SeriesRef<'a> {
     }
 }
 
-/// What a bucket's merge must know about writers. Each series of a bucket also lists what the other writers have
-/// charged, and the merge must recognise this node and deleted writers in those lists.
+/// The ids that the merge of a token or leaky bucket must recognise.
+///
+/// A bucket drains as a whole, so each of its series holds all the usage that its writer knows of. To keep the merge
+/// from counting a charge twice, the series also lists, by id, whose charges that usage includes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Writers<'a> {
+    /// The id under which this node writes.
     pub(crate) local: u64,
     /// The writers whose series have been replaced by a tombstone ([`Body::Void`]). Their charges no longer count.
     pub(crate) deleted: &'a [u64],
-    /// The same list before the update that is being merged.
+    /// The same list before the update that is being merged. The difference is what that update deletes.
     pub(crate) deleted_before: &'a [u64],
 }
 

@@ -1,7 +1,8 @@
 //! A node's queue of adjustments (rollbacks, refunds, resets) for one key owner, resent until that owner acknowledges.
 //!
-//! If the owner restarts, leaves or loses the key, the queue returns the adjustment, and the caller reroutes it. The
-//! next owner receives the original charge with the key's other counts, so it can refund that charge.
+//! If the owner restarts, leaves or loses the key, the queue hands the adjustment back for the caller to reroute. The
+//! next owner receives the original charge with the key's other counts, so it can refund that charge once the charge
+//! has been replicated.
 //!
 //! An adjustment in flight to a failed owner is rerouted too: even if that owner applied it, the
 //! crash has lost the effect. If the owner is in fact alive and only its responses are lost, the

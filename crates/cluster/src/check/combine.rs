@@ -3,8 +3,8 @@
 //! A *step* is a group of limits that one node decides atomically. If an enforced limit refuses,
 //! the step charges nothing. If a *shadow* (unenforced) limit refuses, only it goes uncharged.
 //!
-//! INV-REFUSAL-KEEPS-NOTHING (guarantee P4): if an enforced limit refuses, exactly the charges that the check's
-//! other steps made are listed for rollback.
+//! INV-REFUSAL-KEEPS-NOTHING (P4 in `docs/guarantees.md`): if an enforced limit refuses, exactly the charges that the
+//! check's other steps made are listed for rollback.
 
 use smallvec::SmallVec;
 use tollgate_limit::{
@@ -160,7 +160,8 @@ impl Settlement {
                 key: applied.key,
                 rule: applied.rule,
                 charged: if is_kept { applied.cost } else { Cost::ZERO },
-                // A store admits and counts an overdraft rule's excess. The caller must see a refusal.
+                // An *overdraft* rule counts costs beyond its limit, so the store admits them. The caller must see a
+                // refusal.
                 verdict: applied.rule.for_caller(applied.cost, answer.verdict),
                 decided_by: answer.decided_by,
                 node: answer.node,

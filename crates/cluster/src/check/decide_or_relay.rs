@@ -9,7 +9,7 @@
 //! | standby | relays, because its replica lags | decides from its replica |
 //!
 //! A node that has handed the slots off (`Hold::Given`) relays to their recipient. A node that has waited too long for
-//! the handoff (`Hold::Overdue`) decides from its replica.
+//! the handoff (`Hold::Overdue`) decides as the owner, with the counts of its replica.
 //!
 //! No node relays a relayed check, so the longest path is entry node (which the client asked), standby, owner.
 

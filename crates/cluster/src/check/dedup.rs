@@ -60,10 +60,10 @@ impl DedupRing {
         (!verdicts.is_empty()).then_some(verdicts)
     }
 
-    /// Whether to reject a request as too late: it `is_late` now, or it was rejected before.
+    /// Whether to reject a request as too late: the caller has found that it `is_late`, or it was rejected before.
     ///
-    /// The rejection is recorded. The caller was told that nothing was counted, so it would never roll
-    /// back a charge made by a copy of the request that arrives by another route.
+    /// The rejection is recorded, as an empty list of verdicts. The sender was told that nothing was counted, so it
+    /// would never roll back a charge made by a copy of the request that arrives by another route.
     pub fn is_too_late(&mut self, now: Nanos, number: u64, is_late: bool) -> bool {
         if let Some(known) = self.find(number) {
             return is_late || known.verdicts.is_empty();

@@ -28,7 +28,8 @@ pub enum Substitute {
 
 impl Substitute {
     /// The verdict for the client, given that of the local counter (`decided`). `Count` takes from it only
-    /// `charged_slice`, which locates the charge for a rollback. A forced charge has no verdict, so that field is 0.
+    /// `charged_slice`, which locates the charge for a rollback. After a forced charge, `decided` is `None` and
+    /// `charged_slice` is 0.
     #[must_use]
     pub fn said(&self, decided: Option<Verdict>) -> Option<Verdict> {
         match self {
@@ -105,6 +106,7 @@ fn fair_share(rule: &Rule, members: usize) -> Rule {
         }),
         Algorithm::LeakyBucket(rule) => Algorithm::LeakyBucket(LeakyBucket {
             limit: share_of(rule.limit),
+            // The capacity is the queue plus the request being served.
             queue: share_of(rule.capacity()).saturating_sub(1),
             ..rule
         }),

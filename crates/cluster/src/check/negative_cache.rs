@@ -133,7 +133,7 @@ impl NegativeCache {
             if others.any(|(other, one)| other != at && one.key == ask.key) {
                 continue;
             }
-            // An owner admits and counts an overdraft rule's excess, which the caller sees as a refusal.
+            // An *overdraft* rule counts costs beyond its limit, so the owner admits them. The caller sees a refusal.
             let verdict = ask.rule.for_caller(ask.cost, *verdict);
             if verdict.is_allowed() {
                 self.handle_allowed(sent_at, ask);

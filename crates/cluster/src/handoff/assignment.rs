@@ -66,7 +66,7 @@ impl Assignment {
         owned_or_replicated.extend(&owned);
         let knows_future_slots = if view.placement.members().is_empty() {
             // No member is active, so this node will own every slot. But a leaving member may be
-            // handing off to an active node that this node has not met yet.
+            // handing off to an active node that this node has not met yet. So wait until no member is leaving.
             let mut phases = view.members.iter().map(|(_, _, phase)| *phase);
             phases.all(|phase| phase != Phase::Leaving)
         } else {
@@ -156,7 +156,8 @@ fn owned_and_replicated(
     (owned, replicated)
 }
 
-/// The slots that this node will own once it has joined. It is the one member of `prospective` that is not a peer.
+/// The slots that this node will own once it has joined. This node is the one member of `prospective` that is not a
+/// peer.
 fn future_slots(view: &HandoffView, prospective: &Placement) -> Option<SlotSet> {
     let is_peer = |node: &NodeId| view.members.iter().any(|(peer, _, _)| peer == node);
     let own = prospective.members().iter().find(|it| !is_peer(&it.node))?;

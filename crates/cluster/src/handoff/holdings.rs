@@ -1,19 +1,25 @@
-//! The old holder's side of a handoff. A node *holds* the slots (partitions of the keys) whose checks it decides. It
-//! hands a slot off when its *view* (member list and placement) names another *owner*.
+//! The giving side of a handoff: which *slots* (partitions of the keys) this node decides, and how it gives them away.
 //!
-//! Say this node holds a slot, and B becomes the owner. B is a *follower*: it receives this node's counters.
+//! Say this node *holds* a slot: it decides the slot's checks. Then a new *view* (member list and placement) makes B
+//! the slot's *owner*. B is a *follower*: it receives this node's counters over a stream.
 //!
-//! | Event | What this node does | The slot is then |
-//! | --- | --- | --- |
-//! | the view names B | sends `Offer` | `held` and `offered` |
-//! | B sends `Take` | *gives* the slot: stops deciding, sends its last changes and `Final` | `unacknowledged` |
-//! | B sends `Acked` | may drop the counters | only in B's [`Transfer`], the record of what B was given |
+//! | Event | What this node does | The slot is then | In B's [`Transfer`], it is |
+//! | --- | --- | --- | --- |
+//! | the view names B | sends `Offer` | `held`, `offered` | |
+//! | B sends `Take` | *gives* it: stops deciding, sends `Final` | `undelivered` | `in_flight`, `relayed` |
+//! | B sends `Acked` | may drop the counters | | `relayed`: its checks go to B |
+//! | [`RELAY_FOR`] passes | stops relaying | | only in `slots` |
 //!
-//! From giving until [`RELAY_FOR`] after `Acked`, this node *relays* the slot's checks to B. Checks learn where a slot
-//! is decided from the state that [`Output::publish`] sets.
+//! This node also gives slots of which it has only a replica, because B asks for a replica when the holder H has
+//! crashed. But H may be alive, and B's view wrong. If this node answered at once, B and H would both decide. So if
+//! this node has [`Doubts`], it *withholds* the slot:
 //!
-//! This node also gives slots that it does not hold. If the holder has crashed, B asks a member with a replica, and
-//! waits for that member's `Final`. Such a request must not start B while a third node still decides: see [`Doubts`].
+//! 1. At 0 s, B sends `Take`. This node has just learned that H may hold the slot, so it does not answer.
+//! 2. If H is alive, H offers the slot to B meanwhile.
+//! 3. At 1 s ([`WITHHOLD_FOR`]), if B is still asking, this node gives its replica.
+//!
+//! [`Incoming`] is this node's other side: the slots that it awaits or has requested as a new owner. Checks learn where
+//! a slot is decided from the state that [`Output::publish`] sets.
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
@@ -28,8 +34,10 @@ use super::{
 };
 use crate::sabotage::{self, Sabotage};
 
-/// How long this node withholds a requested slot that a third node may hold. That node can offer it meanwhile.
-pub(super) const ANSWER_DELAY: Nanos = Nanos::from_millis(1_000);
+/// The longest that a `Take` waits because a third node may hold the slot.
+///
+/// The evidence of a third holder (a note in `held_elsewhere`, or a transfer) expires after the same time.
+pub(super) const WITHHOLD_FOR: Nanos = Nanos::from_millis(1_000);
 
 /// How long this node waits for `Acked` before a repeated `Take` makes it send the slots again.
 const ACK_TIMEOUT: Nanos = Nanos::from_millis(1_000);
@@ -43,13 +51,15 @@ const UNKNOWN_BOOT: BootId = BootId(0);
 #[derive(Debug, Default)]
 pub(super) struct Holdings {
     pub(super) held: SlotSet,
-    /// Slots that this node does not hold, but whose counters it must keep until a recipient acks.
-    pub(super) unacknowledged: SlotSet,
+    /// Slots that this node does not hold, but whose counters it must keep until a recipient acknowledges them. They
+    /// are either `in_flight` in a transfer, or yet to be sent.
+    pub(super) undelivered: SlotSet,
     /// Slots already offered, or to be offered once the stream to their owner is up.
     pub(super) offered: SlotSet,
     pub(super) takes: Takes,
     pub(super) transfers: Transfers,
-    /// Slots that another member may still hold, as of `held_elsewhere_at`.
+    /// Slots that another member may still hold. The whole set counts for [`WITHHOLD_FOR`] after `held_elsewhere_at`,
+    /// so a new note also renews the older entries.
     held_elsewhere: SlotSet,
     held_elsewhere_at: Nanos,
 }
@@ -58,10 +68,10 @@ pub(super) struct Holdings {
 struct Doubts {
     /// This node owns these and waits for their holder to hand them off. It gives them only after that.
     awaited: SlotSet,
-    /// This node has sent another member a `Take` for these, or has recently noted that another member holds them.
-    /// They wait for [`ANSWER_DELAY`].
+    /// This node has sent another member a `Take` for these, or has recently noted that another member holds them. A
+    /// `Take` for them is withheld.
     maybe_held: SlotSet,
-    /// This node has recently given these to some member. Any other follower waits for [`ANSWER_DELAY`].
+    /// This node has recently given these to some member. A `Take` from any other follower is withheld.
     recently_given: SlotSet,
 }
 
@@ -78,7 +88,7 @@ impl Holdings {
         output.push(HandoffAction::Open(slots.clone()));
         output.publish(slots, NewState::Held);
         self.held.extend(slots);
-        self.unacknowledged.subtract(slots);
+        self.undelivered.subtract(slots);
         self.offered.subtract(slots);
         self.held_elsewhere.subtract(slots);
         self.transfers.remove_slots(slots);
@@ -88,7 +98,7 @@ impl Holdings {
     pub(super) fn close_all(&mut self, output: &mut Output) {
         let held = std::mem::take(&mut self.held);
         output.publish(&held, NewState::NotHeld);
-        self.unacknowledged.extend(&held);
+        self.undelivered.extend(&held);
         output.push(HandoffAction::Close(held));
     }
 
@@ -100,7 +110,7 @@ impl Holdings {
             let already_sent = to_pass_on.common(&transfer.slots);
             transfer.outdated.extend(&already_sent);
         }
-        self.unacknowledged.extend(&to_pass_on);
+        self.undelivered.extend(&to_pass_on);
     }
 
     /// Notes that another member may still decide `slots`, which delays giving them: see [`Doubts::maybe_held`].
@@ -113,7 +123,7 @@ impl Holdings {
 
     /// The slots that this node does not own, with counters that it has yet to send to their owner.
     pub(super) fn outgoing(&self, view: Option<&Assignment>) -> SlotSet {
-        let mut outgoing = self.unacknowledged.clone();
+        let mut outgoing = self.undelivered.clone();
         for transfer in self.transfers.by_recipient.values() {
             outgoing.subtract(&transfer.in_flight);
         }
@@ -168,14 +178,14 @@ impl Holdings {
         output.push(HandoffAction::Give(follower.clone(), slots.clone()));
         output.publish(slots, NewState::Given(follower.clone(), boot));
         self.held.subtract(slots);
-        self.unacknowledged.extend(slots);
+        self.undelivered.extend(slots);
         self.offered.subtract(slots);
         self.held_elsewhere.subtract(slots);
         self.transfers.record(now, follower, boot, slots);
         self.takes.mark_answered(follower, slots);
         // A deliberate bug that only tests can switch on.
         if sabotage::is(Sabotage::DeleteBeforeAck) {
-            self.unacknowledged.subtract(slots);
+            self.undelivered.subtract(slots);
             output.push(HandoffAction::Forget(slots.clone()));
         }
         true
@@ -212,17 +222,21 @@ impl Holdings {
 
     fn doubts(&self, now: Nanos, incoming: &Incoming) -> Doubts {
         let mut maybe_held = incoming.requested.all();
-        if now < self.held_elsewhere_at.saturating_add(ANSWER_DELAY) {
+        if now < self.held_elsewhere_at.saturating_add(WITHHOLD_FOR) {
             maybe_held.extend(&self.held_elsewhere);
         }
+        let no_recipient = |_: &NodeId| false;
         Doubts {
             awaited: incoming.awaited.all(),
             maybe_held,
-            recently_given: self.transfers.recent(now, ANSWER_DELAY, |_| false),
+            recently_given: self
+                .transfers
+                .recent_except(now, WITHHOLD_FOR, no_recipient),
         }
     }
 
-    /// The requested slots that can be given now: those without [`Doubts`], and those that this node holds.
+    /// The requested slots that can be given now: those that this node holds, those without [`Doubts`], and those that
+    /// have been withheld long enough.
     fn ready_slots(
         &self,
         now: Nanos,
@@ -231,7 +245,7 @@ impl Holdings {
         doubts: &Doubts,
     ) -> SlotSet {
         let mut ready = take.slots.without(&doubts.awaited);
-        let has_waited = now >= take.last_slot_added_at.saturating_add(ANSWER_DELAY);
+        let has_waited = now >= take.last_slot_added_at.saturating_add(WITHHOLD_FOR);
         if !has_waited {
             let mut given_to_others = doubts.recently_given.clone();
             if let Some(to_follower) = self.transfers.by_recipient.get(follower) {
@@ -259,7 +273,7 @@ impl Holdings {
         transfer.in_flight.subtract(&acked);
         transfer.updated_at = now;
         let delivered = acked.without(&transfer.outdated);
-        self.unacknowledged.subtract(&delivered);
+        self.undelivered.subtract(&delivered);
         true
     }
 
@@ -272,7 +286,7 @@ impl Holdings {
     ) -> Option<Cancelled> {
         let transfer = self.transfers.by_recipient.remove(recipient)?;
         let not_owned = transfer.slots.without(owned);
-        self.unacknowledged.extend(&not_owned);
+        self.undelivered.extend(&not_owned);
         output.publish(&transfer.relayed.common(&not_owned), NewState::NotHeld);
         Some(Cancelled {
             owned: transfer.slots.common(owned),
@@ -280,12 +294,13 @@ impl Holdings {
         })
     }
 
-    /// Acts on how long each transfer has been idle, that is, neither sent nor acknowledged:
+    /// Applies the timeouts of each transfer, which run from its last `Final` or `Acked`.
     ///
     /// - After [`ACK_TIMEOUT`] plus `backoff` (extra delay under load), its slots may be sent again.
     /// - After [`RELAY_FOR`], this node stops relaying the acknowledged slots that it does not own.
-    /// - After [`MAX_VIEW_LAG`], this node wants back the slots that its view still assigns to it. It marks them as
-    ///   awaited from the recipient, and the caller then sends the `Take`.
+    /// - After [`MAX_VIEW_LAG`], this node wants back the slots that it still owns. Say B took a slot on the strength
+    ///   of a view that this node never received. This node marks the slot as awaited from B, and the caller sends
+    ///   `Take`.
     pub(super) fn expire_transfers(
         &mut self,
         now: Nanos,
@@ -301,7 +316,7 @@ impl Holdings {
             }
             if transfer.is_idle_for(now, RELAY_FOR) {
                 let mut finished = transfer.relayed.without(owned);
-                finished.subtract(&self.unacknowledged);
+                finished.subtract(&self.undelivered);
                 transfer.relayed.subtract(&finished);
                 output.publish(&finished, NewState::NotHeld);
             }

@@ -23,7 +23,7 @@ pub(super) struct Incoming {
     pub(super) connected: BTreeMap<NodeId, BootId>,
     /// Slots that this node owns and does not decide yet, by the member that must hand them off.
     pub(super) awaited: SlotsByMember,
-    /// Slots with an unanswered `Take` on a current stream. A `Final` opens a slot only if it is listed here.
+    /// Slots with an unanswered `Take` on a current stream. A `Final` lets this node start deciding only these.
     pub(super) requested: SlotsByMember,
     /// Awaited members that are neither in the member list nor connected, and since when.
     missing_since: BTreeMap<NodeId, Nanos>,
@@ -84,7 +84,7 @@ pub(super) struct EarlyOffers {
 }
 
 impl EarlyOffers {
-    /// Drops the earlier offers that a new offer of `slots` supersedes.
+    /// Prepares for a new offer of `slots`: drops earlier offers of them and expired offers, and restarts the expiry.
     pub(super) fn supersede(&mut self, now: Nanos, slots: &SlotSet) {
         self.slots = self.take_recent(now);
         self.slots.remove_slots(slots);
@@ -95,7 +95,8 @@ impl EarlyOffers {
         self.slots.add(member, slots);
     }
 
-    /// Removes and returns all offers. Returns nothing if the last one is [`RETRY`] old: a valid offer is repeated.
+    /// Removes and returns all offers. Returns nothing if the last one is [`RETRY`] old: a member repeats its offer, so
+    /// an offer that was not repeated has been withdrawn.
     pub(super) fn take_recent(&mut self, now: Nanos) -> SlotsByMember {
         if now >= self.last_offer_at.saturating_add(RETRY) {
             self.slots = SlotsByMember::default();

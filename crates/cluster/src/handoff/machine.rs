@@ -1,25 +1,27 @@
-//! The handoff state machine, which turns events into actions. The parent module has the state table.
+//! The handoff state machine: moves *slots* (partitions of the keys) between nodes, so that one node decides each slot.
 //!
-//! A *slot* is a partition of the keys, and its *holder* is the node that decides its checks. A new *view* (member list
-//! and placement) can assign the slot to another node, its *owner*. If both decided, each would admit the full limit.
-//! So the holder stops before the owner starts:
+//! Say node A *holds* a slot: A decides its checks. Then B joins, and the new *view* (member list and placement) makes
+//! B the slot's *owner*. If B just started deciding, both nodes would admit the full limit. So A stops first:
 //!
-//! 1. The owner sends `Take`. The holder may prompt it with `Offer`. Each repeats its message until it is answered.
-//! 2. The holder *closes* the slot: it stops deciding. It sends its last changes (the *final delta*), then `Final`.
-//! 3. The owner *opens* the slot: it starts deciding. It sends `Acked`, and the old holder may drop the counters.
+//! 1. B sends `Take`, which A may have prompted with `Offer`. B now *awaits* the slot, and makes its checks wait.
+//! 2. A *closes* the slot (stops deciding), and sends its last changes (the *final delta*) and `Final`. A records the
+//!    slot in its *transfer* to B, and relays late checks to B.
+//! 3. B *opens* the slot (starts deciding) and sends `Acked`. A may now drop the counters.
 //!
-//! [`Incoming`] is the owner's side and [`Holdings`] the holder's. The counters travel on a replication stream, from
-//! its *source* (the holder) to its *follower* (the owner). A *transfer* is the old holder's record of the slots that
-//! it gave to a follower, the *recipient*. It relays their checks for a while. A *boot* is one run of a process.
+//! The messages travel on a replication stream, on which A is the *source* and B the *follower*. Every node plays both
+//! parts: [`Holdings`] is A's side, and [`Incoming`] is B's. The rest of this file handles what can go wrong:
 //!
-//! Members are joining, active or leaving, and only active ones own slots. A view without active members is *vacant*:
-//! the holders then keep deciding, and the others forward checks to them.
-//!
-//! The machine also chooses which counters this node keeps. It *subscribes* to the slots that it must replicate or is
-//! about to receive, and drops a slot's counters some time after it last needed them.
+//! | Problem | Remedy | See |
+//! | --- | --- | --- |
+//! | a message is lost | the sender repeats it | `retry` |
+//! | A is slow | B decides from its replica meanwhile | `handle_overdue` |
+//! | A crashes | B asks another member, or opens the slot on its replica | `lose_source` |
+//! | B crashes | A reopens the slot, or offers it to the next owner | `lose_recipient_if` |
+//! | A has counters that B does not know of, as after a partition | A offers them | `accept_offer` |
+//! | all members are joining or leaving, so no slot has an owner | checks go to the holders | `route_to_holders` |
 //!
 //! Checks never call the machine. They read each slot's [`Hold`] state, which the machine *publishes* as a
-//! [`NewState`].
+//! [`NewState`]. A *boot* is one run of a member's process.
 
 use std::sync::Arc;
 
@@ -30,7 +32,7 @@ use super::{
     action::{HandoffAction, Output},
     assignment::{Assignment, HandoffView, MAX_VIEW_LAG},
     by_member::SlotsByMember,
-    holdings::{ANSWER_DELAY, Cancelled, Holdings},
+    holdings::{Cancelled, Holdings, WITHHOLD_FOR},
     incoming::{EarlyOffers, Incoming, RETRY},
     replicas::{Retention, Subscriptions},
     slot_states::{Hold, NewState, SlotStates},
@@ -49,15 +51,19 @@ pub struct Handoff {
     view: Option<Assignment>,
     /// The latest earlier view in which this node was active. After a vacant view, it tells where the counters are.
     last_active_view: Option<Assignment>,
+    /// The slots on their way here. Checks wait for the `awaited` ones. A `Final` opens only the `requested` ones,
+    /// whose `Take` is unanswered on a current stream.
     incoming: Incoming,
+    /// The slots that this node holds or is giving away.
     pub(super) holdings: Holdings,
     /// Offers that this node could not accept, and tries again with the next view.
     early_offers: EarlyOffers,
-    /// Who has offered each slot that this node does not own. In a vacant view, its checks go to that member.
-    other_holders: SlotsByMember,
+    /// The member that has offered each slot that this node does not own. While the view is *vacant* (no member is
+    /// active, so no slot has an owner), checks go to that member.
+    vacancy_holders: SlotsByMember,
     /// Slots that this node charged while their owners were unreachable, and has yet to report to those owners.
     owed: SlotSet,
-    /// Which slots each source streams to this node, and which of those replicas are complete.
+    /// The slots that each source streams to this node, because this node replicates or awaits them.
     subscriptions: Subscriptions,
     /// When to drop the counters of slots that are no longer needed.
     retention: Retention,
@@ -121,11 +127,13 @@ impl Handoff {
 
     /// A follower has opened a replication stream. Messages on its earlier stream may have been lost.
     pub fn handle_followed(&mut self, now: Nanos, follower: &NodeId, boot: BootId) {
-        if !self.holdings.takes.connect(follower, boot) {
+        let has_room_for_follower = self.holdings.takes.connect(follower, boot);
+        if !has_room_for_follower {
             return;
         }
         self.lose_recipient_if(follower, |old| old != boot);
         if let Some(transfer) = self.holdings.transfers.by_recipient.get_mut(follower) {
+            // Let the next `Take` send the unacknowledged slots again.
             transfer.in_flight = SlotSet::new();
         }
         self.finish_event(now);
@@ -142,7 +150,9 @@ impl Handoff {
     }
 
     /// A source has sent the final delta of `slots`. This node opens the slots that it still requests from that source.
-    /// If it does not hold one of the other slots, it must pass those counters on to the slot's owner.
+    ///
+    /// A `Final` can outlast its request: this node asks A for a slot, and gives the slot to C before A answers. The
+    /// slot then stays closed, and this node passes A's counters on to the slot's owner.
     pub fn handle_final(&mut self, now: Nanos, source: &NodeId, slots: &SlotSet) {
         let requested = slots.common(&self.incoming.requested.of(source));
         self.incoming.requested.remove_slots_of(source, slots);
@@ -161,7 +171,8 @@ impl Handoff {
         let (holdings, view) = (&mut self.holdings, self.view.as_ref());
         let transfer = holdings.transfers.by_recipient.get(follower);
         let unsent = transfer.map_or_else(|| slots.clone(), |it| slots.without(&it.in_flight));
-        if holdings.takes.add(now, self.backoff, follower, &unsent) {
+        let is_recorded = holdings.takes.add(now, self.backoff, follower, &unsent);
+        if is_recorded {
             let held = unsent.common(&holdings.held);
             holdings.give(now, follower, &held, view, &mut self.output);
         }
@@ -179,9 +190,10 @@ impl Handoff {
     pub fn handle_offer(&mut self, now: Nanos, member: &NodeId, slots: &SlotSet) {
         let Some(view) = &self.view else { return };
         let not_owned = slots.without(&view.owned);
-        self.other_holders.remove_slots(&not_owned);
-        self.other_holders.add(member, &not_owned);
+        self.vacancy_holders.remove_slots(&not_owned);
+        self.vacancy_holders.add(member, &not_owned);
         self.route_to_holders();
+        // This offer replaces any earlier offer of the same slots.
         self.early_offers.supersede(now, slots);
         self.accept_offer(now, member, slots);
         self.finish_event(now);
@@ -230,18 +242,22 @@ impl Handoff {
         self.output.poll(&self.states)
     }
 
-    /// Whether a joining node is *warm*: it knows which slots it will own, and has a complete replica of each. In a
-    /// vacant view, an offer for every slot counts as knowing. False before the first view, true in other phases.
+    /// Whether a joining node is *warm*: it knows which slots it will own, and has a complete replica of each.
+    ///
+    /// False before the first view, and true if this node is not joining.
     #[must_use]
     pub fn is_warm(&self) -> bool {
         let Some(view) = &self.view else { return false };
         let is_copied = |(owner, slots): (&NodeId, &SlotSet)| {
+            // An owner that is not in the member list cannot send a copy, so do not wait for one.
             view.boot(owner).is_none_or(|boot| {
                 let complete = self.subscriptions.complete(owner, boot);
                 complete.is_some_and(|complete| slots.without(complete).is_empty())
             })
         };
-        let knows_slots = || view.knows_future_slots || self.other_holders.all() == SlotSet::all();
+        // If no member is active, this node will own every slot. It is ready once each slot has been offered.
+        let knows_slots =
+            || view.knows_future_slots || self.vacancy_holders.all() == SlotSet::all();
         view.phase != Phase::Joining || (knows_slots() && view.replicated.iter().all(is_copied))
     }
 
@@ -250,7 +266,7 @@ impl Handoff {
     pub fn is_drained(&self) -> bool {
         let has_recipients = self.view.as_ref().is_some_and(Assignment::has_recipients);
         let holdings = &self.holdings;
-        !has_recipients || (holdings.held.is_empty() && holdings.unacknowledged.is_empty())
+        !has_recipients || (holdings.held.is_empty() && holdings.undelivered.is_empty())
     }
 
     /// Whether this node holds any slot.
@@ -316,7 +332,7 @@ impl Handoff {
         let view = self.view.as_ref();
         let mut needed = view.map_or_else(SlotSet::new, |view| view.owned_or_replicated.clone());
         needed.extend(&self.holdings.held);
-        needed.extend(&self.holdings.unacknowledged);
+        needed.extend(&self.holdings.undelivered);
         needed.extend(&self.owed);
         needed
     }
@@ -332,12 +348,14 @@ impl Handoff {
         let owned = view.owned.clone();
         let change = before.map(|before| ViewChange::between(before, view, &self.holdings.offered));
         let change = change.unwrap_or_default();
+        // `finish_event` offers these slots to their new owners.
         self.holdings.offered.subtract(&change.to_offer_again);
         // `sabotage` is a deliberate bug that only tests can switch on.
         if view.phase == Phase::Joining && !sabotage::is(Sabotage::JoiningNodeOwns) {
             // This node is joining again, as after a pause, so others may have taken its slots.
             self.holdings.close_all(&mut self.output);
         }
+        // First recover the handoffs that the change has interrupted, because `gained` reads the result.
         for (node, boot) in &change.gone {
             self.lose_member(node, *boot);
         }
@@ -345,11 +363,9 @@ impl Handoff {
             self.reclaim_from(node);
         }
         self.stop_awaiting_unowned(now, &owned);
-        // Until a peer hands its slots off, it decides them, so this node must not give them away. The
-        // exception is slots whose counters this node has yet to deliver: it had those last.
-        let still_on_peers = change
-            .moving_from_peers
-            .without(&self.holdings.unacknowledged);
+        // A slot that moves between peers is still decided by its old owner, so this node must not give it away yet.
+        // Slots whose counters this node has yet to deliver are exempt: this node had those slots last.
+        let still_on_peers = change.moving_from_peers.without(&self.holdings.undelivered);
         self.holdings.note_held_elsewhere(now, &still_on_peers);
         self.acquire(&self.gained(&owned, before), before);
         self.route_to_holders();
@@ -365,11 +381,11 @@ impl Handoff {
         self.output.push(HandoffAction::Close(unowned));
     }
 
-    /// The `owned` slots that this node neither holds nor awaits, except those that it owned `before` and gave away.
+    /// The newly `owned` slots, which this node must acquire.
     ///
     /// Say B joins, and takes a slot before this node learns that B is active. This node's next view may still assign
-    /// the slot to this node, but taking it back would undo the handoff. If the view never catches up,
-    /// [`Holdings::expire_transfers`] takes the slot back.
+    /// the slot to this node, but taking it back would undo the handoff. So a slot that this node owned `before` and
+    /// gave away is not gained. If the view never catches up, [`Holdings::expire_transfers`] takes the slot back.
     fn gained(&self, owned: &SlotSet, before: Option<&Assignment>) -> SlotSet {
         let mut gained = owned.without(&self.holdings.held);
         gained.subtract(&self.incoming.awaited.all());
@@ -398,11 +414,14 @@ impl Handoff {
     }
 
     /// While the view is vacant, forwards checks to the members that have offered their slots.
+    ///
+    /// Say the last active member begins to leave while this node is joining. That member keeps deciding, and offers
+    /// its slots to all members, so that they know where to send checks.
     fn route_to_holders(&mut self) {
         let Some(view) = self.view.as_ref().filter(|view| view.is_vacant()) else {
             return;
         };
-        for (member, slots) in self.other_holders.iter() {
+        for (member, slots) in self.vacancy_holders.iter() {
             if let Some(boot) = view.boot(member) {
                 // This node gave nothing, but `Given` is the state that sends checks to a named member.
                 let route = NewState::Given(member.clone(), boot);
@@ -412,14 +431,14 @@ impl Handoff {
         }
     }
 
-    /// If the view has just ceased to be vacant, stops forwarding to the members in `other_holders`, and returns them.
+    /// If the view has just ceased to be vacant, stops forwarding to the `vacancy_holders`, and returns them.
     fn end_vacancy(&mut self, before: Option<&Assignment>) -> SlotsByMember {
         if !before.is_some_and(Assignment::is_vacant)
             || self.view.as_ref().is_some_and(Assignment::is_vacant)
         {
             return SlotsByMember::default();
         }
-        let holders = std::mem::take(&mut self.other_holders);
+        let holders = std::mem::take(&mut self.vacancy_holders);
         self.route_to_owner(&holders.all().without(&self.holdings.held));
         holders
     }
@@ -445,7 +464,7 @@ impl Handoff {
             self.holdings.open(slots, &mut self.output);
             self.incoming.awaited.remove_slots(slots);
             self.incoming.requested.remove_slots(slots);
-            self.other_holders.remove_slots(slots);
+            self.vacancy_holders.remove_slots(slots);
         }
     }
 
@@ -481,13 +500,13 @@ impl Handoff {
         if view.is_in(member, Phase::Joining) {
             return SlotSet::new();
         }
-        // If this node has just given a slot to a third member, the offer may be older than that
-        // transfer, and is ignored. A leaving recipient will not keep the slot, so it does not count.
-        let is_member_or_leaving = |to: &NodeId| to == member || view.is_in(to, Phase::Leaving);
+        // If this node has just given a slot to a third member, the offer may be older than that transfer, so this node
+        // ignores the offer. A leaving recipient is no such third member, because it will not keep the slot.
+        let is_offerer_or_leaving = |to: &NodeId| to == member || view.is_in(to, Phase::Leaving);
         let given_to_third =
             self.holdings
                 .transfers
-                .recent(now, ANSWER_DELAY, is_member_or_leaving);
+                .recent_except(now, WITHHOLD_FOR, is_offerer_or_leaving);
         let mut unheld = offered.without(&self.holdings.held);
         unheld.subtract(&given_to_third);
         unheld
@@ -500,14 +519,14 @@ impl Handoff {
         let under_way = requested.common(&self.incoming.awaited.of(member));
         self.incoming
             .request(member, &slots.without(&under_way), &mut self.output);
-        // `Final` opens the slots in `requested`. For a held slot it must only add counts, because
-        // this node may have given the slot away by then.
+        // For a slot that this node already holds, the `Take` only fetches counts. Its `Final` must not open the slot,
+        // which this node may have given away by then. So the slot must not stay in `requested`.
         self.incoming.requested.remove_slots(&self.holdings.held);
     }
 
     /// Forgets a boot that has left the view or restarted, and recovers the slots that were moving to or from it.
     fn lose_member(&mut self, node: &NodeId, boot: BootId) {
-        self.other_holders.remove(node);
+        self.vacancy_holders.remove(node);
         self.lose_source(node);
         self.lose_recipient_if(node, |to| to == boot);
         self.subscriptions
@@ -524,8 +543,11 @@ impl Handoff {
         self.incoming.await_and_request(&next, &mut self.output);
     }
 
-    /// Picks a new source for each slot awaited from `gone`: the member to which this node once handed it, or else the
-    /// member that would own it without this node. That member may have got it from `gone`, or taken it over first.
+    /// Picks a new source for each of the `orphans`, the slots that this node awaited from `gone`.
+    ///
+    /// The first choice is a member to which this node once gave the slot. The second is the slot's *successor*, which
+    /// would own it without this node. The successor may have received the slot from `gone`, or may have taken the slot
+    /// over before this node became its owner.
     fn next_sources(&self, orphans: &SlotSet, gone: &NodeId) -> SlotsByMember {
         let mut next = SlotsByMember::default();
         let Some(view) = &self.view else { return next };

@@ -20,9 +20,10 @@ pub(super) struct Transfer {
     pub(super) slots: SlotSet,
     /// Sent on the current stream and not acknowledged yet. A repeated request does not send them again.
     pub(super) in_flight: SlotSet,
-    /// Slots that gained counters after this node sent them. The recipient's acknowledgement does not cover those.
+    /// Slots for which a third node delivered counters after this node sent the slots. The recipient's acknowledgement
+    /// does not cover those counters.
     pub(super) outdated: SlotSet,
-    /// Slots whose checks are relayed to the recipient.
+    /// Slots whose checks are relayed to the recipient. Relaying ends shortly after the acknowledgement.
     pub(super) relayed: SlotSet,
     /// The time of the last transfer or acknowledgement.
     pub(super) updated_at: Nanos,
@@ -30,6 +31,8 @@ pub(super) struct Transfer {
 
 impl Transfers {
     /// Records that `slots` were sent to `recipient`, which replaces any earlier recipient.
+    ///
+    /// If the recipient has restarted, the caller must first remove the transfer to its old boot.
     pub(super) fn record(&mut self, now: Nanos, recipient: &NodeId, boot: BootId, slots: &SlotSet) {
         self.remove_slots(slots);
         let entry = self.by_recipient.entry(recipient.clone());
@@ -68,7 +71,7 @@ impl Transfers {
     }
 
     /// The slots of the transfers that were updated less than `age` ago, except those to the `excluded` recipients.
-    pub(super) fn recent(
+    pub(super) fn recent_except(
         &self,
         now: Nanos,
         age: Nanos,

@@ -1,9 +1,15 @@
-//! Compares two *views* (member list and placement), to find where the counters of each *slot* (key partition) are.
+//! Works out, after the membership has changed, which member has the counters of each *slot* (partition of the keys).
 //!
-//! The placement gives each slot an *owner*, a *standby* (which decides if the owner is
-//! unreachable) and a *successor* (which would own it without the owner). The last two keep
-//! replicas, and may be the same member. All are *active*: not joining or leaving. A peer
-//! *survives* a change if it is in both views with the same *boot* (run of its process).
+//! A node that becomes a slot's *owner* must fetch the slot's counters, or its keys would start again from zero. No
+//! directory says where the counters are. So the node compares the *views* (member list and placement, here an
+//! [`Assignment`]) from before and after the change.
+//!
+//! A placement names three members for each slot: the owner, and two that keep replicas. These are the *standby*, and
+//! the *successor*, which would own the slot without the owner. Say they were A, B and C, and this node is the new
+//! owner. It asks A if A *survives*: A is in both views with the same *boot* (run of its process). If A has crashed, it
+//! asks B, and if B has crashed too, C.
+//!
+//! A placement includes only *active* members: those that are neither joining nor leaving.
 
 use tollgate_limit::{NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
@@ -19,7 +25,7 @@ pub(super) struct ViewChange {
     pub(super) rejoining: Vec<NodeId>,
     /// The slots that peers must hand off: their owner survives, but no longer owns them.
     pub(super) moving_from_peers: SlotSet,
-    /// Slots that this node has offered to their owner, and whose owner has since changed.
+    /// Slots that this node has asked their owner to take (`offered`), and whose owner has since changed.
     pub(super) to_offer_again: SlotSet,
 }
 
@@ -40,11 +46,13 @@ impl ViewChange {
     }
 }
 
+/// The slots whose owner in `before` survives, but does not own them in `after`.
 fn moving_from_peers(before: &Assignment, after: &Assignment) -> SlotSet {
     if before.placement.fingerprint() == after.placement.fingerprint() {
         return SlotSet::new();
     }
     let survivors = survivors(before, after);
+    // A member has a different index in each placement, so translate the old indices before comparing owners.
     let members = before.placement.members().iter();
     let new_indices: Vec<_> = members
         .map(|it| after.placement.index_of(&it.node))
@@ -57,21 +65,18 @@ fn moving_from_peers(before: &Assignment, after: &Assignment) -> SlotSet {
     })
 }
 
-/// Picks, for each slot that this node has `gained`, the member that it must ask to hand the slot off. A slot that is
-/// missing from the result needs no handoff, and this node starts deciding it at once.
+/// Picks, for each slot that this node has `gained`, the member to ask for it. A slot that is missing from the result
+/// needs no handoff, and this node starts deciding it at once.
 ///
-/// | Case | Member to ask | Why |
-/// | --- | --- | --- |
-/// | a peer has the [`newest_copy`] | that peer | it has the counters, and may still decide |
-/// | this node has the newest copy | none | the counters are here |
-/// | no copy, and this node was active in `before` | none | the owner and both replicas have gone |
-/// | no copy, and this node was not active | the successor in `after` | it may have taken the slot over |
-/// | this node has no earlier view | the successor in `after` | it owned the slot until this node came |
+/// If this node was active in `before`, it asks the first of the slot's old owner, standby and successor that survives.
+/// It asks no member if it comes first in that order itself, or if all three have gone.
 ///
-/// For example, this node gains a slot whose owner A has crashed. It asks the standby B.
+/// If this node was not active, it asks the old owner if that survives. Otherwise it asks its own successor in `after`,
+/// which would own the slot without this node. Say owner A crashes while this node is joining. C may take the slot over
+/// before this node becomes active, and then C has newer counters than A's replicas. For the same reason, a node with
+/// no earlier view asks its successor.
 ///
-/// `last_active` is the latest view in which this node was active. It locates the copies if `before` cannot, because
-/// `before` is *vacant*: it has no active member.
+/// `last_active` is the latest view in which this node was active.
 pub(super) fn sources_of(
     gained: &SlotSet,
     before: Option<&Assignment>,
@@ -81,13 +86,16 @@ pub(super) fn sources_of(
     let Some(before) = before else {
         return after.successors(gained);
     };
+    // If all members were joining or leaving, `before` is *vacant*: it names no owners. No member gained a slot in it,
+    // so an earlier view still tells where the counters are.
     let locating_view = last_active.filter(|_| before.is_vacant()).unwrap_or(before);
     let survivors = survivors(locating_view, after);
     let newest = |slot| newest_copy(locating_view, slot, &survivors);
+    // `index` is this node's own index in the placement.
     let newest_on_peer = |slot| newest(slot).filter(|member| locating_view.index != Some(*member));
     let mut sources = SlotsByMember::group(&locating_view.placement, gained, newest_on_peer);
-    // Not `locating_view`: this node may have been active there, but has been inactive since.
-    if !before.is_active() {
+    let this_node_was_active = before.is_active();
+    if !this_node_was_active {
         let without_copy = gained.iter().filter(|slot| newest(*slot).is_none());
         for (successor, slots) in after.successors(&without_copy.collect()).iter() {
             sources.add(successor, slots);
@@ -96,9 +104,10 @@ pub(super) fn sources_of(
     sources
 }
 
-/// The member with the newest counters of a slot: the first of its owner, standby and successor that survives or is
-/// this node. A node that was not active in `view` considers only the owner. If that owner has gone, another member
-/// may have taken the slot over before this node became active, and then has newer counters than the replicas.
+/// The first of a slot's owner, standby and successor in `view` that survives or is this node.
+///
+/// If this node was not active in `view`, only the owner counts, because the replicas may be outdated: see
+/// [`sources_of`].
 fn newest_copy(view: &Assignment, slot: SlotId, survivors: &[bool]) -> Option<MemberIndex> {
     let this_node_was_active = view.is_active();
     let replicas = [view.placement.standby(slot), view.placement.successor(slot)];

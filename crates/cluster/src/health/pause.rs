@@ -12,8 +12,8 @@
 //! Checks from this node's own clients went to no other node. After a pause shorter than [`REPLACED_AFTER`] the node
 //! still owns its keys, and keeps deciding those checks.
 //!
-//! INV-LATE-COUNTS-NOTHING: if [`PauseWatch::is_late`] is true for a batch, the node responds "too
-//! late" and changes no counter. Every batch calls it, so it costs only three atomic loads.
+//! INV-LATE-COUNTS-NOTHING: if [`PauseWatch::is_late`] is true for a batch of peers' requests, the node responds "too
+//! late" and changes no counter. Every batch calls it, so it must be cheap: three atomic loads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

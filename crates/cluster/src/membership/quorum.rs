@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | *present* | a member, and reachable | when it begins to leave |
 //! | *absent* | a member, but unreachable | when it begins to leave |
-//! | *absent* and *down* | missing from the member list | after a timeout, which is five minutes in a minority |
+//! | *absent* and *down* | missing from the member list | after 10 s in a majority, or five minutes in a minority |
 //!
 //! The survivors of an abrupt scale-down should not have to wait those five minutes. DNS can tell them that the other
 //! nodes were stopped on purpose: a node is *delisted* once the DNS name used to find peers no longer returns it. But a

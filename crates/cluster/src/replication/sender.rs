@@ -1,31 +1,22 @@
-//! Streams this node's counters to one *follower*, a member that keeps replicas of them. This node is the follower's
-//! *source*. A follower may read slowly, so each has its own [`Source`] with a bounded send queue.
+//! Streams this node's counters to one *follower*, a member that keeps replicas of them.
 //!
-//! The follower subscribes to *slots* (partitions of the keys). It first gets a full copy of each slot. It then gets
-//! each changed *series* (one node's part of a counter). If the queue overflows, the slot gets a new full copy.
+//! The follower subscribes to *slots* (partitions of the keys). It gets a full copy of each slot, ended by `Copied`,
+//! and then each changed *series* (one node's part of a counter). A slow follower must not exhaust this node's memory,
+//! so each follower has its own [`Source`] with a bounded queue. If a change does not fit, the `Source` drops the
+//! change, and later sends a new full copy of that slot.
 //!
-//! `Copied` tells the follower that a copy is complete. This node sends it only for the slots that it *holds*: those
-//! that are *open* in its store, which means that it decides their checks. Any other node's copy may lack counts.
+//! The stream also carries *handoffs*, in which the follower takes over deciding a slot's checks:
 //!
-//! A *handoff* gives slots to the follower in two steps:
+//! 1. [`Source::give`] *closes* the slot in the store, which stops this node deciding. The handoff joins the queue.
+//! 2. When the handoff's turn comes, the store *seals* the slot: it exports the *final delta*, the counts that the
+//!    follower still lacks. The `Source` sends the delta and then `Final`.
 //!
-//! 1. This node *closes* the slots at once (stops deciding their checks), and queues the handoff behind earlier
-//!    changes.
-//! 2. When the handoff's turn comes, this node *seals* the slots: it exports the *final delta* (the counts that the
-//!    follower still lacks). It sends the delta and `Final`. A slot that was *reopened* since step 1 stays here.
-//!
-//! | Event | Effect on the slot |
-//! | --- | --- |
-//! | it is subscribed, or a change does not fit the queue | is in `needs_copy`, and not `in_sync` |
-//! | its full copy is exported | moves from `needs_copy` to `in_sync`; also enters `copied_unheld` if it is not held |
-//! | it is opened while in `copied_unheld` | moves from there and from `in_sync` to `needs_copy` |
-//! | step 1 | enters `handing_off`; leaves `in_sync` if it is in `copied_unheld`, or changes before step 2 |
-//! | step 2 | leaves `handing_off`, and moves from `needs_copy` to `in_sync` |
-//!
-//! The `sabotage::is` branches are deliberate bugs that only tests can switch on.
+//! If the handoff is cancelled in between, this node reopens the slot, and sends no `Final` for it.
 //!
 //! Invariants: `Final` is never dropped, and is sent only after everything that this node counted in those slots. The
 //! queue holds at most [`MAX_QUEUED`] series and, apart from the last one, at most [`MAX_QUEUED_BYTES`].
+//!
+//! The `sabotage::is` branches and the names with `mutant` are deliberate bugs that only tests can switch on.
 
 use std::collections::VecDeque;
 
@@ -46,15 +37,15 @@ const MAX_QUEUED_HANDOFFS: usize = 256;
 /// The most queued acknowledgements of reports. Further ones are dropped, and the follower reports again.
 const MAX_QUEUED_ACKS: usize = 4_096;
 
-/// Full copies and final deltas are read from the store in *steps* of this many shards (runs of 64 slots).
-const SHARDS_PER_STEP: usize = 64;
+/// One read of the store covers this many shards, each of which has 64 slots.
+const SHARDS_PER_READ: usize = 64;
 
-/// The steps stop once they have read a *chunk*: this many series, or [`CHUNK_BYTES`]. Large chunks save work, because
-/// the follower handles one `Copied` or `Final` per chunk.
+/// Full copies and final deltas are exported in *chunks*: reads are repeated until they have yielded this many series
+/// or [`CHUNK_BYTES`]. Large chunks save work, because the follower handles one `Copied` or `Final` per chunk.
 const CHUNK_SERIES: usize = 4_096;
 const CHUNK_BYTES: usize = 4 << 20;
 
-/// The values of the `all` argument of [`Store::seal`].
+/// Tell [`Store::seal`] to export all counters of a slot, or only those with changes that are not replicated yet.
 const ALL_COUNTERS: bool = true;
 const UNSENT_COUNTERS: bool = false;
 
@@ -63,16 +54,20 @@ const UNSENT_COUNTERS: bool = false;
 /// After a `handle_*` call or [`give`](Self::give), call [`poll_delivery`](Self::poll_delivery) until
 /// `None` whenever the stream has room.
 ///
-/// Series from [`Store::take_due`] must reach [`handle_changed`](Self::handle_changed) before the next
-/// `give`, or they would follow `Final`. Hold one lock across both.
+/// The changed series that [`Store::take_due`] returns must reach [`handle_changed`](Self::handle_changed) before the
+/// next `give`, or they would follow `Final`. Hold one lock across both.
 #[derive(Debug, Default)]
 pub struct Source {
     subscribed: SlotSet,
-    /// Subscribed slots whose full copy and later changes are all sent or queued. Their final delta can be small.
+    /// Subscribed slots whose full copy and later changes are all sent or queued. Their final delta needs only the
+    /// latest changes, whereas that of any other slot is a full copy.
     in_sync: SlotSet,
-    /// Subscribed slots that await a full copy.
+    /// Subscribed slots that await a full copy, because they are new or the follower has missed a change.
     needs_copy: SlotSet,
-    /// Subscribed slots that were copied while this node did not hold them. They are copied again once it does.
+    /// Subscribed slots that were copied while this node did not *hold* (decide) them.
+    ///
+    /// A follower subscribes at a slot's new owner, which may still await the counters from the old one. Such a copy
+    /// may lack counts, so it gets no `Copied`, and is repeated once this node opens the slot.
     copied_unheld: SlotSet,
     /// Slots that are closed for a handoff and not sealed yet.
     handing_off: SlotSet,
@@ -86,7 +81,7 @@ pub struct Source {
     /// The queue and the full copies take turns, so that neither starves.
     queue_went_last: bool,
     /// Series that the `FinalAfterRedirect` mutant (a deliberate bug, for tests) delays, with their release times.
-    delayed: VecDeque<(Nanos, Series)>,
+    mutant_delayed: VecDeque<(Nanos, Series)>,
 }
 
 #[derive(Debug)]
@@ -152,7 +147,7 @@ impl Source {
         // A copy made before this node held the slot lacks the counts that it received with the slot.
         self.in_sync.subtract(&slots.common(&self.copied_unheld));
         if sabotage::is(Sabotage::FinalAfterRedirect) {
-            self.delay_final_delta(now, store, &slots);
+            self.mutant_delay_final_delta(now, store, &slots);
         }
         if self.queued_handoffs >= MAX_QUEUED_HANDOFFS
             && let Some(last) = self.last_handoff()
@@ -178,7 +173,7 @@ impl Source {
     pub fn poll_delivery(&mut self, now: Nanos, store: &Store) -> Option<Delivery> {
         self.recopy_opened(store);
         while self.ready.is_empty() {
-            self.release_delayed(now);
+            self.mutant_release_delayed(now);
             let copies_pending = !self.needs_copy.is_empty();
             let yields_to_copy = copies_pending && self.queue_went_last;
             let is_queues_turn = !(self.queue.is_empty() || yields_to_copy);
@@ -197,7 +192,7 @@ impl Source {
     /// When the oldest waiting change was queued.
     #[must_use]
     pub fn waits_since(&self) -> Option<Nanos> {
-        let delayed = self.delayed.iter().map(|(since, _)| *since);
+        let delayed = self.mutant_delayed.iter().map(|(since, _)| *since);
         let queued = self.queue.iter().filter_map(|item| match item {
             Queued::Changed(since, _) => Some(*since),
             Queued::Handoff(_) | Queued::ReportAck(_) => None,
@@ -254,12 +249,12 @@ impl Source {
     /// delta: only the unsent changes of a slot in `in_sync`, all of any other slot, and nothing of a reopened slot.
     fn send_final_delta(&mut self, now: Nanos, store: &Store, mut slots: SlotSet) {
         let (mut series, mut sealed) = (Vec::new(), SlotSet::new());
-        let chunk = export_chunk(&slots, &mut series, |step, series| {
+        let chunk = export_chunk(&slots, &mut series, |read, series| {
             if sabotage::is(Sabotage::FinalAfterRedirect) {
-                sealed.extend(step);
+                sealed.extend(read);
                 return;
             }
-            let (synced, unsynced) = (step.common(&self.in_sync), step.without(&self.in_sync));
+            let (synced, unsynced) = (read.common(&self.in_sync), read.without(&self.in_sync));
             sealed.extend(&store.seal(now, &synced, UNSENT_COUNTERS, series));
             sealed.extend(&store.seal(now, &unsynced, ALL_COUNTERS, series));
         });
@@ -310,9 +305,9 @@ impl Source {
         let mut series = Vec::new();
         // Read this before the export, so that a slot opened during it is copied again.
         let held = store.opened(&self.needs_copy);
-        let chunk = export_chunk(&self.needs_copy, &mut series, |step, series| {
+        let chunk = export_chunk(&self.needs_copy, &mut series, |read, series| {
             if !sabotage::is(Sabotage::NoReplication) {
-                store.export(now, step, series);
+                store.export(now, read, series);
             }
         });
         self.ready.extend(series);
@@ -330,16 +325,18 @@ impl Source {
     }
 
     /// The `FinalAfterRedirect` mutant: sends the final delta long after `Final`.
-    fn delay_final_delta(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
+    fn mutant_delay_final_delta(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
         let mut series = Vec::new();
         drop(store.seal(now, slots, ALL_COUNTERS, &mut series));
         let until = now.saturating_add(MUTANT_DELAY);
         let delayed = series.into_iter().map(|series| (until, series));
-        self.delayed.extend(delayed);
+        self.mutant_delayed.extend(delayed);
     }
 
-    fn release_delayed(&mut self, now: Nanos) {
-        while let Some((_, mut series)) = self.delayed.pop_front_if(|(until, _)| *until <= now) {
+    fn mutant_release_delayed(&mut self, now: Nanos) {
+        while let Some((_, mut series)) =
+            self.mutant_delayed.pop_front_if(|(until, _)| *until <= now)
+        {
             series.clock = series.clock.wrapping_add(MUTANT_DELAY.as_nanos());
             self.ready.push(series);
         }
@@ -408,13 +405,13 @@ fn export_chunk(
     let (mut chunk, mut bytes) = (SlotSet::new(), 0_usize);
     let mut shards = slots.shards().peekable();
     while shards.peek().is_some() {
-        let mut step = SlotSet::new();
-        for shard in shards.by_ref().take(SHARDS_PER_STEP) {
-            step.set_shard(shard, slots.of_shard(shard));
+        let mut read = SlotSet::new();
+        for shard in shards.by_ref().take(SHARDS_PER_READ) {
+            read.set_shard(shard, slots.of_shard(shard));
         }
         let before = series.len();
-        export(&step, series);
-        chunk.extend(&step);
+        export(&read, series);
+        chunk.extend(&read);
         let exported = series.iter().skip(before).map(bytes_of);
         bytes = exported.fold(bytes, usize::saturating_add);
         if series.len() >= CHUNK_SERIES || bytes >= CHUNK_BYTES {

@@ -7,9 +7,12 @@
 //! 2. [`local_series`] finds what this node must send: 10 - 4 - 5 = 1.
 //! 3. The series of 5 grows to 7, and [`replace`] updates the total: 10 - 5 + 7 = 12.
 //!
-//! Any order of deliveries therefore gives the same total, and no delivery loses a local count. A bucket differs: its
-//! usage drains as a whole and cannot be split by writer, so each of its series holds all usage known to the writer.
-//! Such a series also lists how much each writer has charged, from which the merge finds the charges that it lacks.
+//! Any order of deliveries therefore gives the same total, and no delivery loses a local count.
+//!
+//! A bucket drains as a whole, so its series overlap and cannot be added. Say A and B both have a level of 8, and then
+//! A charges 6 and B charges 4. B's series holds 12, and lists how much each writer has charged. From that list, A sees
+//! that it lacks only B's 4, and arrives at 18, not 14 + 12. [`Writers`] tells a bucket's merge which writer in such a
+//! list is this node, and which writers' series have been deleted.
 //!
 //! - Foreign times are converted to the local clock and never placed in the future. Counts expire late by the
 //!   delivery delay, plus at most one slice in a sliding window, but never early.
@@ -47,8 +50,10 @@ const fn family(algorithm: &Algorithm) -> Family<'_> {
     }
 }
 
-/// Builds a total from all `series` of a counter. `total` must be zeroed. `deleted` lists the writers whose series
-/// a tombstone has replaced.
+/// Builds a total from all `series` of a counter. `total` must be zeroed.
+///
+/// `deleted` lists the writers whose series were deleted, as by a reset. Only a bucket needs the list, because its
+/// other series may still include those writers' charges.
 pub(crate) fn combine(
     rule: &Rule,
     total: CounterMut<'_>,
@@ -83,7 +88,10 @@ pub(crate) fn local_series(
 }
 
 /// Updates a total after a `change` of one writer's series, given as `(old, new)`. `others` are the remaining foreign
-/// series. Returns true if the counter is a bucket and has adopted the limit and capacity of the new series.
+/// series.
+///
+/// A bucket drains by the limit and capacity of its newest charge, which each series carries. Returns true if the total
+/// has adopted those of `new`, so that the caller must record the new capacity.
 pub(crate) fn replace(
     rule: &Rule,
     total: CounterMut<'_>,
@@ -152,8 +160,10 @@ pub(crate) fn charged_units(rule: &Rule, series: SeriesRef<'_>) -> u64 {
     charges.fold(0, |sum, count| sum.saturating_add(*count))
 }
 
-/// Records the charges of the `inherited` series as a new total's own, when this node takes over as
-/// the writer of `continued`, one of them. Only a bucket records who charged it.
+/// Makes a bucket's new total list the charges of the `inherited` series as this node's own.
+///
+/// When a key moves to this node, this node may go on writing one of the previous owner's series, `continued`, instead
+/// of adding another. That series then stands for all of `inherited`. Other algorithms do not list who charged them.
 pub(crate) fn inherit_charges<'a>(
     rule: &Rule,
     words: &mut [u64],
@@ -166,7 +176,10 @@ pub(crate) fn inherit_charges<'a>(
     }
 }
 
-/// Marks a series as its writer's last, when that node hands its counters over and forgets them.
+/// Gives a series the highest version, so that no later delivery replaces it. A node does so when it hands its counts
+/// over and forgets them.
+///
+/// A bucket's series then lists as charged only the units that have not drained, so that the receiver adds only those.
 pub(crate) fn finalize(series: &mut Series) {
     let Body::Counts { latest, words, .. } = &mut series.body else {
         return;
@@ -180,7 +193,10 @@ pub(crate) fn finalize(series: &mut Series) {
     }
 }
 
-/// Erases a total's record of what this node has charged, without changing its usage. Only a bucket has such a record.
+/// Erases a bucket's record of what this node has charged, without changing its usage.
+///
+/// A node does so when it starts a counter from the usage that another node reported, which it must not send back as
+/// its own charges.
 pub(crate) fn clear_local_charges(rule: &Rule, words: &mut [u64]) {
     if let Family::Bucket(_) = family(&rule.algorithm) {
         bucket::merge::encoding::clear_local_charges(words);

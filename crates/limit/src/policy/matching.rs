@@ -1,9 +1,22 @@
-//! Decides which checks a limit applies to: every `match` condition holds, no `except` table holds in full, and every
-//! attribute in `absent` is missing. A condition on `route` compares the path with *templates* such as `/users/{id}`.
+//! Decides which checks a limit applies to, from the conditions in its policy file:
 //!
-//! Servers disagree about the meaning of an *ambiguous* path such as `/a%2F..%2Fb`, so doubt is resolved towards
-//! limiting. A condition that imposes a limit needs to hold for only one interpretation. One that lifts a limit never
-//! holds for an ambiguous path: a limit's `except`, or the `match` of an *exemption* (`unlimited = true`).
+//! ```toml
+//! match = { path = "/api/*" }         # every condition must hold
+//! except = [{ path = "/api/help/*" }] # no table may hold in full
+//! absent = ["header.authorization"]   # each attribute must be missing
+//! ```
+//!
+//! A client could evade such a limit with an *ambiguous* path. `/a%2F..%2Fb` is one segment to some servers, while
+//! others decode it and serve `/b`. So doubt is always resolved towards limiting. An *exemption* (`unlimited = true`)
+//! lifts limits, which reverses what is safe. For an ambiguous path, a condition on the path holds as follows:
+//!
+//! | | in `match` | in `except` |
+//! | --- | --- | --- |
+//! | limit | if either interpretation matches | never |
+//! | exemption | never | always |
+//!
+//! A condition on `route` lists *templates* such as `/users/{id}`. If the check has a `route` attribute, the condition
+//! compares that attribute. Otherwise it matches the check's path against the templates.
 
 use super::{
     Pattern,
@@ -77,6 +90,8 @@ impl Selector {
     }
 
     /// The value of `route` or `route.NAME`, taken from the path by the templates in `match`.
+    ///
+    /// For the template `/users/{id}` and the path `/users/7`, `route` is `/users/{id}` and `route.id` is `7`.
     pub(super) fn route_parameter(
         &self,
         attribute: &str,
@@ -96,7 +111,7 @@ impl Selector {
         routes.flat_map(Routes::texts)
     }
 
-    /// Whether `attribute` is `route`, and the path can take its place.
+    /// Whether a check that lacks `attribute` still counts as having it: `route` can be derived from the path.
     pub(super) fn reads_path_for(&self, attribute: &str, attributes: &Attributes<'_>) -> bool {
         let mut conditions = self.matches.iter().chain(self.except.iter().flatten());
         attribute == ROUTE
@@ -104,44 +119,63 @@ impl Selector {
             && conditions.any(|it| it.routes.is_some())
     }
 
-    /// The first attribute that keeps the limit from applying.
+    /// The first attribute that keeps the limit from applying, or `None` if the limit applies.
     #[inline]
     pub(super) fn mismatch(&self, attributes: &Attributes<'_>) -> Option<Mismatch<'_>> {
-        // Doubt favours limiting, so an exemption swaps the strict and the lenient test.
-        let selects = |it: &Condition| {
-            if self.is_exemption {
-                it.certainly_holds(attributes)
-            } else {
-                it.may_hold(attributes)
-            }
-        };
-        let excepts = |it: &Condition| {
-            if self.is_exemption {
-                // An ambiguous path might be the excepted one, whatever it looks like.
-                it.may_hold(attributes) || it.compared_field(attributes).is_ambiguous(attributes)
-            } else {
-                it.certainly_holds(attributes)
-            }
-        };
+        let fails = |it: &&Condition| !self.holds_in_match(it, attributes);
+        if let Some(failed) = self.matches.iter().find(fails) {
+            return Some(Mismatch {
+                attribute: &failed.field.name,
+                cause: self.cause_of_failure(failed, attributes),
+            });
+        }
+        let holds = |it: &Condition| self.holds_in_except(it, attributes);
+        if let Some(table) = self.except.iter().find(|table| table.iter().all(holds)) {
+            return Some(Mismatch {
+                attribute: &table.first()?.field.name,
+                cause: MismatchCause::Except,
+            });
+        }
         let is_present = |it: &&Field| it.read(attributes).is_some_and(|it| !it.is_empty());
-        let (field, cause) = if let Some(failed) = self.matches.iter().find(|it| !selects(it)) {
-            if self.is_exemption
-                && failed.compared_field(attributes).syntax == Syntax::Path
-                && failed.may_hold(attributes)
-            {
-                (&failed.field, MismatchCause::Ambiguous)
-            } else {
-                (&failed.field, MismatchCause::Match)
-            }
-        } else if let Some(table) = self.except.iter().find(|all| all.iter().all(excepts)) {
-            (&table.first()?.field, MismatchCause::Except)
-        } else {
-            (self.absent.iter().find(is_present)?, MismatchCause::Absent)
-        };
-        Some(Mismatch {
+        self.absent.iter().find(is_present).map(|field| Mismatch {
             attribute: &field.name,
-            cause,
+            cause: MismatchCause::Absent,
         })
+    }
+
+    #[inline]
+    fn holds_in_match(&self, condition: &Condition, attributes: &Attributes<'_>) -> bool {
+        if self.is_exemption {
+            condition.certainly_holds(attributes)
+        } else {
+            condition.may_hold(attributes)
+        }
+    }
+
+    #[inline]
+    fn holds_in_except(&self, condition: &Condition, attributes: &Attributes<'_>) -> bool {
+        if self.is_exemption {
+            // An ambiguous path might be the excepted one, whatever it looks like.
+            condition.may_hold(attributes)
+                || condition
+                    .compared_field(attributes)
+                    .is_ambiguous(attributes)
+        } else {
+            condition.certainly_holds(attributes)
+        }
+    }
+
+    /// Why a condition in `match` has failed.
+    #[inline]
+    fn cause_of_failure(&self, failed: &Condition, attributes: &Attributes<'_>) -> MismatchCause {
+        let failed_only_by_ambiguity = self.is_exemption
+            && failed.compared_field(attributes).syntax == Syntax::Path
+            && failed.may_hold(attributes);
+        if failed_only_by_ambiguity {
+            MismatchCause::Ambiguous
+        } else {
+            MismatchCause::Match
+        }
     }
 }
 
@@ -180,6 +214,7 @@ impl Condition {
     /// A condition in which `*` is an ordinary character.
     pub(super) fn literal(name: &str, values: &[String], rules: &AttributeRules) -> Self {
         let field = Field::new(name, rules);
+        // Accept each value both as written and normalised, as it is in an HTTP request.
         let mut exact: Vec<_> = values.iter().flat_map(|it| field.spellings(it)).collect();
         exact.sort_unstable();
         exact.dedup();
@@ -228,7 +263,8 @@ impl Condition {
         if field.syntax != Syntax::Path {
             return true;
         }
-        // `/login;.css` matches `*.css`, but a servlet container serves `/login`.
+        // `/login;.css` matches `*.css`, but a servlet container serves `/login`. So a wildcard must also match without
+        // the `;` parameters. An exact value need not, because the policy spells its parameters out.
         !field.is_ambiguous(attributes)
             && (self.is_exact(&value) || accepts(&path::without_parameters(&value)))
     }

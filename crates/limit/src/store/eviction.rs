@@ -1,23 +1,21 @@
 //! Eviction: which counters a shard (one lock's part of the store) drops when its memory is full.
 //!
-//! Evicting a counter lets its key start again from zero, so the counters that lose the least go first:
+//! Evicting a counter lets its key start again from zero. A client at its limit must not get a fresh start by flooding
+//! the store with new keys (P7 in `docs/guarantees.md`). So the counters that lose the least go first:
 //!
-//! 1. Empty counters and *tombstones* (records that a writer's counts were deleted). The exception is an unsent
-//!    tombstone whose loss would make replicas count twice, which is in class 3.
+//! 1. Empty counters, and *tombstones* (records of deleted counts) unless [`CellUsage::of`] ranks them in class 3.
 //! 2. Counters below their limit, by the smallest fraction used and then the oldest last charge.
 //! 3. Counters at their limit, only when no others are left. They go one at a time, starting with the first to
 //!    *recover*: to have room for one more unit.
 //!
-//! A flood of new keys therefore cannot lift an existing limit unless the flood's keys are at their limits too
-//! (guarantee P7).
+//! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of class 1, then class 2 until the batch is
+//! 1/16 of the shard. Class 3 would need a scan for each victim, so a [`VictimCache`] keeps its ranking. A key written
+//! after the scan is *dirty*: it may be new or refunded, and so below its limit. The evictor tries the dirty keys
+//! first.
 //!
-//! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of class 1, then class 2
-//! until the batch is 1/16 of the shard. If only class 3 remains, a [`VictimCache`] keeps the
-//! ranking. Keys written after the scan are *dirty*: they may have left class 3, so the evictor
-//! checks them first.
-//!
-//! A counter is stored as *cells*: a *total*, on which checks are decided, and a *foreign series* with the counts of
-//! each other store. A total is evicted together with its foreign series.
+//! The table stores *cells*. A key may have several counters, and a counter several cells. If this node has charged 4
+//! units and node B 5, one cell holds the *total* of 9, and another holds B's 5, a *foreign series*. A total is evicted
+//! together with its foreign series.
 
 pub(super) mod usage;
 pub(super) mod victims;
@@ -52,7 +50,10 @@ pub(super) struct DropCounts {
 pub(super) struct Evictor<'a> {
     pub(super) at: Moment,
     pub(super) table: &'a mut Table,
-    /// Methods take the cache out, and put it back only if it is still valid. Without one, the next eviction scans.
+    /// The ranking of class 3. Without it, the next eviction scans.
+    ///
+    /// A method invalidates the cache by taking it out and not putting it back. That happens when the cache is *stale*
+    /// (it is empty, or one of its keys has recovered), or has too many dirty keys.
     pub(super) victims: &'a mut Option<Box<VictimCache>>,
     pub(super) dropped: &'a mut DropCounts,
 }
@@ -124,13 +125,8 @@ impl Evictor<'_> {
             at_limit,
         } = self.scan();
         let batch = (self.table.len() / BATCH_DIVISOR).max(1);
-        let wanted = batch.saturating_sub(disposable.len());
-        let evicted = wanted.min(below_limit.len());
-        let spared = below_limit.len().saturating_sub(evicted);
-        if evicted > 0 && spared > 0 {
-            below_limit.select_nth_unstable_by(evicted.saturating_sub(1), Candidate::rank);
-        }
-        below_limit.truncate(evicted);
+        let spared = keep_least_used(&mut below_limit, batch.saturating_sub(disposable.len()));
+        let evicted = below_limit.len();
         let removed = disposable.len().saturating_add(evicted);
         add(&mut self.dropped.expired, disposable.len());
         add(&mut self.dropped.evicted, evicted);
@@ -151,11 +147,13 @@ impl Evictor<'_> {
     fn scan(&self) -> Scan {
         let mut scan = Scan::default();
         for (handle, cell) in self.table.cells() {
+            // A foreign series that is evicted with its total has no usage of its own.
             let Some(usage) = CellUsage::of(self.table, cell, self.at) else {
                 continue;
             };
             match usage {
                 CellUsage::Empty => scan.disposable.push(handle),
+                // A tombstone has no limit. `BelowLimit` only means that it is kept until memory is full, as it now is.
                 CellUsage::BelowLimit { .. } if cell::role(cell) == Role::Tombstone => {
                     scan.disposable.push(handle);
                 }
@@ -236,6 +234,7 @@ impl Evictor<'_> {
         None
     }
 
+    /// Moves the dirty keys that are at their limit into the ranking. Only keys below their limit stay dirty.
     fn refresh(&self, cache: &mut VictimCache) {
         cache.refresh(|key| self.key_state(key));
     }
@@ -339,6 +338,16 @@ impl Candidate {
         let theirs = u128::from(other.used).saturating_mul(u128::from(self.limit));
         ours.cmp(&theirs).then(self.latest.cmp(&other.latest))
     }
+}
+
+/// Cuts `candidates` down to the `wanted` least used ones. Returns how many were cut, and so are spared.
+fn keep_least_used(candidates: &mut Vec<Candidate>, wanted: usize) -> usize {
+    let spared = candidates.len().saturating_sub(wanted);
+    if wanted > 0 && spared > 0 {
+        candidates.select_nth_unstable_by(wanted.saturating_sub(1), Candidate::rank);
+    }
+    candidates.truncate(wanted);
+    spared
 }
 
 fn add(count: &mut u64, cells: usize) {

@@ -1,7 +1,15 @@
-//! Loads saved series into a store of their own, and moves them to the live store without merging them one by one.
+//! Restores saved counters after a restart, without merging them into the live store one by one.
 //!
-//! After a restart, almost every saved key has one series and is unknown to the live store. Merging it would only copy
-//! it. The live shard therefore takes over the saved shard's table, and adds the few cells that it had itself.
+//! A restarted node first reads its disk into a separate *saved* store ([`Store::load`]), because it does not know yet
+//! which *slots* (partitions of the keys) it will own. It later moves the slots that it needs to the *live* store, on
+//! which checks are decided ([`Store::move_from`]).
+//!
+//! A store consists of shards. Each shard covers 64 slots and has one table of *cells*. A saved cell holds a *series*:
+//! one process's counts for one counter of a key. The series is *foreign*, because the process that wrote it is not
+//! this one.
+//!
+//! Almost every saved counter has one series, and a key that the live store does not know. Merging that series would
+//! only copy it. So the live shard takes over the saved shard's whole table, and adds the few cells that it had itself.
 
 use super::{
     Store,
@@ -13,13 +21,17 @@ use super::{
 };
 use crate::{key::KeyHash, series::Series, slot_set::SlotSet, units::Nanos};
 
+/// The mask of all 64 slots of a shard.
+const ALL_SLOTS: u64 = u64::MAX;
+
 impl Store {
-    /// Like [`merge`](Self::merge) for each series, but faster for new keys in closed slots.
+    /// Fills the saved store. Like [`merge`](Self::merge) for each series, but faster for new keys in slots whose
+    /// checks this store does not decide.
     ///
-    /// It allocates ahead of need until three quarters of the budget are used. It then frees the spare capacity, so
-    /// that it evicts no sooner than `merge`.
+    /// It preallocates until three quarters of the memory limit are used. It then frees the spare capacity, so that it
+    /// evicts no sooner than `merge`.
     pub fn load(&mut self, now: Nanos, batch: &[Series]) {
-        // A log has its keys in random order, so each lookup would wait for memory. Here the waits overlap.
+        // The keys come from disk in random order. Prefetch them all, so that the cache misses overlap.
         for series in batch {
             if let Some(shard) = self.shards.get_mut(shard_of(series.key)) {
                 shard.0.get_mut().table.prefetch(series.key);
@@ -30,6 +42,7 @@ impl Store {
                 self.may_reserve = false;
                 self.shards.iter_mut().for_each(|it| it.0.get_mut().trim());
             }
+            // Evict if memory is nearly full.
             self.reclaim(now);
             let Some(shard) = self.shards.get_mut(shard_of(series.key)) else {
                 continue;
@@ -41,11 +54,14 @@ impl Store {
         }
     }
 
-    /// Moves series of `slots` out of another store, `saved`, whose clock is `ahead` of this one's. Returns their number.
-    /// They are not queued for replication.
+    /// Moves the series of `slots` from `saved` to this live store, and returns their number. They are not queued for
+    /// replication.
+    ///
+    /// The clock of `saved` is `ahead` of this store's, because the saved clock continues across restarts, while a
+    /// process's clock starts at zero.
     ///
     /// The caller must [`merge`](Self::merge) what remains in `saved`: keys that this store knows or that have several
-    /// series, and shards that do not fit in the budget or have counters outside `slots`.
+    /// series, and shards that exceed the memory limit or have counters outside `slots`.
     pub fn move_from(&self, saved: &Self, ahead: Nanos, slots: &SlotSet) -> usize {
         let moved = slots.shards().map(|number| {
             let (mut saved, mut live) = (saved.lock(number), self.lock(number));
@@ -54,7 +70,7 @@ impl Store {
                 |cell: &[u64]| cell::key_of(cell).is_some_and(|key| mask & slot_bit(key) != 0);
             saved.trim();
             if live.can_grow_by(saved.table.bytes())
-                && (mask == u64::MAX || saved.table.cells().all(|(_, cell)| is_in_slots(cell)))
+                && (mask == ALL_SLOTS || saved.table.cells().all(|(_, cell)| is_in_slots(cell)))
             {
                 take_table(&mut live, &mut saved, ahead)
             } else {
@@ -65,8 +81,10 @@ impl Store {
     }
 }
 
+/// Makes the saved table the live shard's table. Returns the number of saved cells that have moved.
 fn take_table(live: &mut Shard, saved: &mut Shard, ahead: Nanos) -> usize {
     let mut table = std::mem::take(&mut saved.table);
+    // Leave behind in `saved` the keys that need a real merge.
     let known = live.table.cells().filter_map(|(_, it)| cell::key_of(it));
     for key in keys_to_merge(&mut table).into_iter().chain(known) {
         while let Some(handle) = table.any_handle_of_key(key) {
@@ -75,20 +93,23 @@ fn take_table(live: &mut Shard, saved: &mut Shard, ahead: Nanos) -> usize {
         }
     }
     let moved = table.len();
+    // Convert the remaining cells to the live clock, and add the live cells.
     table.for_each_mut(|cell| cell::set_local_clock_back(cell, ahead));
     for (_, cell) in live.table.cells() {
         copy(cell, &mut table);
     }
+    // New counters must still start above the versions that the live table has used, or replicas would ignore them.
     table.retire_version(live.table.retired_version());
     live.replace_table(table);
     saved.trim();
     moved
 }
 
-/// The keys that have anything but one foreign series in each counter.
+/// The keys that cannot simply move. A key can move if each of its counters is exactly one foreign series.
 fn keys_to_merge(table: &mut Table) -> Vec<KeyHash> {
     let cells = table.len();
-    if table.foreign_count() == cells && table.counters_in(u64::MAX) == cells {
+    // The usual case needs no search: all cells are foreign series, and there are as many counters as cells.
+    if table.foreign_count() == cells && table.counters_in(ALL_SLOTS) == cells {
         return Vec::new();
     }
     let needs_merge = |cell: &[u64]| {

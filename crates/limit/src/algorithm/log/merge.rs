@@ -1,18 +1,30 @@
 //! Merges the replicas of a sliding log, or of a concurrency limit's permits, into one list of entries.
 //!
 //! A *series* is the entries of one node, and is *foreign* if that is another node. Checks are decided on the *total*,
-//! the sum of all series. Both are ring buffers in `u64` words, as the parent module describes. The local series is not
-//! stored, but recovered by subtraction. With entries written as `cost@instant`:
+//! the sum of all series. This node's own series is not stored, but recovered by subtraction. With entries written as
+//! `cost@instant`:
 //!
 //! ```text
-//! total {2@10, 3@20} - old foreign {3@20}       = local {2@10}
-//! local {2@10}       + new foreign {3@20, 1@30} = total {2@10, 3@20, 1@30}
+//! total {2@10, 3@20} - old foreign {3@20}       = own {2@10}
+//! own {2@10}         + new foreign {3@20, 1@30} = total {2@10, 3@20, 1@30}
 //! ```
 //!
-//! Had this node refunded the foreign `3@20`, the total would lack it, and the local series would hold `-3@20`.
-//! [`entries`] does the addition, and cancels such refunds against their charges.
+//! Had this node refunded the foreign `3@20`, the total would lack it, and the own series would hold `-3@20`. A refund
+//! must find its charge. A permit has a unique `number` for that, but a log's charge has only its instant. That instant
+//! is converted from another node's clock, with an error that depends on the network delay, which causes two problems:
 //!
-//! Invariant: the local series is exactly the total minus the foreign series, so the delivery order does not matter.
+//! - B's charge is dated 1,000 ms in one delivery, and 1,400 ms in the next. [`move_refunds`] moves this node's refund
+//!   along with the charge.
+//! - B converts this node's refund to its own clock, and cancels a charge 3 ms away from the intended one. So a refund
+//!   that is marked `is_approximate` may cancel a nearby charge. [`entries::net`] allows that when it adds entries up,
+//!   whereas [`entries::net_exact`] cancels only exact matches.
+//!
+//! Invariant: the own series is the total minus the foreign series, so the delivery order does not matter, apart from
+//! which nearby charge a refund cancels. An own series of more than [`MAX_LOG_LIMIT`] entries is shortened for sending,
+//! which can only raise the count.
+//!
+//! A total or series is a *ring* buffer in `u64` words: its head and length, the sum of its costs, and then the
+//! entries. A [`LocalEntry`] is any node's entry, converted to the local clock.
 
 mod entries;
 
@@ -49,25 +61,23 @@ pub(crate) fn replace(
     let now = now.max(*latest);
     let before: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(old).collect();
     let after: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(new).collect();
-    let mut local = local_entries(kind, (words, *latest), now, &before);
-    // `offset` is the local clock minus the sender's, as estimated at each delivery.
+    let mut own = own_entries(kind, (words, *latest), now, &before);
+    // `offset` is the local clock minus the sender's, as estimated at each delivery. A new offset shifts all instants.
     if let (Some(old), Some(new)) = (old, new)
         && kind.matches_by_instant()
         && old.offset != new.offset
     {
-        move_refunds(&mut local, now, (old, new));
+        move_refunds(&mut own, now, (old, new));
     }
-    // Say this node refunds B's charge at 1,000 ms. B converts the refund to its own clock, and may
-    // cancel a charge at a slightly different instant. B's next series then no longer matches the
-    // refund exactly. So if any series is from another clock, local refunds cancel nearby charges too.
+    // If any series is from another clock, its next version may no longer match this node's refunds exactly.
     let is_from_another_clock = |source: &SeriesRef<'_>| source.offset != 0;
     if after.iter().any(is_from_another_clock) {
-        for refund in local.iter_mut().filter(|entry| entry.cost < 0) {
+        for refund in own.iter_mut().filter(|entry| entry.cost < 0) {
             refund.is_approximate = true;
         }
     }
     let mut total = sum(kind, now, &after);
-    total.extend(local);
+    total.extend(own);
     *latest = last_charge(&after, now).map_or(*latest, |last| last.max(*latest));
     write_total(kind, (words, latest), now, entries::net(kind, total));
 }
@@ -79,10 +89,10 @@ pub(crate) fn local_series(
     now: Nanos,
     foreign: &[SeriesRef<'_>],
 ) -> SeriesWords {
-    let mut local = local_entries(kind, total, now, foreign);
-    entries::truncate(&mut local, max_entries());
-    let mut words = SeriesWords::from_elem(0, words_for(local.len()));
-    write_ring(&mut words, &local);
+    let mut own = own_entries(kind, total, now, foreign);
+    entries::truncate(&mut own, max_entries());
+    let mut words = SeriesWords::from_elem(0, words_for(own.len()));
+    write_ring(&mut words, &own);
     words
 }
 
@@ -92,8 +102,8 @@ fn sum(kind: EntryKind, now: Nanos, series: &[SeriesRef<'_>]) -> Entries {
     entries::net(kind, all.collect())
 }
 
-/// The total minus the `foreign` series. Local refunds of foreign charges become negative entries.
-fn local_entries(
+/// The total minus the `foreign` series. This node's refunds of foreign charges become negative entries.
+fn own_entries(
     kind: EntryKind,
     (words, latest): (&[u64], Nanos),
     now: Nanos,
@@ -104,19 +114,19 @@ fn local_entries(
     let total = to_local(kind, SeriesRef::from_total(latest, words), now);
     let minus_foreign = sum(kind, now, foreign).into_iter().map(|entry| LocalEntry {
         cost: entry.cost.saturating_neg(),
-        // The total stores this entry at the same converted instant.
+        // The total stores this entry at the same converted instant, so the two must cancel exactly.
         is_approximate: false,
         ..entry
     });
-    let mut local = entries::net_exact(total.chain(minus_foreign).collect());
-    entries::drop_expired(kind, now, &mut local);
-    local
+    let mut own = entries::net_exact(total.chain(minus_foreign).collect());
+    entries::drop_expired(kind, now, &mut own);
+    own
 }
 
-/// Moves local refunds along with the foreign charges that they cancel. Each delivery converts instants to the local
+/// Moves own refunds along with the foreign charges that they cancel. Each delivery converts instants to the local
 /// clock anew, so a charge may be at 1,000 ms in `old` and at 1,400 ms in `new`. If its refund stayed, it would
 /// count again.
-fn move_refunds(local: &mut Entries, now: Nanos, (old, new): (SeriesRef<'_>, SeriesRef<'_>)) {
+fn move_refunds(own: &mut Entries, now: Nanos, (old, new): (SeriesRef<'_>, SeriesRef<'_>)) {
     let mut new_entries: SmallVec<[Entry; 4]> = entries_of(new.words).collect();
     new_entries.sort_unstable_by_key(|entry| entry.instant);
     let mut moved = Entries::new();
@@ -124,9 +134,9 @@ fn move_refunds(local: &mut Entries, now: Nanos, (old, new): (SeriesRef<'_>, Ser
         // On the clock of the node that made it, the charge has the same instant in both versions.
         let instant = old_charge.instant;
         let in_new = new_entries.binary_search_by_key(&instant, |entry| entry.instant);
-        let in_local = local.binary_search_by_key(&old.local_time(instant, now), |it| it.instant);
+        let in_own = own.binary_search_by_key(&old.local_time(instant, now), |it| it.instant);
         let new_charge = in_new.ok().and_then(|at| new_entries.get(at));
-        let refund = in_local.ok().and_then(|at| local.get_mut(at));
+        let refund = in_own.ok().and_then(|at| own.get_mut(at));
         let (Some(new_charge), Some(refund)) = (new_charge, refund) else {
             continue;
         };
@@ -137,12 +147,13 @@ fn move_refunds(local: &mut Entries, now: Nanos, (old, new): (SeriesRef<'_>, Ser
         refund.cost = refund.cost.saturating_add(cost);
         moved.push(LocalEntry {
             instant: new.local_time(instant, now),
+            // Only permits have numbers.
             number: 0,
             cost: cost.saturating_neg(),
             is_approximate: false,
         });
     }
-    local.extend(moved);
+    own.extend(moved);
 }
 
 fn last_charge(series: &[SeriesRef<'_>], now: Nanos) -> Option<Nanos> {

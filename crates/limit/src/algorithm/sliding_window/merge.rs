@@ -11,8 +11,9 @@
 //! 20..30. If the writer's last charge was at 17 s, the count goes to 10..20 instead.
 //!
 //! A negative count is a refund of another writer's charge. That charge may be in either of the two overlapped local
-//! slices, so the refund lowers the older slice first and takes the rest from the newer one. If the slices hold 2 and
-//! 4, a refund of 5 leaves 0 and 1. Three functions bring refunds and charges together:
+//! slices, so the refund lowers the older slice first and takes the rest from the newer one. That is the strict choice,
+//! because what remains expires later. If the slices hold 2 and 4, a refund of 5 leaves 0 and 1. Three functions bring
+//! refunds and charges together:
 //!
 //! | Refund | Charge | Function |
 //! | --- | --- | --- |
@@ -22,8 +23,9 @@
 //!
 //! A total is passed as `(words, latest)`: its ring of counts, and the time of its last charge.
 //!
-//! Invariants: the local series is exactly the total minus the sum of the foreign series, so the order of
-//! deliveries does not affect the total. A slice's sum does not depend on which slices the ring currently holds.
+//! Invariants: the local series is not stored, but is the total minus the sum of the foreign series. That sum does not
+//! depend on the order of deliveries. The last two functions in the table move counts of the local series to other
+//! slices, but add none. A slice's sum does not depend on which slices the ring currently holds.
 
 use smallvec::SmallVec;
 
@@ -40,8 +42,7 @@ struct Frame {
     oldest: u64,
     newest: u64,
     width: u64,
-    /// The latest local time that a foreign charge can get, so that none lies in the future. A total's `latest` is
-    /// never before a charge that it includes. So any value from `latest` on maps those charges to the same slices.
+    /// Foreign times are clamped to this local time, so that no charge lies in the future.
     not_after: Nanos,
 }
 
@@ -70,7 +71,7 @@ impl Frame {
 #[derive(Clone, Copy, Debug)]
 struct MappedSlice {
     /// The slice number on the writer's grid.
-    slice: u64,
+    writer_slice: u64,
     count: i64,
     older: u64,
     newer: u64,
@@ -91,7 +92,7 @@ fn mapped_slices(
         let last = first.saturating_add(frame.width.saturating_sub(1));
         let last = last.min(source.latest.as_nanos());
         let mapped = MappedSlice {
-            slice,
+            writer_slice: slice,
             count: word.cast_signed(),
             older: frame.slice_of(source.local_time(first, frame.not_after)),
             newer: frame.slice_of(source.local_time(last, frame.not_after)),
@@ -224,7 +225,7 @@ fn update_slice(words: &mut [u64], slice: u64, change: impl FnOnce(i64) -> i64) 
     }
 }
 
-/// Builds a total from all `series` of a counter.
+/// Builds a total from all `series` of a counter. They hold every charge, so there are no local charges to cancel.
 pub(crate) fn combine<'a>(
     rule: &SlidingWindow,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -247,14 +248,14 @@ pub(crate) fn local_series<'a>(
     let mut local = SeriesWords::from_slice(words);
     let mut foreign = foreign.peekable();
     if foreign.peek().is_some() {
+        // No charge in the total is later than `latest`, so clamping to it maps each charge as when it was added.
         let frame = Frame::ending_at(rule, latest, latest);
         Sums::of(rule, frame, foreign).subtract_from(&mut local, frame);
     }
     local
 }
 
-/// Updates a total when one writer's series changes from `old` to `new`: subtracts all foreign series,
-/// advances the ring, and adds them again.
+/// Updates a total when one writer's series changes from `old` to `new`. `others` are the remaining foreign series.
 pub(crate) fn replace(
     rule: &SlidingWindow,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -263,26 +264,29 @@ pub(crate) fn replace(
     (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
 ) {
     let not_after = now.max(*latest);
-    let before = Frame::ending_at(rule, *latest, not_after);
+    let old_frame = Frame::ending_at(rule, *latest, not_after);
+    // 1. Subtract the foreign series, which leaves the local series in `words`.
     let series = others.iter().copied().chain(old);
-    Sums::of(rule, before, series).subtract_from(words, before);
-    // Only the local series remains. Its negative slices are local refunds of foreign charges.
+    Sums::of(rule, old_frame, series).subtract_from(words, old_frame);
+    // Its negative slices are local refunds of foreign charges.
     let refunded: SmallVec<[i64; 12]> = words
         .iter()
         .map(|word| deficit(word.cast_signed()))
         .collect();
+    // 2. Advance the ring to the last charge of `new`, and let the local refunds follow their charges.
     let until = new.map_or(*latest, |new| new.local_latest(not_after));
     Cursor::new(rule, *latest, until).advance(words, latest);
-    let after = Frame::ending_at(rule, *latest, not_after);
+    let new_frame = Frame::ending_at(rule, *latest, not_after);
     if let (Some(old), Some(new)) = (old, new)
         && refunded.iter().any(|units| *units > 0)
     {
-        move_local_refunds(rule, (words, refunded), (before, old), (after, new));
+        move_local_refunds(rule, (words, refunded), (old_frame, old), (new_frame, new));
     }
+    // 3. Add the foreign series back, which makes `words` a total again.
     let series = others.iter().copied().chain(new);
-    let sums = Sums::of(rule, after, series);
-    sums.add_to(words, after);
-    sums.cancel_local_charges(words, after);
+    let sums = Sums::of(rule, new_frame, series);
+    sums.add_to(words, new_frame);
+    sums.cancel_local_charges(words, new_frame);
 }
 
 /// Moves local refunds along with the foreign charges that they cancel; otherwise those would count again.
@@ -295,15 +299,17 @@ pub(crate) fn replace(
 fn move_local_refunds(
     rule: &SlidingWindow,
     (words, mut refunded): (&mut [u64], SmallVec<[i64; 12]>),
-    (before, old): (Frame, SeriesRef<'_>),
-    (after, new): (Frame, SeriesRef<'_>),
+    (old_frame, old): (Frame, SeriesRef<'_>),
+    (new_frame, new): (Frame, SeriesRef<'_>),
 ) {
     let length = words.len();
-    for old_slice in mapped_slices(rule, before, old).filter(|it| before.contains(it.newer)) {
-        let new_slice = mapped_slices(rule, after, new).find(|it| it.slice == old_slice.slice);
+    for old_slice in mapped_slices(rule, old_frame, old).filter(|it| old_frame.contains(it.newer)) {
+        let new_slice = mapped_slices(rule, new_frame, new)
+            .find(|it| it.writer_slice == old_slice.writer_slice);
         let Some(new_slice) = new_slice else { continue };
+        // A charge counts in the newer of the two local slices that it overlaps.
         let (from, to) = (old_slice.newer, new_slice.newer);
-        if from == to || !after.contains(to) {
+        if from == to || !new_frame.contains(to) {
             continue;
         }
         let Some(refunded) = refunded.get_mut(index_of(from, length)) else {
@@ -312,20 +318,23 @@ fn move_local_refunds(
         let charged_in_both = old_slice.count.min(new_slice.count).max(0);
         let units = charged_in_both.min(*refunded);
         *refunded = refunded.saturating_sub(units);
-        if after.contains(from) {
+        // If `from` has left the ring, advancing the ring has already erased the refund there.
+        if new_frame.contains(from) {
             update_slice(words, from, |word| word.saturating_add(units));
         }
         update_slice(words, to, |word| word.saturating_sub(units));
     }
 }
 
-/// What to add to the local clock to align its grid with that of `source`. Less than one slice. A node that takes over
-/// writing `source` adopts that grid, so that the counts do not expire a slice later.
+/// What to add to the local clock to align its grid with that of `source`. Less than one slice.
+///
+/// If slices last 10 s and the writer's clock is 23 s ahead, the result is 3 s. A node that takes over writing `source`
+/// adopts that grid, so that the counts do not expire a slice later.
 pub(crate) fn phase(rule: &SlidingWindow, source: SeriesRef<'_>) -> u64 {
     let width = Cursor::new(rule, Nanos::ZERO, Nanos::ZERO).width();
     // `offset` is the local clock minus the writer's.
-    let behind = source.offset.wrapping_neg().cast_signed();
-    let phase = behind.checked_rem_euclid(width.cast_signed());
+    let writer_lead = source.offset.wrapping_neg().cast_signed();
+    let phase = writer_lead.checked_rem_euclid(width.cast_signed());
     phase.map_or(0, i64::unsigned_abs)
 }
 

@@ -1,10 +1,12 @@
-//! Classifies a stored *cell* by what its loss would cost: empty (nothing), below its limit, or at its limit (most).
+//! Tells eviction what the loss of a stored *cell* would cost: nothing, some usage, or an exhausted limit.
 //!
-//! A cell is a counter's *total* (the sum of all stores' counts), a *foreign series* (the counts of one other store,
-//! its *writer*) or a *tombstone* (a record of a deleted series). Only empty cells are dropped while memory suffices.
+//! Say this node has charged a counter 4 units, and node B has charged it 5. The store has a cell for the *total* of 9,
+//! on which checks are decided, and a cell for B's 5, a *foreign series* whose *writer* is B. If B's series is deleted,
+//! a *tombstone* cell replaces it, so that a late copy of the series does not count again.
 //!
-//! The classes are eviction priorities, so a cell without usage is not always empty. If dropping it would undo a
-//! deletion or a refund, it counts as below its limit, and one kind of tombstone even counts as at its limit.
+//! The result, a [`CellUsage`], is really an eviction priority. `Empty` cells may be dropped at any time, `BelowLimit`
+//! cells when memory is full, and `AtLimit` cells last. So a cell without usage ranks above `Empty` if dropping it
+//! would undo a deletion or a refund.
 //!
 //! `at` is the present: `at.now` on this store's monotonic clock, and `at.unix_origin` to convert that to Unix time.
 
@@ -32,7 +34,7 @@ pub(in crate::store) enum CellUsage {
         /// The time of the last charge, by which equally used cells are ranked.
         latest: Nanos,
     },
-    /// The cell is evicted last. A counter's limit is exhausted, and one unit becomes free after this time.
+    /// The cell is evicted last. After this time, its counter has room for one unit, or its tombstone expires.
     AtLimit { recovers_after: Nanos },
 }
 
@@ -51,13 +53,21 @@ impl CellUsage {
         }
     }
 
-    /// A *brief* tombstone deletes a series whose counts were added into another series. Any other records a deletion.
+    /// Ranks a tombstone by why its series was deleted.
+    ///
+    /// | The series was | The tombstone is | Priority |
+    /// | --- | --- | --- |
+    /// | reset | unexpired | barely used |
+    /// | reset | expired | `Empty` |
+    /// | *compacted*: added into another series | not yet sent to the replicas | `AtLimit` |
+    /// | compacted | sent | barely used |
     fn of_tombstone(cell: &[u64], now: Nanos) -> Self {
         let lifetime_left = cell::expiry(cell).saturating_sub(now);
-        if cell::is_brief(cell) {
-            // A replica that got the sum without this tombstone would count the series twice. So the
-            // tombstone is evicted last until it is sent. It is never empty: an absent node may return
-            // with the series, so the store's sweep drops it only once the cluster has settled.
+        let is_from_compaction = cell::is_brief(cell);
+        if is_from_compaction {
+            // A replica that got the sum without this tombstone would count the series twice. Even an expired
+            // tombstone is needed while a node that is down may return with the series. So the store's periodic
+            // sweep drops it, once the membership is stable.
             if cell::is_unsent(cell) {
                 return Self::AtLimit {
                     recovers_after: lifetime_left,
@@ -87,16 +97,16 @@ impl CellUsage {
             // Only a ban has no rule.
             return Self::of_ban(state.words, at.now);
         };
-        // A total's clock may run ahead of the store's by its *phase*, to keep the slice boundaries of
-        // a sliding window that it took over from another store.
-        let at = cell::clock(cell, at);
-        let usage = CounterUsage::at(&rule, state, at);
-        // A total of zero may be another store's +5 and this store's refund of -5, or a refund that replicas have not
-        // seen yet. Dropping it would bring the charges back, so it stays until they expire.
+        // A total's clock may run ahead of the store's by its *phase*. Say this node took over a sliding window whose
+        // 10 s slices begin at 7 s, 17 s and so on. A phase of 3 s keeps those boundaries.
+        let total_at = cell::clock(cell, at);
+        let usage = CounterUsage::at(&rule, state, total_at);
+        // A total of zero may hide a refund: B's +5 and this node's -5, or a refund that this node has not replicated
+        // yet. Other nodes still have the charge, and would send it back. So the total stays until the charge expires.
         let may_hide_a_refund = || {
+            let total = SeriesRef::from_total(state.latest, state.words);
             (cell::includes_foreign(cell) || cell::is_unsent(cell))
-                && at.now
-                    < merge::expires_at(&rule, at, SeriesRef::from_total(state.latest, state.words))
+                && total_at.now < merge::expires_at(&rule, total_at, total)
         };
         if usage.used() == 0 && !may_hide_a_refund() {
             return Self::Empty;
@@ -120,6 +130,7 @@ impl CellUsage {
             return Self::Empty;
         }
         let local_latest = Nanos::new(series.latest.as_nanos().wrapping_add(series.offset));
+        // A series with a refund gives no meaningful usage without the series whose charge it refunds.
         if has_negative_count(&rule, series) {
             return Self::barely_used(local_latest);
         }
@@ -182,7 +193,8 @@ impl CellUsage {
     }
 }
 
-/// Whether the series has refunded another writer's charge, which leaves a count below zero.
+/// Whether a window's series has refunded another writer's charge, which leaves a count below zero. False for logs and
+/// buckets, whose words are not plain counts.
 fn has_negative_count(rule: &Rule, series: SeriesRef<'_>) -> bool {
     let counts: &[u64] = match &rule.algorithm {
         Algorithm::SlidingWindow(_) => series.words,
