@@ -5,6 +5,7 @@
 //! check path, and `operator` has the operator endpoints.
 
 mod inspector;
+mod long_limits;
 mod metrics;
 mod operator;
 mod overrides;
@@ -36,14 +37,14 @@ use tollgate_node::{
 };
 use tracing::{error, info, warn};
 
-use self::reload_state::{ActiveCertificate, ActivePolicies, Reloads};
+use self::{
+    long_limits::LongLimits,
+    reload_state::{ActiveCertificate, ActivePolicies, Reloads},
+};
 use crate::{
     config::{ConfigError, CredentialTexts, Identity, PolicyFile, Settings},
     telemetry::LogQueue,
 };
-
-/// A reload that restarts the counters of a shorter window is not worth a warning.
-const LONG_WINDOW: Nanos = Nanos::from_millis(3_600_000);
 
 /// A running node, with the state that the front ends need beside it.
 #[derive(Debug)]
@@ -51,6 +52,7 @@ pub(crate) struct NodeAdapter {
     node: Arc<Node>,
     policies: ActivePolicies,
     certificates: ActiveCertificate,
+    pub(crate) long_limits: LongLimits,
     pub(crate) envoy_reloads: Reloads,
     pub(crate) grpc_tls_reloads: Reloads,
     log: Arc<LogQueue>,
@@ -66,8 +68,11 @@ impl NodeAdapter {
         identity: &Identity,
         log: Arc<LogQueue>,
     ) -> Self {
+        let long_limits = LongLimits::default();
+        long_limits.replace_policies(&node.policies());
         Self {
             node,
+            long_limits,
             policies: ActivePolicies::new(settings),
             certificates: ActiveCertificate::new(certificate, identity),
             envoy_reloads: Reloads::default(),
@@ -109,7 +114,7 @@ impl NodeAdapter {
                 "policies are gone: checks that name them are errors now"
             );
         }
-        warn_of_discarded_counts(&discarded_limits(&active, &file.policies));
+        self.long_limits.replace_policies(&file.policies);
         let old = active.fingerprint();
         let new = file.policies.fingerprint();
         // Replace the settings first, so that a new policy never responds with stale ones.
@@ -256,33 +261,6 @@ fn checked_of(checked: tollgate_node::Checked) -> Checked {
         tollgate_node::Checked::Now(decision) => Checked::Now(decision),
         tollgate_node::Checked::Later(decision) => Checked::Later(decision),
     }
-}
-
-/// Logs the limits whose counters a reload has left behind, if there are any.
-pub(crate) fn warn_of_discarded_counts(limits: &[String]) {
-    if !limits.is_empty() {
-        warn!(
-            ?limits,
-            "the reload discards the counts of limits with a long window"
-        );
-    }
-}
-
-/// The limits with a window of at least [`LONG_WINDOW`] whose counters no new limit continues, as `POLICY/LIMIT`.
-fn discarded_limits(old: &Policies, new: &Policies) -> Vec<String> {
-    let is_discarded = |limit: &&Arc<Limit>| {
-        let policy = new.policy(limit.policy());
-        let successor = policy.and_then(|policy| policy.limit(limit.name()));
-        limit
-            .usual_rule()
-            .is_some_and(|rule| rule.window().span() >= LONG_WINDOW)
-            && !successor.is_some_and(|it| it.shares_counters_with(limit))
-    };
-    let limits = old.iter().flat_map(|(_, policy)| policy.limits());
-    let names = limits
-        .filter(is_discarded)
-        .map(|it| format!("{}/{}", it.policy(), it.name()));
-    names.collect()
 }
 
 async fn read_counter(

@@ -43,6 +43,8 @@ impl Operator for NodeAdapter {
     fn connectivity(&self) -> ConnectivityView {
         let mut view = connectivity_view(self.node.connectivity());
         view.problems.extend(self.address_warning.lock().clone());
+        view.problems
+            .extend(self.long_limits.warning(self.node.now()));
         view.problems.extend(overrides::warnings(&self.node));
         view
     }

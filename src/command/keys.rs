@@ -40,6 +40,8 @@ const KEY_FIELDS: [&str; 17] = [
 const HOW_TO_LIFT_A_BAN: &str =
     "only `tollgate keys reset` lifts the ban; it also clears the usage";
 
+const COUNTS_MISSING: &str = "saved counts may still be missing";
+
 pub(super) async fn run(command: KeysCommand) -> Result<Exit, Failure> {
     match command {
         KeysCommand::Show { key, json } => {
@@ -82,6 +84,10 @@ async fn reset(key: &KeyArguments) -> Result<(), Failure> {
     if let Some(id) = before["blocked_by"].as_str().map(printable) {
         output::note(format_args!(
             "warning: this key stays blocked; `tollgate overrides remove {id}` lifts the block"
+        ));
+    } else if before["degraded"] == true {
+        output::note(format_args!(
+            "warning: {COUNTS_MISSING}, and can return when a stopped node starts"
         ));
     } else if before["used"] == 0 && !is_banned(&before) {
         output::note("warning: this key had no usage and no ban; check its attributes");
@@ -204,6 +210,7 @@ fn state(limit: &Value) -> String {
     let counter = &limit["counter"];
     match counter["reason"].as_str() {
         _ if !limit["error"].is_null() => "unknown".to_owned(),
+        None if counter["degraded"] == true => "degraded".to_owned(),
         None => "ok".to_owned(),
         Some("banned") => format!("banned for {}", span(&counter["retry_after_ms"])),
         Some(_) if limit["tier"]["assumed"] == true => "depends on the tier".to_owned(),
@@ -214,6 +221,9 @@ fn state(limit: &Value) -> String {
 fn notes_of(limit: &Value) -> Vec<String> {
     let (tier, mut notes) = (&limit["tier"], Vec::new());
     notes.extend(limit["error"].as_str().map(printable));
+    if limit["counter"]["degraded"] == true {
+        notes.push(COUNTS_MISSING.to_owned());
+    }
     if let Some(attribute) = tier["attribute"].as_str() {
         if tier["assumed"] == true {
             notes.push(assumed_tier(attribute));
@@ -266,4 +276,21 @@ fn span(millis: &Value) -> String {
 
 fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), printable)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{COUNTS_MISSING, usage_text};
+
+    #[test]
+    fn a_counter_that_may_lack_saved_counts_is_marked() {
+        for degraded in [false, true] {
+            let counter = json!({"used": 0, "degraded": degraded});
+            let text = usage_text(&json!({"limits": [{"counter": counter}]}));
+            assert_eq!(text.contains("degraded"), degraded, "{text}");
+            assert_eq!(text.contains(COUNTS_MISSING), degraded, "{text}");
+        }
+    }
 }

@@ -107,6 +107,7 @@ struct Startup {
     settings: Settings,
     grpc: GrpcFiles,
     persistence: Option<Persistence>,
+    has_saved_counters: bool,
     seed: u64,
 }
 
@@ -156,6 +157,7 @@ impl Startup {
             credentials,
             grpc: GrpcFiles::load(&file)?,
             persistence: saved_state::load(&file, &config)?,
+            has_saved_counters: saved_state::exists(&file),
             settings: std::mem::take(&mut file.policies.settings),
             file,
             config,
@@ -174,7 +176,6 @@ async fn run_node(
     let mut stop = StopSignal::new(until_stdin_ends)?;
     let reload_signal = ReloadSignal::new()?;
     let failed = |error: &dyn std::fmt::Display| Failure::Runtime(error.to_string());
-    let http_address = startup.file.http.listen;
     let bound = BoundSockets::bind(&startup.file)?;
     let mut surroundings = bind_quic(&startup, workers)?;
     let traces = Traces::start(&startup.config.node, startup.file.collector.as_ref());
@@ -197,7 +198,7 @@ async fn run_node(
         .http3
         .then(|| node.offer_http3(&startup.credentials));
     let http3 = http3.transpose().map_err(|error| failed(&error))?;
-    info!(node_id = %name, cluster = %startup.file.cluster.name, http = %http_address,
+    info!(node_id = %name, cluster = %startup.file.cluster.name, http = %startup.file.http.listen,
         quic = %startup.file.quic.listen, grpc = startup.file.grpc.advertise.map(display),
         redis = startup.file.redis.addresses.listen.map(display), advertise = %startup.file.quic.advertise, seed = startup.seed,
         "the node has started");
@@ -213,24 +214,25 @@ async fn run_node(
         .grpc
         .activate(&startup.file, &adapter, &mut watches)?;
     tokio::spawn(reload_signal.run(watches));
-    let watch = address_watch::run(
-        Arc::clone(&node),
-        Arc::clone(&adapter),
-        startup.file.quic.clone(),
-    );
+    let quic = startup.file.quic.clone();
+    let watch = address_watch::run(Arc::clone(&node), Arc::clone(&adapter), quic);
     tokio::spawn(watch);
     // The directory stays locked until the last write.
     let data = Arc::new(data);
+    if startup.file.persistence.is_some() {
+        let (limits, data) = (adapter.long_limits.clone(), Arc::clone(&data));
+        if startup.has_saved_counters {
+            limits.compare_with_previous_run(node.now(), &data);
+        }
+        spawn_blocking(move || limits.save_in(data));
+    }
     former_peers::start(Arc::clone(&node), Arc::clone(&data));
     warm_up(&node).await;
     let (front_ends, budget) =
         start_front_ends(workers, &startup.file, &adapter, bound, grpc, http3)?;
     let membership = tokio::spawn(save_generations(Arc::clone(&node), Arc::clone(&data)));
-    workers.spawn(serve_clients(
-        Arc::clone(&node),
-        Arc::clone(&adapter),
-        budget,
-    ));
+    let clients = serve_clients(Arc::clone(&node), Arc::clone(&adapter), budget);
+    workers.spawn(clients);
     let exit = tokio::select! {
         () = stop.received() => Ok(Exit::Done),
         _ = membership => Err(Failure::Runtime(MEMBERSHIP_STOPPED.to_owned())),
@@ -294,6 +296,7 @@ fn start_front_ends(
         .clone_from(&file.front_ends.service_token);
     options.grpc_token.clone_from(&file.grpc.token);
     options.budget = budget.clone();
+    options.unauthenticated = unauthenticated.clone();
     let http = Arc::new(Http::with_options(
         config,
         options,

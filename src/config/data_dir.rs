@@ -1,4 +1,4 @@
-//! A node's data directory: its generated id and secret, its last generation, and whether it had peers.
+//! A node's data directory: its generated id and secret, its last generation, whether it had peers, and its long limits.
 //!
 //! A lock admits one process at a time. Files are replaced atomically, so a crash leaves the old or the new
 //! content.
@@ -55,6 +55,7 @@ const NODE_ID: &str = "node_id";
 const SECRET: &str = "secret";
 const GENERATION: &str = "generation";
 const HAD_PEERS: &str = "had_peers";
+const LONG_LIMITS: &str = "long_limits";
 
 /// Generations start at the Unix time in milliseconds and only increase, so a stored one must leave room to
 /// grow.
@@ -137,6 +138,15 @@ impl DataDir {
 
     pub(crate) fn set_had_peers(&self, had_peers: bool) -> Result<(), DataDirError> {
         self.write(HAD_PEERS, &had_peers.to_string())
+    }
+
+    /// The saved list of the limits with a long window; `None` if it is missing or unreadable.
+    pub(crate) fn long_limits(&self) -> Option<String> {
+        self.read(LONG_LIMITS).ok()?
+    }
+
+    pub(crate) fn set_long_limits(&self, list: &str) -> Result<(), DataDirError> {
+        self.write(LONG_LIMITS, list)
     }
 
     /// Where a single node stores its generated secret.

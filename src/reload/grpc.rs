@@ -13,7 +13,7 @@ use tracing::{error, info, warn};
 
 use super::{Source, Watch};
 use crate::{
-    adapter::{NodeAdapter, warn_of_discarded_counts},
+    adapter::NodeAdapter,
     config::{
         ChargeRefused, ConfigError, Digest, Environment, EnvoySettings, EnvoyTexts, GrpcTlsFiles,
         GrpcTlsTexts, NodeFile, SkippedFile,
@@ -133,7 +133,6 @@ struct EnvoySource {
     domains: usize,
     /// The files of the active configuration.
     loaded: Vec<PathBuf>,
-    long_rules: BTreeSet<String>,
 }
 
 impl EnvoySource {
@@ -154,7 +153,6 @@ impl EnvoySource {
             fingerprint: 0,
             domains: 0,
             loaded: Vec::new(),
-            long_rules: BTreeSet::new(),
         };
         source.activate(folder);
         source
@@ -185,9 +183,9 @@ impl EnvoySource {
         let config = folder.config;
         let old = std::mem::replace(&mut self.fingerprint, config.fingerprint());
         self.domains = config.domains().len();
-        let before = std::mem::replace(&mut self.long_rules, long_rules(&config));
-        let discarded: Vec<_> = before.difference(&self.long_rules).cloned().collect();
-        warn_of_discarded_counts(&discarded);
+        self.adapter
+            .long_limits
+            .replace_envoy_rules(long_rules(&config));
         self.service.replace_config(config);
         self.adapter
             .replace_envoy_fingerprint(old, self.fingerprint);

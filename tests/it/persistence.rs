@@ -212,6 +212,34 @@ fn without_the_table_the_files_are_neither_read_nor_written() {
     assert!(files(&dev) == before, "the files changed");
 }
 
+#[test]
+fn a_start_warns_if_a_changed_limit_discards_saved_counts() {
+    let mut dev = start(1);
+    charge(&dev, 90);
+    let (policies, list) = (
+        dev.folder.join("policies.toml"),
+        dev.folder.join("n1/long_limits"),
+    );
+    until("the limits are saved", PATIENCE, || {
+        list.exists().then_some(())
+    });
+    dev.stop(0);
+    let warning = "the saved counts of default/quota no longer apply";
+    fs::write(&policies, POLICIES.replace("30d", "31d")).unwrap();
+    restart_all(&mut dev);
+    dev.until_logged(0, "the start discards the saved counts", 1);
+    assert!(status(&dev).contains(warning));
+
+    fs::write(&policies, POLICIES).unwrap();
+    dev.until_logged(0, "new policies are in force", 1);
+    assert!(!status(&dev).contains(warning));
+    charge(&dev, 80);
+    dev.stop(0);
+    fs::write(&policies, POLICIES.replace("100", "200")).unwrap();
+    restart_all(&mut dev);
+    assert!(!status(&dev).contains(warning));
+}
+
 /// 27,000 counters of 544 bytes take about 90% of the smallest budget.
 const LARGE_COUNTERS: &str =
     "[[limit]]\nname = 'quota'\nkey = ['user']\nlimit = 100\nwindow = '30d'\nslices = 60\n";
@@ -253,6 +281,19 @@ fn a_nearly_full_node_warns_and_restores_every_counter() {
 }
 
 #[test]
+fn the_log_reports_every_eviction_by_the_time_the_node_stops() {
+    let mut dev = start_with_large_counters("16", 40_000);
+    dev.until_logged(0, "evicted live counters", 1);
+    charge(&dev, 90);
+    let evicted = 40_020 - keys(&dev);
+    dev.stop(0);
+    let log = dev.until_logged(0, "the node has left", 1);
+    let lines = log.split("evicted live counters counters=").skip(1);
+    let counts = lines.map(|it| it.split(' ').next().unwrap().parse::<u64>().unwrap());
+    assert_eq!(counts.sum::<u64>(), evicted, "{log}");
+}
+
+#[test]
 fn a_lowered_budget_reports_what_it_drops_and_keeps_the_old_file() {
     let mut dev = start_with_large_counters("32", 40_000);
     dev.stop(0);
@@ -280,6 +321,7 @@ fn a_lowered_budget_reports_what_it_drops_and_keeps_the_old_file() {
     replace_setting(&dev, "max_memory_mb = 16", "max_memory_mb = 32");
     restart_all(&mut dev);
     assert_eq!(keys(&dev), 40_000);
+    dev.until_logged(0, "found older state files beside newer ones", 1);
 }
 
 #[test]

@@ -239,6 +239,56 @@ impl Placement {
         self.slots_owned.get(index.index()).copied().unwrap_or(0)
     }
 
+    /// The number of slots whose counters a member keeps, as their owner or as a replica.
+    #[must_use]
+    pub fn slots_kept(&self, member: MemberIndex) -> usize {
+        let slots = (0..=u16::MAX).map(SlotId::new);
+        slots.filter(|slot| self.keeps(*slot, member)).count()
+    }
+
+    /// The most slots that `member` takes on, beyond [`slots_kept`](Self::slots_kept), when one other member leaves.
+    ///
+    /// Only two cases are computed: the loss of the heaviest member in its own zone, and of the heaviest outside it.
+    /// Each takes a few milliseconds at any cluster size.
+    #[must_use]
+    pub fn most_slots_inherited(&self, member: MemberIndex) -> usize {
+        let heaviest = |is_in_own_zone: bool| {
+            let all = (0..).map(MemberIndex).zip(&self.members);
+            let candidates = all.filter(|(other, _)| {
+                *other != member && (self.zone(*other) == self.zone(member)) == is_in_own_zone
+            });
+            candidates.max_by_key(|(_, it)| it.weight)
+        };
+        let leavers = [heaviest(true), heaviest(false)].into_iter().flatten();
+        let inherited = leavers.map(|(leaver, _)| self.slots_inherited(member, leaver));
+        inherited.max().unwrap_or(0)
+    }
+
+    /// The number of further slots that `member` keeps once `leaver` is gone. Only the leaver's slots are ranked again.
+    fn slots_inherited(&self, member: MemberIndex, leaver: MemberIndex) -> usize {
+        let all = (0..).map(MemberIndex).zip(&self.members);
+        let remaining = all.filter(|(index, _)| *index != leaver);
+        let (weighted, zones): (Vec<_>, Vec<_>) = remaining
+            .map(|(index, it)| (Weighted::from(it), self.zone(index)))
+            .unzip();
+        // The members after the leaver move up by one.
+        let new_index = MemberIndex(member.0.saturating_sub(u16::from(member > leaver)));
+        let will_keep = |slot: SlotId| {
+            let ranks = rank_all(&weighted, slot.number());
+            let standby = standby_of(&weighted, &zones, slot.number(), ranks);
+            [ranks.owner, ranks.successor, standby].contains(&new_index)
+        };
+        let slots = (0..=u16::MAX).map(SlotId::new);
+        slots
+            .filter(|slot| self.keeps(*slot, leaver) && !self.keeps(*slot, member))
+            .filter(|slot| will_keep(*slot))
+            .count()
+    }
+
+    fn keeps(&self, slot: SlotId, member: MemberIndex) -> bool {
+        self.owner(slot) == Some(member) || self.is_replica(slot, member)
+    }
+
     fn find(&self, node: &NodeId) -> Result<usize, usize> {
         self.members
             .binary_search_by(|member| member.node.cmp(node))

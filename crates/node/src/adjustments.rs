@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use thiserror::Error;
 use tollgate_cluster::{Adjustment, Hold, Returned};
-use tollgate_limit::{Ask, Cost, Nanos, NodeId, Rule, Verdict};
+use tollgate_limit::{Ask, Change, Cost, Nanos, NodeId, Rule, Verdict};
 
 pub(crate) use self::{actions::Actions, refusals::count_refusals};
 use crate::{
@@ -47,7 +47,7 @@ pub struct CounterReading {
     pub standby: Option<NodeId>,
 }
 
-/// The counter's owner did not respond. The operation can be retried.
+/// The counter's owner did not respond, or a reset came while saved counters were being restored. Retry the operation.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("the counter's owner did not answer in time")]
 pub struct CounterUnreachable;
@@ -82,6 +82,7 @@ impl Adjuster {
             return self.read_counter(&routes, deadline, counter).await;
         };
         let undelivered = match self.local.target(&routes, slot) {
+            Target::Local | Target::Peer(_) if self.must_await_restore(&envelope) => reservation,
             Target::Local if self.apply_locally(now, envelope) => {
                 return self.read_counter(&routes, deadline, counter).await;
             }
@@ -142,6 +143,14 @@ impl Adjuster {
             owner: read_at.clone(),
             standby: standby.and_then(|it| placement.member(it)).cloned(),
         })
+    }
+
+    /// Whether the adjustment would miss counts that are still being restored from a disk. A refund without a receipt
+    /// and a reset remove whatever the counter has, so they must not reach it before those counts do.
+    fn must_await_restore(&self, envelope: &Returned) -> bool {
+        let Adjustment { ask, change } = envelope.amendment;
+        matches!(change, Change::Refund | Change::Reset)
+            && self.local.degradation.awaits_saved_counts(&ask.rule)
     }
 
     /// Applies an adjustment to this node's store. Returns false if it must be retried.

@@ -49,6 +49,14 @@ impl Degradation {
             && !self.is_receipt_rule(&ask.rule)
     }
 
+    /// Whether a running node may still deliver saved counts for this rule. Stopped nodes are not awaited.
+    pub(crate) fn awaits_saved_counts(&self, rule: &Rule) -> bool {
+        let persistence = self.persistence.get();
+        self.is_restoring()
+            && self.is_affected_by_restore(rule)
+            && persistence.is_some_and(|it| it.statuses.is_running_node_restoring())
+    }
+
     fn is_receipt_rule(&self, rule: &Rule) -> bool {
         self.receipt_rules.get().is_some_and(|it| it.contains(rule))
     }

@@ -192,6 +192,7 @@ impl Node {
     ///
     /// # Errors
     /// [`CounterUnreachable`] within the check deadline. The reset may or may not have been applied, so retry it.
+    /// A reset also fails while a node is restoring saved counters, which would undo it.
     pub async fn reset(
         self: &Arc<Self>,
         key: KeyHash,

@@ -13,7 +13,7 @@ mod tests;
 use std::{
     fs::{self, DirBuilder, File},
     io,
-    os::unix::fs::DirBuilderExt as _,
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -28,7 +28,9 @@ const LIVE: &str = "redb";
 const DAMAGED: &str = "damaged";
 /// The prefix of the directories that [`Log::keep`] creates.
 const KEPT: &str = "kept-";
-const MAX_KEPT: usize = 3;
+/// The prefix of an empty marker file. `trimmed-7` says that the segments up to number 7 were deleted. The number is in
+/// the name, so that copying a backup into the directory does not overwrite it.
+const TRIMMED: &str = "trimmed-";
 
 /// The log of one node. The caller keeps other processes out of its directory.
 #[derive(Debug)]
@@ -37,6 +39,7 @@ pub struct Log {
     cluster: u64,
     max_segment_bytes: u64,
     last_number: u64,
+    has_older_segments: bool,
     /// Oldest first.
     closed: Vec<PathBuf>,
     current: Option<Segment>,
@@ -80,6 +83,16 @@ pub struct Damage {
     pub salvaged: usize,
 }
 
+/// The result of [`Log::keep`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Kept {
+    /// The directory with the new copy.
+    pub directory: PathBuf,
+    /// The directories of earlier copies that were deleted to make room.
+    pub deleted: Vec<PathBuf>,
+}
+
 impl Log {
     /// Lists the segments, and writes nothing. Each new segment may use half of `max_bytes`.
     ///
@@ -92,8 +105,10 @@ impl Log {
             listed => Some(listed.map_err(failed)?),
         };
         let (mut closed, mut last_number) = (Vec::new(), 0);
+        let (mut first_live, mut last_trimmed) = (u64::MAX, 0);
         for entry in entries.into_iter().flatten() {
             let path = entry.map_err(failed)?.path();
+            last_trimmed = last_trimmed.max(trimmed_number(&path).unwrap_or(0));
             let Some((version, rest)) = split_version(&path) else {
                 continue;
             };
@@ -109,6 +124,7 @@ impl Log {
                     return Err(OpenError::OtherCluster(path));
                 }
                 File::open(&path).map_err(|error| OpenError::Io(path.clone(), error))?;
+                first_live = first_live.min(number);
                 closed.push(path);
             }
         }
@@ -117,7 +133,8 @@ impl Log {
             directory: directory.to_owned(),
             cluster,
             max_segment_bytes: max_bytes / 2,
-            last_number,
+            last_number: last_number.max(last_trimmed),
+            has_older_segments: first_live <= last_trimmed && last_trimmed < last_number,
             closed,
             current: None,
         })
@@ -130,6 +147,13 @@ impl Log {
         entries.map(|entry| entry.path()).any(|path| {
             split_version(&path).is_some() && path.extension().is_some_and(|it| it == LIVE)
         })
+    }
+
+    /// Whether segments that this log had deleted were back beside newer ones when it was opened, as after copying a
+    /// backup into the directory.
+    #[must_use]
+    pub const fn has_older_segments(&self) -> bool {
+        self.has_older_segments
     }
 
     /// Visits every intact block, oldest first. `visit` returns whether it understood the block.
@@ -185,12 +209,14 @@ impl Log {
         self.closed.extend(self.current.take().map(|it| it.path));
     }
 
-    /// Keeps a copy of the segments from before the last rotation in a new subdirectory, and returns its path. Only the
-    /// three newest such directories remain.
+    /// Keeps a copy of the segments from before the last rotation in a new subdirectory.
+    ///
+    /// Three such copies remain: the two newest, and the oldest. If several starts in a row drop counters, only the
+    /// oldest copy has those that the first start dropped.
     ///
     /// # Errors
     /// The disk failed.
-    pub fn keep(&self) -> io::Result<PathBuf> {
+    pub fn keep(&self) -> io::Result<Kept> {
         let name = format!("{KEPT}{:012}", self.last_number);
         let directory = self.directory.join(name);
         let mut builder = DirBuilder::new();
@@ -202,17 +228,13 @@ impl Log {
             }
         }
         File::open(&directory)?.sync_all()?;
-        let mut older = Vec::new();
-        for entry in fs::read_dir(&self.directory)? {
-            let entry = entry?;
-            if entry.file_name().to_string_lossy().starts_with(KEPT) && entry.path() != directory {
-                older.push(entry.path());
-            }
-        }
-        older.sort();
-        let mut oldest = older.iter().rev().skip(MAX_KEPT - 1);
-        oldest.try_for_each(fs::remove_dir_all)?;
-        Ok(directory)
+        let mut older = self.entries_named(KEPT)?;
+        older.retain(|it| *it != directory);
+        // The first of the older copies stays, and so does the last.
+        older.pop();
+        let deleted: Vec<_> = older.into_iter().skip(1).collect();
+        deleted.iter().try_for_each(fs::remove_dir_all)?;
+        Ok(Kept { directory, deleted })
     }
 
     /// Deletes everything from before the last rotation.
@@ -227,7 +249,10 @@ impl Log {
             }
         }
         self.closed.clear();
-        File::open(&self.directory)?.sync_all()
+        File::open(&self.directory)?.sync_all()?;
+        // The marker only enables a warning, so the log works without it.
+        drop(self.mark_trimmed());
+        Ok(())
     }
 
     /// The combined length of the segments.
@@ -241,6 +266,36 @@ impl Log {
             .filter_map(|path| path.metadata().ok())
             .map(|it| it.len())
             .sum()
+    }
+
+    /// Replaces the [`TRIMMED`] marker. Every segment but the current one has been deleted.
+    fn mark_trimmed(&self) -> io::Result<()> {
+        let number = match self.current {
+            Some(_) => self.last_number.saturating_sub(1),
+            None => self.last_number,
+        };
+        let old_markers = self.entries_named(TRIMMED)?;
+        old_markers.iter().try_for_each(fs::remove_file)?;
+        let marker = self.directory.join(format!("{TRIMMED}{number:012}"));
+        File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(marker)
+            .map(drop)
+    }
+
+    /// The files and subdirectories whose names start with `prefix`, sorted by name.
+    fn entries_named(&self, prefix: &str) -> io::Result<Vec<PathBuf>> {
+        let mut paths = Vec::new();
+        for entry in fs::read_dir(&self.directory)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with(prefix) {
+                paths.push(entry.path());
+            }
+        }
+        paths.sort();
+        Ok(paths)
     }
 
     fn create_segment(&mut self) -> io::Result<Segment> {
@@ -266,6 +321,14 @@ fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
         File::open(&temporary)?.sync_all()?;
         fs::rename(temporary, to)
     })
+}
+
+fn trimmed_number(path: &Path) -> Option<u64> {
+    path.file_name()?
+        .to_str()?
+        .strip_prefix(TRIMMED)?
+        .parse()
+        .ok()
 }
 
 fn split_version(path: &Path) -> Option<(u32, &str)> {

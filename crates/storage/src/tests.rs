@@ -114,19 +114,49 @@ fn a_segment_is_read_despite_a_lock_and_without_a_write() {
 }
 
 #[test]
-fn the_last_three_kept_logs_survive_trimming() {
+fn the_oldest_and_the_two_newest_kept_logs_survive_and_deletions_are_reported() {
     let directory = tempdir().unwrap();
-    let (mut log, mut kept) = (open(directory.path()), Vec::new());
-    for number in 0..4 {
+    let (mut log, mut kept, mut deleted) = (open(directory.path()), Vec::new(), Vec::new());
+    for number in 0..5 {
         log.append(&[payload(number)]).unwrap();
         log.rotate();
-        kept.push(log.keep().unwrap());
+        let copy = log.keep().unwrap();
+        kept.push(copy.directory);
+        deleted.extend(copy.deleted);
         log.trim().unwrap();
     }
-    assert!(!Log::exists(directory.path()) && !kept[0].exists());
-    for (number, path) in (0..).zip(kept).skip(1) {
-        assert_eq!(replay(&open(&path)).0, [number].into());
+    assert_eq!(deleted, kept[1..3]);
+    assert!(!Log::exists(directory.path()) && !deleted.iter().any(|it| it.exists()));
+    for number in [0, 3, 4] {
+        assert_eq!(replay(&open(&kept[number])).0, [number as u64].into());
     }
+}
+
+#[test]
+fn a_backup_that_is_copied_over_newer_segments_is_noticed() {
+    let (directory, backup) = (tempdir().unwrap(), tempdir().unwrap());
+    let (directory, backup) = (directory.path(), backup.path());
+    let copy = |from: &Path, to: &Path| {
+        for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+            fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+        }
+    };
+    let snapshot = || {
+        let mut log = open(directory);
+        log.append(&[payload(0)]).unwrap();
+        log.trim().unwrap();
+    };
+    snapshot();
+    // A run that ends before it trims leaves two segments.
+    write_segment(directory);
+    assert!(!open(directory).has_older_segments());
+    copy(directory, backup);
+    snapshot();
+    assert!(!open(directory).has_older_segments());
+    copy(backup, directory);
+    assert!(open(directory).has_older_segments());
+    snapshot();
+    assert!(!open(directory).has_older_segments() && !open(backup).has_older_segments());
 }
 
 #[test]

@@ -24,6 +24,9 @@ pub(super) fn load(file: &NodeFile, config: &NodeConfig) -> Result<Option<Persis
     };
     let cluster = cluster_fingerprint(&config.cluster, &config.hash_key);
     let log = Log::open(&directory, cluster, settings.max_disk_bytes).map_err(refusal)?;
+    if log.has_older_segments() {
+        warn!("found older state files beside newer ones; the newer counts apply");
+    }
     let (disk, max_bytes) = (Box::new(Disk(log)), config.max_memory_bytes);
     let mut persistence = match Log::exists(&directory) {
         true => Persistence::deferred(disk, max_bytes),
@@ -42,6 +45,11 @@ pub(super) fn load(file: &NodeFile, config: &NodeConfig) -> Result<Option<Persis
     .map_err(refusal)?;
     persistence.operator_state = Some(SavedOperatorState::new(Box::new(Disk(log)), entries));
     Ok(Some(persistence))
+}
+
+/// Whether an earlier run has saved counters.
+pub(super) fn exists(file: &NodeFile) -> bool {
+    Log::exists(&file.data_dir.join(DIRECTORY))
 }
 
 /// Visits the intact blocks of a log. Returns whether all were intact.
@@ -93,7 +101,11 @@ impl Storage for Disk {
     }
 
     fn keep(&mut self) -> io::Result<Option<PathBuf>> {
-        self.0.keep().map(Some)
+        let kept = self.0.keep()?;
+        for directory in kept.deleted {
+            warn!(directory = %directory.display(), "deleted a kept copy of saved counters");
+        }
+        Ok(Some(kept.directory))
     }
 
     fn trim(&mut self) -> io::Result<()> {

@@ -18,14 +18,15 @@ use crate::operator::{
     Breaker, ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView,
     FollowerMetrics, ForgetError, HandoffView, KeyTraffic, LatencyHistogram, LimitMetrics,
     LimitTraffic, MemberView, MetricsSnapshot, Operator, OwnerMetrics, PathView, PeerMetrics,
-    Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch, Switches,
-    TrafficView,
+    PersistenceView, Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch,
+    Switches, TrafficView,
 };
 
 pub(crate) struct FakeOperator {
     pub(crate) readiness: Mutex<Readiness>,
     /// Counters that were reset.
     pub(crate) resets: Mutex<Vec<CounterQuery>>,
+    pub(crate) persistence: Mutex<Option<PersistenceView>>,
     pub(crate) switches: Mutex<Switches>,
     /// If set, `metrics` blocks until the sender is dropped.
     pub(crate) metrics_gate: Mutex<Option<mpsc::Receiver<()>>>,
@@ -38,6 +39,7 @@ impl FakeOperator {
         Self {
             readiness: Mutex::new(Readiness::Ready),
             resets: Mutex::default(),
+            persistence: Mutex::default(),
             switches: Mutex::default(),
             metrics_gate: Mutex::default(),
             gathered: AtomicU64::new(0),
@@ -53,6 +55,10 @@ impl FakeOperator {
 }
 
 impl Operator for FakeOperator {
+    fn persistence(&self) -> Option<PersistenceView> {
+        self.persistence.lock().unwrap().clone()
+    }
+
     fn cluster(&self) -> ClusterView {
         ClusterView {
             this: node("n1"),

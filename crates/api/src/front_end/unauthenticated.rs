@@ -1,4 +1,5 @@
-//! Bounds the number and the lifetime of connections that have not authenticated.
+//! Bounds the number and the lifetime of connections that have not authenticated. HTTP has no credentials for a whole
+//! connection, so an HTTP connection counts as authenticated from its first request.
 //!
 //! When there are too many, the oldest is closed. Refusing the newest instead would let idle connections lock out
 //! the clients that have credentials.
@@ -14,7 +15,7 @@ use std::{
 };
 
 use tokio::{sync::Notify, time::sleep};
-use tracing::debug;
+use tracing::{debug, warn};
 
 /// How long a connection may stay open without authenticating.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,6 +30,8 @@ struct Queue {
     next_id: u64,
     /// Oldest first.
     connections: BTreeMap<u64, Arc<Notify>>,
+    /// Whether an eviction was logged since the queue was last half empty.
+    has_warned: bool,
 }
 
 impl Unauthenticated {
@@ -42,6 +45,7 @@ impl Unauthenticated {
             capacity,
             next_id: 0,
             connections: BTreeMap::new(),
+            has_warned: false,
         })))
     }
 
@@ -51,6 +55,9 @@ impl Unauthenticated {
         let mut queue = self.lock();
         let id = queue.next_id;
         queue.next_id += 1;
+        if queue.connections.len() <= queue.capacity / 2 {
+            queue.has_warned = false;
+        }
         if needs_credentials {
             queue.connections.insert(id, Arc::clone(&removed));
         }
@@ -58,6 +65,12 @@ impl Unauthenticated {
             && let Some((_, oldest)) = queue.connections.pop_first()
         {
             oldest.notify_one();
+            if !std::mem::replace(&mut queue.has_warned, true) {
+                warn!(
+                    limit = queue.capacity,
+                    "too many connections are silent or unauthenticated; closing the oldest"
+                );
+            }
         }
         Authentication {
             queue: self.clone(),

@@ -7,7 +7,10 @@ use std::{
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::{front_end::RequestBudget, token::Token};
+use crate::{
+    front_end::{RequestBudget, Unauthenticated},
+    token::Token,
+};
 
 /// Access control, limits and timeouts of the HTTP API.
 #[derive(Clone, Debug)]
@@ -23,7 +26,8 @@ pub struct HttpConfig {
     /// The maximum number of connections across all listeners. Further clients wait to be accepted.
     /// Default 16 384.
     pub max_connections: usize,
-    /// The time allowed for a request's head, from its first byte. Default 10 s.
+    /// The time allowed for a request's head, from its first byte. A connection's first request has this time from
+    /// when the connection is accepted. Default 10 s.
     pub header_timeout: Duration,
     /// The time allowed for a request's body. Default 10 s.
     pub body_timeout: Duration,
@@ -59,6 +63,8 @@ pub struct HttpOptions {
     pub grpc_token: Option<Token>,
     /// The memory for request bodies.
     pub budget: RequestBudget,
+    /// The limit on connections that have yet to send their first request.
+    pub unauthenticated: Unauthenticated,
 }
 
 const LOOPBACK_V4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 8);

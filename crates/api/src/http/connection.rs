@@ -52,13 +52,27 @@ const MAX_HEADERS: usize = 1024;
 const LAST_REQUEST_GRACE: Duration = Duration::from_millis(250);
 
 /// Serves one connection until the client closes it, it times out or the server shuts down.
+///
+/// Until its first request, the connection counts as unauthenticated, so newer connections can evict it.
 pub(super) async fn serve<C: Checker, O: Operator>(
     stream: impl ByteStream,
     http: Arc<Http<C, O>>,
     origin: Origin,
     stages: watch::Receiver<Stage>,
 ) {
-    let activity = Arc::new(Activity::default());
+    let first_request = Arc::new(http.shared.options.unauthenticated.register(true));
+    let activity = Arc::new(Activity::new(Arc::clone(&first_request)));
+    let serving = Box::pin(serve_requests(stream, http, origin, stages, activity));
+    first_request.unless_evicted(serving).await;
+}
+
+async fn serve_requests<C: Checker, O: Operator>(
+    stream: impl ByteStream,
+    http: Arc<Http<C, O>>,
+    origin: Origin,
+    stages: watch::Receiver<Stage>,
+    activity: Arc<Activity>,
+) {
     let (opened_while_leaving, shutdown) = (http.is_leaving(), stages.clone());
     // Announcing `Connection: close` keeps the client from sending a request that races with the close.
     let is_last =

@@ -316,6 +316,8 @@ struct CounterBody<'a> {
     retry_after_ms: Option<u64>,
     #[schema(required = true)]
     owner: Option<&'a str>,
+    /// Whether saved counts may still be missing from `used`.
+    degraded: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -388,6 +390,7 @@ impl<'a> CounterBody<'a> {
             },
             retry_after_ms: verdict.retry_after.map(|it| it.ceil_millis()),
             owner: view.owner.as_ref().map(NodeId::as_str),
+            degraded: view.state.degraded,
         }
     }
 }

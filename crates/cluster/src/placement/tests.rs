@@ -302,3 +302,31 @@ proptest! {
         assert_same(&placement, &Placement::new(&members));
     }
 }
+
+#[test]
+fn the_slots_that_a_member_inherits_depend_on_weights_and_zones() {
+    // The weight and zone of each member, and the first member's slots after the worst loss, in percent of those before.
+    for (layout, percent) in [
+        (&[(1, 0), (1, 0)][..], 100),
+        (&[(1, 0), (1, 0), (1, 0)], 150),
+        (&[(1, 0), (1, 0), (1, 0), (1, 0)], 133),
+        (&[(1, 0), (1, 0), (1, 1), (1, 1)], 171),
+        (&[(1, 0), (1, 1), (1, 1)], 100),
+        (&[(1, 0), (2, 0), (2, 0)], 214),
+    ] {
+        let id = |number: usize| NodeId::new(&format!("n{number}")).unwrap();
+        let members: Vec<_> = (0..layout.len()).map(|it| (id(it), layout[it].0)).collect();
+        let zone_of = |node: &NodeId| {
+            let number = members.iter().position(|it| it.0 == *node)?;
+            Zone::new(&format!("z{}", layout[number].1)).map(|it| it.id())
+        };
+        let placement = Placement::new(&members).with_zones(zone_of);
+        let first = placement.index_of(&id(0)).unwrap();
+        let kept = placement.slots_kept(first);
+        let after = kept + placement.most_slots_inherited(first);
+        assert!(
+            (after * 100 / kept).abs_diff(percent) <= 3,
+            "{layout:?}: {kept} to {after}"
+        );
+    }
+}

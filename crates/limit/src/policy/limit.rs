@@ -382,11 +382,14 @@ impl Limit {
         &self.tally
     }
 
-    /// Whether this limit gives a check the same counter as `other` does, so that replacing one keeps its counts.
+    /// A hash of the settings that select a check's counter. A limit that replaces one with the same id keeps its counts.
     #[must_use]
-    pub fn shares_counters_with(&self, other: &Self) -> bool {
-        self.shared.prefix.finish() == other.shared.prefix.finish()
-            && self.shared.key == other.shared.key
+    pub fn counters_id(&self) -> u64 {
+        let mut hasher = self.shared.prefix.clone();
+        for attribute in &self.shared.key {
+            hasher.part(attribute.as_bytes());
+        }
+        hasher.finish().low()
     }
 
     /// Shares the tally of the limit that this one replaces.

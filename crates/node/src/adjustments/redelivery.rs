@@ -59,6 +59,9 @@ impl Adjuster {
             debug!("an adjustment expired before its owner was reached");
             return None;
         }
+        if self.must_await_restore(&envelope) {
+            return Some(queued);
+        }
         let link = match self.recipient(now, routes, &queued) {
             Target::Local if self.apply_locally(now, envelope) => return None,
             Target::Local | Target::Unavailable => return Some(queued),

@@ -46,6 +46,9 @@ impl Node {
     /// Saves the last changes, if the node has persistence. Call it once, when it serves no more
     /// checks. It waits for as long as the disk takes.
     pub async fn save(&self) {
+        // Evictions are logged once a minute, and no later line would report the last ones.
+        let stats = self.local.store.stats();
+        self.local.memory.lock().log_evictions(&stats);
         if let Some(persister) = &self.persister {
             // The writer logs its own failures.
             let counters = persister.close(&self.replication.shares);

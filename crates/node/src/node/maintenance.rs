@@ -191,8 +191,12 @@ impl Maintenance {
     fn watch_memory(&self, node: &Node, now: Nanos) {
         let (store, budget) = (&node.local.store, node.config.max_memory_bytes);
         if now >= self.next_caches || store.used_bytes() >= budget / 100 * CLEAR_BELOW_PERCENT {
-            let stats = store.stats();
-            node.local.memory.lock().observe(now, &stats);
+            let (stats, view) = (store.stats(), node.view());
+            let mut memory = node.local.memory.lock();
+            memory.observe(now, &stats);
+            if let Some(own) = view.own {
+                memory.forecast(now, &stats, &view.placement, own);
+            }
         }
     }
 

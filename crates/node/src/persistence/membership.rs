@@ -17,7 +17,7 @@ use tollgate_cluster::Placement;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::{
     identity::{BootId, Phase, ZoneId},
-    replica::saved::{Departure, Manifest, Record, SavedMember, Timestamp},
+    replica::saved::{Departure, Manifest, Record, SavedMember},
 };
 
 use crate::{
@@ -173,11 +173,6 @@ pub(super) struct RosterReader {
     pub(super) latest: Option<Roster>,
     /// Zones whose manifest has not been read yet.
     zones: Option<Zones>,
-    /// The last boot that created a manifest, as opposed to copying one into a snapshot.
-    author: Option<BootId>,
-    /// Whether two boots created manifests in this log. A boot deletes the older log before it
-    /// creates one, so someone must have put old files back, for example from a backup. The node warns of it.
-    pub(super) has_older_log: bool,
 }
 
 impl Roster {
@@ -224,12 +219,7 @@ impl Roster {
 }
 
 impl RosterReader {
-    pub(super) fn read(&mut self, at: Timestamp, manifest: Manifest) {
-        // A new manifest has its record's time, up to rounding. A copy has an earlier time.
-        if at.unix.ceil_millis().abs_diff(manifest.saved_at_ms) <= 2 {
-            let previous = self.author.replace(manifest.boot);
-            self.has_older_log |= previous.is_some_and(|boot| boot != manifest.boot);
-        }
+    pub(super) fn read(&mut self, manifest: Manifest) {
         if manifest.saved_at_ms == Zones::SAVED_AT_MS {
             self.zones = Some(Zones(manifest));
         } else {

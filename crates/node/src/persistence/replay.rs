@@ -76,7 +76,7 @@ impl Replay {
                     self.store.forget(&slots);
                     self.slots.subtract(&slots);
                 }
-                Record::Manifest(manifest) => self.roster.read(at, manifest.into_owned()),
+                Record::Manifest(manifest) => self.roster.read(manifest.into_owned()),
                 Record::Departures(departures) => self.departures = departures.into_owned(),
             }
         }

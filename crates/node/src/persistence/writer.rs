@@ -20,7 +20,7 @@ use tokio::{
     time::{sleep, timeout_at},
 };
 use tollgate_limit::{Nanos, SEND_AFTER, SHARD_COUNT, Series, SlotSet, Store, StoreStats};
-use tracing::{error, field::display, info, warn};
+use tracing::{error, field::display, info};
 
 use super::{Replay, Storage, membership::Roster, recovery::Recovery};
 use crate::{
@@ -200,9 +200,6 @@ impl Writer {
         if has_heard_departures {
             // Departures heard of during the read were journaled without the log's. Save both.
             shared.save_departures(now);
-        }
-        if replay.roster.has_older_log {
-            warn!("found older state files beside newer ones; the newer counts apply");
         }
         let replayed = Replayed {
             stats: replay.store.stats(),

@@ -1,5 +1,9 @@
 //! Warns, in the log and in the node's status, when the counters' memory is nearly full and when live ones are evicted.
+//!
+//! It also warns if the memory would not suffice with one member gone. Each of three nodes keeps two thirds of the keys.
+//! While one of them restarts, the other two keep all keys, so a usage of 70% would become 105%.
 
+use tollgate_cluster::{MemberIndex, Placement};
 use tollgate_limit::{Nanos, StoreStats};
 use tracing::warn;
 
@@ -8,6 +12,13 @@ use super::OnceAMinute;
 const WARN_AT_PERCENT: u64 = 80;
 /// The warning ends below this, so that usage which hovers around [`WARN_AT_PERCENT`] is logged once.
 pub(crate) const CLEAR_BELOW_PERCENT: u64 = 75;
+/// The same two thresholds for the usage with one member gone. They leave some room below the 98% at which eviction starts.
+const FORECAST_WARN_AT_PERCENT: u64 = 90;
+const FORECAST_CLEAR_BELOW_PERCENT: u64 = 85;
+/// After a change of placement, the node still keeps counters that it has handed off. A forecast waits this long.
+const FORECAST_DELAY: Nanos = Nanos::from_millis(30_000);
+/// A node that uses less skips the work of a forecast.
+const FORECAST_FROM_PERCENT: u64 = 5;
 /// How long the status shows an eviction.
 const EVICTION_SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);
 
@@ -15,6 +26,9 @@ const EVICTION_SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);
 pub(crate) struct MemoryWatch {
     /// The percentage of the budget in use, while it is high.
     high_usage: Option<u64>,
+    /// The percentage that would be in use with one member gone, while it is high.
+    high_forecast: Option<u64>,
+    forecaster: Forecaster,
     /// The live counters that were evicted since the start, and how many of those were logged.
     evicted: u64,
     logged: u64,
@@ -22,9 +36,18 @@ pub(crate) struct MemoryWatch {
     throttle: OnceAMinute,
 }
 
+/// Predicts this node's usage with one member gone, from the number of *slots* (partitions of the keys) that it keeps.
+#[derive(Debug, Default)]
+struct Forecaster {
+    placement_fingerprint: u64,
+    placement_since: Nanos,
+    /// The slots that this node would gain, in percent of those that it has. Computed once for each placement.
+    growth_percent: Option<u64>,
+}
+
 impl MemoryWatch {
     pub(crate) fn observe(&mut self, now: Nanos, stats: &StoreStats) {
-        let (percent, max_memory_mb) = (stats.bytes * 100 / stats.max_bytes, stats.max_bytes >> 20);
+        let (percent, max_memory_mb) = (percent_used(stats), stats.max_bytes >> 20);
         let threshold = match self.high_usage {
             Some(_) => CLEAR_BELOW_PERCENT,
             None => WARN_AT_PERCENT,
@@ -33,11 +56,48 @@ impl MemoryWatch {
             warn!(percent, max_memory_mb, "counter memory is nearly full");
         }
         self.high_usage = (percent >= threshold).then_some(percent);
-        let evicted = stats.evicted + stats.evicted_at_limit;
+        let evicted = live_evictions(stats);
         if evicted > self.evicted {
             (self.evicted, self.last_eviction) = (evicted, Some(now));
         }
         if evicted > self.logged && self.throttle.is_due(now) {
+            self.log_evictions(stats);
+        }
+    }
+
+    /// Updates the warning about the usage with one member gone. `own` is this node in the placement.
+    pub(crate) fn forecast(
+        &mut self,
+        now: Nanos,
+        stats: &StoreStats,
+        placement: &Placement,
+        own: MemberIndex,
+    ) {
+        if !self.forecaster.is_placement_stable(now, placement) {
+            return;
+        }
+        let threshold = match self.high_forecast {
+            Some(_) => FORECAST_CLEAR_BELOW_PERCENT,
+            None => FORECAST_WARN_AT_PERCENT,
+        };
+        let forecast = self
+            .forecaster
+            .usage_after_loss(percent_used(stats), placement, own);
+        let forecast = forecast.filter(|percent| *percent >= threshold);
+        if let (None, Some(percent)) = (self.high_forecast, forecast) {
+            let max_memory_mb = stats.max_bytes >> 20;
+            warn!(
+                percent,
+                max_memory_mb, "counter memory would be full with one member gone"
+            );
+        }
+        self.high_forecast = forecast;
+    }
+
+    /// Logs the evictions that no earlier line has reported, regardless of the limit of one line a minute.
+    pub(crate) fn log_evictions(&mut self, stats: &StoreStats) {
+        let (evicted, max_memory_mb) = (live_evictions(stats), stats.max_bytes >> 20);
+        if evicted > self.logged {
             let counters = evicted - std::mem::replace(&mut self.logged, evicted);
             warn!(counters, max_memory_mb, "evicted live counters");
         }
@@ -50,6 +110,12 @@ impl MemoryWatch {
                  max_memory_mb or add nodes"
             )
         });
+        let forecast = self.high_forecast.map(|percent| {
+            format!(
+                "counter memory would be {percent}% full with one member gone, so a restart of \
+                 another node can evict live counters; add nodes, or raise max_memory_mb"
+            )
+        });
         let age = self.last_eviction.map(|at| now.saturating_sub(at));
         let evictions = age.filter(|age| *age < EVICTION_SHOWN_FOR).map(|age| {
             format!(
@@ -59,15 +125,100 @@ impl MemoryWatch {
                 age.ceil_millis() / 1000
             )
         });
-        usage.into_iter().chain(evictions)
+        usage.into_iter().chain(forecast).chain(evictions)
     }
+}
+
+impl Forecaster {
+    /// Follows the placement, and returns whether it has lasted for [`FORECAST_DELAY`].
+    fn is_placement_stable(&mut self, now: Nanos, placement: &Placement) -> bool {
+        if self.placement_fingerprint != placement.fingerprint() {
+            *self = Self {
+                placement_fingerprint: placement.fingerprint(),
+                placement_since: now,
+                growth_percent: None,
+            };
+        }
+        now.saturating_sub(self.placement_since) >= FORECAST_DELAY
+    }
+
+    /// What a usage of `percent` would become. `None` if it is low or would not grow, as in a cluster of two.
+    fn usage_after_loss(
+        &mut self,
+        percent: u64,
+        placement: &Placement,
+        own: MemberIndex,
+    ) -> Option<u64> {
+        if percent < FORECAST_FROM_PERCENT {
+            return None;
+        }
+        let growth = *self.growth_percent.get_or_insert_with(|| {
+            (placement.most_slots_inherited(own) * 100 / placement.slots_kept(own).max(1)) as u64
+        });
+        (growth > 0).then_some(percent + percent * growth / 100)
+    }
+}
+
+const fn percent_used(stats: &StoreStats) -> u64 {
+    stats.bytes * 100 / stats.max_bytes
+}
+
+/// The counters that were evicted while they still counted something.
+pub(crate) const fn live_evictions(stats: &StoreStats) -> u64 {
+    stats.evicted + stats.evicted_at_limit
 }
 
 #[cfg(test)]
 mod tests {
-    use tollgate_limit::{Nanos, StoreStats};
+    use tollgate_cluster::Placement;
+    use tollgate_limit::{Nanos, NodeId, StoreStats};
 
     use super::MemoryWatch;
+
+    #[test]
+    fn three_nodes_warn_from_about_sixty_percent_once_their_placement_is_stable() {
+        let members = ["a", "b", "c"].map(|it| (NodeId::new(it).unwrap(), 1));
+        let (three, two) = (Placement::new(&members), Placement::new(&members[..2]));
+        let mut watch = MemoryWatch::default();
+        let mut warns = |minute: u64, bytes, placement: &Placement| {
+            let now = Nanos::from_millis(minute * 60_000);
+            let stats = StoreStats {
+                bytes,
+                max_bytes: 100,
+                ..StoreStats::default()
+            };
+            watch.forecast(
+                now,
+                &stats,
+                placement,
+                placement.index_of(&members[0].0).unwrap(),
+            );
+            watch
+                .warnings(now)
+                .any(|it| it.contains("with one member gone"))
+        };
+        assert!(!warns(0, 72, &three));
+        assert!(!warns(1, 59, &three));
+        assert!(warns(2, 62, &three));
+        assert!(warns(3, 59, &three));
+        assert!(warns(4, 95, &two));
+        assert!(!warns(5, 95, &two));
+    }
+
+    #[test]
+    fn evictions_that_the_throttle_held_back_can_be_logged_at_once() {
+        let mut watch = MemoryWatch::default();
+        let stats = |evicted| StoreStats {
+            max_bytes: 100,
+            evicted,
+            ..StoreStats::default()
+        };
+        watch.observe(Nanos::from_millis(1_000), &stats(7));
+        watch.observe(Nanos::from_millis(2_000), &stats(20));
+        assert_eq!(watch.logged, 7);
+        watch.log_evictions(&stats(25));
+        assert_eq!(watch.logged, 25);
+    }
 
     #[test]
     fn warnings_start_at_eighty_percent_and_end_an_hour_after_an_eviction() {

@@ -17,7 +17,7 @@ use tollgate_sim::{
     shipped::{self, Profile},
 };
 
-use crate::asking::{HOUR, acquire, ask};
+use crate::asking::{HOUR, acquire, ask, refund};
 
 const DAY_MS: i64 = 86_400_000;
 const LONG: Nanos = Nanos::from_millis(300 * 86_400_000);
@@ -488,6 +488,30 @@ fn checks_are_degraded_while_the_disk_is_read_and_count_afterwards() {
         assert_eq!(keys, counters().count() as u64 + 1);
         cluster.count_to(3).await;
         assert_eq!(cluster.used("hour", 0).await, 1);
+    });
+}
+
+#[test]
+fn a_restore_delays_a_refund_without_a_receipt_and_refuses_a_reset() {
+    run(1, async |cluster| {
+        cluster.ask("hour", 0, 5).await;
+        cluster.0.leave(Seat(1)).await;
+        cluster
+            .0
+            .disk(Seat(1))
+            .set_read_time(Duration::from_secs(20));
+        cluster.0.start(Seat(1)).unwrap();
+        seconds(1).await;
+        let refunded = refund(&cluster.entry(), &[("hour", "0")], 2).await.unwrap();
+        assert_eq!(refunded[0].now, None, "the refund is pending");
+        let (key, rule) = cluster.0.counter("hour", "0").unwrap();
+        cluster.entry().reset(key, rule).await.unwrap_err();
+        // A short window is not saved, so its reset need not wait.
+        cluster.reset("short", 0).await;
+        seconds(25).await;
+        assert_eq!(cluster.used("hour", 0).await, 3);
+        cluster.reset("hour", 0).await;
+        assert_eq!(cluster.used("hour", 0).await, 0);
     });
 }
 

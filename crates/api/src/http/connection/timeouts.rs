@@ -11,15 +11,17 @@ use std::{
     time::Duration,
 };
 
-use crate::http::HttpConfig;
+use crate::{front_end::Authentication, http::HttpConfig};
 
 /// Samples per period of the shorter timeout, which makes timeouts accurate to a quarter of that period.
 const SAMPLES_PER_TIMEOUT: u32 = 4;
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Counts a connection's reads, requests and responses.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Activity {
+    /// Completed by the first request, which ends the risk of eviction.
+    first_request: Arc<Authentication>,
     /// Reads that returned bytes.
     reads: AtomicU64,
     /// The value of `reads` when the last request ended.
@@ -33,6 +35,18 @@ pub(super) struct Activity {
 }
 
 impl Activity {
+    pub(super) const fn new(first_request: Arc<Authentication>) -> Self {
+        Self {
+            first_request,
+            reads: AtomicU64::new(0),
+            reads_at_last_request: AtomicU64::new(0),
+            started: AtomicU64::new(0),
+            finished: AtomicU64::new(0),
+            responses_queued: AtomicU64::new(0),
+            responses_sent: AtomicU64::new(0),
+        }
+    }
+
     /// Counts a read that returned bytes.
     pub(super) fn record_read(&self) {
         self.reads.fetch_add(1, Ordering::Relaxed);
@@ -40,6 +54,7 @@ impl Activity {
 
     /// Counts a request as in flight until the guard is dropped.
     pub(super) fn start_request(&self) -> InFlight<'_> {
+        self.first_request.complete();
         self.started.fetch_add(1, Ordering::Relaxed);
         InFlight(self)
     }
@@ -95,6 +110,7 @@ impl Timeouts {
 
     /// Completes when one of these has happened:
     ///
+    /// - The first request has not arrived within the header timeout.
     /// - Part of a request head has been pending for the header timeout.
     /// - No request has been in flight for the idle timeout.
     /// - Responses have been queued for the idle timeout and none was sent, even if requests keep arriving.
@@ -126,7 +142,8 @@ impl Timeouts {
             idle_samples += 1;
             let reads = self.activity.reads.load(Ordering::Relaxed);
             let in_head = reads > self.activity.reads_at_last_request.load(Ordering::Relaxed);
-            head_samples = if in_head { head_samples + 1 } else { 0 };
+            let awaits_head = in_head || started == 0;
+            head_samples = if awaits_head { head_samples + 1 } else { 0 };
             if head_samples > self.max_head_samples || idle_samples > self.max_idle_samples {
                 return;
             }

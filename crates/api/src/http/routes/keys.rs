@@ -110,6 +110,17 @@ pub(super) async fn reset<C: Checker, O: Operator>(
                 inspector.clear(counter).await,
             ),
         };
+        let is_restoring = || {
+            shared
+                .operator
+                .persistence()
+                .is_some_and(|it| it.incomplete)
+        };
+        if reset == Err(CounterError::Unreachable) && is_restoring() {
+            let cause =
+                "saved counters are still being restored and could undo the reset; retry later";
+            return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, cause));
+        }
         reset.map_err(|it| Problem::of_counter(it, &policy, &shared.checker.policies()))
     };
     no_content(reset.await)

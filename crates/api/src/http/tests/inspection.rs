@@ -1,8 +1,11 @@
 //! The cluster's traffic, a customer's usage and the loaded policies. `Tester` checks each body against its schema.
 
+use http::Request;
+use http_body_util::Full;
 use serde_json::json;
 
 use super::Tester;
+use crate::operator::PersistenceView;
 
 #[tokio::test]
 async fn traffic_is_summed_and_missing_members_are_named() {
@@ -37,6 +40,7 @@ async fn usage_masks_credentials_and_never_reads_an_unknown_mask_as_unused() {
     let usage = tester.get("/v1/usage?policy=api&attr.api_key=secret").await;
     assert!(!usage.text.contains("secret"), "{}", usage.text);
     assert_eq!(usage.json()["limits"][0]["counter"]["used"], 100);
+    assert_eq!(usage.json()["limits"][0]["counter"]["degraded"], false);
     let query = "policy=api&attr.api_key=***%2301234567";
     let usage = tester.get(&format!("/v1/usage?{query}")).await.json();
     let limit = &usage["limits"][0];
@@ -46,6 +50,22 @@ async fn usage_masks_credentials_and_never_reads_an_unknown_mask_as_unused() {
     );
     let counter = tester.get(&format!("/v1/keys?limit=per-key&{query}")).await;
     assert_eq!(counter.status, 404, "{}", counter.text);
+}
+
+#[tokio::test]
+async fn a_reset_that_fails_during_a_restore_names_the_cause() {
+    let tester = Tester::new();
+    for incomplete in [false, true] {
+        let persistence = PersistenceView {
+            incomplete,
+            ..PersistenceView::default()
+        };
+        *tester.operator.persistence.lock().unwrap() = Some(persistence);
+        let request = Request::delete("/v1/keys?policy=api&limit=gone").header("host", "127.0.0.1");
+        let response = tester.send(request.body(Full::default()).unwrap()).await;
+        assert_eq!(response.status, 503, "{}", response.text);
+        assert_eq!(response.text.contains("being restored"), incomplete);
+    }
 }
 
 #[tokio::test]

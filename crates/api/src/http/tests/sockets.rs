@@ -14,7 +14,8 @@ use tokio::{
 use super::Tester;
 use crate::{
     fakes::FakeChecker,
-    http::{HttpConfig, ServeError, response::MAX_CHUNK, serve},
+    front_end::Unauthenticated,
+    http::{HttpConfig, HttpOptions, ServeError, response::MAX_CHUNK, serve},
 };
 
 /// The deadline of every wait in these tests.
@@ -30,7 +31,11 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) async fn start(config: HttpConfig) -> Self {
-        let tester = Tester::with(config, FakeChecker::new());
+        Self::start_with(config, HttpOptions::default()).await
+    }
+
+    async fn start_with(config: HttpConfig, options: HttpOptions) -> Self {
+        let tester = Tester::with_options(config, options, FakeChecker::new());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();
@@ -276,6 +281,45 @@ async fn a_half_closed_connection_gets_its_response() {
     server.tester.checker.gate.add_permits(1);
     let response = to_end(&mut stream).await;
     assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
+}
+
+#[tokio::test]
+async fn only_a_connection_without_a_first_request_has_the_header_timeout() {
+    let server = Server::start(HttpConfig {
+        idle_timeout: DEADLINE * 10,
+        ..short()
+    })
+    .await;
+    let mut established = server.connect().await;
+    established.write_all(post("").as_bytes()).await.unwrap();
+    responses(&mut established, 1).await;
+    for _ in 0..2 {
+        assert_eq!(server.exchange(b"").await, "");
+    }
+    established.write_all(post("").as_bytes()).await.unwrap();
+    responses(&mut established, 1).await;
+}
+
+#[tokio::test]
+async fn new_connections_evict_the_oldest_without_a_first_request() {
+    let config = HttpConfig {
+        header_timeout: DEADLINE * 10,
+        ..HttpConfig::default()
+    };
+    let options = HttpOptions {
+        unauthenticated: Unauthenticated::new(1),
+        ..HttpOptions::default()
+    };
+    let server = Server::start_with(config, options).await;
+    let mut established = server.connect().await;
+    established.write_all(post("").as_bytes()).await.unwrap();
+    responses(&mut established, 1).await;
+    let (mut oldest, newest) = (server.connect().await, server.connect().await);
+    assert_eq!(to_end(&mut oldest).await, "");
+    for mut stream in [established, newest] {
+        stream.write_all(post("").as_bytes()).await.unwrap();
+        responses(&mut stream, 1).await;
+    }
 }
 
 #[tokio::test]

@@ -69,6 +69,7 @@ function usageCard(limit, given) {
     element("p", ruleText(rule), " ", Boolean(rule?.shadow) && element("span.tag", "shadow")),
     counter && meter(counter, isAssumed),
     counter && element("p", ...counterText(counter, isAssumed)),
+    Boolean(counter?.degraded) && element("p.trouble", "Saved counts may still be missing."),
     limit.error && element("p.trouble", `Usage is unknown: ${limit.error}.`),
     Boolean(isAssumed) && element("small.refused", `The default tier is assumed. Add ${tier.attribute}=… to see this customer's own limit.`),
     ...notes.filter(Boolean).map((note) => element("small", note))));
