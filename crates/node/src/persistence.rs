@@ -1,12 +1,16 @@
 //! A restart loses the counters in memory. This module saves them to a [`Storage`] and restores them.
 //!
-//! - `writer` appends the *journal*, a buffer of changes, to a log. It compacts the log with snapshots.
-//! - `membership` saves the *manifest*, the list of processes that hold the counters.
-//! - `replay` reads the log at the next start, on the writer's thread, while the node already serves checks.
-//! - `survivors` uses the manifest to find the members that kept running, and so have newer counters.
+//! - `writer` appends the *journal*, a buffer of changes, to a *log* on disk. It compacts the log with snapshots.
+//! - `membership` saves the *roster*: the processes that hold the counters, and their zones. It also saves a
+//!   *departure* for each process that the cluster has continued without.
+//! - `replay` reads the log at the next start, on the writer's thread, while the node already serves checks. The
+//!   counters then wait in [`Staging`], apart from the live store.
+//! - `survivors` uses the roster and the departures to find the members that kept running, and so have newer counters.
 //! - `recovery` discards the saved counters that those members held, and reports the rest to their owners.
 //!
-//! [`Persister::turn`] drives `membership` and `recovery`. Responses are degraded until every member has recovered.
+//! A node is *restoring* until its own saved counters have reached their owners. Its recovery is *incomplete* for
+//! longer, until the other members that stopped have restored theirs too. While any member's recovery is incomplete,
+//! responses are marked as *degraded*, because counts may be missing. [`Persister::advance`] drives these steps.
 //!
 //! Invariant: the log of the previous run is kept until the current owners have had time to save its counters.
 
@@ -54,7 +58,8 @@ pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Appends blocks durably. A failure may lose all blocks since the last `rotate`, unless `trim` has run since.
+    /// Appends blocks durably. After a failure, the blocks from before the last `rotate` are still there. If `trim` has
+    /// deleted those, the blocks that were appended successfully since then are still there instead.
     fn append(
         &mut self,
         blocks: Vec<Vec<u8>>,
@@ -172,12 +177,14 @@ pub(crate) struct Persister {
     writer: Arc<Mutex<WriterState>>,
     /// Closed when the writer has stopped.
     running: watch::Receiver<()>,
-    /// `None` until the log has been read, and once recovery is complete and this process has saved its first manifest.
+    /// `None` until the log has been read, and once recovery is complete and this process has saved its first roster.
     recovery: Mutex<Option<Recovery>>,
+    /// The recent changes of membership, from which rosters and departures are made.
     history: Mutex<History>,
+    /// The former members whose saved counters recovery did without.
     missing_members: Mutex<Vec<Absence>>,
     /// Whether this node started without saved state, and does not know yet whether its peers are restoring theirs.
-    is_new_node: Mutex<bool>,
+    is_unsure_of_peers: Mutex<bool>,
 }
 
 impl Persister {
@@ -194,6 +201,7 @@ impl Persister {
             is_deferred,
             ..
         } = persistence;
+        // The counters that mark receipts as used are always saved, or a restart would allow a second refund.
         let receipts = local.degradation.receipt_rules.get().into_iter().flatten();
         let selection = Selection {
             min_window: min_window.into(),
@@ -230,65 +238,84 @@ impl Persister {
             recovery: Mutex::default(),
             history: Mutex::default(),
             missing_members: Mutex::default(),
-            is_new_node: Mutex::default(),
+            is_unsure_of_peers: Mutex::default(),
         })
     }
 
-    /// Advances recovery. Once that is complete and a snapshot has replaced the old log, saves a manifest for each
-    /// stable view. Marks responses as degraded while any member recovers. Returns whether to call it again soon.
-    pub(crate) fn turn(&self, now: Nanos, view: &Arc<View>) -> bool {
-        let (local, shared) = (&*self.local, &*self.shared);
+    /// Advances recovery and saves changes of membership. Returns whether to call it again soon.
+    pub(crate) fn advance(&self, now: Nanos, view: &Arc<View>) -> bool {
         let mut writer = self.writer.lock();
         writer.detect_stall(now);
         let mut history = self.history.lock();
-        history.record_departures(now, view, local, shared);
-        let (mut is_busy, mut is_incomplete) = (false, writer.replayed.is_none());
+        history.record_departures(now, view, &self.local, &self.shared);
+        if writer.replayed.is_none() {
+            // The writer is still reading the log. Missing counts matter to peers only once this node decides checks.
+            let is_incomplete = view.phase() == Phase::Active;
+            self.shared
+                .statuses
+                .announce(Progress::Restoring, is_incomplete);
+            self.update_degradation(view, true);
+            return false;
+        }
         let mut recovery = self.recovery.lock();
         if let Some(started) = writer.recovery.take() {
             *recovery = Some(started);
-            *self.is_new_node.lock() = writer.roster.is_none();
-        } else if writer.replayed.is_none() {
-            let is_active = view.phase() == Phase::Active;
-            shared.statuses.announce(Progress::Restoring, is_active);
+            *self.is_unsure_of_peers.lock() = writer.roster.is_none();
         }
-        if let Some(recovery) = &mut *recovery {
-            let was_complete = recovery.is_complete();
-            is_busy = recovery.advance(now, view, local, shared);
-            is_incomplete = !recovery.is_complete();
-            if !is_incomplete && !was_complete {
-                *self.missing_members.lock() = recovery.missing_members();
-            }
-            if recovery.may_trim(now) && !std::mem::replace(&mut writer.may_trim, true) {
-                shared.journal.wake.notify_one();
-            }
-        }
-        if writer.has_trimmed
-            && !is_incomplete
-            && let Some(manifest) = history.poll_manifest(now, view, local)
+        let is_busy = recovery
+            .as_mut()
+            .is_some_and(|it| self.advance_recovery(now, view, it, &mut writer));
+        let is_complete = recovery.as_ref().is_none_or(Recovery::is_complete);
+        // The old roster describes the old log, so it stays until a snapshot has replaced that log.
+        if is_complete
+            && writer.has_trimmed
+            && let Some(roster) = history.poll_roster(now, view, &self.local)
         {
-            writer.set_manifest(now, manifest, shared);
+            writer.save_roster(now, roster, &self.shared);
             if let Some(recovery) = recovery.take() {
-                recovery.finish(now, local, shared);
+                recovery.finish(now, &self.local, &self.shared);
             }
         }
-        is_incomplete |= self.assumes_peers_restore(view, is_incomplete);
-        let peers = shared.statuses.peers.lock();
-        is_incomplete |= peers.values().any(|it| it.is_incomplete);
-        local.degradation.set_restoring(is_incomplete);
+        self.update_degradation(view, !is_complete);
         is_busy
     }
 
-    /// A peer announces an incomplete recovery only once it is active. Until then, a new node has to assume one.
-    fn assumes_peers_restore(&self, view: &View, is_recovering: bool) -> bool {
-        let mut is_new_node = self.is_new_node.lock();
-        if !*is_new_node {
-            return false;
+    /// Takes a step of recovery, and tells the writer once it may delete the old log. Returns whether to repeat it soon.
+    fn advance_recovery(
+        &self,
+        now: Nanos,
+        view: &View,
+        recovery: &mut Recovery,
+        writer: &mut WriterState,
+    ) -> bool {
+        let was_complete = recovery.is_complete();
+        let is_busy = recovery.advance(now, view, &self.local, &self.shared);
+        if recovery.is_complete() && !was_complete {
+            *self.missing_members.lock() = recovery.missing_members();
         }
+        if recovery.may_trim(now) && !writer.may_trim {
+            writer.may_trim = true;
+            self.shared.journal.wake.notify_one();
+        }
+        is_busy
+    }
+
+    /// Marks responses as degraded while the recovery of this node or of a peer is incomplete.
+    ///
+    /// A peer announces an incomplete recovery only once it is active. A node without a saved roster cannot tell
+    /// whether to expect one, so it also degrades while a peer may be restoring. It stops doing so for good once it is
+    /// active, its own recovery is complete and no peer may be restoring.
+    fn update_degradation(&self, view: &View, is_own_incomplete: bool) {
+        let statuses = &self.shared.statuses;
         let is_inactive = view.own.is_none();
-        let assumes = (is_inactive && view.members.is_empty())
-            || self.shared.statuses.may_be_restoring(&view.members);
-        *is_new_node = assumes || is_recovering || is_inactive;
-        assumes
+        let has_yet_to_meet_peers = is_inactive && view.members.is_empty();
+        let mut is_unsure = self.is_unsure_of_peers.lock();
+        let may_peer_be_restoring =
+            *is_unsure && (has_yet_to_meet_peers || statuses.may_be_restoring(&view.members));
+        *is_unsure &= may_peer_be_restoring || is_own_incomplete || is_inactive;
+        let is_peer_incomplete = statuses.peers.lock().values().any(|it| it.is_incomplete);
+        let is_incomplete = is_own_incomplete || is_peer_incomplete || may_peer_be_restoring;
+        self.local.degradation.set_restoring(is_incomplete);
     }
 
     /// Once recovery is complete, returns the former members whose saved counters it did without. Later calls return none.
@@ -317,7 +344,7 @@ impl Persister {
             && self.local.handoff.is_drained_for(view)
         {
             let now = self.local.clock.now();
-            writer.set_manifest(now, Roster::new(now, view, &self.local), &self.shared);
+            writer.save_roster(now, Roster::new(now, view, &self.local), &self.shared);
         }
     }
 
@@ -326,7 +353,9 @@ impl Persister {
         let (store, all, mut series) = (&self.local.store, SlotSet::all(), Vec::new());
         store.close(&all);
         let now = self.local.clock.now();
-        store.seal(now, &all, false, &mut series);
+        // `seal` exports the last changes of closed slots. The journal already has the unchanged counters.
+        let include_unchanged = false;
+        store.seal(now, &all, include_unchanged, &mut series);
         shares.withdraw(now, &all, usize::MAX, &mut series);
         self.writer.lock().last_changes = Some((now, series));
         self.shared.journal.wake.notify_one();
@@ -335,7 +364,7 @@ impl Persister {
 
     /// Saves a record with the corrected wall time, from which the next start measures its downtime.
     pub(crate) fn handle_clock_change(&self, now: Nanos) {
-        self.shared.save_departures(now);
+        self.shared.save_timestamp(now);
     }
 
     /// The statistics of the store into which the log was read.
@@ -343,7 +372,7 @@ impl Persister {
         self.writer.lock().replayed.unwrap_or_default().stats
     }
 
-    /// A warning for the node's status, if the saved counters did not fit.
+    /// A warning for the node's status, if the saved counters did not fit. Here "the log" is the diagnostic output.
     pub(crate) fn warning(&self) -> Option<String> {
         let dropped = self.writer.lock().dropped;
         (dropped > 0).then(|| {

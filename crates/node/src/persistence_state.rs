@@ -40,6 +40,11 @@ impl PersistenceState {
         self.journal
             .push(now, &Record::Departures(departures.into()));
     }
+
+    /// Logs the current time. Every record has a timestamp, and the departures are one that is harmless to repeat.
+    pub(crate) fn save_timestamp(&self, now: Nanos) {
+        self.save_departures(now);
+    }
 }
 
 /// Saved counters that have not reached their owners. They stay apart from the live store because they may be stale.

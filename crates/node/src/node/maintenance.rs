@@ -137,7 +137,7 @@ impl Maintenance {
         // This reads and clears a flag that every change of a counter sets.
         let has_counter_changed = node.local.activity.take();
         let persister = node.persister.as_ref();
-        let has_more_to_restore = persister.is_some_and(|it| it.turn(now, &node.view()));
+        let has_more_to_restore = persister.is_some_and(|it| it.advance(now, &node.view()));
         self.settling.review_if_alone(node, now);
         let has_more_to_send = node.replication.send(&mut self.scratch);
         let has_reports_pending = || !node.local.unreported.reports().is_settled();

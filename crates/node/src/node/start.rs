@@ -178,7 +178,7 @@ impl Node {
             }
             let persister =
                 Persister::start(persistence, &node.local, *host).map_err(ControlError::from)?;
-            persister.turn(node.now(), &node.view());
+            persister.advance(node.now(), &node.view());
             node.persister = Some(persister);
         }
         node.track_traffic(&node.policies());

@@ -121,7 +121,7 @@ impl History {
     }
 
     /// Returns a new manifest once the view is stable, its handoffs are complete and its replicas are copied.
-    pub(super) fn poll_manifest(
+    pub(super) fn poll_roster(
         &mut self,
         now: Nanos,
         view: &View,

@@ -6,8 +6,11 @@
 //!
 //! - once, to replace the log of the previous run;
 //! - when the log is [`GROWTH`] times the size of the live state;
-//! - at a clean stop, if the log is small and a quarter larger than the live state;
+//! - at a clean stop, if the log is small and a quarter larger than the last snapshot;
 //! - when the log has a *gap*: changes lost to a full journal or a failed write. Retries back off exponentially.
+//!
+//! Besides counters, the log has two records about membership. The *roster* lists the processes that hold the counters.
+//! A *departure* says that the cluster has continued without some process. Each snapshot repeats both.
 
 use std::{
     io,
@@ -28,6 +31,7 @@ use crate::{
     config::ControlHost,
     owner::LocalNode,
     persistence_state::PersistenceState,
+    telemetry::memory::live_evictions,
 };
 
 /// How long a change takes to reach the journal: the replication delay plus one maintenance tick.
@@ -51,9 +55,11 @@ const BYTES_PER_CELL: usize = 80;
 
 #[derive(Debug)]
 pub(super) struct Writer {
+    /// The progress and errors of this task, and the node's instructions to it.
     pub(super) state: Arc<Mutex<WriterState>>,
     storage: Box<dyn Storage>,
     local: Weak<LocalNode>,
+    /// The journal, the counters read from the log, and the departures.
     shared: Arc<PersistenceState>,
     clock: TokioClock,
     started: Nanos,
@@ -70,7 +76,7 @@ pub(super) struct Writer {
     peak_cells: usize,
 }
 
-/// What the writer shares with the node. Never locked during I/O.
+/// The writer's progress and errors, and the node's instructions to it. Never locked during I/O.
 #[derive(Debug, Default)]
 pub(super) struct WriterState {
     /// `None` until the log of the previous boot has been read.
@@ -101,7 +107,7 @@ pub(super) struct Replayed {
 }
 
 impl WriterState {
-    pub(super) fn set_manifest(&mut self, now: Nanos, roster: Roster, shared: &PersistenceState) {
+    pub(super) fn save_roster(&mut self, now: Nanos, roster: Roster, shared: &PersistenceState) {
         self.roster.insert(roster).save(now, &shared.journal);
     }
 
@@ -192,20 +198,23 @@ impl Writer {
     /// Continues from the state in the log, and passes its counters to recovery.
     pub(super) fn resume(&self, mut replay: Replay) {
         let (shared, now) = (&*self.shared, self.clock.now());
-        let offset = replay.resume(self.started, self.clock.unix_origin());
-        shared.journal.resume(offset);
+        // The log's clock continues across restarts. This is how far it is ahead of this process's clock.
+        let clock_offset = replay.resume(self.started, self.clock.unix_origin());
+        shared.journal.resume(clock_offset);
         let recovery = Recovery::new(now, &replay, self.interval);
         let has_heard_departures = !shared.statuses.own.borrow().departures.is_empty();
         shared.statuses.announce_departures(replay.departures);
         if has_heard_departures {
-            // Departures heard of during the read were journaled without the log's. Save both.
+            // Peers sent departures while the log was being read. Each record replaces the previous one, so save one
+            // that lists both those departures and the ones from the log.
             shared.save_departures(now);
         }
         let replayed = Replayed {
             stats: replay.store.stats(),
             is_damaged: replay.is_damaged,
         };
-        shared.staging.fill(replay.store, offset);
+        // The counters wait in staging until recovery reports them to their owners or discards them.
+        shared.staging.fill(replay.store, clock_offset);
         let mut state = self.state.lock();
         (state.replayed, state.recovery) = (Some(replayed), Some(recovery));
         state.roster = replay.roster.latest;
@@ -217,7 +226,7 @@ impl Writer {
             let Some(local) = self.local.upgrade() else {
                 return;
             };
-            if self.has_gap && self.needs_snapshot() {
+            if self.has_gap && self.needs_repair_or_first_trim() {
                 // Drop the journal's records: they may be far larger than the snapshot that replaces them.
                 self.shared.journal.take();
             }
@@ -235,10 +244,10 @@ impl Writer {
     async fn write_last(&mut self, store: &Store, now: Nanos, series: &[Series]) {
         for retries_left in (0..=LAST_WRITE_RETRIES).rev() {
             self.shared.journal.push_series(now, series);
-            // This record's timestamp gives recovery the time of the shutdown, even if nothing has changed.
-            self.shared.save_departures(now);
+            // Recovery needs the time of the shutdown, even if nothing has changed.
+            self.shared.save_timestamp(now);
             self.state.lock().busy_since = Some(self.clock.now());
-            let result = match self.has_gap || self.needs_snapshot() {
+            let result = match self.has_gap || self.needs_repair_or_first_trim() {
                 true => self.snapshot(store).await,
                 false => self.flush().await,
             };
@@ -261,7 +270,7 @@ impl Writer {
     async fn wait(&self) {
         let idle_until = self.clock.now().saturating_add(IDLE_CHECK);
         while self.state.lock().last_changes.is_none() {
-            let due = match self.needs_snapshot() {
+            let due = match self.needs_repair_or_first_trim() {
                 true => Nanos::ZERO,
                 false => self.shared.journal.due(self.delay).unwrap_or(idle_until),
             };
@@ -273,13 +282,14 @@ impl Writer {
         }
     }
 
-    fn needs_snapshot(&self) -> bool {
+    /// Whether a snapshot is due at once, to fill a gap or to replace the log of the previous run.
+    fn needs_repair_or_first_trim(&self) -> bool {
         let state = self.state.lock();
         state.may_trim && (self.has_gap || !state.has_trimmed)
     }
 
     async fn write(&mut self, store: &Store) -> io::Result<()> {
-        if self.needs_snapshot() || self.needs_compaction(store) {
+        if self.needs_repair_or_first_trim() || self.needs_compaction(store) {
             self.snapshot(store).await
         } else {
             self.flush().await
@@ -308,7 +318,8 @@ impl Writer {
     /// through the journal shard by shard, so concurrent changes are saved along with it.
     async fn snapshot(&mut self, store: &Store) -> io::Result<()> {
         self.storage.rotate();
-        // Read first: counters that are restored during the snapshot may be missing from it.
+        // Read `may_trim` before exporting. If it is set only later, counters that were restored meanwhile may be
+        // missing from this snapshot, and the old log must stay.
         let may_trim = self.state.lock().may_trim;
         if may_trim {
             self.keep_log_if_dropped(store)?;
@@ -344,12 +355,13 @@ impl Writer {
     fn keep_log_if_dropped(&mut self, store: &Store) -> io::Result<()> {
         let state = self.state.lock();
         let replayed = state.replayed.unwrap_or_default().stats;
-        if state.has_trimmed || state.dropped > 0 || replayed.foreign == 0 {
+        // Earlier runs wrote every replayed counter, so the statistics list them all as `foreign`.
+        let had_no_counters = replayed.foreign == 0;
+        if state.has_trimmed || state.dropped > 0 || had_no_counters {
             return Ok(());
         }
         drop(state);
-        let evictions = |stats: StoreStats| stats.evicted + stats.evicted_at_limit;
-        let dropped = evictions(replayed) + evictions(store.stats());
+        let dropped = live_evictions(&replayed) + live_evictions(&store.stats());
         if dropped > 0 {
             let kept_in = self.storage.keep()?;
             let kept_in = kept_in.as_ref().map(|path| display(path.display()));
