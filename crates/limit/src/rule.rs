@@ -29,9 +29,11 @@ pub struct Rule {
     pub enforcement: Enforcement,
     /// The ban for too many reported failures, if the limit has one.
     pub ban: Option<Ban>,
-    /// The largest capacity among the limit's *tiers* (its values for different callers), and so the most that their
-    /// shared bucket may hold. It is one more if tiers of different rates can have that capacity, so that the bucket
-    /// can tell a switch of tiers from an edited limit. A fixed window uses it only to mark
+    /// The most that a bucket may hold. A limit's *tiers* (its values for different callers) can charge the same
+    /// bucket, so this is their largest capacity: with tiers of 60 and 600, both rules have a ceiling of 600.
+    ///
+    /// If tiers of different rates have that largest capacity, the ceiling is one more, so that the bucket can tell a
+    /// switch of tiers from an edited limit. A fixed window uses the field only to mark
     /// [an overdraft](Self::with_overdraft).
     pub ceiling: u64,
 }
@@ -51,8 +53,8 @@ impl Rule {
 
     /// An epoch-aligned fixed window that is charged even beyond its limit, up to 2^53.
     ///
-    /// The store admits every charge, so deduplication and rollback can still take "admitted" to mean "charged". The
-    /// node that received the check then applies the limit with [`for_caller`](Self::for_caller).
+    /// The store counts every check and refuses none. The node that received the check refuses it instead, with
+    /// [`for_caller`](Self::for_caller). Inside the cluster, a check is thus still charged exactly if it is admitted.
     #[must_use]
     pub fn with_overdraft(limit: u32, window: Window) -> Self {
         Self {
@@ -115,6 +117,7 @@ impl Rule {
     }
 
     /// The value that a counter records when this rule charges it: a bucket's ceiling, or otherwise the capacity.
+    /// Eviction and replication have no rule at hand, and a bucket compares the value to notice a lowered limit.
     pub(crate) const fn recorded_capacity(&self) -> u64 {
         match &self.algorithm {
             Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => self.ceiling,

@@ -20,7 +20,7 @@
 //! | `ban` | The length and escalation of bans |
 //! | `table` | Finding, adding and removing cells |
 //! | `cell`, `index`, `arena` | The layout of a counter; the hash index; memory for cells |
-//! | `replication::outbox`, `replication::tenure` | When a changed counter is sent; when a series may be continued |
+//! | `replication::outbox`, `replication::tenure` | When a changed counter is sent; when this store may write another's series |
 
 mod arena;
 mod ban;
@@ -51,7 +51,7 @@ use self::{
     budget::Budget,
     cell::{Identity, Part},
     replication::signals::Signals,
-    shard::Shard,
+    shard::{ALL_SLOTS, Shard},
 };
 use crate::{
     key::{KeyHash, SLOT_COUNT},
@@ -117,13 +117,16 @@ impl Ask {
     }
 }
 
-/// An adjustment: a change to a counter other than a check.
+/// An adjustment: a change to a counter other than a check. [`Store::amend`] applies it.
+///
+/// The three refunds differ in what is known of the charge: its position (`GiveBack`), its age (`RefundOf`), or
+/// nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Rolls back one charge of this store, down to zero, or releases a permit. Does nothing once the charge expired.
     ///
-    /// A bucket drains its oldest charges first, and refunds only what has not drained. It cannot tell drain from
-    /// refunds of later charges, so it counts both, up to what can drain in `age`. It never refunds too much.
+    /// A bucket drains its oldest charges first, and refunds only what has not drained. It may mistake the refunds of
+    /// later charges for drain, but refunds at least the cost minus what can drain in `age`, and never too much.
     GiveBack {
         /// The [`Verdict::charged_slice`] of the charge.
         slice: u64,
@@ -333,8 +336,8 @@ impl Store {
         self.unix_origin.store(origin.as_nanos(), Ordering::Relaxed);
         for shard in &self.shards {
             let mut shard = shard.0.lock();
-            // The correction may write to any total.
-            shard.retire_if_closed(now, u64::MAX);
+            // The correction is a write, so counts that this store has handed off must become read-only first.
+            shard.retire_if_pending(now, ALL_SLOTS);
             shard.set_unix_origin(now, origin);
         }
     }
@@ -376,7 +379,7 @@ impl Store {
         stats
     }
 
-    /// The counters in open slots, whether this store has charged them or only received their counts.
+    /// The counters in the slots that this store decides, whether it has charged them or only received their counts.
     #[must_use]
     pub fn owned_keys(&self) -> u64 {
         let counts = self.shards.iter().map(|shard| {
@@ -407,6 +410,7 @@ impl Store {
             self.budget.reclaim(|shard, victims| {
                 let mut shard = self.lock(shard);
                 if replication::continuation::compact_for_room(&mut shard, now) {
+                    // Memory was freed without looking for counters to evict.
                     return budget::Found::Nothing;
                 }
                 shard.reclaim(now, victims)

@@ -15,14 +15,15 @@
 //! | --- | --- |
 //! | 0, 1 | The level at the last write, as 128 bits |
 //! | 2, 3 | The limit and capacity at the last write |
-//! | 4 | Cumulative charges of all writers, which locate a charge for its refund |
+//! | 4 | The running sum of all writers' charges, from which a refund learns how much was charged later |
 //! | 5 to 7 | This writer's running totals for [`merge`]: charged, start time, refunded |
-//! | 8 to 17 | The [`history`] of recent charges |
+//! | 8 to 17 | The [`history`]: the units charged in each recent time slice |
 //!
 //! Invariants:
-//! - The state records usage, not the remaining capacity. A changed limit applies from the last charge on. A lowered
-//!   ceiling clamps the level, but debt is preserved.
-//! - A switch between tiers regains no quota, and ends a smaller tier's wait within a window; see [`tier_switch`].
+//! - The state records usage, not the remaining capacity. If the limit is edited, the new rate applies to all the time
+//!   since the last charge. A lowered ceiling clamps the level, but debt is preserved.
+//! - A caller gains nothing by switching to another tier and back. After a downgrade, the larger tier's usage stops
+//!   counting beyond the smaller capacity within a window. See [`tier_switch`].
 //! - A refund leaves the level where it would be without the charge, or higher if that cannot be determined.
 //!   It never removes a later charge, so unrefunded admissions stay within the limit.
 
@@ -40,8 +41,10 @@ use crate::{
 pub(crate) const WORDS: usize = history::END;
 const LIMIT: usize = 2;
 const CAPACITY: usize = 3;
-/// The index of the cumulative charges. A charge's [`position`] holds their value just after it. They start at the time
-/// of the first charge, in nanoseconds, to stay above the positions issued by an earlier counter of the same key.
+/// The index of the running sum of charges. A charge's [`position`] holds the sum just after that charge.
+///
+/// The sum's initial value is not zero but the clock's reading in nanoseconds. Charges average less than a unit per
+/// nanosecond, so a recreated counter starts above every position that its predecessor issued.
 const CUMULATIVE: usize = 4;
 /// The index of the units that this writer has charged. Refunds do not reduce them.
 const CHARGED: usize = 5;
@@ -151,8 +154,10 @@ impl BucketUsage {
         }
     }
 
-    /// If the reader's tier is *paced* (see [`tier_switch`]): the earlier time at which to record a write that adds
-    /// `units`, and the larger tier's usage at that time.
+    /// Handles a write of `units` by a *paced* tier: a small one that sees only part of the level, and derives that
+    /// part from the time of the last write (see [`tier_switch`]). Returns the larger tier's usage, and the earlier
+    /// time at which to record the write so that the paced tier sees exactly `units` more. Returns `None` for any other
+    /// tier.
     pub(crate) fn backdated(&self, now: Nanos, units: u64) -> Option<(Self, Nanos)> {
         let switch = self.switch.as_ref()?;
         let (params, level) = switch.unseen_level()?;
@@ -234,7 +239,7 @@ fn record_refunded(words: &mut [u64], now: Nanos, params: &BucketParams, parts: 
     }
 }
 
-/// Starts this writer's totals on its first charge or refund. Also raises the cumulative charges, which a merge may
+/// Starts this writer's totals on its first charge or refund. Also raises the running sum of charges, which a merge may
 /// have started already, above the positions of an earlier counter of this key.
 fn start_totals((cumulative, started_at): (&mut u64, &mut u64), now: Nanos) {
     if *started_at == 0 {
@@ -243,6 +248,7 @@ fn start_totals((cumulative, started_at): (&mut u64, &mut u64), now: Nanos) {
     }
 }
 
+/// Adds `units` to the running sum of charges, and returns the new sum.
 fn add_cumulative(words: &mut [u64], now: Nanos, units: u64) -> u64 {
     let Some(cumulative) = words.get_mut(CUMULATIVE) else {
         return 0;
@@ -260,6 +266,10 @@ fn add_cumulative(words: &mut [u64], now: Nanos, units: u64) -> u64 {
 /// - the level minus all later charges, because older charges drain first;
 /// - the cost minus what can have drained in `age`;
 /// - the level minus what the unrefunded later charges alone would have produced (the *floor*, from [`history`]).
+///
+/// Say 1 unit drains per second, and the bucket is charged 10 at 0 s and 5 at 2 s. At 12 s its level is 3, and the 10
+/// are refunded. The first two bounds are 0. The 5 alone would have drained by now, so the floor is 0 and all 3 are
+/// refunded.
 pub(crate) fn refund_at(
     words: &mut [u64],
     usage: &BucketUsage,
@@ -268,13 +278,15 @@ pub(crate) fn refund_at(
 ) -> bool {
     let cumulative = word(words, CUMULATIVE);
     let started_at = word(words, STARTED_AT);
-    // An invalid position, beyond the cumulative charges, wraps to a huge difference, so the first bound is zero.
+    // An invalid position, beyond the running sum, wraps to a huge difference, so the first bound is zero.
     let charged_after = position::charged_after(position, cumulative);
     let later_charges = usage.params.units_to_parts(charged_after);
     let requested = usage.params.units_to_parts(cost.units());
     let mut refundable = usage.level.saturating_sub(later_charges);
-    // A position from before `started_at` belongs to an earlier counter and gets only the first bound.
-    if started_at > 0 && charged_after <= cumulative.wrapping_sub(started_at) {
+    // The running sum started at the value `started_at`. A lower position is from an earlier counter of this key.
+    let charged_to_this_counter = cumulative.wrapping_sub(started_at);
+    let is_from_this_counter = started_at > 0 && charged_after <= charged_to_this_counter;
+    if is_from_this_counter {
         refundable = refundable.max(requested.saturating_sub(usage.params.drained(age)));
         if let Some(floor) = history::remove_by_position(words, usage, now, (position, age, cost)) {
             refundable = refundable.max(usage.level.saturating_sub(floor));

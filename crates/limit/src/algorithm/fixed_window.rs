@@ -85,6 +85,13 @@ pub(crate) fn charge(words: &mut [u64], usage: &FixedUsage, units: u64) {
     }
 }
 
+/// Puts a new counter into the window with these bounds, in Unix time.
+pub(crate) const fn start_in(words: &mut [u64], (start, end): (Nanos, Nanos)) {
+    if let [stored_start, stored_end, _] = words {
+        (*stored_start, *stored_end) = (start.as_nanos(), end.as_nanos());
+    }
+}
+
 /// Refunds a charge if its window, identified by `start`, is still current. Returns whether the state changed.
 pub(crate) fn refund_at(words: &mut [u64], usage: &FixedUsage, start: u64, cost: Cost) -> bool {
     if usage.start() != start {

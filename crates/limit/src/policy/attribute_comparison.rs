@@ -1,14 +1,21 @@
 //! Decides which values of an attribute are equal, when a limit matches on it or counts by it.
 //!
-//! A client must not escape a limit by spelling a value differently. A [`Field`] therefore rewrites both the request's
-//! value and the policy file's values, in two stages:
+//! A client must not escape a limit by spelling a value differently. A [`Field`] therefore rewrites values in two
+//! stages:
 //! 1. *Normalising* gives a value the form that it has when extracted from HTTP. For example, a host becomes lower
-//!    case. A value that a caller passes to a check is normalised only with `normalize_checks`.
+//!    case.
 //! 2. *Folding* applies the policy's [`AttributeRules`], in this order: trim, drop path parameters, drop a trailing
 //!    slash, lower the case.
 //!
-//! A path is *ambiguous* if servers disagree about its meaning, as with `/a%2F..%2Fb`. Its second interpretation is its
-//! *alternative*. Limits match either one, while exemptions (`unlimited = true`) never match an ambiguous path.
+//! | A value from | Is normalised | Is folded |
+//! | --- | --- | --- |
+//! | An HTTP request | Already, when it was extracted | Yes |
+//! | A caller of the check API | Only if the policy sets `normalize_checks` | Yes |
+//! | The policy file (a *pattern*) | Yes, but it also matches as written | Yes |
+//!
+//! A path is *ambiguous* if servers disagree about its meaning. Some read `/a%2F..%2Fb` as one segment, and others as
+//! `/b`, which is its *alternative*. Limits match either reading, but exemptions (`unlimited = true`) never match such
+//! a path.
 
 use std::borrow::Cow;
 
@@ -20,14 +27,51 @@ use crate::request::{
 
 type Step = fn(&str) -> Cow<'_, str>;
 
+/// How to normalise one kind of attribute.
+#[derive(Clone, Copy)]
+struct Normalizers {
+    pattern: Step,
+    value: Step,
+}
+
+impl Normalizers {
+    /// `None` if the attribute has no normal form.
+    fn of(name: &str, rules: &AttributeRules) -> Option<Self> {
+        let same = |step: Step| Self {
+            pattern: step,
+            value: step,
+        };
+        Some(match name {
+            // A value loses its query. Dropping the query of a pattern would extend it to other requests.
+            "path" if !rules.raw_path => Self {
+                pattern: path::normalize,
+                value: |it| AttributeRules::default().path(it),
+            },
+            // A value loses its port. Dropping the port of a pattern would extend it to every port.
+            "host" => Self {
+                pattern: |it| ascii_lowercase(it.trim_end_matches('.')),
+                value: headers::host,
+            },
+            "method" => same(headers::method),
+            _ if headers::is_authorization(name) => same(headers::authorization),
+            // A value has been decoded already, and decoding it twice would change it.
+            _ if name.starts_with("query.") || name.starts_with("cookie.") => Self {
+                pattern: |it| percent_decode_str(it).decode_utf8_lossy(),
+                value: |it| it.into(),
+            },
+            _ => return None,
+        })
+    }
+}
+
 /// A reference to an attribute, and the steps that make equivalent values equal.
 #[derive(Clone, Debug)]
 pub(super) struct Field {
     pub(super) name: String,
     pub(super) syntax: Syntax,
-    /// Normalises a value from the policy file.
+    /// Normalises a pattern.
     pattern_step: Option<Step>,
-    /// Normalises a value that the caller of a check passed.
+    /// Normalises a check's value. `None` without `normalize_checks`.
     value_step: Option<Step>,
     folds: Vec<Step>,
 }
@@ -46,24 +90,7 @@ impl Field {
             _ if rules.is_address(name) => Syntax::Address,
             _ => Syntax::Text,
         };
-        // The step for patterns, then the step for values.
-        let steps: Option<[Step; 2]> = match name {
-            "path" if !rules.raw_path => {
-                Some([path::normalize, |it| AttributeRules::default().path(it)])
-            }
-            // Dropping the port of a pattern would extend it to every port.
-            "host" => Some([
-                |it| ascii_lowercase(it.trim_end_matches('.')),
-                headers::host,
-            ]),
-            "method" => Some([headers::method; 2]),
-            _ if headers::is_authorization(name) => Some([headers::authorization; 2]),
-            _ if name.starts_with("query.") || name.starts_with("cookie.") => Some([
-                |it| percent_decode_str(it).decode_utf8_lossy(),
-                |it| it.into(),
-            ]),
-            _ => None,
-        };
+        let normalizers = Normalizers::of(name, rules);
         let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, name));
         let is_path = syntax == Syntax::Path;
         let folds: [(bool, Step); 4] = [
@@ -84,12 +111,16 @@ impl Field {
         Self {
             name: name.to_owned(),
             syntax,
-            pattern_step: steps.map(|[pattern, _]| pattern),
-            value_step: steps
+            pattern_step: normalizers.map(|it| it.pattern),
+            value_step: normalizers
                 .filter(|_| rules.normalize_checks)
-                .map(|[_, value]| value),
+                .map(|it| it.value),
             folds: folds.collect(),
         }
+    }
+
+    const fn normalizes_values(&self) -> bool {
+        self.value_step.is_some()
     }
 
     /// The value to compare; `None` if the attribute is absent.
@@ -97,26 +128,27 @@ impl Field {
         attributes.value(&self.name).map(|value| self.fold(value))
     }
 
+    /// Runs both stages on a check's value: normalises it if the policy asks for that, and then folds it.
     #[inline]
     pub(super) fn fold<'a>(&self, value: &'a str) -> Cow<'a, str> {
         let steps = self.value_step.iter().chain(&self.folds);
         steps.fold(Cow::Borrowed(value), chain)
     }
 
-    /// The two folded forms of a value from the policy file: as written, which a caller of a check may pass, and
-    /// normalised, as in an HTTP request.
+    /// The two folded forms of a pattern: as written, which a caller of the check API may pass, and normalised.
     pub(super) fn spellings(&self, written: &str) -> [String; 2] {
-        let canonical = match self.pattern_step {
+        let normalized = match self.pattern_step {
             // Decoding a literal star would turn it into a wildcard.
             Some(step) if step(written).matches('*').count() <= written.matches('*').count() => {
                 step(written)
             }
             Some(_) | None => written.into(),
         };
-        [written.into(), canonical].map(|it| self.folds.iter().fold(it, chain).into_owned())
+        [written.into(), normalized].map(|it| self.folds.iter().fold(it, chain).into_owned())
     }
 
-    /// The second interpretation of an ambiguous path.
+    /// The alternative of an ambiguous path. An HTTP request brings it along in the attribute [`AMBIGUOUS_PATH`]. For a
+    /// path from the check API, it is computed here if such paths are normalised.
     pub(super) fn alternative<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
         if self.syntax != Syntax::Path {
             return None;
@@ -125,7 +157,10 @@ impl Field {
             .value(AMBIGUOUS_PATH)
             .map(Cow::Borrowed)
             .or_else(|| {
-                let given = self.value_step.and_then(|_| attributes.value(&self.name))?;
+                if !self.normalizes_values() {
+                    return None;
+                }
+                let given = attributes.value(&self.name)?;
                 path::alternative(path::Target::split(given).path).map(Cow::Owned)
             });
         alternative.map(|it| chain(it, |it| self.fold(it)))
@@ -140,7 +175,7 @@ impl Field {
             return false;
         };
         self.alternative(attributes).is_some()
-            || (self.value_step.is_none() && path::may_escape_directory(given))
+            || (!self.normalizes_values() && path::may_escape_directory(given))
     }
 
     /// The value to count by, before [`fold`](Self::fold).
@@ -151,9 +186,10 @@ impl Field {
     pub(super) fn key<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
         let value = attributes.value(&self.name)?;
         if self.syntax == Syntax::Path && self.alternative(attributes).is_some() {
-            let canonical = AttributeRules::default().path(value);
-            let resolved = path::resolve_leniently(&canonical);
-            if resolved != canonical.replace("%2F", "/") {
+            let normalized = AttributeRules::default().path(value);
+            let resolved = path::resolve_leniently(&normalized);
+            let hides_segments = resolved != normalized.replace("%2F", "/");
+            if hides_segments {
                 return Some(resolved.into());
             }
         }

@@ -1,6 +1,6 @@
 //! Costs that a limit states itself: a fixed number, an attribute, or a sum of these.
 //!
-//! [`CostSource::Attribute`] holds the text of all three, so a receipt carries each in the same way.
+//! [`CostSource::Attribute`] holds the text of all three, such as `"3"`, `"tokens"` or `"read+written+1"`.
 
 use crate::{
     policy::spec::CostSource,
@@ -56,7 +56,8 @@ impl CostTerms {
             Some(name) if term(name).is_some() => (0, std::slice::from_ref(name)),
             Some(_) | None => (self.fixed, self.attributes.as_slice()),
         };
-        let mut units = (fixed > 0 || names.is_empty()).then_some(fixed);
+        let has_fixed_term = fixed > 0 || names.is_empty();
+        let mut units = has_fixed_term.then_some(fixed);
         let mut missing = None;
         for name in names {
             match term(name) {
@@ -80,8 +81,9 @@ impl CostSource {
         }
     }
 
-    /// The actual cost, given those of the check and of its attributes; `None` if they do not include this source,
-    /// or the cost is fixed.
+    /// The corrected cost that a client reports after its request has run. The client gives one for the whole check
+    /// (`of_check`), or one for each of some `attributes`. `None` if it gave none for this source, or the cost is
+    /// fixed.
     pub(crate) fn settled(
         &self,
         of_check: Option<Cost>,

@@ -28,7 +28,7 @@ use crate::{
         matching::{Condition, Mismatch, Selector},
         spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
         tiers::{TierRules, Tiers},
-        variable::Variable,
+        variable::PerCheckRule,
     },
     request::{AttributeRules, Attributes, address, chain, credentials::Mask},
     rule::{Algorithm, Alignment, Rule},
@@ -44,7 +44,7 @@ pub struct Limit {
     policy: Arc<str>,
     tiers: Tiers,
     /// The settings of the rule that are read from a check's attributes, if any.
-    from_attributes: Option<Box<Variable>>,
+    from_attributes: Option<Box<PerCheckRule>>,
     /// Selects the privileged checks, which may use the share of the capacity that `set_aside` reserves.
     privileged: Option<Box<Condition>>,
     cost: CostSource,
@@ -162,7 +162,7 @@ impl Limit {
         compile::check_name("name", &spec.name)?;
         compile::check_key(&spec.key)?;
         let tiers = compile::tiers_of(&spec, &options)?;
-        let from_attributes = Variable::compile(&spec, &options)?;
+        let from_attributes = PerCheckRule::compile(&spec, &options)?;
         let refusals = compile::refusal_rule(&tiers, &options)?;
         let mut prefix = key_prefix(policy, origin, &spec.name, &tiers, hash_key);
         if let Some(first) = spec.key.first() {

@@ -1,7 +1,7 @@
 //! Tiers: selects a limit's rule by the value of an attribute, such as 60 for `plan = free` and 600 for `plan = pro`.
 //!
-//! An address selects the tier of the longest network prefix that contains it, and any other value the tier with that
-//! exact value. A missing or unlisted value gets the default tier.
+//! An address selects the tier of the longest network prefix that contains it, and any other value the tier with an
+//! equal value, as [`Field`] compares them. A missing or unlisted value gets the default tier.
 //!
 //! The tier is not part of the key. Checks of different tiers may share a counter, and each is decided by its own rule.
 
@@ -44,7 +44,8 @@ impl TierRules {
     }
 }
 
-/// The [`Rule::ceiling`] of a bucket whose tiers have different rates and can share this capacity.
+/// The [`Rule::ceiling`] of a bucket whose tiers have this capacity at different rates. The extra unit lets the bucket
+/// tell a switch of tiers from an edited limit.
 pub(super) fn ceiling_of_shared(capacity: u64) -> u64 {
     capacity.saturating_add(1).min(MAX_UNITS)
 }
@@ -77,7 +78,8 @@ pub(super) struct NetworkTiers {
 }
 
 impl Tiers {
-    /// Builds tiers selected by `field`. Tiers may share a bucket, so all rules get the same [`Rule::ceiling`].
+    /// Builds tiers selected by `field`. Tiers may share a bucket, so all rules get the largest capacity as their
+    /// [`Rule::ceiling`]. A small tier then does not cut off the usage of a large one.
     pub(super) fn by(
         field: Field,
         values: Vec<(String, Option<TierRules>)>,
@@ -114,6 +116,7 @@ impl Tiers {
                     .or_default()
                     .insert(network, rules);
             }
+            // The tier `Example.org` of a host matches both that spelling and `example.org`.
             let [written, canonical] = field.spellings(&value);
             by_value.insert(written, rules);
             by_value.entry(canonical).or_insert(rules);
@@ -151,8 +154,12 @@ impl Tiers {
                         .get(&*value)
                         .or_else(|| values.get(&*field.alternative(attributes)?)),
                 };
-                // A path that servers interpret differently must not select an unlimited tier.
-                let tier = tier.filter(|tier| tier.is_some() || !field.is_ambiguous(attributes));
+                // Servers disagree about a path such as `/a%2F..%2Fb`. It selects a tier by either reading (its
+                // `alternative` is `/b`), but never an unlimited one.
+                let tier = tier.filter(|rules| {
+                    let is_limited = rules.is_some();
+                    is_limited || !field.is_ambiguous(attributes)
+                });
                 tier.unwrap_or(default).as_ref()
             }
             Self::Exempt => None,

@@ -1,6 +1,11 @@
-//! The parts of a rule that a check can vary: its limit, its burst and the start of its calendar periods.
+//! Builds the rule of a limit that takes its number, its burst or the start of its calendar periods from each check.
 //!
-//! None of them is part of the key, so usage is kept when they change.
+//! With `limit = { from = "quota", default = 60, max = 1000 }`, a check with the attribute `quota = 200` is decided
+//! against 200, and a check without it against 60. None of these values is part of the key, so usage is kept when they
+//! change.
+//!
+//! A *tier* is a configured value that an attribute such as `plan` selects. A token bucket's burst is the first of
+//! these that exists: the check's attribute, the burst of the check's tier, the configured burst, and the limit.
 
 use super::{
     attribute_comparison::Field,
@@ -8,7 +13,7 @@ use super::{
     tiers::{TierRules, Tiers, ceiling_of_shared},
 };
 use crate::{
-    calendar::{CalendarUnit, PeriodStart},
+    calendar::{CalendarUnit, PeriodStart, Zone},
     policy::spec::{
         AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, NumberSource, SpecError, TierNumber,
     },
@@ -16,21 +21,21 @@ use crate::{
     rule::{Algorithm, Alignment, Rule},
 };
 
-/// Derives a check's rules from its attributes and its *tier*, the configured rule that an
-/// attribute such as `plan` selects.
+/// What a check may change in a limit's configured rule.
 #[derive(Debug)]
-pub(super) struct Variable {
-    limit: Option<NumberSource>,
-    burst: Option<NumberSource>,
-    /// Only the capacities of these rules are used.
+pub(super) struct PerCheckRule {
+    limit_from: Option<NumberSource>,
+    burst_from: Option<NumberSource>,
+    /// The burst of each tier. [`Tiers`] maps values to rules, so each burst is the capacity of a placeholder rule.
     burst_tiers: Option<Tiers>,
     /// The configured `burst` or `queue`; `None` if it follows the limit.
-    size: Option<u64>,
-    start: PeriodStart,
+    burst_or_queue: Option<u64>,
+    default_start: PeriodStart,
     start_from: Option<String>,
-    /// The share that is set aside, in millionths.
-    share: Option<u64>,
-    /// The [`Rule::ceiling`] for the capacities that a check can state.
+    /// The share of the capacity that is reserved for privileged checks, in millionths.
+    set_aside: Option<u64>,
+    /// The largest capacity that any check can get. Each rule carries it as its [`Rule::ceiling`], so that a check with
+    /// a small capacity does not cut off the usage that a larger one has left in the same bucket.
     ceiling: u64,
 }
 
@@ -58,7 +63,7 @@ impl InvalidValue<'_> {
     }
 }
 
-impl Variable {
+impl PerCheckRule {
     /// `None` if the limit's rules depend only on its tier.
     pub(super) fn compile(
         spec: &LimitSpec,
@@ -69,20 +74,20 @@ impl Variable {
         if !has_start && !has_burst && options.limit_from.is_none() {
             return Ok(None);
         }
-        let mut variable = Self {
-            limit: options.limit_from.clone(),
-            burst: options.burst_from.clone(),
+        let mut compiled = Self {
+            limit_from: options.limit_from.clone(),
+            burst_from: options.burst_from.clone(),
             burst_tiers: None,
-            size: None,
-            start: PeriodStart::default(),
+            burst_or_queue: None,
+            default_start: PeriodStart::default(),
             start_from: options.starts_from.clone(),
-            share: spec.set_aside.as_ref().map(compile::share_of).transpose()?,
+            set_aside: spec.set_aside.as_ref().map(compile::share_of).transpose()?,
             ceiling: 0,
         };
         if let AlgorithmSpec::TokenBucket { burst: size, .. }
         | AlgorithmSpec::LeakyBucket { queue: size, .. } = spec.algorithm
         {
-            variable.size = size;
+            compiled.burst_or_queue = size;
         }
         if let Some(source) = &options.limit_from {
             let LimitNumber::One(default) = spec.limit else {
@@ -93,20 +98,22 @@ impl Variable {
                 ));
             };
             check_source("limit", source, default)?;
-            variable.ceiling =
+            compiled.ceiling =
                 compile::algorithm_of(&spec.algorithm, source.max, "limit.max")?.capacity();
         }
         if has_burst {
-            variable.compile_burst(spec, options)?;
+            compiled.compile_burst(spec, options)?;
         }
-        let has_one_rate = variable.limit.is_none() && matches!(spec.limit, LimitNumber::One(_));
-        if variable.size.is_some() && !has_one_rate {
-            variable.ceiling = ceiling_of_shared(variable.ceiling);
+        // Checks with different rates can then have the same capacity, which needs a special ceiling.
+        let has_one_rate =
+            compiled.limit_from.is_none() && matches!(spec.limit, LimitNumber::One(_));
+        if compiled.burst_or_queue.is_some() && !has_one_rate {
+            compiled.ceiling = ceiling_of_shared(compiled.ceiling);
         }
         if has_start {
-            variable.start = default_start(spec, options)?;
+            compiled.default_start = default_start(spec, options)?;
         }
-        Ok(Some(Box::new(variable)))
+        Ok(Some(Box::new(compiled)))
     }
 
     fn compile_burst(&mut self, spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
@@ -129,7 +136,7 @@ impl Variable {
             return Ok(());
         };
         compile::check_tiers("burst", &tiers.attribute, &tiers.values)?;
-        let rules = |burst: u64| {
+        let placeholder = |burst: u64| {
             let burst = Some(burst);
             let algorithm =
                 compile::algorithm_of(&AlgorithmSpec::TokenBucket { window, burst }, 1, "limit")?;
@@ -146,18 +153,18 @@ impl Variable {
                 ));
             };
             self.ceiling = self.ceiling.max(burst);
-            values.push((value.clone(), rules(burst)?));
+            values.push((value.clone(), placeholder(burst)?));
         }
         let field = Field::new(&tiers.attribute, &options.rules);
-        self.burst_tiers = Some(Tiers::by(field, values, rules(default)?));
+        self.burst_tiers = Some(Tiers::by(field, values, placeholder(default)?));
         Ok(())
     }
 
     /// The attributes that hold whole numbers.
     pub(super) fn numeric_attributes(&self) -> impl Iterator<Item = &str> {
-        self.limit
+        self.limit_from
             .iter()
-            .chain(&self.burst)
+            .chain(&self.burst_from)
             .map(|it| it.attribute.as_str())
     }
 
@@ -167,13 +174,14 @@ impl Variable {
             .chain(self.start_from.as_deref())
     }
 
-    /// The rules for a check whose tier has the rule `tier`.
+    /// Applies a check's attributes to `tier`, the configured rule of its tier. The result has one rule for privileged
+    /// checks, which may use the reserved share, and one for all others.
     pub(super) fn rules(
         &self,
         tier: &Rule,
         attributes: &Attributes<'_>,
     ) -> Result<TierRules, InvalidValue<'_>> {
-        let stated = read_number(self.limit.as_ref(), attributes, "limit", 0)?;
+        let stated = read_number(self.limit_from.as_ref(), attributes, "limit", 0)?;
         let set = |limit: &mut u64| *limit = stated.unwrap_or(*limit);
         let mut rule = *tier;
         match &mut rule.algorithm {
@@ -183,17 +191,7 @@ impl Variable {
             Algorithm::FixedWindow(it) => {
                 set(&mut it.limit);
                 if let Alignment::Calendar(unit, zone) = &mut it.alignment {
-                    let name = self.start_from.as_deref();
-                    let start =
-                        match name.and_then(|name| Some((name, attributes.value(name)?))) {
-                            Some((attribute, text)) => PeriodStart::parse(text, *unit, *zone)
-                                .map_err(|expected| InvalidValue {
-                                    attribute,
-                                    field: "starts",
-                                    expected,
-                                })?,
-                            None => self.start,
-                        };
+                    let start = self.period_start(attributes, *unit, *zone)?;
                     *zone = zone.with_period_start(start);
                 }
             }
@@ -203,19 +201,40 @@ impl Variable {
                     .burst_tiers
                     .as_ref()
                     .and_then(|it| it.rules(attributes));
-                let burst = read_number(self.burst.as_ref(), attributes, "burst", 1)?
+                let burst = read_number(self.burst_from.as_ref(), attributes, "burst", 1)?
                     .or_else(|| of_tier.map(|it| it.privileged.capacity()))
-                    .or(self.size);
+                    .or(self.burst_or_queue);
                 // A limit of 0 allows no burst.
                 it.burst = burst.filter(|_| it.limit > 0).unwrap_or(it.limit);
             }
             Algorithm::LeakyBucket(it) => {
                 set(&mut it.limit);
-                it.queue = self.size.unwrap_or_else(|| it.limit.saturating_sub(1));
+                it.queue = self
+                    .burst_or_queue
+                    .unwrap_or_else(|| it.limit.saturating_sub(1));
             }
         }
         rule.ceiling = rule.ceiling.max(self.ceiling).max(rule.capacity());
-        Ok(TierRules::new(rule, self.share))
+        Ok(TierRules::new(rule, self.set_aside))
+    }
+
+    /// The start of the calendar periods that a check states, or else the default.
+    #[inline]
+    fn period_start(
+        &self,
+        attributes: &Attributes<'_>,
+        unit: CalendarUnit,
+        zone: Zone,
+    ) -> Result<PeriodStart, InvalidValue<'_>> {
+        let name = self.start_from.as_deref();
+        let Some((attribute, text)) = name.and_then(|it| Some((it, attributes.value(it)?))) else {
+            return Ok(self.default_start);
+        };
+        PeriodStart::parse(text, unit, zone).map_err(|expected| InvalidValue {
+            attribute,
+            field: "starts",
+            expected,
+        })
     }
 }
 

@@ -37,6 +37,7 @@ pub(super) enum Victims {
 /// What a visit found in a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Found {
+    /// The shard was empty, or freed memory without evicting. That says nothing about saturation.
     Nothing,
     BelowLimit,
     OnlyAtLimit,
@@ -57,8 +58,10 @@ impl Budget {
         self.used.load(Relaxed)
     }
 
-    /// The size to which a shard may grow, given the size that it last recorded. A write that must spare counters at
-    /// their limit gets no headroom in a saturated store, because reclaiming it would evict them.
+    /// The size to which a shard may grow, given the size that it last recorded.
+    ///
+    /// A write that the store can do without, such as a tombstone, passes [`Victims::BelowLimit`]. It gets no headroom
+    /// in a saturated store, where only the eviction of counters at their limit could free the headroom again.
     pub(super) fn available_to(&self, recorded: usize, victims: Victims) -> usize {
         let max = match victims {
             Victims::BelowLimit if self.is_saturated() => self.reclaim_above,
@@ -73,7 +76,7 @@ impl Budget {
             return;
         }
         let used = self.used.fetch_add(after.wrapping_sub(before), Relaxed);
-        // Once counters have expired, the sample is out of date.
+        // With twice the headroom free, the store is no longer saturated.
         let headroom = self.max / HEADROOM_DIVISOR;
         if self.is_saturated() && used.saturating_add(headroom) < self.reclaim_above {
             self.exhausted_visits.store(0, Relaxed);

@@ -1,8 +1,13 @@
 //! The layout of a cell: a slice of `u64` words that holds one piece of a counter's state.
 //!
 //! Each store that charges a counter is a *writer*, and its versioned counts are a *series*. A counter has at most one
-//! *total*, the sum on which checks are decided, and for each writer at most one *foreign series* (a received copy) or
-//! *tombstone* (a record of its deletion). Every cell starts with a seven-word header:
+//! *total*, the sum on which checks are decided, and for each writer at most one *foreign series* (a read-only copy) or
+//! *tombstone* (a record of its deletion).
+//!
+//! When a key moves from store A to B, B *continues* A's series: B's total writes on under A's writer id. A *retires*
+//! its total, which becomes a foreign series, and takes a new writer id for any later counts.
+//!
+//! Every cell starts with a seven-word header:
 //!
 //! | Word | Total | Foreign series | Tombstone |
 //! | --- | --- | --- | --- |
@@ -11,11 +16,18 @@
 //! | 3 | the window in nanoseconds, or a calendar unit and zone | the same | the same |
 //! | 4 | the capacity of the last rule (for a bucket, [`Rule::ceiling`]) | the same | the same |
 //! | 5 | `latest`: the time of the last charge | the same, on the writer's clock | the expiry |
-//! | 6 | its [`Phase`], and the units written since it was last sent | the writer | the writer |
+//! | 6 | its clock's [`Phase`], and the units written since it was last sent | the writer | the writer |
 //! | body | the algorithm's words | the writer's words | nothing |
 //!
-//! Two kinds of cell need an *extra field*. A foreign series stores the offset of its writer's clock. A total stores a
-//! writer id if its own counts do not belong to the store's current one, as when it continues another store's series.
+//! Two bits of `meta` have a different meaning in each role:
+//!
+//! | Bit | Total | Foreign series | Tombstone |
+//! | --- | --- | --- | --- |
+//! | `0x80` | names its writer | is retired | is [brief](Tombstone::is_brief) |
+//! | `0x8000` | includes foreign series | is unsent | is unsent |
+//!
+//! Two kinds of cell need an *extra field*. A foreign series stores the offset of its writer's clock. A total *names
+//! its writer* there if that is not the store's current id: it continues a series, or it holds a standby's counts.
 //!
 //! Such a cell is normally *packed*: word 3 holds both the window and the capacity, and word 4 the extra field. It is
 //! then as long as a new total, so what fitted in memory before a restart or a handoff fits after. If the two do not
@@ -62,11 +74,8 @@ const PHASE_SHIFT: u32 = UNSENT_MASK.count_ones();
 
 // Fields of the `meta` word.
 const SLICES_MASK: u64 = 0x7f;
-/// Only on a total: its extra field names its writer.
 const NAMED_WRITER_FLAG: u64 = 0x80;
-/// The same bit on a foreign series: this store wrote this version, before it closed the slot.
 const RETIRED_FLAG: u64 = 0x80;
-/// The same bit on a tombstone: see [`Tombstone::is_brief`].
 const BRIEF_FLAG: u64 = 0x80;
 /// A sliding window's oldest slice counts in full instead of being weighted.
 const FULL_SLICE_FLAG: u64 = 0x100;
@@ -77,9 +86,7 @@ const SLIDING_WINDOW_KIND: u64 = 0;
 const FAILURES_FLAG: u64 = 0x1000;
 const FOREIGN_FLAG: u64 = 0x2000;
 const TOMBSTONE_FLAG: u64 = 0x4000;
-/// Only on a total.
 const INCLUDES_FOREIGN_FLAG: u64 = 0x8000;
-/// The same bit on a foreign series or a tombstone.
 const UNSENT_FLAG: u64 = 0x8000;
 /// The version takes the upper 48 bits, so an overflow cannot reach the other fields.
 const VERSION_SHIFT: u32 = 16;
@@ -91,7 +98,7 @@ const ROLE_MASK: u64 = FOREIGN_FLAG | TOMBSTONE_FLAG;
 pub(super) enum Role {
     /// The combined counts of this store and all foreign series.
     Total,
-    /// The series of another writer.
+    /// A series that this store has received or retired.
     Foreign,
     /// A record that a writer's series is deleted up to a version.
     Tombstone,
@@ -167,9 +174,9 @@ fn body(cell: &[u64]) -> Range<usize> {
     let (mut start, mut end) = (HEADER_WORDS, cell.len());
     if meta & (FOREIGN_FLAG | NAMED_WRITER_FLAG) != 0 && !is_packed(cell) {
         start = HEADER_WORDS + 1;
-        // The extra word has added a whole step to a long ring. Using the padding would lead to new cell lengths.
+        // Apart from a sliding window, only a ring is this long.
         if role(cell) == Role::Total && end > length(MAX_EXACT_BODY) && !is_sliding_window(meta) {
-            end = end.saturating_sub(LENGTH_STEP - 1);
+            end = end.saturating_sub(WIDE_RING_PADDING);
         }
     }
     if is_sliding_window(meta) {
@@ -328,7 +335,8 @@ fn set_unsent_units(total: &mut [u64], units: u64) {
     set_word(total, UNSENT, phase | units.min(UNSENT_MASK));
 }
 
-/// A total's [`Phase`] in nanoseconds. Zero unless it continues a sliding window.
+/// How far a total's clock runs ahead of the store's, in nanoseconds. It is zero unless the total continues a sliding
+/// window, whose slices must keep the boundaries that they had on the previous writer's clock.
 #[inline]
 pub(super) fn phase(total: &[u64]) -> u64 {
     let bits = word(total, UNSENT) >> PHASE_SHIFT;
@@ -340,9 +348,9 @@ pub(super) fn set_phase(total: &mut [u64], phase: Phase) {
     set_word(total, UNSENT, phase.bits << PHASE_SHIFT | units);
 }
 
-/// `at` on the clock of a total.
+/// Converts `at` from the store's clock to a total's.
 #[inline]
-pub(super) fn clock(total: &[u64], at: Moment) -> Moment {
+pub(super) fn on_clock_of(total: &[u64], at: Moment) -> Moment {
     at.ahead_by(phase(total))
 }
 
@@ -444,6 +452,8 @@ pub(super) fn is_urgent(total: &[u64]) -> bool {
         && unsent_units(total) >= outbox::urgent_threshold(recorded_capacity(total))
 }
 
+/// Whether a total has had a foreign series added to it, or has replaced a tombstone. Such a total must be kept even
+/// when its count is zero.
 pub(super) fn includes_foreign(total: &[u64]) -> bool {
     word(total, META) & INCLUDES_FOREIGN_FLAG != 0
 }
@@ -524,8 +534,8 @@ pub(super) struct Tombstone {
     pub(super) recorded_capacity: u64,
     /// When the tombstone may be dropped, on the local clock.
     pub(super) expiry: Nanos,
-    /// The series was added to one that is being continued. Such a tombstone only has to reach the series' copies: it
-    /// expires early, but stays for as long as a node that may have a copy is absent.
+    /// The series was not reset, but added to another series, so its counts live on. The tombstone only has to reach
+    /// the copies. It expires after seconds rather than windows, but stays while a node that may have a copy is absent.
     pub(super) is_brief: bool,
 }
 
@@ -620,13 +630,17 @@ impl Snapshot {
     }
 }
 
-// Cell lengths. Each length needs its own arena (allocator), of which a shard has under 64, so long bodies round up.
+// Cell lengths. Each length needs its own arena (allocator), and a shard has fewer than 64 arenas. Long bodies are
+// therefore rounded up. The longest are *rings*: the growable circular buffers of sliding logs and concurrency limits.
 
 /// The longest body that is not rounded.
 const MAX_EXACT_BODY: usize = 34;
 const LENGTH_STEP: usize = 4;
-/// Shifts the rounded lengths so that a ring (see [`uses_ring`]) fills its cell exactly after each doubling.
+/// Rings of 12, 24, 48, ... entries take 38, 74, 146, ... words. This offset makes those lengths need no rounding.
 const STEP_OFFSET: usize = 2;
+/// The extra field of a wide total makes a ring of 38 words take 39, which rounds up to 42. The ring must not use the
+/// three spare words, or doubling it would lead to cell lengths that need further arenas.
+const WIDE_RING_PADDING: usize = LENGTH_STEP - 1;
 
 const MIN_RING_ENTRIES: usize = 3;
 const MAX_RING_ENTRIES: usize = 10_000;
@@ -660,12 +674,17 @@ const fn length_with_extra(id: CounterId, recorded_capacity: u64, words: usize) 
     }
 }
 
-/// The length of a cell for a foreign series of `words`.
-pub(super) const fn foreign_length(id: CounterId, series: &SeriesHeader, words: usize) -> usize {
+/// The length of a cell for a foreign series of `words` that never grows.
+pub(super) const fn fixed_series_length(
+    id: CounterId,
+    series: &SeriesHeader,
+    words: usize,
+) -> usize {
     length_with_extra(id, series.recorded_capacity, words)
 }
 
-/// Like [`foreign_length`], but rounds a ring up so that its cell can be reused. `rule` is `None` for a ban.
+/// The length of a cell for a foreign series that later versions may overwrite, so a ring gets room to grow. `rule` is
+/// `None` for a ban.
 pub(super) fn series_length(
     id: CounterId,
     series: &SeriesHeader,
@@ -676,7 +695,7 @@ pub(super) fn series_length(
         Some(rule) if uses_ring(rule) => round_up_ring(words),
         Some(_) | None => words,
     };
-    foreign_length(id, series, words)
+    fixed_series_length(id, series, words)
 }
 
 /// The length of a cell for a total of `words`. `writer` is as in [`init_total`].
@@ -692,7 +711,7 @@ pub(super) const fn total_length(
     }
 }
 
-/// Whether the rule's counter is a *ring*: a growable circular buffer of entries.
+/// Whether the rule's counter is a ring.
 #[inline]
 pub(super) fn uses_ring(rule: &Rule) -> bool {
     matches!(

@@ -3,12 +3,19 @@
 //! Several stores may have charged the same key. The algorithm therefore decides on the *total*: a stored cell that
 //! sums this store's counts and the *foreign* ones of other stores. Only a charge creates a counter.
 //!
+//! Every write starts with `retire_if_pending`. If this store has handed the key off, the new owner now writes the
+//! counts that this store began. That call turns them into foreign counts here, so that the two stores never overwrite
+//! each other.
+//!
+//! A total has its own clock, a fixed time ahead of the store's. A sliding window that was taken over from another
+//! store thus keeps that store's slice boundaries. For every other total, the two clocks are equal.
+//!
 //! A rule with a ban gives a key two more counters: its reported failures and its ban. A ban refuses every check.
 //!
 //! Below, `permit` is the number that a concurrency limit gives to a new permit, and `pending` is the cost that earlier
 //! limits of the same check will charge to the same counter.
 //!
-//! Invariant: a refusal or a peek changes no count (P4).
+//! Invariant: a refusal or a peek changes no count (P4 in `docs/guarantees.md`).
 
 use super::{
     Ask, Change, ban,
@@ -18,7 +25,7 @@ use super::{
     table::Lookup,
 };
 use crate::{
-    algorithm::admission::Usage as _,
+    algorithm::{admission::Usage as _, fixed_window},
     counter::{self, CounterMut, CounterRef, CounterUsage, Moment},
     key::KeyHash,
     rule::{Algorithm, Ban, Rule},
@@ -27,17 +34,6 @@ use crate::{
 };
 
 impl Shard {
-    /// If a slot in the bit mask `slots` has been closed (this store no longer decides its keys),
-    /// turns this store's counts there into foreign ones. Must precede every write: the next store
-    /// to decide those keys may add to the same counts, and of two writers' versions only one is
-    /// kept.
-    #[inline]
-    pub(super) fn retire_if_closed(&mut self, now: Nanos, slots: u64) {
-        if self.tenure.closing & slots != 0 {
-            continuation::retire(self, now);
-        }
-    }
-
     /// Decides one limit, and charges it if the check is admitted and consumes.
     #[inline]
     pub(super) fn decide(&mut self, now: Nanos, ask: &Ask, mode: Mode, permit: u64) -> Verdict {
@@ -45,7 +41,7 @@ impl Shard {
         if let Some(refusal) = self.refusal_if_banned(at, ask, Cost::ZERO) {
             return refusal;
         }
-        self.retire_if_closed(now, slot_bit(ask.key));
+        self.retire_if_pending(now, slot_bit(ask.key));
         let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
         let found = self.table.look_up(id);
         // A former replica has only foreign counts. They must be summed into a total before it can be charged.
@@ -151,24 +147,28 @@ impl Shard {
         let Ask { key, rule, cost } = ask;
         let at = self.moment(now);
         let id = CounterId::new(*key, rule, Part::Charges);
-        self.retire_if_closed(now, slot_bit(*key));
+        self.retire_if_pending(now, slot_bit(*key));
         match change {
-            // `GiveBack` names this store's charge by its position (`slice`); `Refund` names none.
-            Change::GiveBack { slice, age } if !self.has_moved(now, ask, age) => {
+            // This store made the charge, and finds it at the position that its verdict reported.
+            Change::GiveBack {
+                slice: position,
+                age,
+            } if !self.may_have_moved(now, ask, age) => {
                 return self.refund(at, id, ask, |state, at| {
-                    counter::refund_at(rule, state, at, (slice, age, *cost))
+                    counter::refund_at(rule, state, at, (position, age, *cost))
                 });
             }
-            Change::Refund => {
-                return self.refund(at, id, ask, |state, at| {
-                    counter::refund(rule, state, at, (*cost, Nanos::ZERO))
-                });
-            }
-            // Another store's charge, or one that has moved: only its age is known. Subtracts from
-            // the oldest counts, or from a bucket what cannot have drained in `age`.
+            // Another store made the charge, or it has moved, so only its age is known. A window subtracts from its
+            // oldest counts, and a bucket subtracts what cannot have drained in `age`.
             Change::RefundOf { age } | Change::GiveBack { age, .. } => {
                 return self.refund(at, id, ask, |state, at| {
                     counter::refund(rule, state, at, (*cost, age))
+                });
+            }
+            // The refund is not of any particular charge, so the whole cost is subtracted.
+            Change::Refund => {
+                return self.refund(at, id, ask, |state, at| {
+                    counter::refund(rule, state, at, (*cost, Nanos::ZERO))
                 });
             }
             Change::Charge => self.force_charge(at, id, rule, (cost.units(), permit)),
@@ -178,10 +178,11 @@ impl Shard {
         true
     }
 
-    /// Whether a charge that still counts, at most `age` old, may have left the position that its
-    /// verdict reported (`charged_slice`), because the total has since been rebuilt.
-    fn has_moved(&self, now: Nanos, ask: &Ask, age: Nanos) -> bool {
-        let is_live = match ask.rule.algorithm {
+    /// Whether a charge that is at most `age` old may have left the position that its verdict reported. Positions are
+    /// relative to one total, and a handoff or a failover replaces the total. An expired charge does not count as
+    /// moved, so that its refund finds nothing, rather than subtract from newer charges.
+    fn may_have_moved(&self, now: Nanos, ask: &Ask, age: Nanos) -> bool {
+        let may_still_count = match ask.rule.algorithm {
             // These positions are Unix times and permit numbers, which mean the same everywhere.
             Algorithm::FixedWindow(_) | Algorithm::Concurrency(_) => return false,
             Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) => {
@@ -189,10 +190,12 @@ impl Shard {
             }
             Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => true,
         };
-        is_live && (self.tenure).was_rebuilt_since(slot_bit(ask.key), now.saturating_sub(age))
+        may_still_count
+            && (self.tenure).may_have_moved_since(slot_bit(ask.key), now.saturating_sub(age))
     }
 
-    /// Starts a missing counter at `used` units that another store has counted. They count here, but are never sent.
+    /// Starts a missing counter at `used` units, for a node that must decide without the key's owner. The units count
+    /// here, but are never sent, because the owner already has them.
     pub(super) fn seed(&mut self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
         let id = CounterId::new(key, rule, Part::Charges);
         if self.table.look_up(id) == Lookup::Missing {
@@ -221,8 +224,8 @@ impl Shard {
             self.insert_counter(at.now, id, rule);
         }
         self.write_total(at.now, id, rule, |state, at| {
-            // A bucket stores its limit, which checks update. `charge_adjustment` leaves it alone,
-            // as `rule` may be outdated. No check writes a failure counter, so `charge` updates it.
+            // An adjustment may carry an outdated rule, so it must not overwrite the limit that the counter has stored.
+            // The exceptions are a new counter, which has none yet, and a failure counter, which no check ever updates.
             if is_new || id.identity.part() == Part::Failures {
                 counter::charge(rule, state, at, (units, permit));
                 return Written::Charge(units);
@@ -264,7 +267,7 @@ impl Shard {
         let id = CounterId::new(key, rule, Part::Failures);
         self.force_charge(at, id, rule, (cost.units(), 0));
         let total = self.table.total(id).unwrap_or_default();
-        let used = |state| CounterUsage::at(rule, state, cell::clock(total, at)).used();
+        let used = |state| CounterUsage::at(rule, state, cell::on_clock_of(total, at)).used();
         let failures = cell::read(total).map_or(0, used);
         if failures >= rule.capacity() {
             self.begin_ban(at, key, rule, &terms);
@@ -298,8 +301,9 @@ impl Shard {
         ask.rule.ban?;
         let ban = self.ban_remaining(at.now, ask.key);
         (ban > Nanos::ZERO).then(|| {
-            // The wait may outlast the ban: the cost may never fit, or the key may be in debt.
+            // A wait may outlast the ban: the cost may never fit, or forced charges may have exceeded the limit.
             let unbanned = self.preview_unbanned(at, ask, pending);
+            // `more_after` is the wait until `remaining` grows. If units are left, that happens as the ban ends.
             let more_after = match unbanned.remaining {
                 0 => unbanned.more_after,
                 1.. => Nanos::ZERO,
@@ -324,8 +328,7 @@ impl Shard {
 
     // Writing totals.
 
-    /// Changes a total, if it exists, and schedules its replication. `change` gets `now` on the
-    /// total's own clock, which may run ahead of this store's by an offset stored in the cell.
+    /// Changes a total, if it exists, and schedules its replication. `change` gets `now` on the total's clock.
     fn write_total(
         &mut self,
         now: Nanos,
@@ -336,7 +339,7 @@ impl Shard {
         let at = self.moment(now);
         self.widen_for(id, rule.recorded_capacity());
         if let Some(cell) = self.table.total_mut(id) {
-            let at = cell::clock(cell, at);
+            let at = cell::on_clock_of(cell, at);
             let written = cell::write(cell, rule, |state| ((), change(state, at)));
             let urgency = written.map_or(Urgency::None, |((), urgency)| urgency);
             self.note_write(now, id.key);
@@ -359,10 +362,8 @@ impl Shard {
         // that window up already. Its new counter then starts in the window that the clock left.
         let window = self.corrections.window_after_rewind(self.moment(now), rule);
         let cell = continuation::insert_new_total(self, now, id, (rule.recorded_capacity(), words));
-        if let Some(window) = window
-            && let [start, end, _] = cell::counter_words(cell)
-        {
-            (*start, *end) = (window.0.as_nanos(), window.1.as_nanos());
+        if let Some(window) = window {
+            fixed_window::start_in(cell::counter_words(cell), window);
         }
         cell
     }
@@ -377,7 +378,7 @@ fn decide_cell(
     (cost, mode): (Cost, Mode),
     permit: u64,
 ) -> (Verdict, Urgency) {
-    let at = cell::clock(cell, at);
+    let at = cell::on_clock_of(cell, at);
     let decided = cell::write(cell, rule, |state| {
         let verdict = counter::decide(rule, state, at, (cost, mode), permit);
         let written = if counter::should_charge(verdict.outcome, cost, mode) {

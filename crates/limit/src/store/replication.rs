@@ -1,8 +1,19 @@
 //! The store's interface for replication and for *handoff*, the transfer of slots (ranges of keys) to a new owner.
 //!
-//! A counter is a CRDT (decision 8): each store that charges it is a *writer* with its own versioned counts, a
-//! *series*, and the highest version from each writer wins. A slot's owner sends the series of changed counters to its
-//! followers, which merge them:
+//! A counter is a CRDT (`docs/decisions/0008-series.md`). Each store that charges it is a *writer* with its own
+//! versioned counts, a *series*, and the highest version from each writer wins. A slot's owner sends the series of
+//! changed counters to its followers, which merge them. A changed counter is *due* until it has been sent.
+//!
+//! A slot is *open* while this store decides its checks, and the store is then its *holder*. Otherwise the slot is
+//! *closed*, and the `try_` calls do nothing. A standby uses the calls without `try_`, which also charge a closed slot.
+//!
+//! To save memory, a new holder *continues* the previous holder's series: it writes on under the same writer id. That
+//! is safe in an *exclusive* slot, where all earlier holders are known to have stopped writing. A handoff from A to B
+//! is:
+//!
+//! 1. A calls `close`, and then `seal`, which exports the *final delta*: the counters that B still lacks.
+//! 2. A calls `surrender`, to tell B which of the slots were exclusive.
+//! 3. B calls `merge` for each series, `inherit` to take over the exclusivity, and then `open`.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
@@ -12,20 +23,21 @@
 //! | `merge` | Validates and stores a received series |
 //! | `total` | Combines series into the total on which checks are decided |
 //! | `seed` | Starts a counter from usage that another store has counted |
-//! | `tenure`, `continuation` | When and how a store continues another's series, so that a counter has only one |
+//! | `tenure` | Tracks which slots are exclusive |
+//! | `retirement` | Stops writing the series of a closed slot |
+//! | `continuation` | Continues another store's series, so that a counter has only one |
 //! | `compact` | Bounds the number of series in a counter that cannot be continued |
 //! | `tombstone` | Deletes series so that stale copies cannot return |
 //!
-//! A slot is *open* while this store decides its checks, and *closed* while it is only a replica or is handing it off.
-//!
-//! Invariants: a `try_` call on a closed slot does nothing, so an export after `close` contains
-//! every charge that such a call has made. Calls on a set of slots lock one shard at a time.
+//! Invariants: an export after `close` contains every charge that a `try_` call has made. Calls on a set of slots lock
+//! one shard at a time.
 
 mod compact;
 pub(super) mod continuation;
 mod export;
 pub(super) mod merge;
 pub(super) mod outbox;
+mod retirement;
 pub(super) mod seed;
 pub(super) mod signals;
 pub(super) mod tenure;
@@ -38,7 +50,10 @@ use self::{
     export::{Counters, Scope},
     tenure::ClusterState,
 };
-use super::{Ask, Change, LockedShards, SHARD_COUNT, Store};
+use super::{
+    Ask, Change, LockedShards, SHARD_COUNT, Store,
+    shard::{ALL_SLOTS, Shard},
+};
 use crate::{
     counter::merge::finalize,
     series::{Merged, Series},
@@ -46,6 +61,9 @@ use crate::{
     units::Nanos,
     verdict::{Mode, Verdict},
 };
+
+/// A standby's failover has ended once it has not charged a counter for this long.
+const FAILOVER_ENDS_AFTER: Nanos = Nanos::from_millis(5_000);
 
 impl Store {
     /// Like [`decide`](Self::decide), but does nothing and returns `None` if the slot is closed.
@@ -108,16 +126,16 @@ impl Store {
         opened
     }
 
-    /// Closes slots. When this returns, no `try_` call on them is still running, and the series that this store
-    /// wrote in them are final until another store continues them.
+    /// Closes slots. When this returns, no `try_` call on them is still running, and this store has stopped writing its
+    /// series there.
     pub fn close(&self, slots: &SlotSet) {
         for shard in slots.shards() {
             self.lock(shard).close(slots.of_shard(shard));
         }
     }
 
-    /// Gives up the exclusivity of the closed slots in `slots`, and returns those that had it. In an *exclusive* slot,
-    /// a store continues the series of earlier holders. Send the result after the final delta of a handoff.
+    /// Gives up the exclusivity of the closed slots in `slots`, and returns those that had it. A slot is *exclusive* if
+    /// no earlier holder still writes in it. Send the result to the new owner after the output of [`seal`](Self::seal).
     pub fn surrender(&self, slots: &SlotSet) -> SlotSet {
         let mut surrendered = SlotSet::new();
         for number in slots.shards() {
@@ -130,22 +148,24 @@ impl Store {
     }
 
     /// Records that the final delta of `slots` has been merged, and that its sender [surrendered](Self::surrender)
-    /// `exclusive`. Call it before opening them: an open slot has had two holders or gets a repeated delta, and is skipped.
+    /// `exclusive`. Call it before opening the slots.
+    ///
+    /// A slot that is already open is skipped: either two nodes held it at once, or the delta is a duplicate.
     pub fn inherit(&self, slots: &SlotSet, exclusive: &SlotSet) {
         for number in slots.shards() {
             let (mask, mut shard) = (slots.of_shard(number), self.lock(number));
             let mask = mask & !shard.open_slots;
             shard.tenure.exclusive &= !mask;
-            if shard.tenure.is_enabled {
+            if shard.tenure.may_continue_series {
                 shard.tenure.exclusive |= mask & exclusive.of_shard(number);
             }
         }
     }
 
-    /// Applies a new state of the cluster to all slots. A new store assumes [`ClusterState::Mixed`].
+    /// Applies a new state of the cluster to all slots. Until the first call, the store continues no series.
     pub fn set_cluster_state(&self, now: Nanos, state: ClusterState) {
         for number in 0..SHARD_COUNT {
-            continuation::handle_cluster(&mut self.lock(number), now, state);
+            handle_cluster(&mut self.lock(number), now, state);
         }
     }
 
@@ -155,24 +175,24 @@ impl Store {
         let first = self.next_compact.fetch_add(shards, Ordering::Relaxed);
         for step in 0..shards {
             let mut shard = self.lock(first.wrapping_add(step) % SHARD_COUNT);
-            continuation::sweep(&mut shard, now, state);
+            compact_shard(&mut shard, now, state);
         }
     }
 
-    /// Makes the series that this store has written in closed slots final, and due to be sent. Their holders can then
-    /// compact them. Call it before stopping.
+    /// Ends the series that this store has written as a standby, and makes them due. Their keys' owners can then add
+    /// them to their own series. Call it before stopping.
     pub fn end_failovers(&self, now: Nanos) {
         for number in 0..SHARD_COUNT {
             let mut shard = self.lock(number);
-            if shard.tenure.is_enabled {
-                continuation::end_failovers(&mut shard, now, Nanos::MAX);
+            if shard.tenure.may_continue_series {
+                retirement::end_failovers(&mut shard, now, Nanos::MAX);
             }
         }
     }
 
     /// Whether a lack of memory has made this store continue series in slots that were not exclusive, since the last call.
     pub fn take_forced_continuation(&self) -> bool {
-        let take = |number| std::mem::take(&mut self.lock(number).tenure.was_forced);
+        let take = |number| std::mem::take(&mut self.lock(number).tenure.has_forced_continuation);
         (0..SHARD_COUNT).filter(|number| take(*number)).count() > 0
     }
 
@@ -193,7 +213,7 @@ impl Store {
         for number in slots.shards() {
             let shard = self.lock(number);
             let closed = slots.of_shard(number) & !shard.open_slots;
-            export::slots(&shard, now, closed, (counters, Scope::AllWriters), out);
+            export::export_slots(&shard, now, closed, (counters, Scope::AllWriters), out);
             sealed.set_shard(number, closed);
         }
         sealed
@@ -204,7 +224,7 @@ impl Store {
         let selection = (Counters::All, Scope::AllWriters);
         for number in slots.shards() {
             let mask = slots.of_shard(number);
-            export::slots(&self.lock(number), now, mask, selection, out);
+            export::export_slots(&self.lock(number), now, mask, selection, out);
         }
     }
 
@@ -213,7 +233,7 @@ impl Store {
         let selection = (Counters::All, Scope::LocalWriter);
         for number in slots.shards() {
             let mask = slots.of_shard(number);
-            export::slots(&self.lock(number), now, mask, selection, out);
+            export::export_slots(&self.lock(number), now, mask, selection, out);
         }
     }
 
@@ -269,17 +289,42 @@ impl Store {
         removed.fold(0, usize::saturating_add)
     }
 
-    /// Exports the final version of this store's own series in `slots` and forgets the slots, atomically per shard.
+    /// Exports this store's own series in `slots`, marked as ended, and forgets the slots, atomically per shard.
     pub fn withdraw(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         for number in slots.shards() {
             let mask = slots.of_shard(number);
             let mut shard = self.lock(number);
             let first = out.len();
-            export::slots(&shard, now, mask, (Counters::All, Scope::LocalWriter), out);
+            export::export_slots(&shard, now, mask, (Counters::All, Scope::LocalWriter), out);
             shard.forget(mask);
             drop(shard);
             out.iter_mut().skip(first).for_each(finalize);
         }
+    }
+}
+
+/// Applies the state of the cluster. A store that has just been cut off retires its series, as the majority may
+/// continue them. Its slots stay open, and it counts in new series.
+fn handle_cluster(shard: &mut Shard, now: Nanos, state: ClusterState) {
+    let open_slots = shard.open_slots;
+    if state == ClusterState::CutOff && shard.tenure.may_continue_series {
+        shard.schedule_retirement(open_slots);
+    }
+    shard.tenure.handle_cluster(now, state, open_slots);
+}
+
+/// Retires and combines series, and drops tombstones, as far as `state` allows.
+fn compact_shard(shard: &mut Shard, now: Nanos, state: ClusterState) {
+    handle_cluster(shard, now, state);
+    shard.retire_if_pending(now, ALL_SLOTS);
+    continuation::continue_all(shard, now, shard.is_nearly_full());
+    // An absent or restoring node may still bring a reset of a failover series, or a copy that a tombstone must reject.
+    if matches!(state, ClusterState::Settled | ClusterState::Alone) {
+        retirement::end_failovers(shard, now, now.saturating_sub(FAILOVER_ENDS_AFTER));
+        tombstone::drop_expired_brief(shard, now);
+    }
+    if shard.needs_trim {
+        shard.trim();
     }
 }
 

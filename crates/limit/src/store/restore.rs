@@ -99,7 +99,7 @@ fn take_table(live: &mut Shard, saved: &mut Shard, ahead: Nanos) -> usize {
         copy(cell, &mut table);
     }
     // New counters must still start above the versions that the live table has used, or replicas would ignore them.
-    table.retire_version(live.table.retired_version());
+    table.raise_version_floor(live.table.version_floor());
     live.replace_table(table);
     saved.trim();
     moved

@@ -1,18 +1,21 @@
 //! One shard: the counters of 64 *slots* (ranges of keys), behind one of the store's locks.
 //!
-//! Memory is limited, so every insertion goes through the shard, which records its size in the store's [`Budget`]. The
-//! store normally frees memory before a write; if a new *cell* still does not fit, the shard evicts its own. A cell holds
-//! a *foreign series* (another store's counts), a *total* (all stores' counts, summed) or a *tombstone* (a deletion).
+//! Counters are stored in *cells*. A cell holds a *foreign series* (another store's counts), a *total* (all stores'
+//! counts, summed) or a *tombstone* (a deletion). Every new cell goes through the shard, which gives it two things.
 //!
-//! A store replicates its counts under a *writer id*, and a replica keeps only the highest *version* from each writer.
-//! A counter can be removed here while replicas still hold it. The shard therefore chooses the ids and first versions.
+//! **Memory.** The shard records its size in the store's [`Budget`]. The store normally frees memory before a write. If
+//! a new cell still does not fit, the shard evicts its own cells.
 //!
-//! Invariants:
-//! - `INV-BUDGET`: allocated memory stays within the budget, except while an index is resized, or by one cell
-//!   for each shard that inserts or widens one at the same moment.
-//! - A total that is created again starts above every version of a removed total, so that replicas accept it.
-//! - After a slot is closed or *forgotten* (emptied), its counts get a new writer id. Restarting a series at zero would
-//!   overwrite the counts that other stores hold for it.
+//! **A writer id and a version.** A store replicates its counts under a *writer id*, and a replica keeps only the
+//! highest *version* from each writer. Say a counter is evicted here at version 50, and is then charged again. If it
+//! restarted at version 1, the replicas would ignore it. So a new total starts above every version of a removed total.
+//!
+//! A slot is *open* while this store decides its checks. It gets a new writer id after it has been *closed*, because
+//! the next owner writes on under the old id. It also gets one when it is *forgotten* (emptied), because counts that
+//! restart at zero under the old id would overwrite those that other stores still hold.
+//!
+//! `INV-BUDGET`: allocated memory stays within the budget, except while an index is resized, or by one cell for each
+//! shard that inserts or widens one at the same moment.
 
 use std::sync::Arc;
 
@@ -20,7 +23,7 @@ pub(super) use super::table::slot_bit;
 use super::{
     SLOTS_PER_SHARD,
     budget::{Budget, Found, Victims},
-    cell::{self, CounterId, ReplicationState, SeriesHeader},
+    cell::{self, CounterId, ReplicationState, Role, SeriesHeader},
     eviction::{DropCounts, Evictor, victims::VictimCache},
     replication::{
         outbox::{Outbox, QueueBounds, Urgency},
@@ -33,7 +36,9 @@ use super::{
 use crate::{algorithm::log, counter::Moment, key::KeyHash, units::Nanos};
 
 const NANOS_PER_MICROSECOND: u64 = 1000;
-/// A handle cannot address the cells of a larger shard.
+/// The mask of all slots of a shard.
+pub(super) const ALL_SLOTS: u64 = u64::MAX;
+/// The table's index cannot address the cells of a larger shard.
 const MAX_SHARD_BYTES: usize = 64 << 20;
 
 /// The counters of 64 slots.
@@ -46,9 +51,10 @@ pub(super) struct Shard {
     pub(super) open_slots: u64,
     /// The Unix time of the monotonic clock's origin.
     unix_origin: Nanos,
-    /// Present after an eviction scan that left only counters at their limit.
-    victims: Option<Box<VictimCache>>,
+    /// The next counters to evict. Present after a scan that left only counters at their limit.
+    victim_cache: Option<Box<VictimCache>>,
     pub(super) table: Table,
+    /// The slots in which this store may write under an earlier owner's id, and those in which it must stop writing.
     pub(super) tenure: Tenure,
     /// Whether cells have changed their length, which leaves unused capacity.
     pub(super) needs_trim: bool,
@@ -56,16 +62,18 @@ pub(super) struct Shard {
     pub(super) outbox: Outbox,
     budget: Arc<Budget>,
     /// The size that the budget has on record for this shard.
-    recorded_bytes: usize,
+    bytes_in_budget: usize,
     pub(super) dropped: DropCounts,
+    /// The past steps of the wall clock, which fixed windows must allow for.
     pub(super) corrections: Corrections,
     /// A slot's writer id is this plus the slot's epoch.
     base_writer: u64,
-    /// Each slot's *epoch*: how often it has been closed or forgotten. Allocated on first use.
+    /// Each slot's *epoch*: how often its writer id has changed. Allocated on first use.
     epochs: Option<Box<[u32; SLOTS_PER_SHARD]>>,
     /// When the first total was created. Versions count microseconds from here, so a clock with a
     /// distant origin does not use up their 48 bits.
     first_total_at: Option<Nanos>,
+    /// For the statistics: how often series were summed, and how many received series were rejected.
     pub(super) compactions: u64,
     pub(super) refused_series: u64,
 }
@@ -80,15 +88,15 @@ impl Shard {
     pub(super) fn sharing(budget: Arc<Budget>, unix_origin: Nanos) -> Self {
         budget.record(0, size_of::<Self>());
         Self {
-            open_slots: u64::MAX,
+            open_slots: ALL_SLOTS,
             unix_origin,
-            victims: None,
+            victim_cache: None,
             table: Table::default(),
             tenure: Tenure::default(),
             needs_trim: false,
             outbox: Outbox::default(),
             budget,
-            recorded_bytes: size_of::<Self>(),
+            bytes_in_budget: size_of::<Self>(),
             dropped: DropCounts::default(),
             corrections: Corrections::NONE,
             base_writer: 1,
@@ -115,10 +123,11 @@ impl Shard {
         }
     }
 
+    /// Applies a step of the wall clock, and moves the counts of fixed windows that the step would strand.
     pub(super) fn set_unix_origin(&mut self, now: Nanos, origin: Nanos) {
         let old_origin = std::mem::replace(&mut self.unix_origin, origin);
         // The cached victims were ranked by when their windows end, which has now changed.
-        self.victims = None;
+        self.victim_cache = None;
         let at = self.moment(now);
         self.corrections.record(at, old_origin, self.first_total_at);
         let corrections = self.corrections;
@@ -142,22 +151,39 @@ impl Shard {
         self.base_writer.wrapping_add(u64::from(epoch.unwrap_or(0)))
     }
 
-    /// The writer id of the series in a total.
+    /// The writer id of this store's counts in a total: the current one, unless the total names another.
     pub(super) fn writer_of(&self, key: KeyHash, total: &[u64]) -> u64 {
         cell::named_writer(total).unwrap_or_else(|| self.local_writer(key))
     }
 
-    /// The writer id of a new series in a closed slot, or `None` if the key's slot is open.
+    /// The writer id under which this store counts as a standby, or `None` if the key's slot is open.
     pub(super) fn failover_writer(&self, key: KeyHash) -> Option<u64> {
         (!self.is_open(key)).then(|| tenure::failover_writer(self.local_writer(key)))
     }
 
     /// Closes the slots in the mask `slots`.
     pub(super) const fn close(&mut self, slots: u64) {
-        if self.first_total_at.is_some() {
-            self.tenure.closing |= slots & self.open_slots;
-        }
+        self.schedule_retirement(slots & self.open_slots);
         self.open_slots &= !slots;
+    }
+
+    /// Marks slots for *retirement*, which runs before their next write: it makes this store's counts there read-only,
+    /// and advances the slots' epochs. A shard that has never counted has nothing to retire.
+    pub(super) const fn schedule_retirement(&mut self, slots: u64) {
+        if self.first_total_at.is_some() {
+            self.tenure.closing |= slots;
+        }
+    }
+
+    /// The counters in the mask `slots` that have a cell of this role.
+    pub(super) fn counters_with(&self, role: Role, slots: u64) -> Vec<CounterId> {
+        let cells = self.table.cells().map(|(_, cell)| cell);
+        let ids = cells.filter(|cell| cell::role(cell) == role);
+        let ids = ids.filter_map(CounterId::of_cell);
+        let mut ids: Vec<_> = ids.filter(|id| slots & slot_bit(id.key) != 0).collect();
+        ids.sort_unstable();
+        ids.dedup();
+        ids
     }
 
     /// Removes all cells of the slots in the mask `slots`. Returns the number removed.
@@ -180,6 +206,7 @@ impl Shard {
         removed
     }
 
+    /// Gives the slots in the mask `slots` new writer ids.
     pub(super) fn advance_epochs(&mut self, slots: u64) {
         let epochs = self
             .epochs
@@ -194,7 +221,7 @@ impl Shard {
     /// Removes all cells, and changes the writer id of every slot.
     pub(super) fn clear(&mut self) {
         self.table.clear();
-        self.victims = None;
+        self.victim_cache = None;
         self.outbox.clear();
         self.compactions = 0;
         self.refused_series = 0;
@@ -204,9 +231,9 @@ impl Shard {
 
     // Insertion.
 
-    /// Adds an empty total with a body of `words`, evicting if necessary. `latest` is the time of the last charge. The
-    /// version is the number of microseconds since `first_total_at`, or one more than the highest version of a
-    /// removed total if that is greater.
+    /// Adds an empty total with a body of `words`, evicting if necessary. `recorded_capacity` and `latest` are the
+    /// capacity and the time of the last charge. The version is the number of microseconds since `first_total_at`, or
+    /// one more than the highest version of a removed total if that is greater.
     pub(super) fn insert_total(
         &mut self,
         now: Nanos,
@@ -229,11 +256,11 @@ impl Shard {
     ) -> &mut [u64] {
         let writer = writer.filter(|it| *it != self.local_writer(id.key));
         let length = cell::total_length(id, recorded_capacity, words, writer);
-        // Evicting a total may raise `retired_version`, so eviction comes before the version is chosen.
+        // Evicting a total may raise the version floor, so eviction comes before the version is chosen.
         self.make_room(now, length);
         let age = now.saturating_sub(*self.first_total_at.get_or_insert(now));
         let microseconds = age.as_nanos() / NANOS_PER_MICROSECOND;
-        let unused_version = self.table.retired_version().saturating_add(1);
+        let unused_version = self.table.version_floor().saturating_add(1);
         let version = unused_version.max(microseconds);
         let handle = self
             .table
@@ -265,7 +292,7 @@ impl Shard {
         header: &SeriesHeader,
         words: &[u64],
     ) {
-        let length = cell::foreign_length(id, header, words.len());
+        let length = cell::fixed_series_length(id, header, words.len());
         self.insert_cell(now, id.key, length, |cell| {
             cell::init_foreign(cell, id, header, words);
         });
@@ -299,7 +326,7 @@ impl Shard {
         log::copy_to(&copy, cell::counter_words(total));
     }
 
-    /// Prepares a total to record `capacity`. Returns whether that moved it to a longer cell.
+    /// Moves a total to a longer cell if `capacity` is too large for its header. Returns whether the total moved.
     #[inline]
     pub(super) fn widen_for(&mut self, id: CounterId, capacity: u64) -> bool {
         cell::needs_wide_cell(capacity) && self.widen(id)
@@ -325,7 +352,7 @@ impl Shard {
     /// Tells the evictor that a key's usage has changed.
     #[inline]
     pub(super) fn note_write(&mut self, now: Nanos, key: KeyHash) {
-        if self.victims.is_some() {
+        if self.victim_cache.is_some() {
             self.evictor(now).note_write(key);
         }
     }
@@ -348,7 +375,7 @@ impl Shard {
         // Summing the shard's bytes is only worthwhile if the queue has to grow.
         let must_grow = !self.outbox.has_room(urgency);
         let spare_bytes = if must_grow {
-            self.max_bytes(Victims::Any).saturating_sub(self.bytes())
+            self.max_bytes().saturating_sub(self.bytes())
         } else {
             0
         };
@@ -375,10 +402,10 @@ impl Shard {
 
     /// The bytes allocated outside the table's heap memory.
     fn overhead_bytes(&self) -> usize {
-        let victims = self.victims.as_deref().map_or(0, VictimCache::bytes);
+        let victim_cache = self.victim_cache.as_deref().map_or(0, VictimCache::bytes);
         let epochs = self.epochs.as_deref().map_or(0, size_of_val);
         size_of::<Self>()
-            .saturating_add(victims)
+            .saturating_add(victim_cache)
             .saturating_add(self.outbox.bytes())
             .saturating_add(epochs)
     }
@@ -386,19 +413,27 @@ impl Shard {
     /// Tells the budget the shard's current size.
     fn record_size(&mut self) {
         let bytes = self.bytes();
-        self.budget.record(self.recorded_bytes, bytes);
-        self.recorded_bytes = bytes;
+        self.budget.record(self.bytes_in_budget, bytes);
+        self.bytes_in_budget = bytes;
     }
 
-    /// The most bytes that the shard may take now, for a write that may cause the eviction of `victims`.
-    fn max_bytes(&self, victims: Victims) -> usize {
-        let available = self.budget.available_to(self.recorded_bytes, victims);
+    /// The most bytes that the shard may take now.
+    fn max_bytes(&self) -> usize {
+        let available = self.budget.available_to(self.bytes_in_budget, Victims::Any);
+        available.min(MAX_SHARD_BYTES)
+    }
+
+    /// Like `max_bytes`, for an *optional* cell: a tombstone or a longer ring. Such a cell must not take memory that
+    /// the store could only win back by evicting a counter at its limit.
+    fn max_bytes_for_optional(&self) -> usize {
+        let available = self
+            .budget
+            .available_to(self.bytes_in_budget, Victims::BelowLimit);
         available.min(MAX_SHARD_BYTES)
     }
 
     fn table_budget(&self) -> usize {
-        self.max_bytes(Victims::Any)
-            .saturating_sub(self.overhead_bytes())
+        self.max_bytes().saturating_sub(self.overhead_bytes())
     }
 
     /// Whether the shard can take this many more bytes without causing an eviction, now or at the next write.
@@ -408,18 +443,23 @@ impl Shard {
 
     /// Replaces the table with one that holds the same cells and more.
     pub(super) fn replace_table(&mut self, table: Table) {
-        (self.table, self.victims) = (table, None);
+        (self.table, self.victim_cache) = (table, None);
         self.trim();
     }
 
     /// Whether a cell of `length` words fits without eviction.
     pub(super) fn has_room(&self, length: usize) -> bool {
-        self.fits(length, Victims::Any)
+        self.bytes_with(length) <= self.max_bytes()
     }
 
-    fn fits(&self, length: usize, victims: Victims) -> bool {
+    fn has_room_for_optional(&self, length: usize) -> bool {
+        self.bytes_with(length) <= self.max_bytes_for_optional()
+    }
+
+    /// The shard's size with one more cell of `length` words.
+    fn bytes_with(&self, length: usize) -> usize {
         let more = self.table.bytes_for_one_more(length);
-        self.bytes().saturating_add(more) <= self.max_bytes(victims)
+        self.bytes().saturating_add(more)
     }
 
     /// Whether the store will soon have to evict.
@@ -427,7 +467,8 @@ impl Shard {
         self.budget.is_nearly_full()
     }
 
-    /// Prepares to replace removed cells by one of `length` words, so that their memory is reused before any eviction.
+    /// Call this after removing cells, and before inserting one of `length` words in their place. If the new cell does
+    /// not fit, this frees the removed cells' memory now, so that the insertion need not evict.
     pub(super) fn trim_unless_room(&mut self, length: usize) {
         self.needs_trim = true;
         if !self.has_room(length) {
@@ -438,7 +479,7 @@ impl Shard {
     /// Whether a cell of `length` words would fit if all others were evicted.
     fn could_ever_fit(&self, length: usize) -> bool {
         let table = self.table.bytes_if_alone(length);
-        table.saturating_add(size_of::<Self>()) <= self.max_bytes(Victims::BelowLimit)
+        table.saturating_add(size_of::<Self>()) <= self.max_bytes_for_optional()
     }
 
     /// Evicts until a cell of `length` words fits, including counters at their limit.
@@ -448,7 +489,7 @@ impl Shard {
             self.evictor(now).evict();
             debug_assert!(self.table.len() < before, "an eviction frees a cell");
             if self.table.len() == 0 {
-                self.victims = None;
+                self.victim_cache = None;
             }
             if !self.has_room(length) {
                 self.trim();
@@ -456,24 +497,25 @@ impl Shard {
         }
     }
 
-    /// Like `make_room`, but spares counters at their limit. Returns whether the cell fits.
+    /// Like `make_room` for an optional cell, so it spares counters at their limit. Returns whether the cell fits.
     pub(super) fn try_make_room(&mut self, now: Nanos, length: usize) -> bool {
-        while !self.fits(length, Victims::BelowLimit) {
+        while !self.has_room_for_optional(length) {
             if !self.evictor(now).evict_below_limit() {
                 self.trim();
-                return self.fits(length, Victims::BelowLimit);
+                return self.has_room_for_optional(length);
             }
-            if !self.fits(length, Victims::BelowLimit) {
+            if !self.has_room_for_optional(length) {
                 self.trim();
             }
         }
         true
     }
 
-    /// Evicts one batch of counters and returns their memory to the budget.
+    /// Evicts one batch of counters and returns their memory to the budget. The result says what kind of counters the
+    /// shard had. If all were at their limit, they are evicted only under [`Victims::Any`].
     pub(super) fn reclaim(&mut self, now: Nanos, victims: Victims) -> Found {
         if self.table.len() == 0 {
-            self.victims = None;
+            self.victim_cache = None;
             self.trim();
             return Found::Nothing;
         }
@@ -514,7 +556,7 @@ impl Shard {
         Evictor {
             at: self.moment(now),
             table: &mut self.table,
-            victims: &mut self.victims,
+            victims: &mut self.victim_cache,
             dropped: &mut self.dropped,
         }
     }

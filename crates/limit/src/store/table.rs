@@ -30,7 +30,7 @@ pub(super) struct Table {
     foreign_count: usize,
     tombstone_count: usize,
     /// An upper bound on the versions of all removed totals, kept so that this store never reuses a version.
-    retired_version: u64,
+    version_floor: u64,
     /// The shard's slots (key partitions) that the last `counters_in` did not ask for, as a mask.
     uncounted_slots: u64,
     /// The result of `counters_in`, kept current: counters with a total or a foreign series.
@@ -102,12 +102,12 @@ impl Table {
     }
 
     /// A new total must start above this version, or replicas would ignore it as stale.
-    pub(super) const fn retired_version(&self) -> u64 {
-        self.retired_version
+    pub(super) const fn version_floor(&self) -> u64 {
+        self.version_floor
     }
 
-    pub(super) fn retire_version(&mut self, version: u64) {
-        self.retired_version = self.retired_version.max(version);
+    pub(super) fn raise_version_floor(&mut self, version: u64) {
+        self.version_floor = self.version_floor.max(version);
     }
 
     // Lookups.
@@ -320,7 +320,7 @@ impl Table {
             self.counters = self.counters.saturating_sub(1);
         }
         match role {
-            Role::Total => self.retire_version(version),
+            Role::Total => self.raise_version_floor(version),
             Role::Foreign => self.foreign_count = self.foreign_count.saturating_sub(1),
             Role::Tombstone => self.tombstone_count = self.tombstone_count.saturating_sub(1),
         }
@@ -351,7 +351,7 @@ impl Table {
         let cells = self.cells().map(|(_, cell)| cell);
         let totals = cells.filter(|cell| cell::role(cell) == Role::Total);
         let highest_version = totals.map(cell::version).max();
-        self.retire_version(highest_version.unwrap_or(0));
+        self.raise_version_floor(highest_version.unwrap_or(0));
         self.clear();
     }
 
@@ -390,7 +390,7 @@ impl Table {
     /// Removes all cells and frees their memory.
     pub(super) fn clear(&mut self) {
         *self = Self {
-            retired_version: self.retired_version,
+            version_floor: self.version_floor,
             uncounted_slots: self.uncounted_slots,
             ..Self::default()
         };

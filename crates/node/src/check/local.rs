@@ -1,7 +1,8 @@
 //! Decides limits on this node's own counters, as their owner or as their standby (the node with their replica).
 //!
-//! If this process has just been paused, another node may have taken over. The outcome is then
-//! `Undecided`, and the limit's fallback applies. A `degraded` decision is possibly inexact.
+//! After a pause of this process, the outcome may be `Undecided`, and the limit's fallback then applies. An owner
+//! declines only if the pause was long enough for another node to take over. A standby declines after any pause. A
+//! `degraded` decision is possibly inexact.
 
 use smallvec::SmallVec;
 use tollgate_cluster::{Answer, Step, sabotage::NodeMutant};
@@ -55,9 +56,16 @@ pub(super) fn decide_as_standby(
         .iter()
         .map(|verdict| answer(local, *verdict, DecidedBy::Standby, degraded));
     Outcome::Decided {
+        // This means that the charge is in this node's store, whatever the node's role.
         step: Step::Owner,
         answers: answers.collect(),
     }
+}
+
+/// An answer of this node that is not degraded.
+#[inline]
+pub(super) fn exact_answer(local: &LocalNode, verdict: Verdict, decided_by: DecidedBy) -> Answer {
+    answer(local, verdict, decided_by, false)
 }
 
 pub(super) fn answer(

@@ -9,6 +9,9 @@
 //! 5. `forward` sends all groups at once.
 //! 6. `combine` builds the decision. If any limit denied, it rolls back the charges of the others.
 //!
+//! The stages collect their answers in the check's `settlement`. Each answer is recorded with a [`Step`], which says
+//! where the limit was charged, and so where a rollback must go.
+//!
 //! A check that needs no peer is decided without a future. Every check is answered within its deadline.
 
 use std::{fmt, future::Future, pin::Pin, sync::Arc};
@@ -39,6 +42,9 @@ use crate::{
     routes::{RouteTable, Routes, Target},
     telemetry::traffic::Traffic,
 };
+
+/// The route to a standby when no request has been sent to the owner, so that there is none to deduplicate.
+const STRAIGHT_TO_STANDBY: Route = Route::Standby { link: 0, number: 0 };
 
 /// The result of starting a check.
 pub enum Checked {
@@ -206,7 +212,7 @@ impl Pipeline {
     pub(super) fn bypass(&self, request: Request, applied: AppliedLimits) -> Decision {
         let mut check = Check::new(request, applied);
         for (limit, applied) in check.applied.iter().enumerate() {
-            let answer = local::answer(&self.local, admitted(applied), DecidedBy::Switch, false);
+            let answer = local::exact_answer(&self.local, admitted(applied), DecidedBy::Switch);
             check.settlement.record(Step::Nowhere, &[limit], [answer]);
         }
         self.combine(request.now, check)
@@ -222,11 +228,14 @@ impl Pipeline {
                 return Place::Nobody;
             }
             let link = match self.local.states.hold(slot) {
+                // This node has the slot's counters, or has stopped waiting for them and decides on its replica.
                 Hold::Yes | Hold::Overdue => return Place::Here,
+                // The counters are being handed off to this node. A check waits for them once.
                 Hold::Awaiting => {
                     must_wait = !check.request.is_handoff_overdue;
                     return Place::Here;
                 }
+                // This node has handed the slot off.
                 Hold::Given(to) => routes.link_after_handoff(slot, &to),
                 Hold::No => match routes.owner(slot) {
                     Some(owner) if routes.view.own != Some(owner) => routes.link(owner),
@@ -253,7 +262,9 @@ impl Pipeline {
         let now = check.request.now;
         if !plan.local().is_empty() {
             let asks = check.asks(plan.local());
-            let group = check.request.group(&asks, !plan.remote().is_empty());
+            // If a peer decides other limits, its denial may yet roll these charges back.
+            let is_partial = !plan.remote().is_empty();
+            let group = check.request.group(&asks, is_partial);
             match local::decide_as_owner(&self.local, now, group) {
                 Some(outcome) => self.record(now, check, plan.local(), outcome),
                 None if check.request.is_handoff_overdue => {
@@ -268,22 +279,25 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Records the first cached denial of a remote limit.
+    /// Records the first cached denial of a remote limit. Returns a [`Probe`] if this check is to ask the owner for all
+    /// checks of its key, and an error if it is to wait for another check's probe.
     fn consult_cache(&self, check: &mut Check, plan: &Plan) -> Result<Option<Probe>, Wait> {
         let Request { now, deadline, .. } = check.request;
-        // A check with other limits may already hold charges, so it cannot wait and start again.
+        // A check with other limits may already hold charges, so it cannot wait and start again. An *ordered* check
+        // cannot wait either, because later checks of its key must not overtake it.
         let may_wait = check.applied.len() == 1 && now < deadline && !check.request.is_ordered;
         for &limit in plan.remote().iter().flat_map(|group| &group.limits) {
             let ask = check.applied[limit].ask();
             match self.cache.denials.ask(now, deadline, &ask) {
                 CacheLookup::Denied(verdict) => {
-                    let answer = local::answer(&self.local, verdict, DecidedBy::Cached, false);
+                    let answer = local::exact_answer(&self.local, verdict, DecidedBy::Cached);
                     check.settlement.record(Step::Nowhere, &[limit], [answer]);
                     break;
                 }
                 CacheLookup::Probe(ticket) if may_wait => {
                     return Ok(Some(Probe::new(&self.cache, ticket)));
                 }
+                // Decline, so that the key's next check becomes the probe.
                 CacheLookup::Probe(ticket) => self.cache.denials.handle_gone(ticket),
                 CacheLookup::Wait(until) if may_wait => {
                     let key = ask.key;
@@ -332,7 +346,8 @@ impl Pipeline {
         for &limit in limits {
             let slot = check.applied[limit].key.slot();
             match routes.failover(slot, failed.map(|link| link.peer())) {
-                // A claim uses up a receipt. A slow owner and its standby would each accept one.
+                // A *claim* is an internal check that marks a refund's token as used. It must not fail over, or a slow
+                // owner and its standby would each accept the token once.
                 _ if purpose == Purpose::Claim => unreachable.push(limit),
                 Target::Unavailable => unreachable.push(limit),
                 Target::Local => replicated.push(limit),
@@ -341,7 +356,7 @@ impl Pipeline {
                     Some(hop) => hop.limits.push(limit),
                     None => hops.push(Hop {
                         link,
-                        route: Route::Standby { link: 0, number: 0 },
+                        route: STRAIGHT_TO_STANDBY,
                         limits: Indices::from_slice(&[limit]),
                     }),
                 },
@@ -349,8 +364,9 @@ impl Pipeline {
         }
         if !replicated.is_empty() {
             let asks = check.asks(&replicated);
-            let group = check.request.group(&asks, false);
-            match local::decide_as_standby(&self.local, now, routes, group, false) {
+            let (is_partial, is_stale) = (false, false);
+            let group = check.request.group(&asks, is_partial);
+            match local::decide_as_standby(&self.local, now, routes, group, is_stale) {
                 Outcome::Undecided => unreachable.append(&mut replicated),
                 outcome @ (Outcome::Decided { .. } | Outcome::Split(_)) => {
                     self.record(now, check, &replicated, outcome);
@@ -473,6 +489,7 @@ impl Pipeline {
         }))
     }
 
+    /// Adds the outcome of a group of limits to the check. An outcome is `Split` if the limits were retried one by one.
     fn record(&self, now: Nanos, check: &mut Check, limits: &[usize], outcome: Outcome) {
         match outcome {
             Outcome::Decided { step, answers } => check.settlement.record(step, limits, answers),
@@ -491,8 +508,8 @@ impl Pipeline {
         let active = self.routes.load().view.placement.members().len();
         let members = active.max(local.degradation.cluster_size_if_minority());
         let applied: SmallVec<[_; 2]> = limits.iter().map(|limit| &check.applied[*limit]).collect();
-        // A share starts from the usage in this node's replica if the limit falls back in a
-        // minority partition, or if all nodes are stopping and no key has an owner.
+        // A node that has a key's counts normally decides on them, and does not fall back. The exceptions are a
+        // minority partition, and a cluster in which all nodes are stopping. The share then starts from those counts.
         for applied in &applied {
             if (active == 0 || self.lacks_majority(applied))
                 && let Some(known) = local.store.read(now, applied.key, &applied.rule)
@@ -508,8 +525,9 @@ impl Pipeline {
             }
         }
         let verdicts = fallback.verdicts.into_iter();
+        let degraded = true;
         let answers =
-            verdicts.map(|verdict| local::answer(local, verdict, DecidedBy::Fallback, true));
+            verdicts.map(|verdict| local::answer(local, verdict, DecidedBy::Fallback, degraded));
         check.settlement.record(Step::Fallback, limits, answers);
     }
 
@@ -524,16 +542,19 @@ impl Pipeline {
         Decision { id, limits }
     }
 
+    /// Counts a decision in the metrics.
     pub(super) fn tally(&self, request: &Request, limits: &[LimitDecision]) {
         if request.mode != Mode::Consume {
             return;
         }
         match request.purpose {
             Purpose::Client => self.traffic.count(limits),
+            // An operator's block refuses this check, whatever its limits decided.
             Purpose::Blocked => self.traffic.count_blocked(),
             Purpose::Claim => {}
         }
         for limit in limits {
+            // Limits that a caller defines in the check itself share one tally.
             let tally = match limit.limit.is_inline() {
                 true => self.traffic.inline_tally,
                 false => limit.limit.tally(),
@@ -548,6 +569,7 @@ impl Pipeline {
     fn roll_back(&self, now: Nanos, age: Nanos, charge: &GiveBackTo) {
         let local = &self.local;
         match charge {
+            // The charge is in this node's store, as owner or as standby.
             GiveBackTo::Owner(charge) => {
                 let Adjustment { ask, change } = rollback_of(charge, age);
                 local.store.amend(now, &ask, change);
@@ -559,7 +581,8 @@ impl Pipeline {
             }
             GiveBackTo::Fallback(charge) => {
                 let rollback = rollback_of(charge, age);
-                // Once a share has been reported, its counts are at the owner.
+                // Once a share has been reported, its counts are at the owner. `FALLBACK_BOOT` sends the rollback
+                // there.
                 if !self.shares.adjust(now, &rollback) {
                     self.backlog
                         .queue_rollback(now, age, rollback, FALLBACK_BOOT);

@@ -1,4 +1,4 @@
-//! Records a bucket's recent charges, so that a refund does not cancel later charges (decision 14).
+//! Records a bucket's recent charges, so that a refund does not cancel later charges.
 //!
 //! A bucket drains 1 unit per second. It is charged 10, and 8 seconds later 5, so its *level* (used capacity) is 7.
 //! Refunding all 10 would now erase the 5 too. The refund must stop at the *floor*: the level that the later charges
@@ -9,7 +9,7 @@
 //! can be too high by one slice's drain. That error does not depend on the number or order of refunds.
 //!
 //! Invariant: the counts from any slice onwards are at least the unrefunded charges since that slice began,
-//! so the floor is never too low.
+//! so the floor is never too low. See `docs/decisions/0014-reservations-of-buckets.md`.
 
 use smallvec::SmallVec;
 
@@ -36,7 +36,8 @@ pub(super) const END: usize = FIRST_COUNT + COUNTS;
 const MAX_SPAN: Nanos = Nanos::from_millis(3_600_000);
 /// How far a refund may overstate a charge's age, because receipts record whole seconds.
 const MAX_AGE_ERROR: Nanos = Nanos::from_millis(2_500);
-/// From this age in spans, the slice number in a [`position`] may have wrapped around.
+/// A [`position`] keeps only the low bits of its slice number. From this age in spans of 7 slices, those may have
+/// wrapped around.
 const AMBIGUOUS_AFTER_SPANS: u64 = position::SLICE_PERIOD / 7 - 1;
 
 /// Records a local charge and returns its slice. Restarts the history if the bucket's parameters have changed.
@@ -93,7 +94,7 @@ pub(super) fn remove_by_age(
     let (slicing, times) = (slicing(words), (usage.latest, now));
     let started_at = Nanos::new(word(words, STARTED_AT));
     let earliest = now.saturating_sub(age);
-    let slice = sliding_window::slice_at(&slicing, Nanos::ZERO, earliest.max(started_at));
+    let slice = slice_containing(&slicing, earliest.max(started_at));
     let predates_history = earliest.saturating_add(MAX_AGE_ERROR) < started_at;
     let has_expired = sliding_window::since(&slicing, counts(words), times, slice).is_none();
     if predates_history || has_expired {
@@ -127,7 +128,7 @@ pub(super) fn copy_from(
     let slicing = slicing(source.words);
     let started_at = source.local_time(word(source.words, STARTED_AT), now);
     restart(words, slicing.window.span(), Nanos::new(started_at));
-    let newest = sliding_window::slice_at(&slicing, source.latest, source.latest);
+    let newest = slice_containing(&slicing, source.latest);
     let oldest = newest.saturating_sub(u64::from(SLICES_PER_SPAN));
     let at_last_charge = (source.latest, source.latest);
     let slices = sliding_window::since(&slicing, counts(source.words), at_last_charge, oldest);
@@ -141,7 +142,8 @@ pub(super) fn copy_from(
     latest
 }
 
-/// The span that a bucket needs: the time for it to drain when full, at least one window and at most [`MAX_SPAN`].
+/// The span that a bucket needs: the time to drain its ceiling (the largest capacity of any rule that shares it), at
+/// least one window and at most [`MAX_SPAN`].
 fn span_for(params: &BucketParams) -> Nanos {
     let mut span = params.window.span();
     if params.limit > 0 && params.ceiling > params.limit {
@@ -166,6 +168,10 @@ fn slicing(words: &[u64]) -> SlidingWindow {
         slices: SLICES_PER_SPAN,
         oldest: OldestSlice::Full,
     }
+}
+
+fn slice_containing(slicing: &SlidingWindow, time: Nanos) -> u64 {
+    sliding_window::slice_at(slicing, time, time)
 }
 
 fn counts(words: &[u64]) -> &[u64] {

@@ -1,18 +1,20 @@
-//! Merges the replicas of a token or leaky bucket into the *total*, the bucket on which checks are decided.
+//! Merges the replicas of a token or leaky bucket into the *merged bucket*, on which checks are decided.
 //!
-//! Each *writer* (a node that charges the bucket) sends a *series*: its *level* (the used
-//! capacity), and *running totals* of the units that each writer has charged and refunded, as far
-//! as the level includes them. A series received from another node is *foreign*.
+//! Each *writer* (a node that charges the bucket) sends a *series*: its *level* (the used capacity), and *running
+//! totals* of the units that each writer has charged and refunded, as far as the level includes them. A series received
+//! from another node is *foreign*. An [`Estimate`] is a series whose level has been drained until now. A writer is
+//! *deleted* once a reset or a compaction has removed its series, and its charges then no longer count.
 //!
 //! Levels cannot be added, because they overlap. Say A and B both have level 8 when a partition begins. A charges 6, B
-//! charges 4, and each drains 3. A now has 11 and misses B's 4, so the merged level is 15, not 11 + 9. [`estimate`]
-//! computes that. This file applies it to a total, and also merges the *parameters* (limit and capacity, which follow
-//! the newest charge) and the [`history`] of recent charges, which refunds need.
+//! charges 4, and each drains 3, which leaves 11 and 9. The running totals show that A misses only B's 4, so the merged
+//! level is 11 + 4. [`estimate`] computes that. This file stores the result, and also merges the *parameters* (limit
+//! and capacity, which follow the newest charge) and the [`history`] of recent charges, which refunds need.
 //!
 //! Known errors: the merge under-counts by what disconnected writers drained independently. It also under-counts if one
 //! writer refunds a charge that would have drained before another writer's charge.
 //!
-//! Invariant: merged charges count as later than all existing ones, so refunding an existing charge never removes them.
+//! Invariant: refunding an existing charge never removes merged charges. A refund spares whatever was added to the
+//! bucket's *running sum* of charges after its own charge, so a merge adds the new charges to that sum.
 
 pub(crate) mod encoding;
 mod estimate;
@@ -31,7 +33,7 @@ use crate::{
     units::{Nanos, Window},
 };
 
-/// Builds a total from `series`, leaving out the charges of `deleted` writers. `latest` is the time of its last charge.
+/// Builds a merged bucket from `series`, without the charges of `deleted` writers. Sets `latest`, its last write.
 pub(crate) fn combine(
     window: Window,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -45,7 +47,7 @@ pub(crate) fn combine(
     };
     let estimates = series.iter().map(|source| {
         let lowest_limit = lowest_limit_since(series, source.local_latest(now), now);
-        Estimate::with_max_limit(*source, now, lowest_limit)
+        Estimate::with_rate_cap(*source, now, lowest_limit)
     });
     let estimates = Estimates::new(window, estimates, deleted);
     let newest = BucketState::decode(newest.words);
@@ -86,7 +88,7 @@ fn lowest_limit(buckets: impl Iterator<Item = BucketState>) -> u64 {
     limits.min().unwrap_or(u64::MAX)
 }
 
-/// The series that this node sends: its total, followed by the running totals of the other writers in it.
+/// The series that this node sends: its merged bucket, followed by the running totals of the other writers in it.
 pub(crate) fn local_series(
     (words, latest): (&[u64], Nanos),
     now: Nanos,
@@ -114,27 +116,28 @@ pub(crate) fn local_series(
 fn foreign_totals(estimates: &[Estimate], local: u64, deleted: &[u64]) -> IncludedTotals {
     let second_hand = estimates.iter().flat_map(|it| it.others_except(deleted));
     let mut included = IncludedTotals::default();
-    included.include_all(estimates.iter().map(|estimate| estimate.own));
-    included.include_all(second_hand.filter(|totals| totals.writer != local));
+    included.include_missing(estimates.iter().map(|estimate| estimate.own));
+    included.include_missing(second_hand.filter(|totals| totals.writer != local));
     included
 }
 
-/// The level of `total` without its [`SEED`]: the usage that it took over from another node, which must not be sent.
-fn level_without_seed(total: BucketState, latest: Nanos, seed: SeriesRef<'_>, now: Nanos) -> u128 {
-    let total_now = total.level_after(now.saturating_sub(latest), total.limit);
+/// The merged level without the [`SEED`]. A node that cannot reach the key's owner starts its bucket at the owner's
+/// last known usage, the seed. It must not send that usage, because the owner already counts it.
+fn level_without_seed(merged: BucketState, latest: Nanos, seed: SeriesRef<'_>, now: Nanos) -> u128 {
+    let merged_now = merged.level_after(now.saturating_sub(latest), merged.limit);
     let seed_age = now.saturating_sub(seed.local_latest(now));
     // The seed is the oldest usage, so it drains first.
-    let seed_now = BucketState::decode(seed.words).level_after(seed_age, total.limit);
+    let seed_now = BucketState::decode(seed.words).level_after(seed_age, merged.limit);
     // A series holds its level as of `latest`, and the receiver subtracts the drain since then. Add that drain back.
-    let drained_since_latest = total.level.saturating_sub(total_now);
-    match total_now.saturating_sub(seed_now) {
+    let drained_since_latest = merged.level.saturating_sub(merged_now);
+    match merged_now.saturating_sub(seed_now) {
         0 => 0,
         rest => rest.saturating_add(drained_since_latest),
     }
 }
 
-/// Updates a total when one writer's series changes from `old` to `new`. `others` are the remaining foreign series.
-/// Returns whether the total adopted the parameters of `new`.
+/// Updates a merged bucket when one writer's series changes from `old` to `new`. `others` are the remaining foreign
+/// series. Returns whether the bucket adopted the parameters of `new`.
 pub(crate) fn replace(
     window: Window,
     (words, latest): (&mut [u64], &mut Nanos),
@@ -144,68 +147,88 @@ pub(crate) fn replace(
     writers: Writers<'_>,
 ) -> bool {
     let now = now.max(*latest);
-    let total = BucketState::decode(words);
-    let new_params = new.and_then(|new| params_to_adopt((total, *latest), new, now));
-    // If the limit has changed, existing levels drain at the lower of the two.
-    let max_limit = lowest_limit([total].into_iter().chain(new_params));
-    let max_limit_of_new = new_params.map_or(max_limit, |_| u64::MAX);
+    let merged = BucketState::decode(words);
+    let new_params = new.and_then(|new| params_to_adopt((merged, *latest), new, now));
+    // The time of a change of limit is unknown, so the existing levels drain at the lower of the two rates.
+    let rate_cap = lowest_limit([merged].into_iter().chain(new_params));
+    // If `new` brings the changed limit, its own rate has applied ever since its last charge.
+    let rate_cap_of_new = new_params.map_or(rate_cap, |_| u64::MAX);
 
-    // The total becomes one more estimate. It includes the foreign series as they were before this change.
+    // The merged bucket becomes one more estimate. It includes the foreign series as they were before this change.
     let before = others.iter().copied().chain(old);
     let before: SmallVec<[Estimate; 2]> = before.map(|it| Estimate::at(it, now)).collect();
-    let merged_before = foreign_totals(&before, writers.local, writers.deleted_before);
+    let included_before = foreign_totals(&before, writers.local, writers.deleted_before);
     let local = Estimate {
-        level: total.level_after(now.saturating_sub(*latest), total.limit.min(max_limit)),
-        own: total.totals_of(writers.local),
-        others: merged_before.iter().collect(),
+        level: merged.level_after(now.saturating_sub(*latest), merged.limit.min(rate_cap)),
+        own: merged.totals_of(writers.local),
+        others: included_before.iter().collect(),
     };
     let estimates = others
         .iter()
-        .map(|source| Estimate::with_max_limit(*source, now, max_limit))
-        .chain(new.map(|source| Estimate::with_max_limit(source, now, max_limit_of_new)))
+        .map(|source| Estimate::with_rate_cap(*source, now, rate_cap))
+        .chain(new.map(|source| Estimate::with_rate_cap(source, now, rate_cap_of_new)))
         .chain([local.clone()]);
     let estimates = Estimates::new(window, estimates, writers.deleted);
     let level = estimates.merged_level();
 
-    // Find the charges that this change brings. Those that some series had already reported second-hand are not new.
+    // Charges that some series had already reported second-hand are not new.
     let mut known = local.included();
     for estimate in &before {
-        known.include_all(estimate.others_except(writers.deleted_before));
+        known.include_missing(estimate.others_except(writers.deleted_before));
     }
-    let new_units = estimates.missing_units(known.clone());
-    let rise = level.saturating_sub(local.level);
-    let new_undrained = estimates.upper_bound(0, known).max(rise);
-    if level == local.level && new_units == 0 && new_undrained == 0 && new_params.is_none() {
+    let new_charges = NewCharges::of(&estimates, known, level.saturating_sub(local.level));
+    if level == local.level && new_charges == NewCharges::default() && new_params.is_none() {
         return false;
     }
 
-    history::record(words, window, (*latest, now), new_units);
+    history::record(words, window, (*latest, now), new_charges.units);
     set_level(words, level);
     if let Some(new) = new_params {
         set_params(words, new.limit, new.capacity);
     }
-    if new_undrained > 0 {
-        // This places the merged charges after all existing ones.
-        add_cumulative(words, now, parts_to_units(new_undrained, window));
+    if new_charges.undrained_parts > 0 {
+        let units = parts_to_units(new_charges.undrained_parts, window);
+        add_cumulative(words, now, units);
     }
     *latest = now;
     new_params.is_some()
 }
 
-/// The state of `new`, if it has other parameters than the total, and either was charged last or the total has none.
+/// The charges that an updated series brings to a merged bucket.
+#[derive(Default, PartialEq, Eq)]
+struct NewCharges {
+    /// All of them, drained or not, for the history.
+    units: u64,
+    /// The most that they can still add to the level, for the running sum. In the level's fractions of a unit.
+    undrained_parts: u128,
+}
+
+impl NewCharges {
+    /// The charges that `estimates` report beyond the `known` ones. They account for at least the level's `rise`.
+    fn of(estimates: &Estimates<'_>, known: IncludedTotals, rise: u128) -> Self {
+        let empty_level = 0;
+        Self {
+            units: estimates.missing_units(known.clone()),
+            undrained_parts: estimates.upper_bound(empty_level, known).max(rise),
+        }
+    }
+}
+
+/// The state of `new`, if it has other parameters than `merged`, and either was charged last or `merged` has none.
 fn params_to_adopt(
-    (total, latest): (BucketState, Nanos),
+    (merged, latest): (BucketState, Nanos),
     new: SeriesRef<'_>,
     now: Nanos,
 ) -> Option<BucketState> {
-    let takes_precedence = new.local_latest(now) >= latest || !total.has_params();
+    let takes_precedence = new.local_latest(now) >= latest || !merged.has_params();
     let new = BucketState::decode(new.words);
-    let differs = (new.limit, new.capacity) != (total.limit, total.capacity);
+    let differs = (new.limit, new.capacity) != (merged.limit, merged.capacity);
     (takes_precedence && differs && new.has_params()).then_some(new)
 }
 
-/// Compacts two series into one, and returns the time of its last charge and its words. The result has the merged
-/// level, the sum of their running totals, and a list of the other writers that either series included.
+/// Replaces two old series of a bucket that has too many with one, whose new writer id is `writers.local`. Returns the
+/// time of its last charge and its words: the merged level, the sums of the two series' running totals, and a list of
+/// the other writers that either series included.
 pub(crate) fn compact(
     window: Window,
     now: Nanos,
@@ -215,7 +238,7 @@ pub(crate) fn compact(
     let [first, second] = both;
     let at = first.local_latest(now).max(second.local_latest(now));
     let (mut latest, mut words) = (at, SeriesWords::from_elem(0, WORDS));
-    // The charges of deleted writers are left out later, by the store that builds a total.
+    // The charges of deleted writers are left out later, by the store that builds a merged bucket.
     combine(window, (&mut words, &mut latest), at, &both, &[]);
     let [one, other] = both.map(|source| BucketState::decode(source.words));
     let charged = one.charged.wrapping_add(other.charged);
@@ -235,13 +258,13 @@ pub(crate) fn charged_units(series: SeriesRef<'_>) -> u64 {
     BucketState::decode(series.words).charged
 }
 
-/// Lets a new total take over as the writer of `heir`, one of the `inherited` series. Its running
-/// totals become the sums of theirs, and keep the start time of `heir` so that other writers see
-/// them grow and not restart.
+/// Prepares a merged bucket with which a key's new owner writes on under the id of `continued`, a previous owner's
+/// series. The bucket replaces all `inherited` series, so its running totals become the sums of theirs. They keep the
+/// start time of `continued`, so that other writers see them grow and not restart.
 pub(crate) fn inherit_charges<'a>(
     words: &mut [u64],
     now: Nanos,
-    heir: Option<SeriesRef<'a>>,
+    continued: Option<SeriesRef<'a>>,
     inherited: impl Iterator<Item = SeriesRef<'a>>,
 ) {
     let (mut charged, mut refunded) = (0_u64, 0_u64);
@@ -249,10 +272,11 @@ pub(crate) fn inherit_charges<'a>(
         charged = charged.wrapping_add(bucket.charged);
         refunded = refunded.wrapping_add(bucket.refunded);
     }
-    let started_at = heir.map_or(now.as_nanos(), |it| {
+    let started_at = continued.map_or(now.as_nanos(), |it| {
         BucketState::decode(it.words).started_at
     });
     set_totals(words, charged, started_at, refunded);
-    // A refund accepts only positions from the start time on, which may be on another node's clock.
+    // A refund ignores charges from before the running sum reached `started_at`, which may be on another node's clock.
+    // Adding nothing starts the sum at that value or later.
     add_cumulative(words, now.max(Nanos::new(started_at)), 0);
 }

@@ -1,12 +1,20 @@
-//! Reads a bucket for one *tier* (a limit and capacity) after another tier has charged it (decision 6).
+//! Reads a bucket for one *tier* (a limit and capacity), the *reader*, after another tier has charged it.
 //!
-//! The *excess*, the level above the smaller capacity, drains at the larger rate, and the rest at the smaller rate.
-//! Debt aside, the reader therefore sees no less than the tier of the last charge does, and a switch regains nothing.
+//! A caller must not regain quota by switching tiers. So the *excess*, the part of the *level* (used capacity) above
+//! the smaller capacity, drains at the larger rate, and the rest at the smaller rate. Say `pro` allows 600 a minute and
+//! `free` 60. A caller uses all 600 and moves to `free`: the excess of 540 drains in 54 s, and the last 60 take a
+//! minute. If the caller charges as `free` and returns to `pro`, that usage still drains at 60 a minute until the next
+//! charge.
 //!
-//! There is one exception. A tier with a smaller capacity ignores the excess from one window after the last charge, or
-//! later by the time that debt needs. While it thus sees less than the bucket holds, it is *paced*: its level follows
-//! from the time since the last write alone. Its charges add to the whole level, keep the larger tier's parameters, and
-//! advance that time only by what they cost at the smaller rate. The larger tier thus regains nothing either.
+//! With a burst of 6,000, `pro` would leave an excess that blocks `free` for ten minutes. So a tier with a smaller
+//! capacity ignores the excess from one window after the last charge. *Debt* (a level above both capacities) postpones
+//! that by the time that it needs to drain.
+//!
+//! The smaller tier then sees less than the bucket holds, and is *paced*: its level follows from the time since the
+//! last write alone. Its charges add to the whole level, keep the larger tier's parameters, and advance the time of the
+//! last write only by what they cost at the smaller rate. The larger tier thus regains nothing either.
+//!
+//! See also `docs/decisions/0006-algorithms-in-cells.md`.
 
 use super::{BucketParams, capacity_of, limit_of};
 use crate::units::Nanos;
@@ -35,11 +43,13 @@ impl TierSwitch {
         stored_ceiling: u64,
         (stored, elapsed): (u128, Nanos),
     ) -> Option<Self> {
+        // The tier that made the last charge. A new bucket has a limit of 0.
         let (limit, capacity) = (limit_of(words), capacity_of(words).min(reader.ceiling));
-        let has_less_capacity = reader.capacity < capacity;
+        let is_downgrade = reader.capacity < capacity;
+        // A capacity below an unchanged ceiling shows that the other rate is another tier's, and not an edit.
         let has_other_rate =
             reader.limit != limit && reader.ceiling == stored_ceiling && capacity < reader.ceiling;
-        if limit == 0 || !(has_less_capacity || has_other_rate) {
+        if limit == 0 || !(is_downgrade || has_other_rate) {
             return None;
         }
         let [smaller, larger] = [u64::min, u64::max].map(|pick| BucketParams {
@@ -50,7 +60,7 @@ impl TierSwitch {
         let time_above =
             |units| larger.time_to_drain(stored.saturating_sub(larger.units_to_parts(units)));
         let mut excess_lasts = time_above(smaller.capacity);
-        if has_less_capacity {
+        if is_downgrade {
             let for_debt = time_above(larger.capacity);
             excess_lasts = excess_lasts.min(for_debt.saturating_add(reader.window.span()));
         }
@@ -69,7 +79,9 @@ impl TierSwitch {
             return self.level_at_larger_rate();
         }
         let drained = (self.smaller).drained(self.elapsed.saturating_sub(self.excess_lasts));
-        self.stored.min(self.full()).saturating_sub(drained)
+        self.stored
+            .min(self.smaller_capacity())
+            .saturating_sub(drained)
     }
 
     /// If the reader is paced: the larger tier's parameters, and its level in parts.
@@ -80,9 +92,9 @@ impl TierSwitch {
 
     /// The time until the reader sees at most `parts`.
     pub(super) fn wait_until(&self, parts: u128) -> Nanos {
-        let (level, full) = (self.level(), self.full());
-        let excess = (self.larger).time_to_drain(level.saturating_sub(full.max(parts)));
-        let rest = (self.smaller).time_to_drain(level.min(full).saturating_sub(parts));
+        let (level, smaller_capacity) = (self.level(), self.smaller_capacity());
+        let excess = (self.larger).time_to_drain(level.saturating_sub(smaller_capacity.max(parts)));
+        let rest = (self.smaller).time_to_drain(level.min(smaller_capacity).saturating_sub(parts));
         let excess_left = self.excess_lasts.saturating_sub(self.elapsed);
         excess.min(excess_left).saturating_add(rest)
     }
@@ -92,8 +104,8 @@ impl TierSwitch {
         self.stored.saturating_sub(drained)
     }
 
-    /// The smaller capacity, in parts.
-    fn full(&self) -> u128 {
+    /// In parts, the fractions of a unit in which levels are measured.
+    fn smaller_capacity(&self) -> u128 {
         self.smaller.units_to_parts(self.smaller.capacity)
     }
 }

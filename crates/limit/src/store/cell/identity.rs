@@ -189,18 +189,18 @@ fn alignment_of(word: u64) -> Option<Alignment> {
 
 /// Reconstructs the rule that last charged a cell. Returns `None` for a ban.
 ///
-/// The cell's header records one number, which is normally the limit. For a bucket it is
-/// [`Rule::ceiling`], the largest capacity of any rule that shares it; rate and capacity follow.
+/// The cell's header records one number, which is normally the limit. For a bucket that number is [`Rule::ceiling`],
+/// the largest capacity of any rule that shares the bucket. The bucket's own rate and capacity are in the cell's body.
 pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
     let [_, _, meta, window, _, _, _, ..] = cell else {
         return None;
     };
     let words = cell.get(body(cell)).unwrap_or_default();
-    let (window, limit) = (packed::window(*window), recorded_capacity(cell));
+    let (window, recorded) = (packed::window(*window), recorded_capacity(cell));
     let span = Window::new(Nanos::new(window));
     let algorithm = match Kind::of(*meta)? {
         Kind::SlidingWindow => Algorithm::SlidingWindow(SlidingWindow {
-            limit,
+            limit: recorded,
             window: span?,
             slices: u8::try_from(meta & SLICES_MASK).ok()?,
             oldest: if meta & FULL_SLICE_FLAG == 0 {
@@ -210,11 +210,11 @@ pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
             },
         }),
         Kind::SlidingLog => Algorithm::SlidingLog(SlidingLog {
-            limit,
+            limit: recorded,
             window: span?,
         }),
         Kind::FixedWindow => Algorithm::FixedWindow(FixedWindow {
-            limit,
+            limit: recorded,
             alignment: alignment_of(window)?,
         }),
         Kind::TokenBucket => Algorithm::TokenBucket(TokenBucket {
@@ -225,13 +225,17 @@ pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
         Kind::LeakyBucket => Algorithm::LeakyBucket(LeakyBucket {
             limit: bucket::limit_of(words),
             window: span?,
+            // The capacity is the queue plus the unit being served.
             queue: bucket::capacity_of(words).saturating_sub(1),
         }),
-        Kind::Concurrency => Algorithm::Concurrency(Concurrency { limit, ttl: span? }),
+        Kind::Concurrency => Algorithm::Concurrency(Concurrency {
+            limit: recorded,
+            ttl: span?,
+        }),
         Kind::Ban => return None,
     };
     Some(Rule {
-        ceiling: limit,
+        ceiling: recorded,
         ..Rule::new(algorithm)
     })
 }

@@ -5,8 +5,10 @@
 //! | --- | --- |
 //! | 63 | Set. No window is long enough to have this bit. |
 //! | 26 to 62 | The capacity |
-//! | 25 | Set if the window is a length, and clear if it is the code of a calendar window or a ban |
-//! | 0 to 24 | The length in seconds, or the code |
+//! | 25 | Set if bits 0 to 24 are seconds |
+//! | 0 to 24 | The window's length in seconds. Otherwise a length under 33 ms in nanoseconds, or a code. |
+//!
+//! A *code* is a small number that stands for a calendar unit and time zone, or for a ban.
 
 const PACKED_FLAG: u64 = 1 << 63;
 const CAPACITY_SHIFT: u32 = 26;
@@ -15,8 +17,8 @@ const SECONDS_FLAG: u64 = 1 << 25;
 const MAX_WINDOW: u64 = SECONDS_FLAG - 1;
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
-/// `window` is nanoseconds or a code. `None` if the capacity exceeds 137 billion, or if the window
-/// needs over 25 bits and is not a whole number of seconds up to 388 days.
+/// `window` is nanoseconds or a code. Packs a capacity of up to 137 billion with a code, a length under 33 ms, or whole
+/// seconds up to 388 days. Returns `None` for anything else.
 pub(super) const fn pack(window: u64, capacity: u64) -> Option<u64> {
     let seconds = window / NANOS_PER_SECOND;
     let window = if window <= MAX_WINDOW {

@@ -99,7 +99,7 @@ impl CellUsage {
         };
         // A total's clock may run ahead of the store's by its *phase*. Say this node took over a sliding window whose
         // 10 s slices begin at 7 s, 17 s and so on. A phase of 3 s keeps those boundaries.
-        let total_at = cell::clock(cell, at);
+        let total_at = cell::on_clock_of(cell, at);
         let usage = CounterUsage::at(&rule, state, total_at);
         // A total of zero may hide a refund: B's +5 and this node's -5, or a refund that this node has not replicated
         // yet. Other nodes still have the charge, and would send it back. So the total stays until the charge expires.

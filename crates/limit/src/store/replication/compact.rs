@@ -1,9 +1,8 @@
 //! Compaction: bounds the number of series in a counter by replacing two old ones with their sum.
 //!
-//! A *series* is the versioned counts of one *writer* (a store that charges the counter). A key's
-//! new *owner* (the node that decides its checks) normally continues the previous owner's series.
-//! Beside older releases or during a partition it may not, and adds one. At eight or more, it makes
-//! room:
+//! A *series* is the versioned counts of one *writer* (a store that charges the counter). A key's new *owner* (the node
+//! that decides its checks) normally goes on writing the previous owner's series. During a partition, or in a cluster
+//! with older releases, it starts a new series instead. Once a counter has eight series, the owner makes room:
 //!
 //! 1. It drops the expired series. If there were any, it is done.
 //! 2. It picks two *foreign* series (those of other writers), and prefers the ones that have been idle longest.
@@ -70,12 +69,16 @@ pub(super) fn make_room_for_series(shard: &mut Shard, at: Moment, id: CounterId)
         return false;
     }
     candidates.sort_unstable();
-    match *candidates.as_slice() {
-        // Put it off while there is room: concurrent owners may know different recent series and pick different pairs.
-        [_, second, ..] if second.is_recent && count < max => true,
-        [first, second, ..] => compact(shard, at, id, [first.writer, second.writer]),
-        _ => count < max,
+    let has_room = count < max;
+    let [first, second, ..] = *candidates.as_slice() else {
+        return has_room;
+    };
+    // Wait while there is room: concurrent owners may know different recent series and pick different pairs.
+    let is_either_recent = first.is_recent || second.is_recent;
+    if is_either_recent && has_room {
+        return true;
     }
+    compact(shard, at, id, [first.writer, second.writer])
 }
 
 /// The number of a counter's series. The total (the sum of all) counts as one, since it holds the local series.

@@ -1,181 +1,225 @@
-//! Keeps a counter at one *series* (the versioned counts of one *writer*), however often its key changes hands.
+//! Keeps a counter at one series, however often its key moves to another node.
 //!
-//! The store decides on a counter's *total*, which holds its own series, and keeps the *foreign* series of other
-//! writers beside it. `tenure` says when the operations here are allowed:
+//! A *series* is a counter's versioned counts under one *writer* id, and every store keeps the highest version of each.
+//! A store decides checks on the counter's *total*: its own series plus the *foreign* series that it has received.
+//! To *continue* a foreign series is to go on writing it under the same id. Say A hands off a series of 7 units.
+//! B's first charge makes that 8 units at a higher version, which replaces A's copy everywhere, even on an old disk.
 //!
-//! - [`retire`] turns the total into a foreign series, when its slot has been closed.
-//! - [`take_over`] turns a foreign series into the total, under the same writer id. Say A hands off 7 units.
-//!   B's first charge makes that 8 units at a higher version, which replaces A's series everywhere, also on an old disk.
+//! A failure can leave several series. The store then continues one, the *base*, and *absorbs* the others: it adds
+//! their counts to the base, and deletes their copies with *brief* (short-lived) tombstones. What it may do depends on
+//! the kind:
 //!
-//! A failure can leave several series. `take_over` then continues the oldest, adds the others to it, and leaves a
-//! *brief tombstone* for each, which deletes their copies. [`sweep`] drops those tombstones once no copy can remain.
+//! | Series | Written by | Its writer has *stopped* | Can be the base |
+//! | --- | --- | --- | --- |
+//! | Holder series | A store that decided the key's *slot* (range of keys) | Yes: see [`continuable_slots`] | Yes |
+//! | Failover series | A standby, while the owner was unreachable | Once it is finalized, or idle for an hour | No |
 //!
-//! Invariant: these operations do not change a counter's usage, or make any of it expire earlier.
+//! A *finalized* series has the version [`LAST_VERSION`]. The store leaves a series alone until its writer has stopped.
+//!
+//! Invariant: a continuation does not change a counter's usage, or make any of it expire earlier.
 
 use std::cmp::Reverse;
 
 use smallvec::SmallVec;
 
-use super::{
-    export,
-    outbox::Urgency,
-    tenure::{self, ClusterState},
-    tombstone,
-    total::Sum,
-};
+use super::{export, outbox::Urgency, retirement, tenure, tombstone, total::Sum};
 use crate::{
     counter::{Moment, merge},
     rule::Rule,
     series::{LAST_VERSION, SEED, SeriesRef},
     store::{
         cell::{self, CounterId, Part, Phase, Role, Snapshot, Tombstone},
-        shard::{Shard, slot_bit},
+        shard::{ALL_SLOTS, Shard, slot_bit},
     },
     units::Nanos,
 };
 
-/// A standby makes a slot's failover series final after this long without a charge to one of them.
-const FAILOVER_ENDS_AFTER: Nanos = Nanos::from_millis(5_000);
-/// A failover series that is not final after this long without a charge has lost its writer.
+/// A failover series that has not been finalized or charged for this long has lost its writer.
 const FAILOVER_IDLE: Nanos = Nanos::from_millis(3_600_000);
 
 /// More writes than a holder makes between two updates of its replicas.
 const VERSION_STEP: u64 = 1 << 20;
 
-type Parts = SmallVec<[Snapshot; 2]>;
+type Snapshots = SmallVec<[Snapshot; 2]>;
 
-/// Retires the totals of the shard's closed slots, and gives those slots new writer ids.
-#[cold]
-pub(in crate::store) fn retire(shard: &mut Shard, now: Nanos) {
-    let slots = std::mem::take(&mut shard.tenure.closing);
-    let ids = counters(shard, slots, Role::Total);
-    for id in &ids {
-        retire_total(shard, now, *id);
-    }
-    shard.advance_epochs(slots);
-    if !ids.is_empty() {
-        shard.trim();
-    }
+/// A counter's series, grouped by what a continuation does with them.
+struct Selection {
+    /// The base and the series to absorb. This store's own series is among them.
+    stopped: Snapshots,
+    /// The series that stay foreign.
+    kept: Snapshots,
+    had_total: bool,
 }
 
-fn retire_total(shard: &mut Shard, now: Nanos, id: CounterId) {
-    let (Some(series), Some(total)) = (export::local_part(shard, now, id), shard.table.total(id))
-    else {
-        return;
-    };
-    let (mut header, mut is_unsent) = (series.header(total), cell::is_unsent(total));
-    // Only the last version tells the holder that a failover series has ended.
-    if !tenure::is_holder_series(series.writer, series.version) && is_continuable(id) {
-        (header.version, is_unsent) = (LAST_VERSION, true);
-    }
-    let rule = cell::rule_of(total);
-    let length = cell::series_length(id, &header, rule.as_ref(), series.words.len());
-    shard.table.remove_total(id);
-    // The writer may also have a tombstone, from a reset before this total.
-    shard.table.remove_writer(id, series.writer);
-    shard.trim_unless_room(length);
-    shard.insert_cell(now, id.key, length, |cell| {
-        cell::init_foreign(cell, id, &header, &series.words);
-        cell::mark_retired(cell);
-        if is_unsent {
-            cell::mark_unsent(cell);
-        }
-    });
-    if is_unsent {
-        shard.schedule_if_replicated(now, id, Urgency::Due);
-    }
-    shard.tenure.handle_rebuilt(now, slot_bit(id.key));
+/// The version that every store keeps, after two stores have written the same series.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Winner {
+    Local,
+    Received,
 }
 
-/// The slots in which the shard may continue series: the exclusive ones, or all open ones if it is about to evict.
-/// A writer that is alive but cut off has then retired its series, and an eviction would lose the whole count.
-const fn continuable_slots(shard: &Shard, is_full: bool) -> u64 {
-    let slots = if is_full && shard.tenure.is_enabled {
-        u64::MAX
+/// The mask of the slots in which the shard may continue series. Each is *open*: this store decides its checks.
+///
+/// Normally a slot must also be *exclusive*: every store that decided it earlier is known to have stopped writing.
+/// A nearly full store waives that, because an eviction would lose a whole count. The risk is small: only the majority
+/// of a cluster may continue series, and a node stops writing its series when it notices that it has lost the majority.
+const fn continuable_slots(shard: &Shard, is_nearly_full: bool) -> u64 {
+    let slots = if is_nearly_full && shard.tenure.may_continue_series {
+        ALL_SLOTS
     } else {
         shard.tenure.exclusive
     };
     slots & shard.open_slots & !shard.tenure.closing
 }
 
-/// Calls [`take_over`] if the counter's slot allows it.
-pub(super) fn try_take_over(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) -> bool {
+/// Continues one of a counter's series, if its slot allows that. Returns whether it did.
+pub(super) fn try_continue(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) -> bool {
     continuable_slots(shard, shard.is_nearly_full()) & slot_bit(id.key) != 0
-        && take_over(shard, at, id, rule)
+        && continue_counter(shard, at, id, rule)
 }
 
-/// Replaces a counter's total and its stopped series with a total that continues one of them. Returns whether it did.
-fn take_over(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) -> bool {
-    let (mut stopped, mut running) = foreign_parts(shard, at.now, id);
-    if stopped.is_empty() || !is_continuable(id) {
+/// Replaces a counter's total and its stopped series with one total, which continues the base. Returns whether it did.
+/// If no series can be the base, the total gets this store's own writer id.
+fn continue_counter(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) -> bool {
+    let Some(selection) = select(shard, at, id, rule) else {
         return false;
-    }
-    let local = export::local_part(shard, at.now, id);
-    let had_total = local.is_some();
-    stopped.extend(local);
-    // A bucket's series lists the writers that its level includes, so a running one would bring absorbed ones back.
-    if id.identity.is_bucket() && !running.is_empty() {
-        let Some(kept) = heir(rule, at, &stopped).filter(|_| !had_total) else {
-            return false;
-        };
-        let kept = kept.writer;
-        let (heir, others): (Parts, Parts) = stopped.into_iter().partition(|it| it.writer == kept);
-        stopped = heir;
-        running.extend(others);
-    }
-    let heir = heir(rule, at, &stopped);
-    let heir_series = heir.and_then(Snapshot::series);
-    let writer = heir.map_or_else(|| shard.local_writer(id.key), |it| it.writer);
-    let exact_phase = heir_series.map_or(0, |series| merge::phase(rule, series));
-    let phase = Phase::at_most(exact_phase);
-    // The heir's slices map one to one, as if it had arrived later by the rounding error.
-    let shift = |id| {
-        if id == writer {
-            exact_phase
-        } else {
-            phase.as_nanos()
-        }
     };
-    let all = stopped.iter().chain(&running).filter_map(Snapshot::series);
-    let all: SmallVec<[SeriesRef<'_>; 2]> = all.map(|it| it.ahead_by(shift(it.writer))).collect();
-    let mut sum = Sum::of(&shard.table, at.ahead_by(phase.as_nanos()), id, rule, &all);
-    let inherited = stopped.iter().filter_map(Snapshot::series);
-    merge::inherit_charges(rule, &mut sum.words, at.now, heir_series, inherited);
-
+    let base = choose_base(rule, at, &selection.stopped);
+    let writer = base.map_or_else(|| shard.local_writer(id.key), |it| it.writer);
+    let (sum, phase) = sum_on_clock_of_base(shard, at, (id, rule), &selection, base);
     let length = sum.cell_length(id, Some(writer));
-    // An eviction could take a running series, whose counts would then pass for this store's own.
-    if !running.is_empty() && !shard.has_room(length) {
+    // Making room could evict a kept series. Its counts would stay in the sum, and pass for this store's own.
+    if !selection.kept.is_empty() && !shard.has_room(length) {
         return false;
     }
 
-    shard.tenure.was_forced |= shard.tenure.exclusive & slot_bit(id.key) == 0;
+    shard.tenure.has_forced_continuation |= shard.tenure.exclusive & slot_bit(id.key) == 0;
     shard.table.remove_total(id);
-    for part in &stopped {
-        shard.table.remove_writer(id, part.writer);
+    for series in &selection.stopped {
+        shard.table.remove_writer(id, series.writer);
     }
     shard.trim_unless_room(length);
     let total = sum.store(shard, at.now, id, rule, Some(writer));
     cell::set_phase(total, phase);
-    if let Some(heir) = heir {
-        cell::set_version(total, version_beyond(heir, at.now));
+    if let Some(base) = base {
+        cell::set_version(total, version_above_copies(base, at.now));
     }
     resend(shard, at.now, id);
-    for part in stopped.iter().filter(|it| it.writer != writer) {
-        absorb(shard, at.now, id, rule, part);
+    for absorbed in selection.stopped.iter().filter(|it| it.writer != writer) {
+        leave_brief_tombstone(shard, at.now, id, rule, absorbed);
     }
-    if had_total {
-        shard.tenure.handle_rebuilt(at.now, slot_bit(id.key));
+    if selection.had_total {
+        shard.tenure.record_moved_charges(at.now, slot_bit(id.key));
     }
     shard.note_write(at.now, id.key);
     true
 }
 
-/// A version above any copy of a stopped series. If its writer crashed, some replica may have later versions than this
-/// store, and would ignore a mere increment. Those may include such a step themselves, so the step grows with time.
-fn version_beyond(part: &Snapshot, now: Nanos) -> u64 {
-    let latest = part.series().map_or(now, |series| series.local_latest(now));
+/// Decides which of a counter's series to combine. Returns `None` if the counter must stay as it is.
+fn select(shard: &Shard, at: Moment, id: CounterId, rule: &Rule) -> Option<Selection> {
+    let mut selection = group_foreign_series(shard, at.now, id);
+    let Selection {
+        stopped,
+        kept,
+        had_total,
+    } = &mut selection;
+    if stopped.is_empty() || !is_continuable(id) {
+        return None;
+    }
+    let local = export::local_snapshot(shard, at.now, id);
+    *had_total = local.is_some();
+    stopped.extend(local);
+    // A bucket's series also reports what the other writers have charged. If A absorbed B while C is kept, C would go
+    // on reporting B's charges, which would count twice. So such a bucket may continue its base, but absorbs nothing.
+    if id.identity.is_bucket() && !kept.is_empty() {
+        if *had_total {
+            return None;
+        }
+        let base = choose_base(rule, at, stopped)?.writer;
+        let (only_base, others): (Snapshots, Snapshots) =
+            stopped.drain(..).partition(|it| it.writer == base);
+        *stopped = only_base;
+        kept.extend(others);
+    }
+    Some(selection)
+}
+
+/// Groups a counter's foreign series by whether their writers have stopped.
+fn group_foreign_series(shard: &Shard, now: Nanos, id: CounterId) -> Selection {
+    let (mut stopped, mut kept) = (Snapshots::new(), Snapshots::new());
+    shard.table.visit_counter(id, |_, cell| {
+        let Some(series) = cell::foreign_series(cell) else {
+            return;
+        };
+        let is_idle = series.local_latest(now).saturating_add(FAILOVER_IDLE) <= now;
+        let version = cell::version(cell);
+        let has_stopped =
+            is_idle || version == LAST_VERSION || tenure::is_holder_series(series.writer, version);
+        // A seed is usage that another node already counts, so this store must never send it as its own.
+        if has_stopped && series.writer != SEED {
+            stopped.push(Snapshot::of(cell));
+        } else {
+            kept.push(Snapshot::of(cell));
+        }
+    });
+    Selection {
+        stopped,
+        kept,
+        had_total: false,
+    }
+}
+
+/// The holder series that has been idle longest. One that has not expired is preferred.
+///
+/// An old copy of the base is harmless, because its version is lower. An old copy of an absorbed series counts twice if
+/// it arrives after its tombstone is gone. Such late copies come from a lost node or an old disk, which have old
+/// series.
+fn choose_base<'a>(rule: &Rule, at: Moment, stopped: &'a [Snapshot]) -> Option<&'a Snapshot> {
+    let candidates = stopped.iter();
+    let candidates = candidates.filter(|it| tenure::is_holder_series(it.writer, it.version));
+    candidates.max_by_key(|candidate| {
+        let series = candidate.series();
+        let unexpired = series.filter(|series| merge::expires_at(rule, at, *series) > at.now);
+        let idleness = unexpired.map(|it| Reverse(it.local_latest(at.now)));
+        (idleness, candidate.writer)
+    })
+}
+
+/// Sums all series for the new total, and returns that total's *phase*: how far its clock runs ahead of the store's.
+/// The phase keeps the base's slice boundaries in a sliding window. It is zero for other algorithms.
+fn sum_on_clock_of_base(
+    shard: &Shard,
+    at: Moment,
+    (id, rule): (CounterId, &Rule),
+    Selection { stopped, kept, .. }: &Selection,
+    base: Option<&Snapshot>,
+) -> (Sum, Phase) {
+    let base = base.and_then(Snapshot::series);
+    let exact_phase = base.map_or(0, |series| merge::phase(rule, series));
+    let phase = Phase::at_most(exact_phase);
+    // The stored phase is rounded. The base is shifted by the exact one, so that each of its slices fills one slice.
+    let shift = |writer| match base {
+        Some(base) if base.writer == writer => exact_phase,
+        Some(_) | None => phase.as_nanos(),
+    };
+    let all = stopped.iter().chain(kept).filter_map(Snapshot::series);
+    let all: SmallVec<[SeriesRef<'_>; 2]> = all.map(|it| it.ahead_by(shift(it.writer))).collect();
+    let mut sum = Sum::of(&shard.table, at.ahead_by(phase.as_nanos()), id, rule, &all);
+    // A bucket records who charged it. The stopped writers' charges now belong to the total's writer.
+    let inherited = stopped.iter().filter_map(Snapshot::series);
+    merge::inherit_charges(rule, &mut sum.words, at.now, base, inherited);
+    (sum, phase)
+}
+
+/// A version above that of any copy of a stopped series.
+///
+/// Say A crashed at version 105, and this store has only received version 100. A replica that has 105 would ignore 101,
+/// so the version rises by [`VERSION_STEP`]. Another store may have taken the same step from 100 and then crashed too.
+/// The step therefore grows by one for each millisecond of idleness, so that the later continuation is the higher one.
+fn version_above_copies(stopped: &Snapshot, now: Nanos) -> u64 {
+    let latest = stopped.series().map_or(now, |it| it.local_latest(now));
     let step = VERSION_STEP.saturating_add(now.saturating_sub(latest).ceil_millis());
-    part.version.saturating_add(step).min(LAST_VERSION)
+    stopped.version.saturating_add(step).min(LAST_VERSION)
 }
 
 /// Queues a total whose version has changed without a write.
@@ -192,78 +236,56 @@ fn resend(shard: &mut Shard, now: Nanos, id: CounterId) {
     shard.schedule_if_replicated(now, id, urgency);
 }
 
-/// Handles a later `version` of a series that this store is writing: another store took this one for stopped. All stores
-/// must keep the same one, and the larger loses less. Returns whether that is this store's, which then outranks `other`.
+/// Handles a `received` series that this store is still writing, at a later `version`. Another store has wrongly
+/// assumed that this store stopped, and has continued the series. Only one version can survive, so the one with more
+/// units wins.
 pub(super) fn resolve_conflict(
     shard: &mut Shard,
     now: Nanos,
     id: CounterId,
-    other: SeriesRef<'_>,
+    received: SeriesRef<'_>,
     version: u64,
-) -> bool {
-    let local = export::local_part(shard, now, id);
+) -> Winner {
+    let local = export::local_snapshot(shard, now, id);
     if let Some(local) = local.as_ref().and_then(Snapshot::series)
         && let Some(total) = shard.table.total_mut(id)
         && let Some(rule) = cell::rule_of(total)
-        && merge::charged_units(&rule, local) > merge::charged_units(&rule, other)
+        && merge::charged_units(&rule, local) > merge::charged_units(&rule, received)
     {
         cell::set_version(total, version.saturating_add(VERSION_STEP));
         resend(shard, now, id);
-        return true;
+        return Winner::Local;
     }
+    // Stop writing the series, so that the caller can replace it. Writer ids change per slot, so the whole slot
+    // retires.
     shard.tenure.closing |= slot_bit(id.key);
-    retire(shard, now);
-    false
+    retirement::retire(shard, now);
+    Winner::Received
 }
 
 /// Bans are not sums, and counters that are not replicated expire within seconds.
-const fn is_continuable(id: CounterId) -> bool {
+pub(super) const fn is_continuable(id: CounterId) -> bool {
     !matches!(id.identity.part(), Part::Ban) && id.identity.is_replicated()
 }
 
-/// A counter's foreign series in an exclusive slot: those whose writers have stopped, and the rest.
-fn foreign_parts(shard: &Shard, now: Nanos, id: CounterId) -> (Parts, Parts) {
-    let (mut stopped, mut running) = (Parts::new(), Parts::new());
-    shard.table.visit_counter(id, |_, cell| {
-        let Some(series) = cell::foreign_series(cell) else {
-            return;
-        };
-        let is_idle = series.local_latest(now).saturating_add(FAILOVER_IDLE) <= now;
-        let version = cell::version(cell);
-        let has_stopped =
-            is_idle || version == LAST_VERSION || tenure::is_holder_series(series.writer, version);
-        if has_stopped && series.writer != SEED {
-            stopped.push(Snapshot::of(cell));
-        } else {
-            running.push(Snapshot::of(cell));
-        }
-    });
-    (stopped, running)
-}
-
-/// The series to continue. A copy of any other counts twice if it outlives its tombstone. So this is the live series
-/// that has been idle longest, which is the one that a lost node or an old disk has.
-fn heir<'a>(rule: &Rule, at: Moment, stopped: &'a [Snapshot]) -> Option<&'a Snapshot> {
-    let candidates = stopped.iter();
-    let candidates = candidates.filter(|it| tenure::is_holder_series(it.writer, it.version));
-    candidates.max_by_key(|part| {
-        let live = part.series();
-        let live = live.filter(|series| merge::expires_at(rule, at, *series) > at.now);
-        (live.map(|it| Reverse(it.local_latest(at.now))), part.writer)
-    })
-}
-
-/// Leaves a brief tombstone for a series that the total now includes.
-fn absorb(shard: &mut Shard, now: Nanos, id: CounterId, rule: &Rule, part: &Snapshot) {
-    // A standby may write its series again. So may this store, which has the last version of its own.
-    let has_ended = tenure::is_holder_series(part.writer, part.version)
-        && part.writer != shard.local_writer(id.key);
+/// Deletes the copies of a series that the base has absorbed.
+fn leave_brief_tombstone(
+    shard: &mut Shard,
+    now: Nanos,
+    id: CounterId,
+    rule: &Rule,
+    absorbed: &Snapshot,
+) {
+    // Another holder never writes its series again, so the tombstone also covers versions that have not arrived here.
+    // A standby, or this store, may write under the same id again, and the tombstone must not delete those writes.
+    let is_of_other_holder = tenure::is_holder_series(absorbed.writer, absorbed.version)
+        && absorbed.writer != shard.local_writer(id.key);
     let tombstone = Tombstone {
-        writer: part.writer,
-        version: if has_ended {
-            version_beyond(part, now)
+        writer: absorbed.writer,
+        version: if is_of_other_holder {
+            version_above_copies(absorbed, now)
         } else {
-            part.version
+            absorbed.version
         },
         recorded_capacity: rule.recorded_capacity(),
         expiry: now.saturating_add(tombstone::BRIEF_LIFETIME),
@@ -274,7 +296,9 @@ fn absorb(shard: &mut Shard, now: Nanos, id: CounterId, rule: &Rule, part: &Snap
     shard.compactions = shard.compactions.saturating_add(1);
 }
 
-/// Adds the empty total of a new counter. After a reset it continues a deleted series, whose tombstone it replaces.
+/// Adds the empty total of a new counter. If a reset has left the tombstone of a holder series in an exclusive slot,
+/// the total continues that series at a higher version. The tombstone is then unnecessary, and the key needs only one
+/// cell.
 pub(in crate::store) fn insert_new_total(
     shard: &mut Shard,
     now: Nanos,
@@ -301,78 +325,32 @@ pub(in crate::store) fn insert_new_total(
     shard.table.remove_writer(id, writer);
     shard
         .table
-        .retire_version(version.saturating_add(VERSION_STEP));
+        .raise_version_floor(version.saturating_add(VERSION_STEP));
     let total = shard.insert_total_as(now, id, (recorded_capacity, now), words, Some(writer));
-    // The total now does the tombstone's job, so it must stay even if it is refunded to zero.
+    // Only the total now keeps the deleted version out. This flag keeps it stored even if it is refunded to zero.
     cell::set_includes_foreign(total);
     total
 }
 
-/// Compacts the shard's counters so that none has to be evicted. Returns whether that freed memory.
+/// Combines the series of the shard's counters, so that none has to be evicted. Returns whether that freed memory.
 pub(in crate::store) fn compact_for_room(shard: &mut Shard, now: Nanos) -> bool {
-    if !shard.tenure.is_enabled || !std::mem::take(&mut shard.tenure.may_compact) {
+    if !shard.tenure.may_continue_series || !std::mem::take(&mut shard.tenure.may_compact) {
         return false;
     }
     let before = shard.bytes();
-    compact(shard, now, true);
+    let is_nearly_full = true;
+    continue_all(shard, now, is_nearly_full);
     shard.trim();
     shard.bytes() < before
 }
 
-/// Retires the failover series of each closed slot in which one has not been charged since `idle_since`.
-pub(super) fn end_failovers(shard: &mut Shard, now: Nanos, idle_since: Nanos) {
-    if shard.open_slots == u64::MAX || shard.table.total_count() == 0 {
-        return;
-    }
-    let cells = shard.table.cells().map(|(_, cell)| cell);
-    let totals = cells.filter(|cell| cell::role(cell) == Role::Total);
-    let idle = totals.filter(|cell| cell::read(cell).is_some_and(|it| it.latest <= idle_since));
-    let slots = idle
-        .filter_map(cell::key_of)
-        .fold(0, |slots, key| slots | slot_bit(key));
-    shard.tenure.closing |= slots & !shard.open_slots;
-    shard.retire_if_closed(now, u64::MAX);
-}
-
-/// Applies the state of the cluster. A store that has just been cut off stops writing its series.
-pub(super) fn handle_cluster(shard: &mut Shard, now: Nanos, state: ClusterState) {
-    let open_slots = shard.open_slots;
-    if state == ClusterState::CutOff && shard.tenure.is_enabled {
-        shard.close(open_slots);
-        shard.open_slots = open_slots;
-    }
-    shard.tenure.handle_cluster(now, state, open_slots);
-}
-
-/// Retires, compacts and drops what `state` allows.
-pub(super) fn sweep(shard: &mut Shard, now: Nanos, state: ClusterState) {
-    handle_cluster(shard, now, state);
-    shard.retire_if_closed(now, u64::MAX);
-    compact(shard, now, shard.is_nearly_full());
-    // While a node is absent or restoring, it may have a copy of an absorbed series, or a reset of a failover series.
-    let is_settled = matches!(state, ClusterState::Settled | ClusterState::Alone);
-    if is_settled {
-        end_failovers(shard, now, now.saturating_sub(FAILOVER_ENDS_AFTER));
-    }
-    if is_settled && shard.table.tombstone_count() > 0 {
-        let cells = shard.table.cells();
-        let expired = cells.filter(|(_, cell)| cell::is_brief(cell) && cell::expiry(cell) <= now);
-        let expired: Vec<_> = expired.map(|(handle, _)| handle).collect();
-        shard.needs_trim |= !expired.is_empty();
-        shard.table.remove_all(expired);
-    }
-    if shard.needs_trim {
-        shard.trim();
-    }
-}
-
-/// Takes over every counter that has more than one series.
-fn compact(shard: &mut Shard, now: Nanos, is_full: bool) {
-    let slots = continuable_slots(shard, is_full);
+/// Combines the series of every counter that has several, under the rule of its total or else of its newest series.
+pub(super) fn continue_all(shard: &mut Shard, now: Nanos, is_nearly_full: bool) {
+    let slots = continuable_slots(shard, is_nearly_full);
     if slots == 0 || shard.table.foreign_count() == 0 {
         return;
     }
-    for id in counters(shard, slots, Role::Foreign) {
+    for id in shard.counters_with(Role::Foreign, slots) {
         let (mut count, mut newest) = (0_usize, None);
         shard.table.visit_counter(id, |_, cell| {
             let latest = match (cell::role(cell), cell::foreign_series(cell)) {
@@ -386,18 +364,7 @@ fn compact(shard: &mut Shard, now: Nanos, is_full: bool) {
             }
         });
         if let (2.., Some((_, Some(rule)))) = (count, newest) {
-            take_over(shard, shard.moment(now), id, &rule);
+            continue_counter(shard, shard.moment(now), id, &rule);
         }
     }
-}
-
-/// The counters in the mask `slots` that have a cell of this role.
-fn counters(shard: &Shard, slots: u64, role: Role) -> Vec<CounterId> {
-    let cells = shard.table.cells().map(|(_, cell)| cell);
-    let ids = cells.filter(|cell| cell::role(cell) == role);
-    let ids = ids.filter_map(CounterId::of_cell);
-    let mut ids: Vec<_> = ids.filter(|id| slots & slot_bit(id.key) != 0).collect();
-    ids.sort_unstable();
-    ids.dedup();
-    ids
 }

@@ -1,9 +1,13 @@
 //! Selects the counters to send to other stores, by slot or from the queue of changes, and turns them into *series*:
 //! the versioned counts of one store (*writer*) each.
 //!
-//! A counter is stored as *cells*: its *total*, the *foreign series* of other writers, and *tombstones* for deleted
-//! series. This store's own *local series* is not stored. It is computed here, as the total minus the foreign series,
-//! so the exported series always add up to the total.
+//! A counter is stored as *cells*: its *total*, *foreign series*, and *tombstones* for deleted series. A foreign series
+//! is a read-only copy. It was either received, or *retired*: written by this store before it gave up the key. The
+//! series that this store is writing, the *local series*, is not stored. It is computed here, as the total minus the
+//! foreign series, so the exported series always add up to the total.
+//!
+//! A series is sent with times on its own clock, and with that clock's current reading, from which the receiver derives
+//! their age. Each series has an `offset`: `store's clock = series' clock + offset`.
 //!
 //! Invariant: a counter is exported in the order local series, foreign series, tombstones. A receiver thus gets a
 //! compacted series (the sum of two old ones) before the tombstones of its inputs, and never under-counts in between.
@@ -18,13 +22,14 @@ use crate::{
     store::{
         arena::Handle,
         cell::{self, CounterId, Identity, Part, Role, Snapshot},
-        shard::{Shard, slot_bit},
+        shard::{ALL_SLOTS, Shard, slot_bit},
         table::{INLINE_CELLS, Table},
     },
     units::Nanos,
 };
 
-/// A scan visits every cell of a shard, so it may export this many counters even if the caller asked for fewer.
+/// A scan visits every cell of a shard. To keep scans rare, each exports up to this many counters, even if the caller
+/// asked for fewer.
 const MIN_SCAN_BATCH: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,12 +46,12 @@ pub(super) enum Counters {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     AllWriters,
-    /// The local series, and *retired* ones: those that this store wrote before it gave up the key.
+    /// The local series and the retired ones.
     LocalWriter,
 }
 
-/// Exports the counters of some slots (ranges of keys), one per bit of `mask`, without marking them as sent.
-pub(super) fn slots(
+/// Exports the counters of some of the shard's 64 slots (ranges of keys), one per bit of `mask`. They stay unsent.
+pub(super) fn export_slots(
     shard: &Shard,
     now: Nanos,
     mask: u64,
@@ -55,7 +60,7 @@ pub(super) fn slots(
 ) {
     for id in scan(&shard.table, mask, counters, usize::MAX) {
         let handles = shard.table.handles_of(id);
-        out.extend(local_series(shard, now, id.key, &handles));
+        out.extend(local_to_send(shard, now, id.key, &handles));
         export_foreign(shard, now, (id.key, &handles), scope, out);
     }
 }
@@ -69,13 +74,13 @@ pub(super) fn take_due(shard: &mut Shard, now: Nanos, most: usize, out: &mut Vec
         let batch = most.saturating_sub(sent).max(MIN_SCAN_BATCH);
         let ids = match work {
             Work::Key { hash } => due_with_hash(&shard.table, hash),
-            Work::ScanUrgent => scan(&shard.table, u64::MAX, Counters::Urgent, batch).into(),
-            Work::ScanDue => scan(&shard.table, u64::MAX, Counters::Due, batch).into(),
+            Work::ScanUrgent => scan(&shard.table, ALL_SLOTS, Counters::Urgent, batch).into(),
+            Work::ScanDue => scan(&shard.table, ALL_SLOTS, Counters::Due, batch).into(),
         };
         sent = sent.saturating_add(ids.len());
         for id in &ids {
             let handles = shard.table.handles_of(*id);
-            out.extend(local_series(shard, now, id.key, &handles));
+            out.extend(local_to_send(shard, now, id.key, &handles));
             export_foreign(shard, now, (id.key, &handles), Scope::AllWriters, out);
             for &handle in &handles {
                 if let Some(cell) = shard.table.cell_mut(handle) {
@@ -128,37 +133,38 @@ fn is_selected(cell: &[u64], counters: Counters) -> bool {
         Counters::Due => is_due(),
         Counters::Urgent => match cell::role(cell) {
             Role::Total => cell::is_urgent(cell),
+            // A reset must reach the replicas at once. A foreign series is only passed on, which can wait.
             Role::Tombstone => is_due(),
             Role::Foreign => false,
         },
     }
 }
 
-/// This store's series of the counter whose cells are `handles`, or `None` if it has no total.
-fn local_series(shard: &Shard, now: Nanos, key: KeyHash, handles: &[Handle]) -> Option<Series> {
-    let (total, part) = split_total(shard, now, key, handles)?;
+/// The local series of the counter whose cells are `handles`, or `None` if it has no total.
+fn local_to_send(shard: &Shard, now: Nanos, key: KeyHash, handles: &[Handle]) -> Option<Series> {
+    let (total, local) = total_and_local_series(shard, now, key, handles)?;
     Some(Series {
         key,
         counter: counter_of(total)?,
-        writer: Writer::new(part.writer),
-        version: part.version,
-        clock: now.as_nanos().wrapping_sub(part.offset),
+        writer: Writer::new(local.writer),
+        version: local.version,
+        clock: now.as_nanos().wrapping_sub(local.offset),
         body: Body::Counts {
             seen: cell::recorded_capacity(total),
-            latest: part.latest,
-            words: part.words,
+            latest: local.latest,
+            words: local.words,
         },
     })
 }
 
-/// This store's series of a counter, in the form of a foreign one, or `None` if the counter has no total.
-pub(super) fn local_part(shard: &Shard, now: Nanos, id: CounterId) -> Option<Snapshot> {
-    let (_, part) = split_total(shard, now, id.key, &shard.table.handles_of(id))?;
-    Some(part)
+/// The local series of a counter, in the form of a foreign one, or `None` if the counter has no total.
+pub(super) fn local_snapshot(shard: &Shard, now: Nanos, id: CounterId) -> Option<Snapshot> {
+    let (_, local) = total_and_local_series(shard, now, id.key, &shard.table.handles_of(id))?;
+    Some(local)
 }
 
 /// Finds the total among `handles`, and subtracts the foreign series from it.
-fn split_total<'a>(
+fn total_and_local_series<'a>(
     shard: &'a Shard,
     now: Nanos,
     key: KeyHash,
@@ -167,12 +173,14 @@ fn split_total<'a>(
     let cells = || handles.iter().filter_map(|it| shard.table.cell(*it));
     let total = cells().find(|cell| cell::role(cell) == Role::Total)?;
     let state = cell::read(total)?;
+    // A total's clock runs `phase` ahead of the store's, to keep the slices of a sliding window that it has taken over.
     let (writer, phase) = (shard.writer_of(key, total), cell::phase(total));
     let words = match cell::rule_of(total) {
         Some(rule) => {
             let foreign = cells().filter_map(cell::foreign_series);
             let foreign: SmallVec<[SeriesRef<'_>; INLINE_CELLS]> =
                 foreign.map(|series| series.ahead_by(phase)).collect();
+            // A bucket's series lists the other writers' charges, and must leave out those of deleted writers.
             let tombstones = cells().filter(|cell| cell::role(cell) == Role::Tombstone);
             let deleted: SmallVec<[u64; 2]> = tombstones.map(cell::writer).collect();
             let at = shard.moment(now).ahead_by(phase);
@@ -181,7 +189,7 @@ fn split_total<'a>(
         // Foreign series are never added to the total of a ban, so there is nothing to subtract.
         None => SeriesWords::from_slice(state.words),
     };
-    let part = Snapshot {
+    let local = Snapshot {
         role: Role::Foreign,
         writer,
         version: cell::version(total),
@@ -189,7 +197,7 @@ fn split_total<'a>(
         offset: phase.wrapping_neg(),
         words,
     };
-    Some((total, part))
+    Some((total, local))
 }
 
 fn export_foreign(
@@ -209,15 +217,15 @@ fn export_foreign(
     for role in [Role::Foreign, Role::Tombstone] {
         for cell in cells().filter(|cell| cell::role(cell) == role && is_in_scope(cell)) {
             let writer = cell::writer(cell);
-            // Skip a seed: usage that the counter started with, which another node already counts.
-            // Skip a tombstone of the local writer too, since the total is newer.
+            // Skip a seed: the owner's last known usage, with which a node starts a counter when the owner is
+            // unreachable. The owner already counts it. Skip a tombstone of the local writer too, since the total is
+            // newer.
             if writer == SEED || Some(writer) == local {
                 continue;
             }
             let Some(counter) = counter_of(cell) else {
                 continue;
             };
-            // A series is passed on with times on its writer's clock, so `clock` is `now` on that clock.
             let (clock, body) = match cell::foreign_series(cell) {
                 Some(series) => (
                     now.as_nanos().wrapping_sub(series.offset),
@@ -227,7 +235,7 @@ fn export_foreign(
                         words: without_padding(cell, series.words),
                     },
                 ),
-                None => (tombstone::clock_of(cell, now), Body::Void),
+                None => (tombstone::encode_clock(cell, now), Body::Void),
             };
             out.push(Series {
                 key,

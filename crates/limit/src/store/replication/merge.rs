@@ -6,6 +6,10 @@
 //! the two. This store's own (*local*) series exists only as part of that total. If this store is the key's *owner*,
 //! which decides its checks, it also passes the series on to the replicas.
 //!
+//! A peer can also send something newer for the local series. During a partition, B may assume that this store has
+//! stopped. B then either *continues* the local series (writes on under the same writer id), or adds it to another
+//! series and sends a *brief* (short-lived) tombstone. Both are *conflicts*, which lose the charges of one side.
+//!
 //! Invariants: merging is idempotent and commutative, so duplicated or reordered updates give the same state. A peer's
 //! data is validated and cannot cause a panic. `compact` and `tombstone` bound what one counter stores.
 
@@ -13,7 +17,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use smallvec::SmallVec;
 
-use super::{compact, continuation, outbox::Urgency, tenure, tombstone};
+use super::{
+    compact,
+    continuation::{self, Winner},
+    outbox::Urgency,
+    tenure, tombstone,
+};
 use crate::{
     counter::{Moment, merge},
     rule::{Algorithm, MAX_SLICES, Rule},
@@ -27,8 +36,10 @@ use crate::{
     units::Nanos,
 };
 
-/// Stores a received series if it is newer than the stored one of the same writer. `conflicts` counts those that
-/// replace a series that this store is writing.
+/// For a merge of rings, which ignores this argument. Only a bucket's merge needs to know the writers.
+const NO_WRITERS: Writers<'static> = Writers::new(SEED, &[]);
+
+/// Stores a received series if it is newer than the stored one of the same writer. Adds any conflict to `conflicts`.
 pub(in crate::store) fn merge(
     shard: &mut Shard,
     now: Nanos,
@@ -40,30 +51,10 @@ pub(in crate::store) fn merge(
     };
     let (at, id, writer) = (shard.moment(now), incoming.id, incoming.header.writer);
     let slot = slot_bit(id.key);
-    shard.retire_if_closed(now, slot);
-    let is_from_holder =
-        !incoming.is_tombstone() && tenure::is_holder_series(writer, incoming.header.version);
-    let local = shard.local_writer(id.key);
-    match shard.table.total(id) {
-        Some(total) if shard.writer_of(id.key, total) == writer => {
-            let version = incoming.header.version;
-            let is_later = is_from_holder && version > cell::version(total);
-            let Some(other) = incoming.series().filter(|_| is_later) else {
-                let merged = merge_local_writer(shard, at, &incoming);
-                let was_compacted = merged == Merged::Taken && incoming.brief_lifetime.is_some();
-                if was_compacted && tenure::is_holder_series(writer, version) {
-                    conflicts.fetch_add(1, Ordering::Relaxed);
-                }
-                return merged;
-            };
-            conflicts.fetch_add(1, Ordering::Relaxed);
-            if continuation::resolve_conflict(shard, now, id, other, version) {
-                return Merged::Own;
-            }
-        }
-        // A copy of a total that this store has dropped.
-        _ if writer == local || writer == tenure::failover_writer(local) => return Merged::Own,
-        Some(_) | None => {}
+    // If this store has given up the key, its old series must become a foreign one, which the new owner's can replace.
+    shard.retire_if_pending(now, slot);
+    if let Some(merged) = merge_if_local(shard, at, &incoming, conflicts) {
+        return merged;
     }
     let stored = shard.table.writer_cell(id, writer).map(Snapshot::of);
     let stored = stored.as_ref();
@@ -75,7 +66,7 @@ pub(in crate::store) fn merge(
     if adds_series && !compact::make_room_for_series(shard, at, id) {
         return refuse(shard);
     }
-    if is_from_holder {
+    if incoming.is_from_holder() {
         let open_slots = shard.open_slots;
         shard.tenure.handle_other_holder(now, slot, open_slots);
     }
@@ -128,12 +119,50 @@ const fn refuse(shard: &mut Shard) -> Merged {
     Merged::Refused
 }
 
-/// Handles a peer's update to the local series. A copy is ignored, because the total is at least as new. A tombstone
-/// (the peer has reset or compacted the series) deletes the total, unless the total has a higher version.
-fn merge_local_writer(shard: &mut Shard, at: Moment, incoming: &Incoming<'_>) -> Merged {
-    if !incoming.is_tombstone() {
-        return Merged::Own;
+/// Handles an update under one of this store's own writer ids. Returns `None` if the caller must merge it as a foreign
+/// series: either it has another writer, or it has won a conflict. [`Merged::Own`] means that it was ignored.
+#[inline]
+fn merge_if_local(
+    shard: &mut Shard,
+    at: Moment,
+    incoming: &Incoming<'_>,
+    conflicts: &AtomicU64,
+) -> Option<Merged> {
+    let (
+        id,
+        SeriesHeader {
+            writer, version, ..
+        },
+    ) = (incoming.id, incoming.header);
+    let total = shard.table.total(id);
+    let Some(total) = total.filter(|total| shard.writer_of(id.key, total) == writer) else {
+        // Ignore a copy of a total that this store has dropped. The store has one id as owner, and one as standby.
+        let as_owner = shard.local_writer(id.key);
+        let is_own = writer == as_owner || writer == tenure::failover_writer(as_owner);
+        return is_own.then_some(Merged::Own);
+    };
+    let Some(received) = incoming.series() else {
+        let merged = merge_tombstone_of_local(shard, at, incoming);
+        let was_added_to_other = merged == Merged::Taken && incoming.brief_lifetime.is_some();
+        // That is the normal end of a standby's series, and a conflict only for a holder's.
+        if was_added_to_other && tenure::is_holder_series(writer, version) {
+            conflicts.fetch_add(1, Ordering::Relaxed);
+        }
+        return Some(merged);
+    };
+    let was_continued = incoming.is_from_holder() && version > cell::version(total);
+    if !was_continued {
+        return Some(Merged::Own);
     }
+    conflicts.fetch_add(1, Ordering::Relaxed);
+    match continuation::resolve_conflict(shard, at.now, id, received, version) {
+        Winner::Local => Some(Merged::Own),
+        Winner::Received => None,
+    }
+}
+
+/// Deletes the total if a peer has deleted the local series, unless the total has a higher version than the tombstone.
+fn merge_tombstone_of_local(shard: &mut Shard, at: Moment, incoming: &Incoming<'_>) -> Merged {
     let version = shard.table.total(incoming.id).map(cell::version);
     let Some(version) = version.filter(|version| *version <= incoming.header.version) else {
         return Merged::Own;
@@ -142,7 +171,7 @@ fn merge_local_writer(shard: &mut Shard, at: Moment, incoming: &Incoming<'_>) ->
     if incoming.brief_lifetime.is_some() {
         shard
             .tenure
-            .handle_rebuilt(at.now, slot_bit(incoming.id.key));
+            .record_moved_charges(at.now, slot_bit(incoming.id.key));
     }
     // Store the tombstone at the total's version: the peer's may be higher, and would delete future local writes too.
     let tombstone = incoming.tombstone(at, version, None);
@@ -170,6 +199,8 @@ fn update_total(
         return;
     };
     let (local, phase) = (shard.writer_of(id.key, total), cell::phase(total));
+    // A total that continues another store's sliding window keeps that store's slices, by a clock that is `phase`
+    // ahead.
     let on_total_clock = |series| SeriesRef::ahead_by(series, phase);
     let (old, new) = (
         old.map(on_total_clock),
@@ -249,8 +280,7 @@ fn ring_words_needed(
     }
     // The bound counts foreign entries twice, as the total includes them. Count exactly, from the local series: one
     // entry for each charge of this store, and one for each foreign charge that it has refunded.
-    let unused_by_logs = Writers::new(SEED, &[]);
-    let local = merge::local_series(rule, state, at, &series, unused_by_logs);
+    let local = merge::local_series(rule, state, at, &series, NO_WRITERS);
     series.truncate(others.len());
     series.extend(new);
     cell::round_up_ring(merge::words_needed(rule, Some(&local), &series))
@@ -289,7 +319,7 @@ struct Incoming<'a> {
     header: SeriesHeader,
     /// `None` for a tombstone.
     words: Option<&'a [u64]>,
-    /// What is left of it, if this is a brief tombstone.
+    /// The remaining lifetime of a brief tombstone; `None` for anything else.
     brief_lifetime: Option<Nanos>,
 }
 
@@ -308,10 +338,11 @@ impl<'a> Incoming<'a> {
         }
         let (recorded_capacity, latest, words) = match &series.body {
             Body::Counts {
-                seen,
+                seen: capacity,
                 latest,
                 words,
-            } => (*seen, *latest, Some(words.as_slice())),
+            } => (*capacity, *latest, Some(words.as_slice())),
+            // A tombstone.
             Body::Void => (0, Nanos::ZERO, None),
         };
         let rule = algorithm.map(|algorithm| Rule {
@@ -326,6 +357,7 @@ impl<'a> Incoming<'a> {
                 }
         };
         let writer = series.writer.number();
+        // The id `SEED` is reserved for the usage that a counter starts with, which no store sends.
         if writer == SEED || series.version > LAST_VERSION || !words.is_none_or(are_valid) {
             return None;
         }
@@ -344,12 +376,17 @@ impl<'a> Incoming<'a> {
                 offset: clock_offset(now, series.clock, latest),
             },
             words,
-            brief_lifetime: tombstone::brief_lifetime(series.clock),
+            brief_lifetime: tombstone::decode_brief_lifetime(series.clock),
         })
     }
 
     const fn is_tombstone(&self) -> bool {
         self.words.is_none()
+    }
+
+    /// Whether these are the counts of a *holder*: a store that decided the key as its owner, and not as a standby.
+    const fn is_from_holder(&self) -> bool {
+        !self.is_tombstone() && tenure::is_holder_series(self.header.writer, self.header.version)
     }
 
     /// At equal versions a tombstone wins, because it deletes the series as of that version.

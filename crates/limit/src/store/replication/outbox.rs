@@ -1,8 +1,9 @@
 //! Decides when a changed counter is replicated, and queues it until then.
 //!
-//! A write makes a counter *due* within [`SEND_AFTER`], or *urgent* (to be sent at once) when its unsent units reach
-//! 1/32 of its limit. Each *shard* (one lock's part of the store) has one deadline, set by its oldest write, so one
-//! visit sends all its changes. The outbox raises [`Signals`] to call in the replication task, the *sender*.
+//! A write makes a counter *due*: it is queued, to be sent within [`SEND_AFTER`]. The counter becomes *urgent* (to be
+//! sent at once) when its unsent units reach 1/32 of its limit. Each *shard* (one lock's part of the store) has one
+//! deadline, set by its oldest write, so one visit sends all its changes. The outbox raises [`Signals`] to call in the
+//! replication task, the *sender*.
 //!
 //! The queues are only hints, since each *cell* (a stored piece of a counter) records whether it is unsent. A duplicate
 //! entry costs one lookup, and an entry that does not fit causes a scan of the shard.
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use super::signals::Signals;
 use crate::units::{Nanos, Window};
 
-/// The longest time from a charge until it is due to be sent.
+/// The longest time that a charge waits before it is ready to be sent.
 pub const SEND_AFTER: Nanos = Nanos::from_millis(250);
 /// Counters with a shorter window are not replicated, because they would expire before a replica is useful. They are
 /// still transferred when their key moves to another node.
@@ -43,15 +44,20 @@ pub(in crate::store) enum Urgency {
 
 impl Urgency {
     /// The urgency of a write that raised a counter's unsent units from `before` to `after`. Only the first write and
-    /// the one that crosses [`urgent_threshold`] queue the counter. `window` is as in [`is_replicated`].
+    /// the one that crosses [`urgent_threshold`] queue the counter. `window_word` is as in [`is_replicated`].
     #[inline]
-    pub(in crate::store) fn after_write(window: u64, limit: u64, before: u64, after: u64) -> Self {
+    pub(in crate::store) fn after_write(
+        window_word: u64,
+        limit: u64,
+        before: u64,
+        after: u64,
+    ) -> Self {
         let threshold = urgent_threshold(limit);
         // An earlier write has queued the counter, and this one does not cross the threshold.
         if before > 0 && (before >= threshold || after < threshold) {
             return Self::None;
         }
-        if !is_replicated(window) {
+        if !is_replicated(window_word) {
             return Self::None;
         }
         if after >= threshold {
@@ -70,8 +76,8 @@ pub(in crate::store) fn urgent_threshold(limit: u64) -> u64 {
 /// Whether a counter is replicated, given its cell's `window` header word: a length in nanoseconds or, below
 /// `Window::MIN`, the code of a ban or a calendar window. Those two are always replicated.
 #[inline]
-pub(in crate::store) const fn is_replicated(window: u64) -> bool {
-    window < Window::MIN.as_nanos() || window >= MIN_REPLICATED_WINDOW.as_nanos()
+pub(in crate::store) const fn is_replicated(window_word: u64) -> bool {
+    window_word < Window::MIN.as_nanos() || window_word >= MIN_REPLICATED_WINDOW.as_nanos()
 }
 
 /// One shard's queues of changed keys. An entry is the low half of a key, its hash in the table.
@@ -79,7 +85,7 @@ pub(in crate::store) const fn is_replicated(window: u64) -> bool {
 pub(in crate::store) struct Outbox {
     due: Vec<u64>,
     /// When the oldest write must be sent.
-    due_at: Nanos,
+    deadline: Nanos,
     urgent: Vec<u64>,
     /// A key did not fit into `due`, so the shard must be scanned.
     due_overflowed: bool,
@@ -142,9 +148,9 @@ impl Outbox {
     pub(in crate::store) fn push_due(&mut self, now: Nanos, hash: u64, bounds: QueueBounds) {
         if !self.has_due() {
             let past_step = Nanos::new(now.as_nanos() % DEADLINE_STEP_NANOS);
-            self.due_at = now.saturating_sub(past_step).saturating_add(SEND_AFTER);
+            self.deadline = now.saturating_sub(past_step).saturating_add(SEND_AFTER);
             if let Some((signals, shard)) = &self.signals {
-                signals.raise_due(*shard, self.due_at);
+                signals.raise_due(*shard, self.deadline);
             }
         }
         self.due_overflowed |= !try_push(&mut self.due, hash, bounds);
@@ -168,7 +174,7 @@ impl Outbox {
         if let Some(hash) = self.urgent.pop() {
             return Some(Work::Key { hash });
         }
-        if now < self.due_at {
+        if now < self.deadline {
             return None;
         }
         if std::mem::take(&mut self.due_overflowed) {

@@ -36,6 +36,7 @@ pub(in crate::store) fn mark_as_seed(shard: &mut Shard, now: Nanos, id: CounterI
         offset: 0,
     };
     let words = SeriesWords::from_slice(state.words);
+    // A bucket also records how much of its usage this store has charged. That is now nothing.
     if let Some(rule) = cell::rule_of(total) {
         cell::write_unversioned(total, |state| {
             merge::clear_local_charges(&rule, state.words);

@@ -2,14 +2,17 @@
 //!
 //! Each store that charges a counter is a *writer*, and its versioned counts are a *series*. A tombstone deletes one
 //! series up to a version, so that a delayed copy cannot bring it back; a later version replaces the tombstone. A
-//! reset, the start of a ban and compaction (summing two old series) leave one for each series that they delete.
+//! counter is stored as *cells*: one for each tombstone, one for each *foreign* (received) series, and the *total*,
+//! which is the sum of all series and the only place that holds this store's own.
 //!
-//! A key's new owner may sum several series into one that it goes on writing. Each of the others
-//! then gets a *brief* tombstone, which lasts only for [`BRIEF_LIFETIME`].
+//! - A reset, the start of a ban and the compaction of two old series leave tombstones that outlast the deleted counts.
+//! - A key's new owner may add several series into one that it goes on writing. That happens to every key after a
+//!   failure, so month-long tombstones would multiply the memory of a monthly quota. These tombstones are therefore
+//!   *brief*: they last for [`BRIEF_LIFETIME`], or longer while a node that may have a copy is absent.
 //!
 //! Invariant: a counter has at most [`MAX_TOMBSTONES`]; a new one replaces the one that expires first. A tombstone is
-//! also dropped if storing it would evict a counter at its limit. A delayed copy may then count again, which can only
-//! cause extra refusals.
+//! also dropped if storing it would evict a counter that is refusing checks. A delayed copy may then count again, which
+//! can only cause extra refusals.
 
 use smallvec::SmallVec;
 
@@ -34,13 +37,15 @@ const BAN_TOMBSTONE_LIFETIME: Nanos = Nanos::from_millis(3_600_000);
 
 /// Long enough for every connected replica to receive the tombstone, and for every former replica to drop its copy.
 pub(super) const BRIEF_LIFETIME: Nanos = Nanos::from_millis(30_000);
-/// A brief tombstone is marked by its `clock` field, which is sent as this value minus its
-/// remaining lifetime. No real clock comes near it, and older releases ignore that field.
+/// The wire format has no flag for a brief tombstone. Its [`Series::clock`](crate::Series::clock) is therefore sent as
+/// this value minus the remaining lifetime. No real clock comes near that, and older releases ignore a tombstone's
+/// clock.
 const BRIEF_EXPIRY_CLOCK: u64 = 0xf0 << 56;
+/// A clock within this distance of [`BRIEF_EXPIRY_CLOCK`] marks a brief tombstone.
 const BRIEF_CLOCK_RANGE: u64 = 1 << 56;
 
-/// The clock with which a tombstone is sent.
-pub(super) fn clock_of(tombstone: &[u64], now: Nanos) -> u64 {
+/// The value to send as a tombstone's clock.
+pub(super) fn encode_clock(tombstone: &[u64], now: Nanos) -> u64 {
     if !cell::is_brief(tombstone) {
         return now.as_nanos();
     }
@@ -48,7 +53,7 @@ pub(super) fn clock_of(tombstone: &[u64], now: Nanos) -> u64 {
 }
 
 /// The remaining lifetime of a tombstone that was sent with `clock`, if it is a brief one.
-pub(super) fn brief_lifetime(clock: u64) -> Option<Nanos> {
+pub(super) fn decode_brief_lifetime(clock: u64) -> Option<Nanos> {
     let remaining = Nanos::new(BRIEF_EXPIRY_CLOCK.saturating_sub(clock));
     (clock.abs_diff(BRIEF_EXPIRY_CLOCK) < BRIEF_CLOCK_RANGE).then(|| remaining.min(BRIEF_LIFETIME))
 }
@@ -96,7 +101,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
         if Some(tombstone.writer) == local {
             shard.table.remove_total(id);
             // The next total must start above the tombstone.
-            shard.table.retire_version(tombstone.version);
+            shard.table.raise_version_floor(tombstone.version);
         } else {
             shard.table.remove_writer(id, tombstone.writer);
         }
@@ -110,6 +115,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
 
 /// Replaces a writer's series or tombstone with `tombstone`. If this store decides the key, it tells the replicas.
 pub(super) fn insert(shard: &mut Shard, now: Nanos, id: CounterId, tombstone: &Tombstone) {
+    // A counter with an unsent foreign series or tombstone is already in the queue for replication.
     let was_queued = shard.table.has_unsent_foreign(id);
     shard.table.remove_writer(id, tombstone.writer);
     drop_earliest_if_full(&mut shard.table, id);
@@ -117,16 +123,28 @@ pub(super) fn insert(shard: &mut Shard, now: Nanos, id: CounterId, tombstone: &T
     if !shard.try_make_room(now, length) {
         return;
     }
-    let is_owner = shard.is_open(id.key);
+    let decides_key = shard.is_open(id.key);
     shard.insert_cell(now, id.key, length, |cell| {
         cell::init_tombstone(cell, id, tombstone);
-        if is_owner {
+        if decides_key {
             cell::mark_unsent(cell);
         }
     });
-    if is_owner && !was_queued {
+    if decides_key && !was_queued {
         shard.schedule_if_replicated(now, id, Urgency::Due);
     }
+}
+
+/// Drops the expired brief tombstones. The caller knows that no node with a copy of their series is absent.
+pub(super) fn drop_expired_brief(shard: &mut Shard, now: Nanos) {
+    if shard.table.tombstone_count() == 0 {
+        return;
+    }
+    let cells = shard.table.cells();
+    let expired = cells.filter(|(_, cell)| cell::is_brief(cell) && cell::expiry(cell) <= now);
+    let expired: Vec<_> = expired.map(|(handle, _)| handle).collect();
+    shard.needs_trim |= !expired.is_empty();
+    shard.table.remove_all(expired);
 }
 
 fn drop_earliest_if_full(table: &mut Table, id: CounterId) {
@@ -148,7 +166,8 @@ fn drop_earliest_if_full(table: &mut Table, id: CounterId) {
 }
 
 /// When a tombstone may be dropped: after `max(2 * window, refill time)`, and not before the `deleted` series expires,
-/// if this store has it. No copy can count by then. `rule` is `None` for a ban.
+/// if this store has it. No copy can count by then. `rule` is `None` for a ban, whose series expires once it no longer
+/// lengthens the key's next ban.
 pub(super) fn expiry(at: Moment, rule: Option<&Rule>, deleted: Option<SeriesRef<'_>>) -> Nanos {
     let Some(rule) = rule else {
         let earliest = at.now.saturating_add(BAN_TOMBSTONE_LIFETIME);

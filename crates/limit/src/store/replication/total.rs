@@ -42,7 +42,7 @@ pub(in crate::store) fn with_total<T>(
     match table.look_up(id) {
         Lookup::Total(handle) => {
             let total = table.cell(handle).unwrap_or_default();
-            read(cell::read(total), cell::clock(total, at))
+            read(cell::read(total), cell::on_clock_of(total, at))
         }
         Lookup::Missing => read(None, at),
         Lookup::ForeignOnly => {
@@ -52,14 +52,15 @@ pub(in crate::store) fn with_total<T>(
     }
 }
 
-/// Stores a total for a counter that has only foreign series; does nothing for any other. If
-/// `continuation` allows it, this store takes over one of those series rather than start its own.
+/// Stores a total for a counter that has only foreign series; does nothing for any other. If their writers are known to
+/// have stopped, the total goes on writing one of those series, which saves memory. Otherwise it starts a new series.
 pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) {
     if shard.table.look_up(id) != Lookup::ForeignOnly
-        || continuation::try_take_over(shard, at, id, rule)
+        || continuation::try_continue(shard, at, id, rule)
     {
         return;
     }
+    // A standby counts under a separate writer id.
     let writer = shard.failover_writer(id.key);
     let sum = loop {
         let sum = Sum::of(&shard.table, at, id, rule, &shard.table.foreign_series(id));
@@ -67,7 +68,7 @@ pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId
         if shard.has_room(length) {
             break sum;
         }
-        // Sum again after evicting: an evicted series left in the total would pass for own counts.
+        // Sum again after evicting: the total must contain exactly the stored foreign series.
         shard.make_room(at.now, length);
         if shard.table.look_up(id) != Lookup::ForeignOnly {
             return;

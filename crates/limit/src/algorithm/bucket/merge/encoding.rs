@@ -21,6 +21,7 @@ pub(super) struct BucketState {
     pub(super) level: u128,
     pub(super) limit: u64,
     pub(super) capacity: u64,
+    /// The writer's running totals; see [`WriterTotals`].
     pub(super) charged: u64,
     pub(super) started_at: u64,
     pub(super) refunded: u64,
@@ -78,9 +79,10 @@ pub(crate) fn clear_local_charges(words: &mut [u64]) {
     set_totals(words, 0, 0, 0);
 }
 
-/// Prepares the series that a writer sends when it hands a bucket over, `elapsed` after its last
-/// charge. Only what is left counts as charged: 3 units, if 90 of 100 have drained and 7 were
-/// refunded.
+/// Prepares the series that a writer sends when it hands a bucket over, `elapsed` after its last charge.
+///
+/// A receiver that has never seen this writer takes all its charges for new, and ignores its refunds. So only what is
+/// left counts as charged: 3 units, if 90 of 100 have drained and 7 were refunded.
 pub(crate) fn finalize(window: Window, words: &mut [u64], elapsed: Nanos) {
     // If the series lists other writers, the level includes their charges, so this writer's share is unknown.
     if words.len() == WORDS {
@@ -98,7 +100,8 @@ pub(crate) fn expires_at(window: Window, source: SeriesRef<'_>) -> Nanos {
         (_, 0) => u64::MAX,
         (level, limit) => u64::try_from(level.div_ceil(limit.into())).unwrap_or(u64::MAX),
     };
-    let last_charge = source.local_latest(Nanos::MAX);
+    let no_upper_bound = Nanos::MAX;
+    let last_charge = source.local_latest(no_upper_bound);
     let drained_at = last_charge.saturating_add(Nanos::new(time_to_drain));
     drained_at.saturating_add(window.span())
 }

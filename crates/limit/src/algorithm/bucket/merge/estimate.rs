@@ -10,6 +10,7 @@
 //! | B | 9 | 7 units that A charged | 9 + 7 = 16 |
 //!
 //! The merged level is 15. If B's level were 1, at least 3 of its 4 units would have drained, giving 11 + 1 = 12.
+//! If instead B had also refunded 2 units that A has not seen, A's bound would be 11 + 4 - 2 = 13.
 
 use smallvec::SmallVec;
 
@@ -37,37 +38,46 @@ pub(super) struct Estimate {
 impl Estimate {
     /// Decodes a writer's replicated bucket, and drains it until `now` at the limit stored in it.
     pub(super) fn at(source: SeriesRef<'_>, now: Nanos) -> Self {
-        Self::with_max_limit(source, now, u64::MAX)
+        Self::with_rate_cap(source, now, u64::MAX)
     }
 
-    /// Like [`Self::at`], but drains no more than `max_limit` units per window.
-    pub(super) fn with_max_limit(source: SeriesRef<'_>, now: Nanos, max_limit: u64) -> Self {
+    /// Like [`Self::at`], but drains no more than `rate_cap` units per window.
+    pub(super) fn with_rate_cap(source: SeriesRef<'_>, now: Nanos, rate_cap: u64) -> Self {
         let bucket = BucketState::decode(source.words);
         let elapsed = now.saturating_sub(source.local_latest(now));
         Self {
-            level: bucket.level_after(elapsed, bucket.limit.min(max_limit)),
+            level: bucket.level_after(elapsed, bucket.limit.min(rate_cap)),
             own: bucket.totals_of(source.writer),
             others: encoding::other_writers(source.words).collect(),
         }
     }
 
+    /// The running totals of every writer that this level includes.
     pub(super) fn included(&self) -> IncludedTotals {
         let mut included = IncludedTotals::default();
-        included.include_all(self.others.iter().copied().chain([self.own]));
+        included.include_missing(self.others.iter().copied().chain([self.own]));
         included
     }
 
-    /// [`Self::others`] without the `deleted` writers, whose totals here may date from before their deletion.
+    /// [`Self::others`] without the `deleted` writers. This estimate may predate a reset, and would otherwise report
+    /// the deleted charges as missing, which would bring them back.
     pub(super) fn others_except(&self, deleted: &[u64]) -> impl Iterator<Item = WriterTotals> {
         let others = self.others.iter().copied();
         others.filter(|totals| !deleted.contains(&totals.writer))
     }
 }
 
+/// What a level misses, in parts.
+struct MissingParts {
+    charged: u128,
+    /// The most of `charged` that can still be in the bucket.
+    undrained: u128,
+    refunded: u128,
+}
+
 /// All estimates of one bucket.
 pub(super) struct Estimates<'a> {
-    /// A missing charge is capped by the level of the first estimate that reports it. The highest
-    /// level comes first, so that the cap errs on the high side.
+    /// Sorted by level.
     highest_first: SmallVec<[Estimate; 2]>,
     /// The writers whose counts have been deleted, for example by a reset of the key.
     deleted: &'a [u64],
@@ -100,29 +110,47 @@ impl<'a> Estimates<'a> {
     }
 
     /// Corrects `level` by the charges and refunds that the estimates report and that are missing from `included`.
-    pub(super) fn upper_bound(&self, level: u128, mut included: IncludedTotals) -> u128 {
+    ///
+    /// The result is the smaller of two bounds:
+    /// - `level + undrained`, which ignores the missing refunds;
+    /// - `level + charged - refunded`, which ignores that the missing charges drain. It is at least `undrained`,
+    ///   because a refund may be of a charge that has drained from `level`. Say `level` is 0, and B has refunded 3 of
+    ///   such a charge and then charged 4. All 4 may remain, not 0 + 4 - 3.
+    pub(super) fn upper_bound(&self, level: u128, included: IncludedTotals) -> u128 {
+        let MissingParts {
+            charged,
+            undrained,
+            refunded,
+        } = self.missing_parts(included);
+        let ignoring_refunds = level.saturating_add(undrained);
+        let ignoring_drain = level.saturating_add(charged).saturating_sub(refunded);
+        ignoring_refunds.min(ignoring_drain.max(undrained))
+    }
+
+    fn missing_parts(&self, mut included: IncludedTotals) -> MissingParts {
         let to_parts = |units: u64| parts_per_unit(self.window).saturating_mul(u128::from(units));
         let (mut charged, mut undrained, mut scaled_refunds) = (0_u128, 0_u128, 0_u128);
+        // No more of a charge can remain than the level of an estimate that includes it. Each charge is counted for the
+        // first such estimate. The highest level comes first, so that this cap errs on the high side.
         for estimate in &self.highest_first {
-            let missing = included.include_all(self.reported_by(estimate));
+            let missing = included.include_missing(self.reported_by(estimate));
             charged = charged.saturating_add(to_parts(missing.charged));
-            // No more of these charges can remain than the level of the estimate that reports them.
             undrained = undrained.saturating_add(to_parts(missing.charged).min(estimate.level));
             scaled_refunds = scaled_refunds.saturating_add(to_parts(missing.refunded));
         }
-        let refunded = scaled_refunds.checked_div(REFUND_SCALE.into()).unwrap_or(0);
-        // The first bound ignores that the missing charges drain, and the second ignores the missing refunds.
-        let without_drain = level.saturating_add(charged).saturating_sub(refunded);
-        let without_refunds = level.saturating_add(undrained);
-        // A refund may be of a charge that `level` no longer holds, and must not cancel the undrained charges instead.
-        without_drain.max(undrained).min(without_refunds)
+        MissingParts {
+            charged,
+            undrained,
+            // A refund can be a fraction of a unit, so the running totals count refunds in `1 / REFUND_SCALE` units.
+            refunded: scaled_refunds.checked_div(REFUND_SCALE.into()).unwrap_or(0),
+        }
     }
 
     /// The charged units, drained or not, that the estimates report and that are missing from `included`.
     pub(super) fn missing_units(&self, mut included: IncludedTotals) -> u64 {
         let estimates = self.highest_first.iter();
         let reported = estimates.flat_map(|estimate| self.reported_by(estimate));
-        included.include_all(reported).charged
+        included.include_missing(reported).charged
     }
 
     fn reported_by(&self, estimate: &Estimate) -> impl Iterator<Item = WriterTotals> {

@@ -55,7 +55,10 @@ impl IncludedTotals {
     }
 
     /// Includes each of the `reported` totals, and returns the sum of what was missing.
-    pub(super) fn include_all(&mut self, reported: impl Iterator<Item = WriterTotals>) -> Missing {
+    pub(super) fn include_missing(
+        &mut self,
+        reported: impl Iterator<Item = WriterTotals>,
+    ) -> Missing {
         let missing = reported.map(|totals| self.include(totals));
         missing.fold(Missing::default(), |sum, missing| Missing {
             charged: sum.charged.saturating_add(missing.charged),

@@ -351,7 +351,7 @@ fn a_replica_that_was_ahead_at_a_crash_follows_the_next_holder() {
 fn a_full_store_compacts_before_it_evicts() {
     let limit = rule(100, 30 * DAY, 10, OldestSlice::Full);
     let asks: Vec<_> = (0..36_000).map(|it| ask(key(it), limit, 1)).collect();
-    let (all, mut saved, mut was_forced) = (SlotSet::all(), Vec::new(), false);
+    let (all, mut saved, mut has_forced_continuation) = (SlotSet::all(), Vec::new(), false);
     for round in 1..=4 {
         let store = Store::new(&StoreConfig {
             writer: round << 32,
@@ -362,11 +362,11 @@ fn a_full_store_compacts_before_it_evicts() {
         merge_all(&store, NOW, &saved);
         assert!(asks.iter().all(|ask| charge(&store, NOW, ask) == round));
         assert_eq!(store.stats().evicted + store.stats().evicted_at_limit, 0);
-        was_forced |= store.take_forced_continuation();
+        has_forced_continuation |= store.take_forced_continuation();
         due(&store, later(1));
         saved = exported(&store, NOW, &all);
     }
-    assert!(was_forced);
+    assert!(has_forced_continuation);
 }
 
 #[test]
@@ -401,7 +401,7 @@ fn an_evicted_series_is_not_sent_on_as_the_stores_own() {
         }
         shard.decide(NOW, &ask(received.key, limit, 10), Mode::Consume, 0);
         let id = CounterId::new(received.key, &limit, Part::Charges);
-        let sent = export::local_part(&shard, NOW, id).unwrap();
+        let sent = export::local_snapshot(&shard, NOW, id).unwrap();
         assert_eq!(
             (Writer::new(sent.writer), sent.words.iter().sum()),
             (own, 10_u64)
