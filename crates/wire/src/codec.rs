@@ -44,6 +44,24 @@ pub(crate) fn put<T: Serialize>(out: &mut Vec<u8>, value: &T) -> Result<(), Code
     }
 }
 
+/// Like [`put`] for a `u64`, but faster, as it builds no encoder and appends once.
+#[inline]
+pub(crate) fn put_u64(out: &mut Vec<u8>, value: u64) {
+    let bytes = value.to_le_bytes();
+    match value {
+        0..=250 => out.push(bytes[0]),
+        251..=0xffff => out.extend_from_slice(&[251, bytes[0], bytes[1]]),
+        0x1_0000..=0xffff_ffff => {
+            out.extend_from_slice(&[252, bytes[0], bytes[1], bytes[2], bytes[3]]);
+        }
+        0x1_0000_0000.. => {
+            let mut tagged = [253; 9];
+            tagged[1..].copy_from_slice(&bytes);
+            out.extend_from_slice(&tagged);
+        }
+    }
+}
+
 /// Takes one value off the front of a body.
 #[inline]
 pub(crate) fn take<'a, T: Deserialize<'a>>(body: &mut &'a [u8]) -> Result<T, CodecError> {
@@ -168,7 +186,18 @@ pub fn decode_gossip<T: DeserializeOwned>(mut packet: impl Buf) -> Result<T, Cod
 
 #[cfg(test)]
 mod tests {
-    use super::{take, take_u64};
+    use super::{put, put_u64, take, take_u64};
+
+    #[test]
+    fn put_u64_agrees_with_bincode_around_every_change_of_length() {
+        let powers = (0..64).flat_map(|bit| [(1 << bit) - 1, 1 << bit]);
+        for value in powers.chain([250, 251, 252, 0x0102_0304_0506_0708, u64::MAX]) {
+            let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+            put_u64(&mut ours, value);
+            put(&mut theirs, &value).unwrap();
+            assert_eq!(ours, theirs, "{value}");
+        }
+    }
 
     #[test]
     fn take_u64_agrees_with_bincode_on_every_prefix_and_length() {

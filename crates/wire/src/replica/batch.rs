@@ -15,7 +15,7 @@ use tollgate_limit::{
 
 use super::MAX_BATCH;
 use crate::{
-    codec::{self, CodecError, take_u64, take_usize},
+    codec::{self, CodecError, put_u64, take_u64, take_usize},
     rule::RawAlgorithm,
 };
 
@@ -70,7 +70,7 @@ pub(super) fn put_batch(body: &mut Vec<u8>, batch: &[Series]) -> Result<(), Code
             _ => *counters.entry(series.counter).or_insert(next),
         };
         last = Some((series.counter, number));
-        codec::put(body, &number)?;
+        put_u64(body, number as u64);
         if number == next {
             codec::put(body, &RawCounter::from(&series.counter))?;
         }
@@ -135,68 +135,38 @@ fn algorithm(raw: RawAlgorithm<'_>) -> Result<Algorithm, CodecError> {
     raw.try_into()
 }
 
-/// The wire form of a [`Series`]. It follows the counter, and the words follow it.
-#[derive(Serialize)]
-struct RawSeries {
-    key_high: u64,
-    key_low: u64,
-    writer: u64,
-    version: u64,
-    clock: u64,
-    body: RawBody,
-}
+/// The tags of a [`Body`]. Only append new ones.
+const VOID: u8 = 0;
+const COUNTS: u8 = 1;
 
-/// The wire form of a [`Body`]. Only append variants.
-#[derive(Serialize)]
-enum RawBody {
-    Void,
-    Counts {
-        seen: u64,
-        latest_nanos: u64,
-        words: usize,
-    },
-}
-
+/// Writes a series without its counter, as a list of integers. This avoids serde, because every change is encoded.
 fn put_series(out: &mut Vec<u8>, series: &Series) -> Result<(), CodecError> {
     if series.version >= VERSION_LIMIT {
         return Err(CodecError::TooLarge);
     }
-    let (body, words) = match &series.body {
-        Body::Void => (RawBody::Void, &[][..]),
+    let (key, writer) = (series.key, series.writer.number());
+    for number in [key.high(), key.low(), writer, series.version, series.clock] {
+        put_u64(out, number);
+    }
+    match &series.body {
+        Body::Void => out.push(VOID),
+        Body::Counts { words, .. } if words.len() > MAX_WORDS => return Err(CodecError::TooLarge),
         Body::Counts {
             seen,
             latest,
             words,
         } => {
-            let body = RawBody::Counts {
-                seen: *seen,
-                latest_nanos: latest.as_nanos(),
-                words: words.len(),
-            };
-            (body, words.as_slice())
+            out.push(COUNTS);
+            for number in [*seen, latest.as_nanos(), words.len() as u64] {
+                put_u64(out, number);
+            }
+            words.iter().for_each(|word| put_u64(out, *word));
         }
-    };
-    if words.len() > MAX_WORDS {
-        return Err(CodecError::TooLarge);
     }
-    let raw = RawSeries {
-        key_high: series.key.high(),
-        key_low: series.key.low(),
-        writer: series.writer.number(),
-        version: series.version,
-        clock: series.clock,
-        body,
-    };
-    codec::put(out, &raw)?;
-    // Most slices hold a small count, which bincode writes as one byte.
-    if words.iter().all(|word| size_of_word(*word) == 1) {
-        out.extend(words.iter().map(|word| word.to_le_bytes()[0]));
-        return Ok(());
-    }
-    words.iter().try_for_each(|word| codec::put(out, word))
+    Ok(())
 }
 
-/// Reads the fields of a [`RawSeries`] one by one, and the words in place, because a restart decodes millions.
+/// Reads what [`put_series`] wrote. It fills the words in place, because a restart decodes millions.
 fn read_series(
     bytes: &mut &[u8],
     counter: Counter,
@@ -207,14 +177,14 @@ fn read_series(
     if version >= VERSION_LIMIT {
         return Err(CodecError::Malformed);
     }
-    let body = match codec::take::<u32>(bytes)? {
-        0 => Body::Void,
-        1 => Body::Counts {
+    let body = match u8::try_from(codec::take::<u32>(bytes)?) {
+        Ok(VOID) => Body::Void,
+        Ok(COUNTS) => Body::Counts {
             seen: take_u64(bytes)?,
             latest: Nanos::new(take_u64(bytes)?),
             words: SeriesWords::new(),
         },
-        _ => return Err(CodecError::Malformed),
+        Ok(_) | Err(_) => return Err(CodecError::Malformed),
     };
     batch.push(Series {
         key,

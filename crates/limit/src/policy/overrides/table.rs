@@ -65,7 +65,6 @@ struct PrefixLength {
 #[derive(Debug)]
 pub(super) struct Row {
     fingerprint: u64,
-    network: Option<IpNet>,
     pub(super) id: OverrideId,
     pub(super) number: TierNumber,
     /// In Unix milliseconds, and `u64::MAX` if it never expires.
@@ -96,8 +95,7 @@ impl Table {
     }
 
     pub(super) fn insert(&mut self, source: &Arc<Override>) {
-        let network = self.network_of(source);
-        if let Some(length) = network.map(PrefixLength::of)
+        if let Some(length) = self.network_of(source).map(PrefixLength::of)
             && !self.prefix_lengths.contains(&length)
         {
             self.prefix_lengths.push(length);
@@ -105,7 +103,6 @@ impl Table {
         for fingerprint in self.fingerprints(source) {
             let row = Row {
                 fingerprint,
-                network,
                 id: source.id,
                 number: source.value,
                 expires_at_ms: source.expires_at_ms.unwrap_or(u64::MAX),
@@ -188,7 +185,10 @@ impl Table {
             if length.is_ipv4 == address.is_ipv4() {
                 for row in rows(mix_network(values, address, length.bits)) {
                     // The mix is cheap and can collide.
-                    if row.network.is_some_and(|it| it.contains(&address)) {
+                    if self
+                        .network_of(&row.source)
+                        .is_some_and(|it| it.contains(&address))
+                    {
                         visit(row);
                     }
                 }
