@@ -2,13 +2,14 @@
 //!
 //! An override either gives a limit another number, for one key or for all, or is a *block*, which refuses every check
 //! with certain attributes. This file turns an operator's [`OverrideSpec`] into an [`Override`], `mistakes` finds
-//! values that would not match, and `index` applies overrides to checks.
+//! values that would not match, and `index` and `blocks` apply overrides to checks.
 //!
 //! Invariants:
 //! - An override's id depends only on its *target*: its policy, limit and attributes. A second override of the same
 //!   target replaces the first.
 //! - An override never holds a credential, only its *mask*: a short suffix and a keyed hash.
 
+mod blocks;
 mod index;
 mod mistakes;
 mod table;
@@ -19,17 +20,19 @@ use std::{fmt, sync::Arc};
 
 use thiserror::Error;
 
-pub use self::index::{OverrideIndex, Uncounted};
+pub use self::index::OverrideIndex;
 use crate::{
     key::{HashKey, KeyHasher},
     policy::{
-        DEFAULT_POLICY, Limit, Policies, Policy,
+        Applied, DEFAULT_POLICY, Limit, Policies, Policy,
         attribute_comparison::{Field, as_in_http},
         parse_network,
         spec::{SpecError, TierNumber},
     },
     request::{AttributeRules, Attributes, credentials::Mask, same_name},
+    rule::Rule,
     units::Nanos,
+    verdict::{Outcome, Verdict},
 };
 
 /// The most overrides, including blocks, that a cluster accepts.
@@ -119,6 +122,16 @@ impl OverrideAttribute {
             is_masked,
         }
     }
+}
+
+/// A limit that an override decides without a counter: a block, or a limit that is overridden to `unlimited`.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Uncounted {
+    /// The limit, which has the override's [id](Limit::override_id). Its cost is never charged.
+    pub applied: Applied,
+    /// The verdict.
+    pub verdict: Verdict,
 }
 
 /// An override as an operator requests it, before validation.
@@ -463,5 +476,19 @@ fn error(field: &str, wrong: impl Into<String>, right: impl Into<String>) -> Spe
         field: field.to_owned(),
         wrong: wrong.into(),
         right: right.into(),
+    }
+}
+
+/// The verdict of a limit that admits without counting.
+const fn admitted(rule: &Rule) -> Verdict {
+    Verdict {
+        outcome: Outcome::Allow,
+        used: 0,
+        remaining: rule.open_capacity(),
+        retry_after: Some(Nanos::ZERO),
+        more_after: Nanos::ZERO,
+        reset_after: Nanos::ZERO,
+        delay: Nanos::ZERO,
+        charged_slice: 0,
     }
 }
