@@ -4,8 +4,12 @@
 //! outside that lock, so an eviction or a transfer to another node cannot lose an update (guarantee P1). A check of
 //! several limits locks all their shards, tests every limit, and then charges all of them or none (guarantee P4).
 //!
-//! Each store that charges a counter is a *writer*, and its versioned counts are a *series*; those of other writers are
-//! *foreign*. A *tombstone* records that a series was deleted. A *cell* is the unit in which all of these are stored.
+//! Stores replicate their counters. A store *writes* its own charges to a counter as a *series*: versioned counts under
+//! a writer id. The series that it receives from other stores are *foreign*. Say that A counts 7 and then hands the key
+//! off to B. A *retires* its series, which makes A's copy read-only. B *continues* the series: it writes 8 under the
+//! same id. So a series should have one writer at a time.
+//!
+//! A *tombstone* records that a series was deleted. A *cell* stores one counter, foreign series or tombstone.
 //!
 //! Each module imports only from the rows below it:
 //!
@@ -20,7 +24,7 @@
 //! | `ban` | The length and escalation of bans |
 //! | `table` | Finding, adding and removing cells |
 //! | `cell`, `index`, `arena` | The layout of a counter; the hash index; memory for cells |
-//! | `replication::outbox`, `replication::tenure` | When a changed counter is sent; when this store may write another's series |
+//! | `replication::outbox`, `replication::tenure` | When a changed counter is sent; when a series may be continued |
 
 mod arena;
 mod ban;
@@ -117,18 +121,25 @@ impl Ask {
     }
 }
 
-/// An adjustment: a change to a counter other than a check. [`Store::amend`] applies it.
+/// An *adjustment*: a change to a counter other than a check. [`Store::amend`] applies it.
 ///
-/// The three refunds differ in what is known of the charge: its position (`GiveBack`), its age (`RefundOf`), or
-/// nothing.
+/// A refund should return only what its charge still adds to the counter. Say that a charge of 10 goes into an empty
+/// bucket that drains 1 unit per second. After 4 s only 6 are left, and refunding 10 could erase later charges. The
+/// three refunds differ in how much the caller knows about the charge:
+///
+/// | Variant | The caller knows |
+/// | --- | --- |
+/// | `GiveBack` | That this store made the charge, where in the counter it went, and how long ago |
+/// | `RefundOf` | Only how long ago the charge was made |
+/// | `Refund` | Nothing, so the whole cost is subtracted |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Rolls back one charge of this store, down to zero, or releases a permit. Does nothing once the charge expired.
     ///
-    /// A bucket drains its oldest charges first, and refunds only what has not drained. It may mistake the refunds of
-    /// later charges for drain, but refunds at least the cost minus what can drain in `age`, and never too much.
+    /// A bucket refunds only the part of the charge that has not drained; older charges drain first. Where it cannot
+    /// tell that part exactly, it refunds less, but at least the cost minus what can drain in `age`.
     GiveBack {
-        /// The [`Verdict::charged_slice`] of the charge.
+        /// Where in the counter the charge went, such as a window's time slice: its [`Verdict::charged_slice`].
         slice: u64,
         /// An upper bound on the time since the charge.
         age: Nanos,
@@ -169,7 +180,7 @@ pub struct StoreStats {
     pub foreign: u64,
     /// Stored tombstones (records of deleted series).
     pub voids: u64,
-    /// Counters queued for replication, possibly with duplicates.
+    /// Counters in the outbox, the queue for replication, possibly with duplicates.
     pub due: u64,
     /// Compactions: how often two series were replaced by their sum.
     pub folded: u64,
@@ -189,12 +200,13 @@ pub struct Store {
     next_sweep: AtomicUsize,
     /// The shard at which the next `compact` starts.
     next_compact: AtomicUsize,
-    /// Received series that another store has continued while this one was writing them.
+    /// How often this store and another turned out to be writing the same series, which loses the charges of one.
     conflicts: AtomicU64,
     /// The shard at which the next `take_due` starts.
     next_due: AtomicUsize,
-    /// Whether `load` may still allocate ahead of need.
+    /// Whether [`Store::load`], which fills the store from disk, may allocate ahead. False once memory runs short.
     may_reserve: bool,
+    /// Tells the replication task which shards have changed counters to send.
     signals: Arc<Signals>,
 }
 
@@ -336,7 +348,8 @@ impl Store {
         self.unix_origin.store(origin.as_nanos(), Ordering::Relaxed);
         for shard in &self.shards {
             let mut shard = shard.0.lock();
-            // The correction is a write, so counts that this store has handed off must become read-only first.
+            // After a handoff, a shard puts off retiring its series until its next write. The correction is a write,
+            // and must not change a series that the new owner continues.
             shard.retire_if_pending(now, ALL_SLOTS);
             shard.set_unix_origin(now, origin);
         }
@@ -365,6 +378,7 @@ impl Store {
         let wide = |count: usize| u64::try_from(count).unwrap_or(0);
         for shard in &self.shards {
             let shard = shard.0.lock();
+            // A "total" is a counter that this store writes, so `total_count` leaves out the next two kinds of cell.
             add(&mut stats.keys, wide(shard.table.total_count()));
             add(&mut stats.foreign, wide(shard.table.foreign_count()));
             add(&mut stats.voids, wide(shard.table.tombstone_count()));

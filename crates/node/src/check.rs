@@ -7,11 +7,16 @@
 //! | --- | --- |
 //! | A client that names a policy or brings its own limit | `select` finds the limits, and `start` decides them |
 //! | Envoy or a Redis client, which names one counter directly | `prepare_direct`, then `check_direct` |
-//! | This node, to mark a refund token as used | `claim` |
+//! | This node, so that a client can use a *receipt* (its token for a refund or release) only once | `claim` |
 //!
-//! A client's [`Question`] resolves to a list of [`Applied`] limits, each with its key, rule and cost. That list and a
-//! [`Request`] (the id, deadline and mode) make up a [`Check`]. The pipeline sends each limit to its owner as an
-//! [`Ask`], and returns [`Checked`]: the decision, or a future of it.
+//! Say that a client's check falls under two limits, one per user and one per address:
+//!
+//! 1. The client sends a [`Question`]. `select` turns it into two [`Applied`] limits, each with a key, rule and cost.
+//! 2. `start` adds a [`Request`], which holds what both limits share: the id, the deadline and the mode.
+//! 3. The pipeline sends each limit, as an [`Ask`], to the node that owns its key, and gets an [`Answer`] for each.
+//! 4. The two answers make up one [`Decision`]. The caller gets it as [`Checked`]: at once, or as a future.
+//!
+//! The types from [`Request`] to the end of the file are the pipeline's working state, which the submodules share.
 //!
 //! Operators can intervene. An *override* can fix a limit's verdict, a *block* refuses the checks that match it, and
 //! the *kill switch* makes all three kinds of check admit without counting.
@@ -110,6 +115,10 @@ impl Checker {
 
     /// Decides a client's check of the limits that [`select`](Self::select) found.
     ///
+    /// A check whose own cost is zero is a *peek*: it only reads the counters. The exception is a *reservation*, a
+    /// check whose costs are estimates that the client corrects later. Each limit also has a cost, which may come from
+    /// an attribute such as `tokens`. So any check that charges, reservation or not, can cost one of its limits zero.
+    ///
     /// The limits may be moved out of `applied`, so the caller must not read it afterwards.
     #[inline]
     pub(crate) fn start(
@@ -133,27 +142,30 @@ impl Checker {
         if !has_zero_cost_limit && options.max_delay.is_none() {
             return self.run(request, applied, observers);
         }
-        // The rest handles two rare cases. First, a *reservation* is a check whose costs are estimates, which the
-        // client corrects later. Even a full counter admits a cost of zero, so a limit with an estimate of zero must
-        // first show that it has room for one unit.
+        // The rest handles two rare and independent cases: a limit that costs zero, and `max_delay`.
+        //
+        // Even a full counter admits a cost of zero. A reservation will cost more later, so each limit with an
+        // estimate of zero must first show that it has room for one unit.
         let limits_needing_room = match options.is_reservation && has_zero_cost_limit {
             true => reservation::zero_estimates(question, applied),
             false => AppliedLimits::new(),
         };
-        // Second, a leaky bucket delays checks, and the client may accept at most `max_delay`. The cap shortens the
-        // bucket's queue for this one check. `restore` makes the decision show the configured queue again.
+        // A leaky bucket delays checks, and the client accepts at most `max_delay`. The cap shortens the bucket's
+        // queue for this one check. `restore` makes the decision show the configured queue again.
         let cap = DelayCap::apply(applied, options);
         let checked = self.run_if_room(limits_needing_room, request, applied, observers);
         checked.amended(move |decision| {
             cap.restore(decision);
-            // The caller may still report the actual cost of a limit that was charged nothing.
+            // Mark the limits that were charged zero, so that the client can still report their actual cost later.
             if has_zero_cost_limit {
                 decision.await_costs();
             }
         })
     }
 
-    /// Decides a *claim*: an internal check of a limit of one, whose key is a refund token. Only the first is admitted.
+    /// Decides a *claim*, which marks a receipt as used.
+    ///
+    /// A claim is a check against a limit of one, with the receipt as its key, so only the first claim is admitted.
     pub(crate) fn claim(
         self: &Arc<Self>,
         now: Nanos,
@@ -280,8 +292,8 @@ pub(crate) enum Purpose {
     Client,
     /// A client's check that a block refuses, whatever its limits decide.
     Blocked,
-    /// Marks a receipt (the token for a refund or release) as used. A claim never fails over, as a slow owner and its
-    /// standby would each accept one use. It is never cached or sampled, as each key occurs once.
+    /// Marks a receipt as used. A claim never fails over, as a slow owner and its standby would each accept one use.
+    /// A claim is never cached or sampled, as each key occurs once.
     Claim,
 }
 
@@ -298,8 +310,9 @@ struct Request {
     is_handoff_overdue: bool,
     /// Whether later checks of the key must not overtake this one.
     ///
-    /// When a cached refusal expires, one check asks the owner again, and the others normally wait for its response.
-    /// A later check could pass them meanwhile, so an ordered check never waits in this way.
+    /// The entry node caches an owner's refusals. When one expires, a single check asks the owner again, and the
+    /// key's other checks normally wait for the response. A later check could overtake a waiting one, so an ordered
+    /// check skips that wait.
     is_ordered: bool,
     /// The parent of the spans that peers record.
     trace: Option<TraceContext>,
@@ -348,7 +361,7 @@ impl Check {
     }
 }
 
-/// The result for one group of limits.
+/// What came back for one group of limits that were sent together. Its answers go into the [`Settlement`].
 #[expect(
     clippy::large_enum_variant,
     reason = "the large variant is the hot path, which must not allocate"

@@ -1,15 +1,20 @@
 //! Decides when a response is marked `degraded`, which tells the client that the count behind it may be too low.
 //!
-//! A decision by a key's owner or standby is degraded in these cases:
+//! Say that a key is at 90 of 100 when the cluster restarts. Until the 90 are read back from disk, the key's owner
+//! counts from zero and admits too much. The owner still answers, but marks the response. There are four such cases:
 //!
-//! 1. A running node is still *restoring*: sending the cluster the counts that it saved to disk before a restart.
+//! 1. A running node is still sending the cluster the counts that it saved to disk before a restart.
 //! 2. A stopped node that has saved counts is expected back.
 //! 3. This node is cut off from the majority, or is *contested*: peers may be deciding its keys too.
-//! 4. The key's slot (its partition of the key space) lost all copies, at most one window or five minutes ago.
+//! 4. The key's slot (its partition of the key space) lost all copies. This case lasts for one window of the limit,
+//!    but no longer than five minutes.
 //!
-//! Only case 1 applies to *receipt counters*. A receipt is the token with which a client refunds a charge, and a counter
-//! records its use so that it works only once. If that counter is degraded, a used receipt may look unused, so the
-//! refund waits. Cases 2 to 4 can last minutes, so there the node accepts the risk of a second refund instead.
+//! In this file, `is_restoring` means case 1 or 2, and `is_running_node_restoring` means case 1 alone.
+//!
+//! The node also reads the mark itself. A client refunds a charge with a token, the *receipt*, and an internal
+//! *receipt counter* records that the receipt was used. If that count is too low, the receipt could work twice, so a
+//! refund waits while its receipt counter is degraded. Cases 2 to 4 can last minutes, which is too long to wait.
+//! Receipt counters are therefore degraded only in case 1, and otherwise the node accepts the risk of a second refund.
 //!
 //! On a healthy node the test costs four atomic reads.
 
@@ -32,12 +37,13 @@ pub(crate) struct Degradation {
     pub(crate) lost: Arc<LostSlots>,
     /// The rules by which receipt counters are recognised.
     pub(crate) receipt_rules: OnceLock<Vec<Rule>>,
-    /// Whether case 1 or 2 applies, so that the cluster may lack saved counts.
+    /// Whether case 1 or 2 applies: the cluster may lack counts that are on some node's disk.
     is_restoring: AtomicBool,
     pub(crate) persistence: OnceLock<Arc<PersistenceState>>,
 }
 
 impl Degradation {
+    /// Whether a decision on `ask` is degraded. The first test covers cases 1 and 2, and the second cases 3 and 4.
     #[inline]
     pub(crate) fn applies(&self, now: Nanos, ask: &Ask) -> bool {
         if self.is_restoring() && self.is_affected_by_restore(&ask.rule) {
@@ -49,7 +55,10 @@ impl Degradation {
             && !self.is_receipt_rule(&ask.rule)
     }
 
-    /// Whether a running node may still deliver saved counts for this rule. Stopped nodes are not awaited.
+    /// Whether case 1 applies to the counters of this rule, so that their saved counts are about to arrive.
+    ///
+    /// A reset, for example, waits for those counts, because they would otherwise arrive after it and remain.
+    /// Nothing waits in case 2, as the stopped node may never return.
     pub(crate) fn awaits_saved_counts(&self, rule: &Rule) -> bool {
         let persistence = self.persistence.get();
         self.is_restoring()
@@ -61,7 +70,9 @@ impl Degradation {
         self.receipt_rules.get().is_some_and(|it| it.contains(rule))
     }
 
-    /// Given that case 1 or 2 applies: whether it affects the counters of this rule.
+    /// Whether the counters of this rule may lack saved counts, given that case 1 or 2 applies.
+    ///
+    /// A receipt counter is affected only in case 1. Any other counter is affected if it is saved to disk at all.
     fn is_affected_by_restore(&self, rule: &Rule) -> bool {
         self.persistence.get().is_some_and(|persistence| {
             if self.is_receipt_rule(rule) {
@@ -73,7 +84,7 @@ impl Degradation {
         })
     }
 
-    /// Whether the cluster may lack saved counts. This includes case 2, in which no node is restoring yet.
+    /// Whether case 1 or 2 applies.
     pub(crate) fn is_restoring(&self) -> bool {
         self.is_restoring.load(Ordering::Relaxed)
     }

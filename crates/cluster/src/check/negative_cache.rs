@@ -1,12 +1,15 @@
 //! The negative cache: a node repeats recent refusals itself, so a flooded key does not overload the node that owns it.
 //!
-//! Without refunds, capacity returns only with time, so a refusal stays valid for its retry delay. Owners do not
-//! announce refunds, so an entry lasts at most [`KEPT_AT_MOST`], or [`PROVISIONAL_KEPT`] if a *provisional* charge, one
-//! that may yet be rolled back, may have caused it. The lifetime counts from when the request was sent, which is before
-//! the owner read its clock.
+//! Say that owner B refuses a cost of 2 with "retry in 300 ms". Capacity returns only with time, so for those 300 ms
+//! node A can refuse any cost of 2 or more without asking B. When the entry expires, A sends one check to B as a
+//! *probe*. The key's other checks wait for its result, and the caller wakes them when it ends the probe.
 //!
-//! When an entry expires, one check goes to the owner as a *probe*. The key's other checks wait for its
-//! result, and the caller wakes them when it ends the probe.
+//! A refund frees capacity early, and owners do not announce refunds. So an entry lasts at most [`KEPT_AT_MOST`], or
+//! [`PROVISIONAL_KEPT`] if a *provisional* charge, one that may yet be rolled back, may have caused it. The lifetime
+//! counts from when the request was sent, which is before the owner read its clock.
+//!
+//! An *overdraft* rule is a fixed window that counts refused checks too. The owner charges every check and reports the
+//! count, and A refuses the check if that count is over the limit. This file treats that as a refusal by the owner.
 //!
 //! INV-DENIAL-SOUND: absent refunds, the owner would refuse every check that the cache refuses. An
 //! entry applies only to the same key and rule, and to at least the refused cost. Concurrency limits,
@@ -45,8 +48,10 @@ pub enum CacheLookup {
     Wait(Nanos),
 }
 
-/// Identifies the probe of a key. The holder calls [`NegativeCache::handle_done`] or
-/// [`NegativeCache::handle_gone`]; otherwise the probe ends at its deadline.
+/// Identifies the probe of a key.
+///
+/// The holder ends the probe with [`NegativeCache::handle_done`] if the check finished, or with
+/// [`NegativeCache::handle_gone`] if the check was cancelled. Otherwise the probe ends at its deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct ProbeTicket {
@@ -72,7 +77,8 @@ struct Entry {
     received_at: Nanos,
     expires: Nanos,
     probe: Option<Probe>,
-    /// Whether this refusal was received after the current probe started.
+    /// Whether the entry stays when its probe finishes. Every refusal is stored with `true`, and starting a probe sets
+    /// `false`. So if it is `true` at the end of the probe, a new refusal has replaced the expired one.
     is_renewed: bool,
 }
 
@@ -133,13 +139,14 @@ impl NegativeCache {
             if others.any(|(other, one)| other != at && one.key == ask.key) {
                 continue;
             }
-            // An *overdraft* rule counts costs beyond its limit, so the owner admits them. The caller sees a refusal.
+            // For an overdraft rule, turn a count over the limit into a refusal. Other verdicts stay as they are.
             let verdict = ask.rule.for_caller(ask.cost, *verdict);
             if verdict.is_allowed() {
                 self.handle_allowed(sent_at, ask);
             } else if let Some(entry) =
                 Entry::new((sent_at, received_at), ask, verdict, max_lifetime)
             {
+                // If the new entry replaces an old one, it also takes over the old one's probe.
                 self.entries.set(ask.key, entry, Entry::is_superseded_by);
             }
         }
@@ -153,14 +160,15 @@ impl NegativeCache {
         }
     }
 
-    /// Ends a probe that got a response or failed. Removes the entry unless a new refusal has renewed it.
+    /// Ends a probe whose check got a response or failed. Removes the entry unless a new refusal has renewed it.
     pub fn handle_done(&self, ticket: ProbeTicket) {
         let is_obsolete = |entry: &Entry| entry.is_probed_by(ticket) && !entry.is_renewed;
         self.entries.remove_if(ticket.key, is_obsolete);
+        // If the entry is still there, clear its probe.
         self.handle_gone(ticket);
     }
 
-    /// Ends a probe whose caller was cancelled. The key's next check becomes the probe.
+    /// Ends a probe whose check was cancelled. The entry stays, and the key's next check becomes the probe.
     pub fn handle_gone(&self, ticket: ProbeTicket) {
         self.entries.update(ticket.key, |entry| {
             if entry.is_probed_by(ticket) {
@@ -186,8 +194,8 @@ impl NegativeCache {
     /// Removes the key's entry if its `remaining` may be wrong for `ask`. It is for callers that report that number.
     ///
     /// Say a cost of 5 was refused with 3 units left. Smaller checks may have taken those 3 since. The number is exact
-    /// only under the same rule and if nothing is left: a cost of 1 was refused, or the rule charges refused checks too
-    /// (it has an *overdraft*).
+    /// only under the same rule and if nothing is left: a cost of 1 was refused, or an overdraft rule charged the
+    /// refused cost.
     pub fn forget_inexact(&self, ask: &Ask) {
         let is_inexact = |entry: &Entry| {
             entry.rule != ask.rule || (entry.cost > Cost::ONE && !entry.rule.has_overdraft())
@@ -240,12 +248,15 @@ impl Entry {
     ) -> Option<Self> {
         let frees_only_with_time = !matches!(ask.rule.algorithm, Algorithm::Concurrency(_));
         let wait = if !ask.rule.has_overdraft() {
+            // The usual case. A cost that never fits has no retry delay, so only `max_lifetime` ends its entry.
             verdict.retry_after.unwrap_or(Nanos::MAX)
         } else if ask.cost > Cost::ZERO && verdict.used > ask.rule.capacity() {
-            // An overdraft is a fixed window that charges refused checks too. Once overdrawn, it refuses until
-            // the window ends. Even a cost that never fits must reach the owner again in the next window.
+            // The window is over its limit, and refuses everything until it ends. The entry must end then too, even
+            // for a cost that never fits, because the owner has to count that cost in the next window.
             verdict.reset_after
         } else {
+            // The check charged nothing, or the window is not over its limit yet. The owner must still count the next
+            // checks, and it would not see those that the cache refused.
             return None;
         };
         let expires = sent_at.saturating_add(wait.min(max_lifetime));
@@ -323,10 +334,10 @@ impl Entry {
         matches!(self.probe, Some(probe) if probe.number == ticket.number)
     }
 
-    /// Whether `newer` replaces this entry. A live entry yields only to one that covers at least the
-    /// same costs for at least as long. Otherwise the later request wins.
+    /// Whether `newer` replaces this entry. Also copies a probe in flight into `newer`, so that no second one starts.
     ///
-    /// A probe in flight is carried over into `newer`, so that it stays the only one.
+    /// A live entry yields only to one that covers at least the same costs for at least as long. Otherwise the later
+    /// request wins.
     fn is_superseded_by(&self, newer: &mut Self) -> bool {
         newer.probe = self.probe.filter(|_| self.rule == newer.rule);
         let is_live = self.rule == newer.rule && newer.received_at < self.expires;
@@ -356,7 +367,8 @@ fn scale_to_cost(verdict: &mut Verdict, rule: &Rule, (cost, extra): (Cost, u64))
             verdict.outcome = Outcome::Refuse(Reason::CostExceedsLimit);
         }
     }
-    // The cost never fits into the part of the capacity that is not set aside for other callers.
+    // A rule can reserve part of its capacity for other callers, and `open_capacity` is the rest. If 20 of 100 are
+    // reserved, a cost of 90 is within the limit, but no wait makes it fit.
     if cost.units() > rule.open_capacity() {
         verdict.retry_after = None;
         return;

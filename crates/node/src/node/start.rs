@@ -2,6 +2,8 @@
 //!
 //! The transport starts first, then the control task (membership), then the data plane (checks and replication). The
 //! node answers checks at once; while it is joining, it forwards them or uses their fallback.
+//!
+//! [`Node::start_with_options`] does the work. The other three `start` functions only fill in defaults for it.
 
 use std::sync::{Arc, atomic::AtomicU64};
 
@@ -131,6 +133,7 @@ impl Node {
             control: host,
             ..
         } = &surroundings;
+        // The boot id names this run of the process. `seed` is a random seed, unrelated to seed nodes.
         let boot = BootId(StdRng::seed_from_u64(*seed).random());
         let context = workers.enter();
         let (transport, accepted) = Transport::start(
@@ -187,6 +190,7 @@ impl Node {
         Ok(node)
     }
 
+    /// Builds the data plane on top of the running `network`. [`spawn_tasks`] starts its tasks later.
     fn assemble(
         config: NodeConfig,
         options: &NodeOptions,
@@ -200,8 +204,9 @@ impl Node {
         let store = store_config(&config, &clock, boot);
         let activity = Arc::clone(&network.transport.activity);
         let local = Arc::new(LocalNode::new(&config, boot, &clock, &store, activity));
-        // A node without seeds is already active, and must decide its first check.
+        // A node with no seed nodes to join is already active, and must be able to decide its first check.
         local.handle_view(&control.view());
+        // The fallback counters, which decide a check when the key's owner cannot be reached.
         let shares = Arc::new(LocalShares::new(store));
         let spans = Spans::new(surroundings.spans.clone(), clock.clone(), boot.0);
         let statuses = status_board(&control, options, &local);
@@ -230,6 +235,7 @@ impl Node {
         let replication = replication(&server, &shares, &control);
         let checker = checker(&config, policies, &server, &adjuster, shares);
         Ok(Self {
+            // Serves the clients' changes to counters outside a check, such as refunds and resets.
             actions: Arc::new(Actions::new(&config, &checker, &adjuster)?),
             direct_counters: Arc::new(DirectCounters::new(&config, &checker, &adjuster)?),
             transport: network.transport,
@@ -342,6 +348,7 @@ fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection
         seed,
         drain_timeout: node.config.timeouts.check_deadline,
     };
+    // This task fetches the overrides, blocks and switches that peers have and this node lacks.
     let pulls =
         OperatorState::run_pulls(Arc::downgrade(&node.operator_state), dialler.hello.clone());
     node.transport.workers.spawn(pulls);

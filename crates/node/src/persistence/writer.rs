@@ -1,12 +1,16 @@
-//! The task that reads the log on disk, then appends the journal (the buffer of changed counters) to it and compacts it.
+//! The task that keeps a node's counters in a *log* on disk, so that they survive a restart.
 //!
-//! The log grows with every change. To compact it, the writer saves a snapshot of the store and
-//! then *trims* (deletes) the older log. It trims nothing until `may_trim` says that the restore of
-//! the previous run's counters no longer needs that log. From then on, it takes a snapshot:
+//! At the start, the writer reads the previous run's log into a [`Replay`], and leaves the counters for the node. The
+//! node then *restores* them: it sends them to their current owners, and a [`Recovery`] tracks how far it has got.
+//! Meanwhile and afterwards, changed counters collect in a buffer, the *journal*, which the writer appends to the log.
+//!
+//! The log grows with every change. To compact it, the writer saves a snapshot of the store and then *trims* (deletes)
+//! the older log. During the restore, that log may hold the only copy of a counter, so the writer trims nothing until
+//! the node sets `may_trim`. From then on, the writer takes a snapshot:
 //!
 //! - once, to replace the log of the previous run;
 //! - when the log is [`GROWTH`] times the size of the live state;
-//! - at a clean stop, if the log is small and a quarter larger than the last snapshot;
+//! - at a clean stop, if the log has outgrown the last snapshot by a quarter, unless it is over 64 MiB;
 //! - when the log has a *gap*: changes lost to a full journal or a failed write. Retries back off exponentially.
 //!
 //! Besides counters, the log has two records about membership. The *roster* lists the processes that hold the counters.
@@ -55,11 +59,11 @@ const BYTES_PER_CELL: usize = 80;
 
 #[derive(Debug)]
 pub(super) struct Writer {
-    /// The progress and errors of this task, and the node's instructions to it.
+    /// Control: the progress and errors of this task, and the node's instructions to it.
     pub(super) state: Arc<Mutex<WriterState>>,
     storage: Box<dyn Storage>,
     local: Weak<LocalNode>,
-    /// The journal, the counters read from the log, and the departures.
+    /// Data: the journal, the counters read from the log, and the departures.
     shared: Arc<PersistenceState>,
     clock: TokioClock,
     started: Nanos,
@@ -81,9 +85,9 @@ pub(super) struct Writer {
 pub(super) struct WriterState {
     /// `None` until the log of the previous boot has been read.
     pub(super) replayed: Option<Replayed>,
-    /// The recovery of that log, until the node takes it.
+    /// The tracker for restoring that log's counters. The writer creates it, and the node takes it from here.
     pub(super) recovery: Option<Recovery>,
-    /// How many live counters were evicted during the restore.
+    /// How many live counters were evicted during the restore. Set only once the old log has been kept for that reason.
     pub(super) dropped: u64,
     pub(super) roster: Option<Roster>,
     /// Whether the log of the previous boot is no longer needed.
@@ -99,6 +103,7 @@ pub(super) struct WriterState {
     busy_since: Option<Nanos>,
 }
 
+/// What the writer found in the log of the previous boot.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Replayed {
     /// The statistics of the store into which it was read.
@@ -195,10 +200,11 @@ impl Writer {
         true
     }
 
-    /// Continues from the state in the log, and passes its counters to recovery.
+    /// Takes over what was read from the log: its clock, its departures, its counters and its roster.
     pub(super) fn resume(&self, mut replay: Replay) {
         let (shared, now) = (&*self.shared, self.clock.now());
-        // The log's clock continues across restarts. This is how far it is ahead of this process's clock.
+        // Records are stamped with a clock that continues across restarts. Work out how far that clock is ahead of this
+        // process's clock, and have the journal stamp new records accordingly.
         let clock_offset = replay.resume(self.started, self.clock.unix_origin());
         shared.journal.resume(clock_offset);
         let recovery = Recovery::new(now, &replay, self.interval);
@@ -213,7 +219,7 @@ impl Writer {
             stats: replay.store.stats(),
             is_damaged: replay.is_damaged,
         };
-        // The counters wait in staging until recovery reports them to their owners or discards them.
+        // The counters wait in `staging`, apart from the live store, until the restore sends or discards them.
         shared.staging.fill(replay.store, clock_offset);
         let mut state = self.state.lock();
         (state.replayed, state.recovery) = (Some(replayed), Some(recovery));
@@ -227,7 +233,8 @@ impl Writer {
                 return;
             };
             if self.has_gap && self.needs_repair_or_first_trim() {
-                // Drop the journal's records: they may be far larger than the snapshot that replaces them.
+                // There is a gap and `may_trim` is set, so the next write is a snapshot. Drop the journal's records:
+                // they may be far larger than the snapshot that replaces them.
                 self.shared.journal.take();
             }
             let last_changes = self.state.lock().last_changes.take();
@@ -247,6 +254,7 @@ impl Writer {
             // Recovery needs the time of the shutdown, even if nothing has changed.
             self.shared.save_timestamp(now);
             self.state.lock().busy_since = Some(self.clock.now());
+            // This is the last chance to fill a gap, so a gap forces a snapshot even before `may_trim` is set.
             let result = match self.has_gap || self.needs_repair_or_first_trim() {
                 true => self.snapshot(store).await,
                 false => self.flush().await,
@@ -351,12 +359,15 @@ impl Writer {
         Ok(())
     }
 
-    /// Before the log of the previous boot is trimmed, keeps a copy of it if live counters were evicted since the start.
+    /// Keeps a copy of the previous boot's log before the first trim, if its counters did not all fit in memory.
+    ///
+    /// A live counter evicted since the start is missing from the snapshot, so the trim could lose that counter.
     fn keep_log_if_dropped(&mut self, store: &Store) -> io::Result<()> {
         let state = self.state.lock();
         let replayed = state.replayed.unwrap_or_default().stats;
-        // Earlier runs wrote every replayed counter, so the statistics list them all as `foreign`.
+        // `foreign` is the number of counts that other processes wrote. In a replayed log, that is all of them.
         let had_no_counters = replayed.foreign == 0;
+        // There is nothing to keep if the old log is gone, was kept by an earlier call, or had no counters.
         if state.has_trimmed || state.dropped > 0 || had_no_counters {
             return Ok(());
         }

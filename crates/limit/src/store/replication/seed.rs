@@ -18,6 +18,8 @@ use crate::{
 };
 
 /// Marks all usage of a newly created total as its seed. The total stays the same, but none of it is left to send.
+///
+/// It does so by storing a copy of the total as the foreign series. In the example, 40 minus 40 leaves 0 to send.
 pub(in crate::store) fn mark_as_seed(shard: &mut Shard, now: Nanos, id: CounterId) {
     let Some(total) = shard.table.total_mut(id) else {
         return;
@@ -31,12 +33,15 @@ pub(in crate::store) fn mark_as_seed(shard: &mut Shard, now: Nanos, id: CounterI
         writer: SEED,
         version: 1,
         recorded_capacity: state.recorded_capacity,
+        // Sliding windows only: the oldest time slice is weighted as usual, instead of counting in full.
         has_full_oldest_slice: false,
         latest: state.latest,
+        // The difference between the writer's clock and this store's. The seed uses this store's clock.
         offset: 0,
     };
     let words = SeriesWords::from_slice(state.words);
-    // A bucket also records how much of its usage this store has charged. That is now nothing.
+    // A bucket also records how much of its usage this store has charged. That is now nothing. Clearing the record is
+    // not a charge that peers need to receive, so the write leaves the total's version as it is.
     if let Some(rule) = cell::rule_of(total) {
         cell::write_unversioned(total, |state| {
             merge::clear_local_charges(&rule, state.words);
