@@ -16,7 +16,7 @@ mod unauthenticated;
 use std::{sync::Arc, time::Duration};
 
 use tokio::{
-    io::{self, AsyncReadExt as _, AsyncWriteExt as _},
+    io::{self, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _},
     sync::{OwnedSemaphorePermit, Semaphore, watch},
     time::{sleep, timeout},
 };
@@ -39,6 +39,8 @@ pub use crate::limiter::{Counting, DirectLimiter, Limiter};
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
 /// The most connections taken from the backlog at shutdown.
 const MAX_BACKLOG: usize = 1024;
+/// The most bytes that a closing connection discards in one turn.
+const DISCARD_BYTES: usize = 8 << 10;
 /// Delayed responses are released this long before the drain times out.
 const LAST_RESPONSES: Duration = Duration::from_millis(500);
 
@@ -144,13 +146,24 @@ pub(crate) async fn close_in_stages(
 ) -> io::Result<()> {
     let closing = async {
         stream.shutdown().await?;
-        drop(io::copy(&mut stream.take(max_bytes), &mut io::sink()).await);
+        discard(stream.take(max_bytes)).await;
         Ok(())
     };
     tokio::select! {
         biased;
         result = closing => result,
         _ = deadline => Ok(()),
+    }
+}
+
+/// Reads to the end or to an error. Thousands of refused uploads may do this at once, so they take
+/// turns, or checks would wait behind all of them.
+async fn discard(mut input: impl AsyncRead + Unpin) {
+    static PACER: Pacer = Pacer::new();
+    let _in_progress = PACER.start().await;
+    let mut buffer = vec![0; DISCARD_BYTES];
+    while input.read(&mut buffer).await.is_ok_and(|length| length > 0) {
+        PACER.turn().await;
     }
 }
 

@@ -5,11 +5,12 @@ use std::{future::pending, io, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
     sync::{Semaphore, watch},
+    task::{JoinHandle, unconstrained, yield_now},
     time::{sleep, timeout},
 };
 
 use super::{
-    FrontEnd, Stage,
+    FrontEnd, Stage, close_in_stages,
     listener::{ByteStream, Listener, Origin, Reach},
     serve,
 };
@@ -107,4 +108,30 @@ async fn any_protocol_is_bounded_and_drained() {
     timeout(2 * SECOND, serving).await.unwrap().unwrap();
     assert_eq!(read_all(served).await, "Serving;Draining;Closing;");
     assert_eq!(read_all(excess).await, "");
+}
+
+#[tokio::test]
+async fn discarding_the_input_of_many_connections_leaves_turns_for_other_tasks() {
+    const CONNECTIONS: usize = 500;
+    const BYTES: usize = 64 << 10;
+    let (mut clients, mut tasks) = (Vec::new(), Vec::new());
+    for _ in 0..CONNECTIONS {
+        let (mut client, server) = duplex(BYTES);
+        let closing = close_in_stages(server, u64::MAX, pending::<()>());
+        tasks.push(tokio::spawn(closing));
+        assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
+        clients.push(client);
+    }
+    let upload = vec![0; BYTES];
+    for mut client in clients {
+        // Without a yield in between, all uploads arrive at once.
+        unconstrained(client.write_all(&upload)).await.unwrap();
+    }
+    let mut turns = 0;
+    while !tasks.iter().all(JoinHandle::is_finished) {
+        turns += 1;
+        yield_now().await;
+    }
+    let bytes_per_turn = CONNECTIONS * BYTES / turns;
+    assert!(bytes_per_turn < 512 << 10, "{bytes_per_turn}");
 }
