@@ -70,7 +70,7 @@ struct CountLosses {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Awaited {
     /// No node is absent, or every absent node is past its timeout.
-    Nobody,
+    None,
     /// Only nodes that are not known to have the majority.
     Others,
     /// At least one node on the majority side of a partition.
@@ -92,7 +92,7 @@ impl Entry {
         if self.age(now) < timeout {
             awaited
         } else {
-            Awaited::Nobody
+            Awaited::None
         }
     }
 }
@@ -124,7 +124,7 @@ impl Absences {
     /// Called once this node has been in a minority for minutes: the nodes that it awaits must be the majority.
     pub(crate) fn mark_absent_as_majority(&self, now: Nanos) {
         for entry in self.entries.lock().values_mut() {
-            entry.is_in_majority |= entry.awaited(now) != Awaited::Nobody;
+            entry.is_in_majority |= entry.awaited(now) != Awaited::None;
         }
     }
 
@@ -143,7 +143,7 @@ impl Absences {
             let mut members = view.members.iter().chain([&view.identity]);
             let member = members.find(|it| it.node == *node || Some(it.peer) == entry.address);
             let Some(member) = member else {
-                if entry.awaited(now) == Awaited::Nobody && !entry.was_presumed_stopped {
+                if entry.awaited(now) == Awaited::None && !entry.was_presumed_stopped {
                     entry.was_presumed_stopped = true;
                     info!(node_id = %node, "assuming that a lost member has stopped");
                 }
@@ -166,7 +166,7 @@ impl Absences {
             }
         }
         let awaited = entries.values().map(|entry| entry.awaited(now));
-        awaited.max().unwrap_or(Awaited::Nobody)
+        awaited.max().unwrap_or(Awaited::None)
     }
 
     pub(crate) fn all(&self, now: Nanos) -> Vec<Absence> {

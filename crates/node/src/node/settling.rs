@@ -70,8 +70,7 @@ impl Settling {
         if now.saturating_sub(self.minority_since.unwrap_or(now)) >= LASTING_MINORITY {
             absences.mark_absent_as_majority(now);
         }
-        let is_changing =
-            awaited != Awaited::Nobody || is_minority || is_in_transition(local, &view);
+        let is_changing = awaited != Awaited::None || is_minority || is_in_transition(local, &view);
         if is_changing {
             self.changed_at = now;
         }
