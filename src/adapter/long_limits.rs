@@ -18,7 +18,7 @@ const LONG_WINDOW: Nanos = Nanos::from_millis(3_600_000);
 /// How long the node's status shows the limits whose counts its start discarded.
 const SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);
 
-/// The long limits that are in force. Clones share them.
+/// The long limits of the loaded configuration. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LongLimits(Arc<Mutex<State>>);
 

@@ -14,7 +14,7 @@
 //! - The state records usage, not the remaining capacity, so it stays valid if the limit changes.
 //! - Usage only falls between charges, so the first instant at which a cost fits has a closed form in each slice.
 //! - No arithmetic overflows.
-//! - If the clock goes back, time stands still at the last charge.
+//! - If the clock goes back, the time is clamped to that of the last charge.
 
 mod grid;
 pub(crate) mod merge;

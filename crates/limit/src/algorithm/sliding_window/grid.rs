@@ -4,7 +4,7 @@
 //! partly inside the window. If weighted, it counts as `ceil(count * (width - t mod width) / width)`. For example,
 //! slices are 10 s wide and `t` is 63 s. Then 7 s of the oldest slice remain, so its 20 units count as 14.
 //!
-//! Invariant: if the clock goes back, time stands still at the last charge. So the current slice is never before the
+//! Invariant: the time is clamped to that of the last charge. So the current slice is never before the
 //! slice of the last charge.
 
 use std::num::NonZeroU64;
