@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tollgate_api::{CounterError, CounterView, Inspector, MemberTraffic};
-use tollgate_limit::{Applied, Attributes, KeyHash, Limit, Override, OverrideId};
+use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, Override, OverrideId};
 use tollgate_node::Clock as _;
 
 use super::{NodeAdapter, overrides::Pending, read_counter};
@@ -42,7 +42,7 @@ impl Inspector for NodeAdapter {
         next.filter(|it| it.id == id)
     }
 
-    fn read(&self, counter: Applied) -> Pending<'_, Result<CounterView, CounterError>> {
+    fn read(&self, counter: AppliedLimit) -> Pending<'_, Result<CounterView, CounterError>> {
         Box::pin(read_counter(
             &self.node,
             counter.limit,
@@ -51,7 +51,7 @@ impl Inspector for NodeAdapter {
         ))
     }
 
-    fn clear(&self, counter: Applied) -> Pending<'_, Result<(), CounterError>> {
+    fn clear(&self, counter: AppliedLimit) -> Pending<'_, Result<(), CounterError>> {
         Box::pin(async move {
             let reset = self.node.reset(counter.key, counter.rule).await;
             reset.map_err(|_unreachable| CounterError::Unreachable)

@@ -135,7 +135,7 @@ impl State {
 impl LongLimit {
     /// `None` if the limit's window is short.
     fn of(limit: &Limit) -> Option<Self> {
-        let is_long = limit.usual_rule()?.window().span() >= LONG_WINDOW;
+        let is_long = limit.representative_rule()?.window().span() >= LONG_WINDOW;
         is_long.then(|| Self {
             name: format!("{}/{}", limit.policy(), limit.name()),
             counters_id: format!("{:016x}", limit.counters_id()),

@@ -176,9 +176,9 @@ fn counter_key(
     }
     let overridden = node.override_for(&limit, &attributes).and_then(|by| {
         let rule = limit.rule_of(&attributes);
-        limit.under(
+        limit.with_override(
             &by,
-            rule.as_ref().or_else(|| limit.usual_rule())?,
+            rule.as_ref().or_else(|| limit.representative_rule())?,
             &attributes,
         )
     });

@@ -84,7 +84,7 @@ fn normalized<'a>(policy: &'a Policy, fields: &'a [(String, String)]) -> Attribu
         found.map(|(_, value)| value.into()).collect()
     };
     let header = policy
-        .rules()
+        .attribute_rules()
         .client_ip_header
         .as_deref()
         .unwrap_or("x-forwarded-for");

@@ -10,7 +10,7 @@ use std::{
 
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
-use tollgate_limit::{Counter, Rule, Store, StoreConfig};
+use tollgate_limit::{CounterKind, Rule, Store, StoreConfig};
 use tollgate_storage::Log;
 use tollgate_wire::replica::saved::Record;
 
@@ -380,7 +380,7 @@ fn format_version_1_stays_readable() {
                     (at, Record::Series(batch)) => {
                         store.set_unix_origin(at.log, at.unix.saturating_sub(at.log));
                         for series in &*batch {
-                            let Counter::Charges(algorithm) = series.counter else {
+                            let CounterKind::Charges(algorithm) = series.counter else {
                                 continue;
                             };
                             store.merge(at.log, series);

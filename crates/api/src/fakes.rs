@@ -15,8 +15,8 @@ use std::{
 use http::StatusCode;
 use tokio::sync::Semaphore;
 use tollgate_limit::{
-    Action, ActionError, AlgorithmSpec, AmendedLimit, Applied, AppliedLimits, Call, ChargedAt,
-    CheckError, CheckId, Cost, CostSource, DecidedBy, Decision, HashKey, KeyHash, Limit,
+    Action, ActionError, AlgorithmSpec, AmendedLimit, AppliedLimit, AppliedLimits, CallKind,
+    ChargedAt, CheckError, CheckId, Cost, CostSource, DecidedBy, Decision, HashKey, KeyHash, Limit,
     LimitDecision, LimitNumber, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, Outcome,
     Policies, Question, Reason, Receipt, Subject, Verdict,
 };
@@ -208,10 +208,10 @@ impl FakeChecker {
     pub(crate) fn decided(&self, policy: &str, limit: &str) -> LimitDecision {
         let policy = self.policies.policy(policy).unwrap();
         let limit = policy.limit(limit).unwrap();
-        let applied = Applied {
+        let applied = AppliedLimit {
             limit: Arc::clone(limit),
             key: KeyHash::from_halves(0, 0),
-            rule: *limit.usual_rule().unwrap(),
+            rule: *limit.representative_rule().unwrap(),
             cost: Cost::ONE,
         };
         self.decide(&applied, Mode::Consume)
@@ -228,11 +228,11 @@ impl FakeChecker {
                 policy.select(attributes, question.cost, question.call)
             }
             Subject::Inline { limit, key } => {
-                if question.call == Call::Check && limit.is_concurrency() {
+                if question.call == CallKind::Check && limit.is_concurrency() {
                     return Err(CheckError::OnlyConcurrency);
                 }
                 let application = limit.apply(key, question.cost)?.unwrap();
-                let applied = Applied {
+                let applied = AppliedLimit {
                     limit: Arc::clone(limit),
                     key: application.key,
                     rule: application.rule,
@@ -243,7 +243,7 @@ impl FakeChecker {
         }
     }
 
-    fn decide(&self, applied: &Applied, mode: Mode) -> LimitDecision {
+    fn decide(&self, applied: &AppliedLimit, mode: Mode) -> LimitDecision {
         let stubs = self
             .stubs
             .lock()

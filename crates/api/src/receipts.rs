@@ -3,7 +3,7 @@
 //! A receipt holds all that an adjustment needs, so nodes do not remember checks. Its text consists of
 //! `[A-Za-z0-9_-]` and needs no escaping.
 
-use tollgate_limit::{Action, Attributes, Cost, Decision, HashKey, Nanos, Receipt, Settling};
+use tollgate_limit::{Action, ActualCosts, Attributes, Cost, Decision, HashKey, Nanos, Receipt};
 use tollgate_wire::receipt::{self, Contents, NotAReceipt};
 
 use crate::{
@@ -68,7 +68,7 @@ pub(crate) fn redeem<L: Limiter>(
 }
 
 /// Names the first term that a settle request leaves out of a sum.
-fn incomplete_sum(receipt: &Receipt, settling: &Settling) -> Option<Fault> {
+fn incomplete_sum(receipt: &Receipt, settling: &ActualCosts) -> Option<Fault> {
     receipt.items.iter().find_map(|item| {
         let name = settling.missing_term(&item.cost_source)?;
         let limit = item.limit.as_str();
@@ -83,7 +83,10 @@ fn incomplete_sum(receipt: &Receipt, settling: &Settling) -> Option<Fault> {
 }
 
 /// Validates the actual costs of a settle request.
-pub(crate) fn settling(cost: Option<Cost>, attributes: &Attributes<'_>) -> Result<Settling, Fault> {
+pub(crate) fn settling(
+    cost: Option<Cost>,
+    attributes: &Attributes<'_>,
+) -> Result<ActualCosts, Fault> {
     if cost.is_none() && attributes.iter().next().is_none() {
         let expected = "the actual cost in `cost`, `attributes` or both";
         return Err(Fault::new("cost", "missing", expected));
@@ -95,7 +98,7 @@ pub(crate) fn settling(cost: Option<Cost>, attributes: &Attributes<'_>) -> Resul
             Fault::new(format!("attributes.{name}"), format!("{short:?}"), UNITS)
         })
     });
-    Ok(Settling {
+    Ok(ActualCosts {
         cost,
         attributes: costs.collect::<Result<_, _>>()?,
     })

@@ -50,8 +50,8 @@ fn join(view: &HandoffView) -> Handoff {
     let mut handoff = Handoff::new();
     handoff.handle_view(NOW, view);
     for (peer, ..) in &view.members {
-        handoff.handle_connected(NOW, peer, BOOT);
-        handoff.handle_followed(NOW, peer, BOOT);
+        handoff.handle_source_connected(NOW, peer, BOOT);
+        handoff.handle_follower_connected(NOW, peer, BOOT);
     }
     respond(&mut handoff);
     handoff
@@ -66,7 +66,7 @@ fn handoff(criterion: &mut Criterion) {
         });
         let mut handoff = join(&full);
         group.bench_function(BenchmarkId::new("message", nodes), |bench| {
-            bench.iter(|| handoff.handle_owed(NOW, black_box(&SlotSet::new())));
+            bench.iter(|| handoff.handle_unreported(NOW, black_box(&SlotSet::new())));
         });
         group.bench_function(BenchmarkId::new("peer fails and returns", nodes), |bench| {
             bench.iter(|| {

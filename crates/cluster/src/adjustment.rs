@@ -13,7 +13,7 @@ use tollgate_limit::{Algorithm, Ask, Change, Nanos};
 use tollgate_wire::identity::BootId;
 
 pub use self::{
-    dedup::{AMEND_WINDOW, Acceptance, AdjustmentWindow},
+    dedup::{ADJUSTMENT_WINDOW, Acceptance, AdjustmentWindow},
     queue::{AdjustmentQueue, QueueFull},
 };
 
@@ -35,10 +35,10 @@ impl Adjustment {
     /// How long the adjustment stays relevant, which is as long as a new charge stays in the counter: the longer of the
     /// window and a full bucket's drain time. A reset also lasts as long as the longest ban, which it must lift.
     #[must_use]
-    pub fn life(&self) -> Nanos {
+    pub fn lifetime(&self) -> Nanos {
         let rule = &self.ask.rule;
         let window = rule.window().span();
-        let charge_lifetime = rule.algorithm.refill().max(window);
+        let charge_lifetime = rule.algorithm.refill_time().max(window);
         let ban = match self.change {
             Change::Reset => rule.ban.map_or(Nanos::ZERO, |ban| ban.longest),
             Change::GiveBack { .. }
@@ -56,9 +56,9 @@ impl Adjustment {
     pub fn life_left(&self, age: Nanos) -> Nanos {
         match self.change {
             Change::GiveBack { .. } | Change::Refund | Change::RefundOf { .. } => {
-                self.life().saturating_sub(age)
+                self.lifetime().saturating_sub(age)
             }
-            Change::Charge | Change::Failure | Change::Reset => self.life(),
+            Change::Charge | Change::Failure | Change::Reset => self.lifetime(),
         }
     }
 
@@ -67,7 +67,7 @@ impl Adjustment {
     /// A rollback names its charge by *slice*: the number of a time interval on the clock of the owner that made it. No
     /// other node can interpret that, except for a fixed window (Unix time) or a concurrency limit (a permit's id).
     #[must_use]
-    pub const fn outlives_owner(&self) -> bool {
+    pub const fn suits_any_owner(&self) -> bool {
         match self.change {
             Change::GiveBack { .. } => matches!(
                 self.ask.rule.algorithm,
@@ -85,7 +85,7 @@ impl Adjustment {
     /// refund of a charge that is `age` old.
     #[must_use]
     pub fn for_another_owner(self, age: Nanos) -> Self {
-        if self.outlives_owner() {
+        if self.suits_any_owner() {
             return self;
         }
         Self {
@@ -103,17 +103,17 @@ impl Adjustment {
         self
     }
 
-    /// An upper bound on the charge's age at delivery. `expires` is one [`life`](Self::life) after the charge, so with
+    /// An upper bound on the charge's age at delivery. `expires` is one [`lifetime`](Self::lifetime) after the charge, so with
     /// a life of 60 s and 45 s left, the result is 15 s plus [`AGE_MARGIN`].
     fn charge_age(&self, now: Nanos, expires: Nanos) -> Nanos {
-        let age = self.life().saturating_sub(expires.saturating_sub(now));
+        let age = self.lifetime().saturating_sub(expires.saturating_sub(now));
         age.saturating_add(AGE_MARGIN)
     }
 }
 
 /// An undelivered adjustment, as a queue returns it for rerouting to the next owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Returned {
+pub struct AdjustmentEnvelope {
     /// The adjustment.
     pub amendment: Adjustment,
     /// When the adjustment becomes irrelevant.
@@ -122,7 +122,7 @@ pub struct Returned {
     pub boot: Option<BootId>,
 }
 
-impl Returned {
+impl AdjustmentEnvelope {
     /// Adapts the adjustment to the key's current owner and updates its age.
     #[must_use]
     pub fn for_owner(mut self, now: Nanos, owner: BootId) -> Self {
@@ -193,7 +193,7 @@ mod tests {
             ] {
                 let mut changed = adjustment(change);
                 changed.ask.rule.algorithm = algorithm;
-                assert_eq!(changed.life(), life, "{algorithm:?}");
+                assert_eq!(changed.lifetime(), life, "{algorithm:?}");
             }
         }
     }
@@ -224,8 +224,8 @@ mod tests {
             });
             banned
         };
-        assert_eq!(with_ban(Change::Reset).life(), at(60_000));
-        assert_eq!(with_ban(Change::Refund).life(), at(1_000));
+        assert_eq!(with_ban(Change::Reset).lifetime(), at(60_000));
+        assert_eq!(with_ban(Change::Refund).lifetime(), at(1_000));
         let mut queue = AdjustmentQueue::new(BootId(1));
         queue.push(at(0), with_ban(Change::Reset)).unwrap();
         queue.expire(at(59_999));

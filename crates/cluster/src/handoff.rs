@@ -11,30 +11,30 @@
 //! Every message is idempotent, and is repeated until it is answered. If the holder has gone, the owner asks the
 //! next member that may have the counters, and finally opens the slot on its own replica.
 //!
-//! On each node, a slot is in one [`Hold`] state:
+//! On each node, a slot is in one [`SlotState`]:
 //!
-//! - `Yes`: this node holds the slot. `No`: it does not, and sends checks to the owner.
-//! - `Given`: this node has handed the slot to a member, the *recipient*, and relays checks to it.
+//! - `Held`: this node holds the slot. `NotHeld`: it does not, and sends checks to the owner.
+//! - `HandedOff`: this node has handed the slot to a member, the *recipient*, and relays checks to it.
 //! - `Awaiting`: this node owns the slot, and checks wait for the handoff.
 //! - `Overdue`: the handoff took too long, so this node decides on its replica meanwhile.
 //!
-//! The actions are [`HandoffAction`]s. `Give` is step 2. A node in `No` gives too: if the holder has crashed, the owner
+//! The actions are [`HandoffAction`]s. `Give` is step 2. A node in `NotHeld` gives too: if the holder has crashed, the owner
 //! asks for that node's replica.
 //!
 //! | State | Event | Next state | Action |
 //! | --- | --- | --- | --- |
-//! | `No`, `Given` | the view makes this node the owner, and a member has the counters | `Awaiting` | `Take` |
-//! | `No`, `Given` | the view makes this node the owner, and no member has them | `Yes` | `Open` |
+//! | `NotHeld`, `HandedOff` | the view makes this node the owner, and a member has the counters | `Awaiting` | `Take` |
+//! | `NotHeld`, `HandedOff` | the view makes this node the owner, and no member has them | `Held` | `Open` |
 //! | `Awaiting` | a check reaches its deadline | `Overdue` | `Open` |
-//! | `Awaiting`, `Overdue` | `Final` arrives | `Yes` | `Open`, `Acked` |
-//! | `Awaiting`, `Overdue` | the source has gone | the same, or `Yes` if no source is left | `Take`, or `Open` |
-//! | `Awaiting`, `Overdue` | the view names another owner | `No` | `Close` |
-//! | `Yes` | the view names another owner | `Yes` | `Offer` |
-//! | `Yes` | `Take` arrives | `Given` | `Give` |
-//! | `Yes` | this node is declared down and joins again | `No` | `Close` |
-//! | `No` | `Take` arrives from the owner, and no other member seems to hold the slot | `Given` | `Give` |
-//! | `Given` | `Acked` has arrived, this node is not the owner, and a second has passed | `No` | |
-//! | `Given` | the recipient has gone | `Yes` if this node is the owner, else `No` | `Open`, or `Offer` |
+//! | `Awaiting`, `Overdue` | `Final` arrives | `Held` | `Open`, `Acked` |
+//! | `Awaiting`, `Overdue` | the source has gone | the same, or `Held` if no source is left | `Take`, or `Open` |
+//! | `Awaiting`, `Overdue` | the view names another owner | `NotHeld` | `Close` |
+//! | `Held` | the view names another owner | `Held` | `Offer` |
+//! | `Held` | `Take` arrives | `HandedOff` | `Give` |
+//! | `Held` | this node is declared down and joins again | `NotHeld` | `Close` |
+//! | `NotHeld` | `Take` arrives from the owner, and no other member seems to hold the slot | `HandedOff` | `Give` |
+//! | `HandedOff` | `Acked` has arrived, this node is not the owner, and a second has passed | `NotHeld` | |
+//! | `HandedOff` | the recipient has gone | `Held` if this node is the owner, else `NotHeld` | `Open`, or `Offer` |
 //!
 //! While no member is active, the leaving members keep deciding. Each offers its slots to all members, which
 //! forward checks to it. The first member to become active takes the slots from them.
@@ -64,5 +64,5 @@ pub use self::{
     incoming::RETRY,
     machine::Handoff,
     replicas::FORGET_AFTER,
-    slot_states::{Hold, SlotStates},
+    slot_states::{SlotState, SlotStates},
 };

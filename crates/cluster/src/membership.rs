@@ -71,7 +71,7 @@ pub enum Change {
         /// Its previous identity.
         was: Identity,
         /// The reason.
-        why: Gone,
+        why: RemovalReason,
     },
     /// A member was ignored because there are already [`MAX_MEMBERS`]. Emitted once until there is room again.
     MembersFull(NodeId),
@@ -84,7 +84,7 @@ pub enum Change {
 
 /// Why a member was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gone {
+pub enum RemovalReason {
     /// Gossip reported it down, and no packets arrived from it.
     Down,
     /// It was leaving when gossip reported it down: a planned shutdown.
@@ -216,9 +216,9 @@ impl Membership {
             let veto_ends = peer.last_heard.map(|heard| heard.saturating_add(VETO));
             match veto_ends.filter(|veto_ends| now < *veto_ends) {
                 None if peer.identity.phase == Phase::Leaving => {
-                    gone.push((node.clone(), Gone::Left));
+                    gone.push((node.clone(), RemovalReason::Left));
                 }
-                None => gone.push((node.clone(), Gone::Down)),
+                None => gone.push((node.clone(), RemovalReason::Down)),
                 Some(veto_ends) => {
                     pending_down.decide_at = veto_ends;
                     let was_reported = std::mem::replace(&mut pending_down.vetoed, true);
@@ -306,7 +306,7 @@ impl Membership {
         self.emit(Change::MemberUp(identity));
     }
 
-    fn remove(&mut self, node: &NodeId, why: Gone) {
+    fn remove(&mut self, node: &NodeId, why: RemovalReason) {
         if let Some(peer) = self.peers.remove(node) {
             let was = peer.identity;
             self.is_placement_stale = true;
@@ -327,7 +327,7 @@ impl Membership {
             return false;
         }
         let node = known.node.clone();
-        self.remove(&node, Gone::AddressTaken);
+        self.remove(&node, RemovalReason::AddressTaken);
         true
     }
 

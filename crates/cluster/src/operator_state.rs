@@ -234,13 +234,13 @@ impl StateMap {
 
     /// The number of overrides.
     #[must_use]
-    pub const fn overrides(&self) -> usize {
+    pub const fn override_count(&self) -> usize {
         self.override_count
     }
 
     /// The number of tombstones.
     #[must_use]
-    pub fn tombstones(&self) -> usize {
+    pub fn tombstone_count(&self) -> usize {
         self.tombstones.len()
     }
 }

@@ -17,7 +17,7 @@ use std::{
 };
 
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, Call, Cost, HashKey, Limit, LimitNumber, LimitSpec, Mode, Nanos,
+    AlgorithmSpec, Attributes, CallKind, Cost, HashKey, Limit, LimitNumber, LimitSpec, Mode, Nanos,
     Policies, Store, StoreConfig,
 };
 
@@ -50,7 +50,7 @@ fn compare(everything: &str, length: u8, address: fn(u32) -> IpAddr) {
             let applied = policies
                 .policy("p")
                 .unwrap()
-                .select(&attributes, Cost::ONE, Call::Check)
+                .select(&attributes, Cost::ONE, CallKind::Check)
                 .unwrap();
             black_box(store.decide(Nanos::ZERO, &applied[0].ask(), Mode::Consume));
         }

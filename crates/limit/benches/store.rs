@@ -235,7 +235,9 @@ fn replica(criterion: &mut Criterion) {
                 rule: owner.rule,
                 cost: Cost::new(u64::from(LIMIT / 32)).expect("a cost in its bounds"),
             };
-            owner.store.amend(now, &ask, tollgate_limit::Change::Charge);
+            owner
+                .store
+                .adjust(now, &ask, tollgate_limit::Change::Charge);
         }
         now
     };

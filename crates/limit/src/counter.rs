@@ -26,13 +26,13 @@ use crate::{
 
 /// The monotonic time, and the offset that converts it to Unix time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Moment {
+pub(crate) struct ClockReading {
     pub(crate) now: Nanos,
     /// The Unix time of the monotonic clock's origin.
     pub(crate) unix_origin: Nanos,
 }
 
-impl Moment {
+impl ClockReading {
     /// The same instant on a monotonic clock that is ahead by `nanos`. Only for a sliding window, which ignores Unix time.
     pub(crate) const fn ahead_by(self, nanos: u64) -> Self {
         Self {
@@ -52,7 +52,7 @@ pub(crate) struct CounterRef<'a> {
     /// largest capacity of any tier, by which it tells an edited limit from a switch of tiers.
     pub(crate) recorded_capacity: u64,
     /// The time of the last charge.
-    pub(crate) latest: Nanos,
+    pub(crate) updated_at: Nanos,
     pub(crate) words: &'a [u64],
 }
 
@@ -60,7 +60,7 @@ impl CounterRef<'_> {
     pub(crate) const fn empty(rule: &Rule, now: Nanos) -> Self {
         Self {
             recorded_capacity: rule.recorded_capacity(),
-            latest: now,
+            updated_at: now,
             words: &[],
         }
     }
@@ -71,7 +71,7 @@ pub(crate) struct CounterMut<'a> {
     /// See [`CounterRef::recorded_capacity`].
     pub(crate) recorded_capacity: u64,
     /// The time of the last charge.
-    pub(crate) latest: &'a mut Nanos,
+    pub(crate) updated_at: &'a mut Nanos,
     pub(crate) words: &'a mut [u64],
 }
 
@@ -79,7 +79,7 @@ impl CounterMut<'_> {
     const fn view(&self) -> CounterRef<'_> {
         CounterRef {
             recorded_capacity: self.recorded_capacity,
-            latest: *self.latest,
+            updated_at: *self.updated_at,
             words: self.words,
         }
     }
@@ -105,8 +105,8 @@ pub(crate) enum CounterUsage<'a> {
 }
 
 impl<'a> CounterUsage<'a> {
-    pub(crate) fn at(rule: &'a Rule, counter: CounterRef<'a>, at: Moment) -> Self {
-        let (words, latest) = (counter.words, counter.latest);
+    pub(crate) fn at(rule: &'a Rule, counter: CounterRef<'a>, at: ClockReading) -> Self {
+        let (words, latest) = (counter.words, counter.updated_at);
         match &rule.algorithm {
             Algorithm::SlidingWindow(rule) => {
                 Self::Window(sliding_window::WindowUsage::at(rule, words, latest, at.now))
@@ -172,7 +172,7 @@ impl admission::Usage for CounterUsage<'_> {
 pub(crate) fn outcome(
     rule: &Rule,
     counter: CounterRef<'_>,
-    at: Moment,
+    at: ClockReading,
     (cost, pending): (Cost, Cost),
 ) -> Outcome {
     let usage = CounterUsage::at(rule, counter, at);
@@ -183,7 +183,7 @@ pub(crate) fn outcome(
 pub(crate) fn peek(
     rule: &Rule,
     counter: CounterRef<'_>,
-    at: Moment,
+    at: ClockReading,
     (cost, pending): (Cost, Cost),
 ) -> Verdict {
     let usage = CounterUsage::at(rule, counter, at);
@@ -203,14 +203,18 @@ pub(crate) fn should_charge(outcome: Outcome, cost: Cost, mode: Mode) -> bool {
 pub(crate) fn decide(
     rule: &Rule,
     counter: CounterMut<'_>,
-    at: Moment,
+    at: ClockReading,
     (cost, mode): (Cost, Mode),
     permit_id: u64,
 ) -> Verdict {
     let admission = Admission::of(rule);
     // The default algorithm has a fast path that reads its slices only once.
     if let Algorithm::SlidingWindow(window) = &rule.algorithm {
-        let CounterMut { latest, words, .. } = counter;
+        let CounterMut {
+            updated_at: latest,
+            words,
+            ..
+        } = counter;
         return sliding_window::decide((window, &admission), words, latest, at.now, (cost, mode));
     }
     let usage = CounterUsage::at(rule, counter.view(), at);
@@ -227,16 +231,16 @@ pub(crate) fn decide(
         CounterUsage::Bucket(bucket) => Some(bucket.after_charge(cost.units())),
         CounterUsage::Window(_) | CounterUsage::Log(_) | CounterUsage::Fixed(_) => None,
     };
-    let (latest, words) = (counter.latest, counter.words);
+    let (latest, words) = (counter.updated_at, counter.words);
     let reborrowed = CounterMut {
         recorded_capacity: counter.recorded_capacity,
-        latest,
+        updated_at: latest,
         words,
     };
     let position = charge(rule, reborrowed, at, (cost.units(), permit_id));
     let charged = CounterRef {
         recorded_capacity: rule.recorded_capacity(),
-        latest: *latest,
+        updated_at: *latest,
         words,
     };
     let usage =
@@ -248,14 +252,14 @@ pub(crate) fn decide(
     }
 }
 
-/// Charges `units` without checking the limit. Returns the position for [`refund_at`].
+/// Charges `units` without checking the limit. Returns the position for [`refund_by_position`].
 pub(crate) fn charge(
     rule: &Rule,
     counter: CounterMut<'_>,
-    at: Moment,
+    at: ClockReading,
     (units, permit_id): (u64, u64),
 ) -> u64 {
-    let (words, latest) = (counter.words, counter.latest);
+    let (words, latest) = (counter.words, counter.updated_at);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             sliding_window::charge(rule, words, latest, at.now, units)
@@ -283,7 +287,7 @@ pub(crate) fn charge(
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
             let before = CounterRef {
                 recorded_capacity: counter.recorded_capacity,
-                latest: *latest,
+                updated_at: *latest,
                 words,
             };
             let usage = bucket_usage(bucket_params(rule), before, at.now);
@@ -302,7 +306,7 @@ pub(crate) fn charge(
 pub(crate) fn charge_adjustment(
     rule: &Rule,
     counter: CounterMut<'_>,
-    at: Moment,
+    at: ClockReading,
     (units, permit_id): (u64, u64),
 ) {
     if !matches!(
@@ -313,19 +317,19 @@ pub(crate) fn charge_adjustment(
         return;
     }
     let (usage, now) = usage_for_adjustment(rule, counter.view(), at.now, units);
-    *counter.latest = now.max(*counter.latest);
-    bucket::charge(counter.words, &usage, *counter.latest, units);
+    *counter.updated_at = now.max(*counter.updated_at);
+    bucket::charge(counter.words, &usage, *counter.updated_at, units);
 }
 
 /// Refunds the charge at `position`, which is at most `age` old, down to zero. Returns whether the state
 /// changed; it does not if the charge has expired or was never made.
-pub(crate) fn refund_at(
+pub(crate) fn refund_by_position(
     rule: &Rule,
     counter: CounterMut<'_>,
-    at: Moment,
+    at: ClockReading,
     (position, age, cost): (u64, Nanos, Cost),
 ) -> bool {
-    let (words, latest) = (&mut *counter.words, *counter.latest);
+    let (words, latest) = (&mut *counter.words, *counter.updated_at);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
             sliding_window::refund_at(rule, words, latest, at.now, (position, cost))
@@ -347,13 +351,13 @@ pub(crate) fn refund_at(
 
 /// Refunds a charge whose position is unknown, from the oldest counts and down to zero. A bucket uses the charge's
 /// `age` instead. Returns whether the state changed. Permits are unaffected: they are released by number.
-pub(crate) fn refund(
+pub(crate) fn refund_without_position(
     rule: &Rule,
     counter: CounterMut<'_>,
-    at: Moment,
+    at: ClockReading,
     (cost, age): (Cost, Nanos),
 ) -> bool {
-    let (words, latest) = (&mut *counter.words, *counter.latest);
+    let (words, latest) = (&mut *counter.words, *counter.updated_at);
     match &rule.algorithm {
         Algorithm::SlidingWindow(rule) => sliding_window::refund(rule, words, latest, at.now, cost),
         Algorithm::SlidingLog(rule) => log::refund(words, rule.window, (latest, at.now), cost),
@@ -380,7 +384,7 @@ fn refund_bucket(
     let (usage, now) = usage_for_adjustment(rule, counter.view(), now, 0);
     let changed = refund(counter.words, &usage, now);
     if changed {
-        *counter.latest = now.max(*counter.latest);
+        *counter.updated_at = now.max(*counter.updated_at);
     }
     changed
 }
@@ -414,7 +418,7 @@ fn usage_for_adjustment(
 }
 
 fn bucket_usage(params: BucketParams, counter: CounterRef<'_>, now: Nanos) -> BucketUsage {
-    let last_charge = (counter.recorded_capacity, counter.latest);
+    let last_charge = (counter.recorded_capacity, counter.updated_at);
     BucketUsage::at(params, counter.words, last_charge, now)
 }
 

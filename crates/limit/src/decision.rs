@@ -117,7 +117,7 @@ impl Decision {
 
     /// If the check was admitted, marks the rate limits on which it cost nothing, so that the
     /// caller can settle their actual cost later. Do not call it for a check that only reads.
-    pub fn await_costs(&mut self) {
+    pub fn mark_costs_pending(&mut self) {
         let is_allowed = self.is_allowed();
         for limit in self.limits.iter_mut().filter(|_| is_allowed) {
             let cost_nothing = limit.charged == Cost::ZERO && limit.verdict.is_allowed();
@@ -199,7 +199,7 @@ mod tests {
         let limit = Limit::new("p", spec, &HashKey::new([0; 16])).unwrap();
         LimitDecision {
             key: KeyHash::from_halves(0, 0),
-            rule: *limit.usual_rule().unwrap(),
+            rule: *limit.representative_rule().unwrap(),
             charged: Cost::ZERO,
             limit: Arc::new(limit),
             verdict,

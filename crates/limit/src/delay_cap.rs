@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use crate::{
     decision::Decision,
     key::KeyHash,
-    policy::Applied,
+    policy::AppliedLimit,
     question::CheckOptions,
     rule::Algorithm,
     units::Nanos,
@@ -25,7 +25,7 @@ impl DelayCap {
     /// Shortens the queue of each enforced leaky bucket to the units that drain within the options' `max_delay`. If the
     /// check *yields*, it also leaves the queue's last place to other callers.
     #[must_use]
-    pub fn apply(limits: &mut [Applied], options: CheckOptions) -> Self {
+    pub fn apply(limits: &mut [AppliedLimit], options: CheckOptions) -> Self {
         let max_delay = options.max_delay.unwrap_or(Nanos::MAX);
         let mut shortened = SmallVec::new();
         for limit in limits.iter_mut().filter(|it| it.rule.is_enforced()) {

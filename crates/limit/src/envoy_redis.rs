@@ -236,7 +236,7 @@ impl CounterState {
     #[must_use]
     pub fn new(ask: &Ask, verdict: &Verdict, unix: Nanos) -> Self {
         // The owner counts an overdraft rule's excess without refusing it, so apply the limit here.
-        let verdict = ask.rule.for_caller(ask.cost, *verdict);
+        let verdict = ask.rule.enforce_overdraft(ask.cost, *verdict);
         let is_over = !verdict.is_allowed();
         let reset_after = match verdict.reset_after {
             // An unused window still reports when it ends.

@@ -30,6 +30,7 @@ mod calendar;
 mod counter;
 mod decision;
 mod delay_cap;
+mod deprecated;
 mod envoy_redis;
 mod key;
 mod policy;
@@ -47,15 +48,16 @@ pub use self::{
     calendar::{CalendarUnit, PeriodStart, Zone},
     decision::{CheckId, Decision, LimitDecision, NodeId},
     delay_cap::DelayCap,
+    deprecated::*,
     envoy_redis::{CounterOperation, CounterState, DirectCounter, KeySpace},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
-        Application, Applied, AppliedLimits, Call, CheckError, DEFAULT_POLICY, Limit,
+        AppliedLimit, AppliedLimits, CallKind, CheckError, CounterSelection, DEFAULT_POLICY, Limit,
         LimitDescription, MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause, Pattern, Policies,
         Policy, PolicyError, Tally,
         overrides::{
-            MAX_OVERRIDES, Override, OverrideAttribute, OverrideError, OverrideId, OverrideIndex,
-            OverrideSpec, Uncounted,
+            FixedVerdict, MAX_OVERRIDES, Override, OverrideAttribute, OverrideError, OverrideId,
+            OverrideIndex, OverrideSpec,
         },
         parse_network, route_parameters,
         spec::{
@@ -66,8 +68,8 @@ pub use self::{
     },
     question::{CheckOptions, Question, Subject, TraceContext},
     receipt::{
-        Action, ActionError, AmendedLimit, Charge, ChargedAt, Ending, Receipt, ReceiptItem,
-        ReceiptItems, Settling,
+        Action, ActionError, ActualCosts, AmendedLimit, Charge, ChargedAt, Ending, Receipt,
+        ReceiptItem, ReceiptItems,
     },
     request::{
         AMBIGUOUS_PATH, AttributeError, AttributeRules, Attributes, MAX_ATTRIBUTES,
@@ -79,7 +81,7 @@ pub use self::{
         LeakyBucket, MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, Rule, SlidingLog,
         SlidingWindow, TokenBucket,
     },
-    series::{Body, Counter, Merged, Series, SeriesWords, Writer},
+    series::{Body, CounterKind, MergeOutcome, Series, SeriesWords, WriterId},
     slot_set::SlotSet,
     store::{
         Ask, Change, ClusterState, MIN_REPLICATED_WINDOW, SEND_AFTER, SHARD_COUNT, Store,

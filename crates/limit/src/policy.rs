@@ -25,7 +25,7 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 use smallvec::SmallVec;
 
 pub use self::{
-    limit::{Application, Limit, LimitDescription},
+    limit::{CounterSelection, Limit, LimitDescription},
     matching::{Mismatch, MismatchCause},
     networks::parse_network,
     pattern::Pattern,
@@ -49,7 +49,7 @@ pub const MAX_LIMITS_PER_POLICY: usize = 64;
 
 /// The kind of call, which determines whether a policy's concurrency limits apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Call {
+pub enum CallKind {
     /// All except concurrency limits, whose permits the caller would never release.
     #[default]
     Check,
@@ -59,7 +59,7 @@ pub enum Call {
 
 /// A limit that applies to a check, and the key of its counter.
 #[derive(Clone, Debug)]
-pub struct Applied {
+pub struct AppliedLimit {
     /// The limit.
     pub limit: Arc<Limit>,
     /// The counter's key.
@@ -70,7 +70,7 @@ pub struct Applied {
     pub cost: Cost,
 }
 
-impl Applied {
+impl AppliedLimit {
     /// The request to send to the key's owner, the node that holds its counter.
     #[must_use]
     pub const fn ask(&self) -> Ask {
@@ -83,7 +83,7 @@ impl Applied {
 }
 
 /// The limits that apply to one check.
-pub type AppliedLimits = SmallVec<[Applied; 2]>;
+pub type AppliedLimits = SmallVec<[AppliedLimit; 2]>;
 
 /// A named group of limits that are checked together.
 #[derive(Debug, Default)]
@@ -108,7 +108,7 @@ impl Policy {
 
     /// The settings by which the policy derives, compares and displays attributes.
     #[must_use]
-    pub fn rules(&self) -> &AttributeRules {
+    pub fn attribute_rules(&self) -> &AttributeRules {
         &self.rules
     }
 
@@ -136,12 +136,12 @@ impl Policy {
     ///
     /// # Errors
     /// Those of [`Limit::apply`], or [`CheckError::OnlyConcurrency`] if only concurrency limits match a
-    /// [`Call::Check`]. Both are the caller's fault.
+    /// [`CallKind::Check`]. Both are the caller's fault.
     pub fn select(
         &self,
         attributes: &Attributes<'_>,
         cost: Cost,
-        call: Call,
+        call: CallKind,
     ) -> Result<AppliedLimits, CheckError> {
         let mut applied = AppliedLimits::new();
         self.select_into(attributes, cost, call, &mut applied)?;
@@ -156,7 +156,7 @@ impl Policy {
         &self,
         attributes: &Attributes<'_>,
         cost: Cost,
-        call: Call,
+        call: CallKind,
         applied: &mut AppliedLimits,
     ) -> Result<(), CheckError> {
         let apply = |limit: &Limit| limit.apply(attributes, cost);
@@ -176,7 +176,7 @@ impl Policy {
         let apply =
             |limit: &Limit| limit.apply_with_default_cost(attributes, cost, Some(Cost::ZERO));
         let mut applied = AppliedLimits::new();
-        self.select_by(attributes, Call::Check, apply, &mut applied)?;
+        self.select_by(attributes, CallKind::Check, apply, &mut applied)?;
         Ok(applied)
     }
 
@@ -184,8 +184,8 @@ impl Policy {
     fn select_by(
         &self,
         attributes: &Attributes<'_>,
-        call: Call,
-        apply: impl Fn(&Limit) -> Result<Option<Application>, CheckError>,
+        call: CallKind,
+        apply: impl Fn(&Limit) -> Result<Option<CounterSelection>, CheckError>,
         applied: &mut AppliedLimits,
     ) -> Result<(), CheckError> {
         // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
@@ -194,12 +194,12 @@ impl Policy {
         }
         let mut skipped_concurrency = false;
         for limit in self.limits.iter().filter(|limit| limit.matches(attributes)) {
-            if call == Call::Check && limit.is_concurrency() {
+            if call == CallKind::Check && limit.is_concurrency() {
                 skipped_concurrency = true;
                 continue;
             }
-            if let Some(Application { key, rule, cost }) = apply(limit)? {
-                applied.push(Applied {
+            if let Some(CounterSelection { key, rule, cost }) = apply(limit)? {
+                applied.push(AppliedLimit {
                     limit: Arc::clone(limit),
                     key,
                     rule,

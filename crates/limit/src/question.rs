@@ -3,7 +3,7 @@
 use std::{num::NonZeroU64, sync::Arc};
 
 use crate::{
-    policy::{Call, Limit},
+    policy::{CallKind, Limit},
     request::Attributes,
     units::{Cost, Nanos},
     verdict::Mode,
@@ -18,8 +18,8 @@ pub struct Question<'a> {
     pub cost: Cost,
     /// Whether the check charges its cost or only reads the counters.
     pub mode: Mode,
-    /// The kind of call. [`Call::Acquire`] also takes permits from concurrency limits, which [`Call::Check`] skips.
-    pub call: Call,
+    /// The kind of call. [`CallKind::Acquire`] also takes permits from concurrency limits, which [`CallKind::Check`] skips.
+    pub call: CallKind,
     /// The sampled trace that the check belongs to.
     pub trace: Option<TraceContext>,
 }

@@ -125,10 +125,10 @@ impl Receipt {
     /// How long the receipt is valid: as long as any charge may still count, up to one hour. A charge counts
     /// for its window, its permit's TTL, or the time that a full bucket takes to drain if that is longer.
     #[must_use]
-    pub fn life(&self) -> Nanos {
+    pub fn lifetime(&self) -> Nanos {
         let lifetimes = self.items.iter().map(|item| {
             let rule = &item.charge.rule;
-            rule.algorithm.refill().max(rule.window().span())
+            rule.algorithm.refill_time().max(rule.window().span())
         });
         lifetimes.max().unwrap_or(Nanos::ZERO).min(MAX_LIFETIME)
     }
@@ -140,7 +140,7 @@ pub enum Action {
     /// Refunds all charges except permits.
     Refund,
     /// Replaces the estimated cost with the actual one.
-    Settle(Settling),
+    Settle(ActualCosts),
     /// Reports the request's result to the limits that count failures.
     Report(Ending),
     /// Releases the permits.
@@ -149,14 +149,14 @@ pub enum Action {
 
 /// The argument of [`Action::Settle`]: the actual costs, which replace those that the check estimated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settling {
+pub struct ActualCosts {
     /// For the limits that took the cost of the request.
     pub cost: Option<Cost>,
     /// For the limits that took the cost from an attribute of that name.
     pub attributes: Vec<(String, Cost)>,
 }
 
-impl Settling {
+impl ActualCosts {
     /// The actual cost of a limit; `None` if none is given for its source, or its cost is fixed.
     ///
     /// # Errors
@@ -262,7 +262,7 @@ mod tests {
                 made: 0,
                 items: [item].into_iter().collect(),
             };
-            assert_eq!(receipt.life(), Nanos::from_millis(millis), "of {burst}");
+            assert_eq!(receipt.lifetime(), Nanos::from_millis(millis), "of {burst}");
         }
     }
 }

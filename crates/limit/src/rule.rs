@@ -54,7 +54,7 @@ impl Rule {
     /// An epoch-aligned fixed window that is charged even beyond its limit, up to 2^53.
     ///
     /// The store counts every check and refuses none. The node that received the check refuses it instead, with
-    /// [`for_caller`](Self::for_caller). Inside the cluster, a check is thus still charged exactly if it is admitted.
+    /// [`enforce_overdraft`](Self::enforce_overdraft). Inside the cluster, a check is thus still charged exactly if it is admitted.
     #[must_use]
     pub fn with_overdraft(limit: u32, window: Window) -> Self {
         Self {
@@ -76,7 +76,7 @@ impl Rule {
     /// limit. Idempotent. Returns the verdict of any other rule unchanged.
     #[must_use]
     #[inline]
-    pub fn for_caller(&self, cost: Cost, verdict: Verdict) -> Verdict {
+    pub fn enforce_overdraft(&self, cost: Cost, verdict: Verdict) -> Verdict {
         if !self.has_overdraft() {
             return verdict;
         }
@@ -230,7 +230,7 @@ impl Algorithm {
 
     /// The time to regain the full capacity: `window * capacity / limit`, rounded up, or `window` if the limit is 0.
     #[must_use]
-    pub fn refill(&self) -> Nanos {
+    pub fn refill_time(&self) -> Nanos {
         let window = self.window().span();
         let limit = match self {
             Self::TokenBucket(rule) => rule.limit,

@@ -21,9 +21,9 @@ use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 /// may *continue* the series: it writes the next versions, still under 7. The first node takes a new id, as it also
 /// does after losing its counts. Its new series then cannot overwrite the old ones, which other nodes still hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Writer(u64);
+pub struct WriterId(u64);
 
-impl Writer {
+impl WriterId {
     /// The id with this number.
     #[must_use]
     pub const fn new(number: u64) -> Self {
@@ -40,7 +40,7 @@ impl Writer {
 /// Identifies one of a key's counters. Algorithms of the same kind, window and slice count name the same counter, so
 /// changing a limit from 100 to 200 per minute keeps its counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Counter {
+pub enum CounterKind {
     /// The charges of checks.
     Charges(Algorithm),
     /// The failures that callers report, such as wrong passwords. Too many start a ban.
@@ -50,7 +50,7 @@ pub enum Counter {
 }
 
 /// The highest version. It marks a series that can never change, such as the result of a compaction.
-pub(crate) const LAST_VERSION: u64 = (1 << 48) - 1;
+pub(crate) const FINAL_VERSION: u64 = (1 << 48) - 1;
 
 /// The counts of a series as `u64` words, in its algorithm's layout. Up to twelve need no allocation.
 pub type SeriesWords = SmallVec<[u64; 12]>;
@@ -78,9 +78,9 @@ pub struct Series {
     /// The key.
     pub key: KeyHash,
     /// The counter of that key.
-    pub counter: Counter,
+    pub counter: CounterKind,
     /// The id that tells this series from the counter's others.
-    pub writer: Writer,
+    pub writer: WriterId,
     /// Incremented with each write; below 2^48.
     pub version: u64,
     /// The reading of the writer's clock when the series was sent, in nanoseconds.
@@ -91,7 +91,7 @@ pub struct Series {
 
 /// The result of merging a series into a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Merged {
+pub enum MergeOutcome {
     /// The series was new, or newer than the stored one.
     Taken,
     /// The store already had this version or a later one.
@@ -107,9 +107,9 @@ pub enum Merged {
 pub(crate) struct SeriesRef<'a> {
     pub(crate) writer: u64,
     /// The time of the last charge.
-    pub(crate) latest: Nanos,
+    pub(crate) updated_at: Nanos,
     /// The local clock minus the writer's, in two's complement.
-    pub(crate) offset: u64,
+    pub(crate) clock_offset: u64,
     pub(crate) words: &'a [u64],
 }
 
@@ -118,9 +118,9 @@ impl<'a> SeriesRef<'a> {
     /// placeholder, and does not make the total a seed.
     pub(crate) const fn from_total(latest: Nanos, words: &'a [u64]) -> Self {
         Self {
-            writer: SEED,
-            latest,
-            offset: 0,
+            writer: BASELINE_WRITER,
+            updated_at: latest,
+            clock_offset: 0,
             words,
         }
     }
@@ -128,19 +128,19 @@ impl<'a> SeriesRef<'a> {
     /// The series as seen from a local clock that is ahead by `nanos`.
     pub(crate) const fn ahead_by(self, nanos: u64) -> Self {
         Self {
-            offset: self.offset.wrapping_add(nanos),
+            clock_offset: self.clock_offset.wrapping_add(nanos),
             ..self
         }
     }
 
     /// Converts a time on the writer's clock to the local clock, clamped to `0..=bound`.
     pub(crate) fn local_time(&self, instant: u64, bound: Nanos) -> u64 {
-        shifted(instant, self.offset).min(bound.as_nanos())
+        add_clock_offset(instant, self.clock_offset).min(bound.as_nanos())
     }
 
     /// The time of the last charge on the local clock, at most `bound`.
-    pub(crate) fn local_latest(&self, bound: Nanos) -> Nanos {
-        Nanos::new(self.local_time(self.latest.as_nanos(), bound))
+    pub(crate) fn local_updated_at(&self, bound: Nanos) -> Nanos {
+        Nanos::new(self.local_time(self.updated_at.as_nanos(), bound))
     }
 }
 
@@ -149,7 +149,7 @@ impl<'a> SeriesRef<'a> {
 /// A bucket drains as a whole, so each of its series holds all the usage that its writer knows of. To keep the merge
 /// from counting a charge twice, the series also lists, by id, whose charges that usage includes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Writers<'a> {
+pub(crate) struct BucketWriters<'a> {
     /// The id under which this node writes.
     pub(crate) local: u64,
     /// The writers whose series have been replaced by a tombstone ([`Body::Void`]). Their charges no longer count.
@@ -158,7 +158,7 @@ pub(crate) struct Writers<'a> {
     pub(crate) deleted_before: &'a [u64],
 }
 
-impl<'a> Writers<'a> {
+impl<'a> BucketWriters<'a> {
     /// For an operation that does not change which writers are deleted.
     pub(crate) const fn new(local: u64, deleted: &'a [u64]) -> Self {
         Self {
@@ -171,17 +171,17 @@ impl<'a> Writers<'a> {
 
 /// The writer id reserved for a *seed*. A node that cannot reach a key's owner starts its own counter from the usage
 /// that the owner last reported. It stores that usage as a series of this writer, and never sends it.
-pub(crate) const SEED: u64 = u64::MAX;
+pub(crate) const BASELINE_WRITER: u64 = u64::MAX;
 
 /// Adds a two's complement `offset` to an instant, saturating at both ends.
-pub(crate) fn shifted(instant: u64, offset: u64) -> u64 {
+pub(crate) fn add_clock_offset(instant: u64, offset: u64) -> u64 {
     match offset.cast_signed() {
         back @ ..0 => instant.saturating_sub(back.unsigned_abs()),
         ahead => instant.saturating_add(ahead.unsigned_abs()),
     }
 }
 
-/// The [`SeriesRef::offset`] of a series that was sent at `sent_at` on its writer's clock and arrives at `now`.
+/// The [`SeriesRef::clock_offset`] of a series that was sent at `sent_at` on its writer's clock and arrives at `now`.
 pub(crate) fn clock_offset(now: Nanos, sent_at: u64, latest: Nanos) -> u64 {
     // A faulty writer may date its `latest` charge after `sent_at`. Use the later time, so no charge is in the future.
     let is_faulty = latest.as_nanos().wrapping_sub(sent_at).cast_signed() > 0;

@@ -51,7 +51,7 @@ impl SlotSet {
 
     /// The slots for which `is_in` returns true. Calls it once for every slot.
     #[must_use]
-    pub fn which(is_in: impl Fn(SlotId) -> bool) -> Self {
+    pub fn from_fn(is_in: impl Fn(SlotId) -> bool) -> Self {
         let mut set = Self::new();
         for (shard, first) in (0..=u16::MAX).step_by(BITS).enumerate() {
             let word = (0..64).fold(0, |word, bit| {
@@ -78,7 +78,7 @@ impl SlotSet {
     #[must_use]
     pub fn contains(&self, slot: SlotId) -> bool {
         let (shard, bit) = locate(slot);
-        self.of_shard(shard) & bit != 0
+        self.shard_bits(shard) & bit != 0
     }
 
     /// Whether the set is empty.
@@ -139,14 +139,14 @@ impl SlotSet {
 
     /// Keeps only the slots that are also in another set.
     pub fn intersect(&mut self, other: &Self) {
-        *self = self.common(other);
+        *self = self.intersection(other);
     }
 
     /// The intersection of two sets.
     #[must_use]
-    pub fn common(&self, other: &Self) -> Self {
+    pub fn intersection(&self, other: &Self) -> Self {
         if other.shard_count() < self.shard_count() {
-            return other.common(self);
+            return other.intersection(self);
         }
         let mut common = self.clone();
         common.zip(other, |own, other| own & other);
@@ -163,7 +163,7 @@ impl SlotSet {
 
     /// The set's word for one of the 1,024 shards: bit `i` stands for slot `64 * shard + i`.
     #[must_use]
-    pub fn of_shard(&self, shard: usize) -> u64 {
+    pub fn shard_bits(&self, shard: usize) -> u64 {
         match &self.words {
             Words::Sparse(words) => {
                 let found = words.binary_search_by_key(&shard, |(shard, _)| *shard);
@@ -209,7 +209,7 @@ impl SlotSet {
 
     /// Changes the word of one shard and returns its previous value.
     fn update(&mut self, shard: usize, change: impl FnOnce(u64) -> u64) -> u64 {
-        let before = self.of_shard(shard);
+        let before = self.shard_bits(shard);
         let after = change(before);
         if after == before {
             return before;
@@ -242,7 +242,7 @@ impl SlotSet {
     fn zip(&mut self, other: &Self, join: impl Fn(u64, u64) -> u64) {
         match &mut self.words {
             Words::Sparse(words) => words.retain_mut(|(shard, word)| {
-                *word = join(*word, other.of_shard(*shard));
+                *word = join(*word, other.shard_bits(*shard));
                 *word != 0
             }),
             Words::Dense { words, non_zero } => {
@@ -357,7 +357,7 @@ mod tests {
             prop_assert_eq!(first.len(), one.len());
             prop_assert_eq!(first.is_empty(), one.is_empty());
             prop_assert_eq!(first.contains(SlotId::new(slot)), one.contains(&slot));
-            prop_assert_eq!(&SlotSet::which(|slot| one.contains(&slot.number())), &first);
+            prop_assert_eq!(&SlotSet::from_fn(|slot| one.contains(&slot.number())), &first);
             let both = |join: fn(&mut SlotSet, &SlotSet)| {
                 let mut joined = first.clone();
                 join(&mut joined, &second);
@@ -368,10 +368,10 @@ mod tests {
             prop_assert_eq!(both(SlotSet::subtract), one.difference(&other).copied().collect());
             prop_assert_eq!(both(SlotSet::intersect), one.intersection(&other).copied().collect());
             prop_assert_eq!(both(|one, other| *one = one.without(other)), both(SlotSet::subtract));
-            prop_assert_eq!(both(|one, other| *one = one.common(other)), both(SlotSet::intersect));
+            prop_assert_eq!(both(|one, other| *one = one.intersection(other)), both(SlotSet::intersect));
             let mut by_shard = SlotSet::new();
             for shard in first.shards() {
-                by_shard.set_shard(shard, first.of_shard(shard));
+                by_shard.set_shard(shard, first.shard_bits(shard));
             }
             prop_assert_eq!(&by_shard, &first);
             for slot in first.iter() {

@@ -121,7 +121,7 @@ impl Ask {
     }
 }
 
-/// An *adjustment*: a change to a counter other than a check. [`Store::amend`] applies it.
+/// An *adjustment*: a change to a counter other than a check. [`Store::adjust`] applies it.
 ///
 /// A refund should return only what its charge still adds to the counter. Say that a charge of 10 goes into an empty
 /// bucket that drains 1 unit per second. After 4 s only 6 are left, and refunding 10 could erase later charges. The
@@ -295,7 +295,7 @@ impl Store {
     }
 
     /// Applies an adjustment of `ask.cost` units. Returns false if a refund found nothing to subtract.
-    pub fn amend(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
+    pub fn adjust(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
         let permit = self.permit_for(&ask.rule);
         self.lock_to_write(now, ask.key)
             .adjust(now, ask, change, permit)
@@ -314,7 +314,7 @@ impl Store {
     }
 
     /// Starts a new counter at `used` units that another store has counted. They apply here but are never exported.
-    pub fn seed(&self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
+    pub fn set_baseline(&self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
         self.lock_to_write(now, key).seed(now, key, rule, used);
     }
 

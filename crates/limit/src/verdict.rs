@@ -85,7 +85,7 @@ pub struct Verdict {
     pub reset_after: Nanos,
     /// How long the caller should delay the request; zero except for `leaky-bucket`.
     pub delay: Nanos,
-    /// The charge's position, which [`Store::amend`](crate::Store::amend) needs for a refund: a sliding
+    /// The charge's position, which [`Store::amend`](crate::Store::adjust) needs for a refund: a sliding
     /// window's slice, a fixed window's start, a log entry's instant, a bucket's cumulative charges or a
     /// permit's number. Meaningless if nothing was charged.
     pub charged_slice: u64,

@@ -71,7 +71,7 @@ fn check_all(store: &Store, from: Nanos, asks: &[Ask], verdicts: &mut Vec<Verdic
             let verdict = store.decide(now, ask, Mode::Consume);
             let slice = verdict.charged_slice;
             if second % 7 == 0 && verdict.is_allowed() {
-                store.amend(
+                store.adjust(
                     now,
                     ask,
                     Change::GiveBack {
@@ -79,7 +79,7 @@ fn check_all(store: &Store, from: Nanos, asks: &[Ask], verdicts: &mut Vec<Verdic
                         age: Nanos::MAX,
                     },
                 );
-                store.amend(now, ask, Change::Refund);
+                store.adjust(now, ask, Change::Refund);
             }
             verdicts.push(verdict);
             verdicts.push(store.decide(now, ask, Mode::Peek));
@@ -110,7 +110,7 @@ fn a_known_key_allocates_nothing() {
     let mut verdicts = Vec::with_capacity(1000);
     let start = Nanos::from_millis(10_000_000);
     for _ in 0..5 {
-        store.amend(start, &ask(99, banned), Change::Failure);
+        store.adjust(start, &ask(99, banned), Change::Failure);
     }
     let first = measure(|| check_all(&store, start, &asks, &mut verdicts));
     assert!(

@@ -62,7 +62,7 @@ impl CheckReader {
     ) -> Result<Self, LogError> {
         let header = policies
             .policy(policy)
-            .and_then(|it| it.rules().client_ip_header.as_deref());
+            .and_then(|it| it.attribute_rules().client_ip_header.as_deref());
         let fields = Fields {
             cost: logs.cost.clone(),
             ..Fields::default()
@@ -143,7 +143,7 @@ impl Converter {
             }
         };
         let attributes = if let Some(policy) = policy {
-            extract(policy.rules(), policy.attributes())
+            extract(policy.attribute_rules(), policy.attributes())
         } else {
             offered = record.attribute_names();
             offered.retain(|name| !name.contains(char::is_control));
@@ -158,7 +158,7 @@ impl Converter {
             .collect();
         let cost = (!self.fields.cost.is_empty()).then(|| cost.units());
         let masks_ip = policy
-            .map(Policy::rules)
+            .map(Policy::attribute_rules)
             .is_some_and(|it| it.mask.iter().any(|name| name == "ip"));
         let shown = if masks_ip {
             "***"

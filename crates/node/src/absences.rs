@@ -68,7 +68,7 @@ struct CountLosses {
 
 /// Which absent nodes this node still awaits. A later variant takes precedence over an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Awaited {
+pub(crate) enum AbsentNodes {
     /// No node is absent, or every absent node is past its timeout.
     None,
     /// Only nodes that are not known to have the majority.
@@ -83,16 +83,16 @@ impl Entry {
             .saturating_add(now.saturating_sub(self.recorded_at))
     }
 
-    fn awaited(&self, now: Nanos) -> Awaited {
+    fn awaited(&self, now: Nanos) -> AbsentNodes {
         let (awaited, timeout) = if self.is_in_majority {
-            (Awaited::Majority, MAJORITY_PRESUMED_STOPPED_AFTER)
+            (AbsentNodes::Majority, MAJORITY_PRESUMED_STOPPED_AFTER)
         } else {
-            (Awaited::Others, PRESUMED_STOPPED_AFTER)
+            (AbsentNodes::Others, PRESUMED_STOPPED_AFTER)
         };
         if self.age(now) < timeout {
             awaited
         } else {
-            Awaited::None
+            AbsentNodes::None
         }
     }
 }
@@ -124,7 +124,7 @@ impl Absences {
     /// Called once this node has been in a minority for minutes: the nodes that it awaits must be the majority.
     pub(crate) fn mark_absent_as_majority(&self, now: Nanos) {
         for entry in self.entries.lock().values_mut() {
-            entry.is_in_majority |= entry.awaited(now) != Awaited::None;
+            entry.is_in_majority |= entry.awaited(now) != AbsentNodes::None;
         }
     }
 
@@ -137,13 +137,13 @@ impl Absences {
 
     /// Removes the entries of nodes that have returned or been replaced, and those older than [`REMEMBERED_FOR`].
     /// Returns which nodes are still awaited.
-    pub(crate) fn review(&self, now: Nanos, view: &View) -> Awaited {
+    pub(crate) fn update(&self, now: Nanos, view: &View) -> AbsentNodes {
         let (mut entries, mut has_majority_returned) = (self.entries.lock(), false);
         entries.retain(|node, entry| {
             let mut members = view.members.iter().chain([&view.identity]);
             let member = members.find(|it| it.node == *node || Some(it.peer) == entry.address);
             let Some(member) = member else {
-                if entry.awaited(now) == Awaited::None && !entry.was_presumed_stopped {
+                if entry.awaited(now) == AbsentNodes::None && !entry.was_presumed_stopped {
                     entry.was_presumed_stopped = true;
                     info!(node_id = %node, "assuming that a lost member has stopped");
                 }
@@ -166,7 +166,7 @@ impl Absences {
             }
         }
         let awaited = entries.values().map(|entry| entry.awaited(now));
-        awaited.max().unwrap_or(Awaited::None)
+        awaited.max().unwrap_or(AbsentNodes::None)
     }
 
     pub(crate) fn all(&self, now: Nanos) -> Vec<Absence> {

@@ -24,15 +24,15 @@ pub(crate) struct Activity {
 impl Activity {
     /// Marks the node as busy and wakes the task. Call it after changing a counter; under load it is one atomic read.
     #[inline]
-    pub(crate) fn touch(&self) {
+    pub(crate) fn mark_counter_changed(&self) {
         if !self.is_busy.load(Ordering::Relaxed) {
             self.is_busy.store(true, Ordering::Relaxed);
             self.wake();
         }
     }
 
-    /// Whether [`touch`](Self::touch) was called since the last call.
-    pub(crate) fn take(&self) -> bool {
+    /// Whether [`mark_counter_changed`](Self::mark_counter_changed) was called since the last call.
+    pub(crate) fn take_counter_changed(&self) -> bool {
         self.is_busy.swap(false, Ordering::Relaxed)
     }
 
@@ -51,7 +51,7 @@ impl Activity {
     }
 
     /// Runs `work` with a timeout of `limit` plus the slack, which is read only once `limit` has passed.
-    pub(crate) async fn timeout<T>(
+    pub(crate) async fn timeout_with_slack<T>(
         &self,
         limit: Duration,
         work: impl Future<Output = T>,
@@ -64,7 +64,7 @@ impl Activity {
     }
 
     /// The recent delay of one network hop. The slack allows for four: those of an indirect probe.
-    pub(crate) fn delay(&self) -> Nanos {
+    pub(crate) fn hop_delay(&self) -> Nanos {
         Nanos::new(self.slack().as_nanos() / 4)
     }
 

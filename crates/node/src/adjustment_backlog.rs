@@ -4,7 +4,7 @@
 //! unacknowledged ones, or has rejected it. It is in one place at a time: here, queued on one *link* (a connection to a
 //! peer), or applied. It is dropped when it expires.
 //!
-//! At most [`MAX_WAITING`] wait. An adjustment with a [`Reservation`] is always accepted, and keeps that reservation
+//! At most [`MAX_WAITING`] wait. An adjustment with a [`BacklogRoom`] is always accepted, and keeps that reservation
 //! until the owner acknowledges it. A full queue logs and drops any other. If that was the release of a concurrency
 //! permit, the permit stays taken until its TTL.
 
@@ -15,7 +15,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tollgate_cluster::{Adjustment, Returned};
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{Ask, Change, Charge, Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 use tracing::warn;
@@ -41,9 +41,9 @@ pub(crate) struct AdjustmentBacklog {
 
 /// Capacity for one or more adjustments, released on drop.
 #[derive(Debug)]
-pub(crate) struct Reservation(OwnedSemaphorePermit);
+pub(crate) struct BacklogRoom(OwnedSemaphorePermit);
 
-impl Reservation {
+impl BacklogRoom {
     /// Splits off the capacity for one adjustment.
     pub(crate) fn split(&mut self) -> Option<Self> {
         self.0.split(1).map(Self)
@@ -53,10 +53,10 @@ impl Reservation {
 #[derive(Debug)]
 pub(crate) struct QueuedAdjustment {
     /// The adjustment itself, with its expiry and the boot that made the charge.
-    pub(crate) envelope: Returned,
+    pub(crate) envelope: AdjustmentEnvelope,
     pub(crate) queued_at: Nanos,
     pub(crate) rejection: Option<Rejection>,
-    pub(crate) reservation: Reservation,
+    pub(crate) reservation: BacklogRoom,
 }
 
 /// The peer that rejected an adjustment, and when it may be tried again.
@@ -79,14 +79,14 @@ impl Default for AdjustmentBacklog {
 
 impl AdjustmentBacklog {
     /// Reserves capacity for that many adjustments, or for none of them.
-    pub(crate) fn reserve(&self, count: usize) -> Option<Reservation> {
+    pub(crate) fn reserve(&self, count: usize) -> Option<BacklogRoom> {
         let count = u32::try_from(count).ok()?;
         let permits = Arc::clone(&self.capacity).try_acquire_many_owned(count);
-        permits.ok().map(Reservation)
+        permits.ok().map(BacklogRoom)
     }
 
     /// Queues an adjustment that cannot be delivered now.
-    pub(crate) fn put(&self, now: Nanos, reservation: Reservation, envelope: Returned) {
+    pub(crate) fn put(&self, now: Nanos, reservation: BacklogRoom, envelope: AdjustmentEnvelope) {
         self.add([QueuedAdjustment {
             envelope,
             queued_at: now,
@@ -108,7 +108,7 @@ impl AdjustmentBacklog {
             warn!("a charge stays: {MAX_WAITING} changes wait for an owner");
             return;
         };
-        let envelope = Returned {
+        let envelope = AdjustmentEnvelope {
             amendment: rollback,
             expires: now.saturating_add(rollback.life_left(age)),
             boot: Some(boot),
@@ -121,7 +121,7 @@ impl AdjustmentBacklog {
         &self,
         now: Nanos,
         peer: &NodeId,
-        rejected: impl IntoIterator<Item = (Returned, Option<Reservation>)>,
+        rejected: impl IntoIterator<Item = (AdjustmentEnvelope, Option<BacklogRoom>)>,
     ) {
         let not_before = now.saturating_add(RETRY_INTERVAL);
         self.add(rejected.into_iter().filter_map(|(envelope, reservation)| {

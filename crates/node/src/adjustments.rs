@@ -3,7 +3,7 @@
 //! Say that a client takes back a charge that node A made. The adjustment goes to the key's *owner*, the node that
 //! decides the key. If that is still the same *boot* (process run) of A, it does a *rollback*: it undoes exactly that
 //! charge. Any other owner cannot identify the charge, so it does a *refund*: it subtracts the cost, going by the
-//! charge's age. An adjustment therefore travels in an *envelope*, of type [`Returned`], with its expiry and the boot
+//! charge's age. An adjustment therefore travels in an *envelope*, of type [`AdjustmentEnvelope`], with its expiry and the boot
 //! that made the charge.
 //!
 //! Other adjustments add a charge, release a permit, reset a counter, or count a failure towards a ban.
@@ -22,12 +22,12 @@ mod single_use_receipts;
 use std::sync::Arc;
 
 use thiserror::Error;
-use tollgate_cluster::{Adjustment, Hold, Returned};
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope, SlotState};
 use tollgate_limit::{Ask, Change, Cost, Nanos, NodeId, Rule, Verdict};
 
 pub(crate) use self::{actions::Actions, refusals::count_refusals};
 use crate::{
-    adjustment_backlog::{AdjustmentBacklog, Reservation},
+    adjustment_backlog::{AdjustmentBacklog, BacklogRoom},
     check::empty_verdict,
     clock::Clock as _,
     gossip::Control,
@@ -65,16 +65,16 @@ impl Adjuster {
     ///
     /// An undeliverable adjustment is queued if it has a `reservation` (room in the backlog), and dropped otherwise.
     /// So an error does not mean that the adjustment will never be applied, and sending it again may apply it twice.
-    pub(crate) async fn apply(
+    pub(crate) async fn deliver_and_read(
         &self,
         now: Nanos,
         deadline: Nanos,
         counter: Ask,
-        envelope: Option<Returned>,
-        reservation: Option<Reservation>,
+        envelope: Option<AdjustmentEnvelope>,
+        reservation: Option<BacklogRoom>,
     ) -> Result<CounterReading, CounterUnreachable> {
         // If this node has just become the owner, wait for the previous owner to hand off its counters.
-        if self.local.hold(&[counter]) == Hold::Awaiting {
+        if self.local.slot_state(&[counter]) == SlotState::Awaiting {
             self.local.await_handoff(&[counter], deadline).await;
         }
         let (routes, slot) = (self.routes.load_full(), counter.key.slot());
@@ -147,7 +147,7 @@ impl Adjuster {
 
     /// Whether the adjustment would miss counts that are still being restored from a disk. A refund without a receipt
     /// and a reset remove whatever the counter has, so they must not reach it before those counts do.
-    fn must_await_restore(&self, envelope: &Returned) -> bool {
+    fn must_await_restore(&self, envelope: &AdjustmentEnvelope) -> bool {
         let Adjustment { ask, change } = envelope.amendment;
         matches!(change, Change::Refund | Change::Reset)
             && self.local.degradation.awaits_saved_counts(&ask.rule)
@@ -156,7 +156,7 @@ impl Adjuster {
     /// Applies an adjustment to this node's store. Returns false if it must be retried.
     ///
     /// This succeeds if the node decides the key, or if the charge is on the node's own replica.
-    fn apply_locally(&self, now: Nanos, envelope: Returned) -> bool {
+    fn apply_locally(&self, now: Nanos, envelope: AdjustmentEnvelope) -> bool {
         let local = &self.local;
         // This turns the rollback of another boot's charge into a refund, and updates the charge's age.
         let envelope = envelope.for_owner(now, local.boot);
@@ -165,10 +165,11 @@ impl Adjuster {
         let Adjustment { ask, change } = adjustment;
         // `Overdue` means that this node has given up waiting for the previous owner's counters. Another node's charge
         // may still arrive with them, and cannot be undone before that.
-        let may_lack_charge = !is_own_charge && local.states.hold(ask.key.slot()) == Hold::Overdue;
+        let may_lack_charge =
+            !is_own_charge && local.slot_states.state(ask.key.slot()) == SlotState::Overdue;
         // The store accepts the change only while this node decides the key.
-        if !may_lack_charge && local.store.try_amend(now, &ask, change) {
-            local.activity.touch();
+        if !may_lack_charge && local.store.adjust_if_open(now, &ask, change) {
+            local.activity.mark_counter_changed();
             return true;
         }
         // Otherwise this node can adjust only a charge that it made itself as standby, and has not yet reported to the
@@ -186,7 +187,7 @@ impl Adjuster {
 /// Say that a rollback comes 5 s after a charge in a 1 s window. The boot that made the charge knows that it has
 /// expired, so sending the rollback there is harmless. Any other owner would refund a newer charge instead.
 /// An envelope without a boot suits any owner, and is never skipped.
-fn is_stale(envelope: &Returned, now: Nanos, routes: &Routes) -> bool {
+fn is_stale(envelope: &AdjustmentEnvelope, now: Nanos, routes: &Routes) -> bool {
     let owner_boot = routes.owner_boot(envelope.amendment.ask.key.slot());
     envelope.expires <= now && envelope.boot.is_some() && envelope.boot != owner_boot
 }

@@ -11,9 +11,9 @@
 //!
 //! Say that a client's check falls under two limits, one per user and one per address:
 //!
-//! 1. The client sends a [`Question`]. `select` turns it into two [`Applied`] limits, each with a key, rule and cost.
+//! 1. The client sends a [`Question`]. `select` turns it into two [`AppliedLimit`] limits, each with a key, rule and cost.
 //! 2. `start` adds a [`Request`], which holds what both limits share: the id, the deadline and the mode.
-//! 3. The pipeline sends each limit, as an [`Ask`], to the node that owns its key, and gets an [`Answer`] for each.
+//! 3. The pipeline sends each limit, as an [`Ask`], to the node that owns its key, and gets an [`LimitVerdict`] for each.
 //! 4. The two answers make up one [`Decision`]. The caller gets it as [`Checked`]: at once, or as a future.
 //!
 //! The types from [`Request`] to the end of the file are the pipeline's working state, which the submodules share.
@@ -38,9 +38,9 @@ use std::sync::{
 
 use arc_swap::ArcSwap;
 use smallvec::SmallVec;
-use tollgate_cluster::{Answer, Settlement, Step, SwitchBoard, sabotage::NodeMutant};
+use tollgate_cluster::{ChargeSite, Combiner, LimitVerdict, SwitchBoard, sabotage::NodeMutant};
 use tollgate_limit::{
-    Applied, AppliedLimits, Ask, CheckError, CheckId, CheckOptions, Cost, Decision, DelayCap,
+    AppliedLimit, AppliedLimits, Ask, CheckError, CheckId, CheckOptions, Cost, Decision, DelayCap,
     DirectCounter, Mode, Nanos, Policies, Question, TraceContext,
 };
 use tollgate_wire::identity::BootId;
@@ -51,7 +51,7 @@ pub(crate) use self::{
 };
 use crate::{
     clock::{Clock as _, TokioClock},
-    link::Group,
+    link::AskGroup,
     operator_state::OperatorState,
     telemetry::{
         hot_keys::Sample,
@@ -77,7 +77,7 @@ pub(crate) struct Checker {
 
 /// A check of one [`DirectCounter`] that no longer borrows the counter's name.
 pub(crate) struct DirectCheck {
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedLimit,
     id: CheckId,
     sample: Option<Box<Sample>>,
 }
@@ -158,7 +158,7 @@ impl Checker {
             cap.restore(decision);
             // Mark the limits that were charged zero, so that the client can still report their actual cost later.
             if has_zero_cost_limit {
-                decision.await_costs();
+                decision.mark_costs_pending();
             }
         })
     }
@@ -181,7 +181,7 @@ impl Checker {
     pub(crate) fn prepare_direct(
         &self,
         counter: &DirectCounter<'_>,
-        applied: Applied,
+        applied: AppliedLimit,
     ) -> DirectCheck {
         let id = self.next_id();
         let sample = self.traffic.hot.sample_direct(id.number, counter, &applied);
@@ -321,8 +321,8 @@ struct Request {
 impl Request {
     /// Limits to decide in one step. If the group `is_partial`, a denial elsewhere may roll its
     /// charge back, so the charge is provisional.
-    fn group<'a>(&self, asks: &'a [Ask], is_partial: bool) -> Group<'a> {
-        Group {
+    fn group<'a>(&self, asks: &'a [Ask], is_partial: bool) -> AskGroup<'a> {
+        AskGroup {
             asks,
             mode: self.mode,
             is_provisional: is_partial
@@ -339,7 +339,7 @@ struct Check {
     request: Request,
     applied: AppliedLimits,
     /// Collects the verdict of each limit as it arrives.
-    settlement: Settlement,
+    settlement: Combiner,
 }
 
 impl Check {
@@ -347,7 +347,7 @@ impl Check {
     fn new(request: Request, applied: AppliedLimits) -> Self {
         Self {
             request,
-            settlement: Settlement::new(&applied),
+            settlement: Combiner::new(&applied),
             applied,
         }
     }
@@ -361,7 +361,7 @@ impl Check {
     }
 }
 
-/// What came back for one group of limits that were sent together. Its answers go into the [`Settlement`].
+/// What came back for one group of limits that were sent together. Its answers go into the [`Combiner`].
 #[expect(
     clippy::large_enum_variant,
     reason = "the large variant is the hot path, which must not allocate"
@@ -369,8 +369,8 @@ impl Check {
 enum Outcome {
     /// One answer per limit. `step` says where the charge was made, such as on a peer, so that it can be rolled back.
     Decided {
-        step: Step,
-        answers: SmallVec<[Answer; 2]>,
+        step: ChargeSite,
+        answers: SmallVec<[LimitVerdict; 2]>,
     },
     /// No node decided, so each limit's fallback decides on the entry node.
     Undecided,

@@ -9,7 +9,7 @@
 //! 4. The key's slot (its partition of the key space) lost all copies. This case lasts for one window of the limit,
 //!    but no longer than five minutes.
 //!
-//! In this file, `is_restoring` means case 1 or 2, and `is_running_node_restoring` means case 1 alone.
+//! In this file, `is_restoring` means case 1 or 2, and `is_any_node_restoring` means case 1 alone.
 //!
 //! The node also reads the mark itself. A client refunds a charge with a token, the *receipt*, and an internal
 //! *receipt counter* records that the receipt was used. If that count is too low, the receipt could work twice, so a
@@ -38,7 +38,7 @@ pub(crate) struct Degradation {
     /// The rules by which receipt counters are recognised.
     pub(crate) receipt_rules: OnceLock<Vec<Rule>>,
     /// Whether case 1 or 2 applies: the cluster may lack counts that are on some node's disk.
-    is_restoring: AtomicBool,
+    is_recovery_incomplete: AtomicBool,
     pub(crate) persistence: OnceLock<Arc<PersistenceState>>,
 }
 
@@ -46,7 +46,7 @@ impl Degradation {
     /// Whether a decision on `ask` is degraded. The first test covers cases 1 and 2, and the second cases 3 and 4.
     #[inline]
     pub(crate) fn applies(&self, now: Nanos, ask: &Ask) -> bool {
-        if self.is_restoring() && self.is_affected_by_restore(&ask.rule) {
+        if self.is_recovery_incomplete() && self.is_affected_by_restore(&ask.rule) {
             return true;
         }
         let is_contested = now.as_nanos() < self.contested_until.load(Ordering::Relaxed);
@@ -61,9 +61,9 @@ impl Degradation {
     /// Nothing waits in case 2, as the stopped node may never return.
     pub(crate) fn awaits_saved_counts(&self, rule: &Rule) -> bool {
         let persistence = self.persistence.get();
-        self.is_restoring()
+        self.is_recovery_incomplete()
             && self.is_affected_by_restore(rule)
-            && persistence.is_some_and(|it| it.statuses.is_running_node_restoring())
+            && persistence.is_some_and(|it| it.recovery.is_any_node_restoring())
     }
 
     fn is_receipt_rule(&self, rule: &Rule) -> bool {
@@ -76,7 +76,7 @@ impl Degradation {
     fn is_affected_by_restore(&self, rule: &Rule) -> bool {
         self.persistence.get().is_some_and(|persistence| {
             if self.is_receipt_rule(rule) {
-                return persistence.statuses.is_running_node_restoring();
+                return persistence.recovery.is_any_node_restoring();
             }
             let are_counts_saved = persistence.journal.selection.includes(&rule.algorithm);
             // Bans are always saved.
@@ -85,12 +85,13 @@ impl Degradation {
     }
 
     /// Whether case 1 or 2 applies.
-    pub(crate) fn is_restoring(&self) -> bool {
-        self.is_restoring.load(Ordering::Relaxed)
+    pub(crate) fn is_recovery_incomplete(&self) -> bool {
+        self.is_recovery_incomplete.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_restoring(&self, is_restoring: bool) {
-        self.is_restoring.store(is_restoring, Ordering::Relaxed);
+    pub(crate) fn set_recovery_incomplete(&self, is_restoring: bool) {
+        self.is_recovery_incomplete
+            .store(is_restoring, Ordering::Relaxed);
     }
 
     pub(crate) fn is_minority(&self) -> bool {

@@ -23,9 +23,9 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, join_all};
-use tollgate_cluster::{Adjustment, Returned};
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Applied, Ask, Change, Cost, CounterOperation, CounterState, Decision, HashKey, KeyHash,
+    AppliedLimit, Ask, Change, Cost, CounterOperation, CounterState, Decision, HashKey, KeyHash,
     KeySpace, Limit, Nanos, SpecError, Verdict,
 };
 
@@ -145,7 +145,7 @@ impl DirectCounters {
 
     fn prepare(&self, index: usize, operation: &CounterOperation<'_>) -> Operation {
         let counter = &operation.counter;
-        let applied = Applied {
+        let applied = AppliedLimit {
             limit: Arc::clone(self.limit(counter.space())),
             key: counter.key(&self.hash_key),
             rule: counter.rule(),
@@ -270,14 +270,14 @@ impl DirectCounters {
         // `adjust` applies the refund, or returns false if no fallback counter has the charge.
         if !is_reachable && fallback.adjust(now, &refund) {
             // Mark the slot (the key's partition), so that the changed counter is later reported to the owner.
-            local.unreported.record_share(slot);
+            local.unreported.record_fallback_charge(slot);
             return None;
         }
         // A late refund must not reduce the next window's count.
         let life = ask.rule.window_left(self.unix(now));
-        let pending_refund = Returned {
+        let pending_refund = AdjustmentEnvelope {
             amendment: refund,
-            expires: now.saturating_add(life.unwrap_or_else(|| refund.life())),
+            expires: now.saturating_add(life.unwrap_or_else(|| refund.lifetime())),
             // The refund names no particular charge, so any owner can apply it.
             boot: None,
         };
@@ -290,7 +290,8 @@ impl DirectCounters {
         }
         // `apply` delivers the refund, and then reads the counter that `ask` names.
         let adjuster = &self.adjuster;
-        let counter_after = adjuster.apply(now, deadline, ask, Some(pending_refund), backlog_room);
+        let counter_after =
+            adjuster.deliver_and_read(now, deadline, ask, Some(pending_refund), backlog_room);
         counter_after.await.ok().map(|counter| counter.verdict)
     }
 

@@ -20,22 +20,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use smallvec::SmallVec;
 use tollgate_cluster::{Adjustment, LastAnswers, Substitute, sabotage::NodeMutant, substitute_for};
 use tollgate_limit::{
-    Applied, Ask, Change, Counter, Fallback, KeyHash, Mode, Nanos, Rule, Series, SlotSet, Store,
-    StoreConfig, Verdict,
+    AppliedLimit, Ask, Change, CounterKind, Fallback, KeyHash, Mode, Nanos, Rule, Series, SlotSet,
+    Store, StoreConfig, Verdict,
 };
 
 const SHARES_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The fallback counters, and the owners' last responses, from which new ones start.
 #[derive(Debug)]
-pub(crate) struct LocalShares {
+pub(crate) struct FallbackCounters {
     counters: Store,
     last_answers: LastAnswers,
     /// Set by the first fallback, so that a healthy node never scans the store.
     in_use: AtomicBool,
 }
 
-impl LocalShares {
+impl FallbackCounters {
     /// `config` is that of the node's main store.
     pub(crate) fn new(config: StoreConfig) -> Self {
         Self {
@@ -66,8 +66,8 @@ impl LocalShares {
         // A rollback (`GiveBack`) names the time slice that was charged. `force_charge` cannot name one when it charges
         // over the limit, so a `Refund`, which only subtracts the cost, undoes that charge.
         let is_rollback = matches!(change, Change::GiveBack { .. });
-        self.counters.amend(now, ask, *change)
-            || is_rollback && self.counters.amend(now, ask, Change::Refund)
+        self.counters.adjust(now, ask, *change)
+            || is_rollback && self.counters.adjust(now, ask, Change::Refund)
     }
 
     /// Moves the shares in `slots` (partitions of the keys) to `out`, one [`Series`] each, to be reported or saved.
@@ -88,13 +88,13 @@ impl LocalShares {
         let end = out.len().saturating_add(max_series);
         for shard in slots.shards() {
             let mut part = SlotSet::new();
-            part.set_shard(shard, slots.of_shard(shard));
+            part.set_shard(shard, slots.shard_bits(shard));
             if out.len() < end {
                 let mut series: Vec<Series> = Vec::new();
-                self.counters.withdraw(now, &part, &mut series);
+                self.counters.drain_local_series(now, &part, &mut series);
                 // Failures that count towards a ban reach the owner as adjustments, so do not report them twice.
                 out.extend(series.into_iter().filter(|series| {
-                    !matches!(series.counter, Counter::Failures(_))
+                    !matches!(series.counter, CounterKind::Failures(_))
                         || NodeMutant::FailuresReportedTwice.is_active()
                 }));
             } else {
@@ -137,7 +137,7 @@ impl LocalShares {
     ///
     /// In a minority or while all nodes are stopping, this node may have the key's count itself, as its owner or
     /// standby. The caller passes that count, so that the share does not start from zero.
-    pub(crate) fn seed(&self, now: Nanos, applied: &Applied, used: u64, members: usize) {
+    pub(crate) fn seed(&self, now: Nanos, applied: &AppliedLimit, used: u64, members: usize) {
         let fallback = applied.limit.fallback();
         if let Substitute::Decide(rule) = substitute_for(&applied.rule, fallback, members) {
             let parts = if fallback == Fallback::LocalFair {
@@ -146,7 +146,7 @@ impl LocalShares {
                 1
             };
             self.counters
-                .seed(now, applied.key, &rule, used.div_ceil(parts as u64));
+                .set_baseline(now, applied.key, &rule, used.div_ceil(parts as u64));
         }
     }
 
@@ -161,7 +161,7 @@ impl LocalShares {
             return;
         }
         if let Some(used) = self.last_answers.used(now, ask.key) {
-            self.counters.seed(now, ask.key, &ask.rule, used);
+            self.counters.set_baseline(now, ask.key, &ask.rule, used);
         }
     }
 
@@ -170,7 +170,7 @@ impl LocalShares {
         self.in_use.store(true, Ordering::Relaxed);
         let verdict = self.counters.decide(now, ask, mode);
         if mode == Mode::Consume && !verdict.is_allowed() {
-            self.counters.amend(now, ask, Change::Charge);
+            self.counters.adjust(now, ask, Change::Charge);
         }
         verdict
     }
@@ -182,7 +182,7 @@ impl LocalShares {
     pub(crate) fn fall_back(
         &self,
         now: Nanos,
-        limits: &[&Applied],
+        limits: &[&AppliedLimit],
         mut mode: Mode,
         members: usize,
     ) -> FallbackVerdicts {
@@ -245,7 +245,7 @@ pub(crate) struct FallbackVerdicts {
 }
 
 /// The key and cost of a check's limit, under the rule of its share.
-fn with_rule(applied: &Applied, rule: Rule) -> Ask {
+fn with_rule(applied: &AppliedLimit, rule: Rule) -> Ask {
     let Ask { key, cost, .. } = applied.ask();
     Ask { key, rule, cost }
 }

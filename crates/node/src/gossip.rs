@@ -29,7 +29,7 @@ use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
 pub(crate) use self::{
-    discovery::{Discovery, list},
+    discovery::{DiscoveryReport, list},
     timing::SMALL_CLUSTER,
 };
 use self::{driver::Driver, events::Command};
@@ -111,7 +111,7 @@ pub struct ControlError(#[from] std::io::Error);
 pub struct Control {
     views: Arc<ArcSwap<View>>,
     changes: watch::Receiver<Arc<View>>,
-    discovery: Arc<ArcSwap<Discovery>>,
+    discovery: Arc<ArcSwap<DiscoveryReport>>,
     commands: mpsc::Sender<Command>,
 }
 
@@ -185,7 +185,7 @@ impl Control {
     }
 
     /// The result of the latest discovery round.
-    pub(crate) fn discovery(&self) -> Arc<Discovery> {
+    pub(crate) fn discovery(&self) -> Arc<DiscoveryReport> {
         self.discovery.load_full()
     }
 
@@ -198,19 +198,19 @@ impl Control {
     }
 
     /// Fetches the member list of a peer whose view differs from this node's, unless that fetch is already running.
-    pub fn pull(&self, from: &NodeId) {
+    pub fn fetch_member_list(&self, from: &NodeId) {
         self.command(Command::Pull(from.clone()));
     }
 
     /// Rejoins under a new identity, for example after the process was paused. The node is in the joining
     /// phase until it has fetched a member list.
-    pub fn renew(&self) {
+    pub fn rejoin(&self) {
         self.command(Command::Renew);
     }
 
     /// Reports that this node is *warm*: it has the counters of the slots that it will own after joining `view`. A
     /// joining node becomes active once it is warm for the latest view.
-    pub fn warm(&self, view: &View) {
+    pub fn report_counters_received(&self, view: &View) {
         self.command(Command::Warm(ViewStamp::of(view)));
     }
 

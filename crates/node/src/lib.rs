@@ -30,6 +30,7 @@ mod clock;
 mod config;
 pub mod credentials;
 mod degradation;
+mod deprecated;
 mod direct_counters;
 mod fallback;
 pub mod gossip;
@@ -58,6 +59,7 @@ pub use self::{
         timeouts::TimeoutAdvice,
     },
     credentials::chain::RoleError,
+    deprecated::*,
     direct_counters::Counting,
     node::{
         Connectivity, ForgetError, InspectionError, MemberDetails, MemberReport, Node, NodeReport,
@@ -77,6 +79,3 @@ pub use self::{
     },
     view::View,
 };
-
-#[deprecated(since = "0.3.0", note = "renamed to `SpanOperation`")]
-pub use self::SpanOperation as Did;

@@ -39,7 +39,7 @@ use tollgate_wire::{
 pub(crate) use self::{
     connection::{Dialler, Replicate, run},
     health::Health,
-    late_replies::{Charges, RequestId},
+    late_replies::{HandledCharges, RequestId},
     send_queue::MAX_SHAPES,
 };
 use self::{
@@ -48,10 +48,10 @@ use self::{
 };
 use crate::{
     activity::Activity,
-    adjustment_backlog::{AdjustmentBacklog, Reservation},
+    adjustment_backlog::{AdjustmentBacklog, BacklogRoom},
     clock::TokioClock,
     status::StatusBoard,
-    telemetry::metrics::{Counter, Latencies},
+    telemetry::metrics::{Latencies, MetricCounter},
     transport::Tunnel,
 };
 
@@ -110,9 +110,9 @@ pub(crate) struct LinkContext {
 pub(crate) struct LinkCounters {
     /// The time from request to reply, for replies that arrived in time.
     pub(crate) latencies: Latencies,
-    pub(crate) timeouts: Counter,
-    pub(crate) breaker_openings: Counter,
-    pub(crate) connects: Counter,
+    pub(crate) timeouts: MetricCounter,
+    pub(crate) breaker_openings: MetricCounter,
+    pub(crate) connects: MetricCounter,
 }
 
 #[derive(Debug)]
@@ -122,7 +122,7 @@ struct State {
     breaker: Breaker,
     next_number: u64,
     /// Unacknowledged adjustments, each with its reserved capacity in the node's [`AdjustmentBacklog`], if any.
-    unacked: AdjustmentQueue<Option<Reservation>>,
+    unacked: AdjustmentQueue<Option<BacklogRoom>>,
     /// Set when the peer has left the cluster. New adjustments are then rejected.
     is_retired: bool,
     /// Whether an "unsupported" response was logged for this connection.
@@ -140,7 +140,7 @@ struct State {
 impl State {
     /// The run of the peer's process to which requests and adjustments now go.
     const fn peer_boot(&self) -> BootId {
-        self.unacked.owner()
+        self.unacked.target_boot()
     }
 }
 
@@ -168,7 +168,7 @@ impl Waiter {
 
 /// The limits of one check that one peer decides atomically. Each [`Ask`] is a key, a rule and a cost.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Group<'a> {
+pub(crate) struct AskGroup<'a> {
     pub(crate) asks: &'a [Ask],
     pub(crate) mode: Mode,
     /// Whether other nodes decide the rest of the check, so that the charge may be rolled back.
@@ -178,7 +178,7 @@ pub(crate) struct Group<'a> {
 /// A group of limits as it is sent to a peer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerCheck<'a> {
-    pub(crate) group: Group<'a>,
+    pub(crate) group: AskGroup<'a>,
     pub(crate) deadline: Nanos,
     /// Replaces `deadline` if the peer is waiting for the key's counters, or for another node.
     pub(crate) extended_deadline: Option<Nanos>,
@@ -209,7 +209,7 @@ pub(crate) struct SentRequest {
 
 /// The queue is full, the adjustment has expired, or the peer has left. Holds the caller's reservation.
 #[derive(Debug)]
-pub(crate) struct AdjustmentRejected(pub(crate) Option<Reservation>);
+pub(crate) struct AdjustmentRejected(pub(crate) Option<BacklogRoom>);
 
 impl Link {
     /// Creates a link that is not connected yet; [`run`] connects it.
@@ -313,7 +313,7 @@ impl Link {
     }
 
     /// Waits until the link is usable. Cancel safe.
-    pub(crate) async fn usable(&self) {
+    pub(crate) async fn wait_until_usable(&self) {
         loop {
             let became_usable = self.became_usable.notified();
             if self.is_usable() {

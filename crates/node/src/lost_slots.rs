@@ -12,7 +12,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
-use tollgate_cluster::{Hold, MINORITY_TIMEOUT, SlotStates};
+use tollgate_cluster::{MINORITY_TIMEOUT, SlotState, SlotStates};
 use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
 use tollgate_wire::{
     identity::{Identity, Phase},
@@ -144,7 +144,7 @@ impl LostSlots {
 
     /// Drops expired losses, cancels those whose member is back with its counters, and returns the new tombstones.
     /// `has_restored` tells whether a restarted member has restored its counters from disk.
-    pub(crate) fn review(
+    pub(crate) fn update(
         &self,
         now: Nanos,
         view: &View,
@@ -252,7 +252,7 @@ fn update_applies(entries: &mut [Entry], view: &View) {
 
 /// The member with the id of a loss, unless it is joining and so has yet to contribute its counters.
 fn joined_member<'a>(view: &'a View, loss: &Loss) -> Option<&'a Identity> {
-    let member = view.member_or_self(&loss.node);
+    let member = view.member(&loss.node);
     member.filter(|it| it.phase != Phase::Joining)
 }
 
@@ -266,18 +266,21 @@ fn is_still_replica(view: &View, states: &SlotStates, slot: SlotId) -> bool {
 
 fn owned_by(view: &View, member: &Identity) -> SlotSet {
     match view.placement.index_of(&member.node) {
-        Some(index) => SlotSet::which(|slot| view.placement.owner(slot) == Some(index)),
+        Some(index) => SlotSet::from_fn(|slot| view.placement.owner(slot) == Some(index)),
         None => SlotSet::new(),
     }
 }
 
-/// Whether this node decides the slot (`Yes`), or has since handed it off to another member (`Given`).
+/// Whether this node decides the slot (`Held`), or has since handed it off to another member (`HandedOff`).
 fn has_taken_over(states: &SlotStates, slot: SlotId) -> bool {
-    matches!(states.hold(slot), Hold::Yes | Hold::Given(_))
+    matches!(
+        states.state(slot),
+        SlotState::Held | SlotState::HandedOff(_)
+    )
 }
 
 fn is_running(view: &View, member: &Identity) -> bool {
-    view.member(&member.node)
+    view.peer(&member.node)
         .is_some_and(|it| it.boot == member.boot)
 }
 
@@ -288,7 +291,7 @@ fn must_detect_loss(last: &View, view: &View, slot: SlotId) -> bool {
     if standby.is_some() && standby == last.own {
         return true;
     }
-    let standby = standby.and_then(|it| last.member(last.placement.member(it)?));
+    let standby = standby.and_then(|it| last.peer(last.placement.member(it)?));
     !standby.is_some_and(|it| is_running(view, it))
         && view.own.is_some()
         && view.placement.owner(slot) == view.own

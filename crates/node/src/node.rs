@@ -227,7 +227,7 @@ impl Node {
     /// back to counting here against the whole limit. A dead owner is awaited until it is declared
     /// down. Cancel safe.
     pub async fn owners_reached(&self) {
-        self.routes.owners_reached().await;
+        self.routes.wait_for_active_members().await;
     }
 
     /// The time on this node's monotonic clock. Read it once for each check or batch.
@@ -388,13 +388,13 @@ impl Node {
         let owns = |slot| view.own.is_some() && view.placement.owner(slot) == view.own;
         let mut slots = (0..=u16::MAX).map(SlotId::new);
         !self.local.handoff.has_moving_slots()
-            && slots.all(|slot| self.local.states.holds(slot) == owns(slot))
+            && slots.all(|slot| self.local.slot_states.holds(slot) == owns(slot))
     }
 
     /// Whether this node holds a slot, and so decides its checks.
     #[must_use]
     pub fn holds(&self, slot: SlotId) -> bool {
-        self.local.states.holds(slot)
+        self.local.slot_states.holds(slot)
     }
 
     /// Adds ALPN `h3` to the QUIC port, given the current credentials, and returns the admitted connections.

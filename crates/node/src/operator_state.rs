@@ -108,7 +108,7 @@ impl OperatorState {
 
     /// The index, or `None` after one atomic read if there are no overrides. Do not hold it across a change.
     #[inline]
-    pub(crate) fn overrides(&self) -> Option<RwLockReadGuard<'_, OverrideIndex>> {
+    pub(crate) fn index_if_nonempty(&self) -> Option<RwLockReadGuard<'_, OverrideIndex>> {
         let has_overrides = self.has_overrides.load(Ordering::Relaxed);
         has_overrides.then(|| self.index())
     }
@@ -140,7 +140,7 @@ impl OperatorState {
         added.retain(|id| map.entry(*id).and_then(|it| it.as_override()).is_none());
         added.sort_unstable();
         added.dedup();
-        if !added.is_empty() && map.overrides() + added.len() > MAX_OVERRIDES {
+        if !added.is_empty() && map.override_count() + added.len() > MAX_OVERRIDES {
             return Err(OverrideError::Full);
         }
         for new in &compiled {
@@ -238,7 +238,7 @@ impl OperatorState {
         let overrides = map.entries_after(None).filter_map(|it| it.as_override());
         overrides.for_each(|it| index.carry_over(it, &replaced));
         drop(replaced);
-        let (inactive, stale_masks) = (index.inactive(), index.stale_masks());
+        let (inactive, stale_masks) = (index.inactive_count(), index.stale_mask_count());
         let old = std::mem::replace(&mut *self.index.write(), index);
         drop((map, old));
         if inactive > 0 {
@@ -269,7 +269,7 @@ impl OperatorState {
         }
         drop(index);
         self.has_overrides
-            .store(map.overrides() > 0, Ordering::Relaxed);
+            .store(map.override_count() > 0, Ordering::Relaxed);
         self.context.statuses.set_state_digest(map.digest());
         self.changed.send_replace(map.sequence());
         if let StateValue::Switch(on) = new.value {
@@ -296,7 +296,7 @@ impl OperatorState {
     /// Sends the map's digest to every peer, or the switches themselves to one of an older release.
     fn announce(&self) {
         for link in self.context.routes.load().links() {
-            link.send_state();
+            link.send_operator_state();
         }
     }
 
@@ -340,17 +340,17 @@ impl OperatorState {
         let map = self.map.lock();
         let index = self.index();
         OverridesReport {
-            overrides: map.overrides(),
-            inactive: index.inactive(),
-            stale_masks: index.stale_masks(),
-            tombstones: map.tombstones(),
+            overrides: map.override_count(),
+            inactive: index.inactive_count(),
+            stale_masks: index.stale_mask_count(),
+            tombstones: map.tombstone_count(),
             save_error: self.saved.get().and_then(|it| it.borrow().error.clone()),
             older_members: older_members(&self.context.routes.load().view),
         }
     }
 
     fn require_caught_up(&self) -> Result<(), OverrideError> {
-        let is_caught_up = self.is_caught_up().then_some(());
+        let is_caught_up = self.update_caught_up().then_some(());
         is_caught_up.ok_or(OverrideError::CatchingUp)
     }
 

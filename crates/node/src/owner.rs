@@ -1,16 +1,16 @@
 //! Decides checks on this node's own counters, as their owner or as their standby.
 //!
 //! Keys map to *slots*. Each slot has an *owner*, and a *standby* that keeps a replica. A *handoff*
-//! moves a slot to a new owner. A slot's [`Hold`] state says what this node does with its checks:
+//! moves a slot to a new owner. A slot's [`SlotState`] says what this node does with its checks:
 //!
-//! - `Yes`: this node *holds* the slot, and decides.
+//! - `Held`: this node *holds* the slot, and decides.
 //! - `Awaiting`: it is the new owner, and checks wait for the old holder's last changes, the *final
 //!   delta*.
 //! - `Overdue`: a check has timed out in that wait, so this node decides on its replica.
-//! - `Given`, `No`: another node decides. If that one fails, the standby decides on its replica.
+//! - `HandedOff`, `NotHeld`: another node decides. If that one fails, the standby decides on its replica.
 //!
 //! The store also has a flag for each slot, *open* or *closed*, and refuses to decide as owner in a
-//! closed one. The store tests the flag under the lock of the charge, so no charge can miss the final delta. The `Hold`
+//! closed one. The store tests the flag under the lock of the charge, so no charge can miss the final delta. The `SlotState`
 //! state needs no lock and serves for routing. During a handoff, the two can briefly disagree.
 //!
 //! A decision is *degraded* if it may be inexact: counts may be missing, or another node may be deciding the same key.
@@ -22,7 +22,7 @@
 //!
 //! 1. `HandoffDriver::state` or `Unreported::reports`, never both.
 //! 2. The tables of replication streams: `Replicator::followers` (outgoing) or `Replicator::sources` (incoming).
-//! 3. The send queue of one such stream: `Follower::queue` or an [`OrderQueue`].
+//! 3. The send queue of one such stream: `FollowerStream::queue` or an [`OrderQueue`].
 //! 4. A shard of the store, the store's journal of changes, or `Unreported::slots`.
 
 mod handoff;
@@ -34,7 +34,9 @@ use std::sync::{Arc, atomic::Ordering};
 
 use parking_lot::Mutex;
 use tokio::time::timeout_at;
-use tollgate_cluster::{Adjustment, Handoff, Hold, PauseWatch, ProvisionalCharges, SlotStates};
+use tollgate_cluster::{
+    Adjustment, Handoff, PauseWatch, ProvisionalCharges, SlotState, SlotStates,
+};
 use tollgate_limit::{
     Ask, DecidedBy, MIN_REPLICATED_WINDOW, Mode, Nanos, NodeId, SlotId, SlotSet, Store,
     StoreConfig, Verdict,
@@ -43,15 +45,15 @@ use tollgate_wire::{identity::BootId, peer::Decider};
 
 pub use self::replicator::FollowerReport;
 use self::{handoff::HandoffDriver, replicator::Replicator, unreported::Unreported};
-pub(crate) use self::{orders::OrderQueue, replicator::Follower};
+pub(crate) use self::{orders::OrderQueue, replicator::FollowerStream};
 use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
     degradation::Degradation,
-    link::Group,
+    link::AskGroup,
     routes::{Routes, Target},
-    telemetry::{memory::MemoryWatch, metrics::NodeCounters},
+    telemetry::{memory::MemoryWatch, metrics::NodeMetrics},
     view::View,
 };
 
@@ -63,8 +65,8 @@ pub(crate) struct LocalNode {
     pub(crate) boot: BootId,
     pub(crate) clock: TokioClock,
     pub(crate) store: Store,
-    /// The [`Hold`] state of each slot.
-    pub(crate) states: Arc<SlotStates>,
+    /// The [`SlotState`] of each slot.
+    pub(crate) slot_states: Arc<SlotStates>,
     /// Moves slots to and from other nodes.
     pub(crate) handoff: HandoffDriver,
     /// Sends changes to the *followers*: the nodes that keep replicas.
@@ -78,7 +80,7 @@ pub(crate) struct LocalNode {
     /// The conditions that degrade decisions, such as being on the minority side of a partition.
     pub(crate) degradation: Degradation,
     /// Metrics. The rate-limit counters are in `store`.
-    pub(crate) counters: NodeCounters,
+    pub(crate) metrics: NodeMetrics,
     /// Warns when the store is nearly full.
     pub(crate) memory: Mutex<MemoryWatch>,
     /// The keys with recent provisional charges: see [`try_decide`](Self::try_decide).
@@ -103,14 +105,14 @@ impl LocalNode {
             boot,
             clock: clock.clone(),
             store,
-            states: handoff.slot_states(),
+            slot_states: handoff.slot_states(),
             handoff,
             replicator,
             unreported,
             pause: PauseWatch::new(clock.now(), config.timeouts.check_deadline.into()),
             activity,
             degradation: Degradation::default(),
-            counters: NodeCounters::default(),
+            metrics: NodeMetrics::default(),
             memory: Mutex::default(),
             provisional: ProvisionalCharges::new(),
         }
@@ -127,17 +129,26 @@ impl LocalNode {
         handoff.handle(&self.store, now, |machine| event(machine, now));
     }
 
-    /// The state of the slots of these keys, combined by [`Hold::of_all`]. Costs one atomic read for each held slot.
-    pub(crate) fn hold(&self, asks: &[Ask]) -> Hold {
-        if asks.iter().all(|ask| self.states.holds(ask.key.slot())) {
-            return Hold::Yes;
+    /// The state of the slots of these keys, combined by [`SlotState::of_all`]. Costs one atomic read for each held slot.
+    pub(crate) fn slot_state(&self, asks: &[Ask]) -> SlotState {
+        if asks
+            .iter()
+            .all(|ask| self.slot_states.holds(ask.key.slot()))
+        {
+            return SlotState::Held;
         }
-        Hold::of_all(asks.iter().map(|ask| self.states.hold(ask.key.slot())))
+        SlotState::of_all(
+            asks.iter()
+                .map(|ask| self.slot_states.state(ask.key.slot())),
+        )
     }
 
     /// Whether a check of this key is forwarded to another node.
     pub(crate) fn is_decided_elsewhere(&self, ask: Ask) -> bool {
-        matches!(self.hold(&[ask]), Hold::No | Hold::Given(_))
+        matches!(
+            self.slot_state(&[ask]),
+            SlotState::NotHeld | SlotState::HandedOff(_)
+        )
     }
 
     /// Waits until no slot of these keys is being handed off, and returns whether that happened by
@@ -163,13 +174,13 @@ impl LocalNode {
         }
     }
 
-    /// Whether any slot is awaited, or is closed in the store while its `Hold` state lags behind.
+    /// Whether any slot is awaited, or is closed in the store while its `SlotState` lags behind.
     fn is_in_handoff(&self, slots: &SlotSet) -> bool {
-        let open = self.store.opened(slots);
-        slots.iter().any(|slot| match self.states.hold(slot) {
-            Hold::Awaiting => true,
-            Hold::Yes | Hold::Overdue => !open.contains(slot),
-            Hold::Given(_) | Hold::No => false,
+        let open = self.store.open_subset(slots);
+        slots.iter().any(|slot| match self.slot_states.state(slot) {
+            SlotState::Awaiting => true,
+            SlotState::Held | SlotState::Overdue => !open.contains(slot),
+            SlotState::HandedOff(_) | SlotState::NotHeld => false,
         })
     }
 
@@ -178,11 +189,11 @@ impl LocalNode {
     /// The charge is *provisional* if other nodes decide further limits of the same check, because a refusal there
     /// rolls it back. Until then it can cause refusals here that would not last, which peers must not cache for long.
     /// So the keys are remembered for [`decider_as_owner`](Self::decider_as_owner).
-    pub(crate) fn try_decide<V>(&self, now: Nanos, group: Group<'_>, verdicts: &mut V) -> bool
+    pub(crate) fn try_decide<V>(&self, now: Nanos, group: AskGroup<'_>, verdicts: &mut V) -> bool
     where
         V: Extend<Verdict> + AsRef<[Verdict]>,
     {
-        let Group {
+        let AskGroup {
             asks,
             mode,
             is_provisional,
@@ -190,15 +201,15 @@ impl LocalNode {
         let decide = |verdicts: &mut V| match asks {
             // One key needs neither lock ordering nor a dry run.
             [ask] => {
-                let verdict = self.store.try_decide(now, ask, mode);
+                let verdict = self.store.decide_if_open(now, ask, mode);
                 verdicts.extend(verdict);
                 verdict.is_some()
             }
-            _ => self.store.try_decide_all(now, asks, mode, verdicts),
+            _ => self.store.decide_all_if_open(now, asks, mode, verdicts),
         };
         let mut is_decided = false;
         if is_provisional {
-            self.provisional.charge(now, asks, || {
+            self.provisional.flag_while(now, asks, || {
                 is_decided = decide(verdicts);
                 // The closure returns whether anything was charged.
                 is_decided && refusing(asks, verdicts.as_ref()).next().is_none()
@@ -206,14 +217,15 @@ impl LocalNode {
         } else {
             is_decided = decide(verdicts);
         }
-        self.activity.touch();
+        self.activity.mark_counter_changed();
         is_decided
     }
 
     /// Whether a decision as owner of these keys is degraded, that is, possibly inexact.
     pub(crate) fn is_degraded(&self, now: Nanos, asks: &[Ask]) -> bool {
-        asks.iter()
-            .any(|ask| !self.states.holds(ask.key.slot()) || self.degradation.applies(now, ask))
+        asks.iter().any(|ask| {
+            !self.slot_states.holds(ask.key.slot()) || self.degradation.applies(now, ask)
+        })
     }
 
     /// The [`Decider`] for an owner's response, which tells the peer who decided and how far to trust the verdicts.
@@ -228,7 +240,7 @@ impl LocalNode {
         verdicts: &[Verdict],
     ) -> Option<Decider> {
         let mut refusing = refusing(asks, verdicts);
-        let provisional = refusing.any(|ask| self.provisional.are_at(now, ask.key));
+        let provisional = refusing.any(|ask| self.provisional.is_flagged(now, ask.key));
         (is_degraded || provisional).then(|| Decider {
             provisional,
             ..self.decider(DecidedBy::Owner, is_degraded)
@@ -238,11 +250,11 @@ impl LocalNode {
     /// The node that decides a slot's checks now. `Unavailable` if the slot is awaited, or if there is
     /// no link to that node.
     pub(crate) fn target<'a>(&self, routes: &'a Routes, slot: SlotId) -> Target<'a> {
-        let link = match self.states.hold(slot) {
-            Hold::Yes | Hold::Overdue => return Target::Local,
-            Hold::Awaiting => None,
-            Hold::Given(to) => routes.link_after_handoff(slot, &to),
-            Hold::No => routes.owner(slot).and_then(|owner| routes.link(owner)),
+        let link = match self.slot_states.state(slot) {
+            SlotState::Held | SlotState::Overdue => return Target::Local,
+            SlotState::Awaiting => None,
+            SlotState::HandedOff(to) => routes.link_after_handoff(slot, &to),
+            SlotState::NotHeld => routes.owner(slot).and_then(|owner| routes.link(owner)),
         };
         link.map_or(Target::Unavailable, Target::Peer)
     }
@@ -256,19 +268,19 @@ impl LocalNode {
         out: &mut impl Extend<Verdict>,
     ) {
         self.store.decide_all(now, asks, mode, out);
-        self.counters.decided_as_standby.increment();
+        self.metrics.decided_as_standby.increment();
         if mode == Mode::Consume {
             self.unreported
                 .record_replica_charges(asks.iter().map(|ask| ask.key.slot()));
-            self.activity.touch();
+            self.activity.mark_counter_changed();
         }
     }
 
     /// Adjusts a charge that this node made on its replica. The change is reported to the owner at once.
     pub(crate) fn adjust_replica(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) {
-        self.store.amend(now, ask, *change);
+        self.store.adjust(now, ask, *change);
         self.unreported.record_replica_rollback(ask.key.slot());
-        self.activity.touch();
+        self.activity.mark_counter_changed();
     }
 
     /// Whether this node's replica has all counts of these keys, so that a failover to it is not degraded.
@@ -279,7 +291,7 @@ impl LocalNode {
     /// - Nothing else degrades this node's decisions, such as being in a minority.
     /// - The replica is a full copy from the owner's current boot.
     /// - The unresponsive owner does not seem to be serving other nodes, whose charges the replica could lack.
-    pub(crate) fn has_copy(&self, routes: &Routes, asks: &[Ask]) -> bool {
+    pub(crate) fn is_replica_exact(&self, routes: &Routes, asks: &[Ask]) -> bool {
         let now = self.clock.now();
         asks.iter().all(|ask| {
             if ask.rule.window().span() < MIN_REPLICATED_WINDOW
@@ -290,7 +302,7 @@ impl LocalNode {
             let slot = ask.key.slot();
             let boot = routes.owner_boot(slot);
             let link = routes.owner(slot).and_then(|owner| routes.link(owner));
-            boot.is_some_and(|boot| self.states.has_copy(slot, boot))
+            boot.is_some_and(|boot| self.slot_states.has_complete_replica(slot, boot))
                 && !link.is_some_and(|link| link.health().may_still_serve_others(now))
         })
     }
@@ -312,7 +324,7 @@ impl LocalNode {
         ReplicaReport {
             incoming_slots,
             outgoing_slots,
-            is_warm: self.handoff.has_copied_slots(),
+            is_warm: self.handoff.is_warm(),
             sent: totals.sent.load(Ordering::Relaxed),
             handed_over_slots: totals.handed_over_slots.load(Ordering::Relaxed),
             taken_in: totals.taken_in.load(Ordering::Relaxed),

@@ -81,7 +81,7 @@ impl PeerServer {
         }
         let view = self.view.load();
         for identity in status.joining.iter().chain([&status.identity]) {
-            if view.member(&identity.node) != Some(identity) {
+            if view.peer(&identity.node) != Some(identity) {
                 self.introductions.send(identity.clone());
             }
         }

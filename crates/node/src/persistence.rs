@@ -41,9 +41,9 @@ use self::{
 use crate::{
     clock::Clock as _,
     config::ControlHost,
-    fallback::LocalShares,
+    fallback::FallbackCounters,
     owner::LocalNode,
-    persistence_state::{Journal, PersistenceState, RecoveryStatuses, Selection, Staging},
+    persistence_state::{Journal, PersistenceState, RecoveryStatuses, SaveFilter, Staging},
     view::View,
 };
 
@@ -203,14 +203,14 @@ impl Persister {
         } = persistence;
         // The counters that mark receipts as used are always saved, or a restart would allow a second refund.
         let receipts = local.degradation.receipt_rules.get().into_iter().flatten();
-        let selection = Selection {
+        let selection = SaveFilter {
             min_window: min_window.into(),
             receipts: receipts.map(|rule| rule.algorithm).collect(),
         };
         let shared = Arc::new(PersistenceState {
             journal: Journal::new(selection, local.clock.clone()),
             staging: Staging::default(),
-            statuses: RecoveryStatuses::new(Status {
+            recovery: RecoveryStatuses::new(Status {
                 boot: local.boot,
                 progress: Progress::Restoring,
                 is_incomplete: false,
@@ -252,7 +252,7 @@ impl Persister {
             // The writer is still reading the log. Missing counts matter to peers only once this node decides checks.
             let is_incomplete = view.phase() == Phase::Active;
             self.shared
-                .statuses
+                .recovery
                 .announce(Progress::Restoring, is_incomplete);
             self.update_degradation(view, true);
             return false;
@@ -306,7 +306,7 @@ impl Persister {
     /// whether to expect one, so it also degrades while a peer may be restoring. It stops doing so for good once it is
     /// active, its own recovery is complete and no peer may be restoring.
     fn update_degradation(&self, view: &View, is_own_incomplete: bool) {
-        let statuses = &self.shared.statuses;
+        let statuses = &self.shared.recovery;
         let is_inactive = view.own.is_none();
         let has_yet_to_meet_peers = is_inactive && view.members.is_empty();
         let mut is_unsure = self.is_unsure_of_peers.lock();
@@ -315,20 +315,22 @@ impl Persister {
         *is_unsure &= may_peer_be_restoring || is_own_incomplete || is_inactive;
         let is_peer_incomplete = statuses.peers.lock().values().any(|it| it.is_incomplete);
         let is_incomplete = is_own_incomplete || is_peer_incomplete || may_peer_be_restoring;
-        self.local.degradation.set_restoring(is_incomplete);
+        self.local
+            .degradation
+            .set_recovery_incomplete(is_incomplete);
     }
 
     /// Once recovery is complete, returns the former members whose saved counters it did without. Later calls return none.
-    pub(crate) fn take_missing_members(&self) -> Vec<Absence> {
+    pub(crate) fn take_unrestored_members(&self) -> Vec<Absence> {
         std::mem::take(&mut *self.missing_members.lock())
     }
 
     pub(crate) fn is_restored(&self) -> bool {
-        self.shared.statuses.own.borrow().progress != Progress::Restoring
+        self.shared.recovery.own.borrow().progress != Progress::Restoring
     }
 
     pub(crate) async fn restored(&self) {
-        let mut status = self.shared.statuses.own.subscribe();
+        let mut status = self.shared.recovery.own.subscribe();
         let restored = status.wait_for(|it| it.progress != Progress::Restoring);
         drop(restored.await);
     }
@@ -349,7 +351,7 @@ impl Persister {
     }
 
     /// Stops deciding, saves the changes and fallback counts that the journal lacks, and waits for the writer.
-    pub(crate) async fn close(&self, shares: &LocalShares) {
+    pub(crate) async fn close(&self, shares: &FallbackCounters) {
         let (store, all, mut series) = (&self.local.store, SlotSet::all(), Vec::new());
         store.close(&all);
         let now = self.local.clock.now();
@@ -391,7 +393,7 @@ impl Persister {
             failures: writer.failures,
             bytes: writer.bytes,
             damaged: writer.replayed.is_some_and(|it| it.is_damaged),
-            incomplete: self.local.degradation.is_restoring(),
+            incomplete: self.local.degradation.is_recovery_incomplete(),
         }
     }
 }

@@ -24,19 +24,19 @@ use tollgate_wire::{
     replica::saved::{Departure, MAX_DEPARTURES, MAX_LOST_WITH, Progress, Record, Status},
 };
 
-pub(crate) use self::journal::{Journal, Selection};
+pub(crate) use self::journal::{Journal, SaveFilter};
 
 /// Exists only on a node with persistence.
 #[derive(Debug)]
 pub(crate) struct PersistenceState {
     pub(crate) journal: Journal,
     pub(crate) staging: Staging,
-    pub(crate) statuses: RecoveryStatuses,
+    pub(crate) recovery: RecoveryStatuses,
 }
 
 impl PersistenceState {
     pub(crate) fn save_departures(&self, now: Nanos) {
-        let departures = self.statuses.own.borrow().departures.clone();
+        let departures = self.recovery.own.borrow().departures.clone();
         self.journal
             .push(now, &Record::Departures(departures.into()));
     }
@@ -79,7 +79,7 @@ impl Staging {
 
     /// Exports the reportable slots among `slots`.
     pub(crate) fn export(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
-        let slots = slots.common(&self.reportable.lock());
+        let slots = slots.intersection(&self.reportable.lock());
         if let Some(saved) = &*self.saved.lock() {
             let log_time = now.saturating_add(saved.clock_offset);
             saved.store.export(log_time, &slots, out);
@@ -89,9 +89,9 @@ impl Staging {
     /// Moves counters of the reportable slots among `slots` to `live`, and returns their number. Those that need a
     /// merge stay here, for example because `live` already has the key.
     pub(crate) fn move_to(&self, live: &Store, slots: &SlotSet) -> usize {
-        let slots = slots.common(&self.reportable.lock());
+        let slots = slots.intersection(&self.reportable.lock());
         match &*self.saved.lock() {
-            Some(saved) => live.move_from(&saved.store, saved.clock_offset, &slots),
+            Some(saved) => live.restore_from(&saved.store, saved.clock_offset, &slots),
             None => 0,
         }
     }
@@ -107,7 +107,7 @@ impl Staging {
     /// and logs `Forget`. Later it gets slot 7 back and restores the staged counters. After another crash, the replay
     /// would read those counters and then the `Forget`, and lose them.
     pub(crate) fn is_forgotten_in_log(&self, slots: &SlotSet) -> bool {
-        !slots.common(&self.forgotten.lock()).is_empty()
+        !slots.intersection(&self.forgotten.lock()).is_empty()
     }
 
     pub(crate) fn mark_reportable(&self, slots: &SlotSet) {
@@ -135,11 +135,11 @@ pub(crate) struct RecoveryStatuses {
     /// This node's status. Each outgoing replication stream watches it and sends its changes.
     pub(crate) own: watch::Sender<Status>,
     /// The peers that have sent a frame on their current replication stream.
-    pub(crate) peers: Mutex<BTreeMap<NodeId, PeerStatus>>,
+    pub(crate) peers: Mutex<BTreeMap<NodeId, PeerRecovery>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PeerStatus {
+pub(crate) struct PeerRecovery {
     pub(crate) boot: BootId,
     /// The state of the peer's own log: `Restoring`, `Restored`, or `Unavailable` if it was missing or damaged.
     pub(crate) progress: Progress,
@@ -158,7 +158,7 @@ impl RecoveryStatuses {
     /// Records a peer's status, and returns whether it contained new departures. They are not announced
     /// again: the node that recorded them has sent them to every member.
     pub(crate) fn handle_status(&self, peer: &NodeId, status: Status) -> bool {
-        let peer_status = PeerStatus {
+        let peer_status = PeerRecovery {
             boot: status.boot,
             progress: status.progress,
             is_incomplete: status.is_incomplete,
@@ -185,7 +185,7 @@ impl RecoveryStatuses {
             .send_if_modified(|own| merge(&mut own.departures, departures));
     }
 
-    /// Sends this node's status if it has changed. [`PeerStatus`] describes the arguments.
+    /// Sends this node's status if it has changed. [`PeerRecovery`] describes the arguments.
     pub(crate) fn announce(&self, progress: Progress, is_incomplete: bool) {
         self.own.send_if_modified(|own| {
             let is_new = (own.progress, own.is_incomplete) != (progress, is_incomplete);
@@ -195,7 +195,7 @@ impl RecoveryStatuses {
     }
 
     /// Whether any node, this one included, has announced saved counters that have not reached their owners.
-    pub(crate) fn is_running_node_restoring(&self) -> bool {
+    pub(crate) fn is_any_node_restoring(&self) -> bool {
         let own = self.own.borrow().progress;
         let peers = self.peers.lock();
         own == Progress::Restoring || peers.values().any(|it| it.progress == Progress::Restoring)

@@ -20,7 +20,7 @@ use tollgate_wire::identity::Phase;
 pub(crate) use self::source::serve_follower;
 use crate::{
     clock::Clock as _,
-    fallback::LocalShares,
+    fallback::FallbackCounters,
     gossip::{Control, SMALL_CLUSTER},
     owner::LocalNode,
     routes::RouteTable,
@@ -40,7 +40,7 @@ const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
 #[derive(Debug)]
 pub(crate) struct ReplicationDriver {
     pub(crate) local: Arc<LocalNode>,
-    pub(crate) shares: Arc<LocalShares>,
+    pub(crate) shares: Arc<FallbackCounters>,
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) statuses: Arc<StatusBoard>,
     pub(crate) control: Control,
@@ -64,7 +64,7 @@ impl ReplicationDriver {
             if !series.is_empty() {
                 // Changes in slots that this node does not hold are failover charges, which the owner must learn of.
                 let slots = series.iter().map(|series| series.key.slot());
-                let not_held = slots.filter(|slot| !local.states.holds(*slot));
+                let not_held = slots.filter(|slot| !local.slot_states.holds(*slot));
                 local.unreported.record_replica_charges(not_held);
             }
             if !has_more {
@@ -87,7 +87,7 @@ impl ReplicationDriver {
         local.unreported.advance_period();
         // The handoff state machine drops unused replicas, and must keep those with unreported counts.
         if let Some(unreported) = local.unreported.poll_pinned() {
-            local.handoff_event(|machine, now| machine.handle_owed(now, &unreported));
+            local.handoff_event(|machine, now| machine.handle_unreported(now, &unreported));
         }
     }
 
@@ -129,10 +129,10 @@ impl ReplicationDriver {
         let all_members_are_connected =
             || view.placement.members().is_empty() || self.statuses.has_heard_from_all(&view);
         if view.phase() == Phase::Joining
-            && self.local.handoff.has_copied_slots_for(&view)
+            && self.local.handoff.is_warm_for(&view)
             && all_members_are_connected()
         {
-            self.control.warm(&view);
+            self.control.report_counters_received(&view);
         }
     }
 }

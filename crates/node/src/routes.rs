@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use arc_swap::{ArcSwap, Guard};
 use tokio::sync::{Notify, futures::Notified};
-use tollgate_cluster::{MemberIndex, Placement, stand_in};
+use tollgate_cluster::{MemberIndex, Placement, failover_target};
 use tollgate_limit::{Ask, NodeId, SlotId};
 use tollgate_wire::{
     identity::{BootId, Identity},
@@ -59,13 +59,13 @@ impl RouteTable {
     }
 
     /// Waits until the cluster has an active member, and this node reaches every other active member. Cancel safe.
-    pub(crate) async fn owners_reached(&self) {
+    pub(crate) async fn wait_for_active_members(&self) {
         loop {
             let changed = self.changed();
             let routes = self.load_full();
             let owners = async {
-                for link in routes.owners() {
-                    link.usable().await;
+                for link in routes.active_links() {
+                    link.wait_until_usable().await;
                 }
             };
             let is_owned = !routes.view.placement.members().is_empty();
@@ -167,9 +167,9 @@ impl Routes {
         let Some(failed) = failed.and_then(|failed| placement.index_of(failed)) else {
             return self.reachable(owner);
         };
-        // `stand_in` picks the first candidate that is not `failed`. If that one is unreachable, try without the owner.
-        match self.reachable(stand_in(&failed, owner, standby)) {
-            Target::Unavailable => self.reachable(stand_in(&failed, None, standby)),
+        // `failover_target` picks the first candidate that is not `failed`. If that one is unreachable, try without the owner.
+        match self.reachable(failover_target(&failed, owner, standby)) {
+            Target::Unavailable => self.reachable(failover_target(&failed, None, standby)),
             target @ (Target::Local | Target::Peer(_)) => target,
         }
     }
@@ -190,7 +190,7 @@ impl Routes {
     }
 
     /// The links to all other active members.
-    pub(crate) fn owners(&self) -> impl Iterator<Item = &Arc<Link>> {
+    pub(crate) fn active_links(&self) -> impl Iterator<Item = &Arc<Link>> {
         self.links.iter().flatten()
     }
 

@@ -94,7 +94,7 @@ impl StatusBoard {
     }
 
     /// Returns whether the list has changed.
-    pub(crate) fn set_unreachable_voters(&self, mut voters: Vec<NodeId>) -> bool {
+    pub(crate) fn set_missing_voters(&self, mut voters: Vec<NodeId>) -> bool {
         voters.truncate(MemberStatus::MAX_VOTERS);
         let mut own = self.own.lock();
         let is_new = own.missing != voters;
@@ -113,7 +113,7 @@ impl StatusBoard {
         status.joining = Vec::new();
         let mut peers = self.peers.lock();
         if peers.len() >= view.members.len() + MAX_NON_MEMBERS {
-            peers.retain(|node, _| view.member(node).is_some());
+            peers.retain(|node, _| view.peer(node).is_some());
         }
         peers.insert(status.identity.node.clone(), status);
     }

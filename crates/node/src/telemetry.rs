@@ -15,13 +15,13 @@ const LOG_INTERVAL: Nanos = Nanos::from_millis(60_000);
 
 /// Limits a recurring log line to once a minute.
 #[derive(Debug, Default)]
-pub(crate) struct OnceAMinute {
+pub(crate) struct LogThrottle {
     last: Option<Nanos>,
 }
 
-impl OnceAMinute {
+impl LogThrottle {
     /// Returns whether to log now: on the first call, and then once per [`LOG_INTERVAL`].
-    pub(crate) fn is_due(&mut self, now: Nanos) -> bool {
+    pub(crate) fn try_acquire(&mut self, now: Nanos) -> bool {
         let is_throttled = self
             .last
             .is_some_and(|last| now.saturating_sub(last) < LOG_INTERVAL);
@@ -36,13 +36,13 @@ impl OnceAMinute {
 mod tests {
     use tollgate_limit::Nanos;
 
-    use super::OnceAMinute;
+    use super::LogThrottle;
 
     #[test]
     fn it_is_due_at_once_and_then_once_a_minute() {
-        let mut line = OnceAMinute::default();
+        let mut line = LogThrottle::default();
         let due: Vec<u64> = (5..=130)
-            .filter(|second| line.is_due(Nanos::from_millis(second * 1_000)))
+            .filter(|second| line.try_acquire(Nanos::from_millis(second * 1_000)))
             .collect();
         assert_eq!(due, [5, 65, 125]);
     }

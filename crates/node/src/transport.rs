@@ -313,7 +313,11 @@ impl Transport {
         address: SocketAddr,
     ) -> Result<NodeConnection, DialError> {
         let connecting = self.endpoint.connect_with(config, address, SERVER_NAME)?;
-        let connection = match self.activity.timeout(CONNECT_TIMEOUT, connecting).await {
+        let connection = match self
+            .activity
+            .timeout_with_slack(CONNECT_TIMEOUT, connecting)
+            .await
+        {
             Ok(connected) => connected?,
             Err(_elapsed) => return Err(DialError::TimedOut),
         };

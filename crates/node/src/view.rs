@@ -23,22 +23,22 @@ pub struct View {
 impl View {
     /// The boot (one run of a node process) of an active member; `None` for this node or an unknown member.
     pub(crate) fn boot_of(&self, member: MemberIndex) -> Option<BootId> {
-        Some(self.member(self.placement.member(member)?)?.boot)
+        Some(self.peer(self.placement.member(member)?)?.boot)
     }
 
-    pub(crate) fn member(&self, node: &NodeId) -> Option<&Identity> {
+    pub(crate) fn peer(&self, node: &NodeId) -> Option<&Identity> {
         let at = self.members.binary_search_by(|known| known.node.cmp(node));
         self.members.get(at.ok()?)
     }
 
-    /// Like [`member`](Self::member), but also finds this node.
-    pub(crate) fn member_or_self(&self, node: &NodeId) -> Option<&Identity> {
-        self.member(node)
+    /// Like [`peer`](Self::peer), but also finds this node.
+    pub(crate) fn member(&self, node: &NodeId) -> Option<&Identity> {
+        self.peer(node)
             .or_else(|| Some(&self.identity).filter(|own| own.node == *node))
     }
 
     /// Whether another member is active or joining, and so could take this node's slots.
-    pub(crate) fn has_takers(&self) -> bool {
+    pub(crate) fn has_handoff_target(&self) -> bool {
         self.members
             .iter()
             .any(|member| member.phase != Phase::Leaving)

@@ -16,7 +16,7 @@ use std::{
 use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{Action, Call, Cost, Decision, Ending, LimitDecision, Mode, Receipt};
+use tollgate_limit::{Action, CallKind, Cost, Decision, Ending, LimitDecision, Mode, Receipt};
 use tollgate_node::Node;
 
 use crate::{
@@ -264,7 +264,7 @@ async fn send_check(
     cost: u64,
     mode: Mode,
 ) -> Option<Decision> {
-    let mut question = ask::question(Call::Acquire, values, Cost::new(cost).ok()?).ok()?;
+    let mut question = ask::question(CallKind::Acquire, values, Cost::new(cost).ok()?).ok()?;
     question.mode = mode;
     let checked = node.check(node.now(), &question).ok()?;
     Some(checked.decision().await)

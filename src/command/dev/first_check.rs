@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use tollgate_limit::{Attributes, Call, Cost, DEFAULT_POLICY, Limit, Policies, Policy};
+use tollgate_limit::{Attributes, CallKind, Cost, DEFAULT_POLICY, Limit, Policies, Policy};
 
 /// The placeholder for `ip`, from a range that RFC 5737 reserves for documentation.
 const ADDRESS: &str = "203.0.113.7";
@@ -70,7 +70,7 @@ fn applies(policy: &Policy, body: &Body<'_>) -> bool {
             return false;
         }
     }
-    let applied = policy.select(&attributes, Cost::ONE, Call::Check);
+    let applied = policy.select(&attributes, Cost::ONE, CallKind::Check);
     applied.is_ok_and(|applied| !applied.is_empty())
 }
 

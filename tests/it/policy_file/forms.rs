@@ -1,6 +1,6 @@
 //! Costs, routes, numbers from the request, billing periods and bans: errors, warnings and what a check selects.
 
-use tollgate_limit::{Applied, Attributes, Call, Cost};
+use tollgate_limit::{AppliedLimit, Attributes, CallKind, Cost};
 
 use super::{HEAD, taken, told};
 
@@ -197,7 +197,7 @@ fn a_parameter_in_a_path_gets_the_route_to_write() {
 }
 
 /// The only limit as it applies to a check such as `a=1 b=2`, whose own cost is 7.
-fn applied(lines: &str, check: &str) -> Option<Applied> {
+fn applied(lines: &str, check: &str) -> Option<AppliedLimit> {
     let mut attributes = Attributes::new();
     for (name, value) in check.split(' ').filter_map(|it| it.split_once('=')) {
         attributes.insert(name, value).unwrap();
@@ -205,7 +205,7 @@ fn applied(lines: &str, check: &str) -> Option<Applied> {
     let file = taken(&format!("{HEAD}{lines}\n"));
     let policy = file.policies.policy("default").unwrap();
     policy
-        .select(&attributes, Cost::new(7).unwrap(), Call::Check)
+        .select(&attributes, Cost::new(7).unwrap(), CallKind::Check)
         .unwrap()
         .pop()
 }
@@ -287,7 +287,7 @@ fn a_stated_limit_sizes_the_queue_the_burst_and_the_reserved_share() {
             ("q=0", 0, 0),
             ("q=99999999999999999999999", 100, 50),
         ] {
-            let Applied { key, rule, .. } = applied(&lines, check).unwrap();
+            let AppliedLimit { key, rule, .. } = applied(&lines, check).unwrap();
             assert_eq!(
                 (rule.capacity(), rule.open_capacity()),
                 (capacity, open),

@@ -3,7 +3,7 @@
 use tollgate::config::PolicyFile;
 use tollgate_api::{Family, HeaderFamilies};
 use tollgate_limit::{
-    Algorithm, Alignment, Attributes, Ban, CalendarUnit, Call, Concurrency, Cost, CostSource,
+    Algorithm, Alignment, Attributes, Ban, CalendarUnit, CallKind, Concurrency, Cost, CostSource,
     Counted, Enforcement, Fallback, FixedWindow, LeakyBucket, Limit, Nanos, OldestSlice, Policy,
     Rule, SlidingLog, SlidingWindow, TokenBucket, Window, Zone,
 };
@@ -208,7 +208,7 @@ fn what_is_exempt_meets_nothing_wherever_the_exemption_stands() {
     ] {
         let file = taken(&text);
         let select = |pairs: &[(&str, &str)]| {
-            policy(&file).select(&attributes(pairs), Cost::ONE, Call::Check)
+            policy(&file).select(&attributes(pairs), Cost::ONE, CallKind::Check)
         };
         assert!(select(&[("plan", "staff")]).unwrap().is_empty(), "{text}");
         select(&[("plan", "free")]).unwrap_err();

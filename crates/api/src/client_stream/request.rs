@@ -2,7 +2,7 @@
 
 use futures_util::FutureExt as _;
 use tollgate_limit::{
-    Action, Attributes, Call, CheckError, CheckOptions, Cost, Decision, Ending, LimitNumber,
+    Action, Attributes, CallKind, CheckError, CheckOptions, Cost, Decision, Ending, LimitNumber,
     LimitSpec, Mode, Nanos, Question, Subject,
 };
 use tollgate_wire::{
@@ -49,11 +49,11 @@ pub(super) fn start<L: Limiter>(
         id: frame.id,
     };
     match &request {
-        Request::Check(check) => handler.decide(check, Call::Check, Response::Answer),
+        Request::Check(check) => handler.decide(check, CallKind::Check, Response::Answer),
         Request::CheckWithReceipt(check) | Request::Reserve(check) => {
-            handler.decide(check, Call::Check, Response::Receipted)
+            handler.decide(check, CallKind::Check, Response::Receipted)
         }
-        Request::Acquire(check) => handler.decide(check, Call::Acquire, Response::Receipted),
+        Request::Acquire(check) => handler.decide(check, CallKind::Acquire, Response::Receipted),
         Request::RefundCost(check) => handler.refund_cost(check),
         Request::Refund(receipt) => Ok(handler.redeem(receipt, Action::Refund)),
         Request::Release(receipt) => Ok(handler.redeem(receipt, Action::Release)),
@@ -111,7 +111,7 @@ impl<L: Limiter> Handler<'_, L> {
     fn decide(
         &self,
         check: &Check<'_>,
-        call: Call,
+        call: CallKind,
         respond: fn(Decision) -> Response,
     ) -> Result<Started, client::Fault> {
         let checked = self.with_question(check, call, |mut question| {
@@ -133,7 +133,7 @@ impl<L: Limiter> Handler<'_, L> {
         if check.peek {
             return Err(bad_request(Fault::peeking_refund()));
         }
-        let adjusting = self.with_question(check, Call::Check, |question| {
+        let adjusting = self.with_question(check, CallKind::Check, |question| {
             self.limiter.refund(self.now, &question)
         })?;
         Ok(self.adjust(adjusting))
@@ -161,7 +161,7 @@ impl<L: Limiter> Handler<'_, L> {
     fn with_question<T>(
         &self,
         check: &Check<'_>,
-        call: Call,
+        call: CallKind,
         submit: impl FnOnce(Question<'_>) -> Result<T, CheckError>,
     ) -> Result<T, client::Fault> {
         let cost = cost_of(check.cost)?;
@@ -177,7 +177,7 @@ impl<L: Limiter> Handler<'_, L> {
             }
             client::Subject::Inline { limit, key } => {
                 let spec = spec_of(limit, key)?;
-                if call != Call::Acquire
+                if call != CallKind::Acquire
                     && matches!(limit.algorithm, InlineAlgorithm::Concurrency { .. })
                 {
                     let problem = "`concurrency` limits cannot be used in a plain check";

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tollgate_limit::{
-    Applied, Attributes, Cost, DecidedBy, KeyHash, Limit, LimitDecision, Override, OverrideId,
+    AppliedLimit, Attributes, Cost, DecidedBy, KeyHash, Limit, LimitDecision, Override, OverrideId,
     TierNumber,
 };
 use tollgate_wire::peer::{CheckCounts, KeyCounts, LimitCounts, TrafficReport};
@@ -64,7 +64,7 @@ impl Inspector for FakeInspector {
         (attributes.value("ip") == Some("blocked")).then(|| Arc::new(block))
     }
 
-    fn read(&self, counter: Applied) -> BoxFuture<'_, Result<CounterView, CounterError>> {
+    fn read(&self, counter: AppliedLimit) -> BoxFuture<'_, Result<CounterView, CounterError>> {
         let state = LimitDecision {
             limit: counter.limit,
             key: counter.key,
@@ -84,7 +84,7 @@ impl Inspector for FakeInspector {
         })))
     }
 
-    fn clear(&self, _: Applied) -> BoxFuture<'_, Result<(), CounterError>> {
+    fn clear(&self, _: AppliedLimit) -> BoxFuture<'_, Result<(), CounterError>> {
         Box::pin(ready(Ok(())))
     }
 }

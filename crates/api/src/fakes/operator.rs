@@ -276,7 +276,7 @@ fn counter(query: &CounterQuery) -> Result<CounterView, CounterError> {
             Ok(CounterView {
                 state: LimitDecision {
                     key: KeyHash::from_halves(0, 0),
-                    rule: *limit.usual_rule().unwrap(),
+                    rule: *limit.representative_rule().unwrap(),
                     charged: Cost::ZERO,
                     limit: Arc::new(limit),
                     verdict: REFUSED,

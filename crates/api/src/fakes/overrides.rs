@@ -45,7 +45,7 @@ pub(crate) fn blocked_limit_state() -> serde_json::Value {
     index.insert(&compile(vec![block("a")]).unwrap()[0]);
     attributes.insert("user", "a").unwrap();
     let policy = ("default", policies.policy("default").unwrap());
-    let block = index.block(policy, &attributes, 0).unwrap();
+    let block = index.find_block(policy, &attributes, 0).unwrap();
     let decision = LimitDecision {
         limit: block.applied.limit,
         key: block.applied.key,

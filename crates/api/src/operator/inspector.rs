@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tollgate_limit::{Applied, Attributes, KeyHash, Limit, NodeId, Override};
+use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, NodeId, Override};
 use tollgate_wire::peer::TrafficReport;
 
 use super::{CounterError, CounterView};
@@ -33,8 +33,8 @@ pub trait Inspector: Send + Sync {
     fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<Arc<Override>>;
 
     /// Reads a counter at its owner.
-    fn read(&self, counter: Applied) -> BoxFuture<'_, Result<CounterView, CounterError>>;
+    fn read(&self, counter: AppliedLimit) -> BoxFuture<'_, Result<CounterView, CounterError>>;
 
     /// Resets a counter and lifts its ban.
-    fn clear(&self, counter: Applied) -> BoxFuture<'_, Result<(), CounterError>>;
+    fn clear(&self, counter: AppliedLimit) -> BoxFuture<'_, Result<(), CounterError>>;
 }

@@ -89,7 +89,9 @@ impl<'a> LimitBody<'a> {
             key: limit.key(),
             conditions: &description.conditions,
             exempts: limit.exempts(),
-            rule: limit.usual_rule().map(|rule| RuleBody::new(limit, rule)),
+            rule: limit
+                .representative_rule()
+                .map(|rule| RuleBody::new(limit, rule)),
             tier_attribute: limit.tier_attribute(),
             tiers: listed.chain(default).collect(),
         }

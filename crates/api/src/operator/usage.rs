@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use thiserror::Error;
 use tollgate_limit::{
-    Applied, AttributeError, Attributes, Cost, KeyHash, Limit, MismatchCause, NodeId, Outcome,
+    AppliedLimit, AttributeError, Attributes, Cost, KeyHash, Limit, MismatchCause, NodeId, Outcome,
     Override, Policy, Rule, TierNumber, is_mask, parse_network,
 };
 use tollgate_wire::peer::Inspection;
@@ -84,7 +84,7 @@ impl<'a> Customer<'a> {
     }
 
     /// The customer's counter of one limit. If an override lifts the limit, the counter has the policy's rule.
-    pub(crate) async fn counter(&self, limit: &Arc<Limit>) -> Result<Applied, UsageError> {
+    pub(crate) async fn counter(&self, limit: &Arc<Limit>) -> Result<AppliedLimit, UsageError> {
         if let Some(attribute) = self.missing_key(limit) {
             let attribute = attribute.to_owned();
             return Err(CounterError::MissingAttribute { attribute }.into());
@@ -148,7 +148,8 @@ impl<'a> Customer<'a> {
         let mut attributes = Attributes::new();
         attributes.accept_masks();
         for (name, value) in self.attributes.iter() {
-            let network = parse_network(value).filter(|_| policy.rules().is_address(name));
+            let network =
+                parse_network(value).filter(|_| policy.attribute_rules().is_address(name));
             let value = network.map_or_else(|| value.to_owned(), |it| it.addr().to_string());
             // These names were accepted before, and an address is a valid value.
             drop(attributes.insert(name, value));
@@ -186,11 +187,14 @@ impl<'a> Customer<'a> {
     fn find<'p>(&self, limit: &'p Arc<Limit>) -> Found<'p> {
         let by = self.inspector.override_for(limit, &self.attributes);
         let of_tier = limit.rule_of(&self.attributes);
-        let base = of_tier.or_else(|| limit.usual_rule().copied());
+        let base = of_tier.or_else(|| limit.representative_rule().copied());
         let changed = by.as_ref().zip(base);
-        let changed = changed.and_then(|(by, rule)| limit.under(by, &rule, &self.attributes));
+        let changed =
+            changed.and_then(|(by, rule)| limit.with_override(by, &rule, &self.attributes));
         let rule = match by {
-            Some(_) => changed.as_ref().and_then(|it| it.usual_rule().copied()),
+            Some(_) => changed
+                .as_ref()
+                .and_then(|it| it.representative_rule().copied()),
             None => of_tier,
         };
         Found {
@@ -215,7 +219,7 @@ impl<'a> Customer<'a> {
         &self,
         found: &Found<'_>,
         keys: &BTreeMap<KeyHash, KeyHash>,
-    ) -> Result<Applied, UsageError> {
+    ) -> Result<AppliedLimit, UsageError> {
         let limit = found.changed.as_ref().unwrap_or(found.limit);
         let unlimited = || CounterError::Unlimited {
             name: limit.name().to_owned(),
@@ -237,7 +241,7 @@ impl<'a> Customer<'a> {
                 .flatten()
                 .ok_or_else(unlimited)?,
         };
-        Ok(Applied {
+        Ok(AppliedLimit {
             limit: Arc::clone(limit),
             key,
             rule,

@@ -265,7 +265,7 @@ pub(crate) fn decided(name: &str, window: Nanos, verdict: Verdict) -> LimitDecis
     let limit = Limit::inline(spec, &HashKey::new([0; 16])).unwrap();
     LimitDecision {
         key: KeyHash::from_halves(1, 2),
-        rule: *limit.usual_rule().unwrap(),
+        rule: *limit.representative_rule().unwrap(),
         charged: Cost::ZERO,
         limit: Arc::new(limit),
         verdict,

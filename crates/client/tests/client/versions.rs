@@ -50,7 +50,7 @@ async fn a_bucket_of_unknown_rate_is_advertised_without_a_window() {
     };
     let limit = Limit::inline(spec, &HashKey::new([0; 16])).unwrap();
     let mut bucket = decided("bucket", window, verdict);
-    bucket.rule = *limit.usual_rule().unwrap();
+    bucket.rule = *limit.representative_rule().unwrap();
 
     let authority = Authority::new();
     let node = Node::start(authority.node(), Behaviour::Decide(vec![bucket]));

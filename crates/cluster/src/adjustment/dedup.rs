@@ -1,10 +1,10 @@
 //! The owner's deduplication of adjustments (rollbacks, refunds, resets), which other nodes resend until acknowledged.
 //!
-//! The owner remembers the outcome of each of a sender's last [`AMEND_WINDOW`] sequence numbers. A duplicate gets the
+//! The owner remembers the outcome of each of a sender's last [`ADJUSTMENT_WINDOW`] sequence numbers. A duplicate gets the
 //! original's response. An older number is acknowledged but never applied.
 
 /// How many recent sequence numbers the owner can deduplicate.
-pub const AMEND_WINDOW: usize = 1_024;
+pub const ADJUSTMENT_WINDOW: usize = 1_024;
 
 /// What the owner does with an adjustment. All but `Refused` are acknowledged, so the sender stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct AdjustmentWindow {
     /// One above the highest number seen.
     next: u64,
     /// For each `n` of the `WINDOW` numbers below `next`, at `n % WINDOW`: the result if it arrives now.
-    results: [Acceptance; AMEND_WINDOW],
+    results: [Acceptance; ADJUSTMENT_WINDOW],
 }
 
 impl AdjustmentWindow {
@@ -38,7 +38,7 @@ impl AdjustmentWindow {
     pub const fn new() -> Self {
         Self {
             next: 0,
-            results: [Acceptance::Fresh; AMEND_WINDOW],
+            results: [Acceptance::Fresh; ADJUSTMENT_WINDOW],
         }
     }
 
@@ -53,7 +53,7 @@ impl AdjustmentWindow {
     }
 
     /// Marks an accepted adjustment as rejected, because applying it failed.
-    pub fn take_back(&mut self, sequence: u64) {
+    pub fn mark_refused(&mut self, sequence: u64) {
         if let Some(result) = self.result_of(sequence) {
             *result = Acceptance::Refused;
         }
@@ -94,7 +94,7 @@ impl AdjustmentWindow {
     }
 }
 
-/// [`AMEND_WINDOW`] in the type of sequence numbers.
+/// [`ADJUSTMENT_WINDOW`] in the type of sequence numbers.
 pub(super) const WINDOW: u64 = 1_024;
 
 impl Default for AdjustmentWindow {
@@ -109,7 +109,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::{AMEND_WINDOW, Acceptance, AdjustmentWindow, WINDOW};
+    use super::{ADJUSTMENT_WINDOW, Acceptance, AdjustmentWindow, WINDOW};
 
     #[test]
     fn each_number_is_fresh_once() {
@@ -118,7 +118,7 @@ mod tests {
             assert_eq!(window.accept(sequence), Acceptance::Fresh, "{sequence}");
             assert_eq!(window.accept(sequence), Acceptance::Repeated, "{sequence}");
         }
-        assert_eq!(u64::try_from(AMEND_WINDOW), Ok(WINDOW));
+        assert_eq!(u64::try_from(ADJUSTMENT_WINDOW), Ok(WINDOW));
     }
 
     #[test]

@@ -14,19 +14,19 @@ use thiserror::Error;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::BootId;
 
-use super::{AMEND_WINDOW, Adjustment, Returned, dedup::WINDOW};
+use super::{ADJUSTMENT_WINDOW, Adjustment, AdjustmentEnvelope, dedup::WINDOW};
 
 /// A new adjustment would push the oldest unacknowledged one out of the owner's deduplication window of
-/// [`AMEND_WINDOW`] sequence numbers. Nothing was queued, and the attached value is returned.
+/// [`ADJUSTMENT_WINDOW`] sequence numbers. Nothing was queued, and the attached value is returned.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("more than {AMEND_WINDOW} adjustments are outstanding")]
+#[error("more than {ADJUSTMENT_WINDOW} adjustments are outstanding")]
 pub struct QueueFull<H = ()>(pub H);
 
 /// The unacknowledged adjustments for one owner. Each carries a value `H`, such as a guard, that lives
 /// as long as its entry.
 ///
 /// Sequence numbers count up from 0 without gaps and are never reused, even if the owner restarts, so a
-/// new adjustment is never mistaken for a duplicate. All outstanding numbers fit in one [`AMEND_WINDOW`].
+/// new adjustment is never mistaken for a duplicate. All outstanding numbers fit in one [`ADJUSTMENT_WINDOW`].
 #[derive(Debug)]
 pub struct AdjustmentQueue<H = ()> {
     owner: BootId,
@@ -45,13 +45,13 @@ struct Entry<H> {
 }
 
 impl<H> Entry<H> {
-    fn returned(self, owner: BootId) -> (Returned, H) {
-        let returned = Returned {
+    fn returned(self, owner: BootId) -> (AdjustmentEnvelope, H) {
+        let returned = AdjustmentEnvelope {
             amendment: self.adjustment,
             expires: self.expires,
             // Some rollbacks identify their charge by a time slice on this owner's monotonic clock,
             // which means nothing to another process.
-            boot: (!self.adjustment.outlives_owner()).then_some(owner),
+            boot: (!self.adjustment.suits_any_owner()).then_some(owner),
         };
         (returned, self.attached)
     }
@@ -70,7 +70,7 @@ impl<H> AdjustmentQueue<H> {
     }
 
     /// Records the owner's boot. If the owner has restarted, removes and returns every adjustment for rerouting.
-    pub fn handle_owner(&mut self, owner: BootId) -> Vec<(Returned, H)> {
+    pub fn set_target_boot(&mut self, owner: BootId) -> Vec<(AdjustmentEnvelope, H)> {
         if owner == self.owner {
             return Vec::new();
         }
@@ -80,14 +80,14 @@ impl<H> AdjustmentQueue<H> {
     }
 
     /// Returns every adjustment for rerouting, because the owner is gone.
-    pub fn drain(&mut self) -> Vec<(Returned, H)> {
+    pub fn drain(&mut self) -> Vec<(AdjustmentEnvelope, H)> {
         self.outstanding = 0;
         let entries = std::mem::take(&mut self.entries).into_values();
         entries.map(|entry| entry.returned(self.owner)).collect()
     }
 
     /// Removes and returns one adjustment for rerouting, because the owner responded that it does not decide that key.
-    pub fn take_back(&mut self, sequence: u64) -> Option<(Returned, H)> {
+    pub fn remove(&mut self, sequence: u64) -> Option<(AdjustmentEnvelope, H)> {
         let taken = self.entries.remove(&sequence)?;
         self.outstanding = self.entries.len();
         Some(taken.returned(self.owner))
@@ -98,8 +98,8 @@ impl<H> AdjustmentQueue<H> {
     ///
     /// The owner never applies a rejected number, so the adjustment gets a new one and is due after one retry interval.
     /// It stays with this owner, because no other can undo a charge that has not been replicated yet.
-    pub fn renew(&mut self, now: Nanos, sequence: u64) -> Option<(Returned, H)> {
-        let (returned, attached) = self.take_back(sequence)?;
+    pub fn requeue(&mut self, now: Nanos, sequence: u64) -> Option<(AdjustmentEnvelope, H)> {
+        let (returned, attached) = self.remove(sequence)?;
         match self.push_until(returned.expires, returned.amendment, attached) {
             Ok(renewed) => {
                 self.mark_sent(now, renewed);
@@ -111,13 +111,13 @@ impl<H> AdjustmentQueue<H> {
 
     /// The boot that the queued adjustments are for.
     #[must_use]
-    pub const fn owner(&self) -> BootId {
+    pub const fn target_boot(&self) -> BootId {
         self.owner
     }
 
     /// Queues an adjustment, due at once, and returns its sequence number.
     ///
-    /// `expires` is normally [`Adjustment::life`] from now. `attached` is dropped on acknowledgement or expiry.
+    /// `expires` is normally [`Adjustment::lifetime`] from now. `attached` is dropped on acknowledgement or expiry.
     ///
     /// # Errors
     /// [`QueueFull`] if the outstanding numbers already span the owner's window.
@@ -129,7 +129,7 @@ impl<H> AdjustmentQueue<H> {
     ) -> Result<u64, QueueFull<H>> {
         let sequence = self.next_sequence;
         let oldest = self.entries.keys().next();
-        // `WINDOW` is `AMEND_WINDOW` as a `u64`.
+        // `WINDOW` is `ADJUSTMENT_WINDOW` as a `u64`.
         if oldest.is_some_and(|oldest| sequence.saturating_sub(*oldest) >= WINDOW) {
             return Err(QueueFull(attached));
         }
@@ -154,7 +154,7 @@ impl<H> AdjustmentQueue<H> {
 
     /// Removes an adjustment that the owner has acknowledged.
     pub fn acknowledge(&mut self, sequence: u64) {
-        self.take_back(sequence);
+        self.remove(sequence);
     }
 
     /// Whether the adjustment is still queued.
@@ -202,12 +202,12 @@ impl<H> AdjustmentQueue<H> {
 }
 
 impl AdjustmentQueue {
-    /// Queues an adjustment for its full [`Adjustment::life`], with no attached value.
+    /// Queues an adjustment for its full [`Adjustment::lifetime`], with no attached value.
     ///
     /// # Errors
     /// [`QueueFull`] if the outstanding numbers already span the owner's window.
     pub fn push(&mut self, now: Nanos, adjustment: Adjustment) -> Result<u64, QueueFull> {
-        let expires = now.saturating_add(adjustment.life());
+        let expires = now.saturating_add(adjustment.lifetime());
         self.push_until(expires, adjustment, ())
     }
 }

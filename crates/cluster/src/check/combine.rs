@@ -13,7 +13,7 @@ use tollgate_limit::{
 
 /// One limit's verdict, and the node that decided it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Answer {
+pub struct LimitVerdict {
     /// The verdict.
     pub verdict: Verdict,
     /// The role in which the node decided, such as owner or standby.
@@ -28,7 +28,7 @@ pub struct Answer {
 
 /// The place where a step was decided, and so where its charges are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Step {
+pub enum ChargeSite {
     /// In this node's store, as owner or as standby.
     Owner,
     /// In this node's local shares: the counters that it uses while owner and standby are unreachable.
@@ -41,7 +41,7 @@ pub enum Step {
 
 /// A charge to roll back (*give back*), and where it was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum GiveBackTo {
+pub enum Rollback {
     /// In this node's store.
     Owner(Charge),
     /// In this node's local shares.
@@ -50,18 +50,18 @@ pub enum GiveBackTo {
     Peer(NodeId, Charge),
 }
 
-/// The combined result of a check, which a [`Settlement`] produces once it has all verdicts.
+/// The combined result of a check, which a [`Combiner`] produces once it has all verdicts.
 #[derive(Debug)]
-pub struct Settled {
+pub struct Combined {
     /// The decision of each limit that was evaluated, in the order of the limits.
     pub limits: Vec<LimitDecision>,
     /// The charges to roll back; empty unless a limit refused.
-    pub give_back: SmallVec<[GiveBackTo; 1]>,
+    pub give_back: SmallVec<[Rollback; 1]>,
 }
 
 /// Collects the verdicts of one check. For up to two limits, only the final list allocates.
 #[derive(Clone, Debug)]
-pub struct Settlement {
+pub struct Combiner {
     answers: SmallVec<[LimitState; 2]>,
     refused: bool,
 }
@@ -69,20 +69,20 @@ pub struct Settlement {
 #[derive(Clone, Debug)]
 struct LimitState {
     enforced: bool,
-    answer: Option<Answer>,
-    step: Step,
+    answer: Option<LimitVerdict>,
+    step: ChargeSite,
     /// Whether both this limit and its step admitted the check.
     charged: bool,
 }
 
-impl Settlement {
+impl Combiner {
     /// Starts with no verdict for any limit.
     #[must_use]
     pub fn new(applied: &AppliedLimits) -> Self {
         let states = applied.iter().map(|applied| LimitState {
             enforced: applied.rule.is_enforced(),
             answer: None,
-            step: Step::Nowhere,
+            step: ChargeSite::Nowhere,
             charged: false,
         });
         Self {
@@ -94,9 +94,9 @@ impl Settlement {
     /// Records the verdicts of one step. `answers` are in the order of `limits`.
     pub fn record(
         &mut self,
-        step: Step,
+        step: ChargeSite,
         limits: &[usize],
-        answers: impl IntoIterator<Item = Answer>,
+        answers: impl IntoIterator<Item = LimitVerdict>,
     ) {
         let mut admitted = true;
         for (limit, answer) in limits.iter().zip(answers) {
@@ -128,8 +128,8 @@ impl Settlement {
 
     /// Returns the decisions and the rollbacks. `mode` and `applied` are those of the check.
     #[must_use]
-    pub fn finish(self, mode: Mode, applied: &AppliedLimits) -> Settled {
-        let mut settled = Settled {
+    pub fn finish(self, mode: Mode, applied: &AppliedLimits) -> Combined {
+        let mut settled = Combined {
             limits: Vec::with_capacity(self.answers.len()),
             give_back: SmallVec::new(),
         };
@@ -145,16 +145,16 @@ impl Settlement {
                     boot: answer.boot,
                 };
                 match state.step {
-                    Step::Owner => settled.give_back.push(GiveBackTo::Owner(charge)),
-                    Step::Fallback => settled.give_back.push(GiveBackTo::Fallback(charge)),
-                    Step::Peer => {
+                    ChargeSite::Owner => settled.give_back.push(Rollback::Owner(charge)),
+                    ChargeSite::Fallback => settled.give_back.push(Rollback::Fallback(charge)),
+                    ChargeSite::Peer => {
                         let peer = answer.node.clone();
-                        settled.give_back.push(GiveBackTo::Peer(peer, charge));
+                        settled.give_back.push(Rollback::Peer(peer, charge));
                     }
-                    Step::Nowhere => {}
+                    ChargeSite::Nowhere => {}
                 }
             }
-            let is_kept = consumed && !self.refused && state.step != Step::Nowhere;
+            let is_kept = consumed && !self.refused && state.step != ChargeSite::Nowhere;
             settled.limits.push(LimitDecision {
                 limit: applied.limit.clone(),
                 key: applied.key,
@@ -162,7 +162,7 @@ impl Settlement {
                 charged: if is_kept { applied.cost } else { Cost::ZERO },
                 // An *overdraft* rule counts costs beyond its limit, so the store admits them. The caller must see a
                 // refusal.
-                verdict: applied.rule.for_caller(applied.cost, answer.verdict),
+                verdict: applied.rule.enforce_overdraft(applied.cost, answer.verdict),
                 decided_by: answer.decided_by,
                 node: answer.node,
                 boot: answer.boot,

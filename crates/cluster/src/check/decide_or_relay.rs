@@ -8,8 +8,8 @@
 //! | owner | relays to the slots' holder | responds `NotOwner` |
 //! | standby | relays, because its replica lags | decides from its replica |
 //!
-//! A node that has handed the slots off (`Hold::Given`) relays to their recipient. A node that has waited too long for
-//! the handoff (`Hold::Overdue`) decides as the owner, with the counts of its replica.
+//! A node that has handed the slots off (`SlotState::HandedOff`) relays to their recipient. A node that has waited too long for
+//! the handoff (`SlotState::Overdue`) decides as the owner, with the counts of its replica.
 //!
 //! No node relays a relayed check, so the longest path is entry node (which the client asked), standby, owner.
 
@@ -17,7 +17,7 @@ use tollgate_limit::{Nanos, NodeId};
 
 use crate::{
     check::retry_and_failover::LEAST_TIME_TO_ASK,
-    handoff::Hold,
+    handoff::SlotState,
     sabotage::{self, Sabotage},
 };
 
@@ -66,34 +66,34 @@ pub enum Disposition {
 
 impl Disposition {
     /// Chooses the action for a check that is due by `until`. `hold` says whether this node holds
-    /// all its slots: see [`Hold::of_all`]. `route` is their owner, if that is one other node.
+    /// all its slots: see [`SlotState::of_all`]. `route` is their owner, if that is one other node.
     #[must_use]
-    pub fn of(
+    pub fn choose(
         asked_as: AskedAs,
-        hold: &Hold,
+        hold: &SlotState,
         (now, until): (Nanos, Nanos),
         route: Option<&OwnerStatus>,
     ) -> Self {
         match (asked_as, hold) {
-            (_, Hold::Yes) => Self::Decide { degraded: false },
-            (_, Hold::Overdue) => Self::Decide { degraded: true },
-            (_, Hold::Awaiting) => Self::Hold,
-            (AskedAs::Owner, Hold::Given(to)) => {
+            (_, SlotState::Held) => Self::Decide { degraded: false },
+            (_, SlotState::Overdue) => Self::Decide { degraded: true },
+            (_, SlotState::Awaiting) => Self::Hold,
+            (AskedAs::Owner, SlotState::HandedOff(to)) => {
                 Self::Relay(to.clone(), owner_relay_deadline(now, until))
             }
-            (AskedAs::Standby, Hold::Given(to)) => {
+            (AskedAs::Standby, SlotState::HandedOff(to)) => {
                 Self::Relay(to.clone(), standby_relay_deadline(now, until))
             }
             // The sender's placement may be newer, but until the handoff the slots are decided by
             // the owner in this node's placement.
-            (AskedAs::Owner, Hold::No) => match route {
+            (AskedAs::Owner, SlotState::NotHeld) => match route {
                 Some(route) if route.is_usable => {
                     Self::Relay(route.owner.clone(), owner_relay_deadline(now, until))
                 }
                 Some(_) | None => Self::NotOwner,
             },
-            (AskedAs::Relayed, Hold::No | Hold::Given(_)) => Self::NotOwner,
-            (AskedAs::Standby, Hold::No) => match route {
+            (AskedAs::Relayed, SlotState::NotHeld | SlotState::HandedOff(_)) => Self::NotOwner,
+            (AskedAs::Standby, SlotState::NotHeld) => match route {
                 Some(route) if may_relay(route, (now, until)) => {
                     Self::Relay(route.owner.clone(), standby_relay_deadline(now, until))
                 }
@@ -114,19 +114,21 @@ impl Disposition {
     }
 }
 
-impl Hold {
-    /// The combined state of a check's slots, which are decided atomically: the first of `No`, `Awaiting`, `Overdue`
-    /// and `Yes` that any slot has. It is `Given` if all went to the same node, and `No` if only some did.
+impl SlotState {
+    /// The combined state of a check's slots, which are decided atomically: the first of `NotHeld`, `Awaiting`, `Overdue`
+    /// and `Held` that any slot has. It is `HandedOff` if all went to the same node, and `NotHeld` if only some did.
     #[must_use]
     pub fn of_all(holds: impl IntoIterator<Item = Self>) -> Self {
         let mut holds = holds.into_iter();
         let Some(first) = holds.next() else {
-            return Self::No;
+            return Self::NotHeld;
         };
         holds.fold(first, |all, one| match (all, one) {
-            (Self::Yes, Self::Yes) => Self::Yes,
-            (Self::Given(to), Self::Given(other)) if to == other => Self::Given(to),
-            (Self::Given(_) | Self::No, _) | (_, Self::Given(_) | Self::No) => Self::No,
+            (Self::Held, Self::Held) => Self::Held,
+            (Self::HandedOff(to), Self::HandedOff(other)) if to == other => Self::HandedOff(to),
+            (Self::HandedOff(_) | Self::NotHeld, _) | (_, Self::HandedOff(_) | Self::NotHeld) => {
+                Self::NotHeld
+            }
             (Self::Awaiting, _) | (_, Self::Awaiting) => Self::Awaiting,
             (Self::Overdue, _) | (_, Self::Overdue) => Self::Overdue,
         })
@@ -157,7 +159,7 @@ mod tests {
     use tollgate_limit::Nanos;
 
     use super::{AskedAs, Disposition, OwnerStatus};
-    use crate::handoff::Hold;
+    use crate::handoff::SlotState;
     use crate::testing::{at, node};
 
     const ALL: [AskedAs; 3] = [AskedAs::Owner, AskedAs::Standby, AskedAs::Relayed];
@@ -170,8 +172,8 @@ mod tests {
         }
     }
 
-    fn course(asked_as: AskedAs, hold: &Hold, route: Option<&OwnerStatus>) -> Disposition {
-        Disposition::of(asked_as, hold, (at(100), at(120)), route)
+    fn course(asked_as: AskedAs, hold: &SlotState, route: Option<&OwnerStatus>) -> Disposition {
+        Disposition::choose(asked_as, hold, (at(100), at(120)), route)
     }
 
     #[test]
@@ -179,12 +181,15 @@ mod tests {
         for asked_as in ALL {
             for route in [None, Some(&reachable())] {
                 let course = |hold| course(asked_as, &hold, route);
-                assert_eq!(course(Hold::Yes), Disposition::Decide { degraded: false });
                 assert_eq!(
-                    course(Hold::Overdue),
+                    course(SlotState::Held),
+                    Disposition::Decide { degraded: false }
+                );
+                assert_eq!(
+                    course(SlotState::Overdue),
                     Disposition::Decide { degraded: true }
                 );
-                assert_eq!(course(Hold::Awaiting), Disposition::Hold);
+                assert_eq!(course(SlotState::Awaiting), Disposition::Hold);
             }
         }
     }
@@ -198,7 +203,7 @@ mod tests {
             is_usable: false,
             ..reachable.clone()
         };
-        let course = |route| course(AskedAs::Owner, &Hold::No, route);
+        let course = |route| course(AskedAs::Owner, &SlotState::NotHeld, route);
         assert_eq!(course(Some(&reachable)), to_owner);
         assert_eq!(course(Some(&lost)), Disposition::NotOwner);
         assert_eq!(course(None), Disposition::NotOwner);
@@ -208,7 +213,7 @@ mod tests {
     fn a_non_holder_that_cannot_relay_responds_not_owner() {
         let reachable = reachable();
         assert_eq!(
-            course(AskedAs::Relayed, &Hold::No, Some(&reachable)),
+            course(AskedAs::Relayed, &SlotState::NotHeld, Some(&reachable)),
             Disposition::NotOwner
         );
         for asked_as in [AskedAs::Owner, AskedAs::Relayed] {
@@ -221,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_check_for_a_handed_off_slot_is_relayed_once() {
-        let given = Hold::Given(node("new-owner"));
+        let given = SlotState::HandedOff(node("new-owner"));
         let to = |until| Disposition::Relay(node("new-owner"), at(until));
         assert_eq!(course(AskedAs::Owner, &given, None), to(115));
         assert_eq!(course(AskedAs::Standby, &given, None), to(110));
@@ -233,7 +238,8 @@ mod tests {
 
     #[test]
     fn a_standby_relays_for_half_its_time_or_decides_from_its_replica() {
-        let standby = |route: Option<&OwnerStatus>| course(AskedAs::Standby, &Hold::No, route);
+        let standby =
+            |route: Option<&OwnerStatus>| course(AskedAs::Standby, &SlotState::NotHeld, route);
         let on_copy = |degraded| Disposition::DecideOnCopy { degraded };
         let relayed = Disposition::Relay(node("owner"), at(110));
         for has_copy in [true, false] {
@@ -253,9 +259,9 @@ mod tests {
         assert_eq!(standby(None), on_copy(true));
         let reachable = reachable();
         let late = |until| {
-            Disposition::of(
+            Disposition::choose(
                 AskedAs::Standby,
-                &Hold::No,
+                &SlotState::NotHeld,
                 (at(100), until),
                 Some(&reachable),
             )
@@ -269,13 +275,13 @@ mod tests {
         assert_eq!(late(at(50)), on_copy(false));
     }
 
-    fn hold() -> impl Strategy<Value = Hold> {
-        let given = |name| Hold::Given(node(name));
+    fn hold() -> impl Strategy<Value = SlotState> {
+        let given = |name| SlotState::HandedOff(node(name));
         prop_oneof![
-            3 => Just(Hold::Yes),
-            1 => Just(Hold::No),
-            1 => Just(Hold::Awaiting),
-            1 => Just(Hold::Overdue),
+            3 => Just(SlotState::Held),
+            1 => Just(SlotState::NotHeld),
+            1 => Just(SlotState::Awaiting),
+            1 => Just(SlotState::Overdue),
             1 => Just(given("a")),
             1 => Just(given("b")),
         ]
@@ -285,18 +291,18 @@ mod tests {
         /// In any order, a check is decided only if all its slots can be, and is degraded if any is overdue.
         #[test]
         fn all_slots_of_a_check_are_held_or_none(holds in prop::collection::vec(hold(), 1..6)) {
-            let joined = Hold::of_all(holds.clone());
-            let has = |hold: &Hold| holds.contains(hold);
-            let all = |hold: &Hold| holds.iter().all(|one| one == hold);
-            let gives = holds.iter().any(|hold| matches!(hold, Hold::Given(_)));
+            let joined = SlotState::of_all(holds.clone());
+            let has = |hold: &SlotState| holds.contains(hold);
+            let all = |hold: &SlotState| holds.iter().all(|one| one == hold);
+            let gives = holds.iter().any(|hold| matches!(hold, SlotState::HandedOff(_)));
             let expected = if all(&holds[0]) {
                 holds[0].clone()
-            } else if has(&Hold::No) || gives {
-                Hold::No
-            } else if has(&Hold::Awaiting) {
-                Hold::Awaiting
+            } else if has(&SlotState::NotHeld) || gives {
+                SlotState::NotHeld
+            } else if has(&SlotState::Awaiting) {
+                SlotState::Awaiting
             } else {
-                Hold::Overdue
+                SlotState::Overdue
             };
             prop_assert_eq!(joined, expected);
         }
@@ -307,7 +313,7 @@ mod tests {
     fn the_mutant_stops_a_standby_from_relaying() {
         use crate::sabotage::{Sabotage, set};
         set(Some(Sabotage::StandbyNeverRelays));
-        let standby = course(AskedAs::Standby, &Hold::No, Some(&reachable()));
+        let standby = course(AskedAs::Standby, &SlotState::NotHeld, Some(&reachable()));
         assert_eq!(standby, Disposition::DecideOnCopy { degraded: false });
         set(None);
     }

@@ -4,8 +4,8 @@
 //! node A can refuse any cost of 2 or more without asking B. When the entry expires, A sends one check to B as a
 //! *probe*. The key's other checks wait for its result, and the caller wakes them when it ends the probe.
 //!
-//! A refund frees capacity early, and owners do not announce refunds. So an entry lasts at most [`KEPT_AT_MOST`], or
-//! [`PROVISIONAL_KEPT`] if a *provisional* charge, one that may yet be rolled back, may have caused it. The lifetime
+//! A refund frees capacity early, and owners do not announce refunds. So an entry lasts at most [`MAX_REFUSAL_TTL`], or
+//! [`PROVISIONAL_REFUSAL_TTL`] if a *provisional* charge, one that may yet be rolled back, may have caused it. The lifetime
 //! counts from when the request was sent, which is before the owner read its clock.
 //!
 //! An *overdraft* rule is a fixed window that counts refused checks too. The owner charges every check and reports the
@@ -25,15 +25,15 @@ use super::key_map::KeyMap;
 use crate::sabotage::{self, Sabotage};
 
 /// The most cached keys. Refusals of further keys are not cached, so their checks go to the owner.
-pub const MAX_DENIALS: usize = 65_536;
+pub const MAX_CACHED_REFUSALS: usize = 65_536;
 
 /// The longest lifetime of an entry, counted from when its request was sent. For the same time after it
 /// expires, the key's checks wait for a probe.
-pub const KEPT_AT_MOST: Nanos = Nanos::from_millis(1_000);
+pub const MAX_REFUSAL_TTL: Nanos = Nanos::from_millis(1_000);
 
 /// The lifetime of a refusal that a provisional charge may have caused. It is short because, on a busy
 /// key, a check that fits may have to wait through several such entries in a row.
-pub const PROVISIONAL_KEPT: Nanos = Nanos::from_millis(20);
+pub const PROVISIONAL_REFUSAL_TTL: Nanos = Nanos::from_millis(20);
 
 /// The result of a cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,8 +50,8 @@ pub enum CacheLookup {
 
 /// Identifies the probe of a key.
 ///
-/// The holder ends the probe with [`NegativeCache::handle_done`] if the check finished, or with
-/// [`NegativeCache::handle_gone`] if the check was cancelled. Otherwise the probe ends at its deadline.
+/// The holder ends the probe with [`NegativeCache::finish_probe`] if the check finished, or with
+/// [`NegativeCache::cancel_probe`] if the check was cancelled. Otherwise the probe ends at its deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct ProbeTicket {
@@ -93,13 +93,13 @@ impl NegativeCache {
     #[must_use]
     pub fn new() -> Self {
         Self {
-            entries: KeyMap::new(MAX_DENIALS),
+            entries: KeyMap::new(MAX_CACHED_REFUSALS),
             next_probe: AtomicU64::new(0),
         }
     }
 
     /// Looks up a check whose deadline is `until`. Costs one atomic read while the cache is empty.
-    pub fn ask(&self, now: Nanos, until: Nanos, ask: &Ask) -> CacheLookup {
+    pub fn lookup_or_probe(&self, now: Nanos, until: Nanos, ask: &Ask) -> CacheLookup {
         if self.entries.is_empty() {
             return CacheLookup::Nothing;
         }
@@ -130,7 +130,7 @@ impl NegativeCache {
         is_provisional: bool,
     ) {
         let max_lifetime = match is_provisional {
-            true => PROVISIONAL_KEPT,
+            true => PROVISIONAL_REFUSAL_TTL,
             false => default_lifetime(),
         };
         for (at, (ask, verdict)) in asks.iter().zip(verdicts).enumerate() {
@@ -140,7 +140,7 @@ impl NegativeCache {
                 continue;
             }
             // For an overdraft rule, turn a count over the limit into a refusal. Other verdicts stay as they are.
-            let verdict = ask.rule.for_caller(ask.cost, *verdict);
+            let verdict = ask.rule.enforce_overdraft(ask.cost, *verdict);
             if verdict.is_allowed() {
                 self.handle_allowed(sent_at, ask);
             } else if let Some(entry) =
@@ -161,15 +161,15 @@ impl NegativeCache {
     }
 
     /// Ends a probe whose check got a response or failed. Removes the entry unless a new refusal has renewed it.
-    pub fn handle_done(&self, ticket: ProbeTicket) {
+    pub fn finish_probe(&self, ticket: ProbeTicket) {
         let is_obsolete = |entry: &Entry| entry.is_probed_by(ticket) && !entry.is_renewed;
         self.entries.remove_if(ticket.key, is_obsolete);
         // If the entry is still there, clear its probe.
-        self.handle_gone(ticket);
+        self.cancel_probe(ticket);
     }
 
     /// Ends a probe whose check was cancelled. The entry stays, and the key's next check becomes the probe.
-    pub fn handle_gone(&self, ticket: ProbeTicket) {
+    pub fn cancel_probe(&self, ticket: ProbeTicket) {
         self.entries.update(ticket.key, |entry| {
             if entry.is_probed_by(ticket) {
                 entry.probe = None;
@@ -355,7 +355,7 @@ impl Entry {
 
     /// Whether the entry has no probe and expired too long ago to start one.
     fn is_removable(&self, now: Nanos) -> bool {
-        !self.is_probed(now) && now >= self.expires.saturating_add(KEPT_AT_MOST)
+        !self.is_probed(now) && now >= self.expires.saturating_add(MAX_REFUSAL_TTL)
     }
 }
 
@@ -403,7 +403,7 @@ fn default_lifetime() -> Nanos {
     if sabotage::is(Sabotage::DenialsKeptAfterRefund) {
         Nanos::from_millis(5_000)
     } else {
-        KEPT_AT_MOST
+        MAX_REFUSAL_TTL
     }
 }
 

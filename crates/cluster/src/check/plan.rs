@@ -105,7 +105,7 @@ pub(crate) mod tests {
     use std::sync::Arc;
 
     use tollgate_limit::{
-        AlgorithmSpec, Applied, AppliedLimits, Cost, HashKey, KeyHash, Limit, LimitNumber,
+        AlgorithmSpec, AppliedLimit, AppliedLimits, Cost, HashKey, KeyHash, Limit, LimitNumber,
         LimitSpec, Mode, Nanos, NodeId,
     };
 
@@ -127,9 +127,9 @@ pub(crate) mod tests {
     pub(crate) fn applied_in(slots: &[u16]) -> AppliedLimits {
         let applied = slots.iter().enumerate().map(|(number, slot)| {
             let limit = limit(&format!("l{number}"));
-            Applied {
+            AppliedLimit {
                 key: KeyHash::from_halves(u64::from(*slot) << 48, 0),
-                rule: *limit.usual_rule().unwrap(),
+                rule: *limit.representative_rule().unwrap(),
                 cost: Cost::ONE,
                 limit,
             }

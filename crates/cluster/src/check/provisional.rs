@@ -2,9 +2,9 @@
 //!
 //! If another owner refuses, the charge is rolled back a round trip later. Meanwhile it can make the owner refuse a
 //! check that fits, which normally never happens. The owner therefore *flags* the key, and nodes that forward checks
-//! cache a flagged key's refusal for only [`PROVISIONAL_KEPT`](crate::PROVISIONAL_KEPT).
+//! cache a flagged key's refusal for only [`PROVISIONAL_REFUSAL_TTL`](crate::PROVISIONAL_KEPT).
 //!
-//! The owner never learns that a charge became final, so a key stays flagged for [`PROVISIONAL_FOR`] after its last
+//! The owner never learns that a charge became final, so a key stays flagged for [`PROVISIONAL_CHARGE_TTL`] after its last
 //! provisional charge. Keys share hash buckets; a false positive only makes a cached refusal expire sooner.
 //!
 //! Invariant: every refusal that counted a provisional charge sees the flag.
@@ -16,7 +16,7 @@ use tollgate_limit::{Ask, KeyHash, Nanos};
 use crate::sabotage::{self, Sabotage};
 
 /// How long a charge counts as provisional: longer than a check and its rollback take.
-pub const PROVISIONAL_FOR: Nanos = Nanos::from_millis(100);
+pub const PROVISIONAL_CHARGE_TTL: Nanos = Nanos::from_millis(100);
 
 const BUCKETS: u64 = 4_096;
 
@@ -44,7 +44,7 @@ impl ProvisionalCharges {
     }
 
     /// Runs `decide` with the keys of `asks` flagged. They stay flagged if it returns true: it charged them.
-    pub fn charge(&self, now: Nanos, asks: &[Ask], decide: impl FnOnce() -> bool) {
+    pub fn flag_while(&self, now: Nanos, asks: &[Ask], decide: impl FnOnce() -> bool) {
         let buckets = || asks.iter().filter_map(|ask| self.bucket(ask.key));
         for bucket in buckets() {
             bucket.deciding.fetch_add(1, Ordering::Relaxed);
@@ -52,7 +52,7 @@ impl ProvisionalCharges {
         let has_charged = decide();
         for bucket in buckets() {
             if has_charged {
-                let until = now.saturating_add(PROVISIONAL_FOR);
+                let until = now.saturating_add(PROVISIONAL_CHARGE_TTL);
                 bucket.until.fetch_max(until.as_nanos(), Ordering::Relaxed);
             }
             bucket.deciding.fetch_sub(1, Ordering::Release);
@@ -62,7 +62,7 @@ impl ProvisionalCharges {
     /// Whether a key is flagged as having provisional charges. Call it after refusing. A charging thread sets the flag
     /// before it takes the counter's lock, so a refusal that counted its charge also sees its flag.
     #[must_use]
-    pub fn are_at(&self, now: Nanos, key: KeyHash) -> bool {
+    pub fn is_flagged(&self, now: Nanos, key: KeyHash) -> bool {
         let is_charged = |bucket: &Bucket| {
             // Read `deciding` first: `charge` writes `until` before it decrements `deciding`.
             bucket.deciding.load(Ordering::Acquire) > 0
@@ -88,7 +88,7 @@ impl Default for ProvisionalCharges {
 mod tests {
     use tollgate_limit::{Ask, Cost, KeyHash, Nanos};
 
-    use super::{BUCKETS, PROVISIONAL_FOR, ProvisionalCharges};
+    use super::{BUCKETS, PROVISIONAL_CHARGE_TTL, ProvisionalCharges};
 
     const NOW: Nanos = Nanos::from_millis(1_000);
 
@@ -107,31 +107,35 @@ mod tests {
     #[test]
     fn a_charge_is_provisional_for_its_time() {
         let charges = ProvisionalCharges::new();
-        charges.charge(NOW, &[ask(1), ask(2)], || true);
-        let until = NOW.saturating_add(PROVISIONAL_FOR);
+        charges.flag_while(NOW, &[ask(1), ask(2)], || true);
+        let until = NOW.saturating_add(PROVISIONAL_CHARGE_TTL);
         let last = until.saturating_sub(Nanos::new(1));
         for charged in [1, 2, BUCKETS + 1] {
-            assert!(charges.are_at(NOW, key(charged)));
-            assert!(charges.are_at(last, key(charged)));
-            assert!(!charges.are_at(until, key(charged)));
+            assert!(charges.is_flagged(NOW, key(charged)));
+            assert!(charges.is_flagged(last, key(charged)));
+            assert!(!charges.is_flagged(until, key(charged)));
         }
-        assert!(!charges.are_at(NOW, key(3)));
+        assert!(!charges.is_flagged(NOW, key(3)));
     }
 
     #[test]
     fn an_earlier_clock_reading_does_not_shorten_it() {
         let charges = ProvisionalCharges::new();
-        charges.charge(NOW, &[ask(1)], || true);
-        charges.charge(NOW.saturating_sub(PROVISIONAL_FOR), &[ask(1)], || true);
-        assert!(charges.are_at(NOW, key(1)));
+        charges.flag_while(NOW, &[ask(1)], || true);
+        charges.flag_while(
+            NOW.saturating_sub(PROVISIONAL_CHARGE_TTL),
+            &[ask(1)],
+            || true,
+        );
+        assert!(charges.is_flagged(NOW, key(1)));
     }
 
     #[test]
     fn a_key_is_flagged_while_it_is_being_charged() {
         let charges = ProvisionalCharges::new();
-        charges.charge(NOW, &[ask(1)], || {
+        charges.flag_while(NOW, &[ask(1)], || {
             // At this point another thread could already lock the counter and see the charge.
-            assert!(charges.are_at(NOW, key(1)));
+            assert!(charges.is_flagged(NOW, key(1)));
             true
         });
     }
@@ -139,7 +143,7 @@ mod tests {
     #[test]
     fn a_refused_check_leaves_no_flag() {
         let charges = ProvisionalCharges::new();
-        charges.charge(NOW, &[ask(1)], || false);
-        assert!(!charges.are_at(NOW, key(1)));
+        charges.flag_while(NOW, &[ask(1)], || false);
+        assert!(!charges.is_flagged(NOW, key(1)));
     }
 }

@@ -78,7 +78,7 @@ pub enum NextStep {
     AskApart,
     /// Fetch the peer's member list, then route again.
     PullMembers,
-    /// Fail over to the node that [`stand_in`] selects. No other node is tried after it.
+    /// Fail over to the node that [`failover_target`] selects. No other node is tried after it.
     AskStandby,
     /// Apply each limit's fallback.
     FallBack,
@@ -116,7 +116,11 @@ pub fn next_step(
 ///
 /// Either target is addressed as a standby and gets the number of the failed request.
 #[must_use]
-pub fn stand_in<M: PartialEq>(failed: &M, owner: Option<M>, standby: Option<M>) -> Option<M> {
+pub fn failover_target<M: PartialEq>(
+    failed: &M,
+    owner: Option<M>,
+    standby: Option<M>,
+) -> Option<M> {
     let mut ranked = [owner, standby].into_iter().flatten();
     ranked.find(|member| member != failed)
 }
@@ -125,7 +129,9 @@ pub fn stand_in<M: PartialEq>(failed: &M, owner: Option<M>, standby: Option<M>) 
 mod tests {
     use tollgate_limit::Nanos;
 
-    use super::{Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, next_step, stand_in};
+    use super::{
+        Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, failover_target, next_step,
+    };
 
     const FAILURES: [Failure; 5] = [
         Failure::NotOwner,
@@ -247,10 +253,10 @@ mod tests {
     #[test]
     fn a_new_owner_is_preferred_to_the_standby() {
         let (old, new, third) = (1, 2, 3);
-        assert_eq!(stand_in(&old, Some(old), Some(new)), Some(new));
-        assert_eq!(stand_in(&old, Some(new), Some(third)), Some(new));
-        assert_eq!(stand_in(&old, Some(new), Some(old)), Some(new));
-        assert_eq!(stand_in(&old, Some(old), None), None);
-        assert_eq!(stand_in(&old, None, None), None);
+        assert_eq!(failover_target(&old, Some(old), Some(new)), Some(new));
+        assert_eq!(failover_target(&old, Some(new), Some(third)), Some(new));
+        assert_eq!(failover_target(&old, Some(new), Some(old)), Some(new));
+        assert_eq!(failover_target(&old, Some(old), None), None);
+        assert_eq!(failover_target(&old, None, None), None);
     }
 }

@@ -143,8 +143,8 @@ fn owned_and_replicated(
     let placement = &*view.placement;
     let (mut owned, mut replicas) = (SlotSet::new(), SlotSet::new());
     if let Some(own) = view.own {
-        owned = SlotSet::which(|slot| placement.owner(slot) == view.own);
-        replicas = SlotSet::which(|slot| placement.is_replica(slot, own));
+        owned = SlotSet::from_fn(|slot| placement.owner(slot) == view.own);
+        replicas = SlotSet::from_fn(|slot| placement.is_replica(slot, own));
     }
     let future = prospective.and_then(|prospective| future_slots(view, prospective));
     let replicated = future.as_ref().unwrap_or(&replicas).without(&owned);
@@ -162,5 +162,5 @@ fn future_slots(view: &HandoffView, prospective: &Placement) -> Option<SlotSet> 
     let is_peer = |node: &NodeId| view.members.iter().any(|(peer, _, _)| peer == node);
     let own = prospective.members().iter().find(|it| !is_peer(&it.node))?;
     let own = prospective.index_of(&own.node);
-    Some(SlotSet::which(|slot| prospective.owner(slot) == own))
+    Some(SlotSet::from_fn(|slot| prospective.owner(slot) == own))
 }

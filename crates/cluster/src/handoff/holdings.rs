@@ -107,7 +107,7 @@ impl Holdings {
     pub(super) fn pass_on_unheld(&mut self, slots: &SlotSet) {
         let to_pass_on = slots.without(&self.held);
         for transfer in self.transfers.by_recipient.values_mut() {
-            let already_sent = to_pass_on.common(&transfer.slots);
+            let already_sent = to_pass_on.intersection(&transfer.slots);
             transfer.outdated.extend(&already_sent);
         }
         self.undelivered.extend(&to_pass_on);
@@ -148,7 +148,7 @@ impl Holdings {
         };
         self.offered.extend(slots);
         if view.is_vacant() {
-            let held = slots.common(&self.held);
+            let held = slots.intersection(&self.held);
             for member in incoming.connected.keys() {
                 output.push(HandoffAction::Offer(member.clone(), held.clone()));
             }
@@ -176,7 +176,7 @@ impl Holdings {
             return false;
         }
         output.push(HandoffAction::Give(follower.clone(), slots.clone()));
-        output.publish(slots, NewState::Given(follower.clone(), boot));
+        output.publish(slots, NewState::HandedOff(follower.clone(), boot));
         self.held.subtract(slots);
         self.undelivered.extend(slots);
         self.offered.subtract(slots);
@@ -254,7 +254,7 @@ impl Holdings {
             ready.subtract(&given_to_others);
             ready.subtract(&doubts.maybe_held);
         }
-        ready.extend(&take.slots.common(&self.held));
+        ready.extend(&take.slots.intersection(&self.held));
         ready
     }
 
@@ -269,7 +269,7 @@ impl Holdings {
         let Some(transfer) = self.transfers.by_recipient.get_mut(follower) else {
             return false;
         };
-        let acked = slots.common(&transfer.slots);
+        let acked = slots.intersection(&transfer.slots);
         transfer.in_flight.subtract(&acked);
         transfer.updated_at = now;
         let delivered = acked.without(&transfer.outdated);
@@ -287,9 +287,12 @@ impl Holdings {
         let transfer = self.transfers.by_recipient.remove(recipient)?;
         let not_owned = transfer.slots.without(owned);
         self.undelivered.extend(&not_owned);
-        output.publish(&transfer.relayed.common(&not_owned), NewState::NotHeld);
+        output.publish(
+            &transfer.relayed.intersection(&not_owned),
+            NewState::NotHeld,
+        );
         Some(Cancelled {
-            owned: transfer.slots.common(owned),
+            owned: transfer.slots.intersection(owned),
             recipient_boot: transfer.boot,
         })
     }
@@ -321,7 +324,7 @@ impl Holdings {
                 output.publish(&finished, NewState::NotHeld);
             }
             if transfer.is_idle_for(now, MAX_VIEW_LAG) {
-                let reclaimed = transfer.slots.common(owned).without(&awaited);
+                let reclaimed = transfer.slots.intersection(owned).without(&awaited);
                 incoming.awaited.add(recipient, &reclaimed);
             }
         }
@@ -331,7 +334,8 @@ impl Holdings {
     pub(super) fn needs_timer(&self, view: Option<&Assignment>) -> bool {
         let owned = view.map(|view| &view.owned);
         let is_unfinished = |transfer: &Transfer| {
-            let may_return = owned.is_some_and(|owned| !transfer.slots.common(owned).is_empty());
+            let may_return =
+                owned.is_some_and(|owned| !transfer.slots.intersection(owned).is_empty());
             let is_relayed = owned.is_none_or(|owned| !transfer.relayed.without(owned).is_empty());
             may_return || is_relayed || !transfer.in_flight.is_empty()
         };

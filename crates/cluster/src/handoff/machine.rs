@@ -20,7 +20,7 @@
 //! | A has counters that B does not know of, as after a partition | A offers them | `accept_offer` |
 //! | all members are joining or leaving, so no slot has an owner | checks go to the holders | `route_to_holders` |
 //!
-//! Checks never call the machine. They read each slot's [`Hold`] state, which the machine *publishes* as a
+//! Checks never call the machine. They read each slot's [`SlotState`], which the machine *publishes* as a
 //! [`NewState`]. A *boot* is one run of a member's process.
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use super::{
     holdings::{Cancelled, Holdings, WITHHOLD_FOR},
     incoming::{EarlyOffers, Incoming, RETRY},
     replicas::{Retention, Subscriptions},
-    slot_states::{Hold, NewState, SlotStates},
+    slot_states::{NewState, SlotState, SlotStates},
     view_change::{ViewChange, sources_of},
 };
 use crate::sabotage::{self, Sabotage};
@@ -108,7 +108,7 @@ impl Handoff {
     }
 
     /// This node's replication stream to `source` is up. The stream also carries this node's `Offer`s to that member.
-    pub fn handle_connected(&mut self, now: Nanos, source: &NodeId, boot: BootId) {
+    pub fn handle_source_connected(&mut self, now: Nanos, source: &NodeId, boot: BootId) {
         self.subscriptions
             .handle_connected(&self.states, source, boot);
         self.incoming.connect(source, boot, &mut self.output);
@@ -119,14 +119,14 @@ impl Handoff {
     }
 
     /// The stream to `source` has ended, and with it the requests and the subscription that it carried.
-    pub fn handle_disconnected(&mut self, now: Nanos, source: &NodeId) {
+    pub fn handle_source_disconnected(&mut self, now: Nanos, source: &NodeId) {
         self.incoming.disconnect(source);
         self.subscriptions.handle_disconnected(source);
         self.finish_event(now);
     }
 
     /// A follower has opened a replication stream. Messages on its earlier stream may have been lost.
-    pub fn handle_followed(&mut self, now: Nanos, follower: &NodeId, boot: BootId) {
+    pub fn handle_follower_connected(&mut self, now: Nanos, follower: &NodeId, boot: BootId) {
         let has_room_for_follower = self.holdings.takes.connect(follower, boot);
         if !has_room_for_follower {
             return;
@@ -154,7 +154,7 @@ impl Handoff {
     /// A `Final` can outlast its request: this node asks A for a slot, and gives the slot to C before A answers. The
     /// slot then stays closed, and this node passes A's counters on to the slot's owner.
     pub fn handle_final(&mut self, now: Nanos, source: &NodeId, slots: &SlotSet) {
-        let requested = slots.common(&self.incoming.requested.of(source));
+        let requested = slots.intersection(&self.incoming.requested.of(source));
         self.incoming.requested.remove_slots_of(source, slots);
         self.open(&requested.without(&self.holdings.held));
         self.holdings.pass_on_unheld(slots);
@@ -173,7 +173,7 @@ impl Handoff {
         let unsent = transfer.map_or_else(|| slots.clone(), |it| slots.without(&it.in_flight));
         let is_recorded = holdings.takes.add(now, self.backoff, follower, &unsent);
         if is_recorded {
-            let held = unsent.common(&holdings.held);
+            let held = unsent.intersection(&holdings.held);
             holdings.give(now, follower, &held, view, &mut self.output);
         }
         self.finish_event(now);
@@ -203,7 +203,7 @@ impl Handoff {
     /// decides them from its replica, and returns them. Another member may end up owning them, so the caller must
     /// report this node's charges in these slots to their eventual owner.
     pub fn handle_overdue(&mut self, slots: &SlotSet) -> SlotSet {
-        let is_awaited = |slot: &SlotId| self.states.hold(*slot) == Hold::Awaiting;
+        let is_awaited = |slot: &SlotId| self.states.state(*slot) == SlotState::Awaiting;
         let overdue: SlotSet = slots.iter().filter(is_awaited).collect();
         self.output.push(HandoffAction::Open(overdue.clone()));
         self.output.publish(&overdue, NewState::Overdue);
@@ -211,7 +211,7 @@ impl Handoff {
     }
 
     /// Sets the slots whose counts this node must still report to their owner, and so must not drop.
-    pub fn handle_owed(&mut self, now: Nanos, slots: &SlotSet) {
+    pub fn handle_unreported(&mut self, now: Nanos, slots: &SlotSet) {
         self.owed = slots.clone();
         self.finish_event(now);
     }
@@ -283,7 +283,7 @@ impl Handoff {
 
     /// The slots of which this node has a complete replica from that process of `source`.
     #[must_use]
-    pub fn copied_from(&self, source: &NodeId, boot: BootId) -> SlotSet {
+    pub fn complete_replicas_from(&self, source: &NodeId, boot: BootId) -> SlotSet {
         let complete = self.subscriptions.complete(source, boot);
         complete.cloned().unwrap_or_default()
     }
@@ -391,7 +391,7 @@ impl Handoff {
         gained.subtract(&self.incoming.awaited.all());
         if let Some(before) = before {
             let given = self.holdings.transfers.union(|it| &it.slots);
-            gained.subtract(&given.common(&before.owned));
+            gained.subtract(&given.intersection(&before.owned));
         }
         gained
     }
@@ -423,8 +423,8 @@ impl Handoff {
         };
         for (member, slots) in self.vacancy_holders.iter() {
             if let Some(boot) = view.boot(member) {
-                // This node gave nothing, but `Given` is the state that sends checks to a named member.
-                let route = NewState::Given(member.clone(), boot);
+                // This node gave nothing, but `HandedOff` is the state that sends checks to a named member.
+                let route = NewState::HandedOff(member.clone(), boot);
                 self.output
                     .publish(&slots.without(&self.holdings.held), route);
             }
@@ -476,13 +476,13 @@ impl Handoff {
         let Some(view) = self.view.as_ref() else {
             return;
         };
-        let owned = slots.common(&view.owned);
+        let owned = slots.intersection(&view.owned);
         let to_take_over = self.slots_to_take_over(now, view, member, &owned);
         let newly_awaited = to_take_over.without(&self.incoming.awaited.all());
         self.incoming.awaited.add(member, &newly_awaited);
         self.make_checks_wait(&newly_awaited);
 
-        let mut accepted = owned.common(&self.holdings.held);
+        let mut accepted = owned.intersection(&self.holdings.held);
         accepted.extend(&to_take_over);
         self.early_offers.add(member, &slots.without(&accepted));
         self.request_offered(member, &accepted);
@@ -516,7 +516,7 @@ impl Handoff {
     fn request_offered(&mut self, member: &NodeId, slots: &SlotSet) {
         // If an earlier `Take` crossed the offer, a second one would only add delay.
         let requested = self.incoming.requested.of(member);
-        let under_way = requested.common(&self.incoming.awaited.of(member));
+        let under_way = requested.intersection(&self.incoming.awaited.of(member));
         self.incoming
             .request(member, &slots.without(&under_way), &mut self.output);
         // For a slot that this node already holds, the `Take` only fetches counts. Its `Final` must not open the slot,
@@ -551,10 +551,10 @@ impl Handoff {
     fn next_sources(&self, orphans: &SlotSet, gone: &NodeId) -> SlotsByMember {
         let mut next = SlotsByMember::default();
         let Some(view) = &self.view else { return next };
-        let owned = orphans.common(&view.owned);
+        let owned = orphans.intersection(&view.owned);
         for (recipient, transfer) in &self.holdings.transfers.by_recipient {
             if recipient != gone && view.boot(recipient) == Some(transfer.boot) {
-                next.add(recipient, &transfer.slots.common(&owned));
+                next.add(recipient, &transfer.slots.intersection(&owned));
             }
         }
         for (successor, slots) in view.successors(&owned.without(&next.all())).iter() {

@@ -52,7 +52,7 @@ impl Subscriptions {
         boot: BootId,
         slots: &SlotSet,
     ) {
-        let slots = slots.common(&self.sent.of(source));
+        let slots = slots.intersection(&self.sent.of(source));
         states.set_replica(&slots, source, boot);
         let entry = self.complete.entry(source.clone());
         let (_, complete) = entry.or_insert_with(|| (boot, SlotSet::new()));

@@ -1,6 +1,6 @@
 //! The handoff state of every *slot* (partition of the keys), which each check reads with one atomic load.
 //!
-//! Each slot has one 32-bit word: its [`Hold`] state in bits 0-2, the member that it was given to (the *recipient*) in
+//! Each slot has one 32-bit word: its [`SlotState`] in bits 0-2, the member that it was given to (the *recipient*) in
 //! bits 3-15, and the member from which this node has a complete replica (the *source*) in bits 16-28. Members are
 //! stored as indices into a [`PeerTable`]. There is one writer, so updates need no compare-and-swap.
 
@@ -16,17 +16,17 @@ use crate::placement::MAX_MEMBERS;
 
 /// Whether this node *holds* a slot (has its live counters and decides its checks), and if not, what a check does.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Hold {
+pub enum SlotState {
     /// This node holds the slot and decides its checks.
-    Yes,
+    Held,
     /// This node does not hold the slot. Checks go to the owner that the placement names.
-    No,
+    NotHeld,
     /// This node owns the slot and awaits its counters. A check waits as long as its deadline allows.
     Awaiting,
     /// The counters are late. This node decides on its replica, and marks the responses degraded.
     Overdue,
     /// Checks are relayed to this member, which holds the slot.
-    Given(NodeId),
+    HandedOff(NodeId),
 }
 
 /// The state of every slot. All threads read it, and only [`Handoff`](crate::Handoff) writes it. A slot becomes held
@@ -36,44 +36,44 @@ pub struct SlotStates {
     peers: PeerTable,
 }
 
-/// A [`Hold`] to *publish*: to show to checks. `Given` also names the process, so that its end can clear the state.
+/// A [`SlotState`] to *publish*: to show to checks. `HandedOff` also names the process, so that its end can clear the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NewState {
     Held,
     NotHeld,
     Awaiting,
     Overdue,
-    Given(NodeId, BootId),
+    HandedOff(NodeId, BootId),
 }
 
 impl SlotStates {
     /// Whether this node holds a slot. Costs one atomic load.
     #[must_use]
     pub fn holds(&self, slot: SlotId) -> bool {
-        self.word(slot) & STATE == YES
+        self.word(slot) & STATE == HELD
     }
 
     /// The state of a slot.
     #[must_use]
-    pub fn hold(&self, slot: SlotId) -> Hold {
+    pub fn state(&self, slot: SlotId) -> SlotState {
         let word = self.word(slot);
         match word & STATE {
-            YES => Hold::Yes,
-            AWAITING => Hold::Awaiting,
-            OVERDUE => Hold::Overdue,
-            GIVEN => {
+            HELD => SlotState::Held,
+            AWAITING => SlotState::Awaiting,
+            OVERDUE => SlotState::Overdue,
+            HANDED_OFF => {
                 let to = self
                     .peers
                     .node(PeerIndex::from_bits(word >> RECIPIENT_SHIFT));
-                to.map_or(Hold::No, Hold::Given)
+                to.map_or(SlotState::NotHeld, SlotState::HandedOff)
             }
-            _no => Hold::No,
+            _no => SlotState::NotHeld,
         }
     }
 
     /// Whether this node has a complete replica of a slot from that process of its owner.
     #[must_use]
-    pub fn has_copy(&self, slot: SlotId, owner: BootId) -> bool {
+    pub fn has_complete_replica(&self, slot: SlotId, owner: BootId) -> bool {
         let source = PeerIndex::from_bits(self.word(slot) >> SOURCE_SHIFT);
         self.peers.boot(source) == Some(owner)
     }
@@ -81,14 +81,14 @@ impl SlotStates {
     /// Sets the state of slots. An overdue slot does not return to `Awaiting`.
     pub(super) fn set(&self, slots: &SlotSet, state: &NewState) {
         let (bits, to) = match state {
-            NewState::Held => (YES, PeerIndex::NONE),
-            NewState::NotHeld => (NO, PeerIndex::NONE),
+            NewState::Held => (HELD, PeerIndex::NONE),
+            NewState::NotHeld => (NOT_HELD, PeerIndex::NONE),
             NewState::Awaiting => (AWAITING, PeerIndex::NONE),
             NewState::Overdue => (OVERDUE, PeerIndex::NONE),
-            NewState::Given(node, boot) => match self.peers.insert(node, *boot) {
+            NewState::HandedOff(node, boot) => match self.peers.insert(node, *boot) {
                 // The peer table is full, so checks get `NotOwner` instead of being relayed.
-                PeerIndex::NONE => (NO, PeerIndex::NONE),
-                to => (GIVEN, to),
+                PeerIndex::NONE => (NOT_HELD, PeerIndex::NONE),
+                to => (HANDED_OFF, to),
             },
         };
         self.update(slots, |word| {
@@ -119,7 +119,9 @@ impl SlotStates {
         };
         for word in &self.words {
             let clear = |mut word: u32| {
-                if word & STATE == GIVEN && PeerIndex::from_bits(word >> RECIPIENT_SHIFT) == peer {
+                if word & STATE == HANDED_OFF
+                    && PeerIndex::from_bits(word >> RECIPIENT_SHIFT) == peer
+                {
                     word &= !(STATE | PEER << RECIPIENT_SHIFT);
                 }
                 if PeerIndex::from_bits(word >> SOURCE_SHIFT) == peer {
@@ -134,12 +136,12 @@ impl SlotStates {
 
     #[cfg(test)]
     pub(super) fn overdue(&self) -> SlotSet {
-        SlotSet::which(|slot| self.hold(slot) == Hold::Overdue)
+        SlotSet::from_fn(|slot| self.state(slot) == SlotState::Overdue)
     }
 
     fn word(&self, slot: SlotId) -> u32 {
         let word = self.words.get(slot.index());
-        word.map_or(NO, |word| word.load(Ordering::Acquire))
+        word.map_or(NOT_HELD, |word| word.load(Ordering::Acquire))
     }
 
     fn update(&self, slots: &SlotSet, with: impl Fn(u32) -> u32) {
@@ -156,7 +158,7 @@ impl std::fmt::Debug for SlotStates {
         let held = self
             .words
             .iter()
-            .filter(|word| word.load(Ordering::Relaxed) & STATE == YES);
+            .filter(|word| word.load(Ordering::Relaxed) & STATE == HELD);
         write!(f, "SlotStates({} held)", held.count())
     }
 }
@@ -164,7 +166,7 @@ impl std::fmt::Debug for SlotStates {
 impl Default for SlotStates {
     fn default() -> Self {
         Self {
-            words: (0..SLOT_COUNT).map(|_| AtomicU32::new(NO)).collect(),
+            words: (0..SLOT_COUNT).map(|_| AtomicU32::new(NOT_HELD)).collect(),
             peers: PeerTable::default(),
         }
     }
@@ -179,13 +181,13 @@ fn update_word(word: &AtomicU32, with: impl Fn(u32) -> u32) {
     }
 }
 
-/// The mask of the [`Hold`] state, and its values.
+/// The mask of the [`SlotState`], and its values.
 const STATE: u32 = 0b111;
-const NO: u32 = 0;
-const YES: u32 = 1;
+const NOT_HELD: u32 = 0;
+const HELD: u32 = 1;
 const AWAITING: u32 = 2;
 const OVERDUE: u32 = 3;
-const GIVEN: u32 = 4;
+const HANDED_OFF: u32 = 4;
 
 /// The mask of a peer index, and the positions of the recipient and of the replica's source.
 const PEER: u32 = PeerIndex::MASK;

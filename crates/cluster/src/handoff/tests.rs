@@ -222,7 +222,7 @@ fn an_acknowledgement_covers_only_the_counters_that_were_sent() {
     let given = world.nodes[&name(1)].held.clone();
     let now = world.now;
     let machine = &mut world.nodes.get_mut(&name(0)).unwrap().machine;
-    let recent = given.common(&machine.holdings.transfers.by_recipient[&name(1)].slots);
+    let recent = given.intersection(&machine.holdings.transfers.by_recipient[&name(1)].slots);
     assert!(!recent.is_empty());
     machine.handle_final(now, &name(2), &recent);
     machine.handle_acked(now, &name(1), &recent);
@@ -307,7 +307,7 @@ fn after_all_rejoin_the_counters_of_a_crashed_node_come_from_its_standbys() {
     world.settle();
     world.set_phase(&name(0), Phase::Active);
     let left = world.placement(vec![name(0), name(1)]);
-    let own = SlotSet::which(|slot| left.owner(slot) == left.index_of(&name(0)));
+    let own = SlotSet::from_fn(|slot| left.owner(slot) == left.index_of(&name(0)));
     assert_eq!(world.nodes[&name(0)].held, own);
     world.settle();
     assert_eq!(world.nodes[&name(0)].held, SlotSet::all());

@@ -57,7 +57,7 @@ fn moving_from_peers(before: &Assignment, after: &Assignment) -> SlotSet {
     let new_indices: Vec<_> = members
         .map(|it| after.placement.index_of(&it.node))
         .collect();
-    SlotSet::which(|slot| {
+    SlotSet::from_fn(|slot| {
         before.placement.owner(slot).is_some_and(|owner| {
             let new_index = new_indices.get(owner.index()).copied().flatten();
             survivors.get(owner.index()) == Some(&true) && new_index != after.placement.owner(slot)

@@ -16,7 +16,7 @@ pub const PING_INTERVAL: Nanos = Nanos::from_millis(100);
 
 /// Why a breaker opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Opening {
+pub enum OpenReason {
     /// The connection broke.
     ConnectionLost,
     /// [`TIMEOUTS_IN_A_ROW`] consecutive checks timed out.
@@ -27,9 +27,9 @@ pub enum Opening {
 
 /// A state transition, which the caller logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum BreakerTransition {
     /// Checks are no longer sent to the peer.
-    Opened(Opening),
+    Opened(OpenReason),
     /// Checks are sent again.
     Closed,
 }
@@ -63,21 +63,25 @@ impl Breaker {
     }
 
     /// The connection broke.
-    pub const fn handle_lost(&mut self) -> Option<Turn> {
-        self.open(Opening::ConnectionLost)
+    pub const fn handle_lost(&mut self) -> Option<BreakerTransition> {
+        self.open(OpenReason::ConnectionLost)
     }
 
     /// A check sent at `sent_at` timed out. `last_heard` is when anything was last received from the peer.
-    pub fn handle_timeout(&mut self, sent_at: Nanos, last_heard: Nanos) -> Option<Turn> {
+    pub fn handle_timeout(
+        &mut self,
+        sent_at: Nanos,
+        last_heard: Nanos,
+    ) -> Option<BreakerTransition> {
         let State::Closed { timeouts } = &mut self.state else {
             return None;
         };
         if last_heard <= sent_at {
-            return self.open(Opening::Silence);
+            return self.open(OpenReason::Silence);
         }
         *timeouts = timeouts.saturating_add(1);
         if *timeouts >= TIMEOUTS_IN_A_ROW {
-            return self.open(Opening::Timeouts);
+            return self.open(OpenReason::Timeouts);
         }
         None
     }
@@ -94,10 +98,10 @@ impl Breaker {
     }
 
     /// A ping got a response, which closes the breaker.
-    pub const fn handle_pong(&mut self) -> Option<Turn> {
+    pub const fn handle_pong(&mut self) -> Option<BreakerTransition> {
         let turn = match self.state {
             State::Closed { .. } => None,
-            State::Open { .. } => Some(Turn::Closed),
+            State::Open { .. } => Some(BreakerTransition::Closed),
         };
         self.state = State::Closed { timeouts: 0 };
         turn
@@ -138,26 +142,26 @@ impl Breaker {
         }
     }
 
-    const fn open(&mut self, why: Opening) -> Option<Turn> {
+    const fn open(&mut self, why: OpenReason) -> Option<BreakerTransition> {
         if self.is_open() {
             return None;
         }
         self.state = State::Open {
             next_ping: Nanos::ZERO,
         };
-        Some(Turn::Opened(why))
+        Some(BreakerTransition::Opened(why))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Breaker, Opening, PING_INTERVAL, Turn};
+    use super::{Breaker, BreakerTransition, OpenReason, PING_INTERVAL};
     use crate::testing::at;
 
     #[test]
     fn a_lost_connection_opens_it_once() {
         let mut breaker = Breaker::new();
-        let opened = Some(Turn::Opened(Opening::ConnectionLost));
+        let opened = Some(BreakerTransition::Opened(OpenReason::ConnectionLost));
         assert_eq!(breaker.handle_lost(), opened);
         assert!(breaker.is_open());
         assert_eq!(breaker.handle_lost(), None);
@@ -166,7 +170,7 @@ mod tests {
 
     #[test]
     fn one_timeout_in_silence_opens_it() {
-        let opened = Some(Turn::Opened(Opening::Silence));
+        let opened = Some(BreakerTransition::Opened(OpenReason::Silence));
         for (last_heard, turn) in [(9, opened), (10, opened), (11, None)] {
             let mut breaker = Breaker::new();
             assert_eq!(breaker.handle_timeout(at(10), at(last_heard)), turn);
@@ -187,7 +191,7 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(breaker.handle_timeout(at(10), at(11)), None);
         }
-        let opened = Some(Turn::Opened(Opening::Timeouts));
+        let opened = Some(BreakerTransition::Opened(OpenReason::Timeouts));
         assert_eq!(breaker.handle_timeout(at(10), at(11)), opened);
     }
 
@@ -214,7 +218,7 @@ mod tests {
         breaker.handle_lost();
         breaker.handle_answer();
         assert!(breaker.is_open());
-        assert_eq!(breaker.handle_pong(), Some(Turn::Closed));
+        assert_eq!(breaker.handle_pong(), Some(BreakerTransition::Closed));
         assert_eq!(breaker.handle_pong(), None);
         assert!(!breaker.is_open());
     }
@@ -227,10 +231,13 @@ mod tests {
         assert_eq!(breaker.handle_pong(), None);
         for _ in 0..2 {
             assert_eq!([timeout(&mut breaker), timeout(&mut breaker)], [None; 2]);
-            assert_eq!(timeout(&mut breaker), Some(Turn::Opened(Opening::Timeouts)));
+            assert_eq!(
+                timeout(&mut breaker),
+                Some(BreakerTransition::Opened(OpenReason::Timeouts))
+            );
             assert_eq!(timeout(&mut breaker), None, "it is already open");
             assert!(breaker.is_open());
-            assert_eq!(breaker.handle_pong(), Some(Turn::Closed));
+            assert_eq!(breaker.handle_pong(), Some(BreakerTransition::Closed));
         }
     }
 

@@ -12,7 +12,7 @@
 //! Checks from this node's own clients went to no other node. After a pause shorter than [`REPLACED_AFTER`] the node
 //! still owns its keys, and keeps deciding those checks.
 //!
-//! INV-LATE-COUNTS-NOTHING: if [`PauseWatch::is_late`] is true for a batch of peers' requests, the node responds "too
+//! INV-LATE-COUNTS-NOTHING: if [`PauseWatch::was_recently_paused`] is true for a batch of peers' requests, the node responds "too
 //! late" and changes no counter. Every batch calls it, so it must be cheap: three atomic loads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ use tollgate_limit::Nanos;
 
 use crate::sabotage::{self, Sabotage};
 
-/// How often to call [`PauseWatch::beat`].
+/// How often to call [`PauseWatch::heartbeat`].
 pub const HEARTBEAT: Nanos = Nanos::from_millis(10);
 
 /// The shortest silence after which a member can be declared down and lose its slots.
@@ -63,7 +63,7 @@ impl PauseWatch {
     }
 
     /// Records a heartbeat and returns the pause that preceded it, if any. Call it every [`HEARTBEAT`] from one task.
-    pub fn beat(&self, now: Nanos) -> Option<Pause> {
+    pub fn heartbeat(&self, now: Nanos) -> Option<Pause> {
         let length = self.gap(now);
         let paused = length > self.pause_threshold;
         if paused {
@@ -83,13 +83,13 @@ impl PauseWatch {
 
     /// Announces that an idle process may not beat before `until`. Only the time after that counts as a
     /// pause. The next beat cancels the announcement.
-    pub fn rest_until(&self, until: Nanos) {
+    pub fn expect_sleep_until(&self, until: Nanos) {
         self.idle_until.store(until.as_nanos(), Ordering::Release);
     }
 
     /// Whether a request handled at `now` may have waited through a pause.
     #[must_use]
-    pub fn is_late(&self, now: Nanos) -> bool {
+    pub fn was_recently_paused(&self, now: Nanos) -> bool {
         if sabotage::is(Sabotage::PausedNodeCounts) {
             return false;
         }
@@ -135,11 +135,11 @@ mod tests {
         let watch = PauseWatch::new(at(1_000), DEADLINE);
         for beat in 1..100 {
             let now = at(1_000 + beat * 10);
-            assert!(!watch.is_late(now));
-            assert_eq!(watch.beat(now), None);
+            assert!(!watch.was_recently_paused(now));
+            assert_eq!(watch.heartbeat(now), None);
         }
         assert!(
-            !watch.is_late(at(1_990 + 50)),
+            !watch.was_recently_paused(at(1_990 + 50)),
             "the deadline itself is in time"
         );
     }
@@ -147,20 +147,20 @@ mod tests {
     #[test]
     fn a_batch_read_before_the_first_beat_is_late() {
         let watch = PauseWatch::new(at(0), DEADLINE);
-        assert!(watch.is_late(at(51)));
+        assert!(watch.was_recently_paused(at(51)));
     }
 
     #[test]
     fn batches_of_one_deadline_after_the_pause_are_late() {
         let watch = PauseWatch::new(at(0), DEADLINE);
         let pause = Pause { length: at(5_000) };
-        assert_eq!(watch.beat(at(5_000)), Some(pause));
-        assert!(watch.is_late(at(5_000)));
+        assert_eq!(watch.heartbeat(at(5_000)), Some(pause));
+        assert!(watch.was_recently_paused(at(5_000)));
         for beat in [5_010, 5_020, 5_030, 5_040] {
-            assert_eq!(watch.beat(at(beat)), None, "a pause is reported once");
+            assert_eq!(watch.heartbeat(at(beat)), None, "a pause is reported once");
         }
-        assert!(watch.is_late(at(5_049)));
-        assert!(!watch.is_late(at(5_050)));
+        assert!(watch.was_recently_paused(at(5_049)));
+        assert!(!watch.was_recently_paused(at(5_050)));
     }
 
     #[test]
@@ -168,9 +168,9 @@ mod tests {
         let watch = PauseWatch::new(at(0), DEADLINE);
         assert!(!watch.may_be_replaced(at(1_000)));
         assert!(watch.may_be_replaced(at(1_001)));
-        let _short = watch.beat(at(1_000));
-        assert!(watch.is_late(at(1_000)) && !watch.may_be_replaced(at(1_000)));
-        let _long = watch.beat(at(2_001));
+        let _short = watch.heartbeat(at(1_000));
+        assert!(watch.was_recently_paused(at(1_000)) && !watch.may_be_replaced(at(1_000)));
+        let _long = watch.heartbeat(at(2_001));
         assert!(watch.may_be_replaced(at(2_050)));
         assert!(!watch.may_be_replaced(at(2_051)));
     }
@@ -178,9 +178,9 @@ mod tests {
     #[test]
     fn a_clock_that_goes_back_is_no_pause() {
         let watch = PauseWatch::new(at(100), DEADLINE);
-        assert_eq!(watch.beat(at(20)), None);
-        assert!(!watch.is_late(at(110)));
-        assert_eq!(watch.beat(at(110)), None);
+        assert_eq!(watch.heartbeat(at(20)), None);
+        assert!(!watch.was_recently_paused(at(110)));
+        assert_eq!(watch.heartbeat(at(110)), None);
     }
 
     #[cfg(feature = "sabotage")]
@@ -189,8 +189,8 @@ mod tests {
         use crate::sabotage::{Sabotage, set};
         let watch = PauseWatch::new(at(0), DEADLINE);
         set(Some(Sabotage::PausedNodeCounts));
-        assert!(!watch.is_late(at(5_000)));
+        assert!(!watch.was_recently_paused(at(5_000)));
         set(None);
-        assert!(watch.is_late(at(5_000)));
+        assert!(watch.was_recently_paused(at(5_000)));
     }
 }

@@ -15,12 +15,12 @@ const HALF_LIFE: Nanos = Nanos::from_millis(2_000);
 
 /// The recent delays of one thread.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LocalHealth {
+pub struct TimeoutSlack {
     peak: Nanos,
     at: Nanos,
 }
 
-impl LocalHealth {
+impl TimeoutSlack {
     /// Records that a timer or a typical response was late by `delay`.
     pub fn handle_delay(&mut self, now: Nanos, delay: Nanos) {
         let late = delay.saturating_sub(TOLERANCE);
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn slack_follows_lateness_and_decays() {
-        let (mut health, ms) = (LocalHealth::default(), Nanos::from_millis);
+        let (mut health, ms) = (TimeoutSlack::default(), Nanos::from_millis);
         health.handle_delay(ms(10), ms(10));
         assert_eq!(health.slack(ms(10)), Nanos::ZERO);
         health.handle_delay(ms(1_000), ms(110));

@@ -28,7 +28,7 @@ pub enum Seeds {
 
 /// The outcome of a timeout, which the caller logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JoinNews {
+pub enum JoinTimeoutOutcome {
     /// No member responded within the join timeout, so the node starts alone.
     Alone,
     /// Every node that responded refused this one, so it keeps waiting. Reported at most once per
@@ -77,7 +77,7 @@ impl Joining {
     }
 
     /// A member responded, which extends the wait for the member list and overrides refusals by others.
-    pub fn handle_found(&mut self, now: Nanos) {
+    pub fn handle_accepted(&mut self, now: Nanos) {
         if self.progress == Progress::MembersCopied {
             return;
         }
@@ -105,7 +105,7 @@ impl Joining {
     }
 
     /// The member list was copied, which starts the wait for counters.
-    pub fn handle_copied(&mut self, now: Nanos) {
+    pub fn handle_members_fetched(&mut self, now: Nanos) {
         if self.progress != Progress::MembersCopied {
             self.progress = Progress::MembersCopied;
             self.deadline = self.deadline.map(|_| now.saturating_add(WARM_TIMEOUT));
@@ -114,7 +114,7 @@ impl Joining {
 
     /// All available counters of the node's future slots have arrived. Ignored until the member list is
     /// copied, because the slots are unknown before that.
-    pub fn handle_warm(&mut self) {
+    pub fn handle_counters_received(&mut self) {
         if self.progress == Progress::MembersCopied {
             self.deadline = None;
         }
@@ -129,18 +129,18 @@ impl Joining {
 
     /// Past the deadline, ends the join at any stage, unless peers refuse this node. Returns what
     /// to log: nothing if a member responded but the member list was never copied.
-    pub fn handle_timeout(&mut self, now: Nanos) -> Option<JoinNews> {
+    pub fn handle_timeout(&mut self, now: Nanos) -> Option<JoinTimeoutOutcome> {
         if now < self.deadline? {
             return None;
         }
         match self.progress {
             Progress::NoResponse => {
                 self.deadline = None;
-                Some(JoinNews::Alone)
+                Some(JoinTimeoutOutcome::Alone)
             }
             Progress::Refused => {
                 self.deadline = Some(now.saturating_add(REFUSED_AGAIN_AFTER));
-                Some(JoinNews::Refused)
+                Some(JoinTimeoutOutcome::Refused)
             }
             Progress::Found => {
                 self.deadline = None;
@@ -148,7 +148,7 @@ impl Joining {
             }
             Progress::MembersCopied => {
                 self.deadline = None;
-                Some(JoinNews::Cold)
+                Some(JoinTimeoutOutcome::Cold)
             }
         }
     }
@@ -174,7 +174,9 @@ impl Joining {
 
 #[cfg(test)]
 mod tests {
-    use super::{JOIN_TIMEOUT, JoinNews, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT};
+    use super::{
+        JOIN_TIMEOUT, JoinTimeoutOutcome, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT,
+    };
     use crate::testing::at;
 
     #[test]
@@ -182,7 +184,7 @@ mod tests {
         let mut joining = Joining::new(at(5), Seeds::None, JOIN_TIMEOUT);
         assert!(joining.is_done());
         assert_eq!(joining.poll_timeout(), None);
-        joining.handle_copied(at(6));
+        joining.handle_members_fetched(at(6));
         assert!(joining.is_done(), "done stays done");
     }
 
@@ -190,17 +192,17 @@ mod tests {
     fn the_join_needs_the_member_list_and_then_the_counters() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         assert!(!joining.is_done());
-        joining.handle_warm();
+        joining.handle_counters_received();
         assert!(!joining.is_done(), "its slots are not known yet");
-        joining.handle_copied(at(10));
+        joining.handle_members_fetched(at(10));
         assert!(
             !joining.is_done(),
             "it would own slots without their counts"
         );
-        joining.handle_warm();
+        joining.handle_counters_received();
         assert!(joining.is_done());
-        joining.handle_found(at(20));
-        joining.handle_copied(at(30));
+        joining.handle_accepted(at(20));
+        joining.handle_members_fetched(at(30));
         assert!(joining.is_done(), "done stays done");
         assert_eq!(joining.handle_timeout(at(9_000)), None);
     }
@@ -208,18 +210,18 @@ mod tests {
     #[test]
     fn missing_counters_end_the_join_after_the_warm_timeout() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
-        joining.handle_copied(at(2_900));
+        joining.handle_members_fetched(at(2_900));
         let end = at(2_900).saturating_add(WARM_TIMEOUT);
         assert_eq!(joining.handle_timeout(at(3_000)), None);
         // None of these events extends the deadline.
-        joining.handle_found(at(4_000));
+        joining.handle_accepted(at(4_000));
         joining.handle_refused();
         joining.handle_refusals_over(at(4_000));
-        joining.handle_copied(at(4_000));
+        joining.handle_members_fetched(at(4_000));
         assert_eq!(joining.poll_timeout(), Some(end));
         assert_eq!(joining.handle_timeout(at(5_899)), None);
         assert!(!joining.is_done());
-        assert_eq!(joining.handle_timeout(end), Some(JoinNews::Cold));
+        assert_eq!(joining.handle_timeout(end), Some(JoinTimeoutOutcome::Cold));
         assert!(joining.is_done());
     }
 
@@ -229,7 +231,10 @@ mod tests {
         assert_eq!(joining.poll_timeout(), Some(at(3_000)));
         assert_eq!(joining.handle_timeout(at(2_999)), None);
         assert!(!joining.is_done());
-        assert_eq!(joining.handle_timeout(at(3_000)), Some(JoinNews::Alone));
+        assert_eq!(
+            joining.handle_timeout(at(3_000)),
+            Some(JoinTimeoutOutcome::Alone)
+        );
         assert!(joining.is_done());
         assert_eq!(joining.handle_timeout(at(9_000)), None, "reported once");
     }
@@ -237,8 +242,8 @@ mod tests {
     #[test]
     fn responses_extend_the_wait_for_the_member_list() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
-        joining.handle_found(at(2_900));
-        joining.handle_found(at(2_800));
+        joining.handle_accepted(at(2_900));
+        joining.handle_accepted(at(2_800));
         assert_eq!(joining.handle_timeout(at(3_000)), None);
         assert!(!joining.is_done());
         assert_eq!(joining.poll_timeout(), Some(at(5_900)));
@@ -256,7 +261,7 @@ mod tests {
             joining.handle_refused();
             events.extend(joining.handle_timeout(at(second * 1_000)));
         }
-        assert_eq!(events, [JoinNews::Refused; 3]);
+        assert_eq!(events, [JoinTimeoutOutcome::Refused; 3]);
         assert_eq!(REFUSED_AGAIN_AFTER, at(60_000));
         assert!(!joining.is_done());
     }
@@ -266,8 +271,8 @@ mod tests {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         joining.handle_refused();
         let events = joining.handle_timeout(at(3_000));
-        assert_eq!(events, Some(JoinNews::Refused));
-        joining.handle_found(at(10_000));
+        assert_eq!(events, Some(JoinTimeoutOutcome::Refused));
+        joining.handle_accepted(at(10_000));
         joining.handle_refused();
         assert_eq!(joining.poll_timeout(), Some(at(13_000)));
         assert_eq!(joining.handle_timeout(at(13_000)), None);
@@ -279,18 +284,21 @@ mod tests {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         joining.handle_refused();
         let events = joining.handle_timeout(at(3_000));
-        assert_eq!(events, Some(JoinNews::Refused));
+        assert_eq!(events, Some(JoinTimeoutOutcome::Refused));
         joining.handle_refusals_over(at(10_000));
         assert_eq!(joining.handle_timeout(at(12_999)), None);
-        assert_eq!(joining.handle_timeout(at(13_000)), Some(JoinNews::Alone));
+        assert_eq!(
+            joining.handle_timeout(at(13_000)),
+            Some(JoinTimeoutOutcome::Alone)
+        );
     }
 
     #[test]
     fn a_refused_node_joins_once_it_has_a_member_list() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         joining.handle_refused();
-        joining.handle_copied(at(70_000));
-        joining.handle_warm();
+        joining.handle_members_fetched(at(70_000));
+        joining.handle_counters_received();
         assert!(joining.is_done());
         joining.handle_refused();
         assert_eq!(joining.handle_timeout(at(90_000)), None);

@@ -31,7 +31,7 @@ pub const MINORITY_TIMEOUT: Nanos = Nanos::from_millis(300_000);
 const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
 
 /// The voters as one node sees them. Report every member, this node included, with
-/// [`handle_member`](Self::handle_member), then call [`count`](Self::count) with the same instant. A voter not reported
+/// [`handle_member`](Self::handle_member), then call [`update`](Self::update) with the same instant. A voter not reported
 /// at that instant is down.
 #[derive(Debug, Default)]
 pub struct Quorum {
@@ -77,7 +77,7 @@ impl Quorum {
     }
 
     /// Removes the voters that have been down for 10 seconds, or for [`MINORITY_TIMEOUT`] on the minority side.
-    pub fn shrink(&mut self, now: Nanos) {
+    pub fn expire_down_voters(&mut self, now: Nanos) {
         let timeout = if self.is_minority {
             MINORITY_TIMEOUT
         } else {
@@ -100,17 +100,20 @@ impl Quorum {
     }
 
     /// Updates [`is_minority`](Self::is_minority) from the voters that were reported as reachable at `now`.
-    pub fn count(&mut self, now: Nanos) {
-        self.count_with_dns(now, |_| false);
+    pub fn update(&mut self, now: Nanos) {
+        self.update_with_dns(now, |_| false);
     }
 
-    /// As [`count`](Self::count), but first applies the two DNS rules, which may remove voters.
-    pub fn count_with_dns(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
+    /// As [`update`](Self::update), but first applies the two DNS rules, which may remove voters.
+    pub fn update_with_dns(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
         self.timed_out.retain(|node, _| !is_delisted(node));
         let must_yield = if self.present(now).any(&is_delisted) {
             // Rule 2.
             let listed_present = self.present(now).filter(|node| !is_delisted(node)).count();
-            let listed_absent = self.absent(now).filter(|node| !is_delisted(node)).count();
+            let listed_absent = self
+                .unreachable_voters(now)
+                .filter(|node| !is_delisted(node))
+                .count();
             listed_absent > 0 && listed_absent >= listed_present
         } else {
             // Rule 1.
@@ -134,7 +137,7 @@ impl Quorum {
     }
 
     /// The voters that were not reported as reachable at `now`, and those that timed out recently.
-    pub fn absent(&self, now: Nanos) -> impl Iterator<Item = &NodeId> {
+    pub fn unreachable_voters(&self, now: Nanos) -> impl Iterator<Item = &NodeId> {
         let voters = self.voters.iter().filter(move |it| !it.1.is_present(now));
         voters.map(|(node, _)| node).chain(self.timed_out.keys())
     }
@@ -176,8 +179,8 @@ mod tests {
                 quorum.handle_member(now, &node, phase, true);
             }
             let is_last = steps.last().is_some_and(|last| last.0 == *seconds);
-            quorum.count_with_dns(now, |node| is_last && delisted.contains(node.as_str()));
-            quorum.shrink(now);
+            quorum.update_with_dns(now, |node| is_last && delisted.contains(node.as_str()));
+            quorum.expire_down_voters(now);
         }
         quorum.is_minority()
     }

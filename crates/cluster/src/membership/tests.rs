@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use tollgate_limit::NodeId;
 use tollgate_wire::identity::{BootId, Identity, Phase};
 
-use super::{Change, Gone, MAX_PEERS, MemberState, Membership};
+use super::{Change, MAX_PEERS, MemberState, Membership, RemovalReason};
 use crate::placement::Placement;
 use crate::testing::at;
 
@@ -138,7 +138,7 @@ fn down_moves_slots_after_the_grace() {
     let was = identity(2);
     let gone = Change::MemberGone {
         was,
-        why: Gone::Down,
+        why: RemovalReason::Down,
     };
     assert_eq!(changes(&mut membership), [gone]);
     assert_eq!(owners(&membership), [name(1), name(3)]);
@@ -158,7 +158,7 @@ fn a_leaving_member_is_removed_without_being_reported_as_doubted() {
     membership.handle_timeout(at(1_010));
     let left = Change::MemberGone {
         was: with_phase(2, Phase::Leaving),
-        why: Gone::Left,
+        why: RemovalReason::Left,
     };
     assert_eq!(changes(&mut membership), [left]);
 }
@@ -258,7 +258,7 @@ fn an_address_belongs_to_one_node() {
     let expected = [
         Change::MemberGone {
             was: identity(2),
-            why: Gone::AddressTaken,
+            why: RemovalReason::AddressTaken,
         },
         Change::MemberUp(at_its_address(11)),
     ];

@@ -40,7 +40,10 @@ fn a_peer_that_is_behind_receives_only_the_later_changes() {
     one.write(6, ("a", 1), 3_000, block(3_000, None));
     assert_eq!(pull(&mut other, &one, 6), 2);
     assert_eq!(pull(&mut other, &one, 6), 0);
-    assert_eq!((other.overrides(), other.tombstones()), (1_000, 1));
+    assert_eq!(
+        (other.override_count(), other.tombstone_count()),
+        (1_000, 1)
+    );
     assert_eq!(other.digest(), one.digest());
 }
 
@@ -51,7 +54,7 @@ fn a_write_replaces_one_from_a_clock_that_is_ahead() {
     pull(&mut other, &ahead, 5);
     other.write(5, ("a", 2), 300, StateValue::Tombstone);
     pull(&mut ahead, &other, 9_000);
-    assert_eq!((ahead.overrides(), other.overrides()), (0, 0));
+    assert_eq!((ahead.override_count(), other.override_count()), (0, 0));
 }
 
 #[test]
@@ -60,9 +63,9 @@ fn a_clock_that_is_ahead_expires_an_override_only_on_its_own_node() {
     right.write(5, ("a", 1), 300, block(300, Some(100)));
     pull(&mut ahead, &right, 9_000);
     pull(&mut right, &ahead, 6);
-    assert_eq!((right.overrides(), ahead.overrides()), (1, 0));
+    assert_eq!((right.override_count(), ahead.override_count()), (1, 0));
     pull(&mut ahead, &right, 7);
-    assert_eq!(ahead.overrides(), 1, "its clock was corrected");
+    assert_eq!(ahead.override_count(), 1, "its clock was corrected");
 }
 
 #[test]
@@ -75,7 +78,7 @@ fn an_expired_override_keeps_its_permanent_predecessor_away() {
     assert!(live.poll_expired(100).is_some() && live.poll_expired(100).is_none());
     pull(&mut live, &old, u64::MAX);
     pull(&mut old, &live, u64::MAX);
-    assert_eq!((live.overrides(), old.overrides()), (0, 0));
+    assert_eq!((live.override_count(), old.override_count()), (0, 0));
 }
 
 #[test]
@@ -135,7 +138,7 @@ proptest! {
         }
         for map in &maps {
             prop_assert_eq!(entries(map), entries(&all));
-            prop_assert_eq!((map.digest(), map.overrides()), (all.digest(), all.overrides()));
+            prop_assert_eq!((map.digest(), map.override_count()), (all.digest(), all.override_count()));
         }
     }
 }

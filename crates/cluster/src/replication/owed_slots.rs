@@ -11,13 +11,13 @@ pub(super) const SLOTS_PER_SHARD: usize = 64;
 /// An atomic bitmap of slots with unreported counts. INV-OWED-UNTIL-ACKNOWLEDGED: mark a slot after
 /// counting in it, so that the reporting task finds the count when it takes the mark.
 #[derive(Debug)]
-pub struct OwedSlots {
+pub struct UnreportedSlots {
     words: Box<[AtomicU64]>,
     /// Whether a bit may be set.
     any: AtomicBool,
 }
 
-impl OwedSlots {
+impl UnreportedSlots {
     /// Marks a slot that another node owns. Costs two atomic writes.
     pub fn mark(&self, slot: SlotId) {
         let (at, bit) = word_and_bit(slot);
@@ -63,13 +63,13 @@ impl OwedSlots {
         for (shard, word) in self.words.iter().enumerate() {
             if word.load(Ordering::Relaxed) != 0 {
                 let marked = word.swap(0, Ordering::AcqRel);
-                slots.set_shard(shard, slots.of_shard(shard) | marked);
+                slots.set_shard(shard, slots.shard_bits(shard) | marked);
             }
         }
     }
 }
 
-impl Default for OwedSlots {
+impl Default for UnreportedSlots {
     fn default() -> Self {
         Self {
             words: (0..SLOT_COUNT / SLOTS_PER_SHARD)

@@ -3,11 +3,11 @@
 //! The store keeps the newest version of each, so duplicates and reordering are harmless. The caller must pass new
 //! series to the members that replicate this node, through [`Source::handle_changed`](crate::Source::handle_changed).
 
-use tollgate_limit::{Merged, Nanos, Series, Store};
+use tollgate_limit::{MergeOutcome, Nanos, Series, Store};
 
 /// The outcome of a merge, in numbers of series.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TakenIn {
+pub struct MergeCounts {
     /// New, or newer than the stored version.
     pub taken: usize,
     /// Already stored, or written by this node.
@@ -17,13 +17,13 @@ pub struct TakenIn {
 }
 
 /// Merges series from another node. Merging a series again has no effect.
-pub fn take_in(store: &Store, now: Nanos, series: &[Series]) -> TakenIn {
-    let mut sum = TakenIn::default();
+pub fn merge_series(store: &Store, now: Nanos, series: &[Series]) -> MergeCounts {
+    let mut sum = MergeCounts::default();
     for series in series {
         let count = match merge(store, now, series) {
-            Merged::Taken => &mut sum.taken,
-            Merged::Known | Merged::Own => &mut sum.known,
-            Merged::Refused => &mut sum.refused,
+            MergeOutcome::Taken => &mut sum.taken,
+            MergeOutcome::Known | MergeOutcome::Own => &mut sum.known,
+            MergeOutcome::Refused => &mut sum.refused,
         };
         *count = count.saturating_add(1);
     }
@@ -31,7 +31,7 @@ pub fn take_in(store: &Store, now: Nanos, series: &[Series]) -> TakenIn {
 }
 
 #[cfg(not(feature = "sabotage"))]
-fn merge(store: &Store, now: Nanos, series: &Series) -> Merged {
+fn merge(store: &Store, now: Nanos, series: &Series) -> MergeOutcome {
     store.merge(now, series)
 }
 
@@ -43,25 +43,27 @@ use self::mutants::merge;
 mod mutants {
     use std::{cell::RefCell, collections::HashMap};
 
-    use tollgate_limit::{Body, Counter, KeyHash, Merged, Nanos, Series, Store, Writer};
+    use tollgate_limit::{
+        Body, CounterKind, KeyHash, MergeOutcome, Nanos, Series, Store, WriterId,
+    };
 
     use crate::sabotage::{self, Sabotage};
 
-    pub(super) fn merge(store: &Store, now: Nanos, series: &Series) -> Merged {
+    pub(super) fn merge(store: &Store, now: Nanos, series: &Series) -> MergeOutcome {
         if sabotage::is(Sabotage::MergeUndoesRefund) {
             return store.merge(now, &without_refund(store, series));
         }
         let merged = store.merge(now, series);
-        if sabotage::is(Sabotage::MergeTwice) && merged == Merged::Known {
+        if sabotage::is(Sabotage::MergeTwice) && merged == MergeOutcome::Known {
             let mut duplicate = series.clone();
-            duplicate.writer = Writer::new(!series.writer.number());
+            duplicate.writer = WriterId::new(!series.writer.number());
             return store.merge(now, &duplicate);
         }
         merged
     }
 
     /// Each series' body as of its latest charge, by store address and series identity.
-    type LastCharged = HashMap<(usize, KeyHash, Counter, Writer), Body>;
+    type LastCharged = HashMap<(usize, KeyHash, CounterKind, WriterId), Body>;
 
     thread_local! {
         static LAST_CHARGED: RefCell<LastCharged> = RefCell::default();

@@ -1,7 +1,7 @@
 //! Schedules *reports*, which send the owner of a *slot* (partition of the keys) the counts that it missed.
 //!
 //! Say the owner is unreachable for a while, and this node admits 3 requests in its place. The slot is now *owed*.
-//! Once an owner is reachable, [`Reports::poll_report`] names the slot, and the caller reads the 3 and sends them.
+//! Once an owner is reachable, [`ReportScheduler::poll_report`] names the slot, and the caller reads the 3 and sends them.
 //! If no acknowledgement arrives, the slot is owed again. Counts travel as *series*, each one node's part of a counter.
 //!
 //! Counts in a replica can be read again for that retry. Those in the *local shares*, the counters used when no replica
@@ -21,7 +21,7 @@ use std::{
 
 use tollgate_limit::{Nanos, NodeId, Series, SlotId, SlotSet};
 
-use super::owed_slots::{OwedSlots, SLOTS_PER_SHARD};
+use super::owed_slots::{SLOTS_PER_SHARD, UnreportedSlots};
 
 /// The most slots in one report.
 pub const REPORT_SLOTS: usize = 256;
@@ -30,7 +30,7 @@ pub const REPORT_SLOTS: usize = 256;
 pub const MAX_REPORTS: usize = 64;
 
 /// The most withdrawn series that are kept. Further series stay in the local shares, which evict the least used first.
-pub const MAX_KEPT: usize = 65_536;
+pub const MAX_WITHDRAWN: usize = 65_536;
 
 /// The least time between two reports of a slot without refunds.
 pub const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
@@ -53,7 +53,7 @@ pub enum ReportTo {
     Later,
 }
 
-/// A report to build and send. Pass it back to [`Reports::handle_sent`] or [`Reports::handle_unsent`].
+/// A report to build and send. Pass it back to [`ReportScheduler::handle_sent`] or [`ReportScheduler::handle_unsent`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Report {
@@ -69,11 +69,11 @@ pub struct Report {
 
 /// The slots with unreported counts, and the reports in flight.
 #[derive(Debug, Default)]
-pub struct Reports {
+pub struct ReportScheduler {
     /// Slots that other threads have marked as owed. Each poll moves them to `owed`.
-    marked: Arc<OwedSlots>,
+    marked: Arc<UnreportedSlots>,
     /// Marked slots that had a refund, and so bypass the throttle.
-    urgent: Arc<OwedSlots>,
+    urgent: Arc<UnreportedSlots>,
     owed: SlotSet,
     in_flight_slots: SlotSet,
     in_flight: Vec<SentReport>,
@@ -116,7 +116,7 @@ impl Withdrawn {
     }
 }
 
-impl Reports {
+impl ReportScheduler {
     /// Nothing is owed.
     #[must_use]
     pub fn new() -> Self {
@@ -125,14 +125,14 @@ impl Reports {
 
     /// The set in which other threads mark a slot after counting in it.
     #[must_use]
-    pub fn marked(&self) -> Arc<OwedSlots> {
+    pub fn due_marks(&self) -> Arc<UnreportedSlots> {
         Arc::clone(&self.marked)
     }
 
     /// The set of urgent slots, which skip [`REPORT_INTERVAL`]. After a refund, mark the slot in `marked` first and
     /// then here. A poll reads the sets in the opposite order, so a slot that it finds urgent is also owed.
     #[must_use]
-    pub fn hurried(&self) -> Arc<OwedSlots> {
+    pub fn urgent_marks(&self) -> Arc<UnreportedSlots> {
         Arc::clone(&self.urgent)
     }
 
@@ -160,7 +160,7 @@ impl Reports {
             .iter()
             .filter_map(|it| self.unsent.remove(&it.number()));
         let kept: Vec<_> = unsent.flatten().map(|it| it.into_series(now)).collect();
-        let room = MAX_KEPT.saturating_sub(self.withdrawn_count);
+        let room = MAX_WITHDRAWN.saturating_sub(self.withdrawn_count);
         self.withdrawn_count = self.withdrawn_count.saturating_sub(kept.len());
         Some(Report {
             to,
@@ -267,20 +267,20 @@ impl Reports {
     }
 
     /// Ends the current [`REPORT_INTERVAL`] of every slot, so that a leaving node reports everything at once.
-    pub fn rest_no_more(&mut self) {
+    pub fn clear_throttle(&mut self) {
         self.throttled = SlotSet::new();
         self.throttle_ends.clear();
     }
 
     /// Whether nothing is owed or in flight.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
+    pub fn is_all_acknowledged(&self) -> bool {
         self.in_flight.is_empty() && self.owed.is_empty() && self.marked.is_empty()
     }
 
-    /// All slots for which [`is_owed`](Self::is_owed) is true.
+    /// All slots for which [`is_unreported`](Self::is_unreported) is true.
     #[must_use]
-    pub fn owed_slots(&self) -> SlotSet {
+    pub fn unreported_slots(&self) -> SlotSet {
         let mut slots = self.marked.snapshot();
         slots.extend(&self.owed);
         slots.extend(&self.in_flight_slots);
@@ -289,7 +289,7 @@ impl Reports {
 
     /// Whether the owner may lack counts of this slot. If so, they must not be deleted.
     #[must_use]
-    pub fn is_owed(&self, slot: SlotId) -> bool {
+    pub fn is_unreported(&self, slot: SlotId) -> bool {
         self.owed.contains(slot)
             || self.in_flight_slots.contains(slot)
             || self.marked.contains(slot)
@@ -297,14 +297,14 @@ impl Reports {
 
     /// The number of withdrawn series that await acknowledgement, whether in flight or waiting for a retry.
     #[must_use]
-    pub const fn kept(&self) -> usize {
+    pub const fn withdrawn_count(&self) -> usize {
         self.withdrawn_count
     }
 
-    /// How many slots wait for a report. Unlike [`owed_slots`](Self::owed_slots), this omits those in flight and those
+    /// How many slots wait for a report. Unlike [`unreported_slots`](Self::unreported_slots), this omits those in flight and those
     /// marked since the last poll.
     #[must_use]
-    pub fn owed(&self) -> usize {
+    pub fn waiting_slot_count(&self) -> usize {
         self.owed.len()
     }
 

@@ -2,14 +2,14 @@
 //!
 //! The follower subscribes to *slots* (partitions of the keys). It gets a full copy of each slot, ended by `Copied`,
 //! and then each changed *series* (one node's part of a counter). A slow follower must not exhaust this node's memory,
-//! so each follower has its own [`Source`] with a bounded queue. If a change does not fit, the `Source` drops the
+//! so each follower has its own [`ReplicationSender`] with a bounded queue. If a change does not fit, the `ReplicationSender` drops the
 //! change, and later sends a new full copy of that slot.
 //!
 //! The stream also carries *handoffs*, in which the follower takes over deciding a slot's checks:
 //!
-//! 1. [`Source::give`] *closes* the slot in the store, which stops this node deciding. The handoff joins the queue.
+//! 1. [`ReplicationSender::start_handoff`] *closes* the slot in the store, which stops this node deciding. The handoff joins the queue.
 //! 2. When the handoff's turn comes, the store *seals* the slot: it exports the *final delta*, the counts that the
-//!    follower still lacks. The `Source` sends the delta and then `Final`.
+//!    follower still lacks. The `ReplicationSender` sends the delta and then `Final`.
 //!
 //! If the handoff is cancelled in between, this node reopens the slot, and sends no `Final` for it.
 //!
@@ -51,13 +51,13 @@ const UNSENT_COUNTERS: bool = false;
 
 /// The sending side of the replication stream to one follower.
 ///
-/// After a `handle_*` call or [`give`](Self::give), call [`poll_delivery`](Self::poll_delivery) until
+/// After a `handle_*` call or [`start_handoff`](Self::start_handoff), call [`poll_delivery`](Self::poll_delivery) until
 /// `None` whenever the stream has room.
 ///
 /// The changed series that [`Store::take_due`] returns must reach [`handle_changed`](Self::handle_changed) before the
 /// next `give`, or they would follow `Final`. Hold one lock across both.
 #[derive(Debug, Default)]
-pub struct Source {
+pub struct ReplicationSender {
     subscribed: SlotSet,
     /// Subscribed slots whose full copy and later changes are all sent or queued. Their final delta needs only the
     /// latest changes, whereas that of any other slot is a full copy.
@@ -92,7 +92,7 @@ enum Queued {
     ReportAck(u64),
 }
 
-impl Source {
+impl ReplicationSender {
     /// A stream with no subscription yet.
     #[must_use]
     pub fn new() -> Self {
@@ -137,7 +137,7 @@ impl Source {
     }
 
     /// Starts a handoff: closes the slots in the store and queues their final delta.
-    pub fn give(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
+    pub fn start_handoff(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
         store.close(slots);
         let slots = slots.without(&self.handing_off);
         if slots.is_empty() {
@@ -145,7 +145,8 @@ impl Source {
         }
         self.handing_off.extend(&slots);
         // A copy made before this node held the slot lacks the counts that it received with the slot.
-        self.in_sync.subtract(&slots.common(&self.copied_unheld));
+        self.in_sync
+            .subtract(&slots.intersection(&self.copied_unheld));
         if sabotage::is(Sabotage::FinalAfterRedirect) {
             self.mutant_delay_final_delta(now, store, &slots);
         }
@@ -162,7 +163,7 @@ impl Source {
     }
 
     /// Queues the acknowledgement of a merged *report*: counts that the follower made while this node was unreachable.
-    pub fn handle_reported(&mut self, number: u64) {
+    pub fn queue_report_ack(&mut self, number: u64) {
         if self.queued_acks < MAX_QUEUED_ACKS {
             self.queued_acks = self.queued_acks.saturating_add(1);
             self.queue.push_back(Queued::ReportAck(number));
@@ -191,7 +192,7 @@ impl Source {
 
     /// When the oldest waiting change was queued.
     #[must_use]
-    pub fn waits_since(&self) -> Option<Nanos> {
+    pub fn oldest_queued_at(&self) -> Option<Nanos> {
         let delayed = self.mutant_delayed.iter().map(|(since, _)| *since);
         let queued = self.queue.iter().filter_map(|item| match item {
             Queued::Changed(since, _) => Some(*since),
@@ -254,7 +255,10 @@ impl Source {
                 sealed.extend(read);
                 return;
             }
-            let (synced, unsynced) = (read.common(&self.in_sync), read.without(&self.in_sync));
+            let (synced, unsynced) = (
+                read.intersection(&self.in_sync),
+                read.without(&self.in_sync),
+            );
             sealed.extend(&store.seal(now, &synced, UNSENT_COUNTERS, series));
             sealed.extend(&store.seal(now, &unsynced, ALL_COUNTERS, series));
         });
@@ -272,19 +276,19 @@ impl Source {
 
     /// Handles slots that were reopened before their handoff's turn. Those not `in_sync` may have missed changes.
     fn resume_replication(&mut self, reopened: &SlotSet) {
-        let subscribed = reopened.common(&self.subscribed);
+        let subscribed = reopened.intersection(&self.subscribed);
         self.needs_copy.extend(&subscribed.without(&self.in_sync));
     }
 
     /// Sends `Final` after the final delta of the `sealed` slots. The follower then has all their counts. So the delta
     /// also serves as any pending full copy, and the slots are `in_sync`, which keeps a repeated handoff small.
     fn announce_sealed(&mut self, sealed: SlotSet) {
-        let copied = sealed.common(&self.needs_copy);
+        let copied = sealed.intersection(&self.needs_copy);
         if !copied.is_empty() {
             self.ready.push_marker(Delivery::Copied(copied));
         }
         self.needs_copy.subtract(&sealed);
-        self.in_sync.extend(&sealed.common(&self.subscribed));
+        self.in_sync.extend(&sealed.intersection(&self.subscribed));
         if !sealed.is_empty() {
             self.ready.push_marker(Delivery::Final(sealed));
         }
@@ -295,7 +299,7 @@ impl Source {
         if self.copied_unheld.is_empty() {
             return;
         }
-        let opened = store.opened(&self.copied_unheld);
+        let opened = store.open_subset(&self.copied_unheld);
         self.copied_unheld.subtract(&opened);
         self.in_sync.subtract(&opened);
         self.needs_copy.extend(&opened);
@@ -304,7 +308,7 @@ impl Source {
     fn copy_chunk(&mut self, now: Nanos, store: &Store) {
         let mut series = Vec::new();
         // Read this before the export, so that a slot opened during it is copied again.
-        let held = store.opened(&self.needs_copy);
+        let held = store.open_subset(&self.needs_copy);
         let chunk = export_chunk(&self.needs_copy, &mut series, |read, series| {
             if !sabotage::is(Sabotage::NoReplication) {
                 store.export(now, read, series);
@@ -316,7 +320,7 @@ impl Source {
             self.in_sync.extend(&chunk);
         }
         self.copied_unheld.extend(&chunk.without(&held));
-        let copied = chunk.common(&held);
+        let copied = chunk.intersection(&held);
         if copied.is_empty() {
             self.ready.flush();
         } else {
@@ -407,7 +411,7 @@ fn export_chunk(
     while shards.peek().is_some() {
         let mut read = SlotSet::new();
         for shard in shards.by_ref().take(SHARDS_PER_READ) {
-            read.set_shard(shard, slots.of_shard(shard));
+            read.set_shard(shard, slots.shard_bits(shard));
         }
         let before = series.len();
         export(&read, series);

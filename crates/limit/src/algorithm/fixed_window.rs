@@ -86,7 +86,7 @@ pub(crate) fn charge(words: &mut [u64], usage: &FixedUsage, units: u64) {
 }
 
 /// Puts a new counter into the window with these bounds, in Unix time.
-pub(crate) const fn start_in(words: &mut [u64], (start, end): (Nanos, Nanos)) {
+pub(crate) const fn set_window(words: &mut [u64], (start, end): (Nanos, Nanos)) {
     if let [stored_start, stored_end, _] = words {
         (*stored_start, *stored_end) = (start.as_nanos(), end.as_nanos());
     }

@@ -3,15 +3,15 @@
 //! A *series* is the counts of one *writer* (a node), and is *foreign* if that is another node. Checks are decided on
 //! the *total* of all series. The store holds the total and the foreign series, but not the local one. For example:
 //!
-//! 1. Foreign series of 4 and 5 arrive, and [`combine`] builds a total of 9. A local charge of 1 raises it to 10.
+//! 1. Foreign series of 4 and 5 arrive, and [`build_total`] builds a total of 9. A local charge of 1 raises it to 10.
 //! 2. [`local_series`] finds what this node must send: 10 - 4 - 5 = 1.
-//! 3. The series of 5 grows to 7, and [`replace`] updates the total: 10 - 5 + 7 = 12.
+//! 3. The series of 5 grows to 7, and [`update_total`] updates the total: 10 - 5 + 7 = 12.
 //!
 //! Any order of deliveries therefore gives the same total, and no delivery loses a local count.
 //!
 //! A bucket drains as a whole, so its series overlap and cannot be added. Say A and B both have a level of 8, and then
 //! A charges 6 and B charges 4. B's series holds 12, and lists how much each writer has charged. From that list, A sees
-//! that it lacks only B's 4, and arrives at 18, not 14 + 12. [`Writers`] tells a bucket's merge which writer in such a
+//! that it lacks only B's 4, and arrives at 18, not 14 + 12. [`BucketWriters`] tells a bucket's merge which writer in such a
 //! list is this node, and which writers' series have been deleted.
 //!
 //! - Foreign times are converted to the local clock and never placed in the future. Counts expire late by the
@@ -19,7 +19,7 @@
 //! - A negative count is one writer's refund of another's charge. It counts as zero until that charge arrives.
 //! - A series is encoded as `u64` *words*. A peer's are untrusted: malformed ones count for little and never panic.
 
-use super::{CounterMut, CounterRef, Moment, word_count};
+use super::{ClockReading, CounterMut, CounterRef, word_count};
 use crate::{
     algorithm::{
         bucket, fixed_window,
@@ -27,7 +27,7 @@ use crate::{
         sliding_window,
     },
     rule::{Algorithm, FixedWindow, Rule, SlidingWindow},
-    series::{Body, Counter, LAST_VERSION, Series, SeriesRef, SeriesWords, Writers},
+    series::{Body, BucketWriters, CounterKind, FINAL_VERSION, Series, SeriesRef, SeriesWords},
     units::{Nanos, Window},
 };
 
@@ -54,14 +54,18 @@ const fn family(algorithm: &Algorithm) -> Family<'_> {
 ///
 /// `deleted` lists the writers whose series were deleted, as by a reset. Only a bucket needs the list, because its
 /// other series may still include those writers' charges.
-pub(crate) fn combine(
+pub(crate) fn build_total(
     rule: &Rule,
     total: CounterMut<'_>,
-    at: Moment,
+    at: ClockReading,
     series: &[SeriesRef<'_>],
     deleted: &[u64],
 ) {
-    let (total, now, all) = ((total.words, total.latest), at.now, series.iter().copied());
+    let (total, now, all) = (
+        (total.words, total.updated_at),
+        at.now,
+        series.iter().copied(),
+    );
     match family(&rule.algorithm) {
         Family::Sliding(rule) => sliding_window::merge::combine(rule, total, now, all),
         Family::Fixed(_) => fixed_window::merge::combine(total, now, all),
@@ -74,11 +78,11 @@ pub(crate) fn combine(
 pub(crate) fn local_series(
     rule: &Rule,
     total: CounterRef<'_>,
-    at: Moment,
+    at: ClockReading,
     foreign: &[SeriesRef<'_>],
-    writers: Writers<'_>,
+    writers: BucketWriters<'_>,
 ) -> SeriesWords {
-    let (words, latest, all) = (total.words, total.latest, foreign.iter().copied());
+    let (words, latest, all) = (total.words, total.updated_at, foreign.iter().copied());
     match family(&rule.algorithm) {
         Family::Sliding(rule) => sliding_window::merge::local_series(rule, (words, latest), all),
         Family::Fixed(_) => fixed_window::merge::local_series(words, all),
@@ -92,15 +96,15 @@ pub(crate) fn local_series(
 ///
 /// A bucket drains by the limit and capacity of its newest charge, which each series carries. Returns true if the total
 /// has adopted those of `new`, so that the caller must record the new capacity.
-pub(crate) fn replace(
+pub(crate) fn update_total(
     rule: &Rule,
     total: CounterMut<'_>,
-    at: Moment,
+    at: ClockReading,
     others: &[SeriesRef<'_>],
     change: (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
-    writers: Writers<'_>,
+    writers: BucketWriters<'_>,
 ) -> bool {
-    let (total, now) = ((total.words, total.latest), at.now);
+    let (total, now) = ((total.words, total.updated_at), at.now);
     match family(&rule.algorithm) {
         Family::Sliding(rule) => sliding_window::merge::replace(rule, total, now, others, change),
         Family::Fixed(_) => fixed_window::merge::replace(total, now, others, change),
@@ -115,9 +119,9 @@ pub(crate) fn replace(
 /// Sums two series into one, to bound their number. Returns the local time of its last charge, and its words.
 pub(crate) fn compact(
     rule: &Rule,
-    at: Moment,
+    at: ClockReading,
     both: [SeriesRef<'_>; 2],
-    writers: Writers<'_>,
+    writers: BucketWriters<'_>,
 ) -> (Nanos, SeriesWords) {
     if let Family::Bucket(window) = family(&rule.algorithm) {
         return bucket::merge::compact(window, at.now, both, writers);
@@ -125,10 +129,10 @@ pub(crate) fn compact(
     let (mut latest, mut words) = (Nanos::ZERO, vec![0; words_needed(rule, None, &both)]);
     let sum = CounterMut {
         recorded_capacity: rule.recorded_capacity(),
-        latest: &mut latest,
+        updated_at: &mut latest,
         words: &mut words,
     };
-    combine(rule, sum, at, &both, writers.deleted);
+    build_total(rule, sum, at, &both, writers.deleted);
     let sum = CounterRef {
         words: &words,
         ..CounterRef::empty(rule, latest)
@@ -139,7 +143,7 @@ pub(crate) fn compact(
 
 /// What to add to the local clock so that a sliding window's time slices begin where those of
 /// `series` do. Zero for other algorithms.
-pub(crate) fn phase(rule: &Rule, series: SeriesRef<'_>) -> u64 {
+pub(crate) fn grid_offset(rule: &Rule, series: SeriesRef<'_>) -> u64 {
     match family(&rule.algorithm) {
         Family::Sliding(rule) => sliding_window::merge::phase(rule, series),
         Family::Fixed(_) | Family::Log(_) | Family::Bucket(_) => 0,
@@ -184,8 +188,8 @@ pub(crate) fn finalize(series: &mut Series) {
     let Body::Counts { latest, words, .. } = &mut series.body else {
         return;
     };
-    series.version = LAST_VERSION;
-    if let Counter::Charges(algorithm) = &series.counter
+    series.version = FINAL_VERSION;
+    if let CounterKind::Charges(algorithm) = &series.counter
         && let Family::Bucket(window) = family(algorithm)
     {
         let since_last_charge = Nanos::new(series.clock).saturating_sub(*latest);
@@ -223,7 +227,7 @@ pub(crate) fn words_in_use(rule: &Rule, padded: &[u64]) -> usize {
 }
 
 /// When a series stops counting, on the local clock.
-pub(crate) fn expires_at(rule: &Rule, at: Moment, source: SeriesRef<'_>) -> Nanos {
+pub(crate) fn expires_at(rule: &Rule, at: ClockReading, source: SeriesRef<'_>) -> Nanos {
     match family(&rule.algorithm) {
         Family::Sliding(rule) => sliding_window::merge::expires_at(rule, source),
         Family::Fixed(_) => fixed_window::merge::expires_at(at.unix_origin, source.words),

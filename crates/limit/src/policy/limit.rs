@@ -98,7 +98,7 @@ enum Origin {
 
 /// How a limit applies to a check: its counter, its rule, and what the check costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Application {
+pub struct CounterSelection {
     /// The counter's key.
     pub key: KeyHash,
     /// The rule of the check's tier.
@@ -329,14 +329,14 @@ impl Limit {
 
     /// The rule of the default tier, or of another tier if the default is unlimited. `None` if every tier is unlimited.
     #[must_use]
-    pub fn usual_rule(&self) -> Option<&Rule> {
+    pub fn representative_rule(&self) -> Option<&Rule> {
         self.tiers.representative().map(|rules| &rules.privileged)
     }
 
     /// Whether it is a concurrency limit, which plain checks skip.
     #[must_use]
     pub fn is_concurrency(&self) -> bool {
-        let rule = self.usual_rule();
+        let rule = self.representative_rule();
         rule.is_some_and(|rule| matches!(rule.algorithm, Algorithm::Concurrency(_)))
     }
 
@@ -514,7 +514,7 @@ impl Limit {
         &self,
         attributes: &Attributes<'_>,
         cost: Cost,
-    ) -> Result<Option<Application>, CheckError> {
+    ) -> Result<Option<CounterSelection>, CheckError> {
         self.apply_with_default_cost(attributes, cost, None)
     }
 
@@ -525,7 +525,7 @@ impl Limit {
         attributes: &Attributes<'_>,
         cost: Cost,
         default_cost: Option<Cost>,
-    ) -> Result<Option<Application>, CheckError> {
+    ) -> Result<Option<CounterSelection>, CheckError> {
         let Some(tier) = self.tiers.rules(attributes) else {
             return Ok(None);
         };
@@ -537,7 +537,7 @@ impl Limit {
                 None => Some(cost),
                 Some(terms) => self.cost_of(terms, attributes, default_cost)?,
             };
-            Ok(cost.map(|cost| Application { key, rule, cost }))
+            Ok(cost.map(|cost| CounterSelection { key, rule, cost }))
         });
         match applied {
             // An error makes a reverse proxy refuse the end user's request. A shadow limit only

@@ -24,7 +24,7 @@ pub use self::index::OverrideIndex;
 use crate::{
     key::{HashKey, KeyHasher},
     policy::{
-        Applied, DEFAULT_POLICY, Limit, Policies, Policy,
+        AppliedLimit, DEFAULT_POLICY, Limit, Policies, Policy,
         attribute_comparison::{Field, as_in_http},
         parse_network,
         spec::{SpecError, TierNumber},
@@ -127,9 +127,9 @@ impl OverrideAttribute {
 /// A limit that an override decides without a counter: a block, or a limit that is overridden to `unlimited`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Uncounted {
+pub struct FixedVerdict {
     /// The limit, which has the override's [id](Limit::override_id). Its cost is never charged.
-    pub applied: Applied,
+    pub applied: AppliedLimit,
     /// The verdict.
     pub verdict: Verdict,
 }
@@ -306,7 +306,10 @@ impl Override {
         let Some(name) = &self.policy else {
             let mut distinct: Vec<&Policy> = Vec::new();
             for (_, policy) in policies.iter() {
-                if distinct.iter().all(|it| it.rules() != policy.rules()) {
+                if distinct
+                    .iter()
+                    .all(|it| it.attribute_rules() != policy.attribute_rules())
+                {
                     distinct.push(policy);
                 }
             }
@@ -412,11 +415,11 @@ fn block_attributes(
 ) -> Result<Vec<OverrideAttribute>, SpecError> {
     let attribute = |(name, value): (&str, &str)| {
         for policy in scope {
-            mistakes::check_value(name, value, policy.rules())?;
+            mistakes::check_value(name, value, policy.attribute_rules())?;
         }
         let mut forms = scope
             .iter()
-            .map(|policy| block_attribute(name, value, policy.rules(), hash_key));
+            .map(|policy| block_attribute(name, value, policy.attribute_rules(), hash_key));
         let first = forms.next();
         // A mask cannot be normalised again for each policy.
         let wrong = "the policies compare or mask this attribute differently";

@@ -9,7 +9,7 @@ use super::{Limit, MAX_LIMITS_PER_POLICY, Policies, PolicyError};
 use crate::{
     key::HashKey,
     policy::{
-        Call, CheckError,
+        CallKind, CheckError,
         spec::{AlgorithmSpec, LimitNumber, LimitSpec},
     },
     request::Attributes,
@@ -54,7 +54,7 @@ fn the_matching_limits_apply_in_their_order() {
     let policy = policies.policy("api").expect("just made");
     let names = |pairs: &[(&str, &str)]| {
         let applied = policy
-            .select(&attributes(pairs), Cost::ONE, Call::Check)
+            .select(&attributes(pairs), Cost::ONE, CallKind::Check)
             .expect("nothing is required");
         let names = applied
             .iter()
@@ -82,7 +82,7 @@ fn a_required_attribute_must_be_there() {
     policies.add("api", limit(per_user)).expect("room for it");
     let policy = policies.policy("api").expect("just made");
     let error = policy
-        .select(&attributes(&[("user", "")]), Cost::ONE, Call::Check)
+        .select(&attributes(&[("user", "")]), Cost::ONE, CallKind::Check)
         .expect_err("absent");
     let limit = "per-user".to_owned();
     let attribute = "user".to_owned();

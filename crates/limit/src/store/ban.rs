@@ -14,7 +14,7 @@ use super::{
 use crate::{
     key::KeyHash,
     rule::Ban,
-    series::shifted,
+    series::add_clock_offset,
     units::{Nanos, Window},
 };
 
@@ -57,7 +57,7 @@ pub(super) fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WO
         Role::Foreign => {
             if let Some(series) = cell::foreign_series(cell) {
                 let words = combined.get_or_insert([0; WORDS]);
-                merge(words, now, series.words, series.offset);
+                merge(words, now, series.words, series.clock_offset);
             }
         }
         Role::Tombstone => {}
@@ -78,7 +78,7 @@ pub(super) fn merge(words: &mut [u64], now: Nanos, other: &[u64], offset: u64) {
     }
     // Even if the writer's clock is wrong, a ban lasts no longer than `longest`.
     let latest_end = now.as_nanos().saturating_add(other_longest);
-    let other_until = shifted(other_until, offset).min(latest_end);
+    let other_until = add_clock_offset(other_until, offset).min(latest_end);
     let other = [other_until, other_level.min(MAX_LEVEL), other_longest];
     // Levels decay, so both are compared at the same instant: the later end.
     let later_end = end(words).max(Nanos::new(other_until));
@@ -96,7 +96,7 @@ pub(super) fn level_zero_at(words: &[u64], offset: u64) -> Nanos {
         return Nanos::ZERO;
     };
     let decay_time = level.saturating_mul(longest);
-    Nanos::new(shifted(until, offset).saturating_add(decay_time))
+    Nanos::new(add_clock_offset(until, offset).saturating_add(decay_time))
 }
 
 /// Whether words from a peer are a well-formed ban.

@@ -49,10 +49,10 @@ pub(super) use self::{
 use super::replication::outbox::{self, Urgency};
 use crate::{
     algorithm::log,
-    counter::{CounterMut, CounterRef, Moment},
+    counter::{ClockReading, CounterMut, CounterRef},
     key::KeyHash,
     rule::{Algorithm, MAX_LOG_LIMIT, OldestSlice, Rule},
-    series::{LAST_VERSION, SeriesRef, SeriesWords},
+    series::{FINAL_VERSION, SeriesRef, SeriesWords},
     units::Nanos,
 };
 
@@ -273,7 +273,7 @@ pub(super) fn init_total(
 
 fn new_header(id: CounterId, version: u64, flags: u64, rest: [u64; 3]) -> [u64; HEADER_WORDS] {
     let CounterId { key, identity } = id;
-    let meta = version.min(LAST_VERSION).unbounded_shl(VERSION_SHIFT) | identity.meta | flags;
+    let meta = version.min(FINAL_VERSION).unbounded_shl(VERSION_SHIFT) | identity.meta | flags;
     let [recorded_capacity, time, unsent_or_writer] = rest;
     [
         key.high(),
@@ -350,7 +350,7 @@ pub(super) fn set_phase(total: &mut [u64], phase: Phase) {
 
 /// Converts `at` from the store's clock to a total's.
 #[inline]
-pub(super) fn on_clock_of(total: &[u64], at: Moment) -> Moment {
+pub(super) fn on_clock_of(total: &[u64], at: ClockReading) -> ClockReading {
     at.ahead_by(phase(total))
 }
 
@@ -371,7 +371,7 @@ pub(super) fn record_oldest_slice(total: &mut [u64], rule: &Rule) {
 pub(super) fn read(total: &[u64]) -> Option<CounterRef<'_>> {
     Some(CounterRef {
         recorded_capacity: recorded_capacity(total),
-        latest: Nanos::new(word(total, LATEST)),
+        updated_at: Nanos::new(word(total, LATEST)),
         words: total.get(body(total))?,
     })
 }
@@ -400,7 +400,7 @@ pub(super) fn write<T>(
     let mut latest = Nanos::new(word(total, LATEST));
     let (result, written) = change(CounterMut {
         recorded_capacity: capacity,
-        latest: &mut latest,
+        updated_at: &mut latest,
         words: total.get_mut(body(total))?,
     });
     let meta = word(total, META);
@@ -435,7 +435,7 @@ pub(super) fn write_unversioned<T>(
     let mut latest = Nanos::new(word(total, LATEST));
     let result = change(CounterMut {
         recorded_capacity: recorded_capacity(total),
-        latest: &mut latest,
+        updated_at: &mut latest,
         words: counter_words(total),
     });
     set_word(total, LATEST, latest.as_nanos());
@@ -578,8 +578,8 @@ pub(super) fn foreign_series(cell: &[u64]) -> Option<SeriesRef<'_>> {
     }
     Some(SeriesRef {
         writer: writer(cell),
-        latest: Nanos::new(word(cell, LATEST)),
-        offset: word(cell, extra_position(cell)),
+        updated_at: Nanos::new(word(cell, LATEST)),
+        clock_offset: word(cell, extra_position(cell)),
         words: cell.get(body(cell))?,
     })
 }
@@ -601,8 +601,8 @@ impl Snapshot {
             role: role(cell),
             writer: writer(cell),
             version: version(cell),
-            latest: series.map_or(Nanos::ZERO, |series| series.latest),
-            offset: series.map_or(0, |series| series.offset),
+            latest: series.map_or(Nanos::ZERO, |series| series.updated_at),
+            offset: series.map_or(0, |series| series.clock_offset),
             words: SeriesWords::from_slice(series.map_or(&[], |series| series.words)),
         }
     }
@@ -623,8 +623,8 @@ impl Snapshot {
     pub(super) fn series(&self) -> Option<SeriesRef<'_>> {
         (self.role == Role::Foreign).then_some(SeriesRef {
             writer: self.writer,
-            latest: self.latest,
-            offset: self.offset,
+            updated_at: self.latest,
+            clock_offset: self.offset,
             words: &self.words,
         })
     }

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     algorithm::{admission::Usage as _, fixed_window},
-    counter::{self, CounterMut, CounterRef, CounterUsage, Moment},
+    counter::{self, ClockReading, CounterMut, CounterRef, CounterUsage},
     key::KeyHash,
     rule::{Algorithm, Ban, Rule},
     units::{Cost, Nanos},
@@ -55,7 +55,7 @@ impl Shard {
     #[inline]
     fn decide_unbanned(
         &mut self,
-        at: Moment,
+        at: ClockReading,
         ask: &Ask,
         mode: Mode,
         (permit, mut found): (u64, Lookup),
@@ -109,14 +109,14 @@ impl Shard {
         !is_banned && self.outcome(at, ask, pending) == Outcome::Allow
     }
 
-    fn outcome(&self, at: Moment, ask: &Ask, pending: Cost) -> Outcome {
+    fn outcome(&self, at: ClockReading, ask: &Ask, pending: Cost) -> Outcome {
         total::with_total(&self.table, at, ask.key, &ask.rule, |state, at| {
             let state = state.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
             counter::outcome(&ask.rule, state, at, (ask.cost, pending))
         })
     }
 
-    fn preview_unbanned(&self, at: Moment, ask: &Ask, pending: Cost) -> Verdict {
+    fn preview_unbanned(&self, at: ClockReading, ask: &Ask, pending: Cost) -> Verdict {
         total::with_total(&self.table, at, ask.key, &ask.rule, |state, at| {
             let state = state.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
             counter::peek(&ask.rule, state, at, (ask.cost, pending))
@@ -155,20 +155,20 @@ impl Shard {
                 age,
             } if !self.may_have_moved(now, ask, age) => {
                 return self.refund(at, id, ask, |state, at| {
-                    counter::refund_at(rule, state, at, (position, age, *cost))
+                    counter::refund_by_position(rule, state, at, (position, age, *cost))
                 });
             }
             // Another store made the charge, or it has moved, so only its age is known. A window subtracts from its
             // oldest counts, and a bucket subtracts what cannot have drained in `age`.
             Change::RefundOf { age } | Change::GiveBack { age, .. } => {
                 return self.refund(at, id, ask, |state, at| {
-                    counter::refund(rule, state, at, (*cost, age))
+                    counter::refund_without_position(rule, state, at, (*cost, age))
                 });
             }
             // The refund is not of any particular charge, so the whole cost is subtracted.
             Change::Refund => {
                 return self.refund(at, id, ask, |state, at| {
-                    counter::refund(rule, state, at, (*cost, Nanos::ZERO))
+                    counter::refund_without_position(rule, state, at, (*cost, Nanos::ZERO))
                 });
             }
             Change::Charge => self.force_charge(at, id, rule, (cost.units(), permit)),
@@ -207,7 +207,7 @@ impl Shard {
     /// Charges units without checking the limit.
     fn force_charge(
         &mut self,
-        at: Moment,
+        at: ClockReading,
         id: CounterId,
         rule: &Rule,
         (units, permit): (u64, u64),
@@ -238,10 +238,10 @@ impl Shard {
     /// Runs `subtract` on a counter, if it exists. Returns whether anything was subtracted.
     fn refund(
         &mut self,
-        at: Moment,
+        at: ClockReading,
         id: CounterId,
         ask: &Ask,
-        subtract: impl FnOnce(CounterMut<'_>, Moment) -> bool,
+        subtract: impl FnOnce(CounterMut<'_>, ClockReading) -> bool,
     ) -> bool {
         let mut subtracted = false;
         total::materialize(self, at, id, &ask.rule);
@@ -259,7 +259,7 @@ impl Shard {
     // Bans.
 
     /// Counts a reported failure, and bans the key if its failures reach the limit. Failures during a ban are ignored.
-    fn record_failure(&mut self, at: Moment, key: KeyHash, rule: &Rule, cost: Cost) {
+    fn record_failure(&mut self, at: ClockReading, key: KeyHash, rule: &Rule, cost: Cost) {
         let Some(terms) = rule.ban else { return };
         if self.ban_remaining(at.now, key) > Nanos::ZERO {
             return;
@@ -275,7 +275,7 @@ impl Shard {
     }
 
     /// Deletes a key's charges and failures and bans it, escalating from its bans in any store.
-    fn begin_ban(&mut self, at: Moment, key: KeyHash, rule: &Rule, terms: &Ban) {
+    fn begin_ban(&mut self, at: ClockReading, key: KeyHash, rule: &Rule, terms: &Ban) {
         for part in [Part::Charges, Part::Failures] {
             tombstone::delete_counter(self, at, CounterId::new(key, rule, part));
         }
@@ -289,7 +289,7 @@ impl Shard {
                 words.copy_from_slice(&earlier);
             }
             ban::begin(state.words, terms, now);
-            *state.latest = now.max(*state.latest);
+            *state.updated_at = now.max(*state.updated_at);
             // The largest amount makes the write urgent, so the ban is sent at once.
             Written::Charge(u64::MAX)
         });
@@ -297,7 +297,7 @@ impl Shard {
 
     /// The verdict for a banned key: nothing remains, and every wait lasts at least until the ban ends.
     #[inline]
-    fn refusal_if_banned(&self, at: Moment, ask: &Ask, pending: Cost) -> Option<Verdict> {
+    fn refusal_if_banned(&self, at: ClockReading, ask: &Ask, pending: Cost) -> Option<Verdict> {
         ask.rule.ban?;
         let ban = self.ban_remaining(at.now, ask.key);
         (ban > Nanos::ZERO).then(|| {
@@ -334,7 +334,7 @@ impl Shard {
         now: Nanos,
         id: CounterId,
         rule: &Rule,
-        change: impl FnOnce(CounterMut<'_>, Moment) -> Written,
+        change: impl FnOnce(CounterMut<'_>, ClockReading) -> Written,
     ) {
         let at = self.moment(now);
         self.widen_for(id, rule.recorded_capacity());
@@ -347,7 +347,7 @@ impl Shard {
         }
     }
 
-    fn grow_ring_if_full(&mut self, at: Moment, id: CounterId, rule: &Rule) {
+    fn grow_ring_if_full(&mut self, at: ClockReading, id: CounterId, rule: &Rule) {
         let Some(state) = self.table.total(id).and_then(cell::read) else {
             return;
         };
@@ -363,7 +363,7 @@ impl Shard {
         let window = self.corrections.window_after_rewind(self.moment(now), rule);
         let cell = continuation::insert_new_total(self, now, id, (rule.recorded_capacity(), words));
         if let Some(window) = window {
-            fixed_window::start_in(cell::counter_words(cell), window);
+            fixed_window::set_window(cell::counter_words(cell), window);
         }
         cell
     }
@@ -374,7 +374,7 @@ impl Shard {
 fn decide_cell(
     cell: &mut [u64],
     rule: &Rule,
-    at: Moment,
+    at: ClockReading,
     (cost, mode): (Cost, Mode),
     permit: u64,
 ) -> (Verdict, Urgency) {

@@ -31,7 +31,7 @@ use super::{
     cell::{self, CounterId, Role},
     table::Table,
 };
-use crate::{counter::Moment, key::KeyHash, units::Nanos};
+use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
 
 const BATCH_DIVISOR: usize = 16;
 
@@ -48,7 +48,7 @@ pub(super) struct DropCounts {
 
 /// Evicts cells at one instant, using borrowed parts of a shard.
 pub(super) struct Evictor<'a> {
-    pub(super) at: Moment,
+    pub(super) at: ClockReading,
     pub(super) table: &'a mut Table,
     /// The ranking of class 3. Without it, the next eviction scans.
     ///

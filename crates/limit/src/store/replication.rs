@@ -56,7 +56,7 @@ use super::{
 };
 use crate::{
     counter::merge::finalize,
-    series::{Merged, Series},
+    series::{MergeOutcome, Series},
     slot_set::SlotSet,
     units::Nanos,
     verdict::{Mode, Verdict},
@@ -67,7 +67,7 @@ const FAILOVER_ENDS_AFTER: Nanos = Nanos::from_millis(5_000);
 
 impl Store {
     /// Like [`decide`](Self::decide), but does nothing and returns `None` if the slot is closed.
-    pub fn try_decide(&self, now: Nanos, ask: &Ask, mode: Mode) -> Option<Verdict> {
+    pub fn decide_if_open(&self, now: Nanos, ask: &Ask, mode: Mode) -> Option<Verdict> {
         let permit = self.permit_for(&ask.rule);
         let mut shard = self.lock_to_write(now, ask.key);
         shard
@@ -76,7 +76,7 @@ impl Store {
     }
 
     /// Like [`decide_all`](Self::decide_all), but does nothing and returns false if the slot of any ask is closed.
-    pub fn try_decide_all(
+    pub fn decide_all_if_open(
         &self,
         now: Nanos,
         asks: &[Ask],
@@ -96,7 +96,7 @@ impl Store {
     }
 
     /// Like [`amend`](Self::amend), but does nothing if the slot is closed. Returns whether it was open.
-    pub fn try_amend(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
+    pub fn adjust_if_open(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
         let permit = self.permit_for(&ask.rule);
         let mut shard = self.lock_to_write(now, ask.key);
         let is_open = shard.is_open(ask.key);
@@ -109,7 +109,7 @@ impl Store {
     /// Opens slots for the `try_` calls. All slots of a new store are open.
     pub fn open(&self, slots: &SlotSet) {
         for shard in slots.shards() {
-            let (mask, mut shard) = (slots.of_shard(shard), self.lock(shard));
+            let (mask, mut shard) = (slots.shard_bits(shard), self.lock(shard));
             shard.open_slots |= mask;
             shard.tenure.may_compact = true;
         }
@@ -117,11 +117,11 @@ impl Store {
 
     /// The subset of `slots` that is open.
     #[must_use]
-    pub fn opened(&self, slots: &SlotSet) -> SlotSet {
+    pub fn open_subset(&self, slots: &SlotSet) -> SlotSet {
         let mut opened = SlotSet::new();
         for shard in slots.shards() {
             let open = self.lock(shard).open_slots;
-            opened.set_shard(shard, slots.of_shard(shard) & open);
+            opened.set_shard(shard, slots.shard_bits(shard) & open);
         }
         opened
     }
@@ -130,34 +130,34 @@ impl Store {
     /// series there.
     pub fn close(&self, slots: &SlotSet) {
         for shard in slots.shards() {
-            self.lock(shard).close(slots.of_shard(shard));
+            self.lock(shard).close(slots.shard_bits(shard));
         }
     }
 
     /// Gives up the exclusivity of the closed slots in `slots`, and returns those that had it. A slot is *exclusive* if
     /// no earlier holder still writes in it. Send the result to the new owner after the output of [`seal`](Self::seal).
-    pub fn surrender(&self, slots: &SlotSet) -> SlotSet {
+    pub fn release_exclusive(&self, slots: &SlotSet) -> SlotSet {
         let mut surrendered = SlotSet::new();
         for number in slots.shards() {
             let mut shard = self.lock(number);
-            let mask = slots.of_shard(number) & shard.tenure.exclusive & !shard.open_slots;
+            let mask = slots.shard_bits(number) & shard.tenure.exclusive & !shard.open_slots;
             shard.tenure.exclusive &= !mask;
             surrendered.set_shard(number, mask);
         }
         surrendered
     }
 
-    /// Records that the final delta of `slots` has been merged, and that its sender [surrendered](Self::surrender)
+    /// Records that the final delta of `slots` has been merged, and that its sender [surrendered](Self::release_exclusive)
     /// `exclusive`. Call it before opening the slots.
     ///
     /// A slot that is already open is skipped: either two nodes held it at once, or the delta is a duplicate.
-    pub fn inherit(&self, slots: &SlotSet, exclusive: &SlotSet) {
+    pub fn accept_exclusive(&self, slots: &SlotSet, exclusive: &SlotSet) {
         for number in slots.shards() {
-            let (mask, mut shard) = (slots.of_shard(number), self.lock(number));
+            let (mask, mut shard) = (slots.shard_bits(number), self.lock(number));
             let mask = mask & !shard.open_slots;
             shard.tenure.exclusive &= !mask;
             if shard.tenure.may_continue_series {
-                shard.tenure.exclusive |= mask & exclusive.of_shard(number);
+                shard.tenure.exclusive |= mask & exclusive.shard_bits(number);
             }
         }
     }
@@ -212,7 +212,7 @@ impl Store {
         let mut sealed = SlotSet::new();
         for number in slots.shards() {
             let shard = self.lock(number);
-            let closed = slots.of_shard(number) & !shard.open_slots;
+            let closed = slots.shard_bits(number) & !shard.open_slots;
             export::export_slots(&shard, now, closed, (counters, Scope::AllWriters), out);
             sealed.set_shard(number, closed);
         }
@@ -223,16 +223,16 @@ impl Store {
     pub fn export(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         let selection = (Counters::All, Scope::AllWriters);
         for number in slots.shards() {
-            let mask = slots.of_shard(number);
+            let mask = slots.shard_bits(number);
             export::export_slots(&self.lock(number), now, mask, selection, out);
         }
     }
 
     /// Like [`export`](Self::export), but only the series that this store writes, or wrote last.
-    pub fn export_own(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
+    pub fn export_local(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         let selection = (Counters::All, Scope::LocalWriter);
         for number in slots.shards() {
-            let mask = slots.of_shard(number);
+            let mask = slots.shard_bits(number);
             export::export_slots(&self.lock(number), now, mask, selection, out);
         }
     }
@@ -273,7 +273,7 @@ impl Store {
     }
 
     /// Stores a received series if it is newer than the stored one of the same writer.
-    pub fn merge(&self, now: Nanos, series: &Series) -> Merged {
+    pub fn merge(&self, now: Nanos, series: &Series) -> MergeOutcome {
         let mut shard = self.lock_to_write(now, series.key);
         merge::merge(&mut shard, now, series, &self.conflicts)
     }
@@ -282,7 +282,7 @@ impl Store {
     /// number of counters, series and tombstones removed.
     pub fn forget(&self, slots: &SlotSet) -> usize {
         let removed = slots.shards().map(|number| {
-            let (mask, mut shard) = (slots.of_shard(number), self.lock(number));
+            let (mask, mut shard) = (slots.shard_bits(number), self.lock(number));
             shard.tenure.exclusive &= !mask;
             shard.forget(mask)
         });
@@ -290,9 +290,9 @@ impl Store {
     }
 
     /// Exports this store's own series in `slots`, marked as ended, and forgets the slots, atomically per shard.
-    pub fn withdraw(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
+    pub fn drain_local_series(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         for number in slots.shards() {
-            let mask = slots.of_shard(number);
+            let mask = slots.shard_bits(number);
             let mut shard = self.lock(number);
             let first = out.len();
             export::export_slots(&shard, now, mask, (Counters::All, Scope::LocalWriter), out);

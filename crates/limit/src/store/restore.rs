@@ -2,7 +2,7 @@
 //!
 //! A restarted node first reads its disk into a separate *saved* store ([`Store::load`]), because it does not know yet
 //! which *slots* (partitions of the keys) it will own. It later moves the slots that it needs to the *live* store, on
-//! which checks are decided ([`Store::move_from`]).
+//! which checks are decided ([`Store::restore_from`]).
 //!
 //! A store consists of shards. Each shard covers 64 slots and has one table of *cells*. A saved cell holds a *series*:
 //! one process's counts for one counter of a key. The series is *foreign*, because the process that wrote it is not
@@ -62,10 +62,10 @@ impl Store {
     ///
     /// The caller must [`merge`](Self::merge) what remains in `saved`: keys that this store knows or that have several
     /// series, and shards that exceed the memory limit or have counters outside `slots`.
-    pub fn move_from(&self, saved: &Self, ahead: Nanos, slots: &SlotSet) -> usize {
+    pub fn restore_from(&self, saved: &Self, ahead: Nanos, slots: &SlotSet) -> usize {
         let moved = slots.shards().map(|number| {
             let (mut saved, mut live) = (saved.lock(number), self.lock(number));
-            let mask = slots.of_shard(number);
+            let mask = slots.shard_bits(number);
             let is_in_slots =
                 |cell: &[u64]| cell::key_of(cell).is_some_and(|key| mask & slot_bit(key) != 0);
             saved.trim();
@@ -175,7 +175,7 @@ mod tests {
                     log.extend(exported(store, NOW));
                 }
             }
-            first.amend(NOW, &ask(1), Change::Reset);
+            first.adjust(NOW, &ask(1), Change::Reset);
             log.extend(exported(&first, NOW));
             log.extend_from_within(..300);
             log.push(Series {
@@ -226,7 +226,7 @@ mod tests {
             for number in 0..6 {
                 first.decide(NOW, &ask(number), Mode::Consume);
             }
-            first.amend(NOW, &ask(1), Change::Reset);
+            first.adjust(NOW, &ask(1), Change::Reset);
             second.decide(NOW, &ask(0), Mode::Consume);
             let (ahead, saved_now) = (Nanos::from_millis(500_000), later(500));
             saved.close(&SlotSet::all());
@@ -239,7 +239,7 @@ mod tests {
                 }
             }
             merge((&saved, saved_now), (&merged, NOW));
-            assert_eq!(moved.move_from(&saved, ahead, &SlotSet::all()), 3);
+            assert_eq!(moved.restore_from(&saved, ahead, &SlotSet::all()), 3);
             merge((&saved, saved_now), (&moved, NOW));
             let [moved, merged] = [moved, merged].map(|store| {
                 store.lock(0).table.assert_invariants();

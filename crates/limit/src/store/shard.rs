@@ -33,7 +33,7 @@ use super::{
     table::Table,
     wall_clock::Corrections,
 };
-use crate::{algorithm::log, counter::Moment, key::KeyHash, units::Nanos};
+use crate::{algorithm::log, counter::ClockReading, key::KeyHash, units::Nanos};
 
 const NANOS_PER_MICROSECOND: u64 = 1000;
 /// The mask of all slots of a shard.
@@ -116,8 +116,8 @@ impl Shard {
         }
     }
 
-    pub(super) const fn moment(&self, now: Nanos) -> Moment {
-        Moment {
+    pub(super) const fn moment(&self, now: Nanos) -> ClockReading {
+        ClockReading {
             now,
             unix_origin: self.unix_origin,
         }
@@ -316,7 +316,8 @@ impl Shard {
         }
         let mut copy = vec![0; words];
         log::copy_to(ring.words, &mut copy);
-        let (last_charge, old_words) = ((ring.recorded_capacity, ring.latest), ring.words.len());
+        let (last_charge, old_words) =
+            ((ring.recorded_capacity, ring.updated_at), ring.words.len());
         let replication_state = ReplicationState::of(total);
         self.table.remove_total(id);
         let fits = self.try_make_room(now, length);

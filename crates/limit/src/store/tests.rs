@@ -182,10 +182,10 @@ fn only_a_charge_creates_a_counter() {
     store.decide(NOW, &ask(key(1), per_minute(0), 1), Mode::Consume);
     store.decide(NOW, &ask(key(1), per_minute(3), 0), Mode::Consume);
     for change in [refund_at(0), Change::Refund, Change::Failure, Change::Reset] {
-        store.amend(NOW, &ask(key(1), per_minute(3), 1), change);
+        store.adjust(NOW, &ask(key(1), per_minute(3), 1), change);
     }
-    store.amend(NOW, &ask(key(1), per_minute(3), 0), Change::Charge);
-    store.seed(NOW, key(1), &per_minute(3), 0);
+    store.adjust(NOW, &ask(key(1), per_minute(3), 0), Change::Charge);
+    store.set_baseline(NOW, key(1), &per_minute(3), 0);
     assert_eq!(store.stats().keys, 0);
     assert_eq!(store.read(NOW, key(1), &per_minute(3)), None);
 }
@@ -266,11 +266,11 @@ fn a_refund_applies_only_to_the_charged_slice() {
         cost: Cost::new(2).expect("a valid cost"),
         ..ask
     };
-    store.amend(NOW, &two, refund_at(slice + 1));
+    store.adjust(NOW, &two, refund_at(slice + 1));
     assert_eq!(used(&store, &ask), 5);
-    store.amend(NOW, &two, refund_at(slice));
+    store.adjust(NOW, &two, refund_at(slice));
     assert_eq!(used(&store, &ask), 3);
-    store.amend(NOW, &ask, refund_at(slice));
+    store.adjust(NOW, &ask, refund_at(slice));
     assert_eq!(used(&store, &ask), 0);
 }
 
@@ -278,9 +278,9 @@ fn a_refund_applies_only_to_the_charged_slice() {
 fn a_seed_sets_an_unknown_key_only() {
     let store = store(16 * MEBIBYTE);
     let ask = ask(key(1), per_minute(5), 1);
-    store.seed(NOW, ask.key, &ask.rule, 4);
+    store.set_baseline(NOW, ask.key, &ask.rule, 4);
     assert_eq!(used(&store, &ask), 4);
-    store.seed(NOW, ask.key, &ask.rule, 1);
+    store.set_baseline(NOW, ask.key, &ask.rule, 1);
     assert_eq!((used(&store, &ask), store.stats().keys), (4, 1));
     assert!(store.decide(NOW, &ask, Mode::Consume).is_allowed());
     assert!(!store.decide(NOW, &ask, Mode::Consume).is_allowed());

@@ -13,7 +13,7 @@ use super::{
     table::Table,
 };
 use crate::{
-    counter::Moment,
+    counter::ClockReading,
     key::KeyHash,
     rule::{Algorithm, Rule},
     units::Nanos,
@@ -39,7 +39,12 @@ impl Corrections {
 
     /// Records that the clock's origin has changed from `old_origin` to `at.unix_origin`. `first_total_at` is the
     /// monotonic time at which the shard created its first counter.
-    pub(super) fn record(&mut self, at: Moment, old_origin: Nanos, first_total_at: Option<Nanos>) {
+    pub(super) fn record(
+        &mut self,
+        at: ClockReading,
+        old_origin: Nanos,
+        first_total_at: Option<Nanos>,
+    ) {
         if let Some(first) = first_total_at {
             self.counting_since = self.counting_since.min(old_origin.saturating_add(first));
         }
@@ -52,7 +57,11 @@ impl Corrections {
     /// The start and end of the window in which a new counter must begin, or `None` for the current one. After a step
     /// into the previous window, a key may have used that window already and its counter may have expired. Until the
     /// clock catches up, new counters therefore begin in the later window.
-    pub(super) fn window_after_rewind(&self, at: Moment, rule: &Rule) -> Option<(Nanos, Nanos)> {
+    pub(super) fn window_after_rewind(
+        &self,
+        at: ClockReading,
+        rule: &Rule,
+    ) -> Option<(Nanos, Nanos)> {
         let Algorithm::FixedWindow(rule) = &rule.algorithm else {
             return None;
         };
@@ -75,7 +84,7 @@ impl Corrections {
     pub(super) fn carry_counts(
         &self,
         table: &mut Table,
-        at: Moment,
+        at: ClockReading,
         old_origin: Nanos,
     ) -> Vec<(KeyHash, Urgency)> {
         let mut changed = Vec::new();

@@ -80,7 +80,7 @@ impl Scale {
         for (((limit, _), ask), verdict) in asks.iter().zip(&own).zip(&verdicts) {
             let limit = policy.limits().get(*limit);
             if let Some(refusal) = limit.and_then(|it| it.refusal_to_count(ask.key, verdict)) {
-                store.amend(now, &refusal, Change::Failure);
+                store.adjust(now, &refusal, Change::Failure);
             }
         }
         let mut verdicts = asks.iter().zip(verdicts);

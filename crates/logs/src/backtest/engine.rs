@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    Applied, Ask, Attributes, Call, Change, CheckError, Cost, KeyHash, Limit, Mode, Nanos,
+    AppliedLimit, Ask, Attributes, CallKind, Change, CheckError, Cost, KeyHash, Limit, Mode, Nanos,
     Policies, Policy, Rule, Store, StoreConfig, StoreStats, Verdict,
 };
 
@@ -73,19 +73,19 @@ impl Engine {
         };
         let policy = self.policies.policy(plan.policy()).ok_or_else(unknown)?;
         let attributes = self.attributes(plan, values);
-        let applied = match policy.select(&attributes, cost, Call::Check) {
+        let applied = match policy.select(&attributes, cost, CallKind::Check) {
             // A log does not record when a request ended, so concurrency limits are skipped.
             Err(CheckError::OnlyConcurrency) => return Ok(attributes),
             other => other?,
         };
-        let asks: Vec<Ask> = applied.iter().map(Applied::ask).collect();
+        let asks: Vec<Ask> = applied.iter().map(AppliedLimit::ask).collect();
         let mut verdicts: Vec<Verdict> = Vec::with_capacity(asks.len());
         self.store
             .decide_all(now, &asks, Mode::Consume, &mut verdicts);
         let (first, mut numbered) = (outcomes.len(), Vec::with_capacity(asks.len()));
         for (applied, verdict) in applied.iter().zip(verdicts) {
             if let Some(refusal) = applied.limit.refusal_to_count(applied.key, &verdict) {
-                self.store.amend(now, &refusal, Change::Failure);
+                self.store.adjust(now, &refusal, Change::Failure);
             }
             let same = |limit: &Arc<Limit>| Arc::ptr_eq(limit, &applied.limit);
             if let Some(limit) = policy.limits().iter().position(same) {
@@ -160,7 +160,9 @@ impl Engine {
 /// The rule that the report shows for a limit. `None` for an unlimited one, and for a concurrency limit, which
 /// logs cannot evaluate.
 pub(super) fn counted_rule(limit: &Limit) -> Option<&Rule> {
-    limit.usual_rule().filter(|_| !limit.is_concurrency())
+    limit
+        .representative_rule()
+        .filter(|_| !limit.is_concurrency())
 }
 
 #[cfg(test)]

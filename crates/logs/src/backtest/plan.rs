@@ -79,7 +79,7 @@ impl Plans {
         for (name, policy) in chosen {
             let fields = policy.request_fields().into_iter().map(|name| {
                 let client_ip_header = policy
-                    .rules()
+                    .attribute_rules()
                     .client_ip_header
                     .clone()
                     .filter(|_| name == "ip");

@@ -30,7 +30,7 @@ use std::{
 
 use futures_util::future::join_all;
 use smallvec::SmallVec;
-use tollgate_cluster::{Adjustment, Returned};
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, AppliedLimits, Ask, Change, ChargedAt, CheckError, Cost,
     Counted, Ending, KeyHash, Nanos, Question, Receipt, ReceiptItem, Rule, SpecError,
@@ -43,7 +43,7 @@ use super::{
     single_use_receipts::{Claim, Claims},
 };
 use crate::{
-    adjustment_backlog::{FALLBACK_BOOT, Reservation, UNKNOWN_AGE, rollback_of},
+    adjustment_backlog::{BacklogRoom, FALLBACK_BOOT, UNKNOWN_AGE, rollback_of},
     check::{Checker, Intent},
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
@@ -153,7 +153,7 @@ impl Actions {
         if action == Action::Release {
             return Ok(self.apply_all(timing, updates, reservation).await);
         }
-        if timing.age > receipt.life() {
+        if timing.age > receipt.lifetime() {
             return Err(ActionError::Unknown);
         }
         let actions = Arc::clone(self);
@@ -222,12 +222,15 @@ impl Actions {
         self.checker.pipeline.cache.forget(key);
         let Timing { now, deadline, .. } = self.timing(self.clock.now());
         let change = Change::Reset;
-        let reset = Some(Returned {
+        let reset = Some(AdjustmentEnvelope {
             amendment: Adjustment { ask, change },
             expires: deadline,
             boot: None,
         });
-        let reading = self.adjuster.apply(now, deadline, ask, reset, None).await;
+        let reading = self
+            .adjuster
+            .deliver_and_read(now, deadline, ask, reset, None)
+            .await;
         // A refusal that was in flight may have been cached meanwhile.
         self.checker.pipeline.cache.forget(key);
         reading.map(drop)
@@ -238,7 +241,7 @@ impl Actions {
         &self,
         timing: Timing,
         updates: Updates,
-        mut reservation: Reservation,
+        mut reservation: BacklogRoom,
     ) -> Vec<AmendedLimit> {
         let applying = updates
             .into_iter()
@@ -251,7 +254,7 @@ impl Actions {
         &self,
         timing: Timing,
         mut update: CounterUpdate,
-        reservation: Option<Reservation>,
+        reservation: Option<BacklogRoom>,
     ) -> AmendedLimit {
         if update.adjustment.is_some() {
             self.checker.pipeline.cache.forget(update.ask.key);
@@ -289,10 +292,10 @@ impl Actions {
         &self,
         Timing { now, deadline, age }: Timing,
         update: &CounterUpdate,
-        reservation: Option<Reservation>,
+        reservation: Option<BacklogRoom>,
     ) -> Option<CounterReading> {
-        // `Returned` is the envelope in which an adjustment travels, with its expiry and the boot that it is meant for.
-        let envelope = update.adjustment.map(|adjustment| Returned {
+        // `AdjustmentEnvelope` is the envelope in which an adjustment travels, with its expiry and the boot that it is meant for.
+        let envelope = update.adjustment.map(|adjustment| AdjustmentEnvelope {
             amendment: adjustment,
             // By then the charge has left the window: a later rollback would remove another one.
             expires: now.saturating_add(adjustment.life_left(age)),
@@ -310,7 +313,8 @@ impl Actions {
                 None
             }
             (_, reservation) => {
-                let applied = adjuster.apply(now, deadline, update.ask, envelope, reservation);
+                let applied =
+                    adjuster.deliver_and_read(now, deadline, update.ask, envelope, reservation);
                 applied.await.ok()
             }
         }
@@ -345,7 +349,7 @@ struct PendingAction {
     requested: Timing,
     receipt: Receipt,
     updates: Updates,
-    reservation: Reservation,
+    reservation: BacklogRoom,
 }
 
 impl PendingAction {
@@ -362,7 +366,7 @@ impl PendingAction {
             // short window would seem live, and its rollback would remove another request's charge.
             let waited = now.saturating_sub(self.requested.now);
             timing.age = timing.age.max(self.requested.age.saturating_add(waited));
-            if timing.age >= self.receipt.life() {
+            if timing.age >= self.receipt.lifetime() {
                 debug!("a receipt expired before it could be claimed");
                 return;
             }

@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, Weak};
 
-use tollgate_cluster::{Adjustment, Returned};
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{Nanos, SlotId};
 use tollgate_wire::identity::{BootId, Phase};
 use tracing::debug;
@@ -72,7 +72,7 @@ impl Adjuster {
             && now < *not_before
         {
             // The peer has just rejected it, so the two nodes disagree on the members. Fetch the peer's list.
-            self.control.pull(peer);
+            self.control.fetch_member_list(peer);
             return Some(queued);
         }
         match link.adjust(now, envelope, Some(queued.reservation)) {
@@ -129,7 +129,7 @@ impl Adjuster {
         let local = &self.local;
         if boot == local.boot {
             let is_standby =
-                !local.states.holds(slot) && local.unreported.has_replica_charges(slot);
+                !local.slot_states.holds(slot) && local.unreported.has_replica_charges(slot);
             return is_standby.then_some(Target::Local);
         }
         if routes.owner_boot(slot) == Some(boot) {
@@ -140,7 +140,7 @@ impl Adjuster {
     }
 
     /// Whether the charge was made by a standby that is still a member.
-    pub(super) fn has_standby_charge(&self, envelope: &Returned) -> bool {
+    pub(super) fn has_standby_charge(&self, envelope: &AdjustmentEnvelope) -> bool {
         let (routes, slot) = (self.routes.load(), envelope.amendment.ask.key.slot());
         let standby = |boot| self.charging_standby(&routes, slot, boot);
         envelope.boot.and_then(standby).is_some()

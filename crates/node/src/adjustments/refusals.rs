@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use tollgate_cluster::{Adjustment, Returned};
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{Ask, Change, Decision, LimitDecision, Nanos, Outcome, Reason, Verdict};
 
 use super::Adjuster;
@@ -62,8 +62,8 @@ async fn report(adjuster: &Adjuster, limit: &LimitDecision, deadline: Nanos) -> 
         ..refusal_counter
     };
     let now = adjuster.local.clock.now();
-    // `Returned` is the envelope in which any change to a counter travels to the owner.
-    let envelope = Returned {
+    // `AdjustmentEnvelope` is the envelope in which any change to a counter travels to the owner.
+    let envelope = AdjustmentEnvelope {
         amendment: Adjustment {
             ask: refusal_counter,
             change: Change::Failure,
@@ -74,7 +74,8 @@ async fn report(adjuster: &Adjuster, limit: &LimitDecision, deadline: Nanos) -> 
     };
     // Reserve no room in the retry queue, so that a flood of refusals cannot displace refunds.
     let no_reservation = None;
-    let reading = adjuster.apply(now, deadline, limit_counter, Some(envelope), no_reservation);
+    let reading =
+        adjuster.deliver_and_read(now, deadline, limit_counter, Some(envelope), no_reservation);
     let verdict = reading.await.ok()?.verdict;
     (verdict.outcome == Outcome::Refuse(Reason::Banned)).then_some(verdict)
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_limit::{
-    ActionError, AlgorithmSpec, Attributes, Call, Cost, DecidedBy, Decision, Fallback, HashKey,
+    ActionError, AlgorithmSpec, Attributes, CallKind, Cost, DecidedBy, Decision, Fallback, HashKey,
     Limit, LimitDecision, LimitNumber, LimitSpec, Mode, Nanos, Question, Receipt, SpecError,
     Subject,
 };
@@ -66,7 +66,7 @@ impl Claims {
         ];
         let rules = limits
             .iter()
-            .filter_map(|limit| limit.usual_rule().copied());
+            .filter_map(|limit| limit.representative_rule().copied());
         let degradation = &adjuster.local.degradation;
         degradation.receipt_rules.get_or_init(|| rules.collect());
         Ok(Self {
@@ -95,12 +95,12 @@ impl Claims {
             .map_err(|_never| ActionError::Unknown)?;
         let question = Question {
             subject: Subject::Inline {
-                limit: Arc::clone(self.limit_for(receipt.life())),
+                limit: Arc::clone(self.limit_for(receipt.lifetime())),
                 key,
             },
             cost: Cost::ONE,
             mode: Mode::Consume,
-            call: Call::Check,
+            call: CallKind::Check,
             trace: None,
         };
         let checked = self

@@ -24,7 +24,8 @@ use futures_util::future::{BoxFuture, join_all};
 use smallvec::SmallVec;
 use tokio::time::timeout;
 use tollgate_cluster::{
-    Answer, Attempts, Failure, Hold, NewestOwner, NextStep, Step, next_step, sabotage::NodeMutant,
+    Attempts, ChargeSite, Failure, LimitVerdict, NewestOwner, NextStep, SlotState, next_step,
+    sabotage::NodeMutant,
 };
 use tollgate_limit::{DecidedBy, Mode, Nanos, NodeId};
 use tollgate_wire::{identity::BootId, peer::Route};
@@ -33,9 +34,9 @@ use super::{Asks, Outcome, Purpose, Request, local, negative_cache::SharedNegati
 use crate::{
     clock::Clock as _,
     config::{Timeouts, timeouts},
-    fallback::LocalShares,
+    fallback::FallbackCounters,
     gossip::Control,
-    link::{Charges, Group, Link, PeerCheck, RequestId, Response, SentRequest},
+    link::{AskGroup, HandledCharges, Link, PeerCheck, RequestId, Response, SentRequest},
     owner::LocalNode,
     routes::{RouteTable, Routes, Target},
 };
@@ -52,7 +53,7 @@ pub(crate) struct Forwarder {
     /// The owners' recent refusals, which this node repeats without asking.
     pub(crate) cache: Arc<SharedNegativeCache>,
     /// The counters on which the local fallback decides.
-    pub(crate) shares: Arc<LocalShares>,
+    pub(crate) shares: Arc<FallbackCounters>,
 }
 
 /// A group and its current destination: `link` leads to the peer, and `route` addresses it as owner or as standby.
@@ -66,7 +67,7 @@ pub(super) struct Forward {
 }
 
 impl Forward {
-    fn group(&self) -> Group<'_> {
+    fn group(&self) -> AskGroup<'_> {
         self.request.group(&self.asks, self.is_partial)
     }
 
@@ -117,7 +118,10 @@ impl Forwarder {
         let budget = forward.request.deadline.saturating_sub(forward.request.now);
         // `delay` is how late this node runs its tasks. An overloaded node waits longer for a response, because
         // failovers would multiply its work.
-        let round_trip = forward.link.round_trip().max(self.local.activity.delay());
+        let round_trip = forward
+            .link
+            .round_trip()
+            .max(self.local.activity.hop_delay());
         timeouts::timeout(&self.timeouts, forward.route, round_trip, budget)
     }
 
@@ -168,7 +172,7 @@ impl Forwarder {
                     .handle_answer(now, ask.key, &ask.rule, verdict.used);
             }
         }
-        let answers = verdicts.iter().map(|verdict| Answer {
+        let answers = verdicts.iter().map(|verdict| LimitVerdict {
             verdict: *verdict,
             decided_by,
             node: node.as_ref().unwrap_or_else(|| forward.link.peer()).clone(),
@@ -177,7 +181,7 @@ impl Forwarder {
         });
         Ok(Outcome::Decided {
             // Where the charge was made, in case it must be rolled back.
-            step: Step::Peer,
+            step: ChargeSite::Peer,
             answers: answers.collect(),
         })
     }
@@ -271,7 +275,10 @@ impl<'a> Retry<'a> {
         match step {
             NextStep::AskAgain => {
                 self.steps_taken.repeated = true;
-                if timeout(wait, self.forward.link.usable()).await.is_err() {
+                if timeout(wait, self.forward.link.wait_until_usable())
+                    .await
+                    .is_err()
+                {
                     self.failure = PEER_UNAVAILABLE;
                     return None;
                 }
@@ -285,7 +292,9 @@ impl<'a> Retry<'a> {
             NextStep::PullMembers => {
                 self.steps_taken.pulled = true;
                 let changed = table.changed();
-                self.forwarder.control.pull(self.forward.link.peer());
+                self.forwarder
+                    .control
+                    .fetch_member_list(self.forward.link.peer());
                 // If the routes do not change in time, the next step is the standby.
                 drop(timeout(wait, changed).await);
                 None
@@ -320,10 +329,13 @@ impl<'a> Retry<'a> {
         if request.purpose == Purpose::Claim && !self.in_doubt.is_empty() {
             return None;
         }
-        // This node decides the keys (`Yes`), awaits their counters (`Awaiting`), or has stopped waiting and uses its
+        // This node decides the keys (`Held`), awaits their counters (`Awaiting`), or has stopped waiting and uses its
         // replica (`Overdue`). Another handoff can take the keys away between this test and the decision. The store
         // then refuses to decide, and the loop waits for the new state.
-        while matches!(local.hold(asks), Hold::Awaiting | Hold::Overdue | Hold::Yes) {
+        while matches!(
+            local.slot_state(asks),
+            SlotState::Awaiting | SlotState::Overdue | SlotState::Held
+        ) {
             let has_arrived = local.await_handoff(asks, request.deadline).await;
             let outcome = local::decide_as_owner(local, local.clock.now(), self.forward.group());
             if outcome.is_some() || !has_arrived {
@@ -334,15 +346,15 @@ impl<'a> Retry<'a> {
     }
 
     /// The node that now decides all keys of the group: this node, the peer to which it has handed
-    /// them off (`Given`), or else the peer that `routes` names as their owner.
+    /// them off (`HandedOff`), or else the peer that `routes` names as their owner.
     fn current_owner<'r>(&self, routes: &'r Routes) -> Target<'r> {
         let asks = &self.forward.asks;
-        let link = match self.forwarder.local.hold(asks) {
-            Hold::Yes | Hold::Overdue => return Target::Local,
-            Hold::Given(to) => asks
+        let link = match self.forwarder.local.slot_state(asks) {
+            SlotState::Held | SlotState::Overdue => return Target::Local,
+            SlotState::HandedOff(to) => asks
                 .first()
                 .and_then(|ask| routes.link_after_handoff(ask.key.slot(), &to)),
-            Hold::Awaiting | Hold::No => routes.common_owner(asks),
+            SlotState::Awaiting | SlotState::NotHeld => routes.common_owner(asks),
         };
         link.map_or(Target::Unavailable, Target::Peer)
     }
@@ -359,7 +371,7 @@ impl<'a> Retry<'a> {
         let left = self.forward.request.deadline.saturating_sub(now);
         // A request to the standby is pointless if one network hop takes longer than the time left.
         let is_out_of_time =
-            self.failure == Failure::Timeout && left < self.forwarder.local.activity.delay();
+            self.failure == Failure::Timeout && left < self.forwarder.local.activity.hop_delay();
         match common.unwrap_or(Target::Unavailable) {
             Target::Local => {
                 let (local, group) = (&self.forwarder.local, self.forward.group());
@@ -436,14 +448,17 @@ impl<'a> Retry<'a> {
             return;
         }
         let used_answer = match outcome {
-            Outcome::Decided { step, answers } if *step == Step::Peer => answers.first(),
+            Outcome::Decided { step, answers } if *step == ChargeSite::Peer => answers.first(),
             Outcome::Decided { .. } | Outcome::Undecided | Outcome::Split(_) => None,
         };
         let charge_to_keep =
             used_answer.map(|answer| (BootId(answer.boot), self.forward.id(self.number)));
-        let charges = Arc::new(Charges::new(self.forward.asks.clone(), charge_to_keep));
+        let charges = Arc::new(HandledCharges::new(
+            self.forward.asks.clone(),
+            charge_to_keep,
+        ));
         for InDoubt { link, number, id } in self.in_doubt {
-            link.handle_check_finished(number, id, Arc::clone(&charges));
+            link.roll_back_late_reply(number, id, Arc::clone(&charges));
         }
     }
 }

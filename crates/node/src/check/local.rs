@@ -5,15 +5,19 @@
 //! `degraded` decision is possibly inexact.
 
 use smallvec::SmallVec;
-use tollgate_cluster::{Answer, Step, sabotage::NodeMutant};
+use tollgate_cluster::{ChargeSite, LimitVerdict, sabotage::NodeMutant};
 use tollgate_limit::{DecidedBy, Nanos, Reason, Rule, Verdict};
 
 use super::Outcome;
-use crate::{link::Group, owner::LocalNode, routes::Routes};
+use crate::{link::AskGroup, owner::LocalNode, routes::Routes};
 
 /// Decides as the owner. Returns `None`, with nothing charged, if this node has just begun to hand off one of the keys'
 /// slots (the partitions of the key space).
-pub(super) fn decide_as_owner(local: &LocalNode, now: Nanos, group: Group<'_>) -> Option<Outcome> {
+pub(super) fn decide_as_owner(
+    local: &LocalNode,
+    now: Nanos,
+    group: AskGroup<'_>,
+) -> Option<Outcome> {
     if local.pause.may_be_replaced(now) && !NodeMutant::PausedOwnerDecides.is_active() {
         return Some(Outcome::Undecided);
     }
@@ -32,7 +36,7 @@ pub(super) fn decide_as_owner(local: &LocalNode, now: Nanos, group: Group<'_>) -
         .zip(&degraded)
         .map(|(verdict, degraded)| answer(local, *verdict, DecidedBy::Owner, *degraded));
     Some(Outcome::Decided {
-        step: Step::Owner,
+        step: ChargeSite::Owner,
         answers: answers.collect(),
     })
 }
@@ -43,13 +47,13 @@ pub(super) fn decide_as_standby(
     local: &LocalNode,
     now: Nanos,
     routes: &Routes,
-    group: Group<'_>,
+    group: AskGroup<'_>,
     is_stale: bool,
 ) -> Outcome {
-    if local.pause.is_late(now) {
+    if local.pause.was_recently_paused(now) {
         return Outcome::Undecided;
     }
-    let degraded = is_stale || !local.has_copy(routes, group.asks);
+    let degraded = is_stale || !local.is_replica_exact(routes, group.asks);
     let mut verdicts = SmallVec::<[Verdict; 2]>::new();
     local.decide_on_replica(now, group.asks, group.mode, &mut verdicts);
     let answers = verdicts
@@ -57,14 +61,18 @@ pub(super) fn decide_as_standby(
         .map(|verdict| answer(local, *verdict, DecidedBy::Standby, degraded));
     Outcome::Decided {
         // This means that the charge is in this node's store, whatever the node's role.
-        step: Step::Owner,
+        step: ChargeSite::Owner,
         answers: answers.collect(),
     }
 }
 
 /// An answer of this node that is not degraded.
 #[inline]
-pub(super) fn exact_answer(local: &LocalNode, verdict: Verdict, decided_by: DecidedBy) -> Answer {
+pub(super) fn exact_answer(
+    local: &LocalNode,
+    verdict: Verdict,
+    decided_by: DecidedBy,
+) -> LimitVerdict {
     answer(local, verdict, decided_by, false)
 }
 
@@ -73,8 +81,8 @@ pub(super) fn answer(
     verdict: Verdict,
     decided_by: DecidedBy,
     degraded: bool,
-) -> Answer {
-    Answer {
+) -> LimitVerdict {
+    LimitVerdict {
         verdict,
         decided_by,
         node: local.node.clone(),

@@ -75,9 +75,9 @@ impl Probe {
 impl Drop for Probe {
     fn drop(&mut self) {
         if self.is_answered {
-            self.cache.denials.handle_done(self.ticket);
+            self.cache.denials.finish_probe(self.ticket);
         } else {
-            self.cache.denials.handle_gone(self.ticket);
+            self.cache.denials.cancel_probe(self.ticket);
         }
         self.cache.waiters(self.ticket.key).notify_waiters();
     }

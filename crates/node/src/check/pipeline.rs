@@ -9,7 +9,7 @@
 //! 5. `forward` sends all groups at once.
 //! 6. `combine` builds the decision. If any limit denied, it rolls back the charges of the others.
 //!
-//! The stages collect their answers in the check's `settlement`. Each answer is recorded with a [`Step`], which says
+//! The stages collect their answers in the check's `settlement`. Each answer is recorded with a [`ChargeSite`], which says
 //! where the limit was charged, and so where a rollback must go.
 //!
 //! A check that needs no peer is decided without a future. Every check is answered within its deadline.
@@ -19,10 +19,11 @@ use std::{fmt, future::Future, pin::Pin, sync::Arc};
 use futures_util::future::join_all;
 use smallvec::SmallVec;
 use tollgate_cluster::{
-    Adjustment, CacheLookup, GiveBackTo, Hold, Indices, Place, Plan, Settled, Step,
+    Adjustment, CacheLookup, ChargeSite, Combined, Indices, Place, Plan, Rollback, SlotState,
 };
 use tollgate_limit::{
-    Applied, AppliedLimits, Cost, DecidedBy, Decision, KeyHash, LimitDecision, Mode, Nanos, Verdict,
+    AppliedLimit, AppliedLimits, Cost, DecidedBy, Decision, KeyHash, LimitDecision, Mode, Nanos,
+    Verdict,
 };
 use tollgate_wire::{identity::BootId, peer::Route};
 use tracing::error;
@@ -36,7 +37,7 @@ use super::{
 use crate::{
     adjustment_backlog::{AdjustmentBacklog, FALLBACK_BOOT, rollback_of},
     clock::Clock as _,
-    fallback::LocalShares,
+    fallback::FallbackCounters,
     link::{Link, SentRequest},
     owner::LocalNode,
     routes::{RouteTable, Routes, Target},
@@ -92,7 +93,7 @@ pub(crate) struct Pipeline {
     backlog: Arc<AdjustmentBacklog>,
     pub(super) forwarder: Forwarder,
     pub(crate) cache: Arc<SharedNegativeCache>,
-    pub(crate) shares: Arc<LocalShares>,
+    pub(crate) shares: Arc<FallbackCounters>,
     pub(super) traffic: Arc<Traffic>,
 }
 
@@ -161,8 +162,8 @@ impl Pipeline {
         if local.is_degraded(now, std::slice::from_ref(&ask)) || local.pause.may_be_replaced(now) {
             return None;
         }
-        let verdict = local.store.try_decide(now, &ask, mode)?;
-        local.activity.touch();
+        let verdict = local.store.decide_if_open(now, &ask, mode)?;
+        local.activity.mark_counter_changed();
         let is_charged = mode == Mode::Consume && verdict.is_allowed();
         let applied = applied.pop()?;
         let limits = vec![LimitDecision {
@@ -170,7 +171,7 @@ impl Pipeline {
             key: applied.key,
             rule: applied.rule,
             charged: if is_charged { applied.cost } else { Cost::ZERO },
-            verdict: applied.rule.for_caller(applied.cost, verdict),
+            verdict: applied.rule.enforce_overdraft(applied.cost, verdict),
             decided_by: DecidedBy::Owner,
             node: local.node.clone(),
             boot: local.boot.0,
@@ -213,7 +214,9 @@ impl Pipeline {
         let mut check = Check::new(request, applied);
         for (limit, applied) in check.applied.iter().enumerate() {
             let answer = local::exact_answer(&self.local, admitted(applied), DecidedBy::Switch);
-            check.settlement.record(Step::Nowhere, &[limit], [answer]);
+            check
+                .settlement
+                .record(ChargeSite::Nowhere, &[limit], [answer]);
         }
         self.combine(request.now, check)
     }
@@ -227,17 +230,17 @@ impl Pipeline {
             if limits.next().is_some_and(|it| self.lacks_majority(it)) {
                 return Place::Nobody;
             }
-            let link = match self.local.states.hold(slot) {
+            let link = match self.local.slot_states.state(slot) {
                 // This node has the slot's counters, or has stopped waiting for them and decides on its replica.
-                Hold::Yes | Hold::Overdue => return Place::Here,
+                SlotState::Held | SlotState::Overdue => return Place::Here,
                 // The counters are being handed off to this node. A check waits for them once.
-                Hold::Awaiting => {
+                SlotState::Awaiting => {
                     must_wait = !check.request.is_handoff_overdue;
                     return Place::Here;
                 }
                 // This node has handed the slot off.
-                Hold::Given(to) => routes.link_after_handoff(slot, &to),
-                Hold::No => match routes.owner(slot) {
+                SlotState::HandedOff(to) => routes.link_after_handoff(slot, &to),
+                SlotState::NotHeld => match routes.owner(slot) {
                     Some(owner) if routes.view.own != Some(owner) => routes.link(owner),
                     Some(_) | None => return Place::Nobody,
                 },
@@ -254,7 +257,7 @@ impl Pipeline {
     }
 
     /// Whether a limit uses its fallback because this node is in a minority.
-    fn lacks_majority(&self, applied: &Applied) -> bool {
+    fn lacks_majority(&self, applied: &AppliedLimit) -> bool {
         self.local.degradation.is_minority() && applied.limit.falls_back_in_minority()
     }
 
@@ -288,17 +291,19 @@ impl Pipeline {
         let may_wait = check.applied.len() == 1 && now < deadline && !check.request.is_ordered;
         for &limit in plan.remote().iter().flat_map(|group| &group.limits) {
             let ask = check.applied[limit].ask();
-            match self.cache.denials.ask(now, deadline, &ask) {
+            match self.cache.denials.lookup_or_probe(now, deadline, &ask) {
                 CacheLookup::Denied(verdict) => {
                     let answer = local::exact_answer(&self.local, verdict, DecidedBy::Cached);
-                    check.settlement.record(Step::Nowhere, &[limit], [answer]);
+                    check
+                        .settlement
+                        .record(ChargeSite::Nowhere, &[limit], [answer]);
                     break;
                 }
                 CacheLookup::Probe(ticket) if may_wait => {
                     return Ok(Some(Probe::new(&self.cache, ticket)));
                 }
                 // Decline, so that the key's next check becomes the probe.
-                CacheLookup::Probe(ticket) => self.cache.denials.handle_gone(ticket),
+                CacheLookup::Probe(ticket) => self.cache.denials.cancel_probe(ticket),
                 CacheLookup::Wait(until) if may_wait => {
                     let key = ask.key;
                     return Err(Wait::Probe { key, until });
@@ -470,12 +475,13 @@ impl Pipeline {
             let Self { local, cache, .. } = &*pipeline;
             match wait {
                 Wait::Handoff => {
-                    let asks: Asks = applied.iter().map(Applied::ask).collect();
+                    let asks: Asks = applied.iter().map(AppliedLimit::ask).collect();
                     // If other nodes own some of the limits, keep half the time for asking them.
-                    let until = match local.hold(&asks) == Hold::No && asks.len() > 1 {
-                        true => midpoint(request.now, request.deadline),
-                        false => request.deadline,
-                    };
+                    let until =
+                        match local.slot_state(&asks) == SlotState::NotHeld && asks.len() > 1 {
+                            true => midpoint(request.now, request.deadline),
+                            false => request.deadline,
+                        };
                     let has_arrived = local.await_handoff(&asks, until).await;
                     request.is_handoff_overdue = !has_arrived || request.now >= request.deadline;
                 }
@@ -520,21 +526,23 @@ impl Pipeline {
         let fallback = shares.fall_back(now, &applied, check.request.mode, members);
         for applied in applied.iter().filter(|_| fallback.is_charged) {
             match self.lacks_majority(applied) {
-                true => local.unreported.record_minority_share(applied.key.slot()),
-                false => local.unreported.record_share(applied.key.slot()),
+                true => local.unreported.record_minority_charge(applied.key.slot()),
+                false => local.unreported.record_fallback_charge(applied.key.slot()),
             }
         }
         let verdicts = fallback.verdicts.into_iter();
         let degraded = true;
         let answers =
             verdicts.map(|verdict| local::answer(local, verdict, DecidedBy::Fallback, degraded));
-        check.settlement.record(Step::Fallback, limits, answers);
+        check
+            .settlement
+            .record(ChargeSite::Fallback, limits, answers);
     }
 
     /// Builds the decision, rolls back the charges of a denied check and updates the metrics.
     fn combine(&self, now: Nanos, check: Check) -> Decision {
         let Request { id, mode, .. } = check.request;
-        let Settled { limits, give_back } = check.settlement.finish(mode, &check.applied);
+        let Combined { limits, give_back } = check.settlement.finish(mode, &check.applied);
         for charge in &give_back {
             self.roll_back(now, now.saturating_sub(check.request.now), charge);
         }
@@ -561,25 +569,25 @@ impl Pipeline {
             };
             tally.count(&limit.verdict, limit.decided_by);
             if limit.degraded && limit.verdict.is_allowed() {
-                self.local.counters.degraded_admissions.increment();
+                self.local.metrics.degraded_admissions.increment();
             }
         }
     }
 
-    fn roll_back(&self, now: Nanos, age: Nanos, charge: &GiveBackTo) {
+    fn roll_back(&self, now: Nanos, age: Nanos, charge: &Rollback) {
         let local = &self.local;
         match charge {
             // The charge is in this node's store, as owner or as standby.
-            GiveBackTo::Owner(charge) => {
+            Rollback::Owner(charge) => {
                 let Adjustment { ask, change } = rollback_of(charge, age);
-                local.store.amend(now, &ask, change);
+                local.store.adjust(now, &ask, change);
                 // A charge made as standby may already have been reported to the owner.
-                if !local.states.holds(ask.key.slot()) {
+                if !local.slot_states.holds(ask.key.slot()) {
                     local.unreported.record_replica_rollback(ask.key.slot());
                 }
-                local.activity.touch();
+                local.activity.mark_counter_changed();
             }
-            GiveBackTo::Fallback(charge) => {
+            Rollback::Fallback(charge) => {
                 let rollback = rollback_of(charge, age);
                 // Once a share has been reported, its counts are at the owner. `FALLBACK_BOOT` sends the rollback
                 // there.
@@ -588,7 +596,7 @@ impl Pipeline {
                         .queue_rollback(now, age, rollback, FALLBACK_BOOT);
                 }
             }
-            GiveBackTo::Peer(node, charge) => {
+            Rollback::Peer(node, charge) => {
                 self.cache.forget(charge.key);
                 if let Some(link) = self.routes.load().link_to(node) {
                     let rollback = rollback_of(charge, age);
@@ -603,7 +611,7 @@ const fn midpoint(from: Nanos, to: Nanos) -> Nanos {
     Nanos::new(from.as_nanos().midpoint(to.as_nanos()))
 }
 
-fn admitted(applied: &Applied) -> Verdict {
+fn admitted(applied: &AppliedLimit) -> Verdict {
     Verdict {
         outcome: tollgate_limit::Outcome::Allow,
         retry_after: Some(Nanos::ZERO),

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use tollgate_limit::{Applied, AppliedLimits, Cost, Mode, Question, Subject};
+use tollgate_limit::{AppliedLimit, AppliedLimits, Cost, Mode, Question, Subject};
 
 use super::{Checked, Checker, Observers, Request};
 use crate::clock::Clock as _;
@@ -49,7 +49,7 @@ impl Checker {
 ///
 /// If a limit's cost is a sum of attributes, absent ones count as zero. If it is a single attribute
 /// and that is absent, the limit is left out, because released versions never refuse such a reservation.
-pub(super) fn zero_estimates(question: &Question<'_>, applied: &[Applied]) -> AppliedLimits {
+pub(super) fn zero_estimates(question: &Question<'_>, applied: &[AppliedLimit]) -> AppliedLimits {
     let (Subject::Policy { attributes, .. }
     | Subject::Inline {
         key: attributes, ..
@@ -58,7 +58,7 @@ pub(super) fn zero_estimates(question: &Question<'_>, applied: &[Applied]) -> Ap
         let is_sum = it.limit.cost_attributes().count() > 1;
         it.cost == Cost::ZERO && (is_sum || it.limit.has_estimate(attributes))
     });
-    zero.map(|it| Applied {
+    zero.map(|it| AppliedLimit {
         cost: Cost::ONE,
         ..it.clone()
     })

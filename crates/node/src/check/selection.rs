@@ -10,8 +10,8 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    Application, Applied, AppliedLimits, Attributes, Call, CheckError, Cost, Enforcement, Limit,
-    Nanos, Policy, Question, SpecError, Subject,
+    AppliedLimit, AppliedLimits, Attributes, CallKind, CheckError, Cost, CounterSelection,
+    Enforcement, Limit, Nanos, Policy, Question, SpecError, Subject,
 };
 
 use super::{Checker, uncounted::is_uncounted};
@@ -83,14 +83,14 @@ impl Checker {
         query: &PolicyQuery<'_, '_>,
         selected: &mut AppliedLimits,
     ) -> Result<(), CheckError> {
-        let Some(overrides) = self.state.overrides() else {
+        let Some(overrides) = self.state.index_if_nonempty() else {
             return query.select_without_overrides(selected);
         };
         let (policy, attributes) = ((query.name, query.policy), query.attributes);
         let unix_ms = self.clock.unix_millis(now);
         // The kill switch admits every check, even a blocked one.
         let block = match query.intent != Intent::Refund && !self.switches.is_killed() {
-            true => overrides.block(policy, attributes, unix_ms),
+            true => overrides.find_block(policy, attributes, unix_ms),
             false => None,
         };
         // A blocked check charges nothing, unless the shadow switch lets it pass.
@@ -112,7 +112,7 @@ impl Checker {
 
     /// Rejects a check whose rule some member of the cluster could not decide.
     #[inline]
-    fn reject_unsupported_rules(&self, selected: &[Applied]) -> Result<(), CheckError> {
+    fn reject_unsupported_rules(&self, selected: &[AppliedLimit]) -> Result<(), CheckError> {
         let Some(applied) = selected.iter().find(|it| it.rule.has_period_start()) else {
             return Ok(());
         };
@@ -136,7 +136,7 @@ struct PolicyQuery<'a, 'v> {
     policy: &'a Policy,
     attributes: &'a Attributes<'v>,
     cost: Cost,
-    call: Call,
+    call: CallKind,
     intent: Intent,
 }
 
@@ -161,17 +161,19 @@ fn apply_inline(
     limit: &Arc<Limit>,
     key: &Attributes<'_>,
     cost: Cost,
-    call: Call,
-) -> Result<Option<Applied>, CheckError> {
+    call: CallKind,
+) -> Result<Option<AppliedLimit>, CheckError> {
     // A plain check skips concurrency limits, so it would have no limit left to decide.
-    if call == Call::Check && limit.is_concurrency() {
+    if call == CallKind::Check && limit.is_concurrency() {
         return Err(CheckError::OnlyConcurrency);
     }
     let application = limit.apply(key, cost)?;
-    Ok(application.map(|Application { key, rule, cost }| Applied {
-        limit: Arc::clone(limit),
-        key,
-        rule,
-        cost,
-    }))
+    Ok(
+        application.map(|CounterSelection { key, rule, cost }| AppliedLimit {
+            limit: Arc::clone(limit),
+            key,
+            rule,
+            cost,
+        }),
+    )
 }

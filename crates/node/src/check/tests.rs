@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use tollgate_cluster::Step;
-use tollgate_limit::{Applied, Ask, CheckId, Cost, DecidedBy, Fallback, Mode, Nanos};
+use tollgate_cluster::ChargeSite;
+use tollgate_limit::{AppliedLimit, Ask, CheckId, Cost, DecidedBy, Fallback, Mode, Nanos};
 use tollgate_wire::peer::Route;
 
 use super::{Asks, Outcome, Purpose, Request, forward::Forward};
@@ -21,7 +21,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
         let user = cluster.owned_by(0, "user", usize::from(number));
         let ask = Ask {
             key: key_of(limit, "user", &user),
-            rule: *limit.usual_rule().unwrap(),
+            rule: *limit.representative_rule().unwrap(),
             cost: Cost::ONE,
         };
         let (now, number) = (node.now(), u64::from(number));
@@ -39,7 +39,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
         };
         let mut sent = forwarder.send(now, &forward, None).unwrap();
         let outcome = forwarder.complete(&mut forward, &mut sent).await;
-        assert!(matches!(outcome, Outcome::Decided { step, .. } if step == Step::Owner));
+        assert!(matches!(outcome, Outcome::Decided { step, .. } if step == ChargeSite::Owner));
         let denial = node.local.store.decide(node.now(), &ask, Mode::Peek);
         assert!(!denial.is_allowed());
         let response = node.local.decider_as_owner(now, false, &[ask], &[denial]);
@@ -80,10 +80,10 @@ async fn the_local_shortcut_decides_as_the_full_pipeline_does() {
     let node = &cluster.nodes[0];
     let (pipeline, policies, now) = (&node.checker.pipeline, node.policies(), node.now());
     let limit = &policies.policy("default").unwrap().limits()[0];
-    let applied = |user| Applied {
+    let applied = |user| AppliedLimit {
         limit: Arc::clone(limit),
         key: key_of(limit, "user", user),
-        rule: *limit.usual_rule().unwrap(),
+        rule: *limit.representative_rule().unwrap(),
         cost: Cost::ONE,
     };
     for mode in [Mode::Peek, Mode::Consume].repeat(3) {

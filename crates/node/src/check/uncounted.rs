@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use tollgate_limit::{Applied, AppliedLimits, Cost, DecidedBy, Decision, LimitDecision, Mode};
+use tollgate_limit::{AppliedLimit, AppliedLimits, Cost, DecidedBy, Decision, LimitDecision, Mode};
 
 use super::{Checked, Checker, Observers, Purpose, Request};
 
@@ -42,8 +42,8 @@ impl Checker {
         })
     }
 
-    fn decide_uncounted(&self, applied: Applied, mode: Mode) -> Option<LimitDecision> {
-        let verdict = *applied.limit.uncounted_verdict()?;
+    fn decide_uncounted(&self, applied: AppliedLimit, mode: Mode) -> Option<LimitDecision> {
+        let verdict = *applied.limit.fixed_verdict()?;
         if mode == Mode::Consume {
             applied.limit.tally().count(&verdict, DECIDED_BY);
         }
@@ -61,6 +61,6 @@ impl Checker {
     }
 }
 
-pub(super) fn is_uncounted(applied: &Applied) -> bool {
-    applied.limit.uncounted_verdict().is_some()
+pub(super) fn is_uncounted(applied: &AppliedLimit) -> bool {
+    applied.limit.fixed_verdict().is_some()
 }

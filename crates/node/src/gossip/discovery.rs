@@ -28,16 +28,16 @@ mod seed_addresses;
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use rand::rngs::StdRng;
-use tollgate_cluster::{JoinNews, Joining, Seeds, WARM_TIMEOUT};
+use tollgate_cluster::{JoinTimeoutOutcome, Joining, Seeds, WARM_TIMEOUT};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
 use self::{
     attempts::Attempts, dns_wait::DnsWait, rounds::ActiveRound, seed_addresses::SeedAddresses,
 };
-pub(crate) use self::{attempts::list, report::Discovery};
+pub(crate) use self::{attempts::list, report::DiscoveryReport};
 pub(super) use self::{round_io::RoundIo, rounds::Urgency};
-use crate::{config::NodeConfig, telemetry::OnceAMinute};
+use crate::{config::NodeConfig, telemetry::LogThrottle};
 
 /// The longest time that gossip takes to declare a crashed member down.
 const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
@@ -89,8 +89,8 @@ pub(super) struct Joiner {
     round: Option<ActiveRound>,
     next_urgent: Nanos,
     next_routine: Nanos,
-    refusal_log: OnceAMinute,
-    alone_log: OnceAMinute,
+    refusal_log: LogThrottle,
+    alone_log: LogThrottle,
 }
 
 impl Joiner {
@@ -123,8 +123,8 @@ impl Joiner {
             round: None,
             next_urgent: now,
             next_routine: now,
-            refusal_log: OnceAMinute::default(),
-            alone_log: OnceAMinute::default(),
+            refusal_log: LogThrottle::default(),
+            alone_log: LogThrottle::default(),
         }
     }
 
@@ -192,7 +192,7 @@ impl Joiner {
     ) {
         if self.joining.needs_members() && self.fetched_from.insert(node.clone()) {
             // The first list from each node extends the timeout of step 1, and overrides refusals by other nodes.
-            self.joining.handle_found(now);
+            self.joining.handle_accepted(now);
         }
         if has_active_member {
             self.end_search(now);
@@ -206,12 +206,12 @@ impl Joiner {
             self.step_started = now;
         }
         // Moves on to step 2. "Copied" refers to the member list.
-        self.joining.handle_copied(now);
+        self.joining.handle_members_fetched(now);
     }
 
     /// The counters that this node will own have arrived.
     pub(super) fn handle_warm(&mut self) {
-        self.joining.handle_warm();
+        self.joining.handle_counters_received();
     }
 
     /// An active member is silent. If it has crashed, its counters can come from their replicas only once it is
@@ -232,10 +232,10 @@ impl Joiner {
             return;
         }
         match self.joining.handle_timeout(now.saturating_sub(slack)) {
-            Some(JoinNews::Refused) => self.log_refusal(now),
-            Some(JoinNews::Alone) => self.log_starting_alone(now),
+            Some(JoinTimeoutOutcome::Refused) => self.log_refusal(now),
+            Some(JoinTimeoutOutcome::Alone) => self.log_starting_alone(now),
             // Step 2 has timed out before this node was warm.
-            Some(JoinNews::Cold) => {
+            Some(JoinTimeoutOutcome::Cold) => {
                 tracing::warn!(
                     "the counts of this node's slots have not come in time: it goes on without"
                 );
@@ -263,7 +263,7 @@ impl Joiner {
     }
 
     /// Draws the conclusions from a finished round, and returns the state of discovery for the operator.
-    pub(super) fn finish_round(&mut self, now: Nanos, known: &KnownMembers) -> Discovery {
+    pub(super) fn finish_round(&mut self, now: Nanos, known: &KnownMembers) -> DiscoveryReport {
         let round = self.round.take();
         if let Some(round) = round.filter(|round| round.urgency == Urgency::Urgent) {
             let is_duplicate_gone = self.duplicate.is_some() && round.duplicate.is_none();

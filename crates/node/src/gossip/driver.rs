@@ -19,7 +19,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use foca::{AccumulatingRuntime, Timer};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::{sync::mpsc, time::sleep_until};
-use tollgate_cluster::{LocalHealth, MemberState, Membership, cluster_fingerprint};
+use tollgate_cluster::{MemberState, Membership, TimeoutSlack, cluster_fingerprint};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{Identity, Phase};
 
@@ -39,7 +39,7 @@ use super::{
 };
 use crate::{
     clock::{Clock as _, TokioClock},
-    telemetry::OnceAMinute,
+    telemetry::LogThrottle,
     transport::NodeConnection,
     view::ViewStamp,
 };
@@ -78,12 +78,12 @@ pub(super) struct Driver {
     /// foca's periodic gossip timer, held back while there are no updates to spread.
     idle_gossip: Option<Timer<Gossiped>>,
     /// How late this task has recently woken up.
-    lateness: LocalHealth,
+    lateness: TimeoutSlack,
     /// The peers whose member list is being fetched.
     fetching: BTreeSet<NodeId>,
     /// The nodes with other cluster settings that have been logged.
     logged_mismatches: BTreeSet<NodeId>,
-    duplicate_log: OnceAMinute,
+    duplicate_log: LogThrottle,
     /// The last view for which this node is *warm*: the data plane has received the counters that it will own.
     warm_view: Option<ViewStamp>,
     lifecycle: Lifecycle,
@@ -145,10 +145,10 @@ impl Driver {
             unpublished: false,
             coalesce_until: None,
             idle_gossip: None,
-            lateness: LocalHealth::default(),
+            lateness: TimeoutSlack::default(),
             fetching: BTreeSet::new(),
             logged_mismatches: BTreeSet::new(),
-            duplicate_log: OnceAMinute::default(),
+            duplicate_log: LogThrottle::default(),
             warm_view: None,
             lifecycle: Lifecycle::Member,
             isolation: IsolationDetector::new(now),

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
-use tollgate_cluster::{Change, Gone, Membership};
+use tollgate_cluster::{Change, Membership, RemovalReason};
 
-use super::discovery::Discovery;
+use super::discovery::DiscoveryReport;
 use crate::view::View;
 
 /// The readers' side of a [`Publisher`].
@@ -16,7 +16,7 @@ use crate::view::View;
 pub(super) struct Published {
     pub(super) views: Arc<ArcSwap<View>>,
     pub(super) changes: watch::Receiver<Arc<View>>,
-    pub(super) discovery: Arc<ArcSwap<Discovery>>,
+    pub(super) discovery: Arc<ArcSwap<DiscoveryReport>>,
 }
 
 /// The control task's side. `views` serves reads, and `changes` wakes subscribers.
@@ -24,7 +24,7 @@ pub(super) struct Published {
 pub(super) struct Publisher {
     views: Arc<ArcSwap<View>>,
     changes: watch::Sender<Arc<View>>,
-    discovery: Arc<ArcSwap<Discovery>>,
+    discovery: Arc<ArcSwap<DiscoveryReport>>,
 }
 
 impl Publisher {
@@ -44,7 +44,7 @@ impl Publisher {
         (publisher, published)
     }
 
-    pub(super) fn publish_discovery(&self, discovery: Discovery) {
+    pub(super) fn publish_discovery(&self, discovery: DiscoveryReport) {
         self.discovery.store(Arc::new(discovery));
     }
 
@@ -91,9 +91,9 @@ pub(super) fn log_change(change: &Change) {
         Change::MemberBack(node) => tracing::info!(node_id = %node, "a member is back"),
         Change::MemberGone { was, why } => {
             let why = match why {
-                Gone::Down => "down",
-                Gone::Left => "left",
-                Gone::AddressTaken => "address taken",
+                RemovalReason::Down => "down",
+                RemovalReason::Left => "left",
+                RemovalReason::AddressTaken => "address taken",
             };
             tracing::info!(node_id = %was.node, why, "a member is gone");
         }

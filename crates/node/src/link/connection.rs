@@ -331,7 +331,7 @@ impl Link {
     /// Records the peer's boot (process run). After a restart, the *adjustments* (such as refunds)
     /// that it has not acknowledged return to the node's backlog, to be sent again.
     fn handle_boot(&self, boot: BootId) {
-        let returned = self.state.lock().unacked.handle_owner(boot);
+        let returned = self.state.lock().unacked.set_target_boot(boot);
         self.move_to_backlog(self.clock.now(), returned);
     }
 
@@ -372,7 +372,7 @@ impl Link {
             info!(peer = %self.peer, version, "peer connected");
         }
         self.ping(now);
-        self.send_state();
+        self.send_operator_state();
         self.send_status(&self.statuses.full_status(now));
         stream
     }

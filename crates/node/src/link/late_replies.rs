@@ -35,7 +35,7 @@ enum Record {
     /// The reply has arrived, and the check is still in progress.
     Arrived(LateReply),
     /// The check has finished without the reply. If the reply arrives, the link rolls back its charge.
-    Unused(RequestId, Arc<Charges>),
+    Unused(RequestId, Arc<HandledCharges>),
     /// This node relays the check for a peer, and still waits to pass the reply on.
     Awaited(oneshot::Sender<LateReply>),
 }
@@ -52,7 +52,7 @@ pub(super) struct LateReply {
 pub(super) struct UnusedReply {
     pub(super) sent_at: Nanos,
     pub(super) id: RequestId,
-    pub(super) charges: Arc<Charges>,
+    pub(super) charges: Arc<HandledCharges>,
     pub(super) reply: LateReply,
 }
 
@@ -112,7 +112,7 @@ impl LateReplies {
         &mut self,
         number: u64,
         id: RequestId,
-        charges: Arc<Charges>,
+        charges: Arc<HandledCharges>,
     ) -> Option<UnusedReply> {
         let (sent_at, record) = self.records.remove(&number)?;
         if let Record::Arrived(late) = record {
@@ -141,14 +141,14 @@ pub(crate) struct RequestId {
 /// An owner deduplicates by [`RequestId`], but reports the same charge on each route: directly and through a relaying
 /// peer. This set ensures that each charge is either kept or rolled back once. It has at most one entry per route.
 #[derive(Debug)]
-pub(crate) struct Charges {
+pub(crate) struct HandledCharges {
     /// The limits of the check, from which rollbacks are built.
     pub(super) asks: SmallVec<[Ask; 2]>,
     /// The charges that are kept or already rolled back, each named by the process that made it and the request.
     known: Mutex<SmallVec<[(BootId, RequestId); 2]>>,
 }
 
-impl Charges {
+impl HandledCharges {
     /// `kept` is the charge behind the check's response, if a peer made it. It is never rolled back.
     pub(crate) fn new(asks: SmallVec<[Ask; 2]>, kept: Option<(BootId, RequestId)>) -> Self {
         Self {
@@ -177,10 +177,10 @@ mod tests {
     use tollgate_limit::Nanos;
     use tollgate_wire::identity::BootId;
 
-    use super::{Charges, LateReplies, LateReply, MAX_LATE, RETENTION, RequestId};
+    use super::{HandledCharges, LateReplies, LateReply, MAX_LATE, RETENTION, RequestId};
 
-    fn charges() -> Arc<Charges> {
-        Arc::new(Charges::new(smallvec![], None))
+    fn charges() -> Arc<HandledCharges> {
+        Arc::new(HandledCharges::new(smallvec![], None))
     }
 
     fn reply() -> LateReply {
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn each_charge_is_rolled_back_once_except_the_kept_one() {
         let id = |number| RequestId { link: 7, number };
-        let charges = Charges::new(smallvec![], Some((BootId(1), id(1))));
+        let charges = HandledCharges::new(smallvec![], Some((BootId(1), id(1))));
         assert!(!charges.claim_rollback(BootId(1), id(1)));
         // A new request id is a separate charge on the same owner.
         assert!(charges.claim_rollback(BootId(1), id(2)));

@@ -19,7 +19,7 @@ use std::{
 };
 
 use smallvec::SmallVec;
-use tollgate_cluster::{Adjustment, Failure, QueueFull, Returned};
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope, Failure, QueueFull};
 use tollgate_limit::{Ask, Change, Cost, Nanos, Verdict};
 use tollgate_wire::{
     CodecError,
@@ -33,9 +33,9 @@ use tracing::{debug, warn};
 
 use super::{
     ADJUSTMENT_BIT, AdjustmentRejected, Fingerprints, Link, PING_BIT, Response,
-    late_replies::{Charges, LateReply, RequestId, UnusedReply},
+    late_replies::{HandledCharges, LateReply, RequestId, UnusedReply},
 };
-use crate::{adjustment_backlog::Reservation, clock::Clock as _};
+use crate::{adjustment_backlog::BacklogRoom, clock::Clock as _};
 
 /// How much longer a relaying node waits after its request has timed out. It passes a late reply on to the check's
 /// sender, which knows whether the charge must be rolled back.
@@ -61,14 +61,18 @@ impl Link {
             }) => Response::Verdicts(now, decider, read_verdicts(count, &mut body)?),
             Reply::Counter(counter) => Response::Counter(counter),
             Reply::NotOwner { .. } if is_adjustment(frame_id) => {
-                let unapplied = self.state.lock().unacked.take_back(sequence_of(frame_id));
+                let unapplied = self.state.lock().unacked.remove(sequence_of(frame_id));
                 self.move_to_backlog(now, unapplied);
                 return Ok(());
             }
             Reply::NotOwner { .. } => Response::Failed(Failure::NotOwner),
             // The peer was paused and never applies this sequence number, so the adjustment gets a new one.
             Reply::TooLate if is_adjustment(frame_id) => {
-                let not_requeued = self.state.lock().unacked.renew(now, sequence_of(frame_id));
+                let not_requeued = self
+                    .state
+                    .lock()
+                    .unacked
+                    .requeue(now, sequence_of(frame_id));
                 self.move_to_backlog(now, not_requeued);
                 return Ok(());
             }
@@ -167,7 +171,12 @@ impl Link {
     ///
     /// If that reply has arrived or arrives later, the link rolls back its charge. `id` names the check on every link
     /// by which it was sent. Those links share `charges`, which lists the charges that must not be rolled back.
-    pub(crate) fn handle_check_finished(&self, number: u64, id: RequestId, charges: Arc<Charges>) {
+    pub(crate) fn roll_back_late_reply(
+        &self,
+        number: u64,
+        id: RequestId,
+        charges: Arc<HandledCharges>,
+    ) {
         let unused = self
             .state
             .lock()
@@ -233,11 +242,11 @@ impl Link {
         rollback: Adjustment,
         boot: Option<BootId>,
     ) {
-        let unsent = Returned {
+        let unsent = AdjustmentEnvelope {
             amendment: rollback,
             expires: now.saturating_add(rollback.life_left(age)),
             // Any owner can roll back a fixed window or a concurrency permit, so those rollbacks need no boot.
-            boot: boot.filter(|_| !rollback.outlives_owner()),
+            boot: boot.filter(|_| !rollback.suits_any_owner()),
         };
         if self.adjust(now, unsent, None).is_err() {
             let mut state = self.state.lock();
@@ -250,7 +259,7 @@ impl Link {
 
     /// Queues an adjustment, new or from the backlog, and returns its sequence number.
     ///
-    /// [`Returned`] is an adjustment with its expiry and the boot that it is meant for. The link retransmits it, and
+    /// [`AdjustmentEnvelope`] is an adjustment with its expiry and the boot that it is meant for. The link retransmits it, and
     /// holds `reservation` (its capacity in the backlog), until it is acknowledged or expires.
     ///
     /// # Errors
@@ -258,11 +267,11 @@ impl Link {
     pub(crate) fn adjust(
         &self,
         now: Nanos,
-        unsent: Returned,
-        reservation: Option<Reservation>,
+        unsent: AdjustmentEnvelope,
+        reservation: Option<BacklogRoom>,
     ) -> Result<u64, AdjustmentRejected> {
         let mut state = self.state.lock();
-        let Returned {
+        let AdjustmentEnvelope {
             amendment: adjustment,
             expires,
             ..
@@ -299,7 +308,7 @@ impl Link {
     pub(super) fn move_to_backlog(
         &self,
         now: Nanos,
-        unapplied: impl IntoIterator<Item = (Returned, Option<Reservation>)>,
+        unapplied: impl IntoIterator<Item = (AdjustmentEnvelope, Option<BacklogRoom>)>,
     ) {
         self.backlog.requeue_rejected(now, &self.peer, unapplied);
     }

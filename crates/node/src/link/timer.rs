@@ -14,7 +14,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use tollgate_cluster::{Failure, PING_INTERVAL, Turn};
+use tollgate_cluster::{BreakerTransition, Failure, PING_INTERVAL};
 use tollgate_limit::Nanos;
 use tollgate_wire::peer::{MemberStatus, Request, StateMessage, put_request};
 use tracing::{debug, info, warn};
@@ -79,7 +79,7 @@ impl Link {
             // A ping would add to the overload. Wake the maintenance task, whose ticks ping if the silence lasts.
             self.activity.wake();
         } else {
-            self.probe(now);
+            self.ping_if_due(now);
         }
         next
     }
@@ -115,7 +115,7 @@ impl Link {
     /// Sends the announcements that did not fit into the send queue earlier.
     fn send_delayed_announcements(&self, now: Nanos) {
         if self.state_pending.swap(false, Ordering::Relaxed) {
-            self.send_state();
+            self.send_operator_state();
         }
         if self.status_pending.swap(false, Ordering::Relaxed) {
             self.send_status(&self.statuses.full_status(now));
@@ -124,7 +124,7 @@ impl Link {
 
     /// Pings a peer whose health is in doubt, and wakes the maintenance task to follow up. Does nothing if the last
     /// ping was within [`PING_INTERVAL`], or within the slack if that is longer.
-    pub(crate) fn probe(&self, now: Nanos) {
+    pub(crate) fn ping_if_due(&self, now: Nanos) {
         if now.saturating_sub(self.health().last_ping) >= PING_INTERVAL.max(self.activity.slack()) {
             self.ping(now);
             self.activity.wake();
@@ -134,7 +134,7 @@ impl Link {
     /// Announces the *operator state* (overrides and switches) by its digest, so that a peer with
     /// another digest fetches it. An older protocol version has only switches, which are sent in
     /// full. If the queue is full, the next tick retries.
-    pub(crate) fn send_state(&self) {
+    pub(crate) fn send_operator_state(&self) {
         let put = self.send_queue.put(|writer| {
             if self.supports(StateMessage::VERSION) {
                 let digest = StateMessage::Digest(self.statuses.state_digest());
@@ -192,15 +192,15 @@ impl Link {
         }
     }
 
-    pub(super) fn handle_breaker_change(&self, state: &State, transition: Turn) {
+    pub(super) fn handle_breaker_change(&self, state: &State, transition: BreakerTransition) {
         let peer = &self.peer;
         match transition {
-            Turn::Opened(opening) => {
+            BreakerTransition::Opened(opening) => {
                 self.counters.breaker_openings.increment();
                 self.usable.store(false, Ordering::Release);
                 warn!(%peer, ?opening, "breaker opened: checks of this peer fall back");
             }
-            Turn::Closed => {
+            BreakerTransition::Closed => {
                 info!(%peer, "breaker closed: the peer answers");
                 self.update_usable(state);
             }
@@ -279,7 +279,7 @@ mod tests {
         while fill().is_ok() {}
         let by = NodeId::new("n1").unwrap();
         switches.set((&by, 0), Switch::Kill, true);
-        link.send_state();
+        link.send_operator_state();
         assert!(!sent(&link, &stream).await.contains(&STATE_ID));
         link.tick(Nanos::ZERO, Nanos::ZERO);
         assert_eq!(sent(&link, &stream).await, [STATE_ID]);

@@ -96,7 +96,7 @@ impl Node {
     /// delay.
     fn report_counts_now(&self) {
         self.local.unreported.flush();
-        self.local.activity.touch();
+        self.local.activity.mark_counter_changed();
     }
 
     /// Whether this node has state that neither a disk nor a member can take, and DNS seeds suggest a new node.
@@ -109,7 +109,7 @@ impl Node {
         let is_name = |seed: &Seed| matches!(seed, Seed::Name { .. });
         self.persister.is_none()
             && self.config.seeds.iter().any(is_name)
-            && !self.view().has_takers()
+            && !self.view().has_handoff_target()
             && self.local.handoff.holds_any()
             && has_state()
     }
@@ -142,7 +142,7 @@ impl Node {
             let routes = self.routes.load();
             self.adjuster.backlog.waiting() > 0
                 || routes.links().any(|link| link.has_pending_adjustments())
-                || routes.view.has_takers() && !self.local.unreported.is_empty()
+                || routes.view.has_handoff_target() && !self.local.unreported.is_empty()
         };
         while is_pending() {
             tokio::time::sleep(POLL_INTERVAL).await;

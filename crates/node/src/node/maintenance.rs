@@ -19,7 +19,7 @@
 use std::sync::{Arc, Weak};
 
 use tokio::time::{sleep_until, timeout_at};
-use tollgate_cluster::{LocalHealth, PING_INTERVAL};
+use tollgate_cluster::{PING_INTERVAL, TimeoutSlack};
 use tollgate_limit::{Nanos, Series};
 use tracing::{debug, warn};
 
@@ -27,7 +27,7 @@ use super::{Node, monitor::Monitor, settling::Settling};
 use crate::{
     clock::Clock as _,
     owner::LocalNode,
-    telemetry::{OnceAMinute, memory::CLEAR_BELOW_PERCENT},
+    telemetry::{LogThrottle, memory::CLEAR_BELOW_PERCENT},
 };
 
 const MIN_TICK: Nanos = Nanos::from_millis(5);
@@ -47,7 +47,7 @@ const STARVED_FOR: Nanos = Nanos::from_millis(500);
 
 #[derive(Debug, Default)]
 struct Maintenance {
-    health: LocalHealth,
+    health: TimeoutSlack,
     pauses: PauseLog,
     /// Determines whether the cluster is stable enough for the store to compact counters.
     settling: Settling,
@@ -96,12 +96,12 @@ pub(super) async fn run(node: Weak<Node>, seed: u64) {
 /// the process is running late. The pause detector is told of each timer, or it would take the sleep for a pause.
 async fn sleep(local: &LocalNode, earliest: Nanos, latest: Nanos) -> Nanos {
     let clock = &local.clock;
-    local.pause.rest_until(latest);
+    local.pause.expect_sleep_until(latest);
     drop(timeout_at(clock.instant(latest), local.activity.woken()).await);
     if clock.now() >= earliest {
         return latest;
     }
-    local.pause.rest_until(earliest);
+    local.pause.expect_sleep_until(earliest);
     sleep_until(clock.instant(earliest)).await;
     earliest
 }
@@ -109,10 +109,10 @@ async fn sleep(local: &LocalNode, earliest: Nanos, latest: Nanos) -> Nanos {
 impl Maintenance {
     /// Gives the pause detector its heartbeat, and records any pause since the previous one.
     fn detect_pause(&mut self, node: &Node, now: Nanos) {
-        let Some(pause) = node.local.pause.beat(now) else {
+        let Some(pause) = node.local.pause.heartbeat(now) else {
             return;
         };
-        node.local.counters.pauses.increment();
+        node.local.metrics.pauses.increment();
         self.pauses.record(now, pause.length);
         let ran_for = now
             .saturating_sub(pause.length)
@@ -135,12 +135,12 @@ impl Maintenance {
             node.replication.review_unreported();
         }
         // This reads and clears a flag that every change of a counter sets.
-        let has_counter_changed = node.local.activity.take();
+        let has_counter_changed = node.local.activity.take_counter_changed();
         let persister = node.persister.as_ref();
         let has_more_to_restore = persister.is_some_and(|it| it.advance(now, &node.view()));
         self.settling.review_if_alone(node, now);
         let has_more_to_send = node.replication.send(&mut self.scratch);
-        let has_reports_pending = || !node.local.unreported.reports().is_settled();
+        let has_reports_pending = || !node.local.unreported.reports().is_all_acknowledged();
         if has_counter_changed || has_reports_pending() {
             self.busy_until = now.saturating_add(BUSY_FOR);
         }
@@ -165,7 +165,7 @@ impl Maintenance {
         node.operator_state.expire();
         // This call records that the node has received the operators' changes from its peers, which then stays true.
         // Make it regularly, so that the result does not depend on when a client first asks.
-        let _is_caught_up = node.operator_state.is_caught_up();
+        let _is_caught_up = node.operator_state.update_caught_up();
         retract_losses(node, now);
         self.sweep_counters(node, now);
         self.watch_memory(node, now);
@@ -180,7 +180,7 @@ impl Maintenance {
         let elapsed = now.saturating_sub(self.last_inspection).min(IDLE_TICK);
         let shards = usize::try_from(elapsed.ceil_millis() / SWEEP_MS_PER_SHARD).unwrap_or(1);
         node.local.store.sweep(now, shards);
-        let cluster_state = self.settling.review(node, now);
+        let cluster_state = self.settling.update(node, now);
         node.local.store.compact(now, shards, cluster_state);
         // `shares` has the fallback counters, which decide checks while neither owner nor standby responds.
         node.checker.pipeline.shares.sweep(now, shards);
@@ -215,9 +215,9 @@ impl Maintenance {
 /// and tells the peers about those whose member has returned.
 fn retract_losses(node: &Node, now: Nanos) {
     let (degradation, routes) = (&node.local.degradation, node.routes.load());
-    let retractions = degradation.lost.review(now, &routes.view, |member| {
+    let retractions = degradation.lost.update(now, &routes.view, |member| {
         let persistence = degradation.persistence.get();
-        persistence.is_some_and(|it| it.statuses.has_restored(member))
+        persistence.is_some_and(|it| it.recovery.has_restored(member))
     });
     if !retractions.is_empty() {
         let mut status = node.server.statuses.own();
@@ -229,7 +229,7 @@ fn retract_losses(node: &Node, now: Nanos) {
 /// Aggregates pauses into one warning a minute.
 #[derive(Debug, Default)]
 struct PauseLog {
-    throttle: OnceAMinute,
+    throttle: LogThrottle,
     count: u64,
     longest: Nanos,
 }
@@ -251,7 +251,7 @@ impl PauseLog {
     fn add(&mut self, now: Nanos, length: Nanos) -> Option<(u64, Nanos)> {
         self.count = self.count.saturating_add(1);
         self.longest = self.longest.max(length);
-        if !self.throttle.is_due(now) {
+        if !self.throttle.try_acquire(now) {
             return None;
         }
         let (count, longest) = (self.count, self.longest);

@@ -102,7 +102,7 @@ impl Monitor {
                 link,
                 health,
                 overdue: health.silence(now).saturating_sub(excused),
-                has_detour: socket.relay_to(member.peer).is_some(),
+                has_detour: socket.detour_via(member.peer).is_some(),
             }
         });
         let mut peers: Vec<_> = peers.collect();
@@ -149,7 +149,7 @@ impl Monitor {
                 .filter(|it| it.link.is_usable() && !it.is_suspect() && !it.has_detour);
             let relay = relays.choose(&mut self.random);
             if let Some(tunnel) = relay.and_then(|relay| relay.link.tunnel()) {
-                socket.divert(now, peer.member.peer, tunnel);
+                socket.start_detour(now, peer.member.peer, tunnel);
                 self.next_detours = now.saturating_add(SUSPECT_AFTER);
             }
         }
@@ -184,7 +184,7 @@ impl LastHeard for LinkEvidence {
 
     fn probe(&self, node: &NodeId) {
         if let Some(link) = self.routes.load().link_to(node) {
-            link.probe(self.clock.now());
+            link.ping_if_due(self.clock.now());
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tollgate_cluster::Switch;
 use tollgate_limit::{
-    Attributes, Limit, Override, OverrideError, OverrideId, OverrideSpec, SpecError, Uncounted,
+    Attributes, FixedVerdict, Limit, Override, OverrideError, OverrideId, OverrideSpec, SpecError,
 };
 use tollgate_wire::peer::Switches;
 
@@ -67,25 +67,25 @@ impl Node {
         self.operator_state.index().warnings(value)
     }
 
-    /// The override that sets a limit's number for these attributes. [`Limit::under`] gives the resulting rule.
+    /// The override that sets a limit's number for these attributes. [`Limit::with_override`] gives the resulting rule.
     #[must_use]
     pub fn override_for(
         &self,
         limit: &Limit,
         attributes: &Attributes<'_>,
     ) -> Option<Arc<Override>> {
-        let index = self.operator_state.overrides()?;
+        let index = self.operator_state.index_if_nonempty()?;
         index
-            .find(limit, attributes, self.operator_state.unix_ms())
+            .find_override(limit, attributes, self.operator_state.unix_ms())
             .cloned()
     }
 
     /// The block that refuses checks of a policy with these attributes. Such checks are not counted.
     #[must_use]
-    pub fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<Uncounted> {
-        let (index, policies) = (self.operator_state.overrides()?, self.policies());
+    pub fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<FixedVerdict> {
+        let (index, policies) = (self.operator_state.index_if_nonempty()?, self.policies());
         let policy = (policy, policies.policy(policy)?);
-        index.block(policy, attributes, self.operator_state.unix_ms())
+        index.find_block(policy, attributes, self.operator_state.unix_ms())
     }
 
     /// A *mask* stands for a credential: at most its last four characters, and a hash. Traffic reports shorten the
@@ -93,7 +93,7 @@ impl Node {
     #[must_use]
     pub fn full_mask(&self, mask: &str) -> Option<String> {
         self.operator_state
-            .overrides()?
+            .index_if_nonempty()?
             .full_mask(mask)
             .map(str::to_owned)
     }
@@ -102,7 +102,7 @@ impl Node {
     #[must_use]
     pub fn block_attributes(&self) -> Option<Arc<[String]>> {
         Some(Arc::clone(
-            self.operator_state.overrides()?.block_attributes(),
+            self.operator_state.index_if_nonempty()?.block_attributes(),
         ))
     }
 
@@ -121,7 +121,7 @@ impl Node {
     /// Whether this node has received the cluster's overrides and switches since it started.
     #[must_use]
     pub fn has_operator_state(&self) -> bool {
-        self.operator_state.is_caught_up()
+        self.operator_state.update_caught_up()
     }
 
     /// Sets the cluster-wide kill or shadow switch. The change reaches every node within a second.

@@ -53,7 +53,7 @@ impl Relay {
                 .socket
                 .deliver(origin, relayed, link_to_sender.tunnel()),
             // This node's own path to that member is relayed too.
-            Hop::To(address) if self.socket.relay_to(address).is_some() => return None,
+            Hop::To(address) if self.socket.detour_via(address).is_some() => return None,
             Hop::To(address) => {
                 let (_, link) = routes.peers().find(|(member, _)| member.peer == address)?;
                 let hop = Hop::From(source.peer);

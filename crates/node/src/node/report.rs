@@ -153,7 +153,7 @@ impl Node {
         let routes = self.routes.load();
         let peers = routes.peers().map(|(member, link)| {
             let health = link.health();
-            let relay = self.transport.socket.relay_to(member.peer);
+            let relay = self.transport.socket.detour_via(member.peer);
             PeerPath {
                 id: member.node.clone(),
                 round_trip: health.round_trip().map(Duration::from),
@@ -246,7 +246,7 @@ impl Node {
                 policies: fingerprints.map(|Fingerprints { policies, .. }| policies),
             }
         });
-        let counters = &self.local.counters;
+        let counters = &self.local.metrics;
         NodeReport {
             placement: placement.fingerprint(),
             policies,

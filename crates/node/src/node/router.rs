@@ -75,7 +75,13 @@ impl Router {
         // A slot of a vanished member is lost if this node awaited or replicated it, and has no complete copy.
         let awaited_from = |node: &NodeId| local.handoff.awaited_from(node);
         let copied_from = |it: &Identity| local.handoff.copied_from(&it.node, it.boot);
-        let losses = lost.detect(&last.view, view, &local.states, awaited_from, copied_from);
+        let losses = lost.detect(
+            &last.view,
+            view,
+            &local.slot_states,
+            awaited_from,
+            copied_from,
+        );
         for loss in &losses {
             warn!(node_id = %loss.node, slots = loss.slots.len(), "slots have lost every copy: their keys are degraded");
         }

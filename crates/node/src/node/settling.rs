@@ -22,7 +22,7 @@ use tollgate_limit::{ClusterState, Nanos};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::EXCLUSIVE_VERSION};
 
 use super::Node;
-use crate::{absences::Awaited, owner::LocalNode, view::View};
+use crate::{absences::AbsentNodes, owner::LocalNode, view::View};
 
 /// Time for a member that has returned to offer its counts.
 const STABLE_AFTER: Nanos = Nanos::from_millis(3_000);
@@ -47,17 +47,17 @@ impl Settling {
     /// Lets a single node become `Alone` as soon as it has restored its counters, ahead of the next periodic review.
     pub(super) fn review_if_alone(&mut self, node: &Node, now: Nanos) {
         if self.state == ClusterState::Unsettled && node.view().members.is_empty() {
-            self.review(node, now);
+            self.update(node, now);
         }
     }
 
     /// Determines the cluster's state, passes it to the store and returns it.
-    pub(super) fn review(&mut self, node: &Node, now: Nanos) -> ClusterState {
+    pub(super) fn update(&mut self, node: &Node, now: Nanos) -> ClusterState {
         let (view, local) = (node.view(), &node.local);
         let absences = &node.server.statuses.absences;
         if let Some(persister) = &node.persister {
             // After a restart, the former members whose saved counters never arrived are absent too.
-            absences.record(now, persister.take_missing_members());
+            absences.record(now, persister.take_unrestored_members());
         }
         let last_view = self.view.replace(Arc::clone(&view));
         if let Some(last_view) = last_view.filter(|last| !Arc::ptr_eq(last, &view)) {
@@ -66,17 +66,18 @@ impl Settling {
         }
         let is_minority = local.degradation.is_minority();
         self.minority_since = is_minority.then(|| self.minority_since.unwrap_or(now));
-        let awaited = absences.review(now, &view);
+        let awaited = absences.update(now, &view);
         if now.saturating_sub(self.minority_since.unwrap_or(now)) >= LASTING_MINORITY {
             absences.mark_absent_as_majority(now);
         }
-        let is_changing = awaited != Awaited::None || is_minority || is_in_transition(local, &view);
+        let is_changing =
+            awaited != AbsentNodes::None || is_minority || is_in_transition(local, &view);
         if is_changing {
             self.changed_at = now;
         }
         let state = if view.cluster_version() < EXCLUSIVE_VERSION {
-            ClusterState::Mixed
-        } else if is_minority || awaited == Awaited::Majority {
+            ClusterState::MixedReleases
+        } else if is_minority || awaited == AbsentNodes::Majority {
             ClusterState::CutOff
         } else if is_changing {
             ClusterState::Unsettled
@@ -107,7 +108,7 @@ fn record_view_change(node: &Node, now: Nanos, last: &View, view: &View) {
     let gone = last
         .members
         .iter()
-        .filter(|it| view.member(&it.node).is_none());
+        .filter(|it| view.peer(&it.node).is_none());
     let lost = gone.filter(|it| it.phase != Phase::Leaving);
     let lost = lost.map(|member| {
         let age = Nanos::ZERO;
@@ -122,7 +123,7 @@ fn record_view_change(node: &Node, now: Nanos, last: &View, view: &View) {
 fn is_in_transition(local: &LocalNode, view: &View) -> bool {
     let mut members = view.members.iter().chain([&view.identity]);
     members.any(|it| it.phase != Phase::Active)
-        || local.degradation.is_restoring()
-        || !local.handoff.has_copied_slots_for(view)
+        || local.degradation.is_recovery_incomplete()
+        || !local.handoff.is_warm_for(view)
         || local.handoff.has_moving_slots()
 }

@@ -27,7 +27,7 @@ use crate::{
     config::{NodeConfig, NodeOptions, Surroundings},
     credentials::Credentials,
     direct_counters::DirectCounters,
-    fallback::LocalShares,
+    fallback::FallbackCounters,
     gossip::{Control, ControlError, ControlStart, first_identity},
     link::Dialler,
     operator_state::{self, OperatorState},
@@ -176,7 +176,7 @@ impl Node {
         if let Some(mut persistence) = persistence {
             if let Some(saved) = persistence.operator_state.take() {
                 node.operator_state
-                    .restore(saved, *host)
+                    .restore_and_start_saving(saved, *host)
                     .map_err(ControlError::from)?;
             }
             let persister =
@@ -207,7 +207,7 @@ impl Node {
         // A node with no seed nodes to join is already active, and must be able to decide its first check.
         local.handle_view(&control.view());
         // The fallback counters, which decide a check when the key's owner cannot be reached.
-        let shares = Arc::new(LocalShares::new(store));
+        let shares = Arc::new(FallbackCounters::new(store));
         let spans = Spans::new(surroundings.spans.clone(), clock.clone(), boot.0);
         let statuses = status_board(&control, options, &local);
         let state = operator_state(&config, &policies, &local, &routes, &statuses)?;
@@ -271,7 +271,7 @@ fn checker(
     policies: Arc<Policies>,
     server: &PeerServer,
     adjuster: &Adjuster,
-    shares: Arc<LocalShares>,
+    shares: Arc<FallbackCounters>,
 ) -> Arc<Checker> {
     let forwarder = Forwarder {
         local: Arc::clone(&server.local),
@@ -292,7 +292,7 @@ fn checker(
 
 fn replication(
     server: &PeerServer,
-    shares: &Arc<LocalShares>,
+    shares: &Arc<FallbackCounters>,
     control: &Control,
 ) -> Arc<ReplicationDriver> {
     Arc::new(ReplicationDriver {

@@ -59,7 +59,7 @@ impl Voters {
         let (view, statuses) = (&*routes.view, &node.server.statuses);
         // Drop the voters that an operator has told the cluster to forget, unless they are members again.
         for forgotten in statuses.take_forgotten() {
-            if view.member_or_self(&forgotten).is_none() {
+            if view.member(&forgotten).is_none() {
                 self.quorum.forget(&forgotten);
             }
         }
@@ -72,16 +72,16 @@ impl Voters {
         }
         self.has_joined = view.phase() != Phase::Joining;
         self.recount_quorum(node, view, now);
-        let unreachable: Vec<_> = self.quorum.absent(now).cloned().collect();
+        let unreachable: Vec<_> = self.quorum.unreachable_voters(now).cloned().collect();
         // Forget the addresses of former voters. There can be some only if there are more addresses than the peers
         // in `view.members` plus this node.
         if self.addresses.len() > view.members.len() + 1 {
             self.addresses
-                .retain(|id, _| view.member_or_self(id).is_some() || unreachable.contains(id));
+                .retain(|id, _| view.member(id).is_some() || unreachable.contains(id));
         }
         self.publish_minority(node, view);
         let missing = self.quorum.is_minority().then_some(unreachable);
-        if statuses.set_unreachable_voters(missing.unwrap_or_default()) {
+        if statuses.set_missing_voters(missing.unwrap_or_default()) {
             routes.announce_status(&statuses.own());
         }
     }
@@ -94,11 +94,11 @@ impl Voters {
                 discovery.delisted.contains(address) || is_reused(view, id, *address)
             })
         };
-        self.quorum.count_with_dns(now, is_delisted);
+        self.quorum.update_with_dns(now, is_delisted);
         // `shrink` drops the voters that have timed out. With an expired certificate this node cannot connect, so
         // silence does not show that they are gone.
         if !node.transport.is_expired(&node.clock) {
-            self.quorum.shrink(now);
+            self.quorum.expire_down_voters(now);
         }
     }
 
@@ -144,10 +144,7 @@ impl Voters {
             node.server.statuses.read(member, |status| {
                 // If this node sees one of those voters as a member, it is not cut off from them, so the report does
                 // not apply to it.
-                let is_cut_off_too = status
-                    .missing
-                    .iter()
-                    .all(|id| view.member_or_self(id).is_none());
+                let is_cut_off_too = status.missing.iter().all(|id| view.member(id).is_none());
                 if is_cut_off_too {
                     status.missing.len()
                 } else {
@@ -161,7 +158,7 @@ impl Voters {
 
 /// Whether a node is down and a member has taken its address, which proves that it has stopped.
 fn is_reused(view: &View, id: &NodeId, address: SocketAddr) -> bool {
-    view.member_or_self(id).is_none() && view.members.iter().any(|it| it.peer == address)
+    view.member(id).is_none() && view.members.iter().any(|it| it.peer == address)
 }
 
 impl Node {
@@ -171,7 +168,7 @@ impl Node {
     /// [`ForgetError`].
     pub fn forget_member(&self, id: &NodeId) -> Result<(), ForgetError> {
         let routes = self.routes.load();
-        if routes.view.member_or_self(id).is_some() {
+        if routes.view.member(id).is_some() {
             return Err(ForgetError::StillMember);
         }
         if !self.missing_voters(&routes.view).contains(id) {
@@ -193,9 +190,7 @@ impl Node {
             .members
             .iter()
             .filter_map(|it| statuses.read(it, |status| status.missing.clone()));
-        let down = of_peers
-            .flatten()
-            .filter(|id| view.member_or_self(id).is_none());
+        let down = of_peers.flatten().filter(|id| view.member(id).is_none());
         down.chain(statuses.own().missing).collect()
     }
 }

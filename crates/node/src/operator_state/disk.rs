@@ -43,7 +43,7 @@ struct Writer {
 
 impl OperatorState {
     /// Merges the saved entries, and saves every later change.
-    pub(crate) fn restore(
+    pub(crate) fn restore_and_start_saving(
         self: &Arc<Self>,
         saved: SavedOperatorState,
         host: ControlHost,
@@ -88,7 +88,7 @@ impl Writer {
         };
         let (sequence, is_snapshot, entries) = {
             let map = state.map.lock();
-            let most = (2 * (map.overrides() + map.tombstones())).max(MIN_LOG_ENTRIES);
+            let most = (2 * (map.override_count() + map.tombstone_count())).max(MIN_LOG_ENTRIES);
             let is_snapshot = self.logged.is_none_or(|logged| logged > most);
             let since = if is_snapshot {
                 0

@@ -156,7 +156,7 @@ impl OperatorState {
     }
 
     /// Whether this node has received the cluster's state. Once true, it stays true.
-    pub(crate) fn is_caught_up(&self) -> bool {
+    pub(crate) fn update_caught_up(&self) -> bool {
         let mut pulls = self.peers.pulls.lock();
         if pulls.is_caught_up {
             return true;
@@ -205,7 +205,7 @@ impl OperatorState {
         match pulled {
             Ok(()) => pulls.handle_pulled(now, peer, digest),
             Err(error) => {
-                let is_member = self.context.routes.load().view.member(peer).is_some();
+                let is_member = self.context.routes.load().view.peer(peer).is_some();
                 if pulls.handle_failure(now, peer, is_member) {
                     debug!(%peer, ?error, "cannot pull the operator state");
                 }

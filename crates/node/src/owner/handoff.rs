@@ -106,7 +106,7 @@ impl HandoffDriver {
             HandoffAction::Take(peer, slots) => replicator.send_order(&peer, Order::Take(slots)),
             HandoffAction::Acked(peer, slots) => replicator.send_order(&peer, Order::Acked(slots)),
             HandoffAction::Offer(peer, slots) => replicator.send_order(&peer, Order::Offer(slots)),
-            HandoffAction::Give(peer, slots) => replicator.send_final(store, now, &peer, &slots),
+            HandoffAction::Give(peer, slots) => replicator.start_handoff(store, now, &peer, &slots),
         }
     }
 
@@ -161,7 +161,10 @@ impl HandoffDriver {
 
     /// The slots that this node has replicated from `boot`, one run of the process of `source`.
     pub(crate) fn copied_from(&self, source: &NodeId, boot: BootId) -> SlotSet {
-        self.state.lock().machine.copied_from(source, boot)
+        self.state
+            .lock()
+            .machine
+            .complete_replicas_from(source, boot)
     }
 
     pub(crate) fn holds_any(&self) -> bool {
@@ -178,12 +181,12 @@ impl HandoffDriver {
     }
 
     /// Whether a joining node has replicated all the slots that it will own.
-    pub(super) fn has_copied_slots(&self) -> bool {
+    pub(super) fn is_warm(&self) -> bool {
         self.state.lock().machine.is_warm()
     }
 
-    /// As [`has_copied_slots`](Self::has_copied_slots), but false unless the state machine has exactly this view.
-    pub(crate) fn has_copied_slots_for(&self, view: &View) -> bool {
+    /// As [`is_warm`](Self::is_warm), but false unless the state machine has exactly this view.
+    pub(crate) fn is_warm_for(&self, view: &View) -> bool {
         let state = self.state.lock();
         state.view == ViewStamp::of(view) && state.machine.is_warm()
     }
@@ -191,7 +194,7 @@ impl HandoffDriver {
     /// Whether a leaving node has handed off all slots and reported all counts that it made for other owners, or has no
     /// member to take them. False unless the state machine has exactly this view.
     pub(crate) fn is_drained_for(&self, view: &View) -> bool {
-        let is_reported = !view.has_takers() || self.unreported.is_empty();
+        let is_reported = !view.has_handoff_target() || self.unreported.is_empty();
         let state = self.state.lock();
         is_reported && state.view == ViewStamp::of(view) && state.machine.is_drained()
     }

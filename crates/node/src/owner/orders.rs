@@ -117,7 +117,7 @@ const fn series_in(order: &Order) -> usize {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use tollgate_limit::{Body, Counter, KeyHash, Series, SlotId, SlotSet, Writer};
+    use tollgate_limit::{Body, CounterKind, KeyHash, Series, SlotId, SlotSet, WriterId};
     use tollgate_wire::replica::Order;
 
     use super::{MAX_ORDERS, MAX_SERIES, OrderQueue};
@@ -168,8 +168,8 @@ mod tests {
     async fn reports_are_bounded_by_their_series() {
         let one = Series {
             key: KeyHash::from_halves(1, 1),
-            counter: Counter::Ban,
-            writer: Writer::new(1),
+            counter: CounterKind::Ban,
+            writer: WriterId::new(1),
             version: 1,
             clock: 0,
             body: Body::Void,

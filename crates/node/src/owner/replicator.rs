@@ -6,7 +6,7 @@
 //! A slot is *open* in the store while this node decides its checks.
 //!
 //! Invariant: a slot's final delta is queued after all of its earlier updates. The `followers` lock is held from when a
-//! change is read from the store or merged into it until it is queued, and throughout [`Replicator::send_final`].
+//! change is read from the store or merged into it until it is queued, and throughout [`Replicator::start_handoff`].
 
 use std::{
     borrow::Cow,
@@ -19,7 +19,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tollgate_cluster::{Source as SendQueue, TakenIn, take_in};
+use tollgate_cluster::{MergeCounts, ReplicationSender as SendQueue, merge_series};
 use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, Series, SlotId, SlotSet, Store};
 use tollgate_wire::{
     identity::BootId,
@@ -55,7 +55,7 @@ pub(crate) struct ReplicationTotals {
 
 /// The sending side of one follower's stream.
 #[derive(Debug, Default)]
-pub(crate) struct Follower {
+pub(crate) struct FollowerStream {
     pub(crate) queue: Mutex<SendQueue>,
     /// Wakes the task that writes the stream.
     pub(crate) ready: Notify,
@@ -111,7 +111,7 @@ impl Replicator {
         staging.export(now, slots, &mut series);
         self.retain_new(store, now, &mut series);
         // The store itself queues the changes of open slots.
-        let has_closed_slots = || store.opened(slots).len() < slots.len();
+        let has_closed_slots = || store.open_subset(slots).len() < slots.len();
         if !series.is_empty() && has_closed_slots() {
             self.publish(&followers, now, &series);
         }
@@ -120,7 +120,8 @@ impl Replicator {
     /// Merges series into the store, and removes those from the list that did not change it.
     fn retain_new(&self, store: &Store, now: Nanos, series: &mut Vec<Series>) {
         series.retain(|one| {
-            let TakenIn { taken, refused, .. } = take_in(store, now, std::slice::from_ref(one));
+            let MergeCounts { taken, refused, .. } =
+                merge_series(store, now, std::slice::from_ref(one));
             if refused > 0 {
                 self.totals.lost.fetch_add(1, Ordering::Relaxed);
             }
@@ -141,14 +142,14 @@ impl Replicator {
     }
 
     /// Closes slots in the store and queues their final delta for the new owner.
-    pub(super) fn send_final(&self, store: &Store, now: Nanos, peer: &NodeId, slots: &SlotSet) {
+    pub(super) fn start_handoff(&self, store: &Store, now: Nanos, peer: &NodeId, slots: &SlotSet) {
         let followers = self.followers.lock();
         let Some(follower) = followers.latest(peer) else {
             // The peer requests the slots again when it reconnects.
             debug!(follower = %peer, "a follower disconnected before its final delta");
             return;
         };
-        follower.queue.lock().give(now, store, slots);
+        follower.queue.lock().start_handoff(now, store, slots);
         drop(followers);
         follower.ready.notify_one();
     }
@@ -164,17 +165,21 @@ impl Replicator {
         forgotten
     }
 
-    pub(crate) fn add_follower(&self, peer: &NodeId, boot: BootId, follower: &Arc<Follower>) {
+    pub(crate) fn add_follower(&self, peer: &NodeId, boot: BootId, follower: &Arc<FollowerStream>) {
         self.followers.lock().insert(peer, boot, follower);
     }
 
     /// Removes a follower's stream. If an older stream takes over, returns its boot (the peer's process run).
-    pub(crate) fn remove_follower(&self, peer: &NodeId, follower: &Follower) -> Option<BootId> {
+    pub(crate) fn remove_follower(
+        &self,
+        peer: &NodeId,
+        follower: &FollowerStream,
+    ) -> Option<BootId> {
         self.followers.lock().remove(peer, follower)
     }
 
     /// Replaces the slots that a follower receives.
-    pub(crate) fn subscribe(&self, follower: &Follower, slots: &SlotSet) {
+    pub(crate) fn subscribe(&self, follower: &FollowerStream, slots: &SlotSet) {
         self.followers.lock().subscribe(follower, slots);
         follower.ready.notify_one();
     }
@@ -191,7 +196,7 @@ impl Replicator {
         let queue = follower.queue.lock();
         let (waiting_series, slots_to_copy) = queue.behind();
         Some(FollowerReport {
-            lag: now.saturating_sub(queue.waits_since().unwrap_or(now)),
+            lag: now.saturating_sub(queue.oldest_queued_at().unwrap_or(now)),
             waiting_series,
             slots_to_copy,
         })
@@ -244,13 +249,13 @@ struct Followers(Vec<Stream>);
 struct Stream {
     peer: NodeId,
     boot: BootId,
-    follower: Arc<Follower>,
+    follower: Arc<FollowerStream>,
     /// The store's shards that have a subscribed slot. A change thus skips most followers without locking their queues.
     subscribed: ShardSet,
 }
 
 impl Followers {
-    fn insert(&mut self, peer: &NodeId, boot: BootId, follower: &Arc<Follower>) {
+    fn insert(&mut self, peer: &NodeId, boot: BootId, follower: &Arc<FollowerStream>) {
         let streams = self.0.iter().enumerate();
         let mut own = streams.filter(|(_, stream)| stream.peer == *peer);
         if let Some((oldest, _)) = own.nth_back(MAX_STREAMS - 1) {
@@ -265,14 +270,14 @@ impl Followers {
     }
 
     /// Removes a stream. If that makes an older one the latest, returns that one's boot.
-    fn remove(&mut self, peer: &NodeId, ended: &Follower) -> Option<BootId> {
+    fn remove(&mut self, peer: &NodeId, ended: &FollowerStream) -> Option<BootId> {
         let at = self.position(ended)?;
         self.0.remove(at);
         let latest = self.0.iter().rposition(|stream| stream.peer == *peer)?;
         (latest < at).then(|| self.0[latest].boot)
     }
 
-    fn subscribe(&mut self, follower: &Follower, slots: &SlotSet) {
+    fn subscribe(&mut self, follower: &FollowerStream, slots: &SlotSet) {
         if let Some(at) = self.position(follower) {
             self.0[at].subscribed = ShardSet::new(slots.shards());
         }
@@ -289,13 +294,13 @@ impl Followers {
         }
     }
 
-    fn latest(&self, peer: &NodeId) -> Option<Arc<Follower>> {
+    fn latest(&self, peer: &NodeId) -> Option<Arc<FollowerStream>> {
         let stream = self.0.iter().rfind(|stream| stream.peer == *peer)?;
         Some(Arc::clone(&stream.follower))
     }
 
     /// All streams, including older ones, which may become the latest again.
-    fn all(&self) -> impl Iterator<Item = &Arc<Follower>> {
+    fn all(&self) -> impl Iterator<Item = &Arc<FollowerStream>> {
         self.0.iter().map(|stream| &stream.follower)
     }
 
@@ -303,7 +308,7 @@ impl Followers {
     fn of_slots(
         &self,
         slots: impl Iterator<Item = SlotId>,
-    ) -> impl Iterator<Item = &Arc<Follower>> {
+    ) -> impl Iterator<Item = &Arc<FollowerStream>> {
         let shards = ShardSet::new(slots.map(|slot| slot.index() / (SLOT_COUNT / SHARD_COUNT)));
         self.0
             .iter()
@@ -311,7 +316,7 @@ impl Followers {
             .map(|stream| &stream.follower)
     }
 
-    fn position(&self, follower: &Follower) -> Option<usize> {
+    fn position(&self, follower: &FollowerStream) -> Option<usize> {
         self.all().position(|it| std::ptr::eq(&**it, follower))
     }
 }
@@ -338,9 +343,9 @@ mod tests {
     use tollgate_limit::{NodeId, SlotId};
     use tollgate_wire::identity::BootId;
 
-    use super::{Follower, Followers, MAX_STREAMS};
+    use super::{FollowerStream, Followers, MAX_STREAMS};
 
-    fn add(followers: &mut Followers, peer: &NodeId, boot: BootId) -> Arc<Follower> {
+    fn add(followers: &mut Followers, peer: &NodeId, boot: BootId) -> Arc<FollowerStream> {
         let follower = Arc::default();
         followers.insert(peer, boot, &follower);
         follower

@@ -3,7 +3,7 @@
 //! When an owner does not respond, the node with the slot's replica charges that replica. If that node does not respond
 //! either, the node that received the check charges a *share*: a local counter with all or part of the limit. The owner
 //! needs these counts later. A slot is *due* from when they may be reported until the owner acknowledges them.
-//! [`Reports`] schedules the reports of due slots, and holds them back while the owner is known to be unresponsive.
+//! [`ReportScheduler`] schedules the reports of due slots, and holds them back while the owner is known to be unresponsive.
 //!
 //! - A charge on a replica is due at once.
 //! - A charge on a share is due after one to two *periods* of about a second. A report resets the share, so it must not
@@ -17,7 +17,7 @@
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use tollgate_cluster::{OwedSlots, Reports};
+use tollgate_cluster::{ReportScheduler, UnreportedSlots};
 use tollgate_limit::{SlotId, SlotSet};
 
 #[derive(Debug)]
@@ -25,10 +25,10 @@ pub(crate) struct Unreported {
     /// Locked by checks, so it is only held briefly.
     slots: Mutex<Slots>,
     /// Locked while a report is built. Checks never lock it: they set its lock-free inputs `due` and `urgent`.
-    reports: Mutex<Reports>,
-    due: Arc<OwedSlots>,
+    reports: Mutex<ReportScheduler>,
+    due: Arc<UnreportedSlots>,
     /// Due slots whose next report skips the usual interval between reports.
-    urgent: Arc<OwedSlots>,
+    urgent: Arc<UnreportedSlots>,
 }
 
 #[derive(Debug, Default)]
@@ -51,11 +51,11 @@ impl Slots {
 
 impl Unreported {
     pub(super) fn new() -> Self {
-        let reports = Reports::new();
+        let reports = ReportScheduler::new();
         Self {
             slots: Mutex::default(),
-            due: reports.marked(),
-            urgent: reports.hurried(),
+            due: reports.due_marks(),
+            urgent: reports.urgent_marks(),
             reports: Mutex::new(reports),
         }
     }
@@ -84,12 +84,12 @@ impl Unreported {
         self.slots.lock().replica_charged.subtract(dropped);
     }
 
-    pub(crate) fn record_share(&self, slot: SlotId) {
+    pub(crate) fn record_fallback_charge(&self, slot: SlotId) {
         self.slots.lock().this_period.insert(slot);
     }
 
     /// Records the charge of a share that must keep counting while this node is in a minority.
-    pub(crate) fn record_minority_share(&self, slot: SlotId) {
+    pub(crate) fn record_minority_charge(&self, slot: SlotId) {
         self.slots.lock().in_minority.insert(slot);
     }
 
@@ -126,13 +126,13 @@ impl Unreported {
         self.release_minority_shares();
         self.advance_period();
         self.advance_period();
-        self.reports().rest_no_more();
+        self.reports().clear_throttle();
     }
 
     /// Returns the due slots if they have changed since the last call. The caller *pins* their replicas, that is, keeps
     /// them from being dropped with their unreported counts.
     pub(crate) fn poll_pinned(&self) -> Option<SlotSet> {
-        let due = self.reports().owed_slots();
+        let due = self.reports().unreported_slots();
         let mut slots = self.slots.lock();
         (slots.pinned != due).then(|| {
             slots.pinned.clone_from(&due);
@@ -141,7 +141,7 @@ impl Unreported {
     }
 
     /// Locks the schedule of reports, which has the due slots.
-    pub(crate) fn reports(&self) -> MutexGuard<'_, Reports> {
+    pub(crate) fn reports(&self) -> MutexGuard<'_, ReportScheduler> {
         self.reports.lock()
     }
 
@@ -149,7 +149,7 @@ impl Unreported {
     pub(crate) fn is_empty(&self) -> bool {
         // Shares are read first, so that a slot that becomes due meanwhile is not missed.
         let has_waiting_shares = self.slots.lock().has_waiting_shares();
-        !has_waiting_shares && self.reports().is_settled()
+        !has_waiting_shares && self.reports().is_all_acknowledged()
     }
 
     /// The number of slots that are due or wait for a period to end.
@@ -159,7 +159,7 @@ impl Unreported {
         let mut all = slots.this_period.clone();
         all.extend(&slots.last_period);
         drop(slots);
-        all.extend(&self.reports().owed_slots());
+        all.extend(&self.reports().unreported_slots());
         all.len()
     }
 }

@@ -15,7 +15,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
-use tollgate_cluster::{Acceptance, Adjustment, AdjustmentWindow, DedupRing, Hold};
+use tollgate_cluster::{Acceptance, Adjustment, AdjustmentWindow, DedupRing, SlotState};
 use tollgate_limit::{Change, DecidedBy, Nanos, Verdict};
 use tollgate_wire::{
     identity::BootId,
@@ -23,7 +23,7 @@ use tollgate_wire::{
 };
 
 use super::PeerServer;
-use crate::{link::Group, owner::LocalNode};
+use crate::{link::AskGroup, owner::LocalNode};
 
 /// The most callers with a history. Beyond it one is evicted, preferably one without a stream.
 const MAX_CALLERS: usize = 1_024;
@@ -76,7 +76,7 @@ impl CallerHistory {
         &self,
         local: &LocalNode,
         arrival: Arrival,
-        group: Group<'_>,
+        group: AskGroup<'_>,
         verdicts: &mut V,
     ) -> Result<Option<Decider>, Undecided> {
         let (now, asks) = (arrival.now, group.asks);
@@ -88,7 +88,7 @@ impl CallerHistory {
         })?;
         Ok(match decided {
             Decided::Now { is_degraded } => {
-                local.counters.decided_for_peers.increment();
+                local.metrics.decided_for_peers.increment();
                 local.decider_as_owner(now, is_degraded, asks, verdicts.as_ref())
             }
             Decided::Earlier { is_degraded } => {
@@ -102,7 +102,7 @@ impl CallerHistory {
         &self,
         local: &LocalNode,
         arrival: Arrival,
-        group: Group<'_>,
+        group: AskGroup<'_>,
         is_degraded: bool,
         verdicts: &mut V,
     ) -> Result<Decider, Undecided> {
@@ -138,7 +138,7 @@ impl CallerHistory {
         }
         // `is_too_late` also records a late arrival, so that a later copy is rejected too.
         if checks.is_too_late(now, number, arrival.is_late) {
-            local.counters.too_late.increment();
+            local.metrics.too_late.increment();
             return Err(Undecided::TooLate);
         }
         let is_degraded = decide(verdicts).ok_or(Undecided::SlotClosed)?;
@@ -168,7 +168,7 @@ impl CallerHistory {
     pub(super) fn reject(&self, local: &LocalNode, now: Nanos, number: u64) {
         let is_late = true;
         let _always_rejected = self.checks.lock().is_too_late(now, number, is_late);
-        local.counters.too_late.increment();
+        local.metrics.too_late.increment();
     }
 
     /// Applies an adjustment unless it is a duplicate. The reply `Done` tells the caller to stop resending. Any other
@@ -201,15 +201,15 @@ impl CallerHistory {
         }
         if destination == Destination::Replica {
             local.adjust_replica(now, adjustment);
-        } else if !local.store.try_amend(now, ask, *change) {
+        } else if !local.store.adjust_if_open(now, ask, *change) {
             // A handoff has just closed the slot, so record the number as refused after all.
-            adjustments.take_back(number);
+            adjustments.mark_refused(number);
             return server.not_owner();
         }
-        local.activity.touch();
+        local.activity.mark_counter_changed();
         if is_rollback(adjustment) {
             // The metric of rollbacks.
-            local.counters.given_back.increment();
+            local.metrics.given_back.increment();
         }
         Reply::Done
     }
@@ -232,19 +232,24 @@ impl Destination {
         // Any owner can apply a refund, which therefore "outlives the owner". Most rollbacks instead say "undo the
         // charge in time slice 12 of your clock", and are sent only to the node that made the charge. So the
         // arrival of such a rollback shows that the charge was made here.
-        let is_for_charge_made_here = !adjustment.outlives_owner();
+        let is_for_charge_made_here = !adjustment.suits_any_owner();
         // `has_replica_charges`: this node has charged its replica of the slot, as standby during a failover.
         let is_for_standby_charge =
             || is_rollback(adjustment) && local.unreported.has_replica_charges(ask.key.slot());
-        match local.hold(std::slice::from_ref(ask)) {
+        match local.slot_state(std::slice::from_ref(ask)) {
             // This node holds the slot.
-            Hold::Yes => Self::Store,
+            SlotState::Held => Self::Store,
             // This node has stopped waiting for the handoff, so it is only sure to have its own charges.
-            Hold::Overdue if is_for_charge_made_here => Self::Store,
-            // Another node holds the slot (`No`), or has just been handed it by this one (`Given`).
-            Hold::No | Hold::Given(_) if is_for_standby_charge() => Self::Replica,
+            SlotState::Overdue if is_for_charge_made_here => Self::Store,
+            // Another node holds the slot (`NotHeld`), or has just been handed it by this one (`HandedOff`).
+            SlotState::NotHeld | SlotState::HandedOff(_) if is_for_standby_charge() => {
+                Self::Replica
+            }
             // The charge is on another node. If the handoff to this node is unfinished, the charge may yet arrive.
-            Hold::Awaiting | Hold::Overdue | Hold::No | Hold::Given(_) => Self::OtherNode,
+            SlotState::Awaiting
+            | SlotState::Overdue
+            | SlotState::NotHeld
+            | SlotState::HandedOff(_) => Self::OtherNode,
         }
     }
 }
@@ -255,7 +260,7 @@ const fn is_rollback(adjustment: &Adjustment) -> bool {
 
 /// Counts a duplicate request, and attributes its earlier decision to this node.
 fn repeated(local: &LocalNode, by: DecidedBy, is_degraded: bool) -> Decider {
-    local.counters.repeated.increment();
+    local.metrics.repeated.increment();
     Decider {
         repeated: true,
         ..local.decider(by, is_degraded)

@@ -20,7 +20,7 @@
 use std::sync::Arc;
 
 use smallvec::SmallVec;
-use tollgate_cluster::{AskedAs, Disposition, Failure, Hold, OwnerStatus};
+use tollgate_cluster::{AskedAs, Disposition, Failure, OwnerStatus, SlotState};
 use tollgate_limit::{Ask, DecidedBy, Mode, Nanos, NodeId, Verdict};
 use tollgate_wire::{
     identity::BootId,
@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     clock::Clock as _,
-    link::{Charges, Group, Link, PeerCheck, Response, SentRequest},
+    link::{AskGroup, HandledCharges, Link, PeerCheck, Response, SentRequest},
     telemetry::spans::OpenSpan,
 };
 
@@ -124,9 +124,9 @@ impl DeferredCheck {
     }
 
     fn disposition(&self, now: Nanos) -> Disposition {
-        let hold = self.server.local.hold(&self.asks);
+        let hold = self.server.local.slot_state(&self.asks);
         let (owner, time) = (self.remote_owner(), (now, self.deadline));
-        Disposition::of(self.asked_as(), &hold, time, owner.as_ref())
+        Disposition::choose(self.asked_as(), &hold, time, owner.as_ref())
     }
 
     const fn asked_as(&self) -> AskedAs {
@@ -144,12 +144,12 @@ impl DeferredCheck {
         Some(OwnerStatus {
             owner: link.peer().clone(),
             is_usable: link.is_usable(),
-            has_copy: self.server.local.has_copy(&routes, &self.asks),
+            has_copy: self.server.local.is_replica_exact(&routes, &self.asks),
         })
     }
 
     fn not_owner(&self) -> Answer {
-        self.server.local.counters.not_owner.increment();
+        self.server.local.metrics.not_owner.increment();
         Answer::Other(self.server.not_owner())
     }
 
@@ -169,12 +169,12 @@ impl DeferredCheck {
             now,
             number: self.number,
             // Unlike the deadline, this tests whether the check may have waited through a pause of this process.
-            is_late: self.server.local.pause.is_late(now),
+            is_late: self.server.local.pause.was_recently_paused(now),
         }
     }
 
-    fn group(&self) -> Group<'_> {
-        Group {
+    fn group(&self) -> AskGroup<'_> {
+        AskGroup {
             asks: &self.asks,
             mode: self.mode,
             is_provisional: self.is_provisional,
@@ -217,9 +217,9 @@ impl DeferredCheck {
                     let answer = self.handle_relay_failure(Failure::Timeout);
                     let id = link.request_id(number);
                     let charge_to_keep = None;
-                    let charges = Charges::new(self.asks.clone(), charge_to_keep);
+                    let charges = HandledCharges::new(self.asks.clone(), charge_to_keep);
                     // The link rolls back the charge when the late response arrives.
-                    link.handle_check_finished(number, id, Arc::new(charges));
+                    link.roll_back_late_reply(number, id, Arc::new(charges));
                     answer
                 }
             },
@@ -262,7 +262,7 @@ impl DeferredCheck {
             link: self.caller.link,
             number: self.number,
         };
-        self.server.local.counters.relayed.increment();
+        self.server.local.metrics.relayed.increment();
         let check = PeerCheck {
             group: self.group(),
             deadline: until,
@@ -292,7 +292,7 @@ impl DeferredCheck {
             return None;
         }
         // This node may have become the holder meanwhile.
-        if self.server.local.hold(&self.asks) == Hold::Yes
+        if self.server.local.slot_state(&self.asks) == SlotState::Held
             && let Some(answer) = self.decide_as_owner(now)
         {
             return Some(answer);

@@ -5,8 +5,8 @@
 //! continues; a malformed one ends the stream.
 //!
 //! A check is decided at once if this node holds the *slots* (partitions) of its keys. Otherwise it is *deferred* to a
-//! task that waits for the slots or *relays* the check to their holder. [`Hold`] is a slot's state here: held (`Yes`),
-//! on its way (`Awaiting`), no longer waited for (`Overdue`), handed off (`Given`), or another node's (`No`).
+//! task that waits for the slots or *relays* the check to their holder. [`SlotState`] is a slot's state here: held (`Held`),
+//! on its way (`Awaiting`), no longer waited for (`Overdue`), handed off (`HandedOff`), or another node's (`NotHeld`).
 //!
 //! One check can arrive twice. Say node A sends it to B, and B relays it here. A times out, and fails over to this
 //! node as B's *standby* (backup). Both copies name the original *caller*, A's link to B, and the check's number on
@@ -15,7 +15,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use smallvec::SmallVec;
-use tollgate_cluster::{Adjustment, Hold};
+use tollgate_cluster::{Adjustment, SlotState};
 use tollgate_limit::{Ask, DecidedBy, Nanos, NodeId, Rule, TraceContext, Verdict};
 use tollgate_wire::{
     CodecError, frame,
@@ -35,7 +35,7 @@ use super::{
     outbox::Outbox,
 };
 use crate::{
-    link::{Group, MAX_SHAPES},
+    link::{AskGroup, MAX_SHAPES},
     telemetry::spans::OpenSpan,
     transport::frames::{FrameReader, FramesError, StreamError},
 };
@@ -135,7 +135,7 @@ impl Stream {
         let batch = Batch {
             server,
             now,
-            is_late: server.local.pause.is_late(now),
+            is_late: server.local.pause.was_recently_paused(now),
         };
         while let Some(frame) = frames.next().map_err(FramesError::from)? {
             match self.handle_frame(batch, frame, out) {
@@ -189,11 +189,13 @@ impl Stream {
             }
             Request::Read(ask) => {
                 let (ask, local) = (self.resolve(&ask)?, &server.local);
-                let reply = match local.hold(&[ask]) {
-                    Hold::Yes | Hold::Overdue => {
+                let reply = match local.slot_state(&[ask]) {
+                    SlotState::Held | SlotState::Overdue => {
                         Reply::Counter(local.store.read(batch.now, ask.key, &ask.rule))
                     }
-                    Hold::Awaiting | Hold::Given(_) | Hold::No => server.not_owner(),
+                    SlotState::Awaiting | SlotState::HandedOff(_) | SlotState::NotHeld => {
+                        server.not_owner()
+                    }
                 };
                 write_reply(out, id, &reply)?;
             }
@@ -268,9 +270,9 @@ impl Stream {
         };
         let (local, verdicts) = (&*server.local, &mut self.verdicts);
         verdicts.clear();
-        match local.hold(&self.asks) {
-            Hold::Yes | Hold::Overdue => {
-                let group = Group {
+        match local.slot_state(&self.asks) {
+            SlotState::Held | SlotState::Overdue => {
+                let group = AskGroup {
                     asks: &self.asks,
                     mode: head.mode,
                     is_provisional: head.is_provisional,
@@ -291,15 +293,15 @@ impl Stream {
                 }
             }
             // A relayed check is never relayed again. Repeat its earlier verdicts, or else reject it.
-            Hold::No if matches!(head.way, Route::Relayed { .. }) => {
+            SlotState::NotHeld if matches!(head.way, Route::Relayed { .. }) => {
                 if let Some(decider) = history.repeat(local, number, DecidedBy::Owner, verdicts) {
                     return write_verdicts(out, id, Some(&decider), verdicts);
                 }
-                local.counters.not_owner.increment();
+                local.metrics.not_owner.increment();
                 return write_reply(out, id, &server.not_owner());
             }
             // Defer. The task waits, relays or rejects, and also never relays a check twice.
-            Hold::No | Hold::Awaiting | Hold::Given(_) => {}
+            SlotState::NotHeld | SlotState::Awaiting | SlotState::HandedOff(_) => {}
         }
         let budget = Nanos::new(u64::from(head.budget_micros) * 1000);
         let check = DeferredCheck {

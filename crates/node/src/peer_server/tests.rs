@@ -203,7 +203,7 @@ async fn requests_of_a_newer_peer_are_unsupported_and_the_stream_continues() {
     let limit = &policies.policy("default").unwrap().limits()[0];
     let shape = Request::Shape {
         number: 0,
-        rule: *limit.usual_rule().unwrap(),
+        rule: *limit.representative_rule().unwrap(),
     };
     let mut newer_shape = Vec::new();
     frame::put_versioned(&mut newer_shape, 99, 7, |body| put_request(body, &shape)).unwrap();
@@ -442,7 +442,7 @@ async fn inv_late_counts_nothing_requests_that_waited_through_a_pause_are_reject
     owner
         .local
         .pause
-        .beat(now.saturating_add(Nanos::from_millis(10_000)));
+        .heartbeat(now.saturating_add(Nanos::from_millis(10_000)));
     let replies = send_on_link(&cluster, 99, &[numbered_check(1, key), charge(0, key)], 2).await;
     assert_eq!(reply(&replies[0]), Reply::TooLate);
     assert_eq!(reply(&replies[1]), Reply::TooLate);

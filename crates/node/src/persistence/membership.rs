@@ -69,8 +69,8 @@ impl History {
         if !last_view.is_some_and(|last| Arc::ptr_eq(last, view)) {
             self.handle_view(now, view);
             shared
-                .statuses
-                .retain_peers(|node| view.member(node).is_some());
+                .recovery
+                .retain_peers(|node| view.peer(node).is_some());
         }
         let age = |loss: &LostProcess| now.saturating_sub(loss.at);
         while let Some(loss) = self
@@ -80,7 +80,7 @@ impl History {
         {
             loss.is_handled = true;
             let (boot, lost_at_ms) = (loss.boot, local.clock.unix_millis(loss.at));
-            let known = shared.statuses.departure_of(boot);
+            let known = shared.recovery.departure_of(boot);
             // A boot can be lost, rejoin and be lost again. `saved_before_ms` is when a departure was announced, so
             // only a departure from after this loss covers it.
             let is_already_announced = known.is_some_and(|it| it.saved_before_ms > lost_at_ms);
@@ -91,7 +91,7 @@ impl History {
             }
             let others = self.losses.iter().filter(|it| it.boot != boot);
             let crashed = others.filter(|it| !it.was_graceful);
-            shared.statuses.announce_departures(vec![Departure {
+            shared.recovery.announce_departures(vec![Departure {
                 boot,
                 // The departure covers every manifest that the boot has saved until now.
                 saved_before_ms: local.clock.unix_millis(now),

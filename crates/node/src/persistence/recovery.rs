@@ -23,7 +23,7 @@ use super::{Replay, membership::LOSS_WINDOW, survivors::FormerCluster};
 use crate::{
     clock::Clock as _,
     owner::LocalNode,
-    persistence_state::{PeerStatus, PersistenceState},
+    persistence_state::{PeerRecovery, PersistenceState},
     view::View,
 };
 
@@ -127,7 +127,7 @@ impl Recovery {
         shared: &PersistenceState,
     ) -> bool {
         let unix_ms = local.clock.unix_millis(now);
-        let statuses = shared.statuses.peers.lock().clone();
+        let statuses = shared.recovery.peers.lock().clone();
         self.discard_stale_slots(unix_ms, view, &statuses, shared);
         let is_active = view.phase() == Phase::Active;
         if let Stage::AwaitingStatus { active_since } = self.stage {
@@ -160,7 +160,7 @@ impl Recovery {
         };
         // Peers mark their responses as degraded while this is true.
         let is_incomplete = is_active && !self.is_complete();
-        shared.statuses.announce(progress, is_incomplete);
+        shared.recovery.announce(progress, is_incomplete);
         self.stage == Stage::Reporting
     }
 
@@ -169,13 +169,13 @@ impl Recovery {
         &mut self,
         unix_ms: u64,
         view: &View,
-        statuses: &BTreeMap<NodeId, PeerStatus>,
+        statuses: &BTreeMap<NodeId, PeerRecovery>,
         shared: &PersistenceState,
     ) {
         let Some(former) = &mut self.former else {
             return;
         };
-        let has_new_survivor = former.review(unix_ms, &view.members, statuses, &shared.statuses);
+        let has_new_survivor = former.review(unix_ms, &view.members, statuses, &shared.recovery);
         if has_new_survivor {
             let stale = former.held_by_survivors(&self.unsent);
             self.discarded_slots += stale.len();
@@ -193,7 +193,7 @@ impl Recovery {
         now: Nanos,
         active_since: Nanos,
         view: &View,
-        statuses: &BTreeMap<NodeId, PeerStatus>,
+        statuses: &BTreeMap<NodeId, PeerRecovery>,
     ) -> bool {
         if view.members.is_empty() {
             // A node without seeds is active before the cluster has found it, so wait unless it had no peers before.
@@ -210,7 +210,7 @@ impl Recovery {
     /// Lets replication report more slots from `staging`, the store that holds the saved counters. Returns whether the
     /// owners have acknowledged all slots.
     fn report_next_slots(&mut self, local: &LocalNode, shared: &PersistenceState) -> bool {
-        let unacknowledged = local.unreported.reports().owed_slots();
+        let unacknowledged = local.unreported.reports().unreported_slots();
         let in_flight = shared.staging.drop_acknowledged(&unacknowledged);
         let room = self.max_slots_in_flight.saturating_sub(in_flight);
         let mut next: SlotSet = self.unsent.iter().take(room).collect();
@@ -219,7 +219,7 @@ impl Recovery {
         let slots_per_shard = SLOT_COUNT / SHARD_COUNT;
         if self.max_slots_in_flight >= slots_per_shard / 4 {
             for shard in next.clone().shards() {
-                next.set_shard(shard, self.unsent.of_shard(shard));
+                next.set_shard(shard, self.unsent.shard_bits(shard));
             }
         }
         self.unsent.subtract(&next);
@@ -245,7 +245,7 @@ impl Recovery {
     }
 
     /// Whether the cluster can do without the members that are still missing, or the wait for them has timed out.
-    fn is_done_waiting(&self, now: Nanos, statuses: &BTreeMap<NodeId, PeerStatus>) -> bool {
+    fn is_done_waiting(&self, now: Nanos, statuses: &BTreeMap<NodeId, PeerRecovery>) -> bool {
         let waited = now.saturating_sub(self.started);
         let has_enough_state = match &self.former {
             Some(former) => former.has_enough_state(waited, statuses),
@@ -285,7 +285,7 @@ impl Recovery {
         let mut departures: Vec<_> = missing.iter().map(|boot| departure(*boot, later)).collect();
         let at_once = 0;
         departures.push(departure(former.manifest.boot, at_once));
-        shared.statuses.announce_departures(departures);
+        shared.recovery.announce_departures(departures);
         shared.save_departures(now);
     }
 }

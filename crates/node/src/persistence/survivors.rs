@@ -20,7 +20,7 @@ use tollgate_wire::{
     replica::saved::{Departure, Manifest, Progress, SavedMember},
 };
 
-use crate::persistence_state::{PeerStatus, RecoveryStatuses};
+use crate::persistence_state::{PeerRecovery, RecoveryStatuses};
 
 /// The wait for a single missing member. It is short because only its unreplicated counts are lost.
 const ONE_MISSING_MEMBER_TIMEOUT: Nanos = Nanos::from_millis(15_000);
@@ -52,7 +52,7 @@ impl FormerCluster {
         &mut self,
         unix_ms: u64,
         current: &[Identity],
-        statuses: &BTreeMap<NodeId, PeerStatus>,
+        statuses: &BTreeMap<NodeId, PeerRecovery>,
         recovery_statuses: &RecoveryStatuses,
     ) -> bool {
         let (own_boot, saved_at_ms) = (self.manifest.boot, self.manifest.saved_at_ms);
@@ -109,7 +109,7 @@ impl FormerCluster {
     pub(super) fn has_enough_state(
         &self,
         waited: Nanos,
-        statuses: &BTreeMap<NodeId, PeerStatus>,
+        statuses: &BTreeMap<NodeId, PeerRecovery>,
     ) -> bool {
         let mut missing = self.missing();
         match (missing.next(), missing.next()) {

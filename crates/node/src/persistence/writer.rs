@@ -208,8 +208,8 @@ impl Writer {
         let clock_offset = replay.resume(self.started, self.clock.unix_origin());
         shared.journal.resume(clock_offset);
         let recovery = Recovery::new(now, &replay, self.interval);
-        let has_heard_departures = !shared.statuses.own.borrow().departures.is_empty();
-        shared.statuses.announce_departures(replay.departures);
+        let has_heard_departures = !shared.recovery.own.borrow().departures.is_empty();
+        shared.recovery.announce_departures(replay.departures);
         if has_heard_departures {
             // Peers sent departures while the log was being read. Each record replaces the previous one, so save one
             // that lists both those departures and the ones from the log.

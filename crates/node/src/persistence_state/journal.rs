@@ -11,7 +11,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tollgate_limit::{Algorithm, Counter, Nanos, Series};
+use tollgate_limit::{Algorithm, CounterKind, Nanos, Series};
 use tollgate_wire::replica::saved::{Record, Timestamp};
 use tracing::error;
 
@@ -28,7 +28,7 @@ const MAX_BYTES: usize = 32 << 20;
 /// A buffer of records, filled by replication and drained by the writer.
 #[derive(Debug)]
 pub(crate) struct Journal {
-    pub(crate) selection: Selection,
+    pub(crate) selection: SaveFilter,
     /// Wakes the writer, the task that saves the records to the log on disk.
     pub(crate) wake: Notify,
     clock: TokioClock,
@@ -39,7 +39,7 @@ pub(crate) struct Journal {
 
 /// Which counters are saved, besides bans.
 #[derive(Debug)]
-pub(crate) struct Selection {
+pub(crate) struct SaveFilter {
     pub(crate) min_window: Nanos,
     /// The exact parameters of the counters that mark receipts (tokens for a refund or release) as used.
     pub(crate) receipts: Vec<Algorithm>,
@@ -55,14 +55,14 @@ pub(crate) struct Pending {
     pub(crate) has_overflowed: bool,
 }
 
-impl Selection {
+impl SaveFilter {
     pub(crate) fn includes(&self, algorithm: &Algorithm) -> bool {
         algorithm.window().span() >= self.min_window || self.receipts.contains(algorithm)
     }
 }
 
 impl Journal {
-    pub(crate) fn new(selection: Selection, clock: TokioClock) -> Self {
+    pub(crate) fn new(selection: SaveFilter, clock: TokioClock) -> Self {
         Self {
             selection,
             wake: Notify::new(),
@@ -101,12 +101,12 @@ impl Journal {
         self.push_series(now, series);
     }
 
-    /// Records those of the series, exported at `now`, that [`Selection`] includes. Ignores [`MAX_BYTES`], because
+    /// Records those of the series, exported at `now`, that [`SaveFilter`] includes. Ignores [`MAX_BYTES`], because
     /// a snapshot and the last write before a shutdown must be complete.
     pub(crate) fn push_series(&self, now: Nanos, series: &[Series]) {
         let is_selected = |series: &Series| match &series.counter {
-            Counter::Charges(it) | Counter::Failures(it) => self.selection.includes(it),
-            Counter::Ban => true,
+            CounterKind::Charges(it) | CounterKind::Failures(it) => self.selection.includes(it),
+            CounterKind::Ban => true,
         };
         for chunk in series.chunks(SERIES_PER_RECORD) {
             let selected = if chunk.iter().all(is_selected) {

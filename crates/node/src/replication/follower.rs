@@ -96,14 +96,14 @@ async fn run_stream(
     local.unreported.reports().handle_disconnected(source);
     local.handoff_event(|machine, now| {
         if has_replaced {
-            machine.handle_disconnected(now, source);
+            machine.handle_source_disconnected(now, source);
         }
-        machine.handle_connected(now, source, boot);
+        machine.handle_source_connected(now, source, boot);
     });
     let _disconnect = OnDrop(|| {
         if local.replicator.remove_source(source, &orders) {
             local.unreported.reports().handle_disconnected(source);
-            local.handoff_event(|machine, now| machine.handle_disconnected(now, source));
+            local.handoff_event(|machine, now| machine.handle_source_disconnected(now, source));
         }
     });
     tokio::select! {
@@ -161,7 +161,9 @@ async fn read_deliveries(
                     local.handoff.wait_for_turn().await;
                 }
                 if let Ok(Delivery::Final(slots)) = &delivery {
-                    local.store.inherit(slots, &std::mem::take(&mut exclusive));
+                    local
+                        .store
+                        .accept_exclusive(slots, &std::mem::take(&mut exclusive));
                 }
                 delivery.map(|delivery| handle_delivery(local, source, delivery))
             };
@@ -187,7 +189,7 @@ const fn status_without_persistence(boot: BootId) -> Status {
 
 fn handle_status(local: &LocalNode, source: &NodeId, status: Status) {
     if let Some(persistence) = local.replicator.persistence.get() {
-        if persistence.statuses.handle_status(source, status) {
+        if persistence.recovery.handle_status(source, status) {
             persistence.save_departures(local.clock.now());
         }
         local.activity.wake();

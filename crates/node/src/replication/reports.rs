@@ -5,19 +5,19 @@
 //!
 //! A report *withdraws* (removes) the series from a share. Otherwise both the share and the owner would count them.
 
-use tollgate_cluster::{Hold, Report, ReportTo, Reports};
+use tollgate_cluster::{Report, ReportScheduler, ReportTo, SlotState};
 use tollgate_limit::{Nanos, Series, SlotId};
 use tollgate_wire::replica::{BATCH_BYTES, MAX_BATCH, Order, size_of};
 
 use crate::{
-    fallback::LocalShares,
+    fallback::FallbackCounters,
     owner::LocalNode,
     routes::{Routes, Target},
 };
 
 const MAX_REPORTS_PER_CALL: usize = 16;
 
-pub(super) fn send_due(local: &LocalNode, shares: &LocalShares, routes: &Routes, now: Nanos) {
+pub(super) fn send_due(local: &LocalNode, shares: &FallbackCounters, routes: &Routes, now: Nanos) {
     let mut reports = local.unreported.reports();
     for _ in 0..MAX_REPORTS_PER_CALL {
         let Some(report) = reports.poll_report(now, |slot| recipient(local, routes, slot)) else {
@@ -31,9 +31,9 @@ pub(super) fn send_due(local: &LocalNode, shares: &LocalShares, routes: &Routes,
 /// `reports` keeps the withdrawn series, which have no other copy, and returns them in `report.kept` for a retry.
 fn send(
     local: &LocalNode,
-    shares: &LocalShares,
+    shares: &FallbackCounters,
     now: Nanos,
-    reports: &mut Reports,
+    reports: &mut ReportScheduler,
     mut report: Report,
 ) {
     let (replicator, unreported) = (&local.replicator, &local.unreported);
@@ -58,7 +58,7 @@ fn send(
     if let Some(persistence) = replicator.persistence.get() {
         persistence.staging.export(now, &report.slots, &mut series);
     }
-    local.store.export_own(now, &report.slots, &mut series);
+    local.store.export_local(now, &report.slots, &mut series);
     let frames = split_into_frames(series);
     let count = u64::try_from(frames.len()).unwrap_or(u64::MAX);
     let numbers = reports.handle_sent(now, report, (count, withdrawn));
@@ -71,7 +71,7 @@ fn recipient(local: &LocalNode, routes: &Routes, slot: SlotId) -> ReportTo {
     match local.target(routes, slot) {
         // This node owns the slot, but its previous holder is late in handing it off. Wait until
         // that completes, or until another node turns out to hold the slot.
-        Target::Local if local.states.hold(slot) == Hold::Overdue => ReportTo::Later,
+        Target::Local if local.slot_states.state(slot) == SlotState::Overdue => ReportTo::Later,
         Target::Local => ReportTo::Here,
         // While the owner is unresponsive, checks use the share, and withdrawing would reset it.
         Target::Peer(link) if link.is_usable() && local.replicator.can_report_to(link.peer()) => {

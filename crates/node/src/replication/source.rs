@@ -34,7 +34,7 @@ use tollgate_wire::{
 use super::{OnDrop, UNNUMBERED};
 use crate::{
     clock::Clock as _,
-    owner::{Follower, LocalNode},
+    owner::{FollowerStream, LocalNode},
     transport::frames::{Filled, FrameReader, FramesError, StreamError},
 };
 
@@ -47,24 +47,24 @@ pub(crate) async fn serve_follower(
     boot: BootId,
     protocol: Protocol,
 ) -> Result<(), StreamError> {
-    let follower = Arc::<Follower>::default();
+    let follower = Arc::<FollowerStream>::default();
     // Register the stream and tell the handoff state machine under one lock, so that the next `Final` uses this stream.
     local.handoff_event(|handoff, now| {
         local.replicator.add_follower(peer, boot, &follower);
-        handoff.handle_followed(now, peer, boot);
+        handoff.handle_follower_connected(now, peer, boot);
     });
     let _disconnect = OnDrop(|| {
         local.handoff_event(|handoff, now| {
             // An older stream of this peer may still be open. It then counts as a new stream, on which the state
             // machine repeats unacknowledged handoffs.
             if let Some(boot) = local.replicator.remove_follower(peer, &follower) {
-                handoff.handle_followed(now, peer, boot);
+                handoff.handle_follower_connected(now, peer, boot);
             }
         });
     });
     let persistence = local.replicator.persistence.get();
     let persistence = persistence.filter(|_| protocol.newest() >= STATUS_VERSION);
-    let own_status = persistence.map(|it| it.statuses.own.subscribe());
+    let own_status = persistence.map(|it| it.recovery.own.subscribe());
     tokio::select! {
         biased;
         ended = read_orders(local, frames, peer, &follower) => ended,
@@ -75,7 +75,7 @@ pub(crate) async fn serve_follower(
 async fn write_deliveries(
     local: &LocalNode,
     mut send: SendStream,
-    follower: &Follower,
+    follower: &FollowerStream,
     mut status: Option<watch::Receiver<Status>>,
     protocol: Protocol,
 ) -> Result<(), StreamError> {
@@ -132,7 +132,7 @@ fn pass_on_exclusivity(
     protocol: Protocol,
     bytes: &mut Vec<u8>,
 ) -> Result<(), StreamError> {
-    let exclusive = local.store.surrender(slots);
+    let exclusive = local.store.release_exclusive(slots);
     if protocol.newest() >= EXCLUSIVE_VERSION && !exclusive.is_empty() {
         let put = |body: &mut Vec<u8>| put_exclusive(body, &exclusive);
         frame::put_versioned(bytes, EXCLUSIVE_VERSION, UNNUMBERED, put)?;
@@ -144,7 +144,7 @@ async fn read_orders(
     local: &LocalNode,
     mut frames: FrameReader,
     peer: &NodeId,
-    follower: &Follower,
+    follower: &FollowerStream,
 ) -> Result<(), StreamError> {
     loop {
         // Orders that arrived together with the `Follow` request are already buffered.
@@ -159,7 +159,7 @@ async fn read_orders(
     }
 }
 
-fn handle_order(local: &LocalNode, peer: &NodeId, follower: &Follower, order: Order) {
+fn handle_order(local: &LocalNode, peer: &NodeId, follower: &FollowerStream, order: Order) {
     let replicator = &local.replicator;
     match order {
         Order::Subscribe(slots) => replicator.subscribe(follower, &slots),
@@ -171,8 +171,8 @@ fn handle_order(local: &LocalNode, peer: &NodeId, follower: &Follower, order: Or
             let new = replicator.merge(&local.store, local.clock.now(), series);
             add(&replicator.totals.reconciled, new);
             // Acknowledge only if this node decides all these slots. Otherwise the peer times out and reports again.
-            if slots.iter().all(|slot| local.states.holds(slot)) {
-                follower.queue.lock().handle_reported(number);
+            if slots.iter().all(|slot| local.slot_states.holds(slot)) {
+                follower.queue.lock().queue_report_ack(number);
                 follower.ready.notify_one();
             }
         }

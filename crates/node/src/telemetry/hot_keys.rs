@@ -24,8 +24,8 @@ use std::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tollgate_limit::{
-    Applied, AppliedLimits, Attributes, Decision, DirectCounter, KeyHash, Limit, Nanos, Question,
-    Subject,
+    AppliedLimit, AppliedLimits, Attributes, Decision, DirectCounter, KeyHash, Limit, Nanos,
+    Question, Subject,
 };
 use tollgate_wire::peer::{KeyCounts, TrafficReport};
 
@@ -121,9 +121,9 @@ impl HotKeys {
         | Subject::Inline {
             key: attributes, ..
         }) = &question.subject;
-        let alias = |it: &Applied| Some((it.limit.alias_of(attributes)?, it.key));
+        let alias = |it: &AppliedLimit| Some((it.limit.alias_of(attributes)?, it.key));
         let aliases: Arc<[_]> = applied.iter().filter_map(alias).collect();
-        let name = |it: &Applied| KeyName::new(&it.limit, attributes, Arc::clone(&aliases));
+        let name = |it: &AppliedLimit| KeyName::new(&it.limit, attributes, Arc::clone(&aliases));
         let names = applied.iter().map(|it| (it.key, name(it)));
         let names = names.collect();
         Some(Box::new(Sample { names, weight }))
@@ -134,7 +134,7 @@ impl HotKeys {
         &self,
         number: u64,
         counter: &DirectCounter<'_>,
-        applied: &Applied,
+        applied: &AppliedLimit,
     ) -> Option<Box<Sample>> {
         let weight = self.weight(number)?;
         let name = KeyName {

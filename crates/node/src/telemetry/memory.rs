@@ -7,7 +7,7 @@ use tollgate_cluster::{MemberIndex, Placement};
 use tollgate_limit::{Nanos, StoreStats};
 use tracing::warn;
 
-use super::OnceAMinute;
+use super::LogThrottle;
 
 const WARN_AT_PERCENT: u64 = 80;
 /// The warning ends below this, so that usage which hovers around [`WARN_AT_PERCENT`] is logged once.
@@ -33,7 +33,7 @@ pub(crate) struct MemoryWatch {
     evicted: u64,
     logged: u64,
     last_eviction: Option<Nanos>,
-    throttle: OnceAMinute,
+    throttle: LogThrottle,
 }
 
 /// Predicts this node's usage with one member gone, from the number of *slots* (partitions of the keys) that it keeps.
@@ -60,7 +60,7 @@ impl MemoryWatch {
         if evicted > self.evicted {
             (self.evicted, self.last_eviction) = (evicted, Some(now));
         }
-        if evicted > self.logged && self.throttle.is_due(now) {
+        if evicted > self.logged && self.throttle.try_acquire(now) {
             self.log_evictions(stats);
         }
     }

@@ -13,9 +13,9 @@ pub const LATENCY_BOUNDS_MICROS: [u64; 14] = [
 ];
 
 #[derive(Debug, Default)]
-pub(crate) struct Counter(AtomicU64);
+pub(crate) struct MetricCounter(AtomicU64);
 
-impl Counter {
+impl MetricCounter {
     pub(crate) fn increment(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -59,23 +59,23 @@ impl Latencies {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct NodeCounters {
+pub(crate) struct NodeMetrics {
     /// Checks that peers forwarded and this node decided.
-    pub(crate) decided_for_peers: Counter,
+    pub(crate) decided_for_peers: MetricCounter,
     /// Duplicate checks from peers that were answered with the earlier decision.
-    pub(crate) repeated: Counter,
+    pub(crate) repeated: MetricCounter,
     /// Checks from peers for keys that this node does not own.
-    pub(crate) not_owner: Counter,
+    pub(crate) not_owner: MetricCounter,
     /// Checks from peers that this node passed on to a third node, as a standby or after a handoff.
-    pub(crate) relayed: Counter,
+    pub(crate) relayed: MetricCounter,
     /// Checks that this node decided from its replica, as the standby of an owner that did not respond.
-    pub(crate) decided_as_standby: Counter,
+    pub(crate) decided_as_standby: MetricCounter,
     /// Checks that were rejected because they had waited too long, as during a pause.
-    pub(crate) too_late: Counter,
+    pub(crate) too_late: MetricCounter,
     /// Detected pauses of this process.
-    pub(crate) pauses: Counter,
+    pub(crate) pauses: MetricCounter,
     /// Admissions, one per limit, that were marked degraded, meaning that the count may be inexact.
-    pub(crate) degraded_admissions: Counter,
+    pub(crate) degraded_admissions: MetricCounter,
     /// Charges that this node rolled back at a peer's request.
-    pub(crate) given_back: Counter,
+    pub(crate) given_back: MetricCounter,
 }

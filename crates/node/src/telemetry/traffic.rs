@@ -13,7 +13,7 @@ use tollgate_wire::peer::{CheckCounts, Inspection, LimitCounts, TrafficReport};
 use super::{
     history::{History, Sample, difference},
     hot_keys::HotKeys,
-    metrics::Counter,
+    metrics::MetricCounter,
 };
 
 const CHECKS_INTERVAL: Nanos = Nanos::from_millis(1_000);
@@ -27,9 +27,9 @@ pub(crate) struct Traffic {
     /// One tally for all *inline* limits, which come with a request instead of from a policy and so are unbounded in
     /// number. It is leaked, once per start, because `Node::inline_tally` is `const` and cannot dereference an `Arc`.
     pub(crate) inline_tally: &'static Tally,
-    admitted: Counter,
-    refused: Counter,
-    by_fallback: Counter,
+    admitted: MetricCounter,
+    refused: MetricCounter,
+    by_fallback: MetricCounter,
     started: Nanos,
     histories: Mutex<Histories>,
 }
@@ -69,9 +69,9 @@ impl Traffic {
         Self {
             hot: HotKeys::default(),
             inline_tally: Box::leak(Box::<Tally>::default()),
-            admitted: Counter::default(),
-            refused: Counter::default(),
-            by_fallback: Counter::default(),
+            admitted: MetricCounter::default(),
+            refused: MetricCounter::default(),
+            by_fallback: MetricCounter::default(),
             started: now,
             histories: Mutex::new(Histories {
                 checks: History::new(CHECKS_INTERVAL, zero),

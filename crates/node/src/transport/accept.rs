@@ -98,7 +98,7 @@ async fn handshake(
         Ok(connecting) => {
             acceptor
                 .activity
-                .timeout(HANDSHAKE_TIMEOUT, connecting)
+                .timeout_with_slack(HANDSHAKE_TIMEOUT, connecting)
                 .await
         }
         // A late copy of a packet from a finished handshake looks like a first packet that does not decrypt.

@@ -84,7 +84,7 @@ impl DetourSocket {
     }
 
     /// Starts or extends a detour to the peer at `to`.
-    pub(crate) fn divert(&self, now: Nanos, to: SocketAddr, tunnel: Tunnel) {
+    pub(crate) fn start_detour(&self, now: Nanos, to: SocketAddr, tunnel: Tunnel) {
         let mut state = self.state.lock();
         let known = state.detours.remove(&canonical(to));
         if state.detours.len() < MAX_DETOURS {
@@ -115,13 +115,13 @@ impl DetourSocket {
         }
         drop(state);
         if let Some(back) = back.filter(|_| is_broken) {
-            self.divert(now, from, back);
+            self.start_detour(now, from, back);
         }
         self.reader.wake();
     }
 
     /// The node that relays packets to the peer at `to`.
-    pub(crate) fn relay_to(&self, to: SocketAddr) -> Option<NodeId> {
+    pub(crate) fn detour_via(&self, to: SocketAddr) -> Option<NodeId> {
         self.in_use.load(Ordering::Acquire).then_some(())?;
         Some(
             self.state

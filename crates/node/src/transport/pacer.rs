@@ -34,7 +34,7 @@ impl Pacer {
         let mut dial = pin!(dial);
         if let Ok(done) = self
             .activity
-            .timeout(DIAL_COUNTS_FOR.into(), &mut dial)
+            .timeout_with_slack(DIAL_COUNTS_FOR.into(), &mut dial)
             .await
         {
             return done;

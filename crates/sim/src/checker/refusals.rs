@@ -3,7 +3,7 @@
 //! Applies only to runs without faults and membership changes. Usage at the time of a refusal is estimated from above:
 //! a sliding window gets one extra slice, and a charge counts until its refund must have taken effect.
 
-use tollgate_cluster::PROVISIONAL_FOR;
+use tollgate_cluster::PROVISIONAL_CHARGE_TTL;
 use tollgate_limit::{Algorithm, Alignment, Nanos, Reason};
 
 use super::{key_history::KeyHistory, violation::Violation};
@@ -13,7 +13,7 @@ use crate::history::{Amended, Answer, Said};
 pub(super) const PROPAGATION: Nanos = Nanos::from_millis(1_000);
 
 /// The time within which a refused check's charges are rolled back, and the cached refusals that they caused expire.
-const ROLLBACK_TIME: Nanos = PROVISIONAL_FOR.saturating_add(PROVISIONAL_FOR);
+const ROLLBACK_TIME: Nanos = PROVISIONAL_CHARGE_TTL.saturating_add(PROVISIONAL_CHARGE_TTL);
 
 /// Reports every refusal of a key that would have fitted.
 pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {

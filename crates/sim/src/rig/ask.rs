@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tollgate_limit::{
-    AlgorithmSpec, AttributeError, Attributes, Call, CheckError, Cost, Decision, LimitNumber,
+    AlgorithmSpec, AttributeError, Attributes, CallKind, CheckError, Cost, Decision, LimitNumber,
     LimitSpec, Mode, Nanos, Question, Receipt, Subject,
 };
 use tollgate_node::{Clock as _, Node};
@@ -78,7 +78,7 @@ pub fn attributes<'a>(values: Values<'a>) -> Result<Attributes<'a>, AttributeErr
 /// # Errors
 /// [`AttributeError`].
 pub fn question(
-    call: Call,
+    call: CallKind,
     values: Values<'_>,
     cost: Cost,
 ) -> Result<Question<'_>, AttributeError> {
@@ -99,7 +99,7 @@ pub fn question(
 /// # Errors
 /// [`CheckError`] if the scenario built an invalid check.
 pub async fn ask(node: &Arc<Node>, values: Values<'_>, cost: Cost) -> Result<Decision, CheckError> {
-    let checked = node.check(node.now(), &question(Call::Check, values, cost)?)?;
+    let checked = node.check(node.now(), &question(CallKind::Check, values, cost)?)?;
     Ok(checked.decision().await)
 }
 

@@ -91,7 +91,7 @@ impl Rig {
         let limit = self.limit(limit)?;
         let values = &[(limit.name(), value)];
         let key = limit.key_of(&ask::attributes(values).ok()?).ok()??;
-        Some((key, *limit.usual_rule()?))
+        Some((key, *limit.representative_rule()?))
     }
 
     /// The owner of a slot in one node's view.

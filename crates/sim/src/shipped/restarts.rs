@@ -17,7 +17,7 @@ use rand::{
     seq::{IndexedRandom as _, SliceRandom as _},
 };
 use tokio::time::sleep;
-use tollgate_limit::{Call, CheckError, Cost, DecidedBy, Decision, Nanos};
+use tollgate_limit::{CallKind, CheckError, Cost, DecidedBy, Decision, Nanos};
 use tollgate_node::{Node, Persistence, Timeouts};
 
 use super::{FORM_TIMEOUT, SETTLE, count};
@@ -90,9 +90,9 @@ pub(super) async fn scenario(simulation: &Simulation, report: Report) -> Result<
 
 async fn charge(node: &Arc<Node>, limit: &str, value: &str) -> Result<Decision, CheckError> {
     let call = if limit == "permit" {
-        Call::Acquire
+        CallKind::Acquire
     } else {
-        Call::Check
+        CallKind::Check
     };
     let checked = node.check(
         node.now(),

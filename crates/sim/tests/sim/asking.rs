@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    Action, ActionError, AlgorithmSpec, AmendedLimit, Attributes, Call, Cost, Decision, KeyHash,
-    Mode, Nanos, Question, Receipt, Rule, Settling, Subject, Verdict,
+    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Attributes, CallKind, Cost,
+    Decision, KeyHash, Mode, Nanos, Question, Receipt, Rule, Subject, Verdict,
 };
 use tollgate_node::{CounterUnreachable, Node};
 
@@ -26,7 +26,7 @@ pub(crate) fn cost(units: u64) -> Cost {
     Cost::new(units).unwrap()
 }
 
-fn question(call: Call, values: Values<'_>, units: u64) -> Question<'_> {
+fn question(call: CallKind, values: Values<'_>, units: u64) -> Question<'_> {
     let mut attributes = Attributes::new();
     for (name, value) in values {
         attributes.insert(*name, *value).unwrap();
@@ -45,13 +45,13 @@ fn question(call: Call, values: Values<'_>, units: u64) -> Question<'_> {
 
 /// Sends a check of this cost.
 pub(crate) async fn ask(node: &Arc<Node>, values: Values<'_>, units: u64) -> Decision {
-    let checked = node.check(node.now(), &question(Call::Check, values, units));
+    let checked = node.check(node.now(), &question(CallKind::Check, values, units));
     checked.unwrap().decision().await
 }
 
 /// Sends a check that also acquires permits.
 pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> Decision {
-    let checked = node.check(node.now(), &question(Call::Acquire, values, 1));
+    let checked = node.check(node.now(), &question(CallKind::Acquire, values, 1));
     checked.unwrap().decision().await
 }
 
@@ -64,7 +64,7 @@ pub(crate) async fn act(node: &Arc<Node>, receipt: &Receipt, action: Action) -> 
 
 /// The action that settles a reservation at this cost.
 pub(crate) fn settling(units: u64) -> Action {
-    Action::Settle(Settling {
+    Action::Settle(ActualCosts {
         cost: Some(cost(units)),
         attributes: Vec::new(),
     })
@@ -72,7 +72,7 @@ pub(crate) fn settling(units: u64) -> Action {
 
 /// Refunds this cost without a receipt.
 pub(crate) async fn refund(node: &Arc<Node>, values: Values<'_>, units: u64) -> ActionResult {
-    let question = question(Call::Check, values, units);
+    let question = question(CallKind::Check, values, units);
     let refund = Arc::clone(node).refund(node.now(), &question);
     refund.unwrap().await
 }
@@ -107,7 +107,7 @@ impl Cluster {
         let mut attributes = Attributes::new();
         attributes.insert(limit.name(), value).unwrap();
         let key = limit.key_of(&attributes).unwrap().unwrap();
-        (key, *limit.usual_rule().unwrap())
+        (key, *limit.representative_rule().unwrap())
     }
 
     /// Reads a counter from its owner, through the node `reader`.

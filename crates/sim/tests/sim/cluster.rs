@@ -4,8 +4,8 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, Call, Cost, Decision, Fallback, LimitNumber, LimitSpec, Mode, Nanos,
-    Question, Subject,
+    AlgorithmSpec, Attributes, CallKind, Cost, Decision, Fallback, LimitNumber, LimitSpec, Mode,
+    Nanos, Question, Subject,
 };
 use tollgate_node::{CounterReading, Node, Timeouts};
 use tollgate_sim::{
@@ -107,7 +107,7 @@ impl Cluster {
             panic!("one limit")
         };
         let key = limit.key_of(&attributes(key)).unwrap().unwrap();
-        node.counter(key, *limit.usual_rule().unwrap())
+        node.counter(key, *limit.representative_rule().unwrap())
             .await
             .unwrap()
     }
@@ -122,7 +122,7 @@ pub(crate) async fn check(node: &Arc<Node>, key: &str) -> Decision {
         },
         cost: Cost::ONE,
         mode: Mode::Consume,
-        call: Call::Check,
+        call: CallKind::Check,
         trace: None,
     };
     node.check(node.now(), &question).unwrap().decision().await

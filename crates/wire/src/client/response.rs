@@ -114,7 +114,7 @@ pub fn put_receipted(
     codec::put(body, &RawReply::Receipted { receipt, permit_id })?;
     put_decision(body, decision)?;
     let mut limits = decision.limits.iter();
-    limits.try_for_each(|limit| codec::put(body, &limit.rule.algorithm.refill().as_nanos()))
+    limits.try_for_each(|limit| codec::put(body, &limit.rule.algorithm.refill_time().as_nanos()))
 }
 
 /// Appends the result of an adjustment to a body.

@@ -10,7 +10,8 @@ use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{
-    Algorithm, Alignment, Body, Counter, KeyHash, MAX_LOG_LIMIT, Nanos, Series, SeriesWords, Writer,
+    Algorithm, Alignment, Body, CounterKind, KeyHash, MAX_LOG_LIMIT, Nanos, Series, SeriesWords,
+    WriterId,
 };
 
 use super::MAX_BATCH;
@@ -38,12 +39,12 @@ const MAX_HEADER_BYTES: usize = 3 + 8 * MAX_VARINT_BYTES + 1;
 #[must_use]
 pub fn size_of(series: &Series) -> usize {
     let zone = match &series.counter {
-        Counter::Charges(Algorithm::FixedWindow(rule))
-        | Counter::Failures(Algorithm::FixedWindow(rule)) => match rule.alignment {
+        CounterKind::Charges(Algorithm::FixedWindow(rule))
+        | CounterKind::Failures(Algorithm::FixedWindow(rule)) => match rule.alignment {
             Alignment::Calendar(_, zone) => zone.name().len(),
             Alignment::Epoch(_) => 0,
         },
-        Counter::Charges(_) | Counter::Failures(_) | Counter::Ban => 0,
+        CounterKind::Charges(_) | CounterKind::Failures(_) | CounterKind::Ban => 0,
     };
     let words = match &series.body {
         Body::Counts { words, .. } => words.iter().copied().map(size_of_word).sum(),
@@ -97,7 +98,7 @@ pub(super) fn read_batch(body: &mut &[u8]) -> Result<Vec<Series>, CodecError> {
     Ok(batch)
 }
 
-/// The wire form of a [`Counter`]. Only append variants.
+/// The wire form of a [`CounterKind`]. Only append variants.
 #[derive(Serialize, Deserialize)]
 enum RawCounter<'a> {
     Charges(#[serde(borrow)] RawAlgorithm<'a>),
@@ -105,17 +106,17 @@ enum RawCounter<'a> {
     Ban,
 }
 
-impl From<&Counter> for RawCounter<'static> {
-    fn from(counter: &Counter) -> Self {
+impl From<&CounterKind> for RawCounter<'static> {
+    fn from(counter: &CounterKind) -> Self {
         match counter {
-            Counter::Charges(algorithm) => Self::Charges(RawAlgorithm::of(algorithm, None)),
-            Counter::Failures(algorithm) => Self::Failures(RawAlgorithm::of(algorithm, None)),
-            Counter::Ban => Self::Ban,
+            CounterKind::Charges(algorithm) => Self::Charges(RawAlgorithm::of(algorithm, None)),
+            CounterKind::Failures(algorithm) => Self::Failures(RawAlgorithm::of(algorithm, None)),
+            CounterKind::Ban => Self::Ban,
         }
     }
 }
 
-impl TryFrom<RawCounter<'_>> for Counter {
+impl TryFrom<RawCounter<'_>> for CounterKind {
     type Error = CodecError;
 
     fn try_from(raw: RawCounter<'_>) -> Result<Self, CodecError> {
@@ -169,7 +170,7 @@ fn put_series(out: &mut Vec<u8>, series: &Series) -> Result<(), CodecError> {
 /// Reads what [`put_series`] wrote. It fills the words in place, because a restart decodes millions.
 fn read_series(
     bytes: &mut &[u8],
-    counter: Counter,
+    counter: CounterKind,
     batch: &mut Vec<Series>,
 ) -> Result<(), CodecError> {
     let key = KeyHash::from_halves(take_u64(bytes)?, take_u64(bytes)?);
@@ -189,7 +190,7 @@ fn read_series(
     batch.push(Series {
         key,
         counter,
-        writer: Writer::new(writer),
+        writer: WriterId::new(writer),
         version,
         clock,
         body,

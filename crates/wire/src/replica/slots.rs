@@ -12,7 +12,7 @@ pub(crate) fn put_slots(body: &mut Vec<u8>, slots: &SlotSet) -> Result<(), Codec
     codec::put(body, &count)?;
     slots.shards().try_for_each(|shard| {
         let number = u16::try_from(shard).map_err(|_error| CodecError::TooLarge)?;
-        codec::put(body, &(number, slots.of_shard(shard)))
+        codec::put(body, &(number, slots.shard_bits(shard)))
     })
 }
 

@@ -151,7 +151,7 @@ fn a_permit_id_records_only_permits() {
         );
         let limit = Arc::new(Limit::inline(spec, &KEY).unwrap());
         LimitDecision {
-            rule: *limit.usual_rule().unwrap(),
+            rule: *limit.representative_rule().unwrap(),
             limit,
             ..limit_decision(name, rule(), Cost::ONE)
         }

@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use tollgate_limit::{
     Algorithm, AlgorithmSpec, Alignment, Ban, Body, CalendarUnit, Change, CheckId, Concurrency,
-    Cost, Counter, DecidedBy, Decision, Enforcement, Fallback, FixedWindow, HashKey, KeyHash,
+    Cost, CounterKind, DecidedBy, Decision, Enforcement, Fallback, FixedWindow, HashKey, KeyHash,
     LeakyBucket, Limit, LimitDecision, LimitNumber, LimitSpec, Nanos, NodeId, OldestSlice, Outcome,
     Reason, Rule, Series, SlidingLog, SlidingWindow, SlotId, SlotSet, TokenBucket, Verdict, Window,
-    Writer, Zone,
+    WriterId, Zone,
 };
 use tollgate_wire::{
     client::{Check, Fault, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Subject},
@@ -179,7 +179,7 @@ pub(crate) fn series() -> Vec<Series> {
     let counts = |counter, words: &[u64]| Series {
         key: key(),
         counter,
-        writer: Writer::new(250),
+        writer: WriterId::new(250),
         version: 300,
         clock: 70_000,
         body: Body::Counts {
@@ -191,13 +191,13 @@ pub(crate) fn series() -> Vec<Series> {
     let [sliding, _, _, calendar, ..] = algorithms();
     let void = Series {
         body: Body::Void,
-        ..counts(Counter::Charges(sliding), &[])
+        ..counts(CounterKind::Charges(sliding), &[])
     };
     vec![
-        counts(Counter::Charges(sliding), &[1, 2, u64::MAX]),
-        counts(Counter::Failures(calendar), &[]),
+        counts(CounterKind::Charges(sliding), &[1, 2, u64::MAX]),
+        counts(CounterKind::Failures(calendar), &[]),
         void,
-        counts(Counter::Ban, &[7]),
+        counts(CounterKind::Ban, &[7]),
     ]
 }
 

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess};
 use tollgate_limit::{
-    Attributes, Call, CheckError, CheckOptions, Cost, DEFAULT_POLICY, LimitSpec, Mode, Nanos,
+    Attributes, CallKind, CheckError, CheckOptions, Cost, DEFAULT_POLICY, LimitSpec, Mode, Nanos,
     Question, SpecError, Subject, TraceContext,
 };
 
@@ -96,7 +96,7 @@ impl<'a> CheckRequest<'a> {
     /// Submits the check. A cost of 0 peeks at a cost of 1, except in a reservation.
     pub(crate) fn submit<C: Checker>(
         mut self,
-        call: Call,
+        call: CallKind,
         checker: &C,
         (now, trace): (Nanos, Option<TraceContext>),
         options: CheckOptions,
@@ -120,7 +120,7 @@ impl<'a> CheckRequest<'a> {
             return Err(Fault::peeking_refund());
         }
         Ok(
-            self.with_question((Call::Check, None), checker, |question| {
+            self.with_question((CallKind::Check, None), checker, |question| {
                 checker.refund(now, question)
             }),
         )
@@ -128,7 +128,7 @@ impl<'a> CheckRequest<'a> {
 
     fn with_question<C: Checker, T>(
         self,
-        (call, trace): (Call, Option<TraceContext>),
+        (call, trace): (CallKind, Option<TraceContext>),
         checker: &C,
         run: impl FnOnce(&Question<'_>) -> Result<T, CheckError>,
     ) -> Result<T, CheckError> {
@@ -164,7 +164,7 @@ impl<'a> CheckRequest<'a> {
 struct QuestionOptions {
     cost: Cost,
     mode: Mode,
-    call: Call,
+    call: CallKind,
     trace: Option<TraceContext>,
 }
 

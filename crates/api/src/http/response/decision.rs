@@ -7,7 +7,7 @@ mod headers;
 
 use bytes::BytesMut;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
-use tollgate_limit::{Call, Decision, LimitDecision, Nanos, Outcome, Reason, Verdict};
+use tollgate_limit::{CallKind, Decision, LimitDecision, Nanos, Outcome, Reason, Verdict};
 
 use super::{ResponseBody, boolean, number, problem::PROBLEM_JSON, text};
 use crate::{
@@ -90,7 +90,7 @@ const UNDECIDED_WAIT: Nanos = Nanos::from_millis(1000);
 /// the permits.
 pub(crate) fn respond<C: Checker>(
     decision: &Decision,
-    call: Call,
+    call: CallKind,
     families: HeaderFamilies,
     checker: &C,
     now: Nanos,
@@ -116,7 +116,7 @@ pub(crate) fn respond_to_proxy<C: Checker>(
     now: Nanos,
     statuses: RefusalStatus,
 ) -> Response<ResponseBody> {
-    let body = (!decision.is_allowed()).then_some(Call::Check);
+    let body = (!decision.is_allowed()).then_some(CallKind::Check);
     render(decision, body, families, checker, now, statuses)
 }
 
@@ -127,14 +127,14 @@ pub(crate) fn respond_to_middleware<C: Checker>(
     checker: &C,
     statuses: RefusalStatus,
 ) -> Response<ResponseBody> {
-    let (body, now) = (Some(Call::Check), checker.now());
+    let (body, now) = (Some(CallKind::Check), checker.now());
     render(decision, body, families, checker, now, statuses)
 }
 
 /// Writes a body if `body_of` is set. It selects the form for a check or an acquire.
 fn render<C: Checker>(
     decision: &Decision,
-    body_of: Option<Call>,
+    body_of: Option<CallKind>,
     families: HeaderFamilies,
     checker: &C,
     now: Nanos,
@@ -183,7 +183,7 @@ fn render<C: Checker>(
 pub(crate) fn write_decision(
     out: &mut BytesMut,
     decision: &Decision,
-    call: Call,
+    call: CallKind,
     sealer: ReceiptSealer<'_>,
 ) {
     write_body(out, decision, call, sealer, DEFAULT_STATUSES);
@@ -193,7 +193,7 @@ pub(crate) fn write_decision(
 fn write_body(
     out: &mut BytesMut,
     decision: &Decision,
-    call: Call,
+    call: CallKind,
     sealer: ReceiptSealer<'_>,
     statuses: RefusalStatus,
 ) {
@@ -203,8 +203,8 @@ fn write_body(
     sealer.id(decision, |id| text(out, id));
     text(out, "\"");
     match call {
-        Call::Check => {}
-        Call::Acquire => sealer.permit_id(decision, |id| {
+        CallKind::Check => {}
+        CallKind::Acquire => sealer.permit_id(decision, |id| {
             text(out, ",\"permit_id\":\"");
             text(out, id);
             text(out, "\"");

@@ -31,7 +31,7 @@ pub(super) async fn reserve<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response<Body> {
-    decide(limit::Call::Check, &shared, request).await
+    decide(limit::CallKind::Check, &shared, request).await
 }
 
 /// `POST /v1/acquire`: a check that also acquires concurrency permits.
@@ -39,7 +39,7 @@ pub(super) async fn acquire<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response<Body> {
-    decide(limit::Call::Acquire, &shared, request).await
+    decide(limit::CallKind::Acquire, &shared, request).await
 }
 
 /// `POST /v1/settle`.
@@ -75,7 +75,7 @@ pub(super) async fn release<C: Checker, O: Operator>(
 }
 
 async fn decide<C: Checker, O: Operator>(
-    call: limit::Call,
+    call: limit::CallKind,
     shared: &Shared<C, O>,
     request: Request<Body>,
 ) -> Response<Body> {
@@ -84,7 +84,7 @@ async fn decide<C: Checker, O: Operator>(
             let mut incoming = IncomingBody::new(request);
             // The caller needs the receipt in the body.
             incoming.is_minimal = false;
-            incoming.options.is_reservation = call == limit::Call::Check;
+            incoming.options.is_reservation = call == limit::CallKind::Check;
             check::decide(call, &*shared.checker, shared.check_context(), incoming).await
         }
         Err(problem) => Err(problem),

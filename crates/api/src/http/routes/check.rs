@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use http::{Request, Response, header};
 use hyper::body::Body;
-use tollgate_limit::{Call, CheckOptions, Decision, Nanos, TraceContext};
+use tollgate_limit::{CallKind, CheckOptions, Decision, Nanos, TraceContext};
 
 use crate::{
     fault::Fault,
@@ -87,7 +87,7 @@ pub(crate) struct CheckContext<'a> {
 
 /// Handles one check, reservation or acquire.
 pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
-    call: Call,
+    call: CallKind,
     checker: &C,
     context: CheckContext<'_>,
     incoming: IncomingBody<B>,
@@ -146,7 +146,7 @@ enum Started {
 /// Parses and submits a check. Builds the response at once unless the check is forwarded or must be
 /// delayed.
 fn start<C: Checker>(
-    call: Call,
+    call: CallKind,
     checker: &C,
     body: &[u8],
     (waits, trace): (bool, Option<TraceContext>),
@@ -185,7 +185,12 @@ async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
         let mut started = Vec::new();
         for check in checks.by_ref() {
             let checked = check.map_err(Problem::from).and_then(|check| {
-                Ok(check.submit(Call::Check, checker, (now, trace), CheckOptions::default())?)
+                Ok(check.submit(
+                    CallKind::Check,
+                    checker,
+                    (now, trace),
+                    CheckOptions::default(),
+                )?)
             });
             started.push(decided(checked));
             if started.len().is_multiple_of(CHECKS_PER_CLOCK_READ)
@@ -221,7 +226,7 @@ fn write_item(out: &mut BytesMut, result: &Result<Decision, Problem>, sealer: Re
         out.extend_from_slice(b",");
     }
     match result {
-        Ok(decision) => write_decision(out, decision, Call::Check, sealer),
+        Ok(decision) => write_decision(out, decision, CallKind::Check, sealer),
         Err(problem) => {
             out.extend_from_slice(b"{\"error\":");
             problem.write(out);

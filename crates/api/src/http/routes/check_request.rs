@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::json;
 use tollgate_limit::{
-    Attributes, Call, Cost, MAX_ATTRIBUTES, Mode, Policy, Question, Subject, client_address,
+    Attributes, CallKind, Cost, MAX_ATTRIBUTES, Mode, Policy, Question, Subject, client_address,
     header_text, parse_address,
 };
 
@@ -74,7 +74,7 @@ async fn decide<C: Checker, O>(
             },
             cost: Cost::ONE,
             mode: Mode::Consume,
-            call: Call::Check,
+            call: CallKind::Check,
             trace,
         };
         checker.check(checker.now(), &question)
@@ -172,7 +172,7 @@ impl<'a> DescribedRequest<'a> {
     }
 
     fn attributes<'r>(&'r self, policy: &Policy, wanted: &'r [String]) -> Attributes<'r> {
-        policy.rules().extract(wanted, |field| {
+        policy.attribute_rules().extract(wanted, |field| {
             let header = field.strip_prefix("header.");
             let is_field = |name: &str| {
                 name == field || (header.is_some() && name.eq_ignore_ascii_case(field))
@@ -196,7 +196,7 @@ impl<'a> DescribedRequest<'a> {
             return self.fields.peer.clone();
         };
         let is_trusted = |address: IpAddr| self.trusted.iter().any(|it| it.contains(&address));
-        let header = policy.rules().client_ip_header.as_deref();
+        let header = policy.attribute_rules().client_ip_header.as_deref();
         let header = header.unwrap_or("x-forwarded-for");
         let forwarded = is_trusted(peer).then(|| self.lines(header));
         forwarded

@@ -12,7 +12,7 @@ use http::{Method, Request, Response, StatusCode, Uri, header, request::Parts};
 use hyper::body::Body;
 use ipnet::IpNet;
 use tollgate_limit::{
-    Attributes, Call, CheckError, Cost, Mode, Nanos, Policy, Question, Subject, client_address,
+    Attributes, CallKind, CheckError, Cost, Mode, Nanos, Policy, Question, Subject, client_address,
     header_text,
 };
 
@@ -111,7 +111,7 @@ fn submit<C: Checker>(
         },
         cost: Cost::ONE,
         mode: Mode::Consume,
-        call: Call::Check,
+        call: CallKind::Check,
         trace: trace_of(&proxied.head.headers),
     };
     checker.check(now, &question)
@@ -223,7 +223,7 @@ struct ProxiedRequest<'r> {
 
 impl<'r> ProxiedRequest<'r> {
     fn attributes(&self, policy: &Policy, wanted: &'r [String]) -> Attributes<'r> {
-        policy.rules().extract(wanted, |field| {
+        policy.attribute_rules().extract(wanted, |field| {
             let single = match field {
                 "ip" => self.ip(policy).map(Cow::Owned),
                 "method" => self
@@ -246,7 +246,7 @@ impl<'r> ProxiedRequest<'r> {
     fn ip(&self, policy: &Policy) -> Option<String> {
         let peer = self.peer?.to_canonical();
         let header = policy
-            .rules()
+            .attribute_rules()
             .client_ip_header
             .as_deref()
             .unwrap_or("x-forwarded-for");

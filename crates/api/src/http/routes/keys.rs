@@ -12,7 +12,7 @@ use http::{Request, StatusCode, Uri};
 use serde::Serialize;
 use serde_json::Value;
 use tollgate_limit::{
-    Applied, DEFAULT_POLICY, Limit, LimitDecision, Nanos, NodeId, Outcome, Reason, is_mask,
+    AppliedLimit, DEFAULT_POLICY, Limit, LimitDecision, Nanos, NodeId, Outcome, Reason, is_mask,
 };
 
 use super::{admin::no_content, envoy::DescriptorQuery};
@@ -52,7 +52,7 @@ enum Target<'s> {
     /// The node computes the key from the query.
     Configured(CounterQuery),
     /// A counter of an inline limit, or one that a masked key stands for.
-    Identified(&'s dyn Inspector, Applied),
+    Identified(&'s dyn Inspector, AppliedLimit),
 }
 
 /// `GET /v1/keys`.

@@ -86,7 +86,7 @@ async fn ban_warning(
 ) -> Option<String> {
     let policy = policies.policy(spec.policy.as_deref().unwrap_or(DEFAULT_POLICY))?;
     let limit = policy.limit(spec.limit.as_ref()?)?;
-    if spec.value == TierNumber::Unlimited || limit.usual_rule()?.ban.is_none() {
+    if spec.value == TierNumber::Unlimited || limit.representative_rule()?.ban.is_none() {
         return None;
     }
     let customer = Customer::new(inspector, spec.attributes.as_deref().unwrap_or_default()).ok()?;

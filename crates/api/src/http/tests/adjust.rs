@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use serde_json::{Value, json};
-use tollgate_limit::{Action, ActionError, Cost, DecidedBy, Ending, Settling};
+use tollgate_limit::{Action, ActionError, ActualCosts, Cost, DecidedBy, Ending};
 
 use super::{TestResponse, Tester};
 use crate::fakes::{ALLOWED, REFUSED};
@@ -61,7 +61,7 @@ async fn a_reservation_is_answered_like_a_check() {
 #[tokio::test]
 async fn an_adjustment_returns_the_new_state() {
     let cost = |units| Some(Cost::new(units).unwrap());
-    let settling = |cost, attributes| Action::Settle(Settling { cost, attributes });
+    let settling = |cost, attributes| Action::Settle(ActualCosts { cost, attributes });
     let tokens = vec![("tokens".to_owned(), Cost::new(350).unwrap())];
     for (path, more, wanted) in [
         ("/v1/settle", ",\"cost\":7", settling(cost(7), vec![])),

@@ -19,9 +19,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tollgate_limit::{
-    Action, Applied, Ask, Change, CheckError, CheckId, CheckOptions, Cost, DecidedBy, Decision,
-    DelayCap, HashKey, Limit, LimitDecision, LimitSpec, Nanos, Policies, Question, Receipt, Store,
-    StoreConfig, Subject,
+    Action, AppliedLimit, Ask, Change, CheckError, CheckId, CheckOptions, Cost, DecidedBy,
+    Decision, DelayCap, HashKey, Limit, LimitDecision, LimitSpec, Nanos, Policies, Question,
+    Receipt, Store, StoreConfig, Subject,
 };
 
 use crate::{
@@ -77,7 +77,7 @@ impl Checker for Entry {
             panic!("not an inline limit");
         };
         let it = limit.apply(key, question.cost)?.unwrap();
-        let mut applied = [Applied {
+        let mut applied = [AppliedLimit {
             limit: Arc::clone(limit),
             key: it.key,
             rule: it.rule,
@@ -128,7 +128,7 @@ impl Checker for Entry {
             let (slice, age) = (item.charge.slice, Nanos::MAX);
             let change = Change::GiveBack { slice, age };
             let ask = Ask { key, rule, cost };
-            self.owner.store.amend(now, &ask, change);
+            self.owner.store.adjust(now, &ask, change);
         }
         Box::pin(ready(Ok(Vec::new())))
     }

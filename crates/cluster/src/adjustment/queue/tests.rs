@@ -3,7 +3,7 @@
 use tollgate_limit::{Algorithm, Change, Concurrency, Nanos};
 use tollgate_wire::identity::BootId;
 
-use super::{AMEND_WINDOW, AdjustmentQueue, QueueFull, Returned};
+use super::{ADJUSTMENT_WINDOW, AdjustmentEnvelope, AdjustmentQueue, QueueFull};
 use crate::adjustment::{AGE_MARGIN, Acceptance, AdjustmentWindow};
 use crate::testing::{adjustment, at, rollback, window};
 
@@ -76,10 +76,10 @@ fn a_restart_returns_all_adjustments_and_ties_rollbacks_to_the_old_boot() {
     for amendment in portable {
         queue.push(at(0), amendment).unwrap();
     }
-    assert_eq!(queue.handle_owner(BootId(1)), []);
+    assert_eq!(queue.set_target_boot(BootId(1)), []);
     assert_eq!(queue.len(), 5);
     let returned = |amendment, boot| {
-        let returned = Returned {
+        let returned = AdjustmentEnvelope {
             amendment,
             expires: at(1_000),
             boot,
@@ -88,7 +88,7 @@ fn a_restart_returns_all_adjustments_and_ties_rollbacks_to_the_old_boot() {
     };
     let mut expected = vec![returned(rollback(1), Some(BootId(1)))];
     expected.extend(portable.map(|amendment| returned(amendment, None)));
-    assert_eq!(queue.handle_owner(BootId(2)), expected);
+    assert_eq!(queue.set_target_boot(BootId(2)), expected);
     assert!(queue.is_empty());
     assert_eq!(
         queue.push(at(0), rollback(2)),
@@ -109,17 +109,13 @@ fn a_rejected_adjustment_is_returned_once() {
         ttl: window(1_000),
     });
     queue.push(at(0), release).unwrap();
-    let (returned, ()) = queue.take_back(0).unwrap();
+    let (returned, ()) = queue.remove(0).unwrap();
     let actual = (returned.amendment, returned.boot);
     assert_eq!(actual, (rollback(1), Some(BootId(1))));
-    assert_eq!(
-        queue.take_back(2).unwrap().0.amendment,
-        release,
-        "by number"
-    );
-    let (returned, ()) = queue.take_back(1).unwrap();
+    assert_eq!(queue.remove(2).unwrap().0.amendment, release, "by number");
+    let (returned, ()) = queue.remove(1).unwrap();
     assert_eq!((returned.amendment, returned.expires), (charge, at(1_000)));
-    assert_eq!(queue.take_back(1), None, "once");
+    assert_eq!(queue.remove(1), None, "once");
     assert_eq!(due(&mut queue, 100), []);
 }
 
@@ -128,7 +124,7 @@ fn a_late_adjustment_is_resent_under_a_new_number() {
     let mut queue = AdjustmentQueue::new(BootId(1));
     assert_eq!(queue.push(at(0), rollback(7)), Ok(0));
     assert_eq!(due(&mut queue, 0), [0]);
-    assert_eq!(queue.renew(at(10), 0), None);
+    assert_eq!(queue.requeue(at(10), 0), None);
     assert!(!queue.is_outstanding(0));
     assert_eq!(due(&mut queue, 109), []);
     let again: Vec<_> = queue.due(at(110), RETRY).collect();
@@ -139,14 +135,14 @@ fn a_late_adjustment_is_resent_under_a_new_number() {
         "it stays a rollback for the same owner"
     );
     assert_eq!(
-        queue.renew(at(120), 0),
+        queue.requeue(at(120), 0),
         None,
         "a duplicate rejection is ignored"
     );
     assert_eq!(queue.len(), 1);
     assert_eq!(
         queue
-            .renew(at(1_000), 1)
+            .requeue(at(1_000), 1)
             .map(|(returned, ())| returned.expires),
         None
     );
@@ -157,10 +153,10 @@ fn a_late_adjustment_is_resent_under_a_new_number() {
 #[test]
 fn a_late_adjustment_is_returned_if_the_queue_is_full() {
     let mut queue = AdjustmentQueue::new(BootId(1));
-    for slice in 0..u64::try_from(AMEND_WINDOW).unwrap() {
+    for slice in 0..u64::try_from(ADJUSTMENT_WINDOW).unwrap() {
         assert_eq!(queue.push(at(0), rollback(slice)), Ok(slice));
     }
-    let (returned, ()) = queue.renew(at(10), 5).unwrap();
+    let (returned, ()) = queue.requeue(at(10), 5).unwrap();
     assert_eq!(returned.amendment, rollback(5));
     assert_eq!(returned.boot, Some(BootId(1)));
 }
@@ -181,7 +177,7 @@ fn the_attached_value_lives_until_acknowledgement_or_expiry() {
     assert_eq!(holders(), 3);
     queue.expire(at(500));
     assert_eq!(holders(), 2);
-    let returned = (queue.take_back(2), queue.drain());
+    let returned = (queue.remove(2), queue.drain());
     assert_eq!(holders(), 2);
     drop(returned);
     assert_eq!(holders(), 0);
@@ -191,7 +187,7 @@ fn the_attached_value_lives_until_acknowledgement_or_expiry() {
 fn outstanding_numbers_fit_the_owners_window() {
     let mut queue = AdjustmentQueue::new(BootId(1));
     let mut owner = AdjustmentWindow::new();
-    for _ in 0..AMEND_WINDOW {
+    for _ in 0..ADJUSTMENT_WINDOW {
         queue.push(at(0), rollback(1)).unwrap();
     }
     assert_eq!(queue.push(at(0), rollback(1)), Err(QueueFull(())));
@@ -212,17 +208,17 @@ fn outstanding_numbers_fit_the_owners_window() {
 
 #[test]
 fn a_rollback_becomes_a_refund_for_another_boot() {
-    let change = |amendment, boot| Returned {
+    let change = |amendment, boot| AdjustmentEnvelope {
         amendment,
         expires: at(1_009),
         boot,
     };
     let (charged, other) = (BootId(1), BootId(2));
     let queued = change(rollback(7), Some(charged));
-    let older = |queued: Returned| {
+    let older = |queued: AdjustmentEnvelope| {
         let age = at(2_591);
         let change = Change::GiveBack { slice: 7, age };
-        Returned {
+        AdjustmentEnvelope {
             amendment: adjustment(change),
             ..queued
         }
@@ -242,7 +238,7 @@ fn a_rollback_becomes_a_refund_for_another_boot() {
 /// A bucket keeps draining while the refund waits in the new owner's queue.
 #[test]
 fn a_rerouted_refund_carries_the_current_age_of_the_charge() {
-    let queued = Returned {
+    let queued = AdjustmentEnvelope {
         amendment: rollback(7),
         expires: at(1_009),
         boot: Some(BootId(1)),

@@ -2,11 +2,11 @@
 
 use proptest::prelude::*;
 use tollgate_limit::{
-    Applied, AppliedLimits, Charge, Cost, DecidedBy, Enforcement, Mode, Nanos, NodeId, Outcome,
-    Reason, Verdict,
+    AppliedLimit, AppliedLimits, Charge, Cost, DecidedBy, Enforcement, Mode, Nanos, NodeId,
+    Outcome, Reason, Verdict,
 };
 
-use super::{Answer, GiveBackTo, Settled, Settlement, Step};
+use super::{ChargeSite, Combined, Combiner, LimitVerdict, Rollback};
 use crate::check::plan::{
     Plan,
     tests::{applied_in, node, placement, plan_at, plan_of, slot_of},
@@ -14,7 +14,7 @@ use crate::check::plan::{
 
 const BOOT: u64 = 9;
 
-fn answer(outcome: Outcome, node: NodeId, slice: u64) -> Answer {
+fn answer(outcome: Outcome, node: NodeId, slice: u64) -> LimitVerdict {
     let verdict = Verdict {
         outcome,
         used: 1,
@@ -25,7 +25,7 @@ fn answer(outcome: Outcome, node: NodeId, slice: u64) -> Answer {
         delay: Nanos::ZERO,
         charged_slice: slice,
     };
-    Answer {
+    LimitVerdict {
         verdict,
         decided_by: DecidedBy::Owner,
         node,
@@ -34,16 +34,16 @@ fn answer(outcome: Outcome, node: NodeId, slice: u64) -> Answer {
     }
 }
 
-fn allow(by: usize, slice: u64) -> Answer {
+fn allow(by: usize, slice: u64) -> LimitVerdict {
     answer(Outcome::Allow, node(by), slice)
 }
 
-fn refuse(by: usize) -> Answer {
+fn refuse(by: usize) -> LimitVerdict {
     answer(Outcome::Refuse(Reason::LimitExceeded), node(by), 0)
 }
 
 fn charge(applied: &AppliedLimits, limit: usize, slice: u64) -> Charge {
-    let Applied {
+    let AppliedLimit {
         key, rule, cost, ..
     } = applied[limit];
     Charge {
@@ -55,7 +55,7 @@ fn charge(applied: &AppliedLimits, limit: usize, slice: u64) -> Charge {
     }
 }
 
-fn charged(settled: &Settled) -> Vec<u64> {
+fn charged(settled: &Combined) -> Vec<u64> {
     let limits = settled.limits.iter();
     limits.map(|decision| decision.charged.units()).collect()
 }
@@ -64,7 +64,7 @@ fn cost(units: u64) -> Cost {
     Cost::new(units).unwrap()
 }
 
-fn names(settled: &Settled) -> Vec<&str> {
+fn names(settled: &Combined) -> Vec<&str> {
     let limits = settled.limits.iter();
     limits.map(|decision| decision.limit.name()).collect()
 }
@@ -94,8 +94,8 @@ fn one_limit_that_admits_is_listed_and_keeps_its_charge() {
     let placement = placement(1);
     let applied = applied_in(&[3]);
     let plan = plan_at(&applied, &placement, 0);
-    let mut settlement = Settlement::new(&applied);
-    settlement.record(Step::Owner, plan.local(), [allow(0, 4)]);
+    let mut settlement = Combiner::new(&applied);
+    settlement.record(ChargeSite::Owner, plan.local(), [allow(0, 4)]);
     assert!(!settlement.is_refused());
     assert!(!settlement.answers.spilled());
     let settled = settlement.finish(Mode::Consume, &applied);
@@ -113,8 +113,8 @@ fn one_limit_that_admits_is_listed_and_keeps_its_charge() {
 #[test]
 fn after_a_local_refusal_the_others_are_neither_asked_nor_listed() {
     let (applied, plan) = five_limits();
-    let mut settlement = Settlement::new(&applied);
-    settlement.record(Step::Owner, plan.local(), [allow(0, 4), refuse(0)]);
+    let mut settlement = Combiner::new(&applied);
+    settlement.record(ChargeSite::Owner, plan.local(), [allow(0, 4), refuse(0)]);
     assert!(settlement.is_refused());
     let settled = settlement.finish(Mode::Consume, &applied);
     assert_eq!(names(&settled), ["l1", "l4"]);
@@ -129,14 +129,22 @@ fn after_a_local_refusal_the_others_are_neither_asked_nor_listed() {
 #[test]
 fn a_refusal_rolls_back_the_charges_of_other_steps() {
     let (applied, plan) = five_limits();
-    let mut settlement = Settlement::new(&applied);
-    settlement.record(Step::Owner, plan.local(), [allow(0, 11), allow(0, 14)]);
+    let mut settlement = Combiner::new(&applied);
+    settlement.record(
+        ChargeSite::Owner,
+        plan.local(),
+        [allow(0, 11), allow(0, 14)],
+    );
     assert!(!settlement.is_refused());
     let [at_two, at_one] = plan.remote() else {
         panic!("two groups")
     };
-    settlement.record(Step::Peer, &at_one.limits, [refuse(1)]);
-    settlement.record(Step::Peer, &at_two.limits, [allow(2, 20), allow(2, 23)]);
+    settlement.record(ChargeSite::Peer, &at_one.limits, [refuse(1)]);
+    settlement.record(
+        ChargeSite::Peer,
+        &at_two.limits,
+        [allow(2, 20), allow(2, 23)],
+    );
     let settled = settlement.finish(Mode::Consume, &applied);
     assert_eq!(names(&settled), ["l0", "l1", "l2", "l3", "l4"]);
     assert_eq!(
@@ -145,10 +153,10 @@ fn a_refusal_rolls_back_the_charges_of_other_steps() {
         "a rolled-back charge is not reported"
     );
     let expected = [
-        GiveBackTo::Peer(node(2), charge(&applied, 0, 20)),
-        GiveBackTo::Owner(charge(&applied, 1, 11)),
-        GiveBackTo::Peer(node(2), charge(&applied, 3, 23)),
-        GiveBackTo::Owner(charge(&applied, 4, 14)),
+        Rollback::Peer(node(2), charge(&applied, 0, 20)),
+        Rollback::Owner(charge(&applied, 1, 11)),
+        Rollback::Peer(node(2), charge(&applied, 3, 23)),
+        Rollback::Owner(charge(&applied, 4, 14)),
     ];
     assert_eq!(settled.give_back.as_slice(), expected);
 }
@@ -159,13 +167,17 @@ fn a_fallback_charge_is_rolled_back_locally_and_a_fixed_verdict_is_not() {
     let [at_two, at_one] = plan.remote() else {
         panic!("two groups")
     };
-    let mut settlement = Settlement::new(&applied);
-    settlement.record(Step::Nowhere, plan.local(), [allow(0, 0), allow(0, 0)]);
-    settlement.record(Step::Peer, &at_one.limits, [refuse(1)]);
-    settlement.record(Step::Fallback, &at_two.limits[..1], [allow(0, 5)]);
-    settlement.record(Step::Nowhere, &at_two.limits[1..], [allow(0, 5)]);
+    let mut settlement = Combiner::new(&applied);
+    settlement.record(
+        ChargeSite::Nowhere,
+        plan.local(),
+        [allow(0, 0), allow(0, 0)],
+    );
+    settlement.record(ChargeSite::Peer, &at_one.limits, [refuse(1)]);
+    settlement.record(ChargeSite::Fallback, &at_two.limits[..1], [allow(0, 5)]);
+    settlement.record(ChargeSite::Nowhere, &at_two.limits[1..], [allow(0, 5)]);
     let settled = settlement.finish(Mode::Consume, &applied);
-    let expected = [GiveBackTo::Fallback(charge(&applied, 0, 5))];
+    let expected = [Rollback::Fallback(charge(&applied, 0, 5))];
     assert_eq!(settled.give_back.as_slice(), expected);
 }
 
@@ -174,10 +186,10 @@ fn a_peek_charges_and_rolls_back_nothing() {
     for refusal in [false, true] {
         let (applied, peek) = five_limits_in_mode(Mode::Peek);
         assert_eq!(peek.mode(), Mode::Peek);
-        let mut settlement = Settlement::new(&applied);
-        settlement.record(Step::Owner, peek.local(), [allow(0, 1), allow(0, 1)]);
+        let mut settlement = Combiner::new(&applied);
+        settlement.record(ChargeSite::Owner, peek.local(), [allow(0, 1), allow(0, 1)]);
         let last_answer = if refusal { refuse(1) } else { allow(1, 1) };
-        settlement.record(Step::Peer, &peek.remote()[1].limits, [last_answer]);
+        settlement.record(ChargeSite::Peer, &peek.remote()[1].limits, [last_answer]);
         let settled = settlement.finish(peek.mode(), &applied);
         assert_eq!(charged(&settled), [0; 3]);
         assert_eq!(settled.give_back.len(), 0);
@@ -195,10 +207,18 @@ fn each_limit_is_charged_its_own_cost() {
         panic!("two groups")
     };
     let settle = |last_answer| {
-        let mut settlement = Settlement::new(&applied);
-        settlement.record(Step::Owner, plan.local(), [allow(0, 11), allow(0, 14)]);
-        settlement.record(Step::Peer, &at_two.limits, [allow(2, 20), allow(2, 23)]);
-        settlement.record(Step::Peer, &at_one.limits, [last_answer]);
+        let mut settlement = Combiner::new(&applied);
+        settlement.record(
+            ChargeSite::Owner,
+            plan.local(),
+            [allow(0, 11), allow(0, 14)],
+        );
+        settlement.record(
+            ChargeSite::Peer,
+            &at_two.limits,
+            [allow(2, 20), allow(2, 23)],
+        );
+        settlement.record(ChargeSite::Peer, &at_one.limits, [last_answer]);
         settlement.finish(Mode::Consume, &applied)
     };
     let admitted = settle(allow(1, 30));
@@ -207,9 +227,9 @@ fn each_limit_is_charged_its_own_cost() {
     let refused = settle(refuse(1));
     assert_eq!(charged(&refused), [0; 5]);
     let expected = [
-        GiveBackTo::Peer(node(2), charge(&applied, 0, 20)),
-        GiveBackTo::Peer(node(2), charge(&applied, 3, 23)),
-        GiveBackTo::Owner(charge(&applied, 4, 14)),
+        Rollback::Peer(node(2), charge(&applied, 0, 20)),
+        Rollback::Peer(node(2), charge(&applied, 3, 23)),
+        Rollback::Owner(charge(&applied, 4, 14)),
     ];
     assert_eq!(refused.give_back.as_slice(), expected);
     assert_eq!(charge(&applied, 0, 20).cost, cost(5));
@@ -219,10 +239,14 @@ fn each_limit_is_charged_its_own_cost() {
 #[test]
 fn a_verdict_without_a_counter_is_not_charged() {
     let (applied, plan) = five_limits();
-    let mut settlement = Settlement::new(&applied);
-    settlement.record(Step::Nowhere, plan.local(), [allow(0, 0), allow(0, 0)]);
+    let mut settlement = Combiner::new(&applied);
+    settlement.record(
+        ChargeSite::Nowhere,
+        plan.local(),
+        [allow(0, 0), allow(0, 0)],
+    );
     let two = &plan.remote()[0].limits;
-    settlement.record(Step::Fallback, two, [allow(0, 0), allow(0, 0)]);
+    settlement.record(ChargeSite::Fallback, two, [allow(0, 0), allow(0, 0)]);
     let settled = settlement.finish(Mode::Consume, &applied);
     assert_eq!(names(&settled), ["l0", "l1", "l3", "l4"]);
     assert_eq!(charged(&settled), [1, 0, 1, 0]);
@@ -242,11 +266,15 @@ fn a_shadow_refusal_neither_blocks_nor_rolls_back() {
     let [at_two, at_one] = plan.remote() else {
         panic!("two groups")
     };
-    let mut settlement = Settlement::new(&applied);
-    settlement.record(Step::Owner, plan.local(), [refuse(0), allow(0, 14)]);
+    let mut settlement = Combiner::new(&applied);
+    settlement.record(ChargeSite::Owner, plan.local(), [refuse(0), allow(0, 14)]);
     assert!(!settlement.is_refused(), "the others must be asked");
-    settlement.record(Step::Peer, &at_two.limits, [allow(2, 20), allow(2, 23)]);
-    settlement.record(Step::Peer, &at_one.limits, [refuse(1)]);
+    settlement.record(
+        ChargeSite::Peer,
+        &at_two.limits,
+        [allow(2, 20), allow(2, 23)],
+    );
+    settlement.record(ChargeSite::Peer, &at_one.limits, [refuse(1)]);
     assert!(!settlement.is_refused());
     let settled = settlement.finish(Mode::Consume, &applied);
     assert_eq!(names(&settled), ["l0", "l1", "l2", "l3", "l4"]);
@@ -262,15 +290,15 @@ fn shadow_charges_are_rolled_back_too() {
     let [at_two, at_one] = plan.remote() else {
         panic!("two groups")
     };
-    let mut settlement = Settlement::new(&applied);
-    settlement.record(Step::Owner, plan.local(), [refuse(0), allow(0, 14)]);
-    settlement.record(Step::Peer, &at_two.limits, [allow(2, 20), refuse(2)]);
-    settlement.record(Step::Peer, &at_one.limits, [refuse(1)]);
+    let mut settlement = Combiner::new(&applied);
+    settlement.record(ChargeSite::Owner, plan.local(), [refuse(0), allow(0, 14)]);
+    settlement.record(ChargeSite::Peer, &at_two.limits, [allow(2, 20), refuse(2)]);
+    settlement.record(ChargeSite::Peer, &at_one.limits, [refuse(1)]);
     assert!(settlement.is_refused());
     let settled = settlement.finish(Mode::Consume, &applied);
     let expected = [
-        GiveBackTo::Peer(node(2), charge(&applied, 0, 20)),
-        GiveBackTo::Owner(charge(&applied, 4, 14)),
+        Rollback::Peer(node(2), charge(&applied, 0, 20)),
+        Rollback::Owner(charge(&applied, 4, 14)),
     ];
     assert_eq!(settled.give_back.as_slice(), expected);
     assert_eq!(charged(&settled), [0; 5]);
@@ -280,8 +308,8 @@ fn shadow_charges_are_rolled_back_too() {
 fn a_refusing_step_does_not_charge_its_shadow_limits() {
     let (mut applied, plan) = five_limits();
     in_shadow(&mut applied, &[1]);
-    let mut settlement = Settlement::new(&applied);
-    settlement.record(Step::Owner, plan.local(), [allow(0, 4), refuse(0)]);
+    let mut settlement = Combiner::new(&applied);
+    settlement.record(ChargeSite::Owner, plan.local(), [allow(0, 4), refuse(0)]);
     assert!(settlement.is_refused());
     let settled = settlement.finish(Mode::Consume, &applied);
     assert_eq!(settled.give_back.len(), 0);
@@ -307,14 +335,14 @@ proptest! {
             }
         }
         let blocks = |limit: &usize| refusals[*limit] && !shadows[*limit];
-        let mut settlement = Settlement::new(&applied);
+        let mut settlement = Combiner::new(&applied);
         // What the counters hold, by limit.
         let mut held = [0_u64; 5];
         let mut refused = false;
-        let mut steps = vec![(Step::Owner, plan.local())];
-        steps.extend(plan.remote().iter().map(|group| (Step::Peer, group.limits.as_slice())));
+        let mut steps = vec![(ChargeSite::Owner, plan.local())];
+        steps.extend(plan.remote().iter().map(|group| (ChargeSite::Peer, group.limits.as_slice())));
         for (step, limits) in steps {
-            if step == Step::Peer && refused && limits.len() == 1 {
+            if step == ChargeSite::Peer && refused && limits.len() == 1 {
                 continue;
             }
             let answers = limits.iter().map(|limit| match refusals[*limit] {
@@ -333,7 +361,7 @@ proptest! {
         prop_assert_eq!(settlement.is_refused(), refused);
         let settled = settlement.finish(Mode::Consume, &applied);
         for back in &settled.give_back {
-            let (GiveBackTo::Owner(back) | GiveBackTo::Fallback(back) | GiveBackTo::Peer(_, back)) =
+            let (Rollback::Owner(back) | Rollback::Fallback(back) | Rollback::Peer(_, back)) =
                 back;
             let limit = applied.iter().position(|applied| applied.key == back.key).unwrap();
             prop_assert_eq!(held[limit], back.cost.units(), "it was charged, and is rolled back once");

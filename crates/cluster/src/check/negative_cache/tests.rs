@@ -7,7 +7,10 @@ use tollgate_limit::{
     Store, StoreConfig, Verdict,
 };
 
-use super::{CacheLookup, KEPT_AT_MOST, MAX_DENIALS, NegativeCache, PROVISIONAL_KEPT, ProbeTicket};
+use super::{
+    CacheLookup, MAX_CACHED_REFUSALS, MAX_REFUSAL_TTL, NegativeCache, PROVISIONAL_REFUSAL_TTL,
+    ProbeTicket,
+};
 use crate::testing::{at, rule, window};
 
 /// A deadline that no test reaches unless it means to.
@@ -51,7 +54,7 @@ fn cache_with(ask: &Ask, verdict: Verdict, (sent, received): (u64, u64)) -> Nega
 
 #[track_caller]
 fn expect_hit(denials: &NegativeCache, now: u64, ask: &Ask) -> Verdict {
-    let known = denials.ask(at(now), LATER, ask);
+    let known = denials.lookup_or_probe(at(now), LATER, ask);
     let CacheLookup::Denied(verdict) = known else {
         panic!("{known:?}")
     };
@@ -60,7 +63,7 @@ fn expect_hit(denials: &NegativeCache, now: u64, ask: &Ask) -> Verdict {
 
 #[track_caller]
 fn expect_probe(denials: &NegativeCache, now: u64, until: u64, ask: &Ask) -> ProbeTicket {
-    let known = denials.ask(at(now), at(until), ask);
+    let known = denials.lookup_or_probe(at(now), at(until), ask);
     let CacheLookup::Probe(ticket) = known else {
         panic!("{known:?}")
     };
@@ -82,7 +85,7 @@ fn a_refusal_is_cached_for_its_retry_delay_from_when_it_was_sent() {
     assert_eq!(expect_hit(&denials, 219, &ask(1, 1)).more_after, at(1));
     expect_hit(&denials, 499, &ask(1, 1));
     let ticket = expect_probe(&denials, 500, 550, &ask(1, 1));
-    denials.handle_done(ticket);
+    denials.finish_probe(ticket);
     assert!(denials.is_empty());
 }
 
@@ -106,11 +109,11 @@ fn a_provisional_refusal_expires_early() {
         expect_hit(&denials, 119, &ask).retry_after,
         Some(at(59_991))
     );
-    assert_eq!(PROVISIONAL_KEPT, at(20));
+    assert_eq!(PROVISIONAL_REFUSAL_TTL, at(20));
     let ticket = expect_probe(&denials, 120, 170, &ask);
     // This refusal is not provisional.
     denials.handle_answers(at(120), at(130), answers, false);
-    denials.handle_done(ticket);
+    denials.finish_probe(ticket);
     expect_hit(&denials, 1_119, &ask);
 }
 
@@ -130,14 +133,14 @@ fn an_entry_covers_the_same_key_and_rule_at_equal_or_higher_cost() {
             false,
         ),
     ] {
-        let known = denials.ask(at(1), LATER, &other);
+        let known = denials.lookup_or_probe(at(1), LATER, &other);
         assert_eq!(
             matches!(known, CacheLookup::Denied(_)),
             should_hit,
             "{other:?}: {known:?}"
         );
         // An expired entry makes only the checks that it covers wait.
-        let known = denials.ask(at(400), LATER, &other);
+        let known = denials.lookup_or_probe(at(400), LATER, &other);
         assert_eq!(
             known != CacheLookup::Nothing,
             should_hit,
@@ -168,7 +171,10 @@ fn refusals_that_may_not_repeat_are_not_cached() {
     let twice = NegativeCache::new();
     let asks = [ask(1, 6), ask(1, 6), ask(2, 6)];
     twice.handle_answers(at(0), at(0), (&asks, &[refusal(Some(400)); 3]), false);
-    assert_eq!(twice.ask(at(1), LATER, &ask(1, 6)), CacheLookup::Nothing);
+    assert_eq!(
+        twice.lookup_or_probe(at(1), LATER, &ask(1, 6)),
+        CacheLookup::Nothing
+    );
     expect_hit(&twice, 1, &ask(2, 6));
 }
 
@@ -177,7 +183,7 @@ fn other_checks_wait_for_a_single_probe() {
     let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
     let ticket = expect_probe(&denials, 100, 150, &ask(1, 1));
     assert_eq!(
-        denials.ask(at(101), LATER, &ask(1, 5)),
+        denials.lookup_or_probe(at(101), LATER, &ask(1, 5)),
         CacheLookup::Wait(at(150))
     );
     // Refused again.
@@ -187,12 +193,12 @@ fn other_checks_wait_for_a_single_probe() {
         (&[ask(1, 1)], &[refusal(Some(100))]),
         false,
     );
-    denials.handle_done(ticket);
+    denials.finish_probe(ticket);
     expect_hit(&denials, 110, &ask(1, 1));
     // Admitted.
     let ticket = expect_probe(&denials, 200, 250, &ask(1, 1));
     denials.handle_answers(at(200), at(210), (&[ask(1, 1)], &[admission()]), false);
-    denials.handle_done(ticket);
+    denials.finish_probe(ticket);
     assert!(denials.is_empty());
 }
 
@@ -200,9 +206,9 @@ fn other_checks_wait_for_a_single_probe() {
 fn a_failed_probe_releases_the_waiting_checks() {
     let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
     let ticket = expect_probe(&denials, 100, 150, &ask(1, 1));
-    denials.handle_done(ticket);
+    denials.finish_probe(ticket);
     assert_eq!(
-        denials.ask(at(120), LATER, &ask(1, 1)),
+        denials.lookup_or_probe(at(120), LATER, &ask(1, 1)),
         CacheLookup::Nothing
     );
 }
@@ -211,20 +217,20 @@ fn a_failed_probe_releases_the_waiting_checks() {
 fn the_next_check_replaces_a_cancelled_probe() {
     let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
     let first = expect_probe(&denials, 100, 150, &ask(1, 1));
-    denials.handle_gone(first);
+    denials.cancel_probe(first);
     let second = expect_probe(&denials, 110, 160, &ask(1, 1));
     // An abandoned probe ends at its deadline.
     let third = expect_probe(&denials, 160, 210, &ask(1, 1));
     for stale in [first, second] {
-        denials.handle_gone(stale);
-        denials.handle_done(stale);
+        denials.cancel_probe(stale);
+        denials.finish_probe(stale);
         assert_eq!(
-            denials.ask(at(170), LATER, &ask(1, 1)),
+            denials.lookup_or_probe(at(170), LATER, &ask(1, 1)),
             CacheLookup::Wait(at(210)),
             "a stale ticket does not end the current probe"
         );
     }
-    denials.handle_done(third);
+    denials.finish_probe(third);
     assert!(denials.is_empty());
 }
 
@@ -236,12 +242,12 @@ fn renewing_an_entry_does_not_start_a_second_probe() {
     denials.handle_answers(at(95), at(101), (&[ask(1, 1)], &[refusal(Some(20))]), false);
     expect_hit(&denials, 114, &ask(1, 1));
     assert_eq!(
-        denials.ask(at(115), LATER, &ask(1, 1)),
+        denials.lookup_or_probe(at(115), LATER, &ask(1, 1)),
         CacheLookup::Wait(at(150))
     );
     // The probe fails, and the refusal that another check received meanwhile stays.
     denials.handle_answers(at(95), at(116), (&[ask(1, 1)], &[refusal(Some(90))]), false);
-    denials.handle_done(ticket);
+    denials.finish_probe(ticket);
     expect_hit(&denials, 184, &ask(1, 1));
     let _next = expect_probe(&denials, 185, 235, &ask(1, 1));
 }
@@ -252,7 +258,10 @@ fn a_local_refund_removes_the_entry() {
     denials.forget(ask(2, 1).key);
     expect_hit(&denials, 1, &ask(1, 1));
     denials.forget(ask(1, 1).key);
-    assert_eq!(denials.ask(at(1), LATER, &ask(1, 1)), CacheLookup::Nothing);
+    assert_eq!(
+        denials.lookup_or_probe(at(1), LATER, &ask(1, 1)),
+        CacheLookup::Nothing
+    );
 }
 
 #[test]
@@ -278,7 +287,7 @@ fn a_live_entry_is_replaced_only_by_a_stronger_one() {
             false,
         );
         let is_hit = |now, cost| {
-            let known = denials.ask(at(now), LATER, &ask(1, cost));
+            let known = denials.lookup_or_probe(at(now), LATER, &ask(1, cost));
             matches!(known, CacheLookup::Denied(_))
         };
         (is_hit(499, 2), is_hit(499, 3), is_hit(501, 5))
@@ -292,18 +301,21 @@ fn a_live_entry_is_replaced_only_by_a_stronger_one() {
 #[test]
 fn a_sweep_removes_entries_long_after_they_expire() {
     let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let end = at(100).saturating_add(KEPT_AT_MOST);
+    let end = at(100).saturating_add(MAX_REFUSAL_TTL);
     let before = end.saturating_sub(Nanos::new(1));
     denials.sweep(before);
     assert_eq!(denials.len(), 1);
     let until = end.saturating_add(at(50));
     assert!(matches!(
-        denials.ask(before, until, &ask(1, 1)),
+        denials.lookup_or_probe(before, until, &ask(1, 1)),
         CacheLookup::Probe(_)
     ));
     denials.sweep(end);
     assert_eq!(denials.len(), 1, "a probe is in flight");
-    assert_eq!(denials.ask(until, LATER, &ask(1, 1)), CacheLookup::Nothing);
+    assert_eq!(
+        denials.lookup_or_probe(until, LATER, &ask(1, 1)),
+        CacheLookup::Nothing
+    );
     denials.sweep(until);
     assert!(denials.is_empty());
 }
@@ -311,13 +323,13 @@ fn a_sweep_removes_entries_long_after_they_expire() {
 #[test]
 fn a_full_cache_keeps_its_keys_and_drops_new_ones() {
     let denials = NegativeCache::new();
-    let most = u64::try_from(MAX_DENIALS).unwrap();
+    let most = u64::try_from(MAX_CACHED_REFUSALS).unwrap();
     for key in 0..=most {
         denials.handle_answers(at(0), at(0), (&[ask(key, 1)], &[refusal(Some(400))]), false);
     }
-    assert_eq!(denials.len(), MAX_DENIALS);
+    assert_eq!(denials.len(), MAX_CACHED_REFUSALS);
     assert_eq!(
-        denials.ask(at(1), LATER, &ask(most, 1)),
+        denials.lookup_or_probe(at(1), LATER, &ask(most, 1)),
         CacheLookup::Nothing
     );
     expect_hit(&denials, 1, &ask(0, 1));

@@ -209,9 +209,11 @@ impl World {
         self.streams.get_mut(&key).unwrap().is_up = true;
         let (from, to) = (self.nodes[&follower].boot, self.nodes[&source].boot);
         let now = self.now;
-        self.machine(&source).handle_followed(now, &follower, from);
+        self.machine(&source)
+            .handle_follower_connected(now, &follower, from);
         self.execute(&source);
-        self.machine(&follower).handle_connected(now, &source, to);
+        self.machine(&follower)
+            .handle_source_connected(now, &source, to);
         self.execute(&follower);
         true
     }
@@ -229,7 +231,8 @@ impl World {
         let (follower, source) = stream;
         if was.is_some_and(|was| was.is_up) && self.nodes.contains_key(follower) {
             let now = self.now;
-            self.machine(follower).handle_disconnected(now, source);
+            self.machine(follower)
+                .handle_source_disconnected(now, source);
             self.execute(follower);
         }
     }
@@ -409,7 +412,7 @@ impl World {
         let held = node.held.clone();
         for (other, node) in &self.nodes {
             if other != name {
-                self.held_twice = self.held_twice.max(held.common(&node.held).len());
+                self.held_twice = self.held_twice.max(held.intersection(&node.held).len());
             }
         }
     }

@@ -2,11 +2,11 @@
 
 mod model;
 
-use tollgate_limit::{Body, Counter, KeyHash, Nanos, Series, SlotId, SlotSet, Writer};
+use tollgate_limit::{Body, CounterKind, KeyHash, Nanos, Series, SlotId, SlotSet, WriterId};
 
 use super::{
-    MAX_KEPT, MAX_REPORTS, MAX_SCANNED, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
-    ReportTo, Reports,
+    MAX_REPORTS, MAX_SCANNED, MAX_WITHDRAWN, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
+    ReportScheduler, ReportTo,
 };
 use crate::testing::{at, node};
 
@@ -23,22 +23,22 @@ fn to(name: &str) -> impl FnMut(SlotId) -> ReportTo + use<> {
 fn series(slot: u16, version: u64) -> Series {
     Series {
         key: KeyHash::from_halves(u64::from(slot) << 48, version),
-        counter: Counter::Ban,
-        writer: Writer::new(1),
+        counter: CounterKind::Ban,
+        writer: WriterId::new(1),
         version,
         clock: 0,
         body: Body::Void,
     }
 }
 
-fn marked(numbers: impl IntoIterator<Item = u16>) -> Reports {
-    let reports = Reports::new();
-    reports.marked().mark_all(&slots(numbers));
+fn marked(numbers: impl IntoIterator<Item = u16>) -> ReportScheduler {
+    let reports = ReportScheduler::new();
+    reports.due_marks().mark_all(&slots(numbers));
     reports
 }
 
 #[track_caller]
-fn sent(reports: &mut Reports, now: u64, frames: u64) -> std::ops::Range<u64> {
+fn sent(reports: &mut ReportScheduler, now: u64, frames: u64) -> std::ops::Range<u64> {
     let report = reports.poll_report(at(now), to("a")).unwrap();
     let withdrawn = report.kept.clone();
     reports.handle_sent(at(now), report, (frames, withdrawn))
@@ -46,17 +46,17 @@ fn sent(reports: &mut Reports, now: u64, frames: u64) -> std::ops::Range<u64> {
 
 #[test]
 fn a_marked_slot_is_owed_until_every_frame_is_acknowledged() {
-    let mut reports = Reports::new();
-    assert!(reports.is_settled());
+    let mut reports = ReportScheduler::new();
+    assert!(reports.is_all_acknowledged());
     assert_eq!(reports.poll_report(at(0), to("a")), None);
-    reports.marked().mark(SlotId::new(7));
-    assert!(!reports.is_settled() && reports.is_owed(SlotId::new(7)));
+    reports.due_marks().mark(SlotId::new(7));
+    assert!(!reports.is_all_acknowledged() && reports.is_unreported(SlotId::new(7)));
     let report = reports.poll_report(at(0), to("a")).unwrap();
     let expected = Report {
         to: Some(node("a")),
         slots: slots([7]),
         kept: Vec::new(),
-        room: MAX_KEPT,
+        room: MAX_WITHDRAWN,
     };
     assert_eq!(report, expected);
     let numbers = reports.handle_sent(at(0), report, (2, Vec::new()));
@@ -71,13 +71,13 @@ fn a_marked_slot_is_owed_until_every_frame_is_acknowledged() {
     for number in [1, 1, 0, 0] {
         reports.handle_reported(&node("a"), number);
         assert!(
-            reports.is_owed(SlotId::new(7)),
+            reports.is_unreported(SlotId::new(7)),
             "a frame is still unacknowledged"
         );
     }
     reports.handle_reported(&node("a"), 1);
-    assert!(reports.is_settled());
-    assert!(!reports.is_owed(SlotId::new(7)));
+    assert!(reports.is_all_acknowledged());
+    assert!(!reports.is_unreported(SlotId::new(7)));
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn a_slot_is_reported_once_per_interval() {
     let mut reports = marked([7]);
     let first = sent(&mut reports, 0, 1);
     reports.handle_reported(&node("a"), first.start);
-    reports.marked().mark_all(&slots([7, 8]));
+    reports.due_marks().mark_all(&slots([7, 8]));
     let report = reports.poll_report(at(1), to("a")).unwrap();
     assert_eq!(report.slots, slots([8]));
     let numbers = reports.handle_sent(at(1), report, (1, Vec::new()));
@@ -101,8 +101,8 @@ fn a_refund_is_reported_at_once() {
     let mut reports = marked([7]);
     let first = sent(&mut reports, 0, 1);
     reports.handle_reported(&node("a"), first.start);
-    reports.marked().mark_all(&slots([7, 8]));
-    reports.hurried().mark(SlotId::new(7));
+    reports.due_marks().mark_all(&slots([7, 8]));
+    reports.urgent_marks().mark(SlotId::new(7));
     let report = reports.poll_report(at(1), to("a")).unwrap();
     assert_eq!(report.slots, slots([7, 8]));
 }
@@ -111,8 +111,8 @@ fn a_refund_is_reported_at_once() {
 fn a_leaving_node_reports_at_once() {
     let mut reports = marked([7]);
     let first = sent(&mut reports, 0, 1);
-    reports.marked().mark_all(&slots([7]));
-    reports.rest_no_more();
+    reports.due_marks().mark_all(&slots([7]));
+    reports.clear_throttle();
     assert_eq!(reports.poll_report(at(1), to("a")), None, "it is in flight");
     reports.handle_reported(&node("a"), first.start);
     assert_eq!(sent(&mut reports, 2, 1), 1..2);
@@ -139,9 +139,9 @@ fn slots_are_grouped_by_owner_and_unreachable_ones_wait() {
         (Some(node("b")), slots([5])),
     ];
     assert_eq!(polled, expected);
-    assert_eq!(reports.owed(), 1);
-    assert!(!reports.is_owed(SlotId::new(3)), "its owner has it");
-    assert!(reports.is_owed(SlotId::new(2)));
+    assert_eq!(reports.waiting_slot_count(), 1);
+    assert!(!reports.is_unreported(SlotId::new(3)), "its owner has it");
+    assert!(reports.is_unreported(SlotId::new(2)));
 }
 
 #[test]
@@ -162,11 +162,11 @@ fn an_unacknowledged_report_is_owed_again() {
         assert_eq!(sent(&mut reports, now, 1), 1..2);
         reports.handle_reported(&node("a"), first.start);
         assert!(
-            !reports.is_settled(),
+            !reports.is_all_acknowledged(),
             "the acknowledgement is for the earlier report"
         );
         reports.handle_reported(&node("a"), 1);
-        assert!(reports.is_settled());
+        assert!(reports.is_all_acknowledged());
     }
 }
 
@@ -175,7 +175,7 @@ fn withdrawn_series_are_kept_until_acknowledged() {
     let mut reports = marked([7, 8]);
     let report = reports.poll_report(at(100), to("a")).unwrap();
     reports.handle_unsent(at(100), &report, vec![series(7, 1)]);
-    assert_eq!(reports.kept(), 1);
+    assert_eq!(reports.withdrawn_count(), 1);
     // The series ages while it waits.
     let older = |version, millis| Series {
         clock: at(millis).as_nanos(),
@@ -184,21 +184,21 @@ fn withdrawn_series_are_kept_until_acknowledged() {
     let mut report = reports.poll_report(at(1_100), to("a")).unwrap();
     assert_eq!(report.kept, [older(1, 1_000)]);
     assert_eq!(report.slots, slots([7, 8]));
-    assert_eq!(report.room, MAX_KEPT - 1);
+    assert_eq!(report.room, MAX_WITHDRAWN - 1);
     let mut withdrawn = std::mem::take(&mut report.kept);
     withdrawn.push(series(7, 2));
     let numbers = reports.handle_sent(at(1_100), report, (1, withdrawn));
-    assert_eq!(reports.kept(), 2);
+    assert_eq!(reports.withdrawn_count(), 2);
     reports.handle_disconnected(&node("a"));
-    assert_eq!(reports.kept(), 2);
+    assert_eq!(reports.withdrawn_count(), 2);
     let report = reports.poll_report(at(3_100), to("a")).unwrap();
     assert_eq!(report.kept, [older(1, 3_000), older(2, 2_000)]);
     let withdrawn = report.kept.clone();
     reports.handle_reported(&node("a"), numbers.start);
     let numbers = reports.handle_sent(at(3_100), report, (1, withdrawn));
     reports.handle_reported(&node("a"), numbers.start);
-    assert_eq!(reports.kept(), 0);
-    assert!(reports.is_settled());
+    assert_eq!(reports.withdrawn_count(), 0);
+    assert!(reports.is_all_acknowledged());
 }
 
 #[test]
@@ -207,17 +207,20 @@ fn reports_and_withdrawn_series_are_bounded() {
     let mut in_flight = 0;
     while let Some(report) = reports.poll_report(at(0), to("a")) {
         assert_eq!(report.slots.len(), REPORT_SLOTS);
-        let withdrawn = vec![series(7, 1); MAX_KEPT / MAX_REPORTS];
+        let withdrawn = vec![series(7, 1); MAX_WITHDRAWN / MAX_REPORTS];
         in_flight += 1;
         let _numbers = reports.handle_sent(at(0), report, (1, withdrawn));
     }
     assert_eq!(in_flight, MAX_REPORTS);
-    assert_eq!(reports.owed(), 65_536 - MAX_REPORTS * REPORT_SLOTS);
+    assert_eq!(
+        reports.waiting_slot_count(),
+        65_536 - MAX_REPORTS * REPORT_SLOTS
+    );
     reports.handle_reported(&node("a"), 0);
     let report = reports.poll_report(at(0), to("a")).unwrap();
     assert_eq!(
         report.room,
-        MAX_KEPT / MAX_REPORTS,
+        MAX_WITHDRAWN / MAX_REPORTS,
         "an acknowledgement makes room"
     );
 }
@@ -253,8 +256,8 @@ fn unreachable_owners_do_not_starve_other_slots() {
 
 #[test]
 fn no_concurrent_mark_is_lost() {
-    let mut reports = Reports::new();
-    let marked = reports.marked();
+    let mut reports = ReportScheduler::new();
+    let marked = reports.due_marks();
     let mut found = SlotSet::new();
     std::thread::scope(|scope| {
         for thread in 0..4_u16 {

@@ -6,8 +6,8 @@ use tollgate_limit::{
 };
 use tollgate_wire::replica::{Delivery, MAX_BATCH};
 
-use super::{MAX_QUEUED, MAX_QUEUED_BYTES, Source};
-use crate::replication::receiver::{TakenIn, take_in};
+use super::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender};
+use crate::replication::receiver::{MergeCounts, merge_series};
 use crate::testing::{at, rule, window};
 
 /// A store also writes under the ids that follow its own, so the ids are far apart.
@@ -31,7 +31,7 @@ fn ask(key: KeyHash, cost: u64) -> Ask {
 }
 
 fn charge(store: &Store, now: Nanos, key: KeyHash, cost: u64) -> bool {
-    let verdict = store.try_decide(now, &ask(key, cost), Mode::Consume);
+    let verdict = store.decide_if_open(now, &ask(key, cost), Mode::Consume);
     verdict.is_some_and(|verdict| verdict.outcome == Outcome::Allow)
 }
 
@@ -45,13 +45,13 @@ fn slots(numbers: &[u16]) -> SlotSet {
 }
 
 /// Merges every pending batch into `to`, and returns the other messages in order.
-fn send(source: &mut Source, now: Nanos, from: &Store, to: &Store) -> Vec<Delivery> {
+fn send(source: &mut ReplicationSender, now: Nanos, from: &Store, to: &Store) -> Vec<Delivery> {
     let mut markers = Vec::new();
     while let Some(delivery) = source.poll_delivery(now, from) {
         match delivery {
             Delivery::Batch(series) => {
                 assert!(!series.is_empty() && series.len() <= MAX_BATCH);
-                let taken = take_in(to, now, &series);
+                let taken = merge_series(to, now, &series);
                 assert_eq!(taken.refused, 0);
             }
             Delivery::Copied(_) | Delivery::Final(_) | Delivery::Reported(_) => {
@@ -63,14 +63,14 @@ fn send(source: &mut Source, now: Nanos, from: &Store, to: &Store) -> Vec<Delive
 }
 
 /// A stream whose follower has subscribed to `slots` and received their copy.
-fn in_sync(slots: &SlotSet, from: &Store, to: &Store) -> Source {
-    let mut source = Source::new();
+fn in_sync(slots: &SlotSet, from: &Store, to: &Store) -> ReplicationSender {
+    let mut source = ReplicationSender::new();
     source.handle_subscribe(slots);
     send(&mut source, at(0), from, to);
     source
 }
 
-fn pump(source: &mut Source, now: Nanos, store: &Store) {
+fn pump(source: &mut ReplicationSender, now: Nanos, store: &Store) {
     let mut series = Vec::new();
     while store.take_due(now, 1_024, &mut series) {}
     source.handle_changed(now, &series);
@@ -80,7 +80,7 @@ fn pump(source: &mut Source, now: Nanos, store: &Store) {
 #[test]
 fn a_follower_gets_a_copy_and_later_changes() {
     let (owner, standby) = (store(1), store(2));
-    let mut source = Source::new();
+    let mut source = ReplicationSender::new();
     assert!(charge(&owner, at(0), key(1, 1), 10));
     assert!(charge(&owner, at(0), key(2, 1), 10));
     source.handle_subscribe(&slots(&[1, 3]));
@@ -105,7 +105,7 @@ fn a_follower_gets_a_copy_and_later_changes() {
 #[test]
 fn a_copy_of_an_unheld_slot_is_not_announced() {
     let (node, standby) = (store(1), store(2));
-    let mut source = Source::new();
+    let mut source = ReplicationSender::new();
     assert!(charge(&node, at(0), key(1, 1), 10));
     node.close(&slots(&[1, 2]));
     source.handle_subscribe(&slots(&[1, 2, 3]));
@@ -136,7 +136,7 @@ fn a_copy_of_an_unheld_slot_is_not_announced() {
 fn final_follows_all_counts() {
     for has_copy in [true, false] {
         let (owner, new_owner) = (store(1), store(2));
-        let mut source = Source::new();
+        let mut source = ReplicationSender::new();
         assert!(charge(&owner, at(0), key(1, 1), 10));
         assert!(charge(&owner, at(0), key(1, 3), 4));
         if has_copy {
@@ -147,15 +147,15 @@ fn final_follows_all_counts() {
         pump(&mut source, at(400), &owner);
         assert!(charge(&owner, at(401), key(1, 1), 3));
         assert!(charge(&owner, at(401), key(1, 2), 1));
-        source.give(at(402), &owner, &slots(&[1]));
+        source.start_handoff(at(402), &owner, &slots(&[1]));
         assert!(!charge(&owner, at(403), key(1, 1), 1), "it is closed");
         assert!(charge(&owner, at(403), key(2, 1), 1), "another is not");
-        source.give(at(403), &owner, &slots(&[1]));
+        source.start_handoff(at(403), &owner, &slots(&[1]));
         let mut seen = 0;
         while let Some(delivery) = source.poll_delivery(at(410), &owner) {
             match delivery {
                 Delivery::Batch(series) => {
-                    take_in(&new_owner, at(410), &series);
+                    merge_series(&new_owner, at(410), &series);
                 }
                 Delivery::Final(given) => {
                     assert_eq!(given, slots(&[1]));
@@ -174,7 +174,7 @@ fn final_follows_all_counts() {
 #[test]
 fn a_follower_with_a_replica_gets_only_the_delta() {
     let (owner, new_owner) = (store(1), store(2));
-    let mut source = Source::new();
+    let mut source = ReplicationSender::new();
     for number in 0..500 {
         assert!(charge(&owner, at(0), key(1, number), 1));
     }
@@ -183,7 +183,7 @@ fn a_follower_with_a_replica_gets_only_the_delta() {
     pump(&mut source, at(400), &owner);
     send(&mut source, at(400), &owner, &new_owner);
     assert!(charge(&owner, at(401), key(1, 77), 1));
-    source.give(at(402), &owner, &slots(&[1]));
+    source.start_handoff(at(402), &owner, &slots(&[1]));
     let Some(Delivery::Batch(series)) = source.poll_delivery(at(402), &owner) else {
         panic!("the delta comes first");
     };
@@ -230,10 +230,10 @@ fn the_queue_is_bounded_in_bytes() {
         ..ask(key(1, 1), 1)
     };
     let mut now = at(1);
-    let mut change = |source: &mut Source, times| {
+    let mut change = |source: &mut ReplicationSender, times| {
         for _ in 0..times {
             now = now.saturating_add(at(1));
-            let verdict = owner.try_decide(now, &log, Mode::Consume).unwrap();
+            let verdict = owner.decide_if_open(now, &log, Mode::Consume).unwrap();
             assert_eq!(verdict.outcome, Outcome::Allow);
         }
         now = now.saturating_add(at(300));
@@ -281,9 +281,9 @@ fn a_duplicate_series_counts_once() {
     assert!(charge(&owner, at(0), key(1, 1), 10));
     let mut series = Vec::new();
     owner.export(at(1), &slots(&[1]), &mut series);
-    let taken = |store: &Store| take_in(store, at(1), &series);
+    let taken = |store: &Store| merge_series(store, at(1), &series);
     let (one, none) = ((1, 0, 0), (0, 1, 0));
-    let tuple = |taken: TakenIn| (taken.taken, taken.known, taken.refused);
+    let tuple = |taken: MergeCounts| (taken.taken, taken.known, taken.refused);
     assert_eq!(tuple(taken(&standby)), one);
     assert_eq!(tuple(taken(&standby)), none);
     assert_eq!(tuple(taken(&owner)), none, "its own");
@@ -293,10 +293,10 @@ fn a_duplicate_series_counts_once() {
 #[test]
 fn reports_are_acknowledged_in_order() {
     let owner = store(1);
-    let mut source = Source::new();
-    source.handle_reported(7);
-    source.give(at(0), &owner, &slots(&[1]));
-    source.handle_reported(8);
+    let mut source = ReplicationSender::new();
+    source.queue_report_ack(7);
+    source.start_handoff(at(0), &owner, &slots(&[1]));
+    source.queue_report_ack(8);
     let markers = send(&mut source, at(0), &owner, &store(2));
     let last = Delivery::Final(slots(&[1]));
     assert_eq!(
@@ -312,7 +312,7 @@ fn other_followers_also_get_the_final_delta() {
     let [to_new_owner, to_other] =
         &mut [&new_owner, &other].map(|to| in_sync(&slots(&[7]), &from, to));
     assert!(charge(&from, at(1), key(7, 1), 5));
-    to_new_owner.give(at(2), &from, &slots(&[7]));
+    to_new_owner.start_handoff(at(2), &from, &slots(&[7]));
     send(to_new_owner, at(2), &from, &new_owner);
     assert_eq!(used(&new_owner, at(2), key(7, 1)), 5);
     pump(to_other, at(300), &from);
@@ -325,7 +325,7 @@ fn other_followers_also_get_the_final_delta() {
 fn a_slot_reopened_before_final_stays_open() {
     let (from, new_owner) = (store(1), store(2));
     let mut source = in_sync(&slots(&[7]), &from, &new_owner);
-    source.give(at(1), &from, &slots(&[7, 8]));
+    source.start_handoff(at(1), &from, &slots(&[7, 8]));
     from.open(&slots(&[7]));
     assert!(charge(&from, at(2), key(7, 1), 5));
     pump(&mut source, at(300), &from);
@@ -343,15 +343,15 @@ fn counts_received_with_a_slot_are_included_in_its_next_handoff() {
     let (key, slots) = (key(1, 1), slots(&[1]));
     assert!(charge(&first, at(0), key, 5));
     between.close(&SlotSet::all());
-    let mut source = Source::new();
+    let mut source = ReplicationSender::new();
     source.handle_subscribe(&slots);
     send(&mut source, at(1), &between, &last);
     // The slot arrives with its counts, and already has another owner.
     let mut series = Vec::new();
     first.export(at(2), &slots, &mut series);
-    take_in(&between, at(2), &series);
+    merge_series(&between, at(2), &series);
     between.open(&slots);
-    source.give(at(2), &between, &slots);
+    source.start_handoff(at(2), &between, &slots);
     send(&mut source, at(2), &between, &last);
     assert_eq!(used(&last, at(2), key), 5);
 }

@@ -128,12 +128,12 @@ pub(super) fn copy_from(
     let slicing = slicing(source.words);
     let started_at = source.local_time(word(source.words, STARTED_AT), now);
     restart(words, slicing.window.span(), Nanos::new(started_at));
-    let newest = slice_containing(&slicing, source.latest);
+    let newest = slice_containing(&slicing, source.updated_at);
     let oldest = newest.saturating_sub(u64::from(SLICES_PER_SPAN));
-    let at_last_charge = (source.latest, source.latest);
+    let at_last_charge = (source.updated_at, source.updated_at);
     let slices = sliding_window::since(&slicing, counts(source.words), at_last_charge, oldest);
     let newest_first: SmallVec<[Slice; COUNTS]> = slices.into_iter().flatten().collect();
-    let (last_charge, mut latest) = (source.local_latest(now), Nanos::ZERO);
+    let (last_charge, mut latest) = (source.local_updated_at(now), Nanos::ZERO);
     for slice in newest_first.iter().rev() {
         let at = last_charge.saturating_sub(slice.ago).max(latest);
         record(words, window, (latest, at), slice.units);

@@ -29,7 +29,7 @@ use self::{
 };
 use super::{WORDS, add_cumulative, history, limit_of, parts_to_units, set_level, set_params};
 use crate::{
-    series::{SEED, SeriesRef, SeriesWords, Writers},
+    series::{BASELINE_WRITER, BucketWriters, SeriesRef, SeriesWords},
     units::{Nanos, Window},
 };
 
@@ -46,7 +46,7 @@ pub(crate) fn combine(
         return;
     };
     let estimates = series.iter().map(|source| {
-        let lowest_limit = lowest_limit_since(series, source.local_latest(now), now);
+        let lowest_limit = lowest_limit_since(series, source.local_updated_at(now), now);
         Estimate::with_rate_cap(*source, now, lowest_limit)
     });
     let estimates = Estimates::new(window, estimates, deleted);
@@ -72,14 +72,14 @@ pub(crate) fn combine(
 pub(crate) fn newest<'a>(series: &[SeriesRef<'a>], now: Nanos) -> Option<SeriesRef<'a>> {
     series.iter().copied().max_by_key(|source| {
         let has_params = BucketState::decode(source.words).has_params();
-        (has_params, source.local_latest(now), source.writer)
+        (has_params, source.local_updated_at(now), source.writer)
     })
 }
 
 /// The lowest limit of the series charged at or after `since`. When the limit changed is unknown, so only this drain
 /// rate is safe to assume for the whole time.
 fn lowest_limit_since(series: &[SeriesRef<'_>], since: Nanos, now: Nanos) -> u64 {
-    let later = series.iter().filter(|it| it.local_latest(now) >= since);
+    let later = series.iter().filter(|it| it.local_updated_at(now) >= since);
     lowest_limit(later.map(|it| BucketState::decode(it.words)))
 }
 
@@ -93,14 +93,19 @@ pub(crate) fn local_series(
     (words, latest): (&[u64], Nanos),
     now: Nanos,
     foreign: &[SeriesRef<'_>],
-    writers: Writers<'_>,
+    writers: BucketWriters<'_>,
 ) -> SeriesWords {
     let mut local = SeriesWords::from_slice(words);
-    if let Some(seed) = foreign.iter().find(|source| source.writer == SEED) {
+    if let Some(seed) = foreign
+        .iter()
+        .find(|source| source.writer == BASELINE_WRITER)
+    {
         let level = level_without_seed(BucketState::decode(words), latest, *seed, now);
         set_level(&mut local, level);
     }
-    let received = foreign.iter().filter(|source| source.writer != SEED);
+    let received = foreign
+        .iter()
+        .filter(|source| source.writer != BASELINE_WRITER);
     let mut estimates: SmallVec<[Estimate; 2]> =
         received.map(|source| Estimate::at(*source, now)).collect();
     if estimates.len() > MAX_OTHER_WRITERS {
@@ -121,11 +126,11 @@ fn foreign_totals(estimates: &[Estimate], local: u64, deleted: &[u64]) -> Includ
     included
 }
 
-/// The merged level without the [`SEED`]. A node that cannot reach the key's owner starts its bucket at the owner's
+/// The merged level without the [`BASELINE_WRITER`]. A node that cannot reach the key's owner starts its bucket at the owner's
 /// last known usage, the seed. It must not send that usage, because the owner already counts it.
 fn level_without_seed(merged: BucketState, latest: Nanos, seed: SeriesRef<'_>, now: Nanos) -> u128 {
     let merged_now = merged.level_after(now.saturating_sub(latest), merged.limit);
-    let seed_age = now.saturating_sub(seed.local_latest(now));
+    let seed_age = now.saturating_sub(seed.local_updated_at(now));
     // The seed is the oldest usage, so it drains first.
     let seed_now = BucketState::decode(seed.words).level_after(seed_age, merged.limit);
     // A series holds its level as of `latest`, and the receiver subtracts the drain since then. Add that drain back.
@@ -144,7 +149,7 @@ pub(crate) fn replace(
     now: Nanos,
     others: &[SeriesRef<'_>],
     (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
-    writers: Writers<'_>,
+    writers: BucketWriters<'_>,
 ) -> bool {
     let now = now.max(*latest);
     let merged = BucketState::decode(words);
@@ -220,7 +225,7 @@ fn params_to_adopt(
     new: SeriesRef<'_>,
     now: Nanos,
 ) -> Option<BucketState> {
-    let takes_precedence = new.local_latest(now) >= latest || !merged.has_params();
+    let takes_precedence = new.local_updated_at(now) >= latest || !merged.has_params();
     let new = BucketState::decode(new.words);
     let differs = (new.limit, new.capacity) != (merged.limit, merged.capacity);
     (takes_precedence && differs && new.has_params()).then_some(new)
@@ -233,10 +238,12 @@ pub(crate) fn compact(
     window: Window,
     now: Nanos,
     both: [SeriesRef<'_>; 2],
-    writers: Writers<'_>,
+    writers: BucketWriters<'_>,
 ) -> (Nanos, SeriesWords) {
     let [first, second] = both;
-    let at = first.local_latest(now).max(second.local_latest(now));
+    let at = first
+        .local_updated_at(now)
+        .max(second.local_updated_at(now));
     let (mut latest, mut words) = (at, SeriesWords::from_elem(0, WORDS));
     // The charges of deleted writers are left out later, by the store that builds a merged bucket.
     combine(window, (&mut words, &mut latest), at, &both, &[]);

@@ -43,7 +43,10 @@ pub(crate) fn combine<'a>(
     now: Nanos,
     series: impl Iterator<Item = SeriesRef<'a>> + Clone,
 ) {
-    let last = series.clone().map(|source| source.local_latest(now)).max();
+    let last = series
+        .clone()
+        .map(|source| source.local_updated_at(now))
+        .max();
     *latest = last.unwrap_or(*latest);
     if let [start, end, used] = words {
         let counted;
@@ -77,7 +80,7 @@ pub(crate) fn replace(
     let local = SeriesRef::from_total(*latest, &local);
     let after = others.iter().copied().chain(new).chain([local]);
     // If the clock went back, the total's last charge must keep its time.
-    combine((words, latest), now.max(local.latest), after);
+    combine((words, latest), now.max(local.updated_at), after);
 }
 
 /// The end of the series' window on the local monotonic clock.

@@ -35,7 +35,7 @@ use self::entries::{Entries, LocalEntry, to_local};
 use super::{Entry, HEADER_WORDS, MIN_ENTRIES, Ring, RingMut, entries_of, words_for};
 use crate::{
     rule::MAX_LOG_LIMIT,
-    series::{SeriesRef, SeriesWords, shifted},
+    series::{SeriesRef, SeriesWords, add_clock_offset},
     units::Nanos,
 };
 
@@ -65,12 +65,12 @@ pub(crate) fn replace(
     // `offset` is the local clock minus the sender's, as estimated at each delivery. A new offset shifts all instants.
     if let (Some(old), Some(new)) = (old, new)
         && kind.matches_by_instant()
-        && old.offset != new.offset
+        && old.clock_offset != new.clock_offset
     {
         move_refunds(&mut own, now, (old, new));
     }
     // If any series is from another clock, its next version may no longer match this node's refunds exactly.
-    let is_from_another_clock = |source: &SeriesRef<'_>| source.offset != 0;
+    let is_from_another_clock = |source: &SeriesRef<'_>| source.clock_offset != 0;
     if after.iter().any(is_from_another_clock) {
         for refund in own.iter_mut().filter(|entry| entry.cost < 0) {
             refund.is_approximate = true;
@@ -157,7 +157,10 @@ fn move_refunds(own: &mut Entries, now: Nanos, (old, new): (SeriesRef<'_>, Serie
 }
 
 fn last_charge(series: &[SeriesRef<'_>], now: Nanos) -> Option<Nanos> {
-    series.iter().map(|source| source.local_latest(now)).max()
+    series
+        .iter()
+        .map(|source| source.local_updated_at(now))
+        .max()
 }
 
 fn write_total(
@@ -205,8 +208,8 @@ pub(crate) fn words_in_use(words: &[u64]) -> usize {
 /// When the last entry expires, on the local clock.
 pub(crate) fn expires_at(kind: EntryKind, source: SeriesRef<'_>) -> Nanos {
     let last = entries_of(source.words).last();
-    let last = last.map_or(source.latest.as_nanos(), |entry| entry.instant);
-    Nanos::new(shifted(last, source.offset)).saturating_add(kind.lifetime())
+    let last = last.map_or(source.updated_at.as_nanos(), |entry| entry.instant);
+    Nanos::new(add_clock_offset(last, source.clock_offset)).saturating_add(kind.lifetime())
 }
 
 /// Whether a series is a ring that starts at index zero, with sorted non-zero entries and a correct sum.

@@ -32,7 +32,7 @@ use smallvec::SmallVec;
 use super::grid::{Cursor, index_of};
 use crate::{
     rule::SlidingWindow,
-    series::{SeriesRef, SeriesWords, shifted},
+    series::{SeriesRef, SeriesWords, add_clock_offset},
     units::Nanos,
 };
 
@@ -83,14 +83,14 @@ fn mapped_slices(
     frame: Frame,
     source: SeriesRef<'_>,
 ) -> impl Iterator<Item = MappedSlice> {
-    let newest = frame.slice_of(source.latest.as_nanos());
+    let newest = frame.slice_of(source.updated_at.as_nanos());
     let words = source.words;
     (0..=u64::from(rule.slices)).filter_map(move |age| {
         let slice = newest.checked_sub(age)?;
         let word = words.get(index_of(slice, words.len()))?;
         let first = slice.saturating_mul(frame.width);
         let last = first.saturating_add(frame.width.saturating_sub(1));
-        let last = last.min(source.latest.as_nanos());
+        let last = last.min(source.updated_at.as_nanos());
         let mapped = MappedSlice {
             writer_slice: slice,
             count: word.cast_signed(),
@@ -232,7 +232,10 @@ pub(crate) fn combine<'a>(
     now: Nanos,
     series: impl Iterator<Item = SeriesRef<'a>> + Clone,
 ) {
-    let last = series.clone().map(|source| source.local_latest(now)).max();
+    let last = series
+        .clone()
+        .map(|source| source.local_updated_at(now))
+        .max();
     *latest = last.unwrap_or(*latest);
     words.fill(0);
     let frame = Frame::ending_at(rule, *latest, now);
@@ -274,7 +277,7 @@ pub(crate) fn replace(
         .map(|word| deficit(word.cast_signed()))
         .collect();
     // 2. Advance the ring to the last charge of `new`, and let the local refunds follow their charges.
-    let until = new.map_or(*latest, |new| new.local_latest(not_after));
+    let until = new.map_or(*latest, |new| new.local_updated_at(not_after));
     Cursor::new(rule, *latest, until).advance(words, latest);
     let new_frame = Frame::ending_at(rule, *latest, not_after);
     if let (Some(old), Some(new)) = (old, new)
@@ -333,14 +336,17 @@ fn move_local_refunds(
 pub(crate) fn phase(rule: &SlidingWindow, source: SeriesRef<'_>) -> u64 {
     let width = Cursor::new(rule, Nanos::ZERO, Nanos::ZERO).width();
     // `offset` is the local clock minus the writer's.
-    let writer_lead = source.offset.wrapping_neg().cast_signed();
+    let writer_lead = source.clock_offset.wrapping_neg().cast_signed();
     let phase = writer_lead.checked_rem_euclid(width.cast_signed());
     phase.map_or(0, i64::unsigned_abs)
 }
 
 /// When the slice of the last charge leaves the window, on the local clock.
 pub(crate) fn expires_at(rule: &SlidingWindow, source: SeriesRef<'_>) -> Nanos {
-    let latest = Nanos::new(shifted(source.latest.as_nanos(), source.offset));
+    let latest = Nanos::new(add_clock_offset(
+        source.updated_at.as_nanos(),
+        source.clock_offset,
+    ));
     let cursor = Cursor::new(rule, latest, latest);
     let slices = u64::from(rule.slices).saturating_add(1);
     let end = cursor.current.saturating_add(slices);

@@ -7,11 +7,12 @@ mod properties;
 
 use std::collections::BTreeMap;
 
-use super::{SeriesRef, Writers, combine, local_series, replace, words_needed};
+use super::{BucketWriters, SeriesRef, build_total, local_series, update_total, words_needed};
 use crate::{
     algorithm::{admission::Usage as _, log},
     counter::{
-        CounterMut, CounterRef, CounterUsage, Moment, charge, refund, refund_at, word_count,
+        ClockReading, CounterMut, CounterRef, CounterUsage, charge, refund_by_position,
+        refund_without_position, word_count,
     },
     rule::{
         Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
@@ -114,8 +115,8 @@ impl Foreign {
     fn as_series(&self) -> SeriesRef<'_> {
         SeriesRef {
             writer: self.writer as u64,
-            latest: self.latest,
-            offset: self.offset,
+            updated_at: self.latest,
+            clock_offset: self.offset,
             words: &self.words,
         }
     }
@@ -145,25 +146,25 @@ impl Node {
         }
     }
 
-    fn writers(&self) -> Writers<'static> {
-        Writers::new(self.number as u64, &[])
+    fn writers(&self) -> BucketWriters<'static> {
+        BucketWriters::new(self.number as u64, &[])
     }
 
-    fn at(&self, now: u64) -> Moment {
-        Moment {
+    fn at(&self, now: u64) -> ClockReading {
+        ClockReading {
             now: Nanos::new(now.wrapping_add(self.clock_lead)),
             unix_origin: UNIX_ORIGIN.saturating_sub(Nanos::new(self.clock_lead)),
         }
     }
 
     /// Changes the total, building it first if necessary.
-    fn write<T>(&mut self, now: u64, change: impl FnOnce(CounterMut<'_>, Moment) -> T) -> T {
+    fn write<T>(&mut self, now: u64, change: impl FnOnce(CounterMut<'_>, ClockReading) -> T) -> T {
         let at = self.at(now);
         self.version += 1;
         let (mut latest, mut words) = self.current_total(now);
         let counter = CounterRef {
             recorded_capacity: self.rule.recorded_capacity(),
-            latest,
+            updated_at: latest,
             words: &words,
         };
         if let Some(length) = CounterUsage::at(&self.rule, counter, at).words_to_grow() {
@@ -173,7 +174,7 @@ impl Node {
         }
         let counter = CounterMut {
             recorded_capacity: self.rule.recorded_capacity(),
-            latest: &mut latest,
+            updated_at: &mut latest,
             words: &mut words,
         };
         let result = change(counter, at);
@@ -190,10 +191,10 @@ impl Node {
             let mut latest = at.now;
             let total = CounterMut {
                 recorded_capacity: self.rule.recorded_capacity(),
-                latest: &mut latest,
+                updated_at: &mut latest,
                 words: &mut words,
             };
-            combine(&self.rule, total, at, &series, &[]);
+            build_total(&self.rule, total, at, &series, &[]);
             (latest, words)
         })
     }
@@ -209,7 +210,7 @@ impl Node {
     fn refund_at(&mut self, now: u64, position: u64, units: u64) -> i64 {
         let (rule, before) = (self.rule, self.own_sum(now));
         self.write(now, |counter, at| {
-            refund_at(&rule, counter, at, (position, Nanos::MAX, cost(units)))
+            refund_by_position(&rule, counter, at, (position, Nanos::MAX, cost(units)))
         });
         before - self.own_sum(now)
     }
@@ -218,7 +219,7 @@ impl Node {
     fn refund(&mut self, now: u64, units: u64, age: Nanos) -> u64 {
         let (rule, before) = (self.rule, self.used(now));
         self.write(now, |counter, at| {
-            refund(&rule, counter, at, (cost(units), age))
+            refund_without_position(&rule, counter, at, (cost(units), age))
         });
         before - self.used(now)
     }
@@ -227,7 +228,7 @@ impl Node {
         let (latest, words) = self.current_total(now);
         let counter = CounterRef {
             recorded_capacity: self.rule.recorded_capacity(),
-            latest,
+            updated_at: latest,
             words: &words,
         };
         let foreign: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
@@ -253,7 +254,7 @@ impl Node {
         let (latest, words) = self.current_total(now);
         let counter = CounterRef {
             recorded_capacity: self.rule.recorded_capacity(),
-            latest,
+            updated_at: latest,
             words: &words,
         };
         CounterUsage::at(&self.rule, counter, self.at(now)).used()
@@ -317,11 +318,11 @@ impl Node {
             let others: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
             let total = CounterMut {
                 recorded_capacity: self.rule.recorded_capacity(),
-                latest,
+                updated_at: latest,
                 words,
             };
             let change = (old.as_ref().map(Foreign::as_series), Some(new.as_series()));
-            replace(&self.rule, total, at, &others, change, writers);
+            update_total(&self.rule, total, at, &others, change, writers);
         }
         self.foreign.insert(sent.writer, new);
     }

@@ -44,21 +44,26 @@ impl Limit {
     /// Whether it stands for an operator's block.
     #[must_use]
     pub fn is_block(&self) -> bool {
-        self.uncounted_verdict().is_some_and(|it| !it.is_allowed())
+        self.fixed_verdict().is_some_and(|it| !it.is_allowed())
     }
 
     /// The verdict, if an override has decided it without a counter: for a block, or an `unlimited` override.
     #[must_use]
     #[inline]
-    pub fn uncounted_verdict(&self) -> Option<&Verdict> {
+    pub fn fixed_verdict(&self) -> Option<&Verdict> {
         self.overridden.as_ref()?.verdict.as_ref()
     }
 
     /// This limit under an override, for a check with these attributes. `rule` is what the check
-    /// would get without the override. The copy's [`usual_rule`](Self::usual_rule) is `rule` with
+    /// would get without the override. The copy's [`representative_rule`](Self::usual_rule) is `rule` with
     /// the override's number. `None` if the override is `unlimited` or its number is invalid.
     #[must_use]
-    pub fn under(&self, by: &Override, rule: &Rule, attributes: &Attributes<'_>) -> Option<Self> {
+    pub fn with_override(
+        &self,
+        by: &Override,
+        rule: &Rule,
+        attributes: &Attributes<'_>,
+    ) -> Option<Self> {
         let rule = self.overridden_rule(by.value, rule, attributes)?;
         Some(self.copy(by.id, rule))
     }

@@ -17,13 +17,13 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    Override, Uncounted, admitted, attribute_error, error,
+    FixedVerdict, Override, admitted, attribute_error, error,
     table::{Column, Row, Table},
 };
 use crate::{
     key::HashKey,
     policy::{
-        Applied, Limit, Policies, Policy, compile, parse_network,
+        AppliedLimit, Limit, Policies, Policy, compile, parse_network,
         route::{self, ROUTE},
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError},
     },
@@ -176,7 +176,7 @@ impl Blocks {
         (name, policy): (&str, &Policy),
         attributes: &Attributes<'_>,
         unix_ms: u64,
-    ) -> Option<Uncounted> {
+    ) -> Option<FixedVerdict> {
         let mut longest: Option<(&Row, &Limit)> = None;
         let rank = |it: &Row| (it.expires_at_ms, it.id);
         for BlockTable {
@@ -196,7 +196,7 @@ impl Blocks {
             }
         }
         let (block, limit) = longest?;
-        let rule = *limit.usual_rule()?;
+        let rule = *limit.representative_rule()?;
         // A permanent block has no time left to report.
         let left = block
             .source
@@ -210,13 +210,13 @@ impl Blocks {
             reset_after: left.unwrap_or_default(),
             ..admitted(&rule)
         };
-        let applied = Applied {
+        let applied = AppliedLimit {
             key: limit.key_of(attributes).ok()??,
             limit: Arc::new(limit.copy_with_verdict(name, block.id, rule, verdict)),
             rule,
             cost: Cost::ONE,
         };
-        Some(Uncounted { applied, verdict })
+        Some(FixedVerdict { applied, verdict })
     }
 }
 
@@ -287,7 +287,7 @@ pub(super) fn validate_block(block: &Override, policy: &Policy) -> Result<(), Sp
 /// How a policy compares each of a block's attributes: as text, as a mask or as a network.
 fn block_columns(block: &Override, policy: &Policy) -> Vec<Column> {
     let columns = block.attributes.iter().map(|it| match Column::of(it) {
-        Column::Text if policy.rules().is_address(&it.name) => Column::Network,
+        Column::Text if policy.attribute_rules().is_address(&it.name) => Column::Network,
         column @ (Column::Text | Column::Mask(_) | Column::Network) => column,
     });
     columns.collect()

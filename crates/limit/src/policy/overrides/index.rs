@@ -13,7 +13,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
-    Override, OverrideError, OverrideId, OverrideSpec, Uncounted, admitted, attribute_error,
+    FixedVerdict, Override, OverrideError, OverrideId, OverrideSpec, admitted, attribute_error,
     blocks::{Blocks, validate_block},
     error, mistakes,
     table::{Column, Row, Table},
@@ -21,8 +21,8 @@ use super::{
 use crate::{
     key::{HashKey, KeyHash},
     policy::{
-        Application, Applied, AppliedLimits, Call, CheckError, Limit, Policies, Policy, compile,
-        parse_network,
+        AppliedLimit, AppliedLimits, CallKind, CheckError, CounterSelection, Limit, Policies,
+        Policy, compile, parse_network,
         spec::{SpecError, TierNumber},
     },
     request::Attributes,
@@ -39,7 +39,7 @@ pub struct OverrideIndex {
     /// The tables of overridden limits, by policy name.
     limits: BTreeMap<String, Vec<Table>>,
     inactive: usize,
-    /// The overrides with a [stale mask](Self::stale_masks), each with the last policies that fitted its mask.
+    /// The overrides with a [stale mask](Self::stale_mask_count), each with the last policies that fitted its mask.
     stale_masks: BTreeMap<OverrideId, Arc<Policies>>,
 }
 
@@ -83,13 +83,13 @@ impl OverrideIndex {
 
     /// The number of overrides that do not fit the policies. See [`validate`](Self::validate).
     #[must_use]
-    pub const fn inactive(&self) -> usize {
+    pub const fn inactive_count(&self) -> usize {
         self.inactive
     }
 
     /// The overrides whose credential is compared differently since a reload, so that their mask may no longer match.
     #[must_use]
-    pub fn stale_masks(&self) -> usize {
+    pub fn stale_mask_count(&self) -> usize {
         self.stale_masks.len()
     }
 
@@ -140,7 +140,7 @@ impl OverrideIndex {
             return scope.iter().try_for_each(|it| validate_block(entry, it));
         }
         let limit = entry.target(&self.policies)?;
-        let Some(rule) = limit.usual_rule() else {
+        let Some(rule) = limit.representative_rule() else {
             let wrong = format!(
                 "limit `{}` is an exemption and counts nothing",
                 limit.name()
@@ -224,18 +224,18 @@ impl OverrideIndex {
 
     /// The block that refuses a check of the policy called `name`, if any.
     #[must_use]
-    pub fn block(
+    pub fn find_block(
         &self,
         (name, policy): (&str, &Policy),
         attributes: &Attributes<'_>,
         unix_ms: u64,
-    ) -> Option<Uncounted> {
+    ) -> Option<FixedVerdict> {
         self.blocks.find((name, policy), attributes, unix_ms)
     }
 
     /// The override that sets a limit's number for these attributes, if any.
     #[must_use]
-    pub fn find(
+    pub fn find_override(
         &self,
         limit: &Limit,
         attributes: &Attributes<'_>,
@@ -263,10 +263,10 @@ impl OverrideIndex {
         &self,
         (name, policy): (&str, &Policy),
         attributes: &Attributes<'_>,
-        (cost, call): (Cost, Call),
+        (cost, call): (Cost, CallKind),
         unix_ms: u64,
         applied: &mut AppliedLimits,
-    ) -> Result<Vec<Uncounted>, CheckError> {
+    ) -> Result<Vec<FixedVerdict>, CheckError> {
         let mut lifted = Vec::new();
         let Some(tables) = self.limits.get(name) else {
             return Ok(lifted);
@@ -305,12 +305,12 @@ fn is_only_unlimited_by_tier(
     policy: &Policy,
     limit: &Limit,
     attributes: &Attributes<'_>,
-    call: Call,
+    call: CallKind,
 ) -> bool {
     limit.rule_of(attributes).is_none()
         && limit.matches(attributes)
         // Concurrency limits apply only when the caller acquires permits.
-        && (call == Call::Acquire || !limit.is_concurrency())
+        && (call == CallKind::Acquire || !limit.is_concurrency())
         && policy.exemption(attributes).is_none()
 }
 
@@ -320,18 +320,20 @@ fn impose(
     by: &Override,
     attributes: &Attributes<'_>,
     cost: Cost,
-) -> Result<Option<Applied>, CheckError> {
+) -> Result<Option<AppliedLimit>, CheckError> {
     let rule = limit.rule_of_any_tier(attributes);
-    let Some(copy) = rule.and_then(|rule| limit.under(by, &rule, attributes)) else {
+    let Some(copy) = rule.and_then(|rule| limit.with_override(by, &rule, attributes)) else {
         return Ok(None);
     };
     let application = copy.apply(attributes, cost)?;
-    Ok(application.map(|Application { key, rule, cost }| Applied {
-        limit: Arc::new(copy),
-        key,
-        rule,
-        cost,
-    }))
+    Ok(
+        application.map(|CounterSelection { key, rule, cost }| AppliedLimit {
+            limit: Arc::new(copy),
+            key,
+            rule,
+            cost,
+        }),
+    )
 }
 
 /// The override that wins among those of a limit. `key` is the check's key under that limit, if it is known.
@@ -356,13 +358,13 @@ fn find_in<'t>(
 }
 
 /// A lifted limit is reported as not enforced, so that it appears in no rate limit header.
-fn lift(limit: &Limit, by: OverrideId, key: KeyHash, rule: Rule) -> Uncounted {
+fn lift(limit: &Limit, by: OverrideId, key: KeyHash, rule: Rule) -> FixedVerdict {
     let rule = Rule {
         enforcement: Enforcement::Shadow,
         ..rule
     };
-    Uncounted {
-        applied: Applied {
+    FixedVerdict {
+        applied: AppliedLimit {
             limit: Arc::new(limit.copy_with_verdict(limit.policy(), by, rule, admitted(&rule))),
             key,
             rule,

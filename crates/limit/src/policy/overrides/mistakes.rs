@@ -82,7 +82,9 @@ fn doubtful_name(name: &str, policies: &[&Policy]) -> Option<String> {
 
 fn doubtful_value(attribute: &OverrideAttribute, policies: &[&Policy]) -> Option<&'static str> {
     let (name, value) = (attribute.name.as_str(), attribute.value.as_str());
-    let is_address = policies.iter().any(|it| it.rules().is_address(name));
+    let is_address = policies
+        .iter()
+        .any(|it| it.attribute_rules().is_address(name));
     let is_network = parse_network(value).is_some();
     let mut templates = policies.iter().flat_map(|it| it.route_templates());
     Some(match name {
@@ -122,7 +124,8 @@ impl OverrideSpec {
         let warning = |(name, value): &(String, String)| {
             let covered = policies.iter();
             let mut covered = covered.filter(|(it, _)| wanted.is_none_or(|wanted| wanted == *it));
-            let text = covered.find_map(|(_, it)| doubtful_credential(name, value, it.rules()))?;
+            let text = covered
+                .find_map(|(_, it)| doubtful_credential(name, value, it.attribute_rules()))?;
             Some(format!("`{name}`: {text}"))
         };
         let attributes = self.attributes.iter().flatten();
@@ -160,7 +163,10 @@ pub(super) fn has_stale_mask(value: &Override, earlier: &Policies, now: &Policie
             // A new policy is compared with the policies that the override covered.
             let namesake = earlier.policy(name).map(|it| vec![it]);
             let before = namesake.or_else(|| value.scope(earlier).ok());
-            let differs = |it: &&Policy| !it.rules().folds_alike(policy.rules(), &attribute.name);
+            let differs = |it: &&Policy| {
+                !it.attribute_rules()
+                    .folds_alike(policy.attribute_rules(), &attribute.name)
+            };
             before.is_some_and(|before| before.iter().all(differs))
         })
     };

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{Override, OverrideIndex, OverrideSpec};
 use crate::{
-    AlgorithmSpec, Applied, AttributeRules, Attributes, Call, Cost, HashKey, Limit, LimitNumber,
-    LimitOptions, LimitSpec, Nanos, Policies, SetAsideSpec, TierNumber,
+    AlgorithmSpec, AppliedLimit, AttributeRules, Attributes, CallKind, Cost, HashKey, Limit,
+    LimitNumber, LimitOptions, LimitSpec, Nanos, Policies, SetAsideSpec, TierNumber,
 };
 
 const KEY: HashKey = HashKey::new([1; 16]);
@@ -71,10 +71,12 @@ impl Fixture {
         self.1.compile(vec![spec], 0).unwrap_err().to_string()
     }
 
-    fn applied(&self, pairs: Pairs<'_>) -> Option<Applied> {
+    fn applied(&self, pairs: Pairs<'_>) -> Option<AppliedLimit> {
         let (policy, attributes) = (self.0.policy("default").unwrap(), attributes(pairs));
-        let mut applied = policy.select(&attributes, Cost::ONE, Call::Check).unwrap();
-        let (policy, call) = (("default", policy), (Cost::ONE, Call::Check));
+        let mut applied = policy
+            .select(&attributes, Cost::ONE, CallKind::Check)
+            .unwrap();
+        let (policy, call) = (("default", policy), (Cost::ONE, CallKind::Check));
         let changed = self.1.apply(policy, &attributes, call, 0, &mut applied);
         changed.unwrap();
         applied.pop()
@@ -87,7 +89,7 @@ impl Fixture {
     /// The wait of a blocked check.
     fn wait(&self, policy: &str, pairs: Pairs<'_>, unix_ms: u64) -> Option<Nanos> {
         let policy = (policy, self.0.policy(policy).unwrap());
-        let block = self.1.block(policy, &attributes(pairs), unix_ms)?;
+        let block = self.1.find_block(policy, &attributes(pairs), unix_ms)?;
         Some(block.verdict.retry_after.unwrap_or(Nanos::MAX))
     }
 
@@ -270,7 +272,7 @@ fn an_override_that_could_never_apply_is_refused_or_inactive() {
     let set = fixture.set(raise(5).with_attributes(&[("ip", "10.0.0.1")]));
     let mut reloaded = fixture.1.for_policies(Fixture::new(&spec(&["user"])).0);
     reloaded.insert(&set);
-    assert_eq!(reloaded.inactive(), 1);
+    assert_eq!(reloaded.inactive_count(), 1);
     assert!(
         reloaded
             .validate(&set)
@@ -279,7 +281,7 @@ fn an_override_that_could_never_apply_is_refused_or_inactive() {
             .contains("key has changed")
     );
     reloaded.remove(&set);
-    assert_eq!(reloaded.inactive(), 0);
+    assert_eq!(reloaded.inactive_count(), 0);
 }
 
 fn routed(key: &[&str]) -> LimitSpec {
@@ -310,7 +312,10 @@ fn a_block_on_a_route_attribute_reads_the_path() {
         assert!(!fixture.is_blocked(&[("path", admitted)]), "{block:?}");
         let check = [("path", blocked)];
         let policy = ("other", fixture.0.policy("other").unwrap());
-        let refusal = fixture.1.block(policy, &attributes(&check), 0).unwrap();
+        let refusal = fixture
+            .1
+            .find_block(policy, &attributes(&check), 0)
+            .unwrap();
         let reported: Vec<_> = refusal
             .applied
             .limit
@@ -428,9 +433,9 @@ fn a_reload_that_folds_a_credential_differently_warns_until_it_is_undone() {
         let mut reloaded = index.for_policies(Fixture::ignoring_case_of(folded, &spec).0);
         blocks.iter().for_each(|it| reloaded.carry_over(it, &index));
         index = reloaded;
-        assert_eq!(index.stale_masks(), stale);
+        assert_eq!(index.stale_mask_count(), stale);
         assert_eq!(index.warnings(&blocks[0]).len(), stale);
     }
     index.remove(&blocks[0]);
-    assert_eq!(index.stale_masks(), 0);
+    assert_eq!(index.stale_mask_count(), 0);
 }

@@ -150,7 +150,7 @@ fn any_spec_is_refused_or_decides() {
         for change in [Change::Failure, Change::Charge, Change::Refund] {
             let verdict = store.decide(now, &ask, Mode::Consume);
             prop_assert!(verdict.remaining <= rule.open_capacity());
-            store.amend(now, &ask, change);
+            store.adjust(now, &ask, change);
         }
         store.remove(ask.key);
         Ok(())

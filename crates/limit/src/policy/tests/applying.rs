@@ -6,7 +6,7 @@ use super::{attributes, limit, spec};
 use crate::{
     key::KeyHash,
     policy::{
-        Application, Call, CheckError, Limit, Policies,
+        CallKind, CheckError, CounterSelection, Limit, Policies,
         spec::{AlgorithmSpec, CostSource, LimitNumber, LimitSpec, SetAsideSpec, TierNumber},
     },
     request::Attributes,
@@ -18,7 +18,7 @@ fn key_of(limit: &Limit, attributes: &Attributes<'_>) -> KeyHash {
     key.expect("all attributes are there")
 }
 
-fn apply(limit: &Limit, pairs: &[(&str, &str)]) -> Option<Application> {
+fn apply(limit: &Limit, pairs: &[(&str, &str)]) -> Option<CounterSelection> {
     let applied = limit.apply(&attributes(pairs), Cost::ONE);
     applied.expect("no fault")
 }
@@ -125,11 +125,11 @@ fn a_tier_has_its_own_number_and_the_same_counter() {
     assert_eq!(tiers.tally().skipped(), 0, "unlimited is not skipped");
     let key = |plan| of(plan).map(|applied| applied.key);
     assert_eq!(key("free"), key("pro"));
-    let usual = tiers.usual_rule().map(|rule| rule.capacity());
+    let usual = tiers.representative_rule().map(|rule| rule.capacity());
     assert_eq!(usual, Some(10));
     let unlimited = tiered(TierNumber::Unlimited);
     assert_eq!(apply(&unlimited, &[user, ("plan", "other")]), None);
-    assert!(unlimited.usual_rule().is_some());
+    assert!(unlimited.representative_rule().is_some());
 }
 
 fn exempting(name: &str, plan: &str) -> LimitSpec {
@@ -156,7 +156,7 @@ fn an_exempt_check_has_no_limits_and_no_required_attributes() {
         }
         let policy = policies.policy("api").expect("just made");
         let select =
-            |pairs: &[(&str, &str)]| policy.select(&attributes(pairs), Cost::ONE, Call::Check);
+            |pairs: &[(&str, &str)]| policy.select(&attributes(pairs), Cost::ONE, CallKind::Check);
         let staff = select(&[("plan", "staff")]).expect("nothing is asked of them");
         assert!(staff.is_empty());
         assert!(select(&[("plan", "free")]).is_err());
@@ -255,18 +255,18 @@ fn only_acquires_use_concurrency_limits() {
         let names = applied.iter().map(|one| one.limit.name().to_owned());
         Ok(names.collect::<Vec<_>>())
     };
-    assert_eq!(names("api", Call::Check), Ok(vec!["rate".to_owned()]));
+    assert_eq!(names("api", CallKind::Check), Ok(vec!["rate".to_owned()]));
     let both = vec!["permits".to_owned(), "rate".to_owned()];
-    assert_eq!(names("api", Call::Acquire), Ok(both));
+    assert_eq!(names("api", CallKind::Acquire), Ok(both));
     assert_eq!(
-        names("permits", Call::Check),
+        names("permits", CallKind::Check),
         Err(CheckError::OnlyConcurrency)
     );
     // Without its key attribute the other limit is skipped too. That is an error unless the request is
     // proxied.
     let select = |policy: &str, attributes: &Attributes<'_>| {
         let policy = policies.policy(policy).expect("just made");
-        let applied = policy.select(attributes, Cost::ONE, Call::Check)?;
+        let applied = policy.select(attributes, Cost::ONE, CallKind::Check)?;
         Ok(applied.len())
     };
     let only = Err(CheckError::OnlyConcurrency);

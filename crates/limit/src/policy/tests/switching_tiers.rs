@@ -130,9 +130,9 @@ fn adjustments_after_a_downgrade_do_not_restart_the_wait() {
     rig.wait_ms(2 * MINUTE_MS);
     assert_eq!(rig.check(free, 4).remaining, 6);
     // Only the larger tier gets the refund.
-    rig.store.amend(rig.now, &ask(0, free, 2), Change::Refund);
+    rig.store.adjust(rig.now, &ask(0, free, 2), Change::Refund);
     assert_eq!((rig.peek(free).used, rig.peek(pro).used), (4, 48_002));
-    rig.store.amend(rig.now, &ask(0, free, 25), Change::Charge);
+    rig.store.adjust(rig.now, &ask(0, free, 25), Change::Charge);
     assert_eq!(rig.peek(pro).used, 48_027);
     assert_eq!(rig.peek(free).retry_after, Some(Nanos::from_millis(20_000)));
 }
@@ -142,7 +142,7 @@ fn a_downgrade_does_not_forgive_debt() {
     let [free, pro] = stated([(60, 10), (6000, 60_000)]);
     let rig = Rig::new();
     rig.check(pro, 60_000);
-    (rig.store).amend(rig.now, &ask(0, pro, 12_000), Change::Charge);
+    (rig.store).adjust(rig.now, &ask(0, pro, 12_000), Change::Charge);
     let wait = Nanos::from_millis(3 * MINUTE_MS + 1000);
     assert_eq!(rig.peek(free).retry_after, Some(wait));
 }
@@ -174,7 +174,7 @@ fn an_edited_limit_with_the_same_burst_applies_at_once() {
         let mut spec = spec("edited", &[]);
         (spec.limit, spec.algorithm) = (LimitNumber::One(limit), token_bucket(100));
         let compiled = Limit::new("api", spec, &HASH_KEY).expect("a valid spec");
-        *compiled.usual_rule().expect("a limited tier")
+        *compiled.representative_rule().expect("a limited tier")
     });
     let mut rig = Rig::new();
     assert_eq!(rig.exhaust(old), 100);

@@ -166,7 +166,7 @@ fn omitted_parameters_get_their_defaults() {
     let window = Nanos::from_millis(1000);
     let of = |algorithm| {
         let spec = LimitSpec::new("n", LimitNumber::One(7), algorithm);
-        *limit(spec).usual_rule().expect("it is limited")
+        *limit(spec).representative_rule().expect("it is limited")
     };
     let token = of(AlgorithmSpec::TokenBucket {
         window,
@@ -179,12 +179,14 @@ fn omitted_parameters_get_their_defaults() {
     assert_eq!((token.capacity(), leaky.capacity()), (7, 7));
     let mut spec = spec("n", &[]);
     banning(1000, 2.5, None)(&mut spec);
-    let ban = limit(spec.clone()).usual_rule().and_then(|rule| rule.ban);
+    let ban = limit(spec.clone())
+        .representative_rule()
+        .and_then(|rule| rule.ban);
     let ban = ban.expect("as it says");
     let day = Nanos::from_millis(24 * 3_600_000);
     assert_eq!((ban.escalation, ban.longest), (2500, day));
     banning(48 * 3_600_000, 1.0, None)(&mut spec);
-    let ban = limit(spec).usual_rule().and_then(|rule| rule.ban);
+    let ban = limit(spec).representative_rule().and_then(|rule| rule.ban);
     let longest = ban.map(|ban| ban.longest);
     assert_eq!(longest, Some(Nanos::from_millis(48 * 3_600_000)));
     let blocked = AlgorithmSpec::TokenBucket {
@@ -192,7 +194,7 @@ fn omitted_parameters_get_their_defaults() {
         burst: Some(5),
     };
     let blocked = limit(LimitSpec::new("n", LimitNumber::One(0), blocked));
-    let rule = blocked.usual_rule().expect("it is limited");
+    let rule = blocked.representative_rule().expect("it is limited");
     assert!(matches!(rule.algorithm, Algorithm::TokenBucket(_)));
     assert_eq!(rule.capacity(), 0, "a block has no burst");
 }

@@ -3,7 +3,7 @@
 use crate::{
     key::KeyHash,
     rule::{Algorithm, Rule, SlidingLog},
-    series::Merged,
+    series::MergeOutcome,
     slot_set::SlotSet,
     store::{
         SHARD_COUNT, Store, StoreConfig,
@@ -43,7 +43,7 @@ fn copy_of(original: &Store, max_bytes: u64) -> Store {
     let mut series = Vec::new();
     original.export(NOW, &SlotSet::all(), &mut series);
     for series in &series {
-        assert_eq!(copy.merge(NOW, series), Merged::Taken);
+        assert_eq!(copy.merge(NOW, series), MergeOutcome::Taken);
     }
     copy
 }
@@ -148,7 +148,7 @@ fn owned_keys_include_received_counters_once() {
     assert_eq!(copy.owned_keys(), 4);
     copy.close(&[asks[1].key.slot()].into_iter().collect());
     assert_eq!(copy.owned_keys(), 3, "a replica is not owned");
-    copy.amend(NOW, &asks[0], crate::Change::Reset);
+    copy.adjust(NOW, &asks[0], crate::Change::Reset);
     assert_eq!(copy.owned_keys(), 2);
     copy.sweep(later(3600), SHARD_COUNT);
     assert_eq!(copy.owned_keys(), 0);

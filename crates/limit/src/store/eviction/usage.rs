@@ -12,7 +12,7 @@
 
 use crate::{
     algorithm::admission::Usage as _,
-    counter::{CounterRef, CounterUsage, Moment, merge},
+    counter::{ClockReading, CounterRef, CounterUsage, merge},
     rule::{Algorithm, Rule},
     series::SeriesRef,
     store::{
@@ -41,7 +41,7 @@ pub(in crate::store) enum CellUsage {
 impl CellUsage {
     /// The usage of any cell. `None` for a non-empty foreign series whose counter has a total: it
     /// is evicted only with that total.
-    pub(in crate::store) fn of(table: &Table, cell: &[u64], at: Moment) -> Option<Self> {
+    pub(in crate::store) fn of(table: &Table, cell: &[u64], at: ClockReading) -> Option<Self> {
         match cell::role(cell) {
             Role::Total => Some(Self::of_total(cell, at)),
             Role::Tombstone => Some(Self::of_tombstone(cell, at.now)),
@@ -80,7 +80,7 @@ impl CellUsage {
     }
 
     /// Whether [`of`](Self::of) gives `Empty`. For a foreign series, this needs neither its usage nor a lookup.
-    pub(in crate::store) fn is_empty(table: &Table, cell: &[u64], at: Moment) -> bool {
+    pub(in crate::store) fn is_empty(table: &Table, cell: &[u64], at: ClockReading) -> bool {
         if let Some(series) = cell::foreign_series(cell)
             && let Some(rule) = cell::rule_of(cell)
         {
@@ -89,7 +89,7 @@ impl CellUsage {
         Self::of(table, cell, at) == Some(Self::Empty)
     }
 
-    pub(in crate::store) fn of_total(cell: &[u64], at: Moment) -> Self {
+    pub(in crate::store) fn of_total(cell: &[u64], at: ClockReading) -> Self {
         let Some(state) = cell::read(cell) else {
             return Self::Empty;
         };
@@ -104,24 +104,26 @@ impl CellUsage {
         // A total of zero may hide a refund: B's +5 and this node's -5, or a refund that this node has not replicated
         // yet. Other nodes still have the charge, and would send it back. So the total stays until the charge expires.
         let may_hide_a_refund = || {
-            let total = SeriesRef::from_total(state.latest, state.words);
+            let total = SeriesRef::from_total(state.updated_at, state.words);
             (cell::includes_foreign(cell) || cell::is_unsent(cell))
                 && total_at.now < merge::expires_at(&rule, total_at, total)
         };
         if usage.used() == 0 && !may_hide_a_refund() {
             return Self::Empty;
         }
-        let local_latest = state.latest.saturating_sub(Nanos::new(cell::phase(cell)));
+        let local_latest = state
+            .updated_at
+            .saturating_sub(Nanos::new(cell::phase(cell)));
         Self::against_limit(&usage, rule.capacity(), local_latest)
     }
 
     /// The usage of a foreign series, ignoring the other series of its counter.
-    pub(in crate::store) fn of_foreign(cell: &[u64], at: Moment) -> Self {
+    pub(in crate::store) fn of_foreign(cell: &[u64], at: ClockReading) -> Self {
         let Some(series) = cell::foreign_series(cell) else {
             return Self::Empty;
         };
         // `offset` is this store's clock minus the writer's. It may be negative, so the arithmetic wraps.
-        let writer_now = Nanos::new(at.now.as_nanos().wrapping_sub(series.offset));
+        let writer_now = Nanos::new(at.now.as_nanos().wrapping_sub(series.clock_offset));
         let Some(rule) = cell::rule_of(cell) else {
             // Only a ban has no rule.
             return Self::of_ban(series.words, writer_now);
@@ -129,7 +131,12 @@ impl CellUsage {
         if merge::expires_at(&rule, at, series) <= at.now {
             return Self::Empty;
         }
-        let local_latest = Nanos::new(series.latest.as_nanos().wrapping_add(series.offset));
+        let local_latest = Nanos::new(
+            series
+                .updated_at
+                .as_nanos()
+                .wrapping_add(series.clock_offset),
+        );
         // A series with a refund gives no meaningful usage without the series whose charge it refunds.
         if has_negative_count(&rule, series) {
             return Self::barely_used(local_latest);
@@ -142,14 +149,14 @@ impl CellUsage {
             | Algorithm::SlidingLog(_)
             | Algorithm::TokenBucket(_)
             | Algorithm::LeakyBucket(_)
-            | Algorithm::Concurrency(_) => (series.latest, writer_now),
+            | Algorithm::Concurrency(_) => (series.updated_at, writer_now),
         };
         let state = CounterRef {
             recorded_capacity: rule.recorded_capacity(),
-            latest,
+            updated_at: latest,
             words: series.words,
         };
-        let usage = CounterUsage::at(&rule, state, Moment { now, ..at });
+        let usage = CounterUsage::at(&rule, state, ClockReading { now, ..at });
         Self::against_limit(&usage, rule.capacity(), local_latest)
     }
 

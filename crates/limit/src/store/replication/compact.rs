@@ -18,8 +18,8 @@
 use super::tombstone;
 use crate::{
     algorithm::bucket,
-    counter::{Moment, merge},
-    series::{LAST_VERSION, SEED, SeriesWords, Writers},
+    counter::{ClockReading, merge},
+    series::{BASELINE_WRITER, BucketWriters, FINAL_VERSION, SeriesWords},
     store::{
         ban,
         cell::{self, CounterId, Role, SeriesHeader, Snapshot, Tombstone},
@@ -47,7 +47,7 @@ const _: () = assert!(
 const IDLE_AFTER: Nanos = Nanos::from_millis(3_600_000);
 
 /// Makes room for one more series in a counter. Returns false if that is impossible.
-pub(super) fn make_room_for_series(shard: &mut Shard, at: Moment, id: CounterId) -> bool {
+pub(super) fn make_room_for_series(shard: &mut Shard, at: ClockReading, id: CounterId) -> bool {
     let is_owner = shard.is_open(id.key);
     let (threshold, max) = match (is_owner, id.identity.is_bucket()) {
         (true, true) => (COMPACT_THRESHOLD, COMPACT_THRESHOLD),
@@ -103,7 +103,7 @@ struct Candidate {
 
 /// Splits a counter's foreign series into candidates and the writers of those that have expired. A seed (usage that the
 /// counter started with) is no candidate, because it must never be sent.
-fn classify(table: &Table, at: Moment, id: CounterId) -> (Vec<Candidate>, Vec<u64>) {
+fn classify(table: &Table, at: ClockReading, id: CounterId) -> (Vec<Candidate>, Vec<u64>) {
     let (mut candidates, mut expired) = (Vec::new(), Vec::new());
     table.visit_counter(id, |_, cell| {
         let Some(series) = cell::foreign_series(cell) else {
@@ -111,12 +111,12 @@ fn classify(table: &Table, at: Moment, id: CounterId) -> (Vec<Candidate>, Vec<u6
         };
         if CellUsage::of_foreign(cell, at) == CellUsage::Empty {
             expired.push(series.writer);
-        } else if series.writer != SEED {
-            let latest = series.local_latest(at.now);
+        } else if series.writer != BASELINE_WRITER {
+            let latest = series.local_updated_at(at.now);
             let is_recent = latest.saturating_add(IDLE_AFTER) > at.now;
             candidates.push(Candidate {
                 is_recent,
-                may_grow: is_recent && cell::version(cell) < LAST_VERSION,
+                may_grow: is_recent && cell::version(cell) < FINAL_VERSION,
                 latest,
                 writer: series.writer,
             });
@@ -126,7 +126,7 @@ fn classify(table: &Table, at: Moment, id: CounterId) -> (Vec<Candidate>, Vec<u6
 }
 
 /// Replaces two writers' series with their sum, under the second's rule. Returns false if either is missing.
-fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool {
+fn compact(shard: &mut Shard, at: ClockReading, id: CounterId, pair: [u64; 2]) -> bool {
     let [Some(first), Some(second)] = pair.map(|writer| shard.table.writer_cell(id, writer)) else {
         return false;
     };
@@ -138,15 +138,17 @@ fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool
     let writer = compacted_writer(pair);
     let (latest, words) = if let Some(rule) = &rule {
         let deleted = shard.table.deleted_writers(id);
-        let writers = Writers::new(writer, &deleted);
+        let writers = BucketWriters::new(writer, &deleted);
         merge::compact(rule, at, [first, second], writers)
     } else {
         // Only a ban has no rule.
         let mut words = SeriesWords::from_elem(0, ban::WORDS);
         for series in [first, second] {
-            ban::merge(&mut words, at.now, series.words, series.offset);
+            ban::merge(&mut words, at.now, series.words, series.clock_offset);
         }
-        let latest = first.local_latest(at.now).max(second.local_latest(at.now));
+        let latest = first
+            .local_updated_at(at.now)
+            .max(second.local_updated_at(at.now));
         (latest, words)
     };
     for input in &inputs {
@@ -161,7 +163,7 @@ fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool
     }
     let header = SeriesHeader {
         writer,
-        version: LAST_VERSION,
+        version: FINAL_VERSION,
         recorded_capacity,
         has_full_oldest_slice: rule.is_some_and(|it| cell::has_full_oldest_slice(&it.algorithm)),
         latest,
@@ -172,10 +174,10 @@ fn compact(shard: &mut Shard, at: Moment, id: CounterId, pair: [u64; 2]) -> bool
     true
 }
 
-/// The writer id of a compacted series: a hash of its inputs' ids, independent of their order and never [`SEED`].
+/// The writer id of a compacted series: a hash of its inputs' ids, independent of their order and never [`BASELINE_WRITER`].
 fn compacted_writer([first, second]: [u64; 2]) -> u64 {
     let combined = split_mix(first.min(second)).wrapping_add(first.max(second));
-    split_mix(combined).min(SEED.saturating_sub(1))
+    split_mix(combined).min(BASELINE_WRITER.saturating_sub(1))
 }
 
 /// `SplitMix64` (Steele, Lea, Flood: Fast Splittable Pseudorandom Number Generators, 2014).

@@ -14,7 +14,7 @@
 //! | Holder series | A store that decided the key's *slot* (range of keys) | Yes: see [`continuable_slots`] | Yes |
 //! | Failover series | A standby, while the owner was unreachable | Once it is finalized, or idle for an hour | No |
 //!
-//! A *finalized* series has the version [`LAST_VERSION`]. The store leaves a series alone until its writer has stopped.
+//! A *finalized* series has the version [`FINAL_VERSION`]. The store leaves a series alone until its writer has stopped.
 //!
 //! Invariant: a continuation does not change a counter's usage, or make any of it expire earlier.
 
@@ -24,9 +24,9 @@ use smallvec::SmallVec;
 
 use super::{export, outbox::Urgency, retirement, tenure, tombstone, total::Sum};
 use crate::{
-    counter::{Moment, merge},
+    counter::{ClockReading, merge},
     rule::Rule,
-    series::{LAST_VERSION, SEED, SeriesRef},
+    series::{BASELINE_WRITER, FINAL_VERSION, SeriesRef},
     store::{
         cell::{self, CounterId, Part, Phase, Role, Snapshot, Tombstone},
         shard::{ALL_SLOTS, Shard, slot_bit},
@@ -73,14 +73,19 @@ const fn continuable_slots(shard: &Shard, is_nearly_full: bool) -> u64 {
 }
 
 /// Continues one of a counter's series, if its slot allows that. Returns whether it did.
-pub(super) fn try_continue(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) -> bool {
+pub(super) fn try_continue(
+    shard: &mut Shard,
+    at: ClockReading,
+    id: CounterId,
+    rule: &Rule,
+) -> bool {
     continuable_slots(shard, shard.is_nearly_full()) & slot_bit(id.key) != 0
         && continue_counter(shard, at, id, rule)
 }
 
 /// Replaces a counter's total and its stopped series with one total, which continues the base. Returns whether it did.
 /// If no series can be the base, the total gets this store's own writer id.
-fn continue_counter(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) -> bool {
+fn continue_counter(shard: &mut Shard, at: ClockReading, id: CounterId, rule: &Rule) -> bool {
     let Some(selection) = select(shard, at, id, rule) else {
         return false;
     };
@@ -116,7 +121,7 @@ fn continue_counter(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) -
 }
 
 /// Decides which of a counter's series to combine. Returns `None` if the counter must stay as it is.
-fn select(shard: &Shard, at: Moment, id: CounterId, rule: &Rule) -> Option<Selection> {
+fn select(shard: &Shard, at: ClockReading, id: CounterId, rule: &Rule) -> Option<Selection> {
     let mut selection = group_foreign_series(shard, at.now, id);
     let Selection {
         stopped,
@@ -151,12 +156,12 @@ fn group_foreign_series(shard: &Shard, now: Nanos, id: CounterId) -> Selection {
         let Some(series) = cell::foreign_series(cell) else {
             return;
         };
-        let is_idle = series.local_latest(now).saturating_add(FAILOVER_IDLE) <= now;
+        let is_idle = series.local_updated_at(now).saturating_add(FAILOVER_IDLE) <= now;
         let version = cell::version(cell);
         let has_stopped =
-            is_idle || version == LAST_VERSION || tenure::is_holder_series(series.writer, version);
+            is_idle || version == FINAL_VERSION || tenure::is_holder_series(series.writer, version);
         // A seed is usage that another node already counts, so this store must never send it as its own.
-        if has_stopped && series.writer != SEED {
+        if has_stopped && series.writer != BASELINE_WRITER {
             stopped.push(Snapshot::of(cell));
         } else {
             kept.push(Snapshot::of(cell));
@@ -174,13 +179,13 @@ fn group_foreign_series(shard: &Shard, now: Nanos, id: CounterId) -> Selection {
 /// An old copy of the base is harmless, because its version is lower. An old copy of an absorbed series counts twice if
 /// it arrives after its tombstone is gone. Such late copies come from a lost node or an old disk, which have old
 /// series.
-fn choose_base<'a>(rule: &Rule, at: Moment, stopped: &'a [Snapshot]) -> Option<&'a Snapshot> {
+fn choose_base<'a>(rule: &Rule, at: ClockReading, stopped: &'a [Snapshot]) -> Option<&'a Snapshot> {
     let candidates = stopped.iter();
     let candidates = candidates.filter(|it| tenure::is_holder_series(it.writer, it.version));
     candidates.max_by_key(|candidate| {
         let series = candidate.series();
         let unexpired = series.filter(|series| merge::expires_at(rule, at, *series) > at.now);
-        let idleness = unexpired.map(|it| Reverse(it.local_latest(at.now)));
+        let idleness = unexpired.map(|it| Reverse(it.local_updated_at(at.now)));
         (idleness, candidate.writer)
     })
 }
@@ -189,13 +194,13 @@ fn choose_base<'a>(rule: &Rule, at: Moment, stopped: &'a [Snapshot]) -> Option<&
 /// The phase keeps the base's slice boundaries in a sliding window. It is zero for other algorithms.
 fn sum_on_clock_of_base(
     shard: &Shard,
-    at: Moment,
+    at: ClockReading,
     (id, rule): (CounterId, &Rule),
     Selection { stopped, kept, .. }: &Selection,
     base: Option<&Snapshot>,
 ) -> (Sum, Phase) {
     let base = base.and_then(Snapshot::series);
-    let exact_phase = base.map_or(0, |series| merge::phase(rule, series));
+    let exact_phase = base.map_or(0, |series| merge::grid_offset(rule, series));
     let phase = Phase::at_most(exact_phase);
     // The stored phase is rounded. The base is shifted by the exact one, so that each of its slices fills one slice.
     let shift = |writer| match base {
@@ -217,9 +222,9 @@ fn sum_on_clock_of_base(
 /// so the version rises by [`VERSION_STEP`]. Another store may have taken the same step from 100 and then crashed too.
 /// The step therefore grows by one for each millisecond of idleness, so that the later continuation is the higher one.
 fn version_above_copies(stopped: &Snapshot, now: Nanos) -> u64 {
-    let latest = stopped.series().map_or(now, |it| it.local_latest(now));
+    let latest = stopped.series().map_or(now, |it| it.local_updated_at(now));
     let step = VERSION_STEP.saturating_add(now.saturating_sub(latest).ceil_millis());
-    stopped.version.saturating_add(step).min(LAST_VERSION)
+    stopped.version.saturating_add(step).min(FINAL_VERSION)
 }
 
 /// Queues a total whose version has changed without a write.
@@ -355,7 +360,7 @@ pub(super) fn continue_all(shard: &mut Shard, now: Nanos, is_nearly_full: bool) 
         shard.table.visit_counter(id, |_, cell| {
             let latest = match (cell::role(cell), cell::foreign_series(cell)) {
                 (Role::Total, _) => Nanos::MAX,
-                (Role::Foreign, Some(series)) => series.local_latest(now),
+                (Role::Foreign, Some(series)) => series.local_updated_at(now),
                 (Role::Foreign | Role::Tombstone, _) => return,
             };
             count = count.saturating_add(1);

@@ -18,7 +18,9 @@ use super::{outbox::Work, tombstone};
 use crate::{
     counter::merge,
     key::KeyHash,
-    series::{Body, Counter, SEED, Series, SeriesRef, SeriesWords, Writer, Writers},
+    series::{
+        BASELINE_WRITER, Body, BucketWriters, CounterKind, Series, SeriesRef, SeriesWords, WriterId,
+    },
     store::{
         arena::Handle,
         cell::{self, CounterId, Identity, Part, Role, Snapshot},
@@ -146,7 +148,7 @@ fn local_to_send(shard: &Shard, now: Nanos, key: KeyHash, handles: &[Handle]) ->
     Some(Series {
         key,
         counter: counter_of(total)?,
-        writer: Writer::new(local.writer),
+        writer: WriterId::new(local.writer),
         version: local.version,
         clock: now.as_nanos().wrapping_sub(local.offset),
         body: Body::Counts {
@@ -184,7 +186,13 @@ fn total_and_local_series<'a>(
             let tombstones = cells().filter(|cell| cell::role(cell) == Role::Tombstone);
             let deleted: SmallVec<[u64; 2]> = tombstones.map(cell::writer).collect();
             let at = shard.moment(now).ahead_by(phase);
-            merge::local_series(&rule, state, at, &foreign, Writers::new(writer, &deleted))
+            merge::local_series(
+                &rule,
+                state,
+                at,
+                &foreign,
+                BucketWriters::new(writer, &deleted),
+            )
         }
         // Foreign series are never added to the total of a ban, so there is nothing to subtract.
         None => SeriesWords::from_slice(state.words),
@@ -193,7 +201,7 @@ fn total_and_local_series<'a>(
         role: Role::Foreign,
         writer,
         version: cell::version(total),
-        latest: state.latest,
+        latest: state.updated_at,
         offset: phase.wrapping_neg(),
         words,
     };
@@ -220,7 +228,7 @@ fn export_foreign(
             // Skip a seed: the owner's last known usage, with which a node starts a counter when the owner is
             // unreachable. The owner already counts it. Skip a tombstone of the local writer too, since the total is
             // newer.
-            if writer == SEED || Some(writer) == local {
+            if writer == BASELINE_WRITER || Some(writer) == local {
                 continue;
             }
             let Some(counter) = counter_of(cell) else {
@@ -228,10 +236,10 @@ fn export_foreign(
             };
             let (clock, body) = match cell::foreign_series(cell) {
                 Some(series) => (
-                    now.as_nanos().wrapping_sub(series.offset),
+                    now.as_nanos().wrapping_sub(series.clock_offset),
                     Body::Counts {
                         seen: cell::recorded_capacity(cell),
-                        latest: series.latest,
+                        latest: series.updated_at,
                         words: without_padding(cell, series.words),
                     },
                 ),
@@ -240,7 +248,7 @@ fn export_foreign(
             out.push(Series {
                 key,
                 counter,
-                writer: Writer::new(writer),
+                writer: WriterId::new(writer),
                 version: cell::version(cell),
                 clock,
                 body,
@@ -254,10 +262,10 @@ fn without_padding(cell: &[u64], words: &[u64]) -> SeriesWords {
     SeriesWords::from_slice(words.get(..in_use).unwrap_or(words))
 }
 
-fn counter_of(cell: &[u64]) -> Option<Counter> {
+fn counter_of(cell: &[u64]) -> Option<CounterKind> {
     Some(match Identity::of_cell(cell)?.part() {
-        Part::Charges => Counter::Charges(cell::rule_of(cell)?.algorithm),
-        Part::Failures => Counter::Failures(cell::rule_of(cell)?.algorithm),
-        Part::Ban => Counter::Ban,
+        Part::Charges => CounterKind::Charges(cell::rule_of(cell)?.algorithm),
+        Part::Failures => CounterKind::Failures(cell::rule_of(cell)?.algorithm),
+        Part::Ban => CounterKind::Ban,
     })
 }

@@ -24,9 +24,12 @@ use super::{
     tenure, tombstone,
 };
 use crate::{
-    counter::{Moment, merge},
+    counter::{ClockReading, merge},
     rule::{Algorithm, MAX_SLICES, Rule},
-    series::{Body, Counter, LAST_VERSION, Merged, SEED, Series, SeriesRef, Writers, clock_offset},
+    series::{
+        BASELINE_WRITER, Body, BucketWriters, CounterKind, FINAL_VERSION, MergeOutcome, Series,
+        SeriesRef, clock_offset,
+    },
     store::{
         ban,
         cell::{self, CounterId, Identity, Part, Role, SeriesHeader, Snapshot, Tombstone},
@@ -37,7 +40,7 @@ use crate::{
 };
 
 /// For a merge of rings, which ignores this argument. Only a bucket's merge needs to know the writers.
-const NO_WRITERS: Writers<'static> = Writers::new(SEED, &[]);
+const NO_WRITERS: BucketWriters<'static> = BucketWriters::new(BASELINE_WRITER, &[]);
 
 /// Stores a received series if it is newer than the stored one of the same writer. Adds any conflict to `conflicts`.
 pub(in crate::store) fn merge(
@@ -45,7 +48,7 @@ pub(in crate::store) fn merge(
     now: Nanos,
     series: &Series,
     conflicts: &AtomicU64,
-) -> Merged {
+) -> MergeOutcome {
     let Some(incoming) = Incoming::validate(now, series) else {
         return refuse(shard);
     };
@@ -59,7 +62,7 @@ pub(in crate::store) fn merge(
     let stored = shard.table.writer_cell(id, writer).map(Snapshot::of);
     let stored = stored.as_ref();
     if stored.is_some_and(|stored| !incoming.is_newer_than(stored)) {
-        return Merged::Known;
+        return MergeOutcome::Known;
     }
     let old = stored.and_then(Snapshot::series);
     let adds_series = !incoming.is_tombstone() && old.is_none();
@@ -79,7 +82,7 @@ pub(in crate::store) fn merge(
         tombstone::insert(shard, now, id, &tombstone);
     }
     shard.note_write(now, id.key);
-    Merged::Taken
+    MergeOutcome::Taken
 }
 
 /// Does what [`merge`] does with another writer's valid series of an unknown key in a closed slot, in fewer lookups.
@@ -114,20 +117,20 @@ pub(in crate::store) fn insert_if_new(
     false
 }
 
-const fn refuse(shard: &mut Shard) -> Merged {
+const fn refuse(shard: &mut Shard) -> MergeOutcome {
     shard.refused_series = shard.refused_series.saturating_add(1);
-    Merged::Refused
+    MergeOutcome::Refused
 }
 
 /// Handles an update under one of this store's own writer ids. Returns `None` if the caller must merge it as a foreign
-/// series: either it has another writer, or it has won a conflict. [`Merged::Own`] means that it was ignored.
+/// series: either it has another writer, or it has won a conflict. [`MergeOutcome::Own`] means that it was ignored.
 #[inline]
 fn merge_if_local(
     shard: &mut Shard,
-    at: Moment,
+    at: ClockReading,
     incoming: &Incoming<'_>,
     conflicts: &AtomicU64,
-) -> Option<Merged> {
+) -> Option<MergeOutcome> {
     let (
         id,
         SeriesHeader {
@@ -139,11 +142,11 @@ fn merge_if_local(
         // Ignore a copy of a total that this store has dropped. The store has one id as owner, and one as standby.
         let as_owner = shard.local_writer(id.key);
         let is_own = writer == as_owner || writer == tenure::failover_writer(as_owner);
-        return is_own.then_some(Merged::Own);
+        return is_own.then_some(MergeOutcome::Own);
     };
     let Some(received) = incoming.series() else {
         let merged = merge_tombstone_of_local(shard, at, incoming);
-        let was_added_to_other = merged == Merged::Taken && incoming.brief_lifetime.is_some();
+        let was_added_to_other = merged == MergeOutcome::Taken && incoming.brief_lifetime.is_some();
         // That is the normal end of a standby's series, and a conflict only for a holder's.
         if was_added_to_other && tenure::is_holder_series(writer, version) {
             conflicts.fetch_add(1, Ordering::Relaxed);
@@ -152,20 +155,24 @@ fn merge_if_local(
     };
     let was_continued = incoming.is_from_holder() && version > cell::version(total);
     if !was_continued {
-        return Some(Merged::Own);
+        return Some(MergeOutcome::Own);
     }
     conflicts.fetch_add(1, Ordering::Relaxed);
     match continuation::resolve_conflict(shard, at.now, id, received, version) {
-        Winner::Local => Some(Merged::Own),
+        Winner::Local => Some(MergeOutcome::Own),
         Winner::Received => None,
     }
 }
 
 /// Deletes the total if a peer has deleted the local series, unless the total has a higher version than the tombstone.
-fn merge_tombstone_of_local(shard: &mut Shard, at: Moment, incoming: &Incoming<'_>) -> Merged {
+fn merge_tombstone_of_local(
+    shard: &mut Shard,
+    at: ClockReading,
+    incoming: &Incoming<'_>,
+) -> MergeOutcome {
     let version = shard.table.total(incoming.id).map(cell::version);
     let Some(version) = version.filter(|version| *version <= incoming.header.version) else {
-        return Merged::Own;
+        return MergeOutcome::Own;
     };
     shard.table.remove_total(incoming.id);
     if incoming.brief_lifetime.is_some() {
@@ -177,13 +184,13 @@ fn merge_tombstone_of_local(shard: &mut Shard, at: Moment, incoming: &Incoming<'
     let tombstone = incoming.tombstone(at, version, None);
     tombstone::insert(shard, at.now, incoming.id, &tombstone);
     shard.note_write(at.now, incoming.id.key);
-    Merged::Taken
+    MergeOutcome::Taken
 }
 
 /// Replaces the writer's contribution to the total, `old`, with the incoming one, if the counter has a total.
 fn update_total(
     shard: &mut Shard,
-    at: Moment,
+    at: ClockReading,
     incoming: &Incoming<'_>,
     old: Option<SeriesRef<'_>>,
 ) {
@@ -223,7 +230,7 @@ fn update_total(
     if incoming.is_tombstone() {
         deleted_after.push(writer);
     }
-    let writers = Writers {
+    let writers = BucketWriters {
         local,
         deleted: &deleted_after,
         deleted_before: &deleted_before,
@@ -235,7 +242,7 @@ fn update_total(
     };
     // A bucket adopts the rate and capacity of a series that was charged more recently.
     let adopted_parameters = cell::write_unversioned(total, |state| {
-        merge::replace(
+        merge::update_total(
             &rule,
             state,
             at.ahead_by(phase),
@@ -265,7 +272,7 @@ fn series_except(table: &Table, id: CounterId, writer: u64) -> SmallVec<[Snapsho
 fn ring_words_needed(
     total: &[u64],
     rule: &Rule,
-    at: Moment,
+    at: ClockReading,
     others: &[SeriesRef<'_>],
     (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
 ) -> usize {
@@ -327,9 +334,9 @@ impl<'a> Incoming<'a> {
     /// Returns `None` if the slice count, words, writer or version are invalid.
     fn validate(now: Nanos, series: &'a Series) -> Option<Self> {
         let (part, algorithm) = match series.counter {
-            Counter::Charges(algorithm) => (Part::Charges, Some(algorithm)),
-            Counter::Failures(algorithm) => (Part::Failures, Some(algorithm)),
-            Counter::Ban => (Part::Ban, None),
+            CounterKind::Charges(algorithm) => (Part::Charges, Some(algorithm)),
+            CounterKind::Failures(algorithm) => (Part::Failures, Some(algorithm)),
+            CounterKind::Ban => (Part::Ban, None),
         };
         if let Some(Algorithm::SlidingWindow(window)) = algorithm
             && !(1..=MAX_SLICES).contains(&window.slices)
@@ -357,8 +364,11 @@ impl<'a> Incoming<'a> {
                 }
         };
         let writer = series.writer.number();
-        // The id `SEED` is reserved for the usage that a counter starts with, which no store sends.
-        if writer == SEED || series.version > LAST_VERSION || !words.is_none_or(are_valid) {
+        // The id `BASELINE_WRITER` is reserved for the usage that a counter starts with, which no store sends.
+        if writer == BASELINE_WRITER
+            || series.version > FINAL_VERSION
+            || !words.is_none_or(are_valid)
+        {
             return None;
         }
         Some(Self {
@@ -398,14 +408,19 @@ impl<'a> Incoming<'a> {
     fn series(&self) -> Option<SeriesRef<'a>> {
         Some(SeriesRef {
             writer: self.header.writer,
-            latest: self.header.latest,
-            offset: self.header.offset,
+            updated_at: self.header.latest,
+            clock_offset: self.header.offset,
             words: self.words?,
         })
     }
 
     /// The tombstone to store. `deleted` is the series that it replaces, if known.
-    fn tombstone(&self, at: Moment, version: u64, deleted: Option<SeriesRef<'_>>) -> Tombstone {
+    fn tombstone(
+        &self,
+        at: ClockReading,
+        version: u64,
+        deleted: Option<SeriesRef<'_>>,
+    ) -> Tombstone {
         Tombstone {
             writer: self.header.writer,
             version,

@@ -11,10 +11,10 @@
 //! handoff.
 //!
 //! A standby that charges a key of a closed slot does so in a *failover series*. Retiring that series also *finalizes*
-//! it: the version becomes [`LAST_VERSION`], which tells the owner that it can add the series to its own.
+//! it: the version becomes [`FINAL_VERSION`], which tells the owner that it can add the series to its own.
 use super::{continuation, export, outbox::Urgency, tenure};
 use crate::{
-    series::LAST_VERSION,
+    series::FINAL_VERSION,
     store::{
         cell::{self, CounterId, Role},
         shard::{ALL_SLOTS, Shard, slot_bit},
@@ -57,7 +57,7 @@ fn retire_total(shard: &mut Shard, now: Nanos, id: CounterId) {
     // The owner must learn that a failover series has ended, so its finalized version is sent.
     let is_failover_series = !tenure::is_holder_series(series.writer, series.version);
     if is_failover_series && continuation::is_continuable(id) {
-        (header.version, is_unsent) = (LAST_VERSION, true);
+        (header.version, is_unsent) = (FINAL_VERSION, true);
     }
     let rule = cell::rule_of(total);
     let length = cell::series_length(id, &header, rule.as_ref(), series.words.len());
@@ -85,7 +85,7 @@ pub(super) fn end_failovers(shard: &mut Shard, now: Nanos, idle_since: Nanos) {
     }
     let cells = shard.table.cells().map(|(_, cell)| cell);
     let totals = cells.filter(|cell| cell::role(cell) == Role::Total);
-    let idle = totals.filter(|cell| cell::read(cell).is_some_and(|it| it.latest <= idle_since));
+    let idle = totals.filter(|cell| cell::read(cell).is_some_and(|it| it.updated_at <= idle_since));
     let slots = idle
         .filter_map(cell::key_of)
         .fold(0, |slots, key| slots | slot_bit(key));

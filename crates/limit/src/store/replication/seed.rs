@@ -5,11 +5,11 @@
 //! later send only 5, because the owner already has the 40.
 //!
 //! A store sends its *total* (all the usage that it knows of) minus the *foreign series* (the counts received from
-//! other stores). So the seed is stored as a foreign series, under the reserved writer id [`SEED`].
+//! other stores). So the seed is stored as a foreign series, under the reserved writer id [`BASELINE_WRITER`].
 
 use crate::{
     counter::merge,
-    series::{SEED, SeriesWords},
+    series::{BASELINE_WRITER, SeriesWords},
     store::{
         cell::{self, CounterId, SeriesHeader},
         shard::Shard,
@@ -30,12 +30,12 @@ pub(in crate::store) fn mark_as_seed(shard: &mut Shard, now: Nanos, id: CounterI
         return;
     };
     let header = SeriesHeader {
-        writer: SEED,
+        writer: BASELINE_WRITER,
         version: 1,
         recorded_capacity: state.recorded_capacity,
         // Sliding windows only: the oldest time slice is weighted as usual, instead of counting in full.
         has_full_oldest_slice: false,
-        latest: state.latest,
+        latest: state.updated_at,
         // The difference between the writer's clock and this store's. The seed uses this store's clock.
         offset: 0,
     };

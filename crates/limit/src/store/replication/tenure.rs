@@ -21,7 +21,7 @@
 //! can lose an unreachable holder's last charges. To limit the loss, a store that is [cut off](ClusterState::CutOff)
 //! from the majority stops writing its series, and counts in new ones.
 
-use crate::{series::LAST_VERSION, units::Nanos};
+use crate::{series::FINAL_VERSION, units::Nanos};
 
 /// How long a shard must receive no counts from another holder before its slots become exclusive again.
 const QUIET_PERIOD: Nanos = Nanos::from_millis(3_000);
@@ -30,9 +30,9 @@ const QUIET_PERIOD: Nanos = Nanos::from_millis(3_000);
 /// treated as a failover series, which takes memory for longer but loses no counts.
 const FAILOVER_TAG: u64 = 0xfa11 << 48;
 const TAG_MASK: u64 = 0xffff << 48;
-/// A series above this version has been finalized (set to [`LAST_VERSION`]), or has too few versions left to be
+/// A series above this version has been finalized (set to [`FINAL_VERSION`]), or has too few versions left to be
 /// continued.
-const MAX_CONTINUED_VERSION: u64 = LAST_VERSION - (1 << 40);
+const MAX_CONTINUED_VERSION: u64 = FINAL_VERSION - (1 << 40);
 
 /// What a node knows about the other nodes that may have decided its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub enum ClusterState {
     /// The members run mixed releases, and an older one keeps writing its series after a handoff. No series is
     /// continued.
     #[default]
-    Mixed,
+    MixedReleases,
     /// The majority of the cluster is out of reach, and may continue any series that it knows. No series is continued.
     CutOff,
     /// Another node may be deciding this node's keys, or may have counts that have not arrived.
@@ -69,7 +69,7 @@ pub(in crate::store) struct Tenure {
     contested_until: Nanos,
     /// Whether a lack of memory has made the shard continue a series in a slot that was not exclusive.
     pub(super) has_forced_continuation: bool,
-    /// False while the cluster is [`ClusterState::Mixed`], or this store is [`ClusterState::CutOff`].
+    /// False while the cluster is [`ClusterState::MixedReleases`], or this store is [`ClusterState::CutOff`].
     pub(super) may_continue_series: bool,
     /// Whether an open slot may have a counter with several series, so that combining them could free memory.
     pub(super) may_compact: bool,
@@ -77,9 +77,10 @@ pub(in crate::store) struct Tenure {
 
 impl Tenure {
     pub(super) fn handle_cluster(&mut self, now: Nanos, state: ClusterState, open_slots: u64) {
-        self.may_continue_series = !matches!(state, ClusterState::Mixed | ClusterState::CutOff);
+        self.may_continue_series =
+            !matches!(state, ClusterState::MixedReleases | ClusterState::CutOff);
         self.exclusive = match state {
-            ClusterState::Mixed | ClusterState::CutOff => 0,
+            ClusterState::MixedReleases | ClusterState::CutOff => 0,
             ClusterState::Settled if now >= self.contested_until => open_slots,
             ClusterState::Alone => open_slots,
             ClusterState::Unsettled | ClusterState::Settled => self.exclusive,

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::{
     key::{KeyHash, SlotId},
     rule::{Algorithm, Ban, OldestSlice, Rule},
-    series::{Merged, Series, Writer},
+    series::{MergeOutcome, Series, WriterId},
     slot_set::SlotSet,
     store::{
         Ask, Change, SHARD_COUNT, Store, StoreConfig,
@@ -53,7 +53,7 @@ fn due(store: &Store, now: Nanos) -> Vec<Series> {
     out
 }
 
-fn merge_all(store: &Store, now: Nanos, series: &[Series]) -> Vec<Merged> {
+fn merge_all(store: &Store, now: Nanos, series: &[Series]) -> Vec<MergeOutcome> {
     series
         .iter()
         .map(|series| store.merge(now, series))
@@ -70,10 +70,10 @@ fn a_replica_reports_the_counts_of_the_writer() {
         }
         let series = exported(&owner, NOW, &slot_of(&ask));
         assert_eq!(series.len(), 1, "{algorithm:?}");
-        assert_eq!(series[0].writer, Writer::new(1 << 32));
-        assert_eq!(merge_all(&standby, NOW, &series), [Merged::Taken]);
-        assert_eq!(merge_all(&standby, NOW, &series), [Merged::Known]);
-        assert_eq!(merge_all(&owner, NOW, &series), [Merged::Own]);
+        assert_eq!(series[0].writer, WriterId::new(1 << 32));
+        assert_eq!(merge_all(&standby, NOW, &series), [MergeOutcome::Taken]);
+        assert_eq!(merge_all(&standby, NOW, &series), [MergeOutcome::Known]);
+        assert_eq!(merge_all(&owner, NOW, &series), [MergeOutcome::Own]);
         assert_eq!(used(&standby, &ask), 7, "{algorithm:?}");
         let stats = standby.stats();
         assert_eq!(
@@ -106,9 +106,9 @@ fn a_newer_series_replaces_the_older_one() {
         // The owner has not received the standby's series yet.
         assert_eq!(used(&owner, &ask), 4);
         let mut own = Vec::new();
-        standby.export_own(NOW, &slots, &mut own);
+        standby.export_local(NOW, &slots, &mut own);
         assert_eq!(own.len(), 1);
-        assert_eq!(own[0].writer, Writer::new(2 << 32));
+        assert_eq!(own[0].writer, WriterId::new(2 << 32));
         merge_all(&owner, NOW, &own);
         assert_eq!(used(&owner, &ask), 8, "{algorithm:?}");
         // An export includes the foreign series.
@@ -123,17 +123,17 @@ fn a_seed_is_not_exported() {
     let (fallback, owner) = (store_of(1), store_of(2));
     let ask = ask(key(1), per_minute(20), 1);
     let slots = slot_of(&ask);
-    fallback.seed(NOW, ask.key, &ask.rule, 12);
+    fallback.set_baseline(NOW, ask.key, &ask.rule, 12);
     for _ in 0..3 {
         fallback.decide(NOW, &ask, Mode::Consume);
     }
     assert_eq!(used(&fallback, &ask), 15);
     let mut own = Vec::new();
-    fallback.withdraw(NOW, &slots, &mut own);
-    assert_eq!(merge_all(&owner, NOW, &own), [Merged::Taken]);
+    fallback.drain_local_series(NOW, &slots, &mut own);
+    assert_eq!(merge_all(&owner, NOW, &own), [MergeOutcome::Taken]);
     assert_eq!(used(&owner, &ask), 3);
     assert_eq!(used(&fallback, &ask), 0);
-    fallback.seed(NOW, ask.key, &ask.rule, 12);
+    fallback.set_baseline(NOW, ask.key, &ask.rule, 12);
     fallback.decide(NOW, &ask, Mode::Consume);
     let all = exported(&fallback, NOW, &slots);
     assert_eq!(all.len(), 1, "the seed is not exported");
@@ -157,11 +157,11 @@ fn bans_their_escalation_and_resets_are_replicated() {
     let ask = ask(key(1), rule, 1);
     let slots = slot_of(&ask);
     for _ in 0..2 {
-        owner.amend(NOW, &ask, Change::Failure);
+        owner.adjust(NOW, &ask, Change::Failure);
     }
     merge_all(&standby, NOW, &exported(&owner, NOW, &slots));
     // The third failure reaches the limit, with the two that were counted elsewhere.
-    standby.amend(NOW, &ask, Change::Failure);
+    standby.adjust(NOW, &ask, Change::Failure);
     assert!(!standby.decide(NOW, &ask, Mode::Consume).is_allowed());
     assert!(owner.decide(NOW, &ask, Mode::Consume).is_allowed());
     merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
@@ -170,12 +170,12 @@ fn bans_their_escalation_and_resets_are_replicated() {
     // The next ban escalates, although another store began the first.
     let after = later(61);
     for _ in 0..3 {
-        owner.amend(after, &ask, Change::Failure);
+        owner.adjust(after, &ask, Change::Failure);
     }
     let refused = owner.decide(after, &ask, Mode::Consume);
     assert_eq!(refused.retry_after, Some(Nanos::from_millis(120_000)));
     // A reset lifts it everywhere.
-    owner.amend(after, &ask, Change::Reset);
+    owner.adjust(after, &ask, Change::Reset);
     assert!(owner.decide(after, &ask, Mode::Consume).is_allowed());
     merge_all(&standby, after, &exported(&owner, after, &slots));
     assert!(standby.decide(after, &ask, Mode::Consume).is_allowed());
@@ -188,22 +188,22 @@ fn nothing_is_decided_or_changed_in_a_closed_slot() {
     let store = store_of(1);
     let here = ask(key_in_shard(3, 1), per_minute(20), 1);
     let elsewhere = ask(key_in_shard(4, 2), per_minute(20), 1);
-    assert!(store.try_decide(NOW, &here, Mode::Consume).is_some());
+    assert!(store.decide_if_open(NOW, &here, Mode::Consume).is_some());
     store.close(&slot_of(&here));
     let before = exported(&store, NOW, &SlotSet::all());
-    assert_eq!(store.try_decide(NOW, &here, Mode::Consume), None);
+    assert_eq!(store.decide_if_open(NOW, &here, Mode::Consume), None);
     for change in [Change::Charge, Change::Refund, Change::Reset] {
-        assert!(!store.try_amend(NOW, &here, change));
+        assert!(!store.adjust_if_open(NOW, &here, change));
     }
     let mut verdicts = Vec::new();
     let both = [elsewhere, here];
-    assert!(!store.try_decide_all(NOW, &both, Mode::Consume, &mut verdicts));
+    assert!(!store.decide_all_if_open(NOW, &both, Mode::Consume, &mut verdicts));
     assert!(verdicts.is_empty());
     assert_eq!(exported(&store, NOW, &SlotSet::all()), before);
     store.open(&slot_of(&here));
-    assert!(store.try_decide_all(NOW, &both, Mode::Consume, &mut verdicts));
+    assert!(store.decide_all_if_open(NOW, &both, Mode::Consume, &mut verdicts));
     assert_eq!(verdicts.len(), 2);
-    assert!(store.try_amend(NOW, &here, Change::Charge));
+    assert!(store.adjust_if_open(NOW, &here, Change::Charge));
     assert_eq!((used(&store, &here), used(&store, &elsewhere)), (3, 1));
 }
 
@@ -230,7 +230,7 @@ fn sealing_exports_all_counters_or_only_the_unsent_ones() {
         } else {
             assert_eq!(keys, [unsent.key]);
         }
-        assert_eq!(store.try_decide(NOW, &sent, Mode::Consume), None);
+        assert_eq!(store.decide_if_open(NOW, &sent, Mode::Consume), None);
         let due = due(&store, later(1));
         let keys: Vec<_> = due.iter().map(|series| series.key).collect();
         assert_eq!(keys, [unsent.key], "other followers still need it");
@@ -272,7 +272,7 @@ fn a_recreated_counter_has_a_higher_version() {
     // More writes than microseconds.
     for _ in 0..20 {
         store.decide(Nanos::new(1000), &one, Mode::Consume);
-        store.amend(Nanos::new(1000), &one, Change::Refund);
+        store.adjust(Nanos::new(1000), &one, Change::Refund);
     }
     let first = exported(&store, Nanos::new(1000), &slots);
     merge_all(&replica, Nanos::new(1000), &first);
@@ -282,7 +282,7 @@ fn a_recreated_counter_has_a_higher_version() {
     assert!(second[0].version > first[0].version);
     assert_eq!(
         merge_all(&replica, Nanos::new(2000), &second),
-        [Merged::Taken]
+        [MergeOutcome::Taken]
     );
     store.clear();
     store.decide(Nanos::new(2000), &one, Mode::Consume);
@@ -335,7 +335,7 @@ fn withdrawn_counts_are_removed_and_count_once_at_the_owner() {
             fallback.decide(NOW, ask, Mode::Consume);
         }
         out.clear();
-        fallback.withdraw(NOW, &SlotSet::all(), &mut out);
+        fallback.drain_local_series(NOW, &SlotSet::all(), &mut out);
         assert_eq!((out.len(), fallback.stats().keys), (50, 0));
         merge_all(&owner, NOW, &out);
         merge_all(&owner, NOW, &out);
@@ -345,7 +345,7 @@ fn withdrawn_counts_are_removed_and_count_once_at_the_owner() {
     }
     let none: SlotSet = [SlotId::new(9)].into_iter().collect();
     out.clear();
-    owner.withdraw(NOW, &none, &mut out);
+    owner.drain_local_series(NOW, &none, &mut out);
     assert!(out.is_empty());
 }
 
@@ -367,15 +367,15 @@ fn sealing_during_concurrent_checks_loses_no_charge() {
         let decide = || {
             let mut verdicts = Vec::new();
             while is_open.load(Ordering::Relaxed) {
-                if store.try_decide(NOW, &first, Mode::Consume).is_some() {
+                if store.decide_if_open(NOW, &first, Mode::Consume).is_some() {
                     admitted[0].fetch_add(1, Ordering::Relaxed);
                 }
                 verdicts.clear();
-                if store.try_decide_all(NOW, &[first, second], Mode::Consume, &mut verdicts) {
+                if store.decide_all_if_open(NOW, &[first, second], Mode::Consume, &mut verdicts) {
                     admitted[0].fetch_add(1, Ordering::Relaxed);
                     admitted[1].fetch_add(1, Ordering::Relaxed);
                 }
-                if store.try_amend(NOW, &second, Change::Charge) {
+                if store.adjust_if_open(NOW, &second, Change::Charge) {
                     admitted[1].fetch_add(1, Ordering::Relaxed);
                 }
             }

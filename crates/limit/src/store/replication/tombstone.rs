@@ -18,10 +18,10 @@ use smallvec::SmallVec;
 
 use super::outbox::Urgency;
 use crate::{
-    counter::{Moment, merge},
+    counter::{ClockReading, merge},
     key::KeyHash,
     rule::Rule,
-    series::{LAST_VERSION, SEED, SeriesRef},
+    series::{BASELINE_WRITER, FINAL_VERSION, SeriesRef},
     store::{
         ban,
         cell::{self, CounterId, Role, Tombstone},
@@ -58,7 +58,7 @@ pub(super) fn decode_brief_lifetime(clock: u64) -> Option<Nanos> {
     (clock.abs_diff(BRIEF_EXPIRY_CLOCK) < BRIEF_CLOCK_RANGE).then(|| remaining.min(BRIEF_LIFETIME))
 }
 
-pub(in crate::store) fn delete_key(shard: &mut Shard, at: Moment, key: KeyHash) {
+pub(in crate::store) fn delete_key(shard: &mut Shard, at: ClockReading, key: KeyHash) {
     let mut ids: SmallVec<[CounterId; 4]> = SmallVec::new();
     shard.table.visit_key(key, |_, cell| {
         ids.extend(CounterId::of_cell(cell).filter(|id| !ids.contains(id)));
@@ -69,7 +69,7 @@ pub(in crate::store) fn delete_key(shard: &mut Shard, at: Moment, key: KeyHash) 
 }
 
 /// Replaces each series of a counter with a tombstone, and queues the counter to be sent at once.
-pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: CounterId) {
+pub(in crate::store) fn delete_counter(shard: &mut Shard, at: ClockReading, id: CounterId) {
     let total = shard.table.total(id);
     let local = total.map(|total| shard.writer_of(id.key, total));
     let mut tombstones: SmallVec<[Tombstone; 4]> = SmallVec::new();
@@ -79,7 +79,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
             Role::Total => (
                 shard.writer_of(id.key, cell),
                 cell::version(cell).saturating_add(1),
-                cell::read(cell).map(|state| SeriesRef::from_total(state.latest, state.words)),
+                cell::read(cell).map(|state| SeriesRef::from_total(state.updated_at, state.words)),
             ),
             Role::Foreign => (
                 cell::writer(cell),
@@ -91,7 +91,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
         let rule = cell::rule_of(cell);
         tombstones.push(Tombstone {
             writer,
-            version: version.min(LAST_VERSION),
+            version: version.min(FINAL_VERSION),
             recorded_capacity: rule.map_or(0, |rule| rule.recorded_capacity()),
             expiry: expiry(at, rule.as_ref(), series),
             is_brief: false,
@@ -106,7 +106,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: Moment, id: Counte
             shard.table.remove_writer(id, tombstone.writer);
         }
         // A seed (usage that the counter started with) is never sent, so no copy of it can return.
-        if tombstone.writer != SEED {
+        if tombstone.writer != BASELINE_WRITER {
             insert(shard, at.now, id, tombstone);
             shard.schedule_if_replicated(at.now, id, Urgency::Urgent);
         }
@@ -168,16 +168,22 @@ fn drop_earliest_if_full(table: &mut Table, id: CounterId) {
 /// When a tombstone may be dropped: after `max(2 * window, refill time)`, and not before the `deleted` series expires,
 /// if this store has it. No copy can count by then. `rule` is `None` for a ban, whose series expires once it no longer
 /// lengthens the key's next ban.
-pub(super) fn expiry(at: Moment, rule: Option<&Rule>, deleted: Option<SeriesRef<'_>>) -> Nanos {
+pub(super) fn expiry(
+    at: ClockReading,
+    rule: Option<&Rule>,
+    deleted: Option<SeriesRef<'_>>,
+) -> Nanos {
     let Some(rule) = rule else {
         let earliest = at.now.saturating_add(BAN_TOMBSTONE_LIFETIME);
         return deleted.map_or(earliest, |series| {
-            earliest.max(ban::level_zero_at(series.words, series.offset))
+            earliest.max(ban::level_zero_at(series.words, series.clock_offset))
         });
     };
     // A count lasts a window plus a slice, which is at most two windows, or until a bucket refills.
     let window = rule.window().span();
-    let lifetime = window.saturating_add(window).max(rule.algorithm.refill());
+    let lifetime = window
+        .saturating_add(window)
+        .max(rule.algorithm.refill_time());
     let earliest = at.now.saturating_add(lifetime);
     deleted.map_or(earliest, |series| {
         earliest.max(merge::expires_at(rule, at, series))

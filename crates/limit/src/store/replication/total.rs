@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     algorithm::{bucket, log},
-    counter::{self, CounterMut, CounterRef, Moment, merge},
+    counter::{self, ClockReading, CounterMut, CounterRef, merge},
     key::KeyHash,
     rule::Rule,
     series::SeriesRef,
@@ -33,10 +33,10 @@ use crate::{
 #[inline]
 pub(in crate::store) fn with_total<T>(
     table: &Table,
-    at: Moment,
+    at: ClockReading,
     key: KeyHash,
     rule: &Rule,
-    read: impl FnOnce(Option<CounterRef<'_>>, Moment) -> T,
+    read: impl FnOnce(Option<CounterRef<'_>>, ClockReading) -> T,
 ) -> T {
     let id = CounterId::new(key, rule, Part::Charges);
     match table.look_up(id) {
@@ -54,7 +54,12 @@ pub(in crate::store) fn with_total<T>(
 
 /// Stores a total for a counter that has only foreign series; does nothing for any other. If their writers are known to
 /// have stopped, the total goes on writing one of those series, which saves memory. Otherwise it starts a new series.
-pub(in crate::store) fn materialize(shard: &mut Shard, at: Moment, id: CounterId, rule: &Rule) {
+pub(in crate::store) fn materialize(
+    shard: &mut Shard,
+    at: ClockReading,
+    id: CounterId,
+    rule: &Rule,
+) {
     if shard.table.look_up(id) != Lookup::ForeignOnly
         || continuation::try_continue(shard, at, id, rule)
     {
@@ -95,7 +100,7 @@ pub(super) struct Sum {
 impl Sum {
     pub(super) fn of(
         table: &Table,
-        at: Moment,
+        at: ClockReading,
         id: CounterId,
         rule: &Rule,
         series: &[SeriesRef<'_>],
@@ -109,10 +114,10 @@ impl Sum {
         let mut recorded_capacity = rule.recorded_capacity();
         let total = CounterMut {
             recorded_capacity,
-            latest: &mut latest,
+            updated_at: &mut latest,
             words: &mut words,
         };
-        merge::combine(rule, total, at, series, &table.deleted_writers(id));
+        merge::build_total(rule, total, at, series, &table.deleted_writers(id));
         // Only a bucket reacts to a lowered limit, by clamping its usage. It needs the capacity at the newest charge.
         if id.identity.is_bucket()
             && let Some(newest) = bucket::merge::newest(series, at.now)
@@ -158,7 +163,7 @@ impl Sum {
     fn as_counter(&self) -> CounterRef<'_> {
         CounterRef {
             recorded_capacity: self.recorded_capacity,
-            latest: self.latest,
+            updated_at: self.latest,
             words: &self.words,
         }
     }

@@ -16,7 +16,7 @@ fn a_refund_removes_only_its_own_charge() {
         let consume = |now, cost| store.decide(now, &of(cost), Mode::Consume).charged_slice;
         let slice = consume(NOW, 4);
         let other = consume(NOW.saturating_add(Nanos::new(1)), 3);
-        let refund = |now, slice, cost| store.amend(now, &of(cost), refund_at(slice));
+        let refund = |now, slice, cost| store.adjust(now, &of(cost), refund_at(slice));
         let now = NOW.saturating_add(Nanos::new(2));
         refund(now, slice, 1);
         let read = || store.decide(now, &of(1), Mode::Peek).used;
@@ -42,7 +42,7 @@ fn an_expired_charge_is_not_refunded() {
         // Two windows later the charge has expired, and an equal one takes its place.
         let now = later(121);
         assert!(store.decide(now, &of(10), Mode::Consume).is_allowed());
-        store.amend(now, &of(10), refund_at(slice));
+        store.adjust(now, &of(10), refund_at(slice));
         assert_eq!(
             store.decide(now, &of(1), Mode::Peek).used,
             10,
@@ -56,13 +56,13 @@ fn a_refund_is_clamped_and_releases_no_permit() {
     for algorithm in every_algorithm(10, 60_000) {
         let store = store(16 * MEBIBYTE);
         let of = |cost| ask(key(1), algorithm.into(), cost);
-        store.amend(NOW, &of(3), Change::Refund);
+        store.adjust(NOW, &of(3), Change::Refund);
         assert_eq!(store.stats().keys, 0, "a refund creates no counter");
         store.decide(NOW, &of(8), Mode::Consume);
-        store.amend(NOW, &of(3), Change::Refund);
+        store.adjust(NOW, &of(3), Change::Refund);
         let left = if is_concurrency(&algorithm) { 8 } else { 5 };
         assert_eq!(used(&store, &of(1)), left, "{algorithm:?}");
-        store.amend(NOW, &of(100), Change::Refund);
+        store.adjust(NOW, &of(100), Change::Refund);
         let left = if is_concurrency(&algorithm) { 8 } else { 0 };
         assert_eq!(used(&store, &of(1)), left, "{algorithm:?}");
         let room = 10 - left;
@@ -77,7 +77,7 @@ fn a_debt_is_reported_and_delays_later_checks() {
         let store = store(16 * MEBIBYTE);
         let of = |cost| ask(key(1), algorithm.into(), cost);
         store.decide(NOW, &of(4), Mode::Consume);
-        store.amend(NOW, &of(21), Change::Charge);
+        store.adjust(NOW, &of(21), Change::Charge);
         let in_debt = store.decide(NOW, &of(1), Mode::Consume);
         assert!(!in_debt.is_allowed());
         assert_eq!((in_debt.used, in_debt.remaining), (25, 0), "{algorithm:?}");
@@ -93,7 +93,7 @@ fn a_debt_is_reported_and_delays_later_checks() {
                 "15 of debt and one of room"
             );
         }
-        store.amend(NOW, &of(25), Change::Refund);
+        store.adjust(NOW, &of(25), Change::Refund);
         if !is_concurrency(&algorithm) {
             assert_eq!(used(&store, &of(1)), 0);
         }
@@ -105,7 +105,7 @@ fn a_forced_charge_creates_a_missing_counter() {
     for algorithm in every_algorithm(10, 60_000) {
         let store = store(16 * MEBIBYTE);
         let of = |cost| ask(key(1), algorithm.into(), cost);
-        store.amend(NOW, &of(7), Change::Charge);
+        store.adjust(NOW, &of(7), Change::Charge);
         let verdict = store.decide(NOW, &of(3), Mode::Consume);
         assert_eq!((verdict.outcome, verdict.used), (Outcome::Allow, 10));
         assert!(!store.decide(NOW, &of(1), Mode::Consume).is_allowed());
@@ -159,7 +159,7 @@ proptest! {
             if let Some(which) = refund && !unrefunded.is_empty() {
                 let refunded = unrefunded.remove(which.index(unrefunded.len()));
                 let ask = Ask { key: key(1), rule, cost: Cost::new(refunded.cost).expect("small") };
-                store.amend(now, &ask, refund_at(refunded.slice));
+                store.adjust(now, &ask, refund_at(refunded.slice));
             }
             let ask = Ask { key: key(1), rule, cost: Cost::new(cost).expect("small") };
             let verdict: Verdict = store.decide(now, &ask, Mode::Consume);
@@ -190,7 +190,7 @@ fn a_bucket_refunds_the_part_that_has_not_drained() {
     let of = |cost| ask(key(1), bucket(60, 60, 60), cost);
     let slice = store.decide(NOW, &of(60), Mode::Consume).charged_slice;
     // The actual cost was 30, and is settled after 30 units have drained.
-    store.amend(later(30), &of(30), refund_at(slice));
+    store.adjust(later(30), &of(30), refund_at(slice));
     assert_eq!(store.decide(later(30), &of(60), Mode::Peek).used, 0);
 }
 
@@ -202,7 +202,7 @@ fn a_charge_behind_a_backlog_is_refunded_in_full() {
     let slice = store.decide(NOW, &of(4_000), Mode::Consume).charged_slice;
     let used = || store.decide(later(10), &of(1), Mode::Peek).used;
     let before = used();
-    store.amend(later(10), &of(3_000), refund_at(slice));
+    store.adjust(later(10), &of(3_000), refund_at(slice));
     assert_eq!(used(), before - 3_000);
 }
 
@@ -214,7 +214,7 @@ fn a_client_whose_charges_are_all_refunded_is_never_refused() {
     for second in 0..3600_usize {
         let now = later(second as u64);
         if let Some(slice) = second.checked_sub(2).map(|before| slices[before]) {
-            store.amend(now, &one, refund_at(slice));
+            store.adjust(now, &one, refund_at(slice));
         }
         let verdict = store.decide(now, &one, Mode::Consume);
         assert!(verdict.is_allowed(), "refused at {second} s");
@@ -228,8 +228,8 @@ fn refunds_in_reverse_order_restore_the_level_exactly() {
     let of = |cost| ask(key(1), bucket(1, 1, 20), cost);
     let first = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     let second = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
-    store.amend(NOW, &of(10), refund_at(second));
-    store.amend(NOW, &of(10), refund_at(first));
+    store.adjust(NOW, &of(10), refund_at(second));
+    store.adjust(NOW, &of(10), refund_at(first));
     assert_eq!(store.decide(NOW, &of(1), Mode::Peek).used, 0);
 }
 
@@ -244,7 +244,7 @@ fn earlier_refunds_do_not_count_as_drain() {
     let (at, age) = (later(10), Nanos::from_millis(10_000));
     slices.rotate_left(4);
     for slice in slices {
-        store.amend(at, &of(8), Change::GiveBack { slice, age });
+        store.adjust(at, &of(8), Change::GiveBack { slice, age });
     }
     let used = store.decide(at, &of(1), Mode::Peek).used;
     assert!((18..=19).contains(&used), "{used}");
@@ -263,7 +263,7 @@ fn reservations_may_be_settled_in_any_order() {
         // 1,000 units have drained. Had only the actual costs been charged, 1,000 would remain.
         let (at, age) = (later(10), Nanos::from_millis(10_000));
         for slice in slices {
-            store.amend(at, &of(900), Change::GiveBack { slice, age });
+            store.adjust(at, &of(900), Change::GiveBack { slice, age });
         }
         let used = store.decide(at, &of(1), Mode::Peek).used;
         assert!((1_000..=1_858).contains(&used), "{used} after turn {turn}");
@@ -282,7 +282,7 @@ fn overlapping_reservations_free_their_unused_units() {
         let now = NOW.saturating_add(Nanos::from_millis(millis));
         for (_, slice) in open.extract_if(.., |(end, _)| *end <= millis) {
             let age = Nanos::from_millis(18_000);
-            store.amend(now, &of(3_500), Change::GiveBack { slice, age });
+            store.adjust(now, &of(3_500), Change::GiveBack { slice, age });
         }
         let verdict = store.decide(now, &of(4_000), Mode::Consume);
         assert!(
@@ -302,9 +302,9 @@ fn a_charge_that_drained_early_is_not_refunded() {
     let of = |cost| ask(key(1), bucket(1, 1, 20), cost);
     let first = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     let second = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
-    store.amend(NOW, &of(10), refund_at(first));
+    store.adjust(NOW, &of(10), refund_at(first));
     assert!(store.decide(later(10), &of(10), Mode::Consume).is_allowed());
-    store.amend(later(10), &of(10), refund_at(second));
+    store.adjust(later(10), &of(10), refund_at(second));
     assert_eq!(store.decide(later(10), &of(1), Mode::Peek).used, 10);
 }
 
@@ -313,10 +313,10 @@ fn a_receipt_from_before_a_reset_refunds_nothing() {
     let store = store(16 * MEBIBYTE);
     let of = |cost| ask(key(1), bucket(60, 60, 60), cost);
     let slice = store.decide(NOW, &of(30), Mode::Consume).charged_slice;
-    store.amend(NOW, &of(1), Change::Reset);
+    store.adjust(NOW, &of(1), Change::Reset);
     let now = later(1);
     store.decide(now, &of(40), Mode::Consume);
-    store.amend(now, &of(30), refund_at(slice));
+    store.adjust(now, &of(30), refund_at(slice));
     assert_eq!(store.decide(now, &of(1), Mode::Peek).used, 40);
 }
 
@@ -345,7 +345,7 @@ proptest! {
                 let refund = refund.min(*net);
                 if let Some(slice) = place.take() {
                     let age = Nanos::from_millis(now - *from);
-                    store.amend(at, &ask(key(1), rule, refund), Change::GiveBack { slice, age });
+                    store.adjust(at, &ask(key(1), rule, refund), Change::GiveBack { slice, age });
                     *net -= refund;
                 }
             }

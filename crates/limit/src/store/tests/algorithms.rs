@@ -254,7 +254,7 @@ fn a_permit_is_released_once_or_expires() {
     assert_eq!(refused.retry_after, Some(Nanos::new(28 * SECOND)));
     let release = |now, verdict: &Verdict| {
         let slice = verdict.charged_slice;
-        store.amend(now, &one, refund_at(slice));
+        store.adjust(now, &one, refund_at(slice));
     };
     // A second release frees nothing more.
     release(later(3), &first);
@@ -279,11 +279,11 @@ fn permits_of_one_acquire_are_released_together_or_in_part() {
         .expect("concurrency is the last");
     let of = |cost| ask(key(1), permits.into(), cost);
     let slice = consume(&store, NOW, &of(4)).charged_slice;
-    store.amend(NOW, &of(2), Change::Refund);
+    store.adjust(NOW, &of(2), Change::Refund);
     assert_eq!(used(&store, &of(1)), 4, "a permit is not refunded");
-    store.amend(NOW, &of(1), refund_at(slice));
+    store.adjust(NOW, &of(1), refund_at(slice));
     assert_eq!(used(&store, &of(1)), 3);
-    store.amend(NOW, &of(9), refund_at(slice));
+    store.adjust(NOW, &of(9), refund_at(slice));
     assert_eq!(used(&store, &of(1)), 0);
 }
 

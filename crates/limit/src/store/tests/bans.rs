@@ -27,7 +27,7 @@ fn escalating() -> Ban {
 fn fail(store: &Store, now: Nanos, ask: &Ask) -> Verdict {
     let verdict = store.decide(now, ask, Mode::Consume);
     if verdict.is_allowed() {
-        store.amend(now, ask, Change::Failure);
+        store.adjust(now, ask, Change::Failure);
     }
     verdict
 }
@@ -137,10 +137,10 @@ fn only_a_reset_changes_an_active_ban() {
     }
     let later = NOW.saturating_add(minutes(30));
     let slice = first.charged_slice;
-    store.amend(later, &one, refund_at(slice));
-    store.amend(later, &one, Change::Refund);
+    store.adjust(later, &one, refund_at(slice));
+    store.adjust(later, &one, Change::Refund);
     for _ in 0..20 {
-        store.amend(later, &one, Change::Failure);
+        store.adjust(later, &one, Change::Failure);
     }
     let left = Some(minutes(30));
     assert_eq!(
@@ -158,7 +158,7 @@ fn only_a_reset_changes_an_active_ban() {
     assert_eq!(ban_remaining(&store, end, &one), None);
     fail(&store, end, &one);
     assert_eq!(ban_remaining(&store, end, &one), Some(minutes(120)));
-    store.amend(end, &one, Change::Reset);
+    store.adjust(end, &one, Change::Reset);
     assert_eq!(ban_remaining(&store, end, &one), None, "a reset lifts it");
     assert_eq!(store.read(end, one.key, &one.rule), None);
     get_banned(&store, end, &one);
@@ -178,7 +178,7 @@ fn successes_do_not_clear_failures() {
         fail(&store, NOW, &one);
         let now = NOW.saturating_add(Nanos::new(number * SECOND));
         let slice = store.decide(now, &one, Mode::Consume).charged_slice;
-        store.amend(now, &one, refund_at(slice));
+        store.adjust(now, &one, refund_at(slice));
     }
     let now = NOW.saturating_add(minutes(9));
     fail(&store, now, &one);
@@ -198,7 +198,7 @@ fn the_retry_time_can_exceed_the_ban() {
     assert_eq!(store.decide(NOW, &six, Mode::Consume).retry_after, None);
     // A debt that is charged late in the ban expires after the ban does.
     let settled = NOW.saturating_add(minutes(55));
-    store.amend(settled, &six, Change::Charge);
+    store.adjust(settled, &six, Change::Charge);
     let refused = store.decide(settled, &one, Mode::Consume);
     assert_eq!(refused.outcome, Outcome::Refuse(Reason::Banned));
     let wait = refused.retry_after.expect("a retry can succeed");
@@ -290,7 +290,7 @@ fn banned_at(logins: &[Login], rule: Rule) -> BTreeMap<String, u32> {
         } else {
             refund_at(slice)
         };
-        store.amend(*at, &one, change);
+        store.adjust(*at, &one, change);
         let peek = store.decide(*at, &one, Mode::Peek);
         if peek.outcome == Outcome::Refuse(Reason::Banned) {
             banned.entry(address.clone()).or_insert(*count);

@@ -232,7 +232,7 @@ fn a_retry_is_admitted_exactly_after_the_reported_wait() {
                 let verdict = store.decide(now, &ask, Mode::Consume);
                 if verdict.is_allowed() {
                     if fails && rule.ban.is_some() {
-                        store.amend(now, &ask, Change::Failure);
+                        store.adjust(now, &ask, Change::Failure);
                     }
                     continue;
                 }

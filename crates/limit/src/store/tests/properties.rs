@@ -177,7 +177,7 @@ fn run(store: &Store, ask: &Ask, step: Step) -> Result<(), TestCaseError> {
         8 => Change::Reset,
         _ => return Ok(()),
     };
-    store.amend(now, ask, change);
+    store.adjust(now, ask, change);
     if let Some(read) = store.read(now, ask.key, rule) {
         prop_assert!(read.remaining <= rule.capacity());
     }
@@ -356,7 +356,7 @@ fn apply(store: &Store, model: &mut Model, now: &mut Nanos, call: Call) {
         } => {
             let ask = ask_of(key, cost);
             let slice = model.decide(*now, key, 1, Mode::Peek).charged_slice - slices_ago;
-            store.amend(*now, &ask, refund_at(slice));
+            store.adjust(*now, &ask, refund_at(slice));
             let (words, latest) = model.counter(key, sliding(&ask.rule));
             sliding_window::refund_at(sliding(&ask.rule), words, *latest, *now, (slice, ask.cost));
         }
@@ -364,7 +364,7 @@ fn apply(store: &Store, model: &mut Model, now: &mut Nanos, call: Call) {
             let ask = ask_of(key, 1);
             if store.read(*now, ask.key, &ask.rule).is_none() {
                 store.remove(ask.key);
-                store.seed(*now, ask.key, &ask.rule, used);
+                store.set_baseline(*now, ask.key, &ask.rule, used);
                 let (words, latest) = model.counter(key, sliding(&ask.rule));
                 sliding_window::charge(sliding(&ask.rule), words, latest, *now, used);
             }

@@ -120,7 +120,7 @@ fn a_shadow_ban_does_not_block_the_check() {
     let enforced = ask(key(2), per_minute(10), 1);
     let both: [Ask; 2] = [shadow, enforced];
     decide_all(&store, &both, Mode::Consume);
-    store.amend(NOW, &shadow, Change::Failure);
+    store.adjust(NOW, &shadow, Change::Failure);
     let verdicts = decide_all(&store, &both, Mode::Consume);
     assert_eq!(verdicts[0].outcome, Outcome::Refuse(Reason::Banned));
     assert!(verdicts[1].is_allowed());
@@ -146,7 +146,7 @@ fn a_ban_refuses_a_check_of_several_limits_and_charges_none() {
         1,
     );
     let other = ask(key(2), per_minute(10), 1);
-    store.amend(NOW, &banned, Change::Failure);
+    store.adjust(NOW, &banned, Change::Failure);
     for mode in [Mode::Consume, Mode::Peek] {
         let verdicts = decide_all(&store, &[other, banned], mode);
         assert!(verdicts[0].is_allowed());
@@ -260,9 +260,9 @@ fn a_smaller_tier_does_not_clamp_the_bucket() {
         let store = store(16 * MEBIBYTE);
         store.decide(NOW, &ask(key(1), free, 50), Mode::Consume);
         store.decide(NOW, &ask(key(1), pro, 5000), Mode::Consume);
-        store.amend(NOW, &ask(key(1), free, 7), Change::Charge);
+        store.adjust(NOW, &ask(key(1), free, 7), Change::Charge);
         assert_eq!(peek_used(&store, pro), 5057);
-        store.amend(NOW, &ask(key(1), free, 50), Change::Refund);
+        store.adjust(NOW, &ask(key(1), free, 50), Change::Refund);
         assert_eq!(
             (peek_used(&store, pro), peek_used(&store, free)),
             (5007, 5007)
@@ -282,13 +282,13 @@ fn an_adjustment_under_an_old_rule_changes_neither_capacity_nor_rate() {
                 .decide(NOW, &ask(key(1), new, 5999), Mode::Consume)
                 .is_allowed()
         );
-        store.amend(NOW, &ask(key(1), old, 1), refund_at(slice));
+        store.adjust(NOW, &ask(key(1), old, 1), refund_at(slice));
         assert_eq!(peek_used(&store, new), 5999);
-        store.amend(NOW, &ask(key(1), old, 2), Change::Charge);
-        store.amend(NOW, &ask(key(1), old, 1), Change::Refund);
+        store.adjust(NOW, &ask(key(1), old, 2), Change::Charge);
+        store.adjust(NOW, &ask(key(1), old, 1), Change::Refund);
         assert_eq!(peek_used(&store, new), 6000);
         // The bucket still drains at the new rate.
-        store.amend(later(1), &ask(key(1), old, 1), Change::Refund);
+        store.adjust(later(1), &ask(key(1), old, 1), Change::Refund);
         let peek = store.decide(later(2), &ask(key(1), new, 1), Mode::Peek);
         assert_eq!(peek.used, 5799);
     }

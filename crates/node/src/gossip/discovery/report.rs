@@ -16,7 +16,7 @@ const DNS_GRACE: Nanos = Nanos::from_millis(60_000);
 
 /// What discovery has found out, for the code that serves checks and for the `status` output.
 #[derive(Debug, Default)]
-pub(crate) struct Discovery {
+pub(crate) struct DiscoveryReport {
     /// The addresses that have left the seeds' DNS answers.
     pub(crate) delisted: BTreeSet<SocketAddr>,
     /// Whether this node cannot finish joining, because its seeds reject it or another process has its id.
@@ -27,10 +27,10 @@ pub(crate) struct Discovery {
 }
 
 impl Joiner {
-    pub(super) fn report(&self, now: Nanos, known: &KnownMembers) -> Discovery {
+    pub(super) fn report(&self, now: Nanos, known: &KnownMembers) -> DiscoveryReport {
         let refusal = self.refusal_warning();
         let unreached = self.unreached_warning(now, known);
-        Discovery {
+        DiscoveryReport {
             delisted: self.seed_addresses.delisted(),
             is_refused: self.is_refused(),
             is_alone_and_refused: known.is_alone() && refusal.is_some(),
@@ -101,7 +101,7 @@ impl Joiner {
     pub(super) fn log_problems(&mut self, now: Nanos, known: &KnownMembers) {
         if known.is_alone() && self.is_done() && !self.seed_addresses.seeds().is_empty() {
             let errors = self.errors();
-            if !errors.is_empty() && self.alone_log.is_due(now) {
+            if !errors.is_empty() && self.alone_log.try_acquire(now) {
                 tracing::warn!(
                     seeds = self.seed_names(),
                     errors,
@@ -115,7 +115,7 @@ impl Joiner {
     }
 
     pub(super) fn log_starting_alone(&mut self, now: Nanos) {
-        if !self.seed_addresses.seeds().is_empty() && self.alone_log.is_due(now) {
+        if !self.seed_addresses.seeds().is_empty() && self.alone_log.try_acquire(now) {
             tracing::warn!(
                 seeds = self.seed_names(),
                 errors = self.errors(),
@@ -126,7 +126,7 @@ impl Joiner {
 
     pub(super) fn log_refusal(&mut self, now: Nanos) {
         if let Some((address, error)) = self.attempts.refusals().next()
-            && self.refusal_log.is_due(now)
+            && self.refusal_log.try_acquire(now)
         {
             tracing::error!(
                 %address,

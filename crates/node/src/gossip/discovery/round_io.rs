@@ -132,7 +132,12 @@ impl RoundIo {
         let dial = self
             .transport
             .connect_gossip(member.peer, Some(&member.node));
-        match self.transport.activity.timeout(PROBE_TIMEOUT, dial).await {
+        match self
+            .transport
+            .activity
+            .timeout_with_slack(PROBE_TIMEOUT, dial)
+            .await
+        {
             Ok(Ok(dialled)) => {
                 HARMLESS_CLOSE.close(&dialled.connection);
                 true

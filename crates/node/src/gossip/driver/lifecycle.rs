@@ -192,7 +192,7 @@ impl Driver {
             && other.boot != own.boot
             && other.peer != own.peer
             && other.generation > own.generation;
-        if is_duplicate && self.duplicate_log.is_due(now) {
+        if is_duplicate && self.duplicate_log.try_acquire(now) {
             tracing::warn!(
                 node_id = %own.node,
                 own = %own.peer,

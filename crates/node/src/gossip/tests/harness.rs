@@ -92,7 +92,7 @@ impl NodeSpec {
 async fn report_warm(control: Control) {
     let mut changes = control.changes();
     while changes.changed().await.is_ok() {
-        control.warm(&changes.borrow_and_update());
+        control.report_counters_received(&changes.borrow_and_update());
     }
 }
 

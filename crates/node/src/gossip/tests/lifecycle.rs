@@ -46,7 +46,7 @@ fn peer_named(member: &Member, name: &str) -> Option<Identity> {
 fn rejoin_together(members: [&Member; 3]) {
     let generations = || members.map(|it| it.view().identity.generation);
     let before = generations();
-    members.iter().for_each(|it| it.control.renew());
+    members.iter().for_each(|it| it.control.rejoin());
     wait_for("a new identity", TIMEOUT, || {
         std::iter::zip(generations(), before).all(|(now, before)| now > before)
     });
@@ -353,6 +353,6 @@ fn a_pull_fetches_the_list_of_the_named_member() {
     wait_for_agreement(&[&n1, &n2], 2, TIMEOUT);
     let fetches = || log_lines(&["serving the member list", "node_id=puller"]).len();
     assert_eq!(fetches(), 0);
-    n1.control.pull(&n2.identity.node);
+    n1.control.fetch_member_list(&n2.identity.node);
     wait_for("the copy", TIMEOUT, || fetches() == 1);
 }

@@ -112,7 +112,7 @@ impl Pinger {
             has_new_pong && peer.link.fingerprints().map(|it| it.placement) != Some(own)
         };
         if let Some(peer) = peers.iter().find(differs) {
-            node.control.pull(&peer.member.node);
+            node.control.fetch_member_list(&peer.member.node);
             self.next_fetch = now.saturating_add(FETCH_INTERVAL);
         }
     }

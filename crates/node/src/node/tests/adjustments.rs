@@ -5,11 +5,11 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use tollgate_cluster::{Adjustment, Returned};
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, AlgorithmSpec, AmendedLimit, Ask, Attributes, BanSpec, Call, Change, Cost,
-    Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, Mode, Nanos, Outcome, Question,
-    Reason, Receipt, Settling, Subject,
+    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Ask, Attributes, BanSpec,
+    CallKind, Change, Cost, Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, Mode, Nanos,
+    Outcome, Question, Reason, Receipt, Subject,
 };
 
 use super::cluster::{Cluster, await_that, key_of, limit};
@@ -21,7 +21,7 @@ fn user(units: u64) -> LimitSpec {
     limit("user", units, Fallback::LocalFull)
 }
 
-fn question(user: &str, cost: u64, call: Call) -> Question<'_> {
+fn question(user: &str, cost: u64, call: CallKind) -> Question<'_> {
     let mut attributes = Attributes::new();
     attributes.insert("user", user).unwrap();
     Question {
@@ -38,7 +38,7 @@ fn question(user: &str, cost: u64, call: Call) -> Question<'_> {
 
 /// Runs a check that may take permits, and returns its decision and receipt.
 async fn ask(node: &Arc<Node>, user: &str, cost: u64) -> (Decision, Receipt) {
-    let checked = node.check(node.now(), &question(user, cost, Call::Acquire));
+    let checked = node.check(node.now(), &question(user, cost, CallKind::Acquire));
     let decision = checked.unwrap().decision().await;
     let receipt = Receipt::of(&decision, node.clock.unix_seconds(node.now()));
     (decision, receipt)
@@ -49,7 +49,7 @@ async fn act(node: &Arc<Node>, receipt: &Receipt, action: Action) -> ActionResul
 }
 
 fn settling(cost: u64) -> Action {
-    Action::Settle(Settling {
+    Action::Settle(ActualCosts {
         cost: Cost::new(cost).ok(),
         attributes: Vec::new(),
     })
@@ -80,7 +80,7 @@ async fn refund_and_settle_work_at_any_node_and_once() {
         }
     }
     assert!(!ask(entry, &user, 1).await.0.is_allowed());
-    let question = question(&user, 50, Call::Check);
+    let question = question(&user, 50, CallKind::Check);
     let refunded = Arc::clone(other).refund(other.now(), &question).unwrap();
     assert_eq!(used_in(&refunded.await), 60);
     assert_eq!(cluster.used(1, "user", &user), 60);
@@ -93,7 +93,7 @@ async fn a_fallback_charge_is_refunded_at_the_owner_once_reported() {
     let user = cluster.owned_by(0, "user", 0);
     // Simulate a pause, so that the fallback decides.
     let later = entry.now().saturating_add(Nanos::from_millis(10_000));
-    entry.local.pause.beat(later);
+    entry.local.pause.heartbeat(later);
     let (decision, bought) = ask(entry, &user, 30).await;
     assert_eq!(decision.limits[0].decided_by, DecidedBy::Fallback);
     await_that("the share is reported", || {
@@ -189,7 +189,7 @@ async fn reports_ban_and_a_reset_lifts_the_ban_everywhere() {
     }
     let limit = &cluster.limit(0, "user");
     let key = key_of(limit, "user", &user);
-    let rule = *limit.usual_rule().unwrap();
+    let rule = *limit.representative_rule().unwrap();
     cluster.nodes[2].reset(key, rule).await.unwrap();
     // The reset applies at once on its entry node, and elsewhere when the cached refusal expires.
     let (decision, _) = ask(&cluster.nodes[2], &user, 1).await;
@@ -249,7 +249,7 @@ fn amendment(cluster: &Cluster, user: &str, change: Change) -> Adjustment {
     let limit = &cluster.limit(0, "user");
     let ask = Ask {
         key: key_of(limit, "user", user),
-        rule: *limit.usual_rule().unwrap(),
+        rule: *limit.representative_rule().unwrap(),
         cost: Cost::new(3).unwrap(),
     };
     Adjustment { ask, change }
@@ -267,7 +267,7 @@ async fn an_adjustment_sent_to_the_wrong_node_reaches_the_owner_once() {
     );
     let send = |user: &str, change| {
         let amendment = amendment(&cluster, user, change);
-        let change = Returned {
+        let change = AdjustmentEnvelope {
             amendment,
             expires: Nanos::MAX,
             boot: None,
@@ -374,7 +374,7 @@ async fn a_check_does_not_wait_for_a_probe_that_has_ended() {
     for admitted in [true, true, false] {
         assert_eq!(ask(entry, &user, 1).await.0.is_allowed(), admitted);
     }
-    let question = |cost| question(&user, cost, Call::Check);
+    let question = |cost| question(&user, cost, CallKind::Check);
     let refunded = Arc::clone(owner).refund(owner.now(), &question(2)).unwrap();
     assert_eq!(used_in(&refunded.await), 0);
     // The entry node learns of the refund from its first check after the cached refusal expires.

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tollgate_limit::{
-    AlgorithmSpec, Attributes, Call, Cost, Decision, Fallback, HashKey, KeyHash, Limit,
+    AlgorithmSpec, Attributes, CallKind, Cost, Decision, Fallback, HashKey, KeyHash, Limit,
     LimitNumber, LimitSpec, Mode, Nanos, NodeId, Policies, Question, Subject,
 };
 
@@ -163,7 +163,7 @@ impl Cluster {
         let key = key_of(limit, attribute, value);
         node.local
             .store
-            .read(node.now(), key, limit.usual_rule().unwrap())
+            .read(node.now(), key, limit.representative_rule().unwrap())
             .map_or(0, |verdict| verdict.used)
     }
 }
@@ -190,7 +190,7 @@ pub(crate) async fn check(node: &Arc<Node>, keys: &[(&str, &str)]) -> Decision {
         },
         cost: Cost::ONE,
         mode: Mode::Consume,
-        call: Call::Check,
+        call: CallKind::Check,
         trace: None,
     };
     let checked = node.check(node.now(), &question).unwrap();

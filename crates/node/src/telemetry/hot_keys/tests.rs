@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use proptest::prelude::*;
 use tollgate_limit::{
-    Attributes, Call, Cost, Fallback, HashKey, KeyHash, Limit, Mode, Nanos, Question, Subject,
+    Attributes, CallKind, Cost, Fallback, HashKey, KeyHash, Limit, Mode, Nanos, Question, Subject,
 };
 
 use super::{KeyCount, KeyName, MAX_KEYS, PERIOD, SAMPLES_PER_PERIOD, Sketch};
@@ -65,7 +65,7 @@ fn check(node: &Arc<Node>, now: Nanos, user: &str) {
         },
         cost: Cost::ONE,
         mode: Mode::Consume,
-        call: Call::Check,
+        call: CallKind::Check,
         trace: None,
     };
     drop(node.check(now, &question).unwrap());

@@ -1,6 +1,6 @@
 //! Golden bytes of the replication stream.
 
-use tollgate_limit::{Algorithm, Body, Counter, Series, SlotSet};
+use tollgate_limit::{Algorithm, Body, CounterKind, Series, SlotSet};
 use tollgate_wire::replica::{Delivery, Order, put_delivery, put_order, read_delivery, read_order};
 
 use crate::samples::{algorithms, deliveries, hex, orders, series, unhex};
@@ -77,7 +77,7 @@ fn counters_of_every_algorithm() {
         format!("05 64 {MINUTE} 32"),
         format!("06 64 {MINUTE}"),
     ];
-    let parts: [fn(Algorithm) -> Counter; 2] = [Counter::Charges, Counter::Failures];
+    let parts: [fn(Algorithm) -> CounterKind; 2] = [CounterKind::Charges, CounterKind::Failures];
     for (code, part) in parts.into_iter().enumerate() {
         for (algorithm, golden) in algorithms().into_iter().zip(&golden) {
             let void = Series {

@@ -1,18 +1,18 @@
 //! Round trips of replication messages with arbitrary series and slot sets.
 
 use proptest::{collection::vec, prelude::*};
-use tollgate_limit::{Body, Counter, KeyHash, Nanos, Series, SlotId, SlotSet, Writer};
+use tollgate_limit::{Body, CounterKind, KeyHash, Nanos, Series, SlotId, SlotSet, WriterId};
 use tollgate_wire::replica::{
     Delivery, Order, put_delivery, put_order, read_delivery, read_order, size_of,
 };
 
 use super::rules::rule;
 
-fn counter() -> impl Strategy<Value = Counter> {
+fn counter() -> impl Strategy<Value = CounterKind> {
     prop_oneof![
-        rule().prop_map(|rule| Counter::Charges(rule.algorithm)),
-        rule().prop_map(|rule| Counter::Failures(rule.algorithm)),
-        Just(Counter::Ban),
+        rule().prop_map(|rule| CounterKind::Charges(rule.algorithm)),
+        rule().prop_map(|rule| CounterKind::Failures(rule.algorithm)),
+        Just(CounterKind::Ban),
     ]
 }
 
@@ -41,7 +41,7 @@ prop_compose! {
         Series {
             key: KeyHash::from_halves(key.0, key.1),
             counter,
-            writer: Writer::new(writer),
+            writer: WriterId::new(writer),
             version,
             clock,
             body,

@@ -301,7 +301,7 @@ fn quota(limit: &LimitDecision) -> u64 {
 
 /// The window, unless it is shorter than a second. Concurrency limits have none.
 fn window_seconds(limit: &LimitDecision) -> Option<u64> {
-    let window = limit.rule.algorithm.refill();
+    let window = limit.rule.algorithm.refill_time();
     let has_window = !matches!(limit.rule.algorithm, Algorithm::Concurrency(_));
     (has_window && window >= MIN_WINDOW).then(|| window.ceil_seconds())
 }

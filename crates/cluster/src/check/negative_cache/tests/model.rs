@@ -8,7 +8,7 @@ use tollgate_limit::{
     Rule, SlidingLog, SlidingWindow, Store, StoreConfig, TokenBucket,
 };
 
-use super::{KEPT_AT_MOST, at, window};
+use super::{MAX_REFUSAL_TTL, at, window};
 use crate::check::negative_cache::{CacheLookup, NegativeCache, ProbeTicket};
 
 /// One rule of each kind, of ten units in a second or so.
@@ -190,8 +190,8 @@ impl World {
         }
         let Some(ticket) = request.ticket else { return };
         match request.step.fate {
-            Fate::Answered | Fate::Lost => self.denials.handle_done(ticket),
-            Fate::Cancelled => self.denials.handle_gone(ticket),
+            Fate::Answered | Fate::Lost => self.denials.finish_probe(ticket),
+            Fate::Cancelled => self.denials.cancel_probe(ticket),
         }
         if self
             .probes
@@ -211,7 +211,7 @@ impl World {
         let now = self.now();
         let until = now.saturating_add(DEADLINE);
         let probe = self.probes.get(&ask.key).filter(|probe| now < probe.1);
-        let ticket = match self.denials.ask(now, until, &ask) {
+        let ticket = match self.denials.lookup_or_probe(now, until, &ask) {
             CacheLookup::Nothing => None,
             CacheLookup::Denied(verdict) => {
                 self.hits += 1;
@@ -224,7 +224,7 @@ impl World {
                 prop_assert!(verdict.retry_after != Some(Nanos::ZERO));
                 let since = self.refused[&ask.key];
                 prop_assert!(
-                    now < since.saturating_add(KEPT_AT_MOST),
+                    now < since.saturating_add(MAX_REFUSAL_TTL),
                     "kept for too long"
                 );
                 return Ok(());

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use tollgate_limit::{Nanos, NodeId, Series, SlotId};
 
-use super::{REPORT_INTERVAL, ReportTo, Reports, at, node, series};
+use super::{REPORT_INTERVAL, ReportScheduler, ReportTo, at, node, series};
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -45,7 +45,7 @@ struct Frame {
 /// Six slots whose ownership alternates between two peers.
 #[derive(Default)]
 struct World {
-    reports: Reports,
+    reports: ReportScheduler,
     now: u64,
     is_moved: bool,
     sends_fail: bool,
@@ -78,7 +78,7 @@ impl World {
         } else {
             *self.counted.entry(slot).or_default() += 1;
         }
-        self.reports.marked().mark(SlotId::new(slot));
+        self.reports.due_marks().mark(SlotId::new(slot));
     }
 
     fn poll(&mut self) -> Result<(), TestCaseError> {
@@ -160,11 +160,11 @@ impl World {
     fn check(&self) -> Result<(), TestCaseError> {
         for (slot, counted) in &self.counted {
             let is_known = self.received.get(slot) >= Some(counted);
-            prop_assert!(is_known || self.reports.is_owed(SlotId::new(*slot)));
+            prop_assert!(is_known || self.reports.is_unreported(SlotId::new(*slot)));
             let slot = SlotId::new(*slot);
             prop_assert_eq!(
-                self.reports.owed_slots().contains(slot),
-                self.reports.is_owed(slot)
+                self.reports.unreported_slots().contains(slot),
+                self.reports.is_unreported(slot)
             );
         }
         Ok(())
@@ -192,9 +192,9 @@ proptest! {
                 }
             }
         }
-        prop_assert!(world.reports.is_settled());
+        prop_assert!(world.reports.is_all_acknowledged());
         prop_assert_eq!(&world.received_shares, &world.all_shares);
-        prop_assert_eq!(world.reports.kept(), 0);
+        prop_assert_eq!(world.reports.withdrawn_count(), 0);
         for (slot, counted) in &world.counted {
             prop_assert_eq!(world.received.get(slot), Some(counted));
         }

@@ -101,7 +101,7 @@ pub(crate) fn expires_at(window: Window, source: SeriesRef<'_>) -> Nanos {
         (level, limit) => u64::try_from(level.div_ceil(limit.into())).unwrap_or(u64::MAX),
     };
     let no_upper_bound = Nanos::MAX;
-    let last_charge = source.local_latest(no_upper_bound);
+    let last_charge = source.local_updated_at(no_upper_bound);
     let drained_at = last_charge.saturating_add(Nanos::new(time_to_drain));
     drained_at.saturating_add(window.span())
 }

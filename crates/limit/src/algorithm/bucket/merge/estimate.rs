@@ -44,7 +44,7 @@ impl Estimate {
     /// Like [`Self::at`], but drains no more than `rate_cap` units per window.
     pub(super) fn with_rate_cap(source: SeriesRef<'_>, now: Nanos, rate_cap: u64) -> Self {
         let bucket = BucketState::decode(source.words);
-        let elapsed = now.saturating_sub(source.local_latest(now));
+        let elapsed = now.saturating_sub(source.local_updated_at(now));
         Self {
             level: bucket.level_after(elapsed, bucket.limit.min(rate_cap)),
             own: bucket.totals_of(source.writer),

@@ -68,7 +68,7 @@ pub(super) fn to_local(
             EntryKind::Permits(_) => entry.number,
         },
         cost: entry.cost.cast_signed(),
-        is_approximate: source.offset != 0,
+        is_approximate: source.clock_offset != 0,
     })
 }
 

@@ -2,7 +2,7 @@
 
 use super::{Foreign, Node, START, UNIT, cost, leaky_bucket, merge_all, token_bucket};
 use crate::{
-    counter::{merge, refund_at},
+    counter::{merge, refund_by_position},
     rule::Rule,
     units::Nanos,
 };
@@ -102,7 +102,7 @@ fn a_refund_survives_a_merge_and_spares_merged_charges() {
     merge_all(&mut owner, START, &other);
     assert_eq!(owner.used(START), 13);
     owner.write(START, |counter, at| {
-        refund_at(&rule, counter, at, (position, Nanos::MAX, cost(10)))
+        refund_by_position(&rule, counter, at, (position, Nanos::MAX, cost(10)))
     });
     assert_eq!(owner.used(START), 5);
 }
@@ -138,7 +138,7 @@ fn compaction_keeps_the_level() {
         merge_all(&mut owner, START, node);
     }
     let both = [1, 2].map(|number| owner.foreign.remove(&number).expect("it was merged"));
-    let writers = merge::Writers::new(7, &[]);
+    let writers = merge::BucketWriters::new(7, &[]);
     let at = owner.at(START);
     let (latest, words) =
         merge::compact(&rule, at, both.each_ref().map(Foreign::as_series), writers);

@@ -5,7 +5,7 @@ use super::{
     merge_all, permits, sliding, summed, token_bucket, window,
 };
 use crate::{
-    counter::{Moment, decide, merge},
+    counter::{ClockReading, decide, merge},
     rule::{Algorithm, MAX_LOG_LIMIT, OldestSlice},
     series::clock_offset,
     units::Nanos,
@@ -244,11 +244,11 @@ fn a_charge_dated_in_the_future_is_dated_now() {
     let words = [0, 0];
     let source = SeriesRef {
         writer: 1,
-        latest: Nanos::new(9),
-        offset,
+        updated_at: Nanos::new(9),
+        clock_offset: offset,
         words: &words,
     };
-    assert_eq!(source.local_latest(Nanos::MAX), now);
+    assert_eq!(source.local_updated_at(Nanos::MAX), now);
     // The writer has run for longer than this store.
     let source = Foreign {
         writer: 1,
@@ -257,8 +257,8 @@ fn a_charge_dated_in_the_future_is_dated_now() {
         offset: clock_offset(Nanos::new(3), START + 9, Nanos::new(START)),
         words: words.to_vec().into(),
     };
-    assert_eq!(source.as_series().local_latest(Nanos::MAX), Nanos::ZERO);
-    let at = Moment {
+    assert_eq!(source.as_series().local_updated_at(Nanos::MAX), Nanos::ZERO);
+    let at = ClockReading {
         now: Nanos::new(3),
         unix_origin: Nanos::ZERO,
     };

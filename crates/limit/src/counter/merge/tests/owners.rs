@@ -4,7 +4,7 @@ use proptest::{prelude::*, sample::Index};
 
 use super::{Node, START, Sent, UNIT, cost, leaky_bucket, token_bucket, window};
 use crate::{
-    counter::refund_at,
+    counter::refund_by_position,
     rule::{Algorithm, Rule, TokenBucket},
     units::Nanos,
 };
@@ -71,7 +71,7 @@ fn hand_off(
 fn refund_charge(node: &mut Node, now: u64, (position, units): (u64, u64)) {
     let (rule, age) = (node.rule, Nanos::new(now - START));
     node.write(now, |counter, at| {
-        refund_at(&rule, counter, at, (position, age, cost(units)))
+        refund_by_position(&rule, counter, at, (position, age, cost(units)))
     });
 }
 

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     algorithm::admission::Usage as _,
-    counter::{CounterMut, CounterRef, Moment, merge},
+    counter::{ClockReading, CounterMut, CounterRef, merge},
     rule::{Algorithm, OldestSlice, Rule},
     series::SeriesWords,
     units::Nanos,
@@ -248,7 +248,7 @@ proptest! {
     ) {
         let rules: Vec<Rule> = summed().into_iter().chain([token_bucket(), leaky_bucket()]).collect();
         for rule in rules {
-            let at = Moment { now: Nanos::new(now), unix_origin: UNIX_ORIGIN };
+            let at = ClockReading { now: Nanos::new(now), unix_origin: UNIX_ORIGIN };
             let foreign: Vec<_> = forged
                 .iter()
                 .enumerate()
@@ -270,12 +270,12 @@ proptest! {
             let series: Vec<SeriesRef<'_>> = foreign.iter().map(Foreign::as_series).collect();
             let mut words = vec![0; merge::words_needed(&rule, None, &series)];
             let (recorded_capacity, mut latest) = (rule.recorded_capacity(), at.now);
-            let counter = CounterMut { recorded_capacity, latest: &mut latest, words: &mut words };
-            let writers = merge::Writers::new(1, &[2]);
-            merge::combine(&rule, counter, at, &series, writers.deleted);
+            let counter = CounterMut { recorded_capacity, updated_at: &mut latest, words: &mut words };
+            let writers = merge::BucketWriters::new(1, &[2]);
+            merge::build_total(&rule, counter, at, &series, writers.deleted);
             for change in [(None, Some(series[0])), (Some(series[0]), None), (None, None)] {
-                let counter = CounterMut { recorded_capacity, latest: &mut latest, words: &mut words };
-                merge::replace(&rule, counter, at, &series[1..], change, writers);
+                let counter = CounterMut { recorded_capacity, updated_at: &mut latest, words: &mut words };
+                merge::update_total(&rule, counter, at, &series[1..], change, writers);
             }
             let two = [series[0], series[series.len() - 1]];
             let (last, compacted) = merge::compact(&rule, at, two, writers);
@@ -285,7 +285,7 @@ proptest! {
             let _ = merge::expires_at(&rule, at, series[0]);
             let _ = merge::words_in_use(&rule, series[0].words);
             prop_assert!(latest <= at.now);
-            let counter = CounterRef { recorded_capacity, latest, words: &words };
+            let counter = CounterRef { recorded_capacity, updated_at: latest, words: &words };
             prop_assert!(merge::local_series(&rule, counter, at, &series, writers).len() <= 2 + 3 * 10_000);
             let _ = crate::counter::CounterUsage::at(&rule, counter, at).used();
         }

@@ -15,7 +15,7 @@ fn series_compacted_by_two_owners_count_once() {
             let other = store_of(writer);
             other.decide(now, &ask, Mode::Consume);
             let mut ended = Vec::new();
-            other.withdraw(now, &slots, &mut ended);
+            other.drain_local_series(now, &slots, &mut ended);
             merge_all(store, now, &ended);
         };
         for writer in 10..16 {
@@ -78,13 +78,13 @@ fn series_that_may_still_grow_are_compacted_last() {
             let fallback = store_of(writer);
             fallback.decide(NOW, &ask, Mode::Consume);
             let mut ended = Vec::new();
-            fallback.withdraw(NOW, &slots, &mut ended);
+            fallback.drain_local_series(NOW, &slots, &mut ended);
             merge_all(&owner, NOW, &ended);
         }
         assert!(owner.stats().folded > 0);
         standby.decide(NOW, &ask, Mode::Consume);
         let mut own = Vec::new();
-        standby.export_own(NOW, &slots, &mut own);
+        standby.export_local(NOW, &slots, &mut own);
         merge_all(&owner, NOW, &own);
         assert_eq!(used(&owner, &ask), 42, "{algorithm:?}");
     }
@@ -108,7 +108,7 @@ fn counts_outlive_any_number_of_owners() {
             let fallback = store_of(10 + round as u64);
             fallback.decide(now, &ask, Mode::Consume);
             let mut ended = Vec::new();
-            fallback.withdraw(now, &slots, &mut ended);
+            fallback.drain_local_series(now, &slots, &mut ended);
             merge_all(owner, now, &ended);
             sum += 2;
             assert_eq!(used_at(owner, now, &ask), sum, "{round} {algorithm:?}");
@@ -146,14 +146,14 @@ fn the_series_of_one_counter_are_bounded() {
             other.decide(NOW, &ask, Mode::Consume);
             let series = exported(&other, NOW, &slots);
             let expected = 1 + writer - 9;
-            assert_eq!(merge_all(&owner, NOW, &series), [Merged::Taken]);
+            assert_eq!(merge_all(&owner, NOW, &series), [MergeOutcome::Taken]);
             assert_eq!(used(&owner, &ask), expected, "{algorithm:?}");
             let copied = merge_all(&replica, NOW, &series);
             let has_room = writer < 10 + MAX_REPLICA_SERIES as u64;
             let expected = if has_room {
-                Merged::Taken
+                MergeOutcome::Taken
             } else {
-                Merged::Refused
+                MergeOutcome::Refused
             };
             assert_eq!(copied, [expected]);
         }
@@ -196,7 +196,7 @@ fn a_replica_never_compacts() {
         }
         assert_eq!(replica.stats().folded, 0, "{algorithm:?}");
         let mut own = Vec::new();
-        replica.export_own(NOW, &slots, &mut own);
+        replica.export_local(NOW, &slots, &mut own);
         merge_all(&owner, NOW, &own);
         merge_all(&replica, NOW, &exported(&owner, NOW, &slots));
         for store in [&owner, &replica] {
@@ -214,7 +214,7 @@ fn expired_foreign_series_make_room() {
         let other = store_of(writer);
         other.decide(now, &ask, Mode::Consume);
         let series = exported(&other, now, &slot_of(&ask));
-        assert_eq!(merge_all(&replica, now, &series), [Merged::Taken]);
+        assert_eq!(merge_all(&replica, now, &series), [MergeOutcome::Taken]);
     }
     assert!(replica.stats().foreign <= MAX_OWNER_SERIES as u64);
     let swept = replica.sweep(later(20 * 100), SHARD_COUNT);
@@ -239,7 +239,7 @@ fn the_budget_holds_under_a_replicated_flood() {
             store.decide(now, &ask, Mode::Consume);
         }
         if number % 97 == 0 {
-            store.amend(now, &ask, Change::Reset);
+            store.adjust(now, &ask, Change::Reset);
         }
         if number % 500 == 0 {
             sent.clear();

@@ -32,7 +32,7 @@ fn first_holder() -> Store {
 fn hand_off(from: (&Store, Nanos), to: (&Store, Nanos), slots: &SlotSet) {
     from.0.close(slots);
     merge_all(to.0, to.1, &exported(from.0, from.1, slots));
-    to.0.inherit(slots, &from.0.surrender(slots));
+    to.0.accept_exclusive(slots, &from.0.release_exclusive(slots));
     to.0.open(slots);
 }
 
@@ -90,7 +90,7 @@ fn the_old_holder_follows_the_continued_series_and_counts_apart_during_failover(
         // Both charge at once. Had the old holder kept its series, the two versions would collide.
         assert_eq!([&old, &new].map(|it| charge(it, NOW, &ask)), [2, 2]);
         let mut report = Vec::new();
-        old.export_own(NOW, &slots, &mut report);
+        old.export_local(NOW, &slots, &mut report);
         merge_all(&new, NOW, &report);
         settle(&new, later(10));
         assert_eq!(cells(&new), (1, 1, 0), "the standby may still be charging");
@@ -102,7 +102,7 @@ fn the_old_holder_follows_the_continued_series_and_counts_apart_during_failover(
         let end = if is_running { 20 } else { 3_700 };
         if is_running {
             settle(&old, later(end));
-            old.export_own(later(end), &slots, &mut report);
+            old.export_local(later(end), &slots, &mut report);
             merge_all(&new, later(end), &report);
         }
         settle(&new, later(end));
@@ -218,7 +218,7 @@ fn handoffs_add_no_series_beside_that_of_a_lost_standby() {
 fn a_mixed_cluster_continues_nothing() {
     let ask = yearly_asks().next().unwrap();
     let (old, new) = (first_holder(), member(2));
-    new.set_cluster_state(NOW, ClusterState::Mixed);
+    new.set_cluster_state(NOW, ClusterState::MixedReleases);
     charge(&old, NOW, &ask);
     hand_off((&old, NOW), (&new, NOW), &slot_of(&ask));
     assert_eq!(charge(&new, NOW, &ask), 2);
@@ -259,7 +259,7 @@ fn a_receipt_is_refunded_after_its_slot_has_left_and_returned() {
         hand_off((&second, later(DAY)), (&first, later(2)), &slots);
         let age = Nanos::from_millis(4_000);
         assert!(
-            first.amend(later(3), &ask, Change::GiveBack { slice, age }),
+            first.adjust(later(3), &ask, Change::GiveBack { slice, age }),
             "{ask:?}"
         );
         // A bucket keeps what may have drained in the meantime, which rounds up to a unit.
@@ -281,7 +281,7 @@ fn resets_between_handoffs_leave_one_cell_and_stay_in_force() {
             copies.extend(exported(&holder, NOW, &slots));
             merge_all(&holder, NOW, &copies);
             assert_eq!(charge(&holder, NOW, &ask), 2, "{ask:?}");
-            holder.amend(NOW, &ask, Change::Reset);
+            holder.adjust(NOW, &ask, Change::Reset);
             let next = member(round + 1);
             hand_off((&holder, NOW), (&next, NOW), &slots);
             holder = next;
@@ -389,7 +389,7 @@ fn a_full_store_that_is_cut_off_continues_nothing() {
 fn an_evicted_series_is_not_sent_on_as_the_stores_own() {
     let (old, limit) = (store_of(2), per_minute(100));
     let mut shard = Shard::new(16 * 1024, Nanos::ZERO);
-    let own = Writer::new(shard.local_writer(key_in_shard(0, 0)));
+    let own = WriterId::new(shard.local_writer(key_in_shard(0, 0)));
     for number in 0..400 {
         // Received counters are the least used, so they are evicted first.
         let received = ask(key_in_shard(0, number), limit, 1);
@@ -403,7 +403,7 @@ fn an_evicted_series_is_not_sent_on_as_the_stores_own() {
         let id = CounterId::new(received.key, &limit, Part::Charges);
         let sent = export::local_snapshot(&shard, NOW, id).unwrap();
         assert_eq!(
-            (Writer::new(sent.writer), sent.words.iter().sum()),
+            (WriterId::new(sent.writer), sent.words.iter().sum()),
             (own, 10_u64)
         );
     }

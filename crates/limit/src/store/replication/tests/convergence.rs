@@ -240,7 +240,12 @@ impl World {
     }
 
     fn amend(&mut self, store: u64, key: u64, cost: u64, change: Change) {
-        self.observe(store, key, |store, ask| store.amend(NOW, ask, change), cost);
+        self.observe(
+            store,
+            key,
+            |store, ask| store.adjust(NOW, ask, change),
+            cost,
+        );
     }
 
     fn message(&self, store: u64, mode: SendMode) -> Vec<Series> {
@@ -249,7 +254,7 @@ impl World {
         match mode {
             SendMode::Due => out = due(store, NOW),
             SendMode::Export => store.export(NOW, &all, &mut out),
-            SendMode::Own => store.export_own(NOW, &all, &mut out),
+            SendMode::Own => store.export_local(NOW, &all, &mut out),
             SendMode::Seal => {
                 store.close(&all);
                 store.seal(NOW, &all, false, &mut out);

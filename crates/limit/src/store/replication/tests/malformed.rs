@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     algorithm::bucket::merge::encoding::MAX_OTHER_WRITERS,
-    series::{Body, Counter},
+    series::{Body, CounterKind},
     store::{
         replication::{compact::MAX_REPLICA_SERIES, tombstone::MAX_TOMBSTONES},
         tests::properties::algorithms,
@@ -76,11 +76,11 @@ fn series(ask: &Ask, forged: &Forged) -> Series {
     Series {
         key: ask.key,
         counter: match forged.part {
-            1 => Counter::Failures(algorithm),
-            3 => Counter::Ban,
-            _ => Counter::Charges(algorithm),
+            1 => CounterKind::Failures(algorithm),
+            3 => CounterKind::Ban,
+            _ => CounterKind::Charges(algorithm),
         },
-        writer: Writer::new(forged.writer),
+        writer: WriterId::new(forged.writer),
         version: forged.version,
         clock: forged.clock,
         body: if forged.part == 4 {
@@ -120,7 +120,7 @@ fn act(store: &Store, now: Nanos, ask: &Ask, operation: u8) {
             return;
         }
     };
-    store.amend(now, ask, change);
+    store.adjust(now, ask, change);
 }
 
 proptest! {
@@ -173,10 +173,13 @@ fn a_tombstone_deletes_neither_newer_nor_future_charges() {
     };
     assert_eq!(
         store.merge(NOW, &tombstone(sent[0].version - 1)),
-        Merged::Own
+        MergeOutcome::Own
     );
     assert_eq!(used(&store, &ask), 1);
-    assert_eq!(store.merge(NOW, &tombstone((1 << 48) - 1)), Merged::Taken);
+    assert_eq!(
+        store.merge(NOW, &tombstone((1 << 48) - 1)),
+        MergeOutcome::Taken
+    );
     store.decide(NOW, &ask, Mode::Consume);
     let replica = store_of(2);
     merge_all(&replica, NOW, &sent);

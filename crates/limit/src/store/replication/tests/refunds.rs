@@ -31,7 +31,7 @@ fn a_refund_by_another_store_survives_repeated_merges() {
             after(now)
         };
         let at = replicate(&charger, &owner, 2);
-        owner.amend(at, &ask(2), Change::Refund);
+        owner.adjust(at, &ask(2), Change::Refund);
         let mut expected = 1;
         for round in 0..6 {
             let at = replicate(&owner, &charger, 3 + round);
@@ -60,7 +60,7 @@ fn a_bucket_refund_by_the_next_owner_survives_any_delivery_order() {
         let early = exported(&first, NOW, &slots);
         first.decide(NOW, &ask(6), Mode::Consume);
         merge_all(&second, NOW, &exported(&first, NOW, &slots));
-        second.amend(NOW, &ask(5), Change::Refund);
+        second.adjust(NOW, &ask(5), Change::Refund);
         assert_eq!(used(&second, &ask(1)), 5);
         let late = exported(&second, NOW, &slots);
         assert_eq!(late.len(), 2);
@@ -107,7 +107,7 @@ fn a_standby_can_refund_its_own_charge_after_merging_all_series() {
         merge_all(&standby, NOW, &exported(&second, NOW, &slots));
         assert_eq!(used(&standby, &ask(1)), 16);
         let slice = charged.charged_slice;
-        standby.amend(NOW, &ask(4), refund_at(slice));
+        standby.adjust(NOW, &ask(4), refund_at(slice));
         assert_eq!(used(&standby, &ask(1)), 12, "{algorithm:?}");
         merge_all(&second, NOW, &exported(&standby, NOW, &slots));
         assert_eq!(used(&second, &ask(1)), 12, "{algorithm:?}");
@@ -124,7 +124,7 @@ fn another_store_does_not_refund_what_has_drained() {
             store.decide(NOW, &ask(5), Mode::Consume);
             store.decide(now, &ask(5), Mode::Consume);
             let age = Nanos::from_millis(millis);
-            store.amend(now, &ask(5), Change::RefundOf { age });
+            store.adjust(now, &ask(5), Change::RefundOf { age });
             assert_eq!(used_at(&store, now, &ask(1)), 5, "after {millis} ms");
         }
     }
@@ -138,11 +138,11 @@ fn the_seed_of_a_bucket_is_not_counted_again() {
         let (fallback, owner) = (store_of(1), store_of(2));
         let ask = |cost| ask(key(1), algorithm.into(), cost);
         owner.decide(NOW, &ask(12), Mode::Consume);
-        fallback.seed(NOW, ask(1).key, &ask(1).rule, 12);
+        fallback.set_baseline(NOW, ask(1).key, &ask(1).rule, 12);
         fallback.decide(NOW, &ask(3), Mode::Consume);
         assert_eq!(used(&fallback, &ask(1)), 15);
         let mut own = Vec::new();
-        fallback.withdraw(NOW, &slot_of(&ask(1)), &mut own);
+        fallback.drain_local_series(NOW, &slot_of(&ask(1)), &mut own);
         merge_all(&owner, NOW, &own);
         assert_eq!(used(&owner, &ask(1)), 15, "{algorithm:?}");
     }
@@ -155,13 +155,13 @@ fn a_fallback_bucket_exports_only_its_remaining_charges() {
         let (fallback, owner) = (store_of(1), store_of(2));
         let ask = |cost| ask(key(1), algorithm.into(), cost);
         owner.decide(NOW, &ask(6), Mode::Consume);
-        fallback.seed(NOW, ask(1).key, &ask(1).rule, 6);
+        fallback.set_baseline(NOW, ask(1).key, &ask(1).rule, 6);
         fallback.decide(NOW, &ask(2), Mode::Consume);
         let charged = fallback.decide(NOW, &ask(2), Mode::Consume);
         let slice = charged.charged_slice;
-        fallback.amend(NOW, &ask(2), refund_at(slice));
+        fallback.adjust(NOW, &ask(2), refund_at(slice));
         let mut own = Vec::new();
-        fallback.withdraw(after(500), &slot_of(&ask(1)), &mut own);
+        fallback.drain_local_series(after(500), &slot_of(&ask(1)), &mut own);
         merge_all(&owner, after(500), &own);
         // Five of the eight units have drained.
         assert_eq!(used_at(&owner, after(500), &ask(1)), 3, "{algorithm:?}");
@@ -237,7 +237,7 @@ fn charges_after_a_reset_count_for_every_writer() {
     let rule = token(60, 40);
     let [first, second, third] = [1, 2, 3].map(store_of);
     admitted(&second, NOW, rule, 1);
-    second.amend(NOW, &ask(key(1), rule, 1), Change::Reset);
+    second.adjust(NOW, &ask(key(1), rule, 1), Change::Reset);
     replicate(&second, &first, NOW);
     admitted(&first, NOW, rule, 1);
     replicate(&first, &second, NOW);
@@ -256,7 +256,7 @@ fn a_refund_from_before_a_reset_does_not_remove_later_charges() {
     let (store, other) = (store_of(1), store_of(2));
     let at = |micros: u64| NOW.saturating_add(Nanos::new(1000 * micros));
     let old = store.decide(NOW, &ask(key(1), rule, 10), Mode::Consume);
-    store.amend(at(1), &ask(key(1), rule, 1), Change::Reset);
+    store.adjust(at(1), &ask(key(1), rule, 1), Change::Reset);
     // Foreign charges arrive before this store charges again.
     admitted(&other, at(2), rule, 1);
     replicate(&other, &store, at(2));
@@ -268,7 +268,7 @@ fn a_refund_from_before_a_reset_does_not_remove_later_charges() {
         slice: old.charged_slice,
         age: Nanos::new(6000),
     };
-    store.amend(at(6), &ask(key(1), rule, 10), refund);
+    store.adjust(at(6), &ask(key(1), rule, 10), refund);
     assert_eq!(peek(&store, at(6), rule), 22);
 }
 
@@ -286,10 +286,10 @@ fn failures_count_against_the_current_limit() {
         ..token(limit, 10)
     };
     let store = store_of(1);
-    store.amend(NOW, &ask(key(1), with_ban(1), 1), Change::Failure);
+    store.adjust(NOW, &ask(key(1), with_ban(1), 1), Change::Failure);
     let ask = ask(key(1), with_ban(60), 1);
     for failure in 1..100 {
-        store.amend(later(2 * failure), &ask, Change::Failure);
+        store.adjust(later(2 * failure), &ask, Change::Failure);
         let verdict = store.decide(later(2 * failure), &ask, Mode::Peek);
         assert!(verdict.is_allowed(), "banned at failure {failure}");
     }
@@ -300,10 +300,10 @@ fn a_fallback_exports_its_charges_whatever_limit_it_was_seeded_under() {
     let (slow, fast) = (token(60, 100), token(6000, 100));
     for (old, new) in [(slow, fast), (fast, slow), (slow, slow)] {
         let (fallback, owner) = (store_of(1), store_of(2));
-        fallback.seed(NOW, key(1), &old, 40);
+        fallback.set_baseline(NOW, key(1), &old, 40);
         assert_eq!(admitted(&fallback, later(1), new, 30), 30);
         let mut own = Vec::new();
-        fallback.withdraw(later(1), &slot_of(&ask(key(1), new, 1)), &mut own);
+        fallback.drain_local_series(later(1), &slot_of(&ask(key(1), new, 1)), &mut own);
         merge_all(&owner, later(1), &own);
         assert_eq!(peek(&owner, later(1), new), 30);
     }

@@ -49,7 +49,7 @@ fn a_counter_is_urgent_once_a_large_part_of_its_limit_is_unsent() {
     let slice = store.decide(then, &narrow, Mode::Consume).charged_slice;
     assert!(store.has_urgent());
     assert_eq!(due(&store, then).len(), 1);
-    store.amend(then, &narrow, refund_at(slice));
+    store.adjust(then, &narrow, refund_at(slice));
     assert!(store.has_urgent());
     let standby = store_of(2);
     merge_all(&standby, then, &due(&store, then));

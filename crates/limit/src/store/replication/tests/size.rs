@@ -39,7 +39,7 @@ fn hand_off(old: &Store, closed: Nanos, writer: u64, opened: Nanos) -> Store {
     new.set_cluster_state(opened, ClusterState::Unsettled);
     old.close(&all);
     merge_all(&new, opened, &exported(old, closed, &all));
-    new.inherit(&all, &old.surrender(&all));
+    new.accept_exclusive(&all, &old.release_exclusive(&all));
     new.open(&all);
     new
 }
@@ -116,7 +116,7 @@ fn a_window_with_a_fraction_of_a_second_is_continued() {
         }
         let series = exported(&store, later(100), &slot_of(&ask));
         let writers: Vec<_> = series.iter().map(|it| it.writer).collect();
-        assert_eq!(writers, [Writer::new(1 << 32)]);
+        assert_eq!(writers, [WriterId::new(1 << 32)]);
     }
 }
 
@@ -133,7 +133,7 @@ fn a_continued_total_records_a_limit_of_any_size() {
             let [series] = &exported(&store, later(1), &slot_of(&ask))[..] else {
                 panic!("one series");
             };
-            assert_eq!(series.writer, Writer::new(1 << 32));
+            assert_eq!(series.writer, WriterId::new(1 << 32));
             let limit = ask.rule.recorded_capacity();
             assert!(matches!(series.body, Body::Counts { seen, .. } if seen == limit));
         }
@@ -154,7 +154,7 @@ fn a_continued_bucket_adopts_a_limit_of_any_size() {
         let slots = slot_of(&small);
         merge_all(&store, later(1), &exported(&other, later(1), &slots));
         let local = exported(&store, later(1), &slots).remove(0);
-        assert_eq!(local.writer, Writer::new(1 << 32));
+        assert_eq!(local.writer, WriterId::new(1 << 32));
         assert!(matches!(local.body, Body::Counts { seen, .. } if seen == MAX_UNITS));
     }
 }
@@ -176,7 +176,7 @@ fn a_continued_sliding_window_expires_barely_late_and_never_early() {
             let now_there = Nanos::new(now.as_nanos() + behind);
             let store = restart(&first, now, 2, now_there);
             // A refund of nothing continues the series without a charge.
-            store.amend(now_there, &ask, refund_at(u64::MAX));
+            store.adjust(now_there, &ask, refund_at(u64::MAX));
             for mode in [Mode::Peek, Mode::Consume, Mode::Consume] {
                 let actual = store.decide(now_there, &ask, mode).reset_after;
                 let latest = expected.saturating_add(Nanos::from_millis(most_late));

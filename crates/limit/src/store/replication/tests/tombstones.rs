@@ -13,7 +13,7 @@ fn a_delayed_copy_does_not_undo_a_reset() {
         merge_all(&owner, NOW, &reported);
         owner.decide(NOW, &ask, Mode::Consume);
         let copied = exported(&owner, NOW, &slots);
-        owner.amend(NOW, &ask, Change::Reset);
+        owner.adjust(NOW, &ask, Change::Reset);
         assert_eq!(used(&owner, &ask), 0);
         assert_eq!((owner.stats().keys, owner.stats().voids), (0, 2));
         assert!(owner.has_urgent(), "a reset is sent at once");
@@ -52,7 +52,7 @@ fn charges_after_a_reset_survive_a_round_trip() {
         let ask = |cost| ask(key(1), algorithm.into(), cost);
         let slots = slot_of(&ask(1));
         owner.decide(NOW, &ask(1), Mode::Consume);
-        owner.amend(NOW, &ask(1), Change::Reset);
+        owner.adjust(NOW, &ask(1), Change::Reset);
         let reset = exported(&owner, NOW, &slots);
         let now = later(1);
         for _ in 0..10 {
@@ -84,8 +84,11 @@ fn a_reset_deletes_only_the_versions_that_the_owner_has() {
     standby.decide(NOW, &ask, Mode::Consume);
     merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
     standby.decide(NOW, &ask, Mode::Consume);
-    owner.amend(NOW, &ask, Change::Reset);
-    assert_eq!(merge_all(&standby, NOW, &due(&owner, NOW)), [Merged::Own]);
+    owner.adjust(NOW, &ask, Change::Reset);
+    assert_eq!(
+        merge_all(&standby, NOW, &due(&owner, NOW)),
+        [MergeOutcome::Own]
+    );
     assert_eq!(used(&standby, &ask), 2);
     merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
     assert_eq!(used(&owner, &ask), 2);
@@ -105,11 +108,11 @@ fn a_ban_deletes_the_charges_and_failures_that_caused_it() {
     let ask = ask(key(1), rule, 1);
     let slots = slot_of(&ask);
     owner.decide(NOW, &ask, Mode::Consume);
-    owner.amend(NOW, &ask, Change::Failure);
+    owner.adjust(NOW, &ask, Change::Failure);
     let copied = exported(&owner, NOW, &slots);
     merge_all(&standby, NOW, &copied);
     for _ in 0..2 {
-        owner.amend(NOW, &ask, Change::Failure);
+        owner.adjust(NOW, &ask, Change::Failure);
     }
     merge_all(&standby, NOW, &due(&owner, NOW));
     merge_all(&standby, NOW, &copied);
@@ -118,7 +121,7 @@ fn a_ban_deletes_the_charges_and_failures_that_caused_it() {
     assert!(standby.decide(after, &ask, Mode::Consume).is_allowed());
     assert_eq!(used_at(&standby, after, &ask), 1);
     for _ in 0..2 {
-        standby.amend(after, &ask, Change::Failure);
+        standby.adjust(after, &ask, Change::Failure);
     }
     assert!(standby.decide(after, &ask, Mode::Consume).is_allowed());
 }
@@ -128,7 +131,7 @@ fn a_tombstone_expires_after_every_copy_of_its_series() {
     let store = store_of(1);
     let ask = ask(key(1), per_minute(20), 1);
     store.decide(NOW, &ask, Mode::Consume);
-    store.amend(NOW, &ask, Change::Reset);
+    store.adjust(NOW, &ask, Change::Reset);
     assert_eq!(store.sweep(later(66), SHARD_COUNT), 0);
     assert_eq!(store.stats().voids, 1);
     assert_eq!(store.sweep(later(121), SHARD_COUNT), 1);
