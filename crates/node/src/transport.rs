@@ -10,6 +10,7 @@ mod accept;
 pub(crate) mod clients;
 pub mod close;
 mod detour;
+mod error;
 pub(crate) mod frames;
 pub(crate) mod max_age;
 pub(crate) mod pacer;
@@ -28,7 +29,6 @@ use std::{
 };
 
 use quinn::{Connection, Endpoint};
-use thiserror::Error;
 use tokio::{runtime::Handle, sync::mpsc, time::timeout};
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
@@ -37,15 +37,20 @@ use tollgate_wire::{
     version::{PEER, Protocol},
 };
 
-pub(crate) use self::detour::{DetourSocket, Tunnel};
 use self::{
     accept::Acceptor,
+    close::CloseCode,
     refusal::role_of_connection,
     tls::{TlsConfigs, TlsError},
 };
 pub use self::{
     clients::Http3Connection,
+    error::{DialError, TransportError},
     socket::{BindError, SOCKET_BUFFER_BYTES, bind},
+};
+pub(crate) use self::{
+    detour::{DetourSocket, Tunnel},
+    error::may_heal,
 };
 use crate::{
     activity::Activity,
@@ -93,122 +98,43 @@ pub struct Accepted {
     pub clients: mpsc::Receiver<ClientConnection>,
 }
 
-/// The endpoint could not be started.
-#[derive(Debug, Error)]
-pub enum TransportError {
-    /// TLS cannot be configured.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// The socket does not work.
-    #[error("the UDP socket does not work")]
-    Socket(#[from] std::io::Error),
-}
-
-/// A dial failed. It has no side effects and can be retried after a pause.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum DialError {
-    /// The address cannot be dialled from this socket, or the endpoint is closed.
-    #[error("cannot dial: {0}")]
-    Cannot(#[from] quinn::ConnectError),
-    /// There was no response within [`CONNECT_TIMEOUT`].
-    #[error("the connection attempt timed out")]
-    TimedOut,
-    /// The handshake failed: the CA or cluster differs, or the remote side refused this node.
-    #[error("the handshake failed: {0}")]
-    Handshake(#[from] quinn::ConnectionError),
-    /// Another node is at that address.
-    #[error("the node '{found}' answered")]
-    OtherNode {
-        /// The id in its certificate.
-        found: NodeId,
-    },
-    /// This node is at that address.
-    #[error("this node itself answered")]
-    Itself,
-    /// Another process with this node's id is at that address, which is a configuration error.
-    #[error("another node with this node's name answered")]
-    SameName,
-}
-
-impl DialError {
-    /// Whether the error may be transient, as after a network fault, a restart or an overload.
-    #[must_use]
-    pub fn may_heal(&self) -> bool {
-        match self {
-            Self::TimedOut | Self::Cannot(_) => true,
-            Self::Handshake(error) => may_heal(error),
-            Self::OtherNode { .. } | Self::Itself | Self::SameName => false,
-        }
-    }
-}
-
-/// Whether the cause of a closed connection may be transient.
-pub(crate) fn may_heal(error: &quinn::ConnectionError) -> bool {
-    match error {
-        quinn::ConnectionError::TimedOut
-        | quinn::ConnectionError::Reset
-        | quinn::ConnectionError::LocallyClosed
-        | quinn::ConnectionError::CidsExhausted => true,
-        quinn::ConnectionError::ApplicationClosed(_) => {
-            let code = close::CloseCode::of(error);
-            code != Some(close::CloseCode::Refused) && code != Some(close::CloseCode::Malformed)
-        }
-        quinn::ConnectionError::ConnectionClosed(closed) => {
-            TRANSIENT_CODES.contains(&closed.error_code)
-        }
-        quinn::ConnectionError::TransportError(_) | quinn::ConnectionError::VersionMismatch => {
-            false
-        }
-    }
-}
-
-/// The protocol versions that ALPN negotiated on a peer data connection; `None` for other kinds of connection.
-pub(crate) fn peer_protocol(connection: &Connection) -> Option<Protocol> {
-    PEER.negotiated(&refusal::protocol_of(connection)?)
-}
-
-/// The codes with which an overloaded or stopping peer aborts a handshake.
-const TRANSIENT_CODES: [quinn::TransportErrorCode; 4] = [
-    quinn::TransportErrorCode::NO_ERROR,
-    quinn::TransportErrorCode::INTERNAL_ERROR,
-    quinn::TransportErrorCode::CONNECTION_REFUSED,
-    quinn::TransportErrorCode::APPLICATION_ERROR,
-];
-
 /// A QUIC endpoint. Dropping it closes no connections; call [`Transport::close`].
 #[derive(Debug)]
 pub struct Transport {
     endpoint: Endpoint,
     /// The runtime that drives the connections, and the tasks that carry checks over them.
     pub(crate) workers: Handle,
+    /// Measures this node's overload. Its *slack*, normally zero, is added to timeouts.
     pub(crate) activity: Arc<Activity>,
+    /// The UDP socket, which can also reach a peer through a third node.
     pub(crate) socket: Arc<DetourSocket>,
     tls: TlsConfigs,
-    connection_age: Duration,
+    max_connection_age: Duration,
     cluster: ClusterName,
     node: NodeId,
 }
 
 impl Transport {
     /// Starts the endpoint on the socket of `surroundings`, and accepts connections on the current runtime.
-    /// Connections are replaced when they reach `connection_age`.
+    /// `client_policy` says which clients may connect. Connections are replaced when they reach `max_connection_age`.
     ///
     /// # Errors
     /// [`TransportError`]: nothing was started.
     pub fn start(
         credentials: &Credentials,
-        (clients, connection_age): (Clients, Duration),
+        (client_policy, max_connection_age): (Clients, Duration),
         surroundings: &Surroundings,
     ) -> Result<(Arc<Self>, Accepted), TransportError> {
         let clock = &surroundings.clock;
-        let (tls, server) = TlsConfigs::new(credentials, clients, clock)?;
+        let rng_seed = surroundings.seed;
+        let (tls, server_config) = TlsConfigs::new(credentials, client_policy, clock)?;
         let socket = Arc::new(DetourSocket::new(
             surroundings.socket.clone(),
             clock.clone(),
         )?);
         let endpoint = Endpoint::new_with_abstract_socket(
-            settings::endpoint(credentials, surroundings.seed),
-            Some(server),
+            settings::endpoint(credentials, rng_seed),
+            Some(server_config),
             socket.clone(),
             Arc::new(socket::PinnedRuntime::new(surroundings.runtime.clone())),
         )?;
@@ -218,12 +144,12 @@ impl Transport {
             activity: Arc::default(),
             socket,
             tls,
-            connection_age,
+            max_connection_age,
             cluster: credentials.cluster().clone(),
             node: credentials.node().clone(),
         });
         let port = transport.local_address()?.port();
-        let accepted = transport.accept(port, clients, clock);
+        let accepted = transport.spawn_acceptor(port, client_policy, clock);
         Ok((transport, accepted))
     }
 
@@ -252,8 +178,9 @@ impl Transport {
         self.tls.client_configs().expires_unix_seconds < clock.calendar_seconds()
     }
 
+    /// The age at which connections are replaced.
     pub(crate) const fn connection_age(&self) -> Duration {
-        self.connection_age
+        self.max_connection_age
     }
 
     /// Dials a peer's data connection and verifies its node id.
@@ -265,9 +192,10 @@ impl Transport {
             self.tls.client_configs().peer.clone(),
             self.activity.slack().into(),
         );
-        let dialled = self.dial(config, peer.peer).await?;
-        let dialled = self.verify_node(dialled, Some(&peer.node)).await?;
-        Ok(dialled.connection)
+        let address = peer.peer;
+        let dialled = self.dial(config, address).await?;
+        let verified = self.verify_node(dialled, Some(&peer.node)).await?;
+        Ok(verified.connection)
     }
 
     /// Dials a gossip connection. Without `expected`, any other node of the cluster is accepted.
@@ -297,7 +225,7 @@ impl Transport {
 
     /// Closes all connections with `code` and stops accepting. Waits up to [`CLOSE_TIMEOUT`] for the close
     /// frames to be delivered.
-    pub async fn close(&self, code: close::CloseCode) {
+    pub async fn close(&self, code: CloseCode) {
         self.endpoint.close(code.code(), code.reason());
         if timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle())
             .await
@@ -313,24 +241,21 @@ impl Transport {
         address: SocketAddr,
     ) -> Result<NodeConnection, DialError> {
         let connecting = self.endpoint.connect_with(config, address, SERVER_NAME)?;
-        let connection = match self
+        let handshake = self
             .activity
-            .timeout_with_slack(CONNECT_TIMEOUT, connecting)
-            .await
-        {
-            Ok(connected) => connected?,
-            Err(_elapsed) => return Err(DialError::TimedOut),
-        };
+            .timeout_with_slack(CONNECT_TIMEOUT, connecting);
+        let connection = handshake.await.map_err(|_elapsed| DialError::TimedOut)??;
         match role_of_connection(&connection) {
             Ok((_cluster, Role::Node(node))) => Ok(NodeConnection { connection, node }),
             // Unreachable in practice: the verifier accepts only node certificates.
             Ok((_, Role::Client(_))) | Err(_) => {
-                close::CloseCode::Refused.close(&connection);
+                CloseCode::Refused.close(&connection);
                 Err(DialError::Handshake(quinn::ConnectionError::LocallyClosed))
             }
         }
     }
 
+    /// Checks that the node that answered is not this one, and is the `expected` one if that is given.
     async fn verify_node(
         &self,
         dialled: NodeConnection,
@@ -341,27 +266,27 @@ impl Transport {
             return Err(classify_own_id(&dialled.connection).await);
         }
         if expected.is_some_and(|expected| *expected != found) {
-            close::CloseCode::Refused.close(&dialled.connection);
+            CloseCode::Refused.close(&dialled.connection);
             return Err(DialError::OtherNode { found });
         }
         Ok(dialled)
     }
 
-    fn accept(&self, port: u16, clients: Clients, clock: &TokioClock) -> Accepted {
+    fn spawn_acceptor(&self, port: u16, client_policy: Clients, clock: &TokioClock) -> Accepted {
         let (peers_tx, peers) = mpsc::channel(ACCEPT_QUEUE);
         let (gossip_tx, gossip) = mpsc::channel(ACCEPT_QUEUE);
-        let (clients_tx, clients_rx) = mpsc::channel(ACCEPT_QUEUE);
+        let (clients_tx, clients) = mpsc::channel(ACCEPT_QUEUE);
         let acceptor = Acceptor {
             activity: Arc::clone(&self.activity),
             cluster: self.cluster.clone(),
             node: self.node.clone(),
             port,
-            clients,
-            connection_age: self.connection_age,
+            client_policy,
+            max_connection_age: self.max_connection_age,
             accepted: AtomicU64::new(0),
             peers: peers_tx,
             gossip: gossip_tx,
-            client_queue: clients_tx,
+            clients: clients_tx,
             http3: Arc::clone(self.tls.http3()),
             log: refusal::RefusalLog::new(clock.clone()),
         };
@@ -369,22 +294,28 @@ impl Transport {
         Accepted {
             peers,
             gossip,
-            clients: clients_rx,
+            clients,
         }
     }
 }
 
-/// Distinguishes dialling this node itself from dialling another process with the same id. The accepting side
-/// can tell from the source address, and reports it in the close code.
+/// The protocol versions that ALPN negotiated on a peer data connection; `None` for other kinds of connection.
+pub(crate) fn peer_protocol(connection: &Connection) -> Option<Protocol> {
+    PEER.negotiated(&refusal::protocol_of(connection)?)
+}
+
+/// Finds out who answered a dial with this node's own id: this node itself, or another process with the same id.
+///
+/// The accepting side can tell from the source address. It closes a connection from itself with [`CloseCode::NORMAL`],
+/// and one from another process with [`CloseCode::Refused`].
 async fn classify_own_id(connection: &Connection) -> DialError {
-    match timeout(CLOSE_TIMEOUT, connection.closed()).await {
-        Ok(end) if close::CloseCode::of(&end) == Some(close::CloseCode::Refused) => {
-            DialError::SameName
-        }
-        Ok(_end) => DialError::Itself,
-        Err(_elapsed) => {
-            close::CloseCode::Replaced.close(connection);
-            DialError::Itself
-        }
+    let Ok(reason) = timeout(CLOSE_TIMEOUT, connection.closed()).await else {
+        CloseCode::NORMAL.close(connection);
+        return DialError::Itself;
+    };
+    if CloseCode::of(&reason) == Some(CloseCode::Refused) {
+        DialError::SameName
+    } else {
+        DialError::Itself
     }
 }

@@ -45,13 +45,13 @@ pub(super) struct Acceptor {
     pub(super) node: NodeId,
     /// The local UDP port.
     pub(super) port: u16,
-    pub(super) clients: Clients,
-    pub(super) connection_age: Duration,
+    pub(super) client_policy: Clients,
+    pub(super) max_connection_age: Duration,
     /// Counts connections, to spread their maximum ages.
     pub(super) accepted: AtomicU64,
     pub(super) peers: mpsc::Sender<NodeConnection>,
     pub(super) gossip: mpsc::Sender<NodeConnection>,
-    pub(super) client_queue: mpsc::Sender<ClientConnection>,
+    pub(super) clients: mpsc::Sender<ClientConnection>,
     pub(super) http3: Arc<Http3Queue>,
     pub(super) log: RefusalLog,
 }
@@ -136,15 +136,16 @@ impl Acceptor {
             Ok(Admitted::Client(name)) => {
                 self.limit_age(&connection);
                 queue(
-                    &self.client_queue,
+                    &self.clients,
                     &handle,
                     ClientConnection { connection, name },
                 );
             }
             Ok(Admitted::Http3) => self.http3.push(connection, self.next_age()),
-            // A node's seeds usually include its own address, so this is not logged.
+            // A node's seeds usually include its own address, so this is not logged. The dialling side tells it from a
+            // duplicate node id by the close code.
             Err(Refusal::OwnName(_)) if self.is_own(&connection) => {
-                CloseCode::Replaced.close(&connection);
+                CloseCode::NORMAL.close(&connection);
             }
             Err(refusal) => {
                 self.log.record(connection.remote_address(), &refusal);
@@ -160,7 +161,7 @@ impl Acceptor {
 
     fn next_age(&self) -> Duration {
         let number = self.accepted.fetch_add(1, Ordering::Relaxed);
-        max_age::for_accepted(self.connection_age, number)
+        max_age::for_accepted(self.max_connection_age, number)
     }
 
     /// Whether this endpoint dialled itself.
@@ -205,7 +206,7 @@ impl Acceptor {
         &self,
         role: Result<(ClusterName, Role), RoleError>,
     ) -> Result<Option<String>, Refusal> {
-        let open = match self.clients {
+        let open = match self.client_policy {
             Clients::Off => return Err(Refusal::ClientsOff),
             Clients::Certificate => false,
             Clients::Open => true,

@@ -20,6 +20,9 @@ pub enum CloseCode {
 }
 
 impl CloseCode {
+    /// The code for a close that is no error, which the protocol shares with a replacement.
+    pub(crate) const NORMAL: Self = Self::Replaced;
+
     /// The number on the wire.
     #[must_use]
     pub const fn code(self) -> VarInt {

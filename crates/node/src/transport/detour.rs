@@ -1,8 +1,11 @@
 //! A UDP socket that can also reach an unresponsive peer through a third node: a *detour*.
 //!
-//! While a peer has a detour, its packets are sent both directly and through a [`Tunnel`] (a QUIC stream to the third
-//! node), and QUIC discards the duplicates. Checks, replication, handoffs and gossip therefore need no relay logic of
-//! their own. Once packets arrive directly in both directions, nothing extends the detour, and it expires.
+//! Say the path between this node A and its peer B is broken, and both still reach C. A then sends each packet for B
+//! twice: directly, and through its [`Tunnel`] (a QUIC stream) to C, which *relays* the packet to B. QUIC discards any
+//! duplicates, so checks, replication, handoffs and gossip need no logic of their own for detours.
+//!
+//! Each relayed packet says whether its sender hears the recipient directly. Once both sides do, nothing extends the
+//! detour, and it expires.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -47,21 +50,30 @@ pub(crate) struct DetourSocket {
     /// False while `state` is empty, so that a healthy node takes no lock.
     in_use: AtomicBool,
     state: Mutex<State>,
+    /// Wakes QUIC's receive task when a relayed packet arrives.
     reader: AtomicWaker,
 }
 
 #[derive(Debug, Default)]
 struct State {
+    /// By the [`canonical`] address of the unresponsive peer.
     detours: BTreeMap<SocketAddr, Detour>,
     inbox: VecDeque<Arrival>,
 }
 
 #[derive(Debug)]
 struct Detour {
-    tunnel: Tunnel,
+    /// Leads to the third node, which relays the packets.
+    via: Tunnel,
     expires: Nanos,
     /// Until this time, the direct path from the peer counts as working.
     direct_until: Nanos,
+}
+
+impl Detour {
+    fn hears_peer_directly(&self, now: Nanos) -> bool {
+        now < self.direct_until
+    }
 }
 
 /// A relayed packet that QUIC has yet to read.
@@ -83,55 +95,53 @@ impl DetourSocket {
         })
     }
 
-    /// Starts or extends a detour to the peer at `to`.
-    pub(crate) fn start_detour(&self, now: Nanos, to: SocketAddr, tunnel: Tunnel) {
+    /// Starts or extends a detour to `peer`, unless too many other peers have one.
+    pub(crate) fn start_detour(&self, now: Nanos, peer: SocketAddr, via: Tunnel) {
         let mut state = self.state.lock();
-        let known = state.detours.remove(&canonical(to));
+        let previous = state.detours.remove(&canonical(peer));
         if state.detours.len() < MAX_DETOURS {
             let detour = Detour {
-                tunnel,
+                via,
                 expires: now.saturating_add(LIFETIME),
-                direct_until: known.map_or(Nanos::ZERO, |known| known.direct_until),
+                direct_until: previous.map_or(Nanos::ZERO, |previous| previous.direct_until),
             };
-            state.detours.insert(canonical(to), detour);
+            state.detours.insert(canonical(peer), detour);
             self.in_use.store(true, Ordering::Release);
         }
     }
 
-    /// Hands QUIC a relayed packet from the peer at `from`; `back` leads to the relaying node.
-    /// Starts or extends a detour through `back` if the direct path is broken in either direction.
-    pub(crate) fn deliver(&self, from: SocketAddr, relayed: Relayed<'_>, back: Option<Tunnel>) {
+    /// Hands QUIC a packet that the peer at `from` has sent through a third node. If the direct path is broken in
+    /// either direction, also starts or extends a detour back to the peer through `via`, the tunnel to that third node.
+    pub(crate) fn deliver(&self, from: SocketAddr, relayed: Relayed<'_>, via: Option<Tunnel>) {
         let now = self.clock.now();
         let mut state = self.state.lock();
-        let detour = state.detours.get(&canonical(from));
         let peer_hears_this_node = relayed.hears_directly;
-        // Direct packets are tracked only for a peer that has a detour.
-        let this_node_hears_peer = detour.is_none_or(|it| now < it.direct_until);
-        let is_broken = !peer_hears_this_node || !this_node_hears_peer;
+        let this_node_hears_peer = match state.detours.get(&canonical(from)) {
+            Some(detour) => detour.hears_peer_directly(now),
+            // Direct packets are tracked only for a peer that has a detour.
+            None => true,
+        };
         if state.inbox.len() < MAX_INBOX {
             let packet = relayed.packet.to_vec();
             state.inbox.push_back(Arrival { from, packet });
             self.in_use.store(true, Ordering::Release);
         }
         drop(state);
-        if let Some(back) = back.filter(|_| is_broken) {
-            self.start_detour(now, from, back);
+        let is_direct_path_broken = !peer_hears_this_node || !this_node_hears_peer;
+        if is_direct_path_broken && let Some(via) = via {
+            self.start_detour(now, from, via);
         }
         self.reader.wake();
     }
 
-    /// The node that relays packets to the peer at `to`.
-    pub(crate) fn detour_via(&self, to: SocketAddr) -> Option<NodeId> {
-        self.in_use.load(Ordering::Acquire).then_some(())?;
-        Some(
-            self.state
-                .lock()
-                .detours
-                .get(&canonical(to))?
-                .tunnel
-                .peer
-                .clone(),
-        )
+    /// The node that relays packets to `peer`, if that has a detour.
+    pub(crate) fn detour_via(&self, peer: SocketAddr) -> Option<NodeId> {
+        if !self.in_use.load(Ordering::Acquire) {
+            return None;
+        }
+        let state = self.state.lock();
+        let detour = state.detours.get(&canonical(peer))?;
+        Some(detour.via.remote_node.clone())
     }
 
     pub(crate) fn expire(&self, now: Nanos) {
@@ -141,33 +151,46 @@ impl DetourSocket {
         self.in_use.store(in_use, Ordering::Release);
     }
 
+    /// Sends a copy of each packet through the detour to its destination, if there is one.
     fn send_through_tunnel(&self, transmit: &Transmit<'_>) {
-        let to = canonical(transmit.destination);
+        let peer = canonical(transmit.destination);
         let state = self.state.lock();
-        let Some(detour) = state.detours.get(&to) else {
+        let Some(detour) = state.detours.get(&peer) else {
             return;
         };
         // Tunnels must not nest: two that carried each other would loop.
-        if state
-            .detours
-            .contains_key(&canonical(detour.tunnel.address))
-        {
+        let third_node = canonical(detour.via.remote_address);
+        if state.detours.contains_key(&third_node) {
             return;
         }
-        let this_node_hears_peer = self.clock.now() < detour.direct_until;
-        let size = transmit.segment_size.unwrap_or(usize::MAX);
-        for packet in transmit.contents.chunks(size) {
-            detour.tunnel.send(Relayed {
-                hop: Hop::To(to),
-                hears_directly: this_node_hears_peer,
+        let hears_directly = detour.hears_peer_directly(self.clock.now());
+        let packet_size = transmit.segment_size.unwrap_or(usize::MAX);
+        for packet in transmit.contents.chunks(packet_size) {
+            detour.via.send(Relayed {
+                hop: Hop::To(peer),
+                hears_directly,
                 packet,
             });
         }
     }
 
+    /// Notes that the senders of these packets reach this node directly.
+    fn record_direct_packets<'a>(&self, packets: impl Iterator<Item = &'a RecvMeta>) {
+        let mut state = self.state.lock();
+        for packet in packets {
+            if let Some(detour) = state.detours.get_mut(&canonical(packet.addr)) {
+                detour.direct_until = self.clock.now().saturating_add(DIRECT_FOR);
+            }
+        }
+    }
+
+    /// Moves the oldest relayed packet into `buffer`, as if it had come directly from its sender.
     fn receive_relayed(&self, buffer: &mut [u8]) -> Option<RecvMeta> {
         let Arrival { mut from, packet } = self.state.lock().inbox.pop_front()?;
-        if let (true, SocketAddr::V4(address)) = (self.is_ipv6, from) {
+        // On a dual-stack socket, QUIC knows an IPv4 peer by its IPv4-mapped address.
+        if self.is_ipv6
+            && let SocketAddr::V4(address) = from
+        {
             from.set_ip(address.ip().to_ipv6_mapped().into());
         }
         let len = packet.len().min(buffer.len());
@@ -200,19 +223,15 @@ impl AsyncUdpSocket for DetourSocket {
         if !self.in_use.load(Ordering::Acquire) {
             return self.inner.poll_recv(context, buffers, metas);
         }
-        if let ([buffer, ..], [meta, ..]) = (&mut *buffers, &mut *metas)
+        if let Some(buffer) = buffers.first_mut()
+            && let Some(meta) = metas.first_mut()
             && let Some(relayed) = self.receive_relayed(buffer)
         {
             *meta = relayed;
             return Poll::Ready(Ok(1));
         }
         let received = std::task::ready!(self.inner.poll_recv(context, buffers, metas))?;
-        let mut state = self.state.lock();
-        for meta in metas.iter().take(received) {
-            if let Some(detour) = state.detours.get_mut(&canonical(meta.addr)) {
-                detour.direct_until = self.clock.now().saturating_add(DIRECT_FOR);
-            }
-        }
+        self.record_direct_packets(metas.iter().take(received));
         Poll::Ready(Ok(received))
     }
 
@@ -242,34 +261,38 @@ const fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// The most packets that wait for one peer; further ones are dropped, as on a congested link.
+/// The most packets that wait in one tunnel; further ones are dropped, as on a congested link.
 const MAX_QUEUED: usize = 256;
 
-/// Carries relayed packets to one peer, until its connection ends or the last clone is dropped.
+/// A QUIC stream that carries relayed packets to one node, until its connection ends or the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Tunnel {
-    pub(crate) peer: NodeId,
-    pub(super) address: SocketAddr,
+    remote_node: NodeId,
+    remote_address: SocketAddr,
     frames: mpsc::Sender<Vec<u8>>,
 }
 
 impl Tunnel {
-    /// Opens a tunnel on a dialled connection. Returns `None` if the peer is too old to relay.
-    pub(crate) fn open(peer: NodeId, connection: Connection) -> Option<Self> {
-        peer_protocol(&connection).filter(|protocol| protocol.supports(relay::VERSION))?;
-        let address = connection.remote_address();
+    /// Opens a tunnel on a dialled connection. Returns `None` if the remote node's release is too old to relay.
+    pub(crate) fn open(remote_node: NodeId, connection: Connection) -> Option<Self> {
+        if !peer_protocol(&connection)?.supports(relay::VERSION) {
+            return None;
+        }
+        let remote_address = connection.remote_address();
         let (frames, mut queued) = mpsc::channel::<Vec<u8>>(MAX_QUEUED);
         tokio::spawn(async move {
             let Ok(mut stream) = connection.open_uni().await else {
                 return;
             };
-            while let Some(frame) = queued.recv().await
-                && stream.write_all(&frame).await.is_ok()
-            {}
+            while let Some(frame) = queued.recv().await {
+                if stream.write_all(&frame).await.is_err() {
+                    return;
+                }
+            }
         });
         Some(Self {
-            peer,
-            address,
+            remote_node,
+            remote_address,
             frames,
         })
     }
