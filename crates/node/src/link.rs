@@ -1,73 +1,83 @@
-//! The client side of the peer protocol: sends requests to one peer and matches its replies.
+//! The client side of the peer protocol: a [`Link`] sends requests to one peer and matches its replies.
 //!
-//! A [`Link`] exists for as long as the peer is a member, and outlives its connections. All requests share one timer
-//! and one stream, which keeps them in order and in few packets. The link is *usable* while it is connected and its
-//! circuit breaker, which opens when the peer stops replying, is closed. An *adjustment* changes a counter after its
-//! check, such as a refund or the rollback of a charge. A *boot* is one run of a node's process.
+//! A link exists for as long as the peer is a member, and outlives its connections. All requests share one stream,
+//! which keeps them in order and in few packets. The link is *usable* while it is connected and its circuit breaker,
+//! which opens when the peer stops replying, is closed. No request waits for a link that is not usable.
 //!
-//! Invariants:
-//! - Every request that was sent gets exactly one [`Response`].
-//! - No request waits for a peer whose breaker is open.
-//! - Request numbers are consecutive, and two different checks never share one.
-//! - The link sends adjustments only while it is usable. It resends each until it is acknowledged or expires.
-//! - If the peer restarts, leaves or does not own the key, the adjustment returns to the node's
-//!   [`AdjustmentBacklog`], which sends it to the key's current owner.
+//! This file holds the link's state and every method that the rest of the node calls. The submodules do the work:
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | [`connection`], [`session`] | Dial the peer; run the tasks of one connection |
+//! | [`requests`] | Send checks and reads, and complete or time out each |
+//! | [`adjustments`] | Deliver *adjustments*: later changes to a counter, such as refunds |
+//! | [`replies`] | Read the peer's replies and dispatch them |
+//! | [`late_replies`], [`rollback`] | Undo what the peer charged for a check that had timed out |
+//! | [`announcer`] | Tell the peer this node's status, overrides and switches |
+//! | [`maintenance`] | Ping the peer, and resend what it has missed |
 
+mod adjustments;
+mod announcer;
 mod connection;
+mod frame_id;
 mod health;
 mod late_replies;
+mod maintenance;
 mod replies;
+mod requests;
+mod rollback;
+mod rule_table;
 mod send_queue;
-mod timer;
+mod session;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 use quinn::Connection;
 use smallvec::SmallVec;
-use tokio::sync::{Notify, oneshot};
-use tollgate_cluster::{AdjustmentQueue, Breaker, Failure, InFlight, SwitchBoard};
-use tollgate_limit::{Ask, Mode, Nanos, NodeId, TraceContext, Verdict};
+use tokio::{sync::Notify, time::timeout};
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope, Breaker, BreakerTransition, SwitchBoard};
+use tollgate_limit::{Ask, Nanos, NodeId, Verdict};
 use tollgate_wire::{
     identity::BootId,
-    peer::{CheckHead, Decider, PENDING_VERSION, PeerAsk, Request, Route, put_check, put_request},
+    peer::{Decider, MemberStatus},
 };
+use tracing::{info, warn};
 
 pub(crate) use self::{
+    adjustments::AdjustmentRejected,
     connection::{Dialler, Replicate, run},
     health::Health,
-    late_replies::{HandledCharges, RequestId},
-    send_queue::MAX_SHAPES,
+    requests::{AskGroup, PeerCheck, RequestId, Response, SentRequest},
+    rollback::HandledCharges,
+    rule_table::MAX_SHAPES,
 };
 use self::{
-    late_replies::LateReplies,
-    send_queue::{SendQueue, SendQueueFull},
+    adjustments::Adjustments,
+    announcer::Announcer,
+    late_replies::{FinishedCheck, LateReplies},
+    requests::Requests,
+    send_queue::SendQueue,
 };
 use crate::{
     activity::Activity,
     adjustment_backlog::{AdjustmentBacklog, BacklogRoom},
-    clock::TokioClock,
+    clock::{Clock as _, TokioClock},
     status::StatusBoard,
     telemetry::metrics::{Latencies, MetricCounter},
     transport::Tunnel,
 };
 
-// A reply echoes the frame id of its request, and the id's range shows what it answers:
-//   below 2^62   a check or a read; the id is its request number
-//   from 2^62    a ping; the id is `PING_BIT` plus its send time. The top of this range holds the two fixed ids.
-//   from 2^63    an adjustment; the id is `ADJUSTMENT_BIT` plus its sequence number
-const PING_BIT: u64 = 1 << 62;
-const ADJUSTMENT_BIT: u64 = 1 << 63;
-/// The frame id of an announcement of the operator state (overrides and switches).
-const STATE_ID: u64 = ADJUSTMENT_BIT - 2;
-/// The frame id of an announcement of this node's status.
-const STATUS_ID: u64 = ADJUSTMENT_BIT - 3;
-
 /// A peer counts as unresponsive once a reply has been outstanding for this long.
-const SILENT_AFTER: Nanos = Nanos::from_millis(500);
+const UNRESPONSIVE_AFTER: Nanos = Nanos::from_millis(500);
+/// How much longer a node that relays a check waits for the reply after its request has timed out.
+const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The connection, circuit breaker and outstanding requests for one peer.
 #[derive(Debug)]
@@ -76,28 +86,40 @@ pub(crate) struct Link {
     /// Unique among this node's links; see [`Hello`](tollgate_wire::peer::Hello).
     id: u64,
     clock: TokioClock,
+    /// The node-wide queue that takes over the adjustments that this peer cannot apply.
     backlog: Arc<AdjustmentBacklog>,
-    switches: Arc<SwitchBoard>,
-    /// Set if an announcement of the operator state did not fit the send queue. The next tick sends it.
-    state_pending: AtomicBool,
-    statuses: Arc<StatusBoard>,
-    /// Set if this node's status did not fit the send queue. The next tick sends it.
-    status_pending: AtomicBool,
-    /// The protocol version of the latest connection.
-    version: AtomicU8,
+    /// Measures this node's overload, and wakes the task that calls [`Link::tick`].
+    activity: Arc<Activity>,
+    announcer: Announcer,
     send_queue: SendQueue,
     state: Mutex<State>,
     /// A copy of "connected, and the breaker is closed" that checks read without the lock.
     usable: AtomicBool,
-    became_usable: Notify,
-    /// Wakes the timeout task when the earliest deadline changes.
-    timer: Notify,
-    activity: Arc<Activity>,
     /// A copy of [`Health::round_trip`] that checks read without the lock.
     round_trip: AtomicU64,
+    became_usable: Notify,
+    /// Wakes the timeout task when the earliest deadline of the requests changes.
+    deadline_changed: Notify,
     pub(crate) counters: LinkCounters,
 }
 
+#[derive(Debug)]
+struct State {
+    connection: Option<Connection>,
+    connected_at: Nanos,
+    /// A stream of the current connection, opened on first use.
+    tunnel: Option<Tunnel>,
+    /// Whether it was logged for this connection that the peer does not support a request.
+    logged_unsupported: bool,
+    breaker: Breaker,
+    health: Health,
+    fingerprints: Option<Fingerprints>,
+    requests: Requests,
+    late_replies: LateReplies,
+    adjustments: Adjustments,
+}
+
+/// The parts of the node that all its links share.
 pub(crate) struct LinkContext {
     pub(crate) clock: TokioClock,
     pub(crate) adjustments: Arc<AdjustmentBacklog>,
@@ -115,35 +137,6 @@ pub(crate) struct LinkCounters {
     pub(crate) connects: MetricCounter,
 }
 
-#[derive(Debug)]
-struct State {
-    connection: Option<Connection>,
-    in_flight: InFlight<Waiter>,
-    breaker: Breaker,
-    next_number: u64,
-    /// Unacknowledged adjustments, each with its reserved capacity in the node's [`AdjustmentBacklog`], if any.
-    unacked: AdjustmentQueue<Option<BacklogRoom>>,
-    /// Set when the peer has left the cluster. New adjustments are then rejected.
-    is_retired: bool,
-    /// Whether an "unsupported" response was logged for this connection.
-    logged_unsupported: bool,
-    /// Suppresses the warning about dropped rollbacks until this time.
-    next_rollback_warning: Nanos,
-    late_replies: LateReplies,
-    health: Health,
-    connected_at: Nanos,
-    /// Opened on first use.
-    tunnel: Option<Tunnel>,
-    fingerprints: Option<Fingerprints>,
-}
-
-impl State {
-    /// The run of the peer's process to which requests and adjustments now go.
-    const fn peer_boot(&self) -> BootId {
-        self.unacked.target_boot()
-    }
-}
-
 /// The fingerprints of a peer's placement and policies, from its latest pong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprints {
@@ -151,100 +144,33 @@ pub(crate) struct Fingerprints {
     pub(crate) policies: u64,
 }
 
-/// The caller of a request in flight.
-#[derive(Debug)]
-struct Waiter {
-    reply_to: oneshot::Sender<Response>,
-    /// Replaces the deadline once the peer replies that the check is still pending.
-    extended_deadline: Nanos,
-}
-
-impl Waiter {
-    fn respond(self, response: Response) {
-        // The caller may have been cancelled.
-        drop(self.reply_to.send(response));
-    }
-}
-
-/// The limits of one check that one peer decides atomically. Each [`Ask`] is a key, a rule and a cost.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct AskGroup<'a> {
-    pub(crate) asks: &'a [Ask],
-    pub(crate) mode: Mode,
-    /// Whether other nodes decide the rest of the check, so that the charge may be rolled back.
-    pub(crate) is_provisional: bool,
-}
-
-/// A group of limits as it is sent to a peer.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PeerCheck<'a> {
-    pub(crate) group: AskGroup<'a>,
-    pub(crate) deadline: Nanos,
-    /// Replaces `deadline` if the peer is waiting for the key's counters, or for another node.
-    pub(crate) extended_deadline: Option<Nanos>,
-    /// Whether the peer receives the check as owner, as standby, or from a relaying node.
-    pub(crate) route: Route,
-    /// The number of an earlier attempt, by which the peer deduplicates this one.
-    pub(crate) repeats: Option<u64>,
-    pub(crate) trace: Option<TraceContext>,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Response {
-    /// The arrival time, the node that decided (`None` if the peer did, as owner) and one verdict per limit.
-    Verdicts(Nanos, Option<Decider>, SmallVec<[Verdict; 1]>),
-    /// The state of a counter, in reply to [`Link::read`].
-    Counter(Option<Verdict>),
-    Failed(Failure),
-}
-
-#[derive(Debug)]
-pub(crate) struct SentRequest {
-    /// A retry of the same check reuses this number, so that the peer can deduplicate it.
-    pub(crate) number: u64,
-    /// The peer's boot when the request was sent. The charge is attributed to it, never to a later boot.
-    pub(crate) boot: BootId,
-    pub(crate) response: oneshot::Receiver<Response>,
-}
-
-/// The queue is full, the adjustment has expired, or the peer has left. Holds the caller's reservation.
-#[derive(Debug)]
-pub(crate) struct AdjustmentRejected(pub(crate) Option<BacklogRoom>);
-
 impl Link {
-    /// Creates a link that is not connected yet; [`run`] connects it.
+    /// Creates a link that is not connected yet; [`run`] connects it. `boot` names the peer's current process.
     pub(crate) fn new(peer: NodeId, boot: BootId, id: u64, context: LinkContext) -> Self {
         Self {
+            announcer: Announcer::new(peer.clone(), context.switches, context.statuses),
             peer,
             id,
             clock: context.clock,
             backlog: context.adjustments,
-            switches: context.switches,
-            state_pending: AtomicBool::new(false),
-            statuses: context.statuses,
-            status_pending: AtomicBool::new(false),
-            version: AtomicU8::new(0),
+            activity: context.activity,
             send_queue: SendQueue::default(),
             state: Mutex::new(State {
                 connection: None,
-                in_flight: InFlight::new(),
-                breaker: Breaker::new(),
-                next_number: 1,
-                unacked: AdjustmentQueue::new(boot),
-                is_retired: false,
-                logged_unsupported: false,
-                next_rollback_warning: Nanos::ZERO,
-                late_replies: LateReplies::default(),
-                health: Health::default(),
                 connected_at: Nanos::ZERO,
                 tunnel: None,
+                logged_unsupported: false,
+                breaker: Breaker::new(),
+                health: Health::default(),
                 fingerprints: None,
+                requests: Requests::new(),
+                late_replies: LateReplies::default(),
+                adjustments: Adjustments::new(boot),
             }),
             usable: AtomicBool::new(false),
-            became_usable: Notify::new(),
-            timer: Notify::new(),
-            activity: context.activity,
             round_trip: AtomicU64::new(0),
+            became_usable: Notify::new(),
+            deadline_changed: Notify::new(),
             counters: LinkCounters::default(),
         }
     }
@@ -264,17 +190,13 @@ impl Link {
         self.id
     }
 
-    fn supports(&self, version: u8) -> bool {
-        self.version.load(Ordering::Relaxed) >= version
-    }
-
     pub(crate) fn is_usable(&self) -> bool {
         self.usable.load(Ordering::Acquire)
     }
 
-    /// Whether the link is usable and has not awaited a reply for longer than [`SILENT_AFTER`].
+    /// Whether the link is usable and has not awaited a reply for longer than [`UNRESPONSIVE_AFTER`].
     pub(crate) fn is_responsive(&self, now: Nanos) -> bool {
-        self.is_usable() && self.health().silence(now) <= SILENT_AFTER
+        self.is_usable() && self.health().silence(now) <= UNRESPONSIVE_AFTER
     }
 
     pub(crate) fn health(&self) -> Health {
@@ -293,7 +215,7 @@ impl Link {
         connection.map_or(Nanos::ZERO, |it| it.rtt().into())
     }
 
-    /// The tunnel for relayed packets, if the peer is connected and supports it.
+    /// The stream by which the peer passes packets on to third nodes, if it is connected and supports that.
     pub(crate) fn tunnel(&self) -> Option<Tunnel> {
         let mut state = self.state.lock();
         let connection = state.connection.as_ref()?;
@@ -323,100 +245,139 @@ impl Link {
         }
     }
 
-    /// Sends a check. Returns `None` if the breaker is open or a queue is full.
+    /// Sends a check. Returns `None` if the link is not usable or a queue is full.
     pub(crate) fn send(&self, now: Nanos, check: PeerCheck<'_>) -> Option<SentRequest> {
-        let (deadline, asks) = (check.deadline, check.group.asks);
-        let extended_deadline = check
-            .extended_deadline
-            .filter(|_| self.supports(PENDING_VERSION))
-            .unwrap_or(deadline);
-        let (sent, is_earliest) = self.register(now, deadline, extended_deadline, check.repeats)?;
-        let head = CheckHead {
-            budget_micros: budget_micros(now, extended_deadline),
-            mode: check.group.mode,
-            is_provisional: check.group.is_provisional,
-            asks: u8::try_from(asks.len()).ok()?,
-            way: check.route,
-        };
-        let queued = self.send_queue.put(|writer| {
-            let mut shaped = SmallVec::<[PeerAsk; 2]>::new();
-            for ask in asks {
-                // A rule is sent once per stream. Its *shape* is the number by which requests refer to it.
-                let shape = writer.shape(&ask.rule)?;
-                shaped.push(PeerAsk::new(shape, ask.key, ask.cost));
-            }
-            if let Some(trace) = check.trace {
-                let request = Request::Trace(trace);
-                writer.frame(sent.number, deadline, |body| put_request(body, &request))?;
-            }
-            writer.frame(sent.number, deadline, |body| put_check(body, &head, shaped))
-        });
-        self.finish_send(sent, is_earliest, queued)
+        requests::send_check(self, now, check)
     }
 
     /// Requests the state of a counter. Returns `None` as [`send`](Self::send) does.
     pub(crate) fn read(&self, now: Nanos, deadline: Nanos, ask: &Ask) -> Option<SentRequest> {
-        let (sent, is_earliest) = self.register(now, deadline, deadline, None)?;
-        let queued = self.send_queue.put(|writer| {
-            let shape = writer.shape(&ask.rule)?;
-            let request = Request::Read(PeerAsk::new(shape, ask.key, ask.cost));
-            writer.frame(sent.number, deadline, |body| put_request(body, &request))
-        });
-        self.finish_send(sent, is_earliest, queued)
+        requests::send_read(self, now, deadline, ask)
     }
 
-    /// Registers a request in flight, under `number` or a new one. Also returns whether its deadline is the earliest.
-    fn register(
+    /// Waits up to [`LATE_REPLY_TIMEOUT`] for the reply to the timed-out request `number`. A node that relays a check
+    /// passes that reply on, because only the check's sender knows whether the charge must be rolled back.
+    pub(crate) async fn await_late_reply(
+        &self,
+        number: u64,
+    ) -> Option<(Option<Decider>, SmallVec<[Verdict; 1]>)> {
+        let receiver = self.state.lock().late_replies.subscribe(number)?;
+        let received = timeout(LATE_REPLY_TIMEOUT, receiver).await.ok()?;
+        let reply = received.ok()?;
+        Some((reply.decider, reply.verdicts))
+    }
+
+    /// Records that a check has finished without the reply to its timed-out request `number`. If that reply has arrived
+    /// or arrives later, the link rolls back its charge. [`FinishedCheck`] describes `id` and `charges`.
+    pub(crate) fn roll_back_late_reply(
+        &self,
+        number: u64,
+        id: RequestId,
+        charges: Arc<HandledCharges>,
+    ) {
+        let check = FinishedCheck { id, charges };
+        let unused = self
+            .state
+            .lock()
+            .late_replies
+            .handle_check_finished(number, check);
+        let now = self.clock.now();
+        if let Some(unused) = unused {
+            rollback::roll_back_unused(self, now, unused);
+        }
+    }
+
+    /// Queues the rollback of a charge that the peer made at most `age` ago. `charged_by` is the peer's process that
+    /// made the charge, by default the current one. If the queue is full, the charge stays as an over-count.
+    pub(crate) fn roll_back(
         &self,
         now: Nanos,
-        deadline: Nanos,
-        extended_deadline: Nanos,
-        number: Option<u64>,
-    ) -> Option<(SentRequest, bool)> {
-        let (reply_to, response) = oneshot::channel();
-        let mut state = self.state.lock();
-        if !self.is_usable() {
-            return None;
-        }
-        let earliest = state.in_flight.next_deadline();
-        let number = number.unwrap_or_else(|| {
-            let number = state.next_number;
-            state.next_number += 1;
-            number
-        });
-        let waiter = Waiter {
-            reply_to,
-            extended_deadline,
-        };
-        state.in_flight.insert(number, now, deadline, waiter).ok()?;
-        state.health.expect_response(now);
-        let is_earliest = earliest.is_none_or(|earliest| deadline < earliest);
-        let sent = SentRequest {
-            number,
-            boot: state.peer_boot(),
-            response,
-        };
-        Some((sent, is_earliest))
+        age: Nanos,
+        rollback: Adjustment,
+        charged_by: Option<BootId>,
+    ) {
+        adjustments::queue_rollback(self, now, age, rollback, charged_by);
     }
 
-    /// Restarts the timer if needed, or unregisters the request if its frame was not queued.
-    fn finish_send(
+    /// Queues an adjustment and returns its sequence number. The link resends it, and keeps its `reservation` in the
+    /// backlog, until the peer acknowledges it or it expires.
+    ///
+    /// # Errors
+    /// [`AdjustmentRejected`]: nothing is sent.
+    pub(crate) fn adjust(
         &self,
-        sent: SentRequest,
-        is_earliest: bool,
-        queued: Result<(), SendQueueFull>,
-    ) -> Option<SentRequest> {
-        if queued.is_err() {
-            self.state.lock().in_flight.take(sent.number);
-            return None;
-        }
-        if is_earliest {
-            self.timer.notify_one();
-        }
-        Some(sent)
+        now: Nanos,
+        envelope: AdjustmentEnvelope,
+        reservation: Option<BacklogRoom>,
+    ) -> Result<u64, AdjustmentRejected> {
+        adjustments::queue(self, now, envelope, reservation)
     }
-}
 
-fn budget_micros(now: Nanos, deadline: Nanos) -> u32 {
-    u32::try_from(deadline.saturating_sub(now).as_nanos() / 1000).unwrap_or(u32::MAX)
+    /// Whether this adjustment was acknowledged, expired or moved to the backlog.
+    pub(crate) fn has_left_queue(&self, sequence: u64) -> bool {
+        !self.state.lock().adjustments.contains(sequence)
+    }
+
+    pub(crate) fn has_pending_adjustments(&self) -> bool {
+        !self.state.lock().adjustments.is_empty()
+    }
+
+    /// Announces this node's overrides and switches.
+    pub(crate) fn send_operator_state(&self) {
+        self.announcer.send_operator_state(&self.send_queue);
+    }
+
+    /// Announces this node's release, zone and other facts that gossip omits.
+    pub(crate) fn send_status(&self, status: &MemberStatus) {
+        self.announcer.send_status(&self.send_queue, status);
+    }
+
+    /// Does the link's periodic work, and returns whether another tick is needed. `slack` is how much longer this node
+    /// waits for replies because it is overloaded.
+    pub(crate) fn tick(&self, now: Nanos, slack: Nanos) -> bool {
+        maintenance::tick(self, now, slack)
+    }
+
+    /// Pings the peer. A pong closes the breaker.
+    pub(crate) fn ping(&self, now: Nanos) {
+        maintenance::ping(self, now);
+    }
+
+    /// Pings a peer whose health is in doubt, unless it was pinged a moment ago.
+    pub(crate) fn ping_if_due(&self, now: Nanos) {
+        maintenance::ping_if_due(self, now);
+    }
+
+    /// Records that the peer is running but has failed this node, and so may still be serving others.
+    fn mark_unreliable(&self, now: Nanos) {
+        self.state.lock().health.handle_unreliable(now);
+    }
+
+    fn set_round_trip(&self, round_trip: Nanos) {
+        self.round_trip
+            .store(round_trip.as_nanos(), Ordering::Relaxed);
+    }
+
+    fn handle_breaker_change(&self, state: &State, transition: BreakerTransition) {
+        let peer = &self.peer;
+        match transition {
+            BreakerTransition::Opened(opening) => {
+                self.counters.breaker_openings.increment();
+                self.usable.store(false, Ordering::Release);
+                warn!(%peer, ?opening, "breaker opened: checks of this peer fall back");
+            }
+            BreakerTransition::Closed => {
+                info!(%peer, "breaker closed: the peer answers");
+                self.update_usable(state);
+            }
+        }
+    }
+
+    fn update_usable(&self, state: &State) {
+        let is_usable = state.connection.is_some() && !state.breaker.is_open();
+        self.usable.store(is_usable, Ordering::Release);
+        if is_usable {
+            self.became_usable.notify_waiters();
+        }
+    }
 }

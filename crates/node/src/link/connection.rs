@@ -1,51 +1,31 @@
-//! Keeps the link to a peer connected: dials with backoff, runs the stream's reader and writer, and replaces old
-//! connections. The link's circuit *breaker* stops requests to the peer while it is open.
+//! Keeps the link to a peer connected: dials with backoff, follows address changes, and replaces old connections.
 //!
-//! Each node dials the connection for its own requests, so two nodes have two connections. Losing a
-//! connection opens the breaker and fails all requests in flight. A new connection is pinged at once, and the
-//! pong closes the breaker. A connection that reaches its maximum age is replaced without failures: the new
-//! one opens first, and the old one stays open for the outstanding replies.
+//! Each node dials the connection for its own requests, so two nodes have two connections. A [`Session`] runs the
+//! tasks of one connection. Losing the connection fails all requests in flight. A connection that reaches its maximum
+//! age is replaced without failures: the new one opens first, and the old one stays open for the outstanding replies.
 
-use std::{
-    fmt::Debug,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{fmt::Debug, pin::Pin, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use quinn::{Connection, ConnectionError, RecvStream, SendStream};
+use quinn::{Connection, ConnectionError};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use tokio::{
-    sync::watch,
-    task::{AbortHandle, JoinSet},
-};
-use tollgate_cluster::Failure;
-use tollgate_limit::Nanos;
-use tollgate_wire::{
-    frame,
-    identity::{BootId, Identity},
-    peer::{Hello, Request, put_request},
-};
-use tracing::{debug, info, warn};
+use tokio::{sync::watch, task::JoinSet, time::sleep};
+use tollgate_wire::{identity::Identity, peer::Hello};
+use tracing::debug;
 
-use super::{Link, Response, send_queue::StreamHandle, timer};
+use super::{
+    Link, adjustments, requests,
+    session::{Connected, Disconnect, Session},
+};
 use crate::{
     clock::Clock as _,
-    transport::{
-        DialError, Transport,
-        close::CloseCode,
-        frames::{Filled, FrameReader},
-        max_age, may_heal,
-        pacer::Pacer,
-        peer_protocol,
-    },
+    transport::{DialError, Transport, close::CloseCode, max_age, may_heal, pacer::Pacer},
 };
 
-/// The first wait before dialling again; doubled each time, with jitter.
 const FIRST_BACKOFF: Duration = Duration::from_millis(20);
 const LONGEST_BACKOFF: Duration = Duration::from_secs(1);
-/// Mixed into the seed, so that connection ages are independent of the backoff jitter.
-const AGE_SEED: u64 = 0x6167_6573;
+/// Mixed into the random seed, so that connection ages are independent of the backoff jitter.
+const AGE_SALT: u64 = 0x6167_6573;
 
 /// Runs the replication stream on a link's connection. As a trait, it keeps `link` from importing `owner`.
 pub(crate) trait Replicate: Debug + Send + Sync {
@@ -63,336 +43,237 @@ pub(crate) trait Replicate: Debug + Send + Sync {
 pub(crate) struct Dialler {
     pub(crate) replica: Arc<dyn Replicate>,
     pub(crate) transport: Arc<Transport>,
+    /// Limits how many links dial at once.
     pub(crate) pacer: Arc<Pacer>,
+    /// The first message on each stream.
     pub(crate) hello: Hello,
+    /// Seeds the random jitter of backoffs and connection ages.
     pub(crate) seed: u64,
     /// How long a replaced connection stays open for outstanding replies.
     pub(crate) drain_timeout: Duration,
 }
 
-/// Keeps `link` connected to the peer's current address, until the sender of `identity` is dropped.
-pub(crate) async fn run(link: Arc<Link>, dialler: Dialler, identity: watch::Receiver<Identity>) {
-    reconnect_loop(&link, &dialler, identity).await;
-    link.retire();
+/// Keeps `link` connected. `identity_updates` holds the peer's current address and *boot* (the run of its process), and
+/// closes when the peer is no longer a member.
+pub(crate) async fn run(
+    link: Arc<Link>,
+    dialler: Dialler,
+    identity_updates: watch::Receiver<Identity>,
+) {
+    let connector = Connector {
+        link: &link,
+        dialler: &dialler,
+        identity_updates,
+    };
+    connector.run().await;
+    adjustments::handle_peer_left(&link);
 }
 
-async fn reconnect_loop(
-    link: &Arc<Link>,
-    dialler: &Dialler,
-    mut identity: watch::Receiver<Identity>,
-) {
-    let mut tasks = JoinSet::new();
-    tasks.spawn_on(timer::run(Arc::clone(link)), &dialler.transport.workers);
-    let mut random = StdRng::seed_from_u64(dialler.seed);
-    let mut backoff = FIRST_BACKOFF;
-    loop {
-        let peer = identity.borrow_and_update().clone();
-        link.handle_boot(peer.boot);
-        let dial = dialler.pacer.run(async {
-            link.state.lock().health.expect_response(link.clock.now());
-            connect(dialler, &peer).await
-        });
-        let connected = tokio::select! {
-            biased;
-            changed = identity.changed() => match changed {
-                Ok(()) => continue,
-                Err(_gone) => return,
-            },
-            connected = dial => connected,
-        };
-        if matches!(&connected, Err(DialError::Handshake(error)) if !may_heal(error)) {
-            link.handle_rejected();
-        }
-        if let Ok(Some(connected)) = connected {
-            match run_sessions(link, dialler, connected, (&mut identity, &peer)).await {
-                End::Removed => return,
-                End::NewAddress => {
-                    backoff = FIRST_BACKOFF;
+#[derive(Debug)]
+struct Connector<'a> {
+    link: &'a Arc<Link>,
+    dialler: &'a Dialler,
+    identity_updates: watch::Receiver<Identity>,
+}
+
+/// When to dial again after a connection or an attempt has ended.
+#[derive(Clone, Copy, Debug)]
+enum Redial {
+    Never,
+    AtOnce,
+    AfterFirstBackoff,
+    AfterNextBackoff,
+}
+
+impl Connector<'_> {
+    /// Dials, serves the connection, waits and repeats, until the peer is no longer a member.
+    async fn run(mut self) {
+        let (link, dialler) = (self.link, self.dialler);
+        // Dropping a `JoinSet` aborts its tasks.
+        let mut timeout_task = JoinSet::new();
+        timeout_task.spawn_on(
+            requests::run_timeouts(Arc::clone(link)),
+            &dialler.transport.workers,
+        );
+        let mut backoff = Backoff::new(dialler.seed);
+        loop {
+            let peer = self.identity_updates.borrow_and_update().clone();
+            adjustments::set_peer_boot(link, peer.boot);
+            let dial = dialler.pacer.run(async {
+                link.state.lock().health.expect_response(link.clock.now());
+                connect(dialler, &peer).await
+            });
+            let dialled = tokio::select! {
+                biased;
+                changed = self.identity_updates.changed() => match changed {
+                    Ok(()) => continue,
+                    Err(_peer_removed) => return,
+                },
+                dialled = dial => dialled,
+            };
+            let redial = match dialled {
+                Ok(connected) => self.serve(connected, &peer).await,
+                Err(ConnectError::Rejected) => {
+                    link.mark_unreliable(link.clock.now());
+                    Redial::AfterNextBackoff
+                }
+                Err(ConnectError::Other) => Redial::AfterNextBackoff,
+            };
+            match redial {
+                Redial::Never => return,
+                Redial::AtOnce => {
+                    backoff.reset();
                     continue;
                 }
-                End::Lost | End::Planned => backoff = FIRST_BACKOFF,
-                End::Refused => {}
+                Redial::AfterFirstBackoff => backoff.reset(),
+                Redial::AfterNextBackoff => {}
+            }
+            let wait = backoff.next_wait();
+            tokio::select! {
+                biased;
+                changed = self.identity_updates.changed() => match changed {
+                    Ok(()) => backoff.reset(),
+                    Err(_peer_removed) => return,
+                },
+                () = sleep(wait) => {}
             }
         }
-        let wait = backoff.mul_f64(random.random_range(0.5..1.0));
-        backoff = (backoff * 2).min(LONGEST_BACKOFF);
-        tokio::select! {
-            biased;
-            changed = identity.changed() => match changed {
-                Ok(()) => backoff = FIRST_BACKOFF,
-                Err(_gone) => return,
-            },
-            () = tokio::time::sleep(wait) => {}
-        }
     }
-}
 
-/// Why a link lost its connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
-    /// The peer is no longer a member.
-    Removed,
-    /// The peer's address has changed.
-    NewAddress,
-    /// The connection broke.
-    Lost,
-    /// The peer is shutting down, or this node closed the connection.
-    Planned,
-    /// The connection ended before the first reply. The peer checks this node's certificate only after the
-    /// handshake, so this is how a refusal appears.
-    Refused,
-}
-
-type Streams = (SendStream, RecvStream);
-
-type Connected = (Connection, Streams);
-
-/// Returns `None` if the connection ended right after the handshake.
-async fn connect(dialler: &Dialler, peer: &Identity) -> Result<Option<Connected>, DialError> {
-    let connection = dialler.transport.connect_peer(peer).await?;
-    let streams = open_streams(&connection, &dialler.hello).await;
-    Ok(streams.map(|streams| (connection, streams)))
-}
-
-async fn open_streams(connection: &Connection, hello: &Hello) -> Option<Streams> {
-    let mut bytes = Vec::new();
-    let hello = Request::Hello(hello.clone());
-    frame::put(&mut bytes, 0, |body| put_request(body, &hello)).ok()?;
-    let (mut send, receive) = connection.open_bi().await.ok()?;
-    send.write_all(&bytes).await.ok()?;
-    Some((send, receive))
-}
-
-/// Waits until `last` is due for replacement, then dials a new connection.
-async fn dial_replacement(
-    dialler: Dialler,
-    last: Connection,
-    age: Duration,
-    peer: Identity,
-) -> Connected {
-    max_age::replacement_due(&last, age).await;
-    loop {
-        if let Ok(Some(connected)) = connect(&dialler, &peer).await {
-            return connected;
-        }
-        // The old connection remains usable until the peer closes it.
-        tokio::time::sleep(LONGEST_BACKOFF).await;
-    }
-}
-
-/// Serves the link on one connection and its replacements, until one fails or the peer moves or leaves.
-async fn run_sessions(
-    link: &Arc<Link>,
-    dialler: &Dialler,
-    connected: Connected,
-    (identity, peer): (&mut watch::Receiver<Identity>, &Identity),
-) -> End {
-    let mut random = StdRng::seed_from_u64(dialler.seed ^ AGE_SEED ^ link.id());
-    let mut schedule_replacement = |last: &Connection| {
-        let age = max_age::for_dialled(dialler.transport.connection_age(), &mut random);
-        Box::pin(dial_replacement(
-            dialler.clone(),
-            last.clone(),
-            age,
-            peer.clone(),
-        ))
-    };
-    let mut session = Session::start(link, dialler, connected, identity);
-    let mut next = schedule_replacement(&session.connection);
-    // Dropping the set aborts its tasks.
-    let mut draining = JoinSet::new();
-    let end = loop {
-        tokio::select! {
-            biased;
-            changed = identity.changed() => match changed {
-                Err(_gone) => break End::Removed,
-                Ok(()) => {
-                    let newest = identity.borrow_and_update();
-                    // A new boot at the same address needs no redial: the restart breaks the old connection,
-                    // and the current one may already lead to the new process.
-                    link.handle_boot(newest.boot);
-                    let (address, dialled_address) = (newest.peer, peer.peer);
-                    if address != dialled_address {
-                        break End::NewAddress;
+    /// Serves the link on one connection and its replacements, until one fails or the peer moves or leaves.
+    async fn serve(&mut self, connected: Connected, peer: &Identity) -> Redial {
+        let (link, dialler) = (self.link, self.dialler);
+        let mut age_jitter = StdRng::seed_from_u64(dialler.seed ^ AGE_SALT ^ link.id());
+        let mut session = Session::start(link, dialler, connected, &self.identity_updates);
+        let mut replacement = dial_replacement(dialler, &session, peer, &mut age_jitter);
+        let mut draining = JoinSet::new();
+        let disconnect = loop {
+            tokio::select! {
+                biased;
+                changed = self.identity_updates.changed() => {
+                    if changed.is_err() {
+                        break Disconnect::Removed;
+                    }
+                    if let Some(disconnect) = self.handle_new_identity(peer) {
+                        break disconnect;
                     }
                 }
-            },
-            reason = session.connection.closed() => {
-                debug!(peer = %peer.node, %reason, "peer connection closed");
-                if !may_heal(&reason) {
-                    link.handle_rejected();
+                reason = session.connection.closed() => break self.handle_closed(&reason),
+                _ended = session.tasks.join_next() => break Disconnect::Lost,
+                connected = &mut replacement => {
+                    debug!(peer = %peer.node, "replacing an old peer connection");
+                    session.stop_replicating();
+                    let new_session = Session::start(link, dialler, connected, &self.identity_updates);
+                    let old_session = std::mem::replace(&mut session, new_session);
+                    replacement = dial_replacement(dialler, &session, peer, &mut age_jitter);
+                    // Forget the sessions that have finished draining.
+                    while draining.try_join_next().is_some() {}
+                    draining.spawn(old_session.drain(dialler.drain_timeout));
                 }
-                break classify_close(&reason);
             }
-            _ended = session.tasks.join_next() => break End::Lost,
-            connected = &mut next => {
-                debug!(peer = %peer.node, "replacing an old peer connection");
-                // Two replication streams would each receive only part of the updates.
-                session.follower.abort();
-                let last = std::mem::replace(&mut session, Session::start(link, dialler, connected, identity));
-                next = schedule_replacement(&session.connection);
-                while draining.try_join_next().is_some() {}
-                draining.spawn(last.drain(dialler.drain_timeout));
-            }
+        };
+        let was_usable = link.is_usable();
+        session.end(link, disconnect);
+        match disconnect {
+            Disconnect::Removed => Redial::Never,
+            Disconnect::NewAddress => Redial::AtOnce,
+            // The peer checks this node's certificate only after the handshake. A refusal therefore appears as a
+            // connection that ends before its first reply.
+            Disconnect::Lost if !was_usable => Redial::AfterNextBackoff,
+            Disconnect::Lost | Disconnect::Planned => Redial::AfterFirstBackoff,
         }
+    }
+
+    /// Records the peer's newest boot. Returns a reason to disconnect if the peer is no longer where it was `dialled`.
+    ///
+    /// A new boot at the same address needs no redial: the restart breaks the old connection, and the current one may
+    /// already lead to the new process.
+    fn handle_new_identity(&mut self, dialled: &Identity) -> Option<Disconnect> {
+        let newest = self.identity_updates.borrow_and_update();
+        adjustments::set_peer_boot(self.link, newest.boot);
+        let (address, dialled_address) = (newest.peer, dialled.peer);
+        (address != dialled_address).then_some(Disconnect::NewAddress)
+    }
+
+    fn handle_closed(&self, reason: &ConnectionError) -> Disconnect {
+        let link = self.link;
+        debug!(peer = %link.peer, %reason, "peer connection closed");
+        if !may_heal(reason) {
+            // One side has rejected the other's certificate or settings, so the peer is running.
+            link.mark_unreliable(link.clock.now());
+        }
+        let is_planned = matches!(reason, ConnectionError::LocallyClosed)
+            || CloseCode::of(reason) == Some(CloseCode::Leaving);
+        if is_planned {
+            Disconnect::Planned
+        } else {
+            Disconnect::Lost
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ConnectError {
+    /// One side rejected the other's certificate or settings, which shows that the peer is running.
+    Rejected,
+    Other,
+}
+
+async fn connect(dialler: &Dialler, peer: &Identity) -> Result<Connected, ConnectError> {
+    let connection = match dialler.transport.connect_peer(peer).await {
+        Ok(connection) => connection,
+        Err(DialError::Handshake(error)) if !may_heal(&error) => {
+            return Err(ConnectError::Rejected);
+        }
+        Err(_) => return Err(ConnectError::Other),
     };
-    let has_answered = link.is_usable();
-    link.handle_lost(end);
-    CloseCode::Replaced.close(&session.connection);
-    if end == End::Lost && !has_answered {
-        return End::Refused;
-    }
-    end
+    let connected = Connected::open_stream(connection, &dialler.hello).await;
+    connected.ok_or(ConnectError::Other)
 }
 
-/// One connection with its reader, writer and replication tasks.
-#[derive(Debug)]
-struct Session {
-    connection: Connection,
-    tasks: JoinSet<()>,
-    follower: AbortHandle,
-}
-
-impl Session {
-    /// Starts the tasks, and directs all new requests to this connection.
-    fn start(
-        link: &Arc<Link>,
-        dialler: &Dialler,
-        (connection, (send, receive)): Connected,
-        identity: &watch::Receiver<Identity>,
-    ) -> Self {
-        let stream = link.handle_connected(&connection);
-        let mut tasks = JoinSet::new();
-        let workers = &dialler.transport.workers;
-        tasks.spawn_on(write(Arc::clone(link), stream, send), workers);
-        tasks.spawn_on(read(Arc::clone(link), receive), workers);
-        let follower = tasks.spawn(Arc::clone(&dialler.replica).follow(
-            connection.clone(),
-            dialler.hello.clone(),
-            identity.clone(),
-        ));
-        Self {
-            connection,
-            tasks,
-            follower,
-        }
-    }
-
-    /// Waits for outstanding replies, then closes the connection.
-    async fn drain(self, drain_timeout: Duration) {
-        drop(tokio::time::timeout(drain_timeout, self.connection.closed()).await);
-        CloseCode::Replaced.close(&self.connection);
-    }
-}
-
-fn classify_close(reason: &ConnectionError) -> End {
-    let is_planned = matches!(reason, ConnectionError::LocallyClosed)
-        || CloseCode::of(reason) == Some(CloseCode::Leaving);
-    if is_planned { End::Planned } else { End::Lost }
-}
-
-async fn write(link: Arc<Link>, stream: Arc<StreamHandle>, mut send: SendStream) {
-    let mut bytes = Vec::new();
-    loop {
-        link.send_queue
-            .take(&stream, || link.clock.now(), &mut bytes)
-            .await;
-        if send.write_all(&bytes).await.is_err() {
-            return;
-        }
-    }
-}
-
-async fn read(link: Arc<Link>, receive: RecvStream) {
-    let mut frames = FrameReader::new(receive);
-    while let Ok(Filled::More) = frames.fill().await {
-        let now = link.clock.now();
-        link.state.lock().health.handle_response(now);
+/// Returns a future that waits until the connection of `session` is due for replacement, and then dials a new one.
+fn dial_replacement<'a>(
+    dialler: &'a Dialler,
+    session: &Session,
+    peer: &'a Identity,
+    age_jitter: &mut StdRng,
+) -> Pin<Box<impl Future<Output = Connected> + use<'a>>> {
+    let age = max_age::for_dialled(dialler.transport.connection_age(), age_jitter);
+    let old_connection = session.connection.clone();
+    Box::pin(async move {
+        max_age::replacement_due(&old_connection, age).await;
         loop {
-            match frames.next() {
-                Ok(None) => break,
-                Ok(Some(frame)) => {
-                    let handled = link.handle_reply(now, frame.id, frame.body);
-                    if let Err(error) = handled {
-                        warn!(peer = %link.peer, %error, "closing peer connection: malformed reply");
-                        return;
-                    }
-                }
-                Err(error) => {
-                    warn!(peer = %link.peer, %error, "closing peer connection: malformed frame");
-                    return;
-                }
+            if let Ok(connected) = connect(dialler, peer).await {
+                return connected;
             }
+            // The old connection remains usable until the peer closes it.
+            sleep(LONGEST_BACKOFF).await;
         }
-    }
+    })
 }
 
-impl Link {
-    /// Records the peer's boot (process run). After a restart, the *adjustments* (such as refunds)
-    /// that it has not acknowledged return to the node's backlog, to be sent again.
-    fn handle_boot(&self, boot: BootId) {
-        let returned = self.state.lock().unacked.set_target_boot(boot);
-        self.move_to_backlog(self.clock.now(), returned);
-    }
+/// Exponential backoff with jitter, from [`FIRST_BACKOFF`] to [`LONGEST_BACKOFF`].
+#[derive(Debug)]
+struct Backoff {
+    max_wait: Duration,
+    jitter: StdRng,
+}
 
-    /// Marks the peer as unreliable, because one side rejected the other's certificate or settings.
-    fn handle_rejected(&self) {
-        self.state.lock().health.handle_unreliable(self.clock.now());
-    }
-
-    /// Rejects further adjustments and returns the pending ones: the peer is no longer a member.
-    fn retire(&self) {
-        let mut state = self.state.lock();
-        state.is_retired = true;
-        let returned = state.unacked.drain();
-        drop(state);
-        self.move_to_backlog(self.clock.now(), returned);
-    }
-
-    /// Moves the link to a new connection, and sends a ping, the operator state, and this node's status.
-    fn handle_connected(&self, connection: &Connection) -> Arc<StreamHandle> {
-        let stream = self.send_queue.connect();
-        let version = peer_protocol(connection).map(|protocol| protocol.newest());
-        self.version.store(version.unwrap_or(0), Ordering::Relaxed);
-        let now = self.clock.now();
-        self.counters.connects.increment();
-        let mut state = self.state.lock();
-        state.connection = Some(connection.clone());
-        state.connected_at = now;
-        // The tunnel, a stream that carries packets for third nodes, belonged to the old connection.
-        state.tunnel = None;
-        state.logged_unsupported = false;
-        let handshake = Nanos::from(connection.rtt());
-        let round_trip = state.health.round_trip().unwrap_or(handshake);
-        self.round_trip
-            .store(round_trip.as_nanos(), Ordering::Relaxed);
-        self.update_usable(&state);
-        drop(state);
-        if self.is_usable() {
-            info!(peer = %self.peer, version, "peer connected");
+impl Backoff {
+    fn new(rng_seed: u64) -> Self {
+        Self {
+            max_wait: FIRST_BACKOFF,
+            jitter: StdRng::seed_from_u64(rng_seed),
         }
-        self.ping(now);
-        self.send_operator_state();
-        self.send_status(&self.statuses.full_status(now));
-        stream
     }
 
-    fn handle_lost(&self, end: End) {
-        let mut state = self.state.lock();
-        state.connection = None;
-        state.tunnel = None;
-        state.health.expect_response(self.clock.now());
-        self.activity.wake();
-        let transition = state.breaker.handle_lost();
-        self.update_usable(&state);
-        state.in_flight.drain(|_number, pending| {
-            pending
-                .payload
-                .respond(Response::Failed(Failure::ConnectionLost));
-        });
-        match transition {
-            Some(transition) if end == End::Lost => self.handle_breaker_change(&state, transition),
-            Some(_) | None => debug!(peer = %self.peer, ?end, "peer connection ended as planned"),
-        }
+    const fn reset(&mut self) {
+        self.max_wait = FIRST_BACKOFF;
+    }
+
+    fn next_wait(&mut self) -> Duration {
+        let wait = self.max_wait.mul_f64(self.jitter.random_range(0.5..1.0));
+        self.max_wait = (self.max_wait * 2).min(LONGEST_BACKOFF);
+        wait
     }
 }

@@ -1,8 +1,11 @@
-//! Tracks replies that arrive after their request has timed out, so that their charges can be rolled back.
+//! Tracks the requests of one link that have timed out, in case their replies still arrive.
 //!
-//! After the timeout, another node or a local fallback decides the check. If it admits the check, it reports its own
-//! charge to the owner. If it refuses the check, nothing may stay charged. Either way, the late reply's charge is one
-//! too many. Records are bounded in number and age; dropping one over-counts.
+//! A check outlives its request: after the timeout, another node or a local fallback decides it. If that admits the
+//! check, it reports its own charge to the key's owner. If it refuses the check, nothing may stay charged. Either way,
+//! a charge in the late reply is one too many.
+//!
+//! The reply can arrive before or after the check finishes. [`LateReplies`] waits for both events, and then returns an
+//! [`UnusedReply`], whose charge the link rolls back. Entries are bounded in number and age; dropping one over-counts.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -10,34 +13,45 @@ use std::{
     sync::Arc,
 };
 
-use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
-use tollgate_limit::{Ask, Nanos, Verdict};
-use tollgate_wire::{identity::BootId, peer::Decider};
+use tollgate_limit::{Nanos, Verdict};
+use tollgate_wire::peer::Decider;
 
-const MAX_LATE: usize = 4096;
+use super::{HandledCharges, RequestId};
+
+const MAX_ENTRIES: usize = 4096;
 const RETENTION: Nanos = Nanos::from_millis(2000);
 
-/// The timed-out requests of one link. A check outlives its request: it goes on with a retry or a failover.
 #[derive(Debug, Default)]
 pub(super) struct LateReplies {
-    /// The send time and state of each check, by request number.
-    records: HashMap<u64, (Nanos, Record), BuildHasherDefault<DefaultHasher>>,
-    /// Expiry times and request numbers, oldest first.
-    order: VecDeque<(Nanos, u64)>,
+    /// The timed-out requests, by their number on this link.
+    entries: HashMap<u64, Entry, BuildHasherDefault<DefaultHasher>>,
+    /// Oldest first.
+    expiries: VecDeque<Expiry>,
 }
 
 #[derive(Debug)]
-enum Record {
-    /// No reply has arrived, and the check is still in progress.
-    Open,
-    /// The reply has arrived, and the check is still in progress.
-    Arrived(LateReply),
-    /// The check has finished without the reply. If the reply arrives, the link rolls back its charge.
-    Unused(RequestId, Arc<HandledCharges>),
-    /// This node relays the check for a peer, and still waits to pass the reply on.
-    Awaited(oneshot::Sender<LateReply>),
+struct Entry {
+    sent_at: Nanos,
+    progress: Progress,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Expiry {
+    at: Nanos,
+    number: u64,
+}
+
+/// What has happened since a request timed out.
+#[derive(Debug)]
+enum Progress {
+    /// No reply has arrived, and the check has not finished.
+    AwaitingBoth,
+    ReplyArrived(LateReply),
+    CheckFinished(FinishedCheck),
+    /// This node relays the check for another node, and a task waits to pass the reply on instead of rolling it back.
+    Subscribed(oneshot::Sender<LateReply>),
 }
 
 /// The verdicts of a late reply, and the node that decided them (`None` if the peer did, as owner).
@@ -47,140 +61,108 @@ pub(super) struct LateReply {
     pub(super) verdicts: SmallVec<[Verdict; 1]>,
 }
 
+/// A check that has finished without the reply to one of its requests.
+#[derive(Debug)]
+pub(super) struct FinishedCheck {
+    /// The id by which peers deduplicate the request. After a failover, it is that of the first attempt's link.
+    pub(super) id: RequestId,
+    /// The check's charges that must not be rolled back.
+    pub(super) charges: Arc<HandledCharges>,
+}
+
 /// A late reply to a check that has finished without it.
 #[derive(Debug)]
 pub(super) struct UnusedReply {
     pub(super) sent_at: Nanos,
-    pub(super) id: RequestId,
-    pub(super) charges: Arc<HandledCharges>,
+    pub(super) check: FinishedCheck,
     pub(super) reply: LateReply,
 }
 
 impl LateReplies {
+    /// Starts to track request `number`.
     pub(super) fn handle_timeout(&mut self, now: Nanos, number: u64, sent_at: Nanos) {
-        while let Some((expires, oldest)) = self.order.front().copied() {
-            if expires > now && self.order.len() < MAX_LATE {
-                break;
-            }
-            self.order.pop_front();
-            self.records.remove(&oldest);
-        }
-        self.order
-            .push_back((now.saturating_add(RETENTION), number));
-        self.records.insert(number, (sent_at, Record::Open));
+        self.make_room(now);
+        let at = now.saturating_add(RETENTION);
+        self.expiries.push_back(Expiry { at, number });
+        self.insert(number, sent_at, Progress::AwaitingBoth);
     }
 
     /// Records a late reply. Returns it for rollback if its check has already finished.
-    pub(super) fn handle_reply(&mut self, number: u64, late: LateReply) -> Option<UnusedReply> {
-        let (sent_at, record) = self.records.remove(&number)?;
-        match record {
-            Record::Unused(id, charges) => Some(UnusedReply {
-                sent_at,
-                id,
-                charges,
-                reply: late,
-            }),
-            Record::Awaited(reply_to) => {
-                // If the waiter was cancelled, the charge stays as an over-count.
-                drop(reply_to.send(late));
-                None
+    pub(super) fn handle_reply(&mut self, number: u64, reply: LateReply) -> Option<UnusedReply> {
+        let Entry { sent_at, progress } = self.entries.remove(&number)?;
+        match progress {
+            Progress::CheckFinished(check) => {
+                return Some(UnusedReply {
+                    sent_at,
+                    check,
+                    reply,
+                });
             }
-            Record::Open | Record::Arrived(_) => {
-                self.records
-                    .insert(number, (sent_at, Record::Arrived(late)));
-                None
+            // If the subscriber was cancelled, the charge stays as an over-count.
+            Progress::Subscribed(subscriber) => drop(subscriber.send(reply)),
+            Progress::AwaitingBoth | Progress::ReplyArrived(_) => {
+                self.insert(number, sent_at, Progress::ReplyArrived(reply));
             }
         }
-    }
-
-    /// Returns a receiver for the reply, or `None` if the check is no longer tracked.
-    pub(super) fn subscribe(&mut self, number: u64) -> Option<oneshot::Receiver<LateReply>> {
-        let (sent_at, record) = self.records.remove(&number)?;
-        let (reply_to, receiver) = oneshot::channel();
-        match record {
-            Record::Arrived(late) => drop(reply_to.send(late)),
-            Record::Open | Record::Unused(..) | Record::Awaited(_) => {
-                self.records
-                    .insert(number, (sent_at, Record::Awaited(reply_to)));
-            }
-        }
-        Some(receiver)
+        None
     }
 
     /// Records that the check has finished. Returns the reply for rollback if it has already arrived.
     pub(super) fn handle_check_finished(
         &mut self,
         number: u64,
-        id: RequestId,
-        charges: Arc<HandledCharges>,
+        check: FinishedCheck,
     ) -> Option<UnusedReply> {
-        let (sent_at, record) = self.records.remove(&number)?;
-        if let Record::Arrived(late) = record {
+        let Entry { sent_at, progress } = self.entries.remove(&number)?;
+        if let Progress::ReplyArrived(reply) = progress {
             return Some(UnusedReply {
                 sent_at,
-                id,
-                charges,
-                reply: late,
+                check,
+                reply,
             });
         }
-        let record = Record::Unused(id, charges);
-        self.records.insert(number, (sent_at, record));
+        self.insert(number, sent_at, Progress::CheckFinished(check));
         None
     }
-}
 
-/// Identifies a check wherever it is relayed: the link that first sent it, and its number there.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RequestId {
-    pub(crate) link: u64,
-    pub(crate) number: u64,
-}
-
-/// The known charges of a finished check that was sent by several routes.
-///
-/// An owner deduplicates by [`RequestId`], but reports the same charge on each route: directly and through a relaying
-/// peer. This set ensures that each charge is either kept or rolled back once. It has at most one entry per route.
-#[derive(Debug)]
-pub(crate) struct HandledCharges {
-    /// The limits of the check, from which rollbacks are built.
-    pub(super) asks: SmallVec<[Ask; 2]>,
-    /// The charges that are kept or already rolled back, each named by the process that made it and the request.
-    known: Mutex<SmallVec<[(BootId, RequestId); 2]>>,
-}
-
-impl HandledCharges {
-    /// `kept` is the charge behind the check's response, if a peer made it. It is never rolled back.
-    pub(crate) fn new(asks: SmallVec<[Ask; 2]>, kept: Option<(BootId, RequestId)>) -> Self {
-        Self {
-            asks,
-            known: Mutex::new(kept.into_iter().collect()),
+    /// Returns a receiver for the reply, or `None` if the request is no longer tracked.
+    pub(super) fn subscribe(&mut self, number: u64) -> Option<oneshot::Receiver<LateReply>> {
+        let Entry { sent_at, progress } = self.entries.remove(&number)?;
+        let (subscriber, receiver) = oneshot::channel();
+        if let Progress::ReplyArrived(reply) = progress {
+            drop(subscriber.send(reply));
+        } else {
+            self.insert(number, sent_at, Progress::Subscribed(subscriber));
         }
+        Some(receiver)
     }
 
-    /// Records that the process `boot` charged request `id`. Returns true if the caller must roll that back,
-    /// and false if the charge is kept or was claimed before.
-    pub(super) fn claim_rollback(&self, boot: BootId, id: RequestId) -> bool {
-        let mut known = self.known.lock();
-        let is_new = !known.contains(&(boot, id));
-        if is_new {
-            known.push((boot, id));
+    fn insert(&mut self, number: u64, sent_at: Nanos, progress: Progress) {
+        self.entries.insert(number, Entry { sent_at, progress });
+    }
+
+    /// Drops the expired entries, and the oldest if there is still no room for one more.
+    fn make_room(&mut self, now: Nanos) {
+        while let Some(&oldest) = self.expiries.front()
+            && (oldest.at <= now || self.expiries.len() >= MAX_ENTRIES)
+        {
+            self.expiries.pop_front();
+            self.entries.remove(&oldest.number);
         }
-        is_new
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use smallvec::smallvec;
-    use tollgate_limit::Nanos;
-    use tollgate_wire::identity::BootId;
 
-    use super::{HandledCharges, LateReplies, LateReply, MAX_LATE, RETENTION, RequestId};
+    use super::*;
 
-    fn charges() -> Arc<HandledCharges> {
-        Arc::new(HandledCharges::new(smallvec![], None))
+    fn finished() -> FinishedCheck {
+        FinishedCheck {
+            id: RequestId::default(),
+            charges: Arc::new(HandledCharges::new(smallvec![], None)),
+        }
     }
 
     fn reply() -> LateReply {
@@ -196,14 +178,8 @@ mod tests {
         late.handle_timeout(Nanos::ZERO, 1, Nanos::ZERO);
         late.handle_timeout(Nanos::ZERO, 2, Nanos::ZERO);
         assert!(late.handle_reply(1, reply()).is_none());
-        assert!(
-            late.handle_check_finished(1, RequestId::default(), charges())
-                .is_some()
-        );
-        assert!(
-            late.handle_check_finished(2, RequestId::default(), charges())
-                .is_none()
-        );
+        assert!(late.handle_check_finished(1, finished()).is_some());
+        assert!(late.handle_check_finished(2, finished()).is_none());
         assert!(late.handle_reply(2, reply()).is_some());
         assert!(late.handle_reply(2, reply()).is_none(), "rolled back once");
     }
@@ -226,29 +202,15 @@ mod tests {
     fn untracked_checks_are_ignored() {
         let mut late = LateReplies::default();
         assert!(late.handle_reply(1, reply()).is_none());
-        assert!(
-            late.handle_check_finished(1, RequestId::default(), charges())
-                .is_none()
-        );
+        assert!(late.handle_check_finished(1, finished()).is_none());
     }
 
     #[test]
-    fn records_are_bounded_in_number_and_age() {
+    fn entries_are_bounded_in_number_and_age() {
         let mut late = LateReplies::default();
         (0..10_000).for_each(|number| late.handle_timeout(Nanos::ZERO, number, Nanos::ZERO));
-        assert_eq!(late.records.len(), MAX_LATE);
+        assert_eq!(late.entries.len(), MAX_ENTRIES);
         late.handle_timeout(RETENTION, 10_000, Nanos::ZERO);
-        assert_eq!(late.records.len(), 1);
-    }
-
-    #[test]
-    fn each_charge_is_rolled_back_once_except_the_kept_one() {
-        let id = |number| RequestId { link: 7, number };
-        let charges = HandledCharges::new(smallvec![], Some((BootId(1), id(1))));
-        assert!(!charges.claim_rollback(BootId(1), id(1)));
-        // A new request id is a separate charge on the same owner.
-        assert!(charges.claim_rollback(BootId(1), id(2)));
-        assert!(charges.claim_rollback(BootId(2), id(1)));
-        assert!(!charges.claim_rollback(BootId(2), id(1)));
+        assert_eq!(late.entries.len(), 1);
     }
 }

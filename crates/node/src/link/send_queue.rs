@@ -1,43 +1,45 @@
-//! Queues and batches the frames that this node sends to one peer, and replaces their rate-limit rules by numbers.
+//! Queues and batches the frames that this node sends to one peer.
 //!
-//! Callers append frames to a buffer, and the stream's writer takes the whole buffer for one write. Batches
-//! therefore form during a write, and a single frame is not delayed. When a new stream replaces the current
-//! one, the frames that are already queued still go to the old stream.
+//! Callers append frames to a buffer, and the stream's writer task takes the whole buffer for one write. Batches
+//! therefore form during a write, and a single frame is not delayed. The buffer is bounded, and a frame whose deadline
+//! passes in it is not sent.
 //!
-//! A rule is sent once per stream, in a `Shape` frame that assigns it a number. Later frames use the number.
-//!
-//! Invariants: the buffer is bounded; a frame that expires in the queue is not sent; a `Shape` frame never
-//! expires, and goes to the same stream as the frames that use it.
+//! Frames refer to rate-limit rules by numbers that hold only on one stream (see [`RuleTable`]). So when a new stream
+//! replaces the current one, the frames that are already queued still go to the old stream.
 
-use std::{
-    collections::HashMap,
-    hash::{BuildHasherDefault, DefaultHasher},
-    sync::Arc,
+use std::sync::{
+    Arc,
+    atomic::{AtomicU8, Ordering},
 };
 
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
-use tollgate_limit::{Nanos, Rule};
+use tollgate_limit::{Ask, Nanos, Rule};
 use tollgate_wire::{
     CodecError, frame,
-    peer::{Request, put_request},
+    peer::{PeerAsk, Request, put_request},
+};
+
+use super::{
+    frame_id::FrameId,
+    rule_table::{RuleNumber, RuleTable},
 };
 
 /// Once this many bytes wait for a stream's writer, further frames are rejected.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
-/// The id of frames that get no reply.
-const NO_REPLY_ID: u64 = 0;
 
 #[derive(Debug, Default)]
 pub(super) struct SendQueue {
     queue: Mutex<Queue>,
+    /// The protocol version of the latest stream.
+    version: AtomicU8,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
     frames: Frames,
-    shapes: Shapes,
+    rules: RuleTable,
     /// The stream that the frames are for.
     stream: Arc<StreamHandle>,
 }
@@ -63,103 +65,51 @@ struct FrameEnd {
     deadline: Nanos,
 }
 
-/// The queue is full or the frame cannot be encoded. The frame was not queued.
+/// The queue is full, or the frame cannot be encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SendQueueFull;
-
-/// Writes one frame and the shapes that it needs.
-#[derive(Debug)]
-pub(super) struct FrameWriter<'a> {
-    queue: &'a mut Queue,
-    /// The rule numbers that this frame uses.
-    in_use: SmallVec<[u16; 4]>,
-}
-
-impl FrameWriter<'_> {
-    /// Returns the number of a rule on this stream, and first queues a `Shape` frame if the rule is new.
-    pub(super) fn shape(&mut self, rule: &Rule) -> Result<u16, CodecError> {
-        match self.queue.shapes.number(rule, &self.in_use) {
-            Shape::Known(number) => {
-                self.in_use.push(number);
-                Ok(number)
-            }
-            Shape::New(number) => {
-                self.in_use.push(number);
-                let request = Request::Shape {
-                    number,
-                    rule: *rule,
-                };
-                self.frame(NO_REPLY_ID, Nanos::MAX, |body| put_request(body, &request))?;
-                Ok(number)
-            }
-        }
-    }
-
-    pub(super) fn frame(
-        &mut self,
-        id: u64,
-        deadline: Nanos,
-        body: impl FnOnce(&mut Vec<u8>) -> Result<(), CodecError>,
-    ) -> Result<(), CodecError> {
-        self.versioned_frame(tollgate_wire::PROTOCOL_VERSION, id, deadline, body)
-    }
-
-    /// Appends a frame of a message that was introduced in `version`.
-    pub(super) fn versioned_frame(
-        &mut self,
-        version: u8,
-        id: u64,
-        deadline: Nanos,
-        body: impl FnOnce(&mut Vec<u8>) -> Result<(), CodecError>,
-    ) -> Result<(), CodecError> {
-        let Frames { bytes, ends } = &mut self.queue.frames;
-        frame::put_versioned(bytes, version, id, body)?;
-        ends.push(FrameEnd {
-            end: bytes.len(),
-            deadline,
-        });
-        Ok(())
-    }
-}
+pub(super) struct NotQueued;
 
 impl SendQueue {
     /// Lets `write` add one frame, and wakes the stream's writer.
     pub(super) fn put(
         &self,
         write: impl FnOnce(&mut FrameWriter<'_>) -> Result<(), CodecError>,
-    ) -> Result<(), SendQueueFull> {
+    ) -> Result<(), NotQueued> {
         let mut queue = self.queue.lock();
         if queue.frames.bytes.len() >= MAX_QUEUED_BYTES {
-            return Err(SendQueueFull);
+            return Err(NotQueued);
         }
         let was_empty = queue.frames.bytes.is_empty();
         let written = write(&mut FrameWriter {
             queue: &mut queue,
             in_use: SmallVec::new(),
         });
-        let idle = was_empty.then(|| Arc::clone(&queue.stream));
+        // If frames were already waiting, the writer task has been woken for them.
+        let to_wake = was_empty.then(|| Arc::clone(&queue.stream));
         drop(queue);
-        if let Some(stream) = idle {
+        if let Some(stream) = to_wake {
             stream.ready.notify_one();
         }
-        written.map_err(|_error| SendQueueFull)
+        written.map_err(|_error| NotQueued)
     }
 
-    /// Starts a stream with no numbered rules. Queued frames go to the previous stream's writer, if it has one.
-    pub(super) fn connect(&self) -> Arc<StreamHandle> {
+    /// Directs new frames to a new stream with this protocol version. Queued frames go to the previous stream's writer.
+    pub(super) fn start_stream(&self, version: u8) -> Arc<StreamHandle> {
         let stream = Arc::<StreamHandle>::default();
-        let mut queue = self.queue.lock();
-        let last = std::mem::replace(
-            &mut *queue,
-            Queue {
-                stream: Arc::clone(&stream),
-                ..Queue::default()
-            },
-        );
-        drop(queue);
-        *last.stream.leftover.lock() = Some(last.frames);
-        last.stream.ready.notify_one();
+        let empty = Queue {
+            stream: Arc::clone(&stream),
+            ..Queue::default()
+        };
+        let previous = std::mem::replace(&mut *self.queue.lock(), empty);
+        *previous.stream.leftover.lock() = Some(previous.frames);
+        previous.stream.ready.notify_one();
+        self.version.store(version, Ordering::Relaxed);
         stream
+    }
+
+    /// Whether the peer understands the messages that were introduced in `version`.
+    pub(super) fn peer_supports(&self, version: u8) -> bool {
+        self.version.load(Ordering::Relaxed) >= version
     }
 
     /// Waits for frames for `stream`, and moves the unexpired ones into `out`.
@@ -190,6 +140,77 @@ impl SendQueue {
     }
 }
 
+/// Appends a frame to the queue, after the definitions of the rule numbers that it needs.
+#[derive(Debug)]
+pub(super) struct FrameWriter<'a> {
+    queue: &'a mut Queue,
+    /// The rule numbers that this frame uses.
+    in_use: SmallVec<[u16; 4]>,
+}
+
+impl FrameWriter<'_> {
+    /// Converts one limit of a check to its wire form, which has a number in place of the rule.
+    pub(super) fn peer_ask(&mut self, ask: &Ask) -> Result<PeerAsk, CodecError> {
+        let number = self.rule_number(&ask.rule)?;
+        Ok(PeerAsk::new(number, ask.key, ask.cost))
+    }
+
+    /// Returns the number of a rule on this stream. If the rule is new, first queues the frame that defines the number.
+    fn rule_number(&mut self, rule: &Rule) -> Result<u16, CodecError> {
+        match self.queue.rules.find_or_assign(rule, &self.in_use) {
+            RuleNumber::Known(number) => {
+                self.in_use.push(number);
+                Ok(number)
+            }
+            RuleNumber::New(number) => {
+                self.in_use.push(number);
+                let definition = Request::Shape {
+                    number,
+                    rule: *rule,
+                };
+                // The definition never expires, because later frames rely on it.
+                self.request(FrameId::NO_REPLY, Nanos::MAX, &definition)?;
+                Ok(number)
+            }
+        }
+    }
+
+    pub(super) fn request(
+        &mut self,
+        id: FrameId,
+        deadline: Nanos,
+        request: &Request,
+    ) -> Result<(), CodecError> {
+        self.frame(id, deadline, |body| put_request(body, request))
+    }
+
+    pub(super) fn frame(
+        &mut self,
+        id: FrameId,
+        deadline: Nanos,
+        body: impl FnOnce(&mut Vec<u8>) -> Result<(), CodecError>,
+    ) -> Result<(), CodecError> {
+        self.versioned_frame(tollgate_wire::PROTOCOL_VERSION, id, deadline, body)
+    }
+
+    /// Appends a frame of a message that was introduced in `version`.
+    pub(super) fn versioned_frame(
+        &mut self,
+        version: u8,
+        id: FrameId,
+        deadline: Nanos,
+        body: impl FnOnce(&mut Vec<u8>) -> Result<(), CodecError>,
+    ) -> Result<(), CodecError> {
+        let Frames { bytes, ends } = &mut self.queue.frames;
+        frame::put_versioned(bytes, version, id.to_wire(), body)?;
+        ends.push(FrameEnd {
+            end: bytes.len(),
+            deadline,
+        });
+        Ok(())
+    }
+}
+
 impl Frames {
     /// Moves the unexpired frames into `out`, which must be empty, and drops the others.
     fn take_unexpired(&mut self, now: Nanos, out: &mut Vec<u8>) {
@@ -214,80 +235,16 @@ fn copy_unexpired(bytes: &[u8], ends: &[FrameEnd], now: Nanos, out: &mut Vec<u8>
     }
 }
 
-/// The most rules that have a number on one stream.
-pub(crate) const MAX_SHAPES: u16 = 1024;
-
-/// Assigns the numbers of the rules on one stream. When all are taken, it reassigns the oldest. That is safe for
-/// earlier frames because the stream is ordered, and for the current frame because its numbers are skipped.
-#[derive(Debug, Default)]
-struct Shapes {
-    numbers: HashMap<Rule, u16, BuildHasherDefault<DefaultHasher>>,
-    rules: Vec<Rule>,
-    oldest: u16,
-    /// The most recent lookup. Most checks on a stream use the same few rules.
-    last: Option<(Rule, u16)>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Shape {
-    /// The peer already has this number.
-    Known(u16),
-    /// The number must be sent to the peer first.
-    New(u16),
-}
-
-impl Shapes {
-    /// Looks up or assigns the number of `rule`. The numbers `in_use` by the current frame, which must be
-    /// fewer than [`MAX_SHAPES`], are not reassigned.
-    fn number(&mut self, rule: &Rule, in_use: &[u16]) -> Shape {
-        if let Some((last, number)) = &self.last
-            && last == rule
-        {
-            return Shape::Known(*number);
-        }
-        if let Some(number) = self.numbers.get(rule) {
-            self.last = Some((*rule, *number));
-            return Shape::Known(*number);
-        }
-        let number = match u16::try_from(self.rules.len()) {
-            Ok(free) if free < MAX_SHAPES => {
-                self.rules.push(*rule);
-                free
-            }
-            _ => self.replace_oldest(rule, in_use),
-        };
-        self.numbers.insert(*rule, number);
-        self.last = Some((*rule, number));
-        Shape::New(number)
-    }
-
-    fn replace_oldest(&mut self, rule: &Rule, in_use: &[u16]) -> u16 {
-        let mut number = self.oldest;
-        while in_use.contains(&number) {
-            number = (number + 1) % MAX_SHAPES;
-        }
-        self.oldest = (number + 1) % MAX_SHAPES;
-        let entry = &mut self.rules[usize::from(number)];
-        self.numbers.remove(entry);
-        *entry = *rule;
-        number
-    }
-}
-
 #[cfg(test)]
 pub(super) mod tests {
-    use tollgate_limit::{Algorithm, Nanos, OldestSlice, SlidingWindow, Window};
-    use tollgate_wire::{
-        frame::split,
-        peer::{Request, put_request},
-    };
+    use tollgate_wire::frame::split;
 
-    use super::{MAX_QUEUED_BYTES, MAX_SHAPES, Rule, SendQueue, SendQueueFull, Shape, Shapes};
+    use super::*;
+    use crate::link::rule_table::{MAX_SHAPES, tests::rule};
 
-    fn put(send_queue: &SendQueue, id: u64, deadline: u64) -> Result<(), SendQueueFull> {
+    fn put(send_queue: &SendQueue, id: u64, deadline: u64) -> Result<(), NotQueued> {
         let deadline = Nanos::from_millis(deadline);
-        send_queue
-            .put(|writer| writer.frame(id, deadline, |body| put_request(body, &Request::Ping)))
+        send_queue.put(|writer| writer.request(FrameId::request(id), deadline, &Request::Ping))
     }
 
     pub(in crate::link) fn ids(mut bytes: &[u8]) -> Vec<u64> {
@@ -302,7 +259,7 @@ pub(super) mod tests {
     #[tokio::test]
     async fn queued_frames_are_taken_as_one_batch() {
         let send_queue = SendQueue::default();
-        let stream = send_queue.connect();
+        let stream = send_queue.start_stream(0);
         (1..=3).for_each(|id| put(&send_queue, id, 10).unwrap());
         let mut out = Vec::new();
         send_queue.take(&stream, || Nanos::ZERO, &mut out).await;
@@ -312,7 +269,7 @@ pub(super) mod tests {
     #[tokio::test]
     async fn a_frame_whose_deadline_has_passed_is_not_sent() {
         let send_queue = SendQueue::default();
-        let stream = send_queue.connect();
+        let stream = send_queue.start_stream(0);
         put(&send_queue, 1, 10).unwrap();
         put(&send_queue, 2, 30).unwrap();
         put(&send_queue, 3, 10).unwrap();
@@ -326,17 +283,17 @@ pub(super) mod tests {
     #[tokio::test]
     async fn queued_frames_stay_with_a_replaced_stream() {
         let send_queue = SendQueue::default();
-        let old = send_queue.connect();
+        let old = send_queue.start_stream(0);
         send_queue
-            .put(|writer| writer.shape(&rule(1)).map(drop))
+            .put(|writer| writer.rule_number(&rule(1)).map(drop))
             .unwrap();
         put(&send_queue, 1, 10).unwrap();
-        let new = send_queue.connect();
+        let new = send_queue.start_stream(0);
         put(&send_queue, 2, 10).unwrap();
         let mut numbers = Vec::new();
         send_queue
             .put(|writer| {
-                numbers.push(writer.shape(&rule(2))?);
+                numbers.push(writer.rule_number(&rule(2))?);
                 Ok(())
             })
             .unwrap();
@@ -358,7 +315,7 @@ pub(super) mod tests {
     #[tokio::test]
     async fn a_full_queue_rejects_frames() {
         let send_queue = SendQueue::default();
-        let stream = send_queue.connect();
+        let stream = send_queue.start_stream(0);
         let taken = (0..)
             .take_while(|id| put(&send_queue, *id, 10).is_ok())
             .count();
@@ -372,11 +329,11 @@ pub(super) mod tests {
     #[tokio::test]
     async fn the_rules_of_one_frame_get_distinct_numbers() {
         let send_queue = SendQueue::default();
-        let stream = send_queue.connect();
+        let stream = send_queue.start_stream(0);
         let mut out = Vec::new();
         for limit in 0..u64::from(MAX_SHAPES) {
             send_queue
-                .put(|writer| writer.shape(&rule(limit)).map(drop))
+                .put(|writer| writer.rule_number(&rule(limit)).map(drop))
                 .unwrap();
             send_queue.take(&stream, || Nanos::ZERO, &mut out).await;
         }
@@ -384,59 +341,11 @@ pub(super) mod tests {
         let mut numbers = Vec::new();
         send_queue
             .put(|writer| {
-                numbers.push(writer.shape(&rule(0))?);
-                numbers.push(writer.shape(&rule(99_999))?);
+                numbers.push(writer.rule_number(&rule(0))?);
+                numbers.push(writer.rule_number(&rule(99_999))?);
                 Ok(())
             })
             .unwrap();
         assert_eq!(numbers, [0, 1]);
-    }
-
-    fn rule(limit: u64) -> Rule {
-        let window = Window::new(Nanos::from_millis(1000)).unwrap();
-        let oldest = OldestSlice::Weighted;
-        Rule::new(Algorithm::SlidingWindow(SlidingWindow {
-            limit,
-            window,
-            slices: 10,
-            oldest,
-        }))
-    }
-
-    #[test]
-    fn a_rule_is_new_once() {
-        let mut shapes = Shapes::default();
-        assert_eq!(shapes.number(&rule(1), &[]), Shape::New(0));
-        assert_eq!(shapes.number(&rule(2), &[]), Shape::New(1));
-        assert_eq!(shapes.number(&rule(1), &[]), Shape::Known(0));
-    }
-
-    #[test]
-    fn the_oldest_number_is_reused_when_all_are_taken() {
-        let mut shapes = Shapes::default();
-        for limit in 0..u64::from(MAX_SHAPES) {
-            assert!(matches!(shapes.number(&rule(limit), &[]), Shape::New(_)));
-        }
-        assert_eq!(shapes.number(&rule(99_999), &[]), Shape::New(0));
-        assert_eq!(shapes.number(&rule(1), &[]), Shape::Known(1));
-        assert_eq!(
-            shapes.number(&rule(0), &[]),
-            Shape::New(1),
-            "its number was taken"
-        );
-        assert_eq!(shapes.number(&rule(99_999), &[]), Shape::Known(0));
-    }
-
-    #[test]
-    fn numbers_of_the_current_frame_are_not_reused() {
-        let mut shapes = Shapes::default();
-        for limit in 0..u64::from(MAX_SHAPES) {
-            assert!(matches!(shapes.number(&rule(limit), &[]), Shape::New(_)));
-        }
-        assert_eq!(shapes.number(&rule(0), &[]), Shape::Known(0));
-        assert_eq!(shapes.number(&rule(77_777), &[0]), Shape::New(1));
-        assert_eq!(shapes.number(&rule(88_888), &[0, 1, 2]), Shape::New(3));
-        assert_eq!(shapes.number(&rule(0), &[]), Shape::Known(0));
-        assert_eq!(shapes.number(&rule(77_777), &[]), Shape::Known(1));
     }
 }

@@ -1,0 +1,346 @@
+//! The life of a request to a peer, which is a check or the read of a counter.
+//!
+//! A request gets a number, is registered as in flight, and is put into the link's send queue. Its caller then receives
+//! exactly one [`Response`], from whichever of these comes first:
+//! - [`complete`]: the peer's reply has arrived.
+//! - [`run_timeouts`]: the deadline has passed. One task times out all requests of a link.
+//! - [`Requests::fail_all`]: the connection is lost.
+//!
+//! Request numbers are consecutive, and two different checks never share one.
+
+use std::sync::Arc;
+
+use parking_lot::MutexGuard;
+use smallvec::SmallVec;
+use tokio::{sync::oneshot, time::timeout_at};
+use tollgate_cluster::{Failure, InFlight, Pending};
+use tollgate_limit::{Ask, Mode, Nanos, TraceContext, Verdict};
+use tollgate_wire::{
+    CodecError,
+    identity::BootId,
+    peer::{CheckHead, Decider, PENDING_VERSION, PeerAsk, Request, Route, put_check},
+};
+
+use super::{
+    Link, State, frame_id::FrameId, late_replies::LateReply, rollback, send_queue::FrameWriter,
+};
+use crate::clock::Clock as _;
+
+/// A timeout that this node notices later than this is its own fault, and is not held against the peer.
+const OWN_LATENESS: Nanos = Nanos::from_millis(10);
+
+/// The limits of one check that one peer decides atomically. Each [`Ask`] is a key, a rule and a cost.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AskGroup<'a> {
+    pub(crate) asks: &'a [Ask],
+    pub(crate) mode: Mode,
+    /// Whether other nodes decide the rest of the check, so that the charge may be rolled back.
+    pub(crate) is_provisional: bool,
+}
+
+/// A group of limits as it is sent to a peer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PeerCheck<'a> {
+    pub(crate) group: AskGroup<'a>,
+    pub(crate) deadline: Nanos,
+    /// Replaces `deadline` if the peer replies that it is waiting for the key's counters, or for another node.
+    pub(crate) extended_deadline: Option<Nanos>,
+    /// Whether the peer receives the check as owner, as standby, or from a relaying node.
+    pub(crate) route: Route,
+    /// The number of an earlier attempt, by which the peer deduplicates this one.
+    pub(crate) repeats: Option<u64>,
+    pub(crate) trace: Option<TraceContext>,
+}
+
+/// What the caller of a request receives: the content of the peer's reply, or a failure.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Response {
+    /// The arrival time, the node that decided (`None` if the peer did, as owner) and one verdict per limit.
+    Verdicts(Nanos, Option<Decider>, SmallVec<[Verdict; 1]>),
+    /// The state of a counter, in reply to [`Link::read`].
+    Counter(Option<Verdict>),
+    Failed(Failure),
+}
+
+#[derive(Debug)]
+pub(crate) struct SentRequest {
+    /// A retry of the same check reuses this number, so that the peer can deduplicate it.
+    pub(crate) number: u64,
+    /// The peer's process when the request was sent. The charge is attributed to it, even if the peer restarts.
+    pub(crate) boot: BootId,
+    pub(crate) response: oneshot::Receiver<Response>,
+}
+
+/// Identifies a check wherever it is relayed: the link that first sent it, and its number there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RequestId {
+    pub(crate) link: u64,
+    pub(crate) number: u64,
+}
+
+/// The requests in flight on one link.
+#[derive(Debug)]
+pub(super) struct Requests {
+    in_flight: InFlight<Waiter>,
+    next_number: u64,
+}
+
+impl Requests {
+    pub(super) const fn new() -> Self {
+        Self {
+            in_flight: InFlight::new(),
+            next_number: 1,
+        }
+    }
+
+    pub(super) fn fail_all(&mut self, failure: Failure) {
+        self.in_flight
+            .drain(|_number, request| request.payload.respond(Response::Failed(failure)));
+    }
+
+    const fn take_number(&mut self) -> u64 {
+        let number = self.next_number;
+        self.next_number += 1;
+        number
+    }
+}
+
+/// The caller of a request in flight.
+#[derive(Debug)]
+struct Waiter {
+    reply_to: oneshot::Sender<Response>,
+    /// Replaces the deadline once the peer replies that the check is still pending.
+    extended_deadline: Nanos,
+}
+
+impl Waiter {
+    fn respond(self, response: Response) {
+        // The caller may have been cancelled.
+        drop(self.reply_to.send(response));
+    }
+}
+
+pub(super) fn send_check(link: &Link, now: Nanos, check: PeerCheck<'_>) -> Option<SentRequest> {
+    let (deadline, asks) = (check.deadline, check.group.asks);
+    let extended_deadline = match check.extended_deadline {
+        Some(extended) if link.send_queue.peer_supports(PENDING_VERSION) => extended,
+        Some(_) | None => deadline,
+    };
+    let registered = Registered::new(link, now, deadline, extended_deadline, check.repeats)?;
+    let head = CheckHead {
+        budget_micros: budget_micros(now, extended_deadline),
+        mode: check.group.mode,
+        is_provisional: check.group.is_provisional,
+        asks: u8::try_from(asks.len()).ok()?,
+        way: check.route,
+    };
+    registered.send(link, |writer, id| {
+        let mut peer_asks = SmallVec::<[PeerAsk; 2]>::new();
+        for ask in asks {
+            peer_asks.push(writer.peer_ask(ask)?);
+        }
+        if let Some(trace) = check.trace {
+            writer.request(id, deadline, &Request::Trace(trace))?;
+        }
+        writer.frame(id, deadline, |body| put_check(body, &head, peer_asks))
+    })
+}
+
+pub(super) fn send_read(
+    link: &Link,
+    now: Nanos,
+    deadline: Nanos,
+    ask: &Ask,
+) -> Option<SentRequest> {
+    let registered = Registered::new(link, now, deadline, deadline, None)?;
+    registered.send(link, |writer, id| {
+        let request = Request::Read(writer.peer_ask(ask)?);
+        writer.request(id, deadline, &request)
+    })
+}
+
+fn budget_micros(now: Nanos, deadline: Nanos) -> u32 {
+    u32::try_from(deadline.saturating_sub(now).as_nanos() / 1000).unwrap_or(u32::MAX)
+}
+
+/// A request that counts as in flight, but whose frame is not queued yet.
+#[derive(Debug)]
+struct Registered {
+    request: SentRequest,
+    has_earliest_deadline: bool,
+}
+
+impl Registered {
+    /// A retry passes the number of its earlier attempt as `retry_of`. Returns `None` if the link is not usable, or too
+    /// many requests are in flight.
+    fn new(
+        link: &Link,
+        now: Nanos,
+        deadline: Nanos,
+        extended_deadline: Nanos,
+        retry_of: Option<u64>,
+    ) -> Option<Self> {
+        let (reply_to, response) = oneshot::channel();
+        let mut state = link.state.lock();
+        if !link.is_usable() {
+            return None;
+        }
+        let requests = &mut state.requests;
+        let earliest = requests.in_flight.next_deadline();
+        let number = retry_of.unwrap_or_else(|| requests.take_number());
+        let waiter = Waiter {
+            reply_to,
+            extended_deadline,
+        };
+        requests
+            .in_flight
+            .insert(number, now, deadline, waiter)
+            .ok()?;
+        state.health.expect_response(now);
+        Some(Self {
+            request: SentRequest {
+                number,
+                boot: state.adjustments.peer_boot(),
+                response,
+            },
+            has_earliest_deadline: earliest.is_none_or(|earliest| deadline < earliest),
+        })
+    }
+
+    /// Queues the frames that `write` adds. If that fails, unregisters the request and returns `None`.
+    fn send(
+        self,
+        link: &Link,
+        write: impl FnOnce(&mut FrameWriter<'_>, FrameId) -> Result<(), CodecError>,
+    ) -> Option<SentRequest> {
+        let number = self.request.number;
+        let queued = link
+            .send_queue
+            .put(|writer| write(writer, FrameId::request(number)));
+        if queued.is_err() {
+            link.state.lock().requests.in_flight.take(number);
+            return None;
+        }
+        if self.has_earliest_deadline {
+            link.deadline_changed.notify_one();
+        }
+        Some(self.request)
+    }
+}
+
+/// Gives a check its extended deadline: the peer is working on it, so after a failover two nodes would decide it.
+pub(super) fn extend_deadline(link: &Link, number: u64) {
+    let mut state = link.state.lock();
+    let in_flight = &mut state.requests.in_flight;
+    if let Some(request) = in_flight.take(number) {
+        let waiter = request.payload;
+        let inserted = in_flight.insert(number, request.sent_at, waiter.extended_deadline, waiter);
+        debug_assert!(inserted.is_ok(), "the number was in flight a moment ago");
+    }
+}
+
+/// Passes the peer's response to the caller of request `number`.
+pub(super) fn complete(link: &Link, now: Nanos, number: u64, response: Response) {
+    let mut state = link.state.lock();
+    let Some(request) = state.requests.in_flight.take(number) else {
+        return handle_late_response(link, state, now, number, response);
+    };
+    if response == Response::Failed(Failure::TooLate) {
+        state.health.handle_unreliable(now);
+    }
+    state.breaker.handle_answer();
+    if state.requests.in_flight.is_empty() {
+        // Tell the timeout task that no deadline is left, which is cheaper than letting its timer fire.
+        link.deadline_changed.notify_one();
+    }
+    if response == Response::Failed(Failure::Timeout) {
+        // The peer passed the check on to another node, which may still charge it and reply.
+        state
+            .late_replies
+            .handle_timeout(now, number, request.sent_at);
+    }
+    drop(state);
+    link.counters
+        .latencies
+        .record(now.saturating_sub(request.sent_at));
+    request.payload.respond(response);
+}
+
+/// Handles the response to a request that has timed out. If it reports a charge, that may have to be rolled back.
+fn handle_late_response(
+    link: &Link,
+    mut state: MutexGuard<'_, State>,
+    now: Nanos,
+    number: u64,
+    response: Response,
+) {
+    // The peer is running, but too slow for this node. It may therefore still be serving other nodes.
+    state.health.handle_unreliable(now);
+    let Response::Verdicts(_received_at, decider, verdicts) = response else {
+        return;
+    };
+    let unused = state
+        .late_replies
+        .handle_reply(number, LateReply { decider, verdicts });
+    drop(state);
+    if let Some(unused) = unused {
+        rollback::roll_back_unused(link, now, unused);
+    }
+}
+
+/// Times out the requests in flight. Sleeps without a timer while there are none.
+pub(super) async fn run_timeouts(link: Arc<Link>) {
+    loop {
+        let deadline_changed = link.deadline_changed.notified();
+        match expire(&link, link.clock.now()) {
+            Some(next) => drop(timeout_at(link.clock.instant(next), deadline_changed).await),
+            None => deadline_changed.await,
+        }
+    }
+}
+
+/// Fails the requests that are past their deadline, and returns the next deadline.
+fn expire(link: &Link, now: Nanos) -> Option<Nanos> {
+    let mut guard = link.state.lock();
+    let state = &mut *guard;
+    let earliest = state.requests.in_flight.next_deadline()?;
+    if earliest > now {
+        return Some(earliest);
+    }
+    let last_heard = state.health.last_heard.unwrap_or_default();
+    // An overloaded node hears late even from healthy peers. Its *slack*, normally zero, is the extra time that it
+    // allows them. Timeouts count towards opening the breaker only once the peer has been silent for half the slack.
+    let overload_explains_silence =
+        state.health.silence(now).as_nanos() < link.activity.slack().as_nanos() / 2;
+    let mut transitions = Vec::new();
+    state.requests.in_flight.expire(now, |number, request| {
+        link.counters.timeouts.increment();
+        // The peer may still charge the check and reply. That charge must then be rolled back.
+        state
+            .late_replies
+            .handle_timeout(now, number, request.sent_at);
+        if is_fair_timeout(&request, now, link.round_trip()) && !overload_explains_silence {
+            transitions.extend(state.breaker.handle_timeout(request.sent_at, last_heard));
+        }
+        request.payload.respond(Response::Failed(Failure::Timeout));
+    });
+    let next_deadline = state.requests.in_flight.next_deadline();
+    for transition in transitions {
+        link.handle_breaker_change(state, transition);
+    }
+    drop(guard);
+    if overload_explains_silence {
+        // A ping would add to the overload. Wake the task that ticks the link, which pings if the silence lasts.
+        link.activity.wake();
+    } else {
+        link.ping_if_due(now);
+    }
+    next_deadline
+}
+
+/// Whether a timeout may count against the peer: it had time to reply, and this node was not itself late.
+fn is_fair_timeout(request: &Pending<Waiter>, now: Nanos, round_trip: Nanos) -> bool {
+    let had_time_to_reply = request.deadline.saturating_sub(request.sent_at) > round_trip;
+    let is_noticed_late = now.saturating_sub(request.deadline) > OWN_LATENESS;
+    had_time_to_reply && !is_noticed_late
+}
