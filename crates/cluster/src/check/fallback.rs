@@ -28,8 +28,7 @@ pub enum Substitute {
 
 impl Substitute {
     /// The verdict for the client, given that of the local counter (`decided`). `Count` takes from it only
-    /// `charged_slice`, which locates the charge for a rollback. After a forced charge, `decided` is `None` and
-    /// `charged_slice` is 0.
+    /// `charged_slice`, which locates the charge for a rollback, and is 0 without a counter's verdict.
     #[must_use]
     pub fn said(&self, decided: Option<Verdict>) -> Option<Verdict> {
         match self {
@@ -157,8 +156,8 @@ impl LastAnswers {
             at: now,
             expires: now.saturating_add(window.span()),
         };
-        let is_older = |known: &LastAnswer, _: &mut LastAnswer| known.at <= now;
-        self.answers.set(key, answer, is_older);
+        self.answers
+            .set(key, answer, |old, new| (old.at <= new.at).then_some(new));
     }
 
     /// The usage in the owner's last response; `None` if there was none within the last window.

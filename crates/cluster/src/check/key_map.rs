@@ -26,17 +26,11 @@ impl<V> KeyMap<V> {
         }
     }
 
-    /// Inserts a value. If the key exists, `should_replace(old, new)` decides, and may carry state over
-    /// into the new value.
-    pub(crate) fn set(
-        &self,
-        key: KeyHash,
-        mut value: V,
-        should_replace: impl FnOnce(&V, &mut V) -> bool,
-    ) {
+    /// Inserts a value. If the key exists, `replacement(old, new)` returns the value to store, or `None` to keep `old`.
+    pub(crate) fn set(&self, key: KeyHash, value: V, replacement: impl FnOnce(&V, V) -> Option<V>) {
         match self.map.entry(key) {
             Entry::Occupied(mut entry) => {
-                if should_replace(entry.get(), &mut value) {
+                if let Some(value) = replacement(entry.get(), value) {
                     entry.insert(value);
                 }
             }
