@@ -9,7 +9,7 @@
 mod dedup;
 mod queue;
 
-use tollgate_limit::{Algorithm, Ask, Change, Nanos};
+use tollgate_limit::{Algorithm, Ask, Change, Nanos, SlotId};
 use tollgate_wire::identity::BootId;
 
 pub use self::{
@@ -32,6 +32,12 @@ pub struct Adjustment {
 }
 
 impl Adjustment {
+    /// Whether this undoes one particular charge.
+    #[must_use]
+    pub const fn is_rollback(&self) -> bool {
+        matches!(self.change, Change::GiveBack { .. })
+    }
+
     /// How long the adjustment stays relevant, which is as long as a new charge stays in the counter: the longer of the
     /// window and a full bucket's drain time. A reset also lasts as long as the longest ban, which it must lift.
     #[must_use]
@@ -96,22 +102,22 @@ impl Adjustment {
 
     /// Updates the age in a rollback or refund, which grows while the adjustment is queued.
     fn with_current_age(mut self, now: Nanos, expires: Nanos) -> Self {
-        let current = self.charge_age(now, expires);
+        let current = self.max_charge_age(now, expires);
         if let Change::RefundOf { age } | Change::GiveBack { age, .. } = &mut self.change {
             *age = current;
         }
         self
     }
 
-    /// An upper bound on the charge's age at delivery. `expires` is one [`lifetime`](Self::lifetime) after the charge, so with
-    /// a life of 60 s and 45 s left, the result is 15 s plus [`AGE_MARGIN`].
-    fn charge_age(&self, now: Nanos, expires: Nanos) -> Nanos {
+    /// An upper bound on the charge's age at delivery. `expires` is one [`lifetime`](Self::lifetime) after the
+    /// charge, so with a lifetime of 60 s and 45 s left, the result is 15 s plus [`AGE_MARGIN`].
+    fn max_charge_age(&self, now: Nanos, expires: Nanos) -> Nanos {
         let age = self.lifetime().saturating_sub(expires.saturating_sub(now));
         age.saturating_add(AGE_MARGIN)
     }
 }
 
-/// An undelivered adjustment, as a queue returns it for rerouting to the next owner.
+/// An adjustment on its way to the key's owner, with what it takes to reroute it if the owner changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AdjustmentEnvelope {
     /// The adjustment.
@@ -123,13 +129,35 @@ pub struct AdjustmentEnvelope {
 }
 
 impl AdjustmentEnvelope {
+    /// Wraps an adjustment that names no particular charge, so that any owner of the key can apply it.
+    #[must_use]
+    pub const fn for_any_owner(adjustment: Adjustment, expires: Nanos) -> Self {
+        Self {
+            amendment: adjustment,
+            expires,
+            boot: None,
+        }
+    }
+
+    /// The adjustment.
+    #[must_use]
+    pub const fn adjustment(&self) -> Adjustment {
+        self.amendment
+    }
+
+    /// The slot of the adjusted key.
+    #[must_use]
+    pub fn slot(&self) -> SlotId {
+        self.amendment.ask.key.slot()
+    }
+
     /// Adapts the adjustment to the key's current owner and updates its age.
     #[must_use]
     pub fn for_owner(mut self, now: Nanos, owner: BootId) -> Self {
         if self.boot.is_none_or(|boot| boot == owner) {
             self.amendment = self.amendment.with_current_age(now, self.expires);
         } else {
-            let age = self.amendment.charge_age(now, self.expires);
+            let age = self.amendment.max_charge_age(now, self.expires);
             self.amendment = self.amendment.for_another_owner(age);
             self.boot = None;
         }

@@ -1,10 +1,13 @@
 //! The owner's deduplication of adjustments (rollbacks, refunds, resets), which other nodes resend until acknowledged.
 //!
-//! The owner remembers the outcome of each of a sender's last [`ADJUSTMENT_WINDOW`] sequence numbers. A duplicate gets the
-//! original's response. An older number is acknowledged but never applied.
+//! The owner remembers the outcome of each of a sender's last [`ADJUSTMENT_WINDOW`] sequence numbers. A duplicate gets
+//! the original's response. An older number is acknowledged but never applied.
 
 /// How many recent sequence numbers the owner can deduplicate.
 pub const ADJUSTMENT_WINDOW: usize = 1_024;
+
+/// [`ADJUSTMENT_WINDOW`] in the type of sequence numbers.
+pub(super) const WINDOW: u64 = 1_024;
 
 /// What the owner does with an adjustment. All but `Refused` are acknowledged, so the sender stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,8 +31,15 @@ pub enum Acceptance {
 pub struct AdjustmentWindow {
     /// One above the highest number seen.
     next: u64,
-    /// For each `n` of the `WINDOW` numbers below `next`, at `n % WINDOW`: the result if it arrives now.
-    results: [Acceptance; ADJUSTMENT_WINDOW],
+    /// For each `n` of the `WINDOW` numbers below `next`, at `n % WINDOW`: what became of it.
+    states: [State; ADJUSTMENT_WINDOW],
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Unseen,
+    Applied,
+    Refused,
 }
 
 impl AdjustmentWindow {
@@ -38,64 +48,62 @@ impl AdjustmentWindow {
     pub const fn new() -> Self {
         Self {
             next: 0,
-            results: [Acceptance::Fresh; ADJUSTMENT_WINDOW],
+            states: [State::Unseen; ADJUSTMENT_WINDOW],
         }
     }
 
     /// Records an adjustment that this node can apply.
     pub fn accept(&mut self, sequence: u64) -> Acceptance {
-        self.record(sequence, true)
+        self.record(sequence, State::Applied)
     }
 
     /// Records an adjustment that this node cannot apply, such as one for a key that it does not decide.
     pub fn refuse(&mut self, sequence: u64) -> Acceptance {
-        self.record(sequence, false)
+        self.record(sequence, State::Refused)
     }
 
     /// Marks an accepted adjustment as rejected, because applying it failed.
     pub fn mark_refused(&mut self, sequence: u64) {
-        if let Some(result) = self.result_of(sequence) {
-            *result = Acceptance::Refused;
+        if let Some(state) = self.state_of(sequence) {
+            *state = State::Refused;
         }
     }
 
-    fn record(&mut self, sequence: u64, can_apply: bool) -> Acceptance {
+    /// Gives a new number the state `if_unseen`. A known number keeps its state.
+    fn record(&mut self, sequence: u64, if_unseen: State) -> Acceptance {
         if sequence < self.next.saturating_sub(WINDOW) || sequence == u64::MAX {
             return Acceptance::TooOld;
         }
         self.advance_to(sequence);
-        let Some(result) = self.result_of(sequence) else {
+        let Some(state) = self.state_of(sequence) else {
             return Acceptance::TooOld;
         };
-        if *result != Acceptance::Fresh {
-            return *result;
+        let before = *state;
+        if before == State::Unseen {
+            *state = if_unseen;
         }
-        if can_apply {
-            *result = Acceptance::Repeated;
-            return Acceptance::Fresh;
+        match before {
+            State::Unseen if if_unseen == State::Applied => Acceptance::Fresh,
+            State::Unseen | State::Refused => Acceptance::Refused,
+            State::Applied => Acceptance::Repeated,
         }
-        *result = Acceptance::Refused;
-        Acceptance::Refused
     }
 
     /// Slides the window forward, if necessary, to include `sequence`. Resets the entries that it reuses.
     fn advance_to(&mut self, sequence: u64) {
         for new in self.next.max(sequence.saturating_sub(WINDOW))..=sequence {
-            if let Some(result) = self.result_of(new) {
-                *result = Acceptance::Fresh;
+            if let Some(state) = self.state_of(new) {
+                *state = State::Unseen;
             }
         }
         self.next = self.next.max(sequence.saturating_add(1));
     }
 
-    fn result_of(&mut self, sequence: u64) -> Option<&mut Acceptance> {
+    fn state_of(&mut self, sequence: u64) -> Option<&mut State> {
         let index = usize::try_from(sequence % WINDOW).ok()?;
-        self.results.get_mut(index)
+        self.states.get_mut(index)
     }
 }
-
-/// [`ADJUSTMENT_WINDOW`] in the type of sequence numbers.
-pub(super) const WINDOW: u64 = 1_024;
 
 impl Default for AdjustmentWindow {
     fn default() -> Self {

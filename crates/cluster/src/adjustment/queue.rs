@@ -45,15 +45,15 @@ struct Entry<H> {
 }
 
 impl<H> Entry<H> {
-    fn returned(self, owner: BootId) -> (AdjustmentEnvelope, H) {
-        let returned = AdjustmentEnvelope {
+    fn into_envelope(self, owner: BootId) -> (AdjustmentEnvelope, H) {
+        let envelope = AdjustmentEnvelope {
             amendment: self.adjustment,
             expires: self.expires,
             // Some rollbacks identify their charge by a time slice on this owner's monotonic clock,
             // which means nothing to another process.
             boot: (!self.adjustment.suits_any_owner()).then_some(owner),
         };
-        (returned, self.attached)
+        (envelope, self.attached)
     }
 }
 
@@ -74,23 +74,25 @@ impl<H> AdjustmentQueue<H> {
         if owner == self.owner {
             return Vec::new();
         }
-        let returned = self.drain();
+        let undelivered = self.drain();
         self.owner = owner;
-        returned
+        undelivered
     }
 
     /// Returns every adjustment for rerouting, because the owner is gone.
     pub fn drain(&mut self) -> Vec<(AdjustmentEnvelope, H)> {
         self.outstanding = 0;
         let entries = std::mem::take(&mut self.entries).into_values();
-        entries.map(|entry| entry.returned(self.owner)).collect()
+        entries
+            .map(|entry| entry.into_envelope(self.owner))
+            .collect()
     }
 
     /// Removes and returns one adjustment for rerouting, because the owner responded that it does not decide that key.
     pub fn remove(&mut self, sequence: u64) -> Option<(AdjustmentEnvelope, H)> {
         let taken = self.entries.remove(&sequence)?;
         self.outstanding = self.entries.len();
-        Some(taken.returned(self.owner))
+        Some(taken.into_envelope(self.owner))
     }
 
     /// Requeues an adjustment that the owner rejected because it arrived past its deadline, as after a process pause.
@@ -99,13 +101,13 @@ impl<H> AdjustmentQueue<H> {
     /// The owner never applies a rejected number, so the adjustment gets a new one and is due after one retry interval.
     /// It stays with this owner, because no other can undo a charge that has not been replicated yet.
     pub fn requeue(&mut self, now: Nanos, sequence: u64) -> Option<(AdjustmentEnvelope, H)> {
-        let (returned, attached) = self.remove(sequence)?;
-        match self.push_until(returned.expires, returned.amendment, attached) {
-            Ok(renewed) => {
-                self.mark_sent(now, renewed);
+        let (envelope, attached) = self.remove(sequence)?;
+        match self.push_until(envelope.expires, envelope.adjustment(), attached) {
+            Ok(new_sequence) => {
+                self.mark_sent(now, new_sequence);
                 None
             }
-            Err(QueueFull(attached)) => Some((returned, attached)),
+            Err(QueueFull(attached)) => Some((envelope, attached)),
         }
     }
 

@@ -1,10 +1,10 @@
 //! Combines the verdicts of a check's limits into one result, and lists the charges to roll back.
 //!
-//! A *step* is a group of limits that one node decides atomically. If an enforced limit refuses,
-//! the step charges nothing. If a *shadow* (unenforced) limit refuses, only it goes uncharged.
+//! A *group* is the limits that one node decides atomically. If an enforced limit refuses,
+//! the group charges nothing. If a *shadow* (unenforced) limit refuses, only it goes uncharged.
 //!
 //! INV-REFUSAL-KEEPS-NOTHING (P4 in `docs/guarantees.md`): if an enforced limit refuses, exactly the charges that the
-//! check's other steps made are listed for rollback.
+//! check's other groups made are listed for rollback.
 
 use smallvec::SmallVec;
 use tollgate_limit::{
@@ -26,14 +26,14 @@ pub struct LimitVerdict {
     pub degraded: bool,
 }
 
-/// The place where a step was decided, and so where its charges are.
+/// The place where a group was decided, and so where its charges are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ChargeSite {
     /// In this node's store, as owner or as standby.
     Owner,
-    /// In this node's local shares: the counters that it uses while owner and standby are unreachable.
+    /// In this node's fallback counters, which it uses while owner and standby are unreachable.
     Fallback,
-    /// In the counters of the peer that the answers name.
+    /// In the counters of the peer that the verdicts name.
     Peer,
     /// In no counter: the verdict is fixed, or repeats a refusal from the negative cache.
     Nowhere,
@@ -44,7 +44,7 @@ pub enum ChargeSite {
 pub enum Rollback {
     /// In this node's store.
     Owner(Charge),
-    /// In this node's local shares.
+    /// In this node's fallback counters.
     Fallback(Charge),
     /// On this peer.
     Peer(NodeId, Charge),
@@ -62,7 +62,7 @@ pub struct Combined {
 /// Collects the verdicts of one check. For up to two limits, only the final list allocates.
 #[derive(Clone, Debug)]
 pub struct Combiner {
-    answers: SmallVec<[LimitState; 2]>,
+    limits: SmallVec<[LimitState; 2]>,
     refused: bool,
 }
 
@@ -70,8 +70,8 @@ pub struct Combiner {
 struct LimitState {
     enforced: bool,
     answer: Option<LimitVerdict>,
-    step: ChargeSite,
-    /// Whether both this limit and its step admitted the check.
+    site: ChargeSite,
+    /// Whether both this limit and its group admitted the check.
     charged: bool,
 }
 
@@ -82,38 +82,38 @@ impl Combiner {
         let states = applied.iter().map(|applied| LimitState {
             enforced: applied.rule.is_enforced(),
             answer: None,
-            step: ChargeSite::Nowhere,
+            site: ChargeSite::Nowhere,
             charged: false,
         });
         Self {
-            answers: states.collect(),
+            limits: states.collect(),
             refused: false,
         }
     }
 
-    /// Records the verdicts of one step. `answers` are in the order of `limits`.
+    /// Records the verdicts of one group. `answers` are in the order of `limits`.
     pub fn record(
         &mut self,
-        step: ChargeSite,
+        site: ChargeSite,
         limits: &[usize],
         answers: impl IntoIterator<Item = LimitVerdict>,
     ) {
         let mut admitted = true;
         for (limit, answer) in limits.iter().zip(answers) {
             let allowed = answer.verdict.is_allowed();
-            let Some(state) = self.answers.get_mut(*limit) else {
+            let Some(state) = self.limits.get_mut(*limit) else {
                 continue;
             };
             debug_assert!(state.answer.is_none(), "a limit is decided once");
             admitted &= allowed || !state.enforced;
             state.charged = allowed;
-            state.step = step;
+            state.site = site;
             state.answer = Some(answer);
         }
         if !admitted {
             self.refused = true;
             for limit in limits {
-                if let Some(state) = self.answers.get_mut(*limit) {
+                if let Some(state) = self.limits.get_mut(*limit) {
                     state.charged = false;
                 }
             }
@@ -129,11 +129,11 @@ impl Combiner {
     /// Returns the decisions and the rollbacks. `mode` and `applied` are those of the check.
     #[must_use]
     pub fn finish(self, mode: Mode, applied: &AppliedLimits) -> Combined {
-        let mut settled = Combined {
-            limits: Vec::with_capacity(self.answers.len()),
+        let mut combined = Combined {
+            limits: Vec::with_capacity(self.limits.len()),
             give_back: SmallVec::new(),
         };
-        for (applied, state) in applied.iter().zip(self.answers) {
+        for (applied, state) in applied.iter().zip(self.limits) {
             let Some(answer) = state.answer else { continue };
             let consumed = state.charged && mode == Mode::Consume && applied.cost > Cost::ZERO;
             if consumed && self.refused {
@@ -144,18 +144,18 @@ impl Combiner {
                     slice: answer.verdict.charged_slice,
                     boot: answer.boot,
                 };
-                match state.step {
-                    ChargeSite::Owner => settled.give_back.push(Rollback::Owner(charge)),
-                    ChargeSite::Fallback => settled.give_back.push(Rollback::Fallback(charge)),
+                match state.site {
+                    ChargeSite::Owner => combined.give_back.push(Rollback::Owner(charge)),
+                    ChargeSite::Fallback => combined.give_back.push(Rollback::Fallback(charge)),
                     ChargeSite::Peer => {
                         let peer = answer.node.clone();
-                        settled.give_back.push(Rollback::Peer(peer, charge));
+                        combined.give_back.push(Rollback::Peer(peer, charge));
                     }
                     ChargeSite::Nowhere => {}
                 }
             }
-            let is_kept = consumed && !self.refused && state.step != ChargeSite::Nowhere;
-            settled.limits.push(LimitDecision {
+            let is_kept = consumed && !self.refused && state.site != ChargeSite::Nowhere;
+            combined.limits.push(LimitDecision {
                 limit: applied.limit.clone(),
                 key: applied.key,
                 rule: applied.rule,
@@ -169,7 +169,7 @@ impl Combiner {
                 degraded: answer.degraded,
             });
         }
-        settled
+        combined
     }
 }
 

@@ -8,8 +8,8 @@
 //! | owner | relays to the slots' holder | responds `NotOwner` |
 //! | standby | relays, because its replica lags | decides from its replica |
 //!
-//! A node that has handed the slots off (`SlotState::HandedOff`) relays to their recipient. A node that has waited too long for
-//! the handoff (`SlotState::Overdue`) decides as the owner, with the counts of its replica.
+//! A node that has handed the slots off (`SlotState::HandedOff`) relays to their recipient. A node that has waited
+//! too long for the handoff (`SlotState::Overdue`) decides as the owner, with the counts of its replica.
 //!
 //! No node relays a relayed check, so the longest path is entry node (which the client asked), standby, owner.
 
@@ -65,16 +65,16 @@ pub enum Disposition {
 }
 
 impl Disposition {
-    /// Chooses the action for a check that is due by `until`. `hold` says whether this node holds
-    /// all its slots: see [`SlotState::of_all`]. `route` is their owner, if that is one other node.
+    /// Chooses the action for a check that is due by `until`. `slots` says whether this node holds
+    /// all its slots: see [`SlotState::of_all`]. `owner` is their owner, if that is one other node.
     #[must_use]
     pub fn choose(
         asked_as: AskedAs,
-        hold: &SlotState,
+        slots: &SlotState,
         (now, until): (Nanos, Nanos),
-        route: Option<&OwnerStatus>,
+        owner: Option<&OwnerStatus>,
     ) -> Self {
-        match (asked_as, hold) {
+        match (asked_as, slots) {
             (_, SlotState::Held) => Self::Decide { degraded: false },
             (_, SlotState::Overdue) => Self::Decide { degraded: true },
             (_, SlotState::Awaiting) => Self::Hold,
@@ -86,28 +86,28 @@ impl Disposition {
             }
             // The sender's placement may be newer, but until the handoff the slots are decided by
             // the owner in this node's placement.
-            (AskedAs::Owner, SlotState::NotHeld) => match route {
-                Some(route) if route.is_usable => {
-                    Self::Relay(route.owner.clone(), owner_relay_deadline(now, until))
+            (AskedAs::Owner, SlotState::NotHeld) => match owner {
+                Some(status) if status.is_usable => {
+                    Self::Relay(status.owner.clone(), owner_relay_deadline(now, until))
                 }
                 Some(_) | None => Self::NotOwner,
             },
             (AskedAs::Relayed, SlotState::NotHeld | SlotState::HandedOff(_)) => Self::NotOwner,
-            (AskedAs::Standby, SlotState::NotHeld) => match route {
-                Some(route) if may_relay(route, (now, until)) => {
-                    Self::Relay(route.owner.clone(), standby_relay_deadline(now, until))
+            (AskedAs::Standby, SlotState::NotHeld) => match owner {
+                Some(status) if may_relay(status, now, until) => {
+                    Self::Relay(status.owner.clone(), standby_relay_deadline(now, until))
                 }
-                Some(_) | None => Self::after_relay(AskedAs::Standby, route),
+                Some(_) | None => Self::after_relay(AskedAs::Standby, owner),
             },
         }
     }
 
-    /// The action after a relay got no response.
+    /// The action if a relay is impossible or got no response.
     #[must_use]
-    pub fn after_relay(asked_as: AskedAs, route: Option<&OwnerStatus>) -> Self {
+    pub fn after_relay(asked_as: AskedAs, owner: Option<&OwnerStatus>) -> Self {
         match asked_as {
             AskedAs::Standby => Self::DecideOnCopy {
-                degraded: route.is_none_or(|route| !route.has_copy),
+                degraded: owner.is_none_or(|owner| !owner.has_copy),
             },
             AskedAs::Owner | AskedAs::Relayed => Self::NotOwner,
         }
@@ -115,15 +115,16 @@ impl Disposition {
 }
 
 impl SlotState {
-    /// The combined state of a check's slots, which are decided atomically: the first of `NotHeld`, `Awaiting`, `Overdue`
-    /// and `Held` that any slot has. It is `HandedOff` if all went to the same node, and `NotHeld` if only some did.
+    /// The combined state of a check's slots, which are decided atomically: the first of `NotHeld`, `Awaiting`,
+    /// `Overdue` and `Held` that any slot has. It is `HandedOff` if all went to the same node, and `NotHeld` if only
+    /// some did.
     #[must_use]
-    pub fn of_all(holds: impl IntoIterator<Item = Self>) -> Self {
-        let mut holds = holds.into_iter();
-        let Some(first) = holds.next() else {
+    pub fn of_all(states: impl IntoIterator<Item = Self>) -> Self {
+        let mut states = states.into_iter();
+        let Some(first) = states.next() else {
             return Self::NotHeld;
         };
-        holds.fold(first, |all, one| match (all, one) {
+        states.fold(first, |all, one| match (all, one) {
             (Self::Held, Self::Held) => Self::Held,
             (Self::HandedOff(to), Self::HandedOff(other)) if to == other => Self::HandedOff(to),
             (Self::HandedOff(_) | Self::NotHeld, _) | (_, Self::HandedOff(_) | Self::NotHeld) => {
@@ -136,9 +137,9 @@ impl SlotState {
 }
 
 /// Whether a standby should try the owner first: the owner is reachable, and half the time left is enough to ask.
-fn may_relay(route: &OwnerStatus, (now, until): (Nanos, Nanos)) -> bool {
+fn may_relay(owner: &OwnerStatus, now: Nanos, until: Nanos) -> bool {
     let has_time = standby_relay_deadline(now, until).saturating_sub(now) >= LEAST_TIME_TO_ASK;
-    route.is_usable && has_time && !sabotage::is(Sabotage::StandbyNeverRelays)
+    owner.is_usable && has_time && !sabotage::is(Sabotage::StandbyNeverRelays)
 }
 
 /// Keeps the last quarter of the time for reporting a failed relay, so that the entry node does not time out.

@@ -18,11 +18,11 @@ pub const MAX_RING: usize = 65_536;
 
 /// The recent verdicts for one caller, indexed by request number modulo a power of two.
 ///
-/// The ring doubles instead of overwriting an entry younger than `keep`. It allocates only to grow, and
+/// The ring doubles instead of overwriting an entry younger than `retention`. It allocates only to grow, and
 /// the first time that an entry holds several verdicts.
 #[derive(Debug)]
 pub struct DedupRing {
-    keep: Nanos,
+    retention: Nanos,
     entries: Vec<Entry>,
     last_used: Nanos,
     overwritten: u64,
@@ -39,11 +39,11 @@ struct Entry {
 }
 
 impl DedupRing {
-    /// An empty ring that keeps verdicts for `keep`, normally two check deadlines.
+    /// An empty ring that keeps verdicts for `retention`, normally two check deadlines.
     #[must_use]
-    pub fn new(keep: Nanos) -> Self {
+    pub fn new(retention: Nanos) -> Self {
         Self {
-            keep,
+            retention,
             entries: vec![Entry::default(); MIN_RING],
             last_used: Nanos::ZERO,
             overwritten: 0,
@@ -60,18 +60,29 @@ impl DedupRing {
         (!verdicts.is_empty()).then_some(verdicts)
     }
 
-    /// Whether to reject a request as too late: the caller has found that it `is_late`, or it was rejected before.
+    /// Records that a request was rejected as too late, unless the request is already known.
     ///
-    /// The rejection is recorded, as an empty list of verdicts. The sender was told that nothing was counted, so it
-    /// would never roll back a charge made by a copy of the request that arrives by another route.
-    pub fn is_too_late(&mut self, now: Nanos, number: u64, is_late: bool) -> bool {
-        if let Some(known) = self.find(number) {
-            return is_late || known.verdicts.is_empty();
-        }
-        if is_late {
+    /// The sender is told that nothing was counted, so it would never roll back a charge made by a copy of the request
+    /// that arrives by another route. Such a copy must be rejected too.
+    pub fn record_rejection(&mut self, now: Nanos, number: u64) {
+        if self.find(number).is_none() {
             self.record(now, number, &[]);
         }
-        is_late
+    }
+
+    /// Whether the request is recorded as rejected.
+    #[must_use]
+    pub fn was_rejected(&self, number: u64) -> bool {
+        self.find(number)
+            .is_some_and(|entry| entry.verdicts.is_empty())
+    }
+
+    /// Records a rejection if the request `is_late`. Returns whether it is late or was rejected before.
+    pub fn is_too_late(&mut self, now: Nanos, number: u64, is_late: bool) -> bool {
+        if is_late {
+            self.record_rejection(now, number);
+        }
+        is_late || self.was_rejected(number)
     }
 
     /// Marks a recorded decision as *degraded* (made with counts possibly missing), so that a retry reports the same.
@@ -108,10 +119,10 @@ impl DedupRing {
         }
     }
 
-    /// Whether nothing was recorded for `keep`.
+    /// Whether nothing was recorded for `retention`.
     #[must_use]
     pub fn is_idle(&self, now: Nanos) -> bool {
-        now.saturating_sub(self.last_used) > self.keep
+        now.saturating_sub(self.last_used) > self.retention
     }
 
     /// How many entries were overwritten early because the ring could not grow.
@@ -130,7 +141,7 @@ impl DedupRing {
     fn would_evict_live_entry(&self, now: Nanos, number: u64) -> bool {
         self.entry_for(number).is_some_and(|entry| {
             entry.number.is_some_and(|known| known != number)
-                && now.saturating_sub(entry.at) <= self.keep
+                && now.saturating_sub(entry.at) <= self.retention
         })
     }
 
@@ -255,7 +266,7 @@ mod tests {
     }
 
     proptest! {
-        /// INV-DECIDED-ONCE: no entry younger than `keep` is lost or confused with another.
+        /// INV-DECIDED-ONCE: no entry younger than `retention` is lost or confused with another.
         #[test]
         fn live_entries_are_always_found(
             steps in prop::collection::vec((0_u64..12, 0_u64..40), 1..600),

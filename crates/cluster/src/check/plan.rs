@@ -48,20 +48,33 @@ impl Plan {
         mode: Mode,
         mut place_of: impl FnMut(SlotId) -> Place,
     ) -> Self {
-        let mut plan = Self {
+        let mut plan = Self::empty(mode);
+        for (limit, applied) in applied.iter().enumerate() {
+            plan.add(limit, place_of(applied.key.slot()));
+        }
+        plan
+    }
+
+    /// A plan without limits, to be filled with [`add`](Self::add).
+    #[must_use]
+    #[inline]
+    pub fn empty(mode: Mode) -> Self {
+        Self {
             mode,
             local: Indices::new(),
             ownerless: Indices::new(),
             remote: SmallVec::new(),
-        };
-        for (limit, applied) in applied.iter().enumerate() {
-            match place_of(applied.key.slot()) {
-                Place::Nobody => plan.ownerless.push(limit),
-                Place::Here => plan.local.push(limit),
-                Place::At(owner) => plan.add_remote(owner, limit),
-            }
         }
-        plan
+    }
+
+    /// Adds the limit with this index. Add each limit once, in ascending order.
+    #[inline]
+    pub fn add(&mut self, limit: usize, place: Place) {
+        match place {
+            Place::Nobody => self.ownerless.push(limit),
+            Place::Here => self.local.push(limit),
+            Place::At(owner) => self.add_remote(owner, limit),
+        }
     }
 
     fn add_remote(&mut self, owner: usize, limit: usize) {

@@ -97,7 +97,7 @@ fn one_limit_that_admits_is_listed_and_keeps_its_charge() {
     let mut settlement = Combiner::new(&applied);
     settlement.record(ChargeSite::Owner, plan.local(), [allow(0, 4)]);
     assert!(!settlement.is_refused());
-    assert!(!settlement.answers.spilled());
+    assert!(!settlement.limits.spilled());
     let settled = settlement.finish(Mode::Consume, &applied);
     assert_eq!(names(&settled), ["l0"]);
     assert_eq!(
