@@ -4,7 +4,7 @@
 //! unacknowledged ones, or has rejected it. It is in one place at a time: here, queued on one *link* (a connection to a
 //! peer), or applied. It is dropped when it expires.
 //!
-//! At most [`MAX_WAITING`] wait. An adjustment with a [`BacklogRoom`] is always accepted, and keeps that reservation
+//! At most [`MAX_WAITING`] wait. An adjustment with a [`BacklogRoom`] is always accepted, and keeps that room
 //! until the owner acknowledges it. A full queue logs and drops any other. If that was the release of a concurrency
 //! permit, the permit stays taken until its TTL.
 
@@ -20,7 +20,7 @@ use tollgate_limit::{Ask, Change, Charge, Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 use tracing::warn;
 
-/// The capacity, including reservations and the adjustments that hold one while on a link.
+/// The capacity, including reserved room and the adjustments that keep theirs while on a link.
 pub(crate) const MAX_WAITING: usize = 4_096;
 /// An adjustment goes to the *boot* (one run of a node process) that made the charge, or to the owner if there is no
 /// such process. This id matches none. It is used for a charge on a fallback counter that has since been moved to the
@@ -56,7 +56,7 @@ pub(crate) struct QueuedAdjustment {
     pub(crate) envelope: AdjustmentEnvelope,
     pub(crate) queued_at: Nanos,
     pub(crate) rejection: Option<Rejection>,
-    pub(crate) reservation: BacklogRoom,
+    pub(crate) room: BacklogRoom,
 }
 
 /// The peer that rejected an adjustment, and when it may be tried again.
@@ -86,12 +86,12 @@ impl AdjustmentBacklog {
     }
 
     /// Queues an adjustment that cannot be delivered now.
-    pub(crate) fn put(&self, now: Nanos, reservation: BacklogRoom, envelope: AdjustmentEnvelope) {
+    pub(crate) fn put(&self, now: Nanos, room: BacklogRoom, envelope: AdjustmentEnvelope) {
         self.add([QueuedAdjustment {
             envelope,
             queued_at: now,
             rejection: None,
-            reservation,
+            room,
         }]);
     }
 
@@ -104,7 +104,7 @@ impl AdjustmentBacklog {
         rollback: Adjustment,
         boot: BootId,
     ) {
-        let Some(reservation) = self.reserve(1) else {
+        let Some(room) = self.reserve(1) else {
             warn!("a charge stays: {MAX_WAITING} changes wait for an owner");
             return;
         };
@@ -113,7 +113,7 @@ impl AdjustmentBacklog {
             expires: now.saturating_add(rollback.life_left(age)),
             boot: Some(boot),
         };
-        self.put(now, reservation, envelope);
+        self.put(now, room, envelope);
     }
 
     /// Queues adjustments that `peer` has not applied. That peer is not tried again for [`RETRY_INTERVAL`].
@@ -124,8 +124,8 @@ impl AdjustmentBacklog {
         rejected: impl IntoIterator<Item = (AdjustmentEnvelope, Option<BacklogRoom>)>,
     ) {
         let not_before = now.saturating_add(RETRY_INTERVAL);
-        self.add(rejected.into_iter().filter_map(|(envelope, reservation)| {
-            let Some(reservation) = reservation.or_else(|| self.reserve(1)) else {
+        self.add(rejected.into_iter().filter_map(|(envelope, room)| {
+            let Some(room) = room.or_else(|| self.reserve(1)) else {
                 warn!(%peer, "a change of a counter is lost: {MAX_WAITING} wait for an owner");
                 return None;
             };
@@ -136,7 +136,7 @@ impl AdjustmentBacklog {
                     peer: peer.clone(),
                     not_before,
                 }),
-                reservation,
+                room,
             })
         }));
     }
@@ -151,7 +151,10 @@ impl AdjustmentBacklog {
     }
 
     /// Offers each adjustment to `deliver`, outside the lock. Those it returns keep their place.
-    pub(crate) fn drain(&self, deliver: impl FnMut(QueuedAdjustment) -> Option<QueuedAdjustment>) {
+    pub(crate) fn offer_each(
+        &self,
+        deliver: impl FnMut(QueuedAdjustment) -> Option<QueuedAdjustment>,
+    ) {
         let queued = std::mem::take(&mut *self.waiting.lock());
         let mut kept: VecDeque<_> = queued.into_iter().filter_map(deliver).collect();
         if !kept.is_empty() {

@@ -1,23 +1,17 @@
-//! Applies an *adjustment*, which is any change to a counter outside a check, and reads the result.
+//! Delivers an *adjustment*, which is any change to a counter outside a check, and reads the result.
 //!
-//! Say that a client takes back a charge that node A made. The adjustment goes to the key's *owner*, the node that
-//! decides the key. If that is still the same *boot* (process run) of A, it does a *rollback*: it undoes exactly that
-//! charge. Any other owner cannot identify the charge, so it does a *refund*: it subtracts the cost, going by the
-//! charge's age. An adjustment therefore travels in an *envelope*, of type [`AdjustmentEnvelope`], with its expiry and the boot
-//! that made the charge.
+//! Adjustments undo or add a charge, release a concurrency permit, reset a counter, or count a failure towards a ban.
+//! Each goes to its key's *owner*, the node that decides the key, in an [`AdjustmentEnvelope`]. That says when the
+//! adjustment expires, and which *boot* (run of a node's process) made the charge that it changes.
 //!
-//! Other adjustments add a charge, release a permit, reset a counter, or count a failure towards a ban.
-//!
-//! - `actions` creates the adjustments that clients request.
-//! - `refusals` creates those that lead to a ban.
-//! - This file makes the first attempt at delivery, while the client waits.
-//! - `redelivery` retries from a queue, the *backlog*. It also delivers the adjustments for charges that a key's
-//!   *standby* made on its replica while the owner was unreachable.
+//! This file makes the first attempt, while the client waits. If that fails, the adjustment goes to the *backlog*, a
+//! bounded queue that `redelivery` works off. The other submodules create the adjustments.
 
 mod actions;
 mod redelivery;
 mod refusals;
 mod single_use_receipts;
+mod updates;
 
 use std::sync::Arc;
 
@@ -31,7 +25,7 @@ use crate::{
     check::empty_verdict,
     clock::Clock as _,
     gossip::Control,
-    link::{AdjustmentRejected, Response},
+    link::{AdjustmentRejected, Link, Response},
     owner::LocalNode,
     routes::{RouteTable, Routes, Target},
 };
@@ -43,7 +37,7 @@ pub struct CounterReading {
     pub verdict: Verdict,
     /// The node that provided the reading: the key's owner.
     pub owner: NodeId,
-    /// The key's standby; `None` if there is no second active member.
+    /// The node that keeps the key's replica; `None` if there is no second active member.
     pub standby: Option<NodeId>,
 }
 
@@ -60,51 +54,121 @@ pub(crate) struct Adjuster {
     pub(crate) control: Control,
 }
 
+/// The result of one attempt to deliver an adjustment.
+enum Delivery<'a> {
+    /// This node has applied it.
+    Applied,
+    /// The link has taken it under this sequence number, and resends it until the peer acknowledges it.
+    Sent { link: &'a Link, sequence: u64 },
+    /// Nothing was done. The caller gets back its room in the backlog.
+    Undelivered(Option<BacklogRoom>),
+}
+
 impl Adjuster {
-    /// Sends the adjustment in `envelope`, if any, to the owner, and then reads the key and rule of `counter`.
+    /// Sends an adjustment to its key's owner, and then reads that key's counter of `rule_to_read`.
     ///
-    /// An undeliverable adjustment is queued if it has a `reservation` (room in the backlog), and dropped otherwise.
-    /// So an error does not mean that the adjustment will never be applied, and sending it again may apply it twice.
+    /// An undeliverable adjustment is queued if it has `room` in the backlog, and dropped otherwise. So an error does
+    /// not mean that the adjustment will never be applied, and sending it again may apply it twice.
     pub(crate) async fn deliver_and_read(
         &self,
         now: Nanos,
         deadline: Nanos,
-        counter: Ask,
-        envelope: Option<AdjustmentEnvelope>,
-        reservation: Option<BacklogRoom>,
+        envelope: AdjustmentEnvelope,
+        room: Option<BacklogRoom>,
+        rule_to_read: Rule,
     ) -> Result<CounterReading, CounterUnreachable> {
-        // If this node has just become the owner, wait for the previous owner to hand off its counters.
+        let counter = Ask {
+            rule: rule_to_read,
+            ..envelope.adjustment().ask
+        };
+        let routes = self.routes_after_handoff(deadline, counter).await;
+        if is_stale(&envelope, now, &routes) {
+            return self.read_counter(&routes, deadline, counter).await;
+        }
+        let delivery = match self.must_await_restore(&envelope) {
+            true => Delivery::Undelivered(room),
+            false => self.try_deliver(
+                now,
+                self.local.target(&routes, envelope.slot()),
+                envelope,
+                room,
+            ),
+        };
+        match delivery {
+            Delivery::Applied => self.read_counter(&routes, deadline, counter).await,
+            Delivery::Sent { link, sequence } => {
+                // The read follows the adjustment on one stream, but can overtake it if the stream is reopened. The
+                // adjustment is then still in the link's queue, unacknowledged, and the reading is out of date.
+                let reading = self.read_counter(&routes, deadline, counter).await?;
+                let is_current = link.has_left_queue(sequence);
+                is_current.then_some(reading).ok_or(CounterUnreachable)
+            }
+            Delivery::Undelivered(room) => {
+                if let Some(room) = room {
+                    self.backlog.put(now, room, envelope);
+                }
+                Err(CounterUnreachable)
+            }
+        }
+    }
+
+    /// Returns the current routes. If this node has just become the counter's owner, first waits for the previous owner
+    /// to hand it off.
+    async fn routes_after_handoff(&self, deadline: Nanos, counter: Ask) -> Arc<Routes> {
         if self.local.slot_state(&[counter]) == SlotState::Awaiting {
             self.local.await_handoff(&[counter], deadline).await;
         }
-        let (routes, slot) = (self.routes.load_full(), counter.key.slot());
-        let Some(envelope) = envelope.filter(|it| !is_stale(it, now, &routes)) else {
-            return self.read_counter(&routes, deadline, counter).await;
-        };
-        let undelivered = match self.local.target(&routes, slot) {
-            Target::Local | Target::Peer(_) if self.must_await_restore(&envelope) => reservation,
-            Target::Local if self.apply_locally(now, envelope) => {
-                return self.read_counter(&routes, deadline, counter).await;
-            }
-            Target::Local | Target::Unavailable => reservation,
-            Target::Peer(link) => match link.adjust(now, envelope, reservation) {
-                Ok(sequence) => {
-                    // The read follows the adjustment on one stream, but can overtake it if the stream is reopened. The
-                    // adjustment is then still in the link's queue, unacknowledged, and the reading is out of date.
-                    let reading = self.read_counter(&routes, deadline, counter).await?;
-                    let is_current = link.has_left_queue(sequence);
-                    return is_current.then_some(reading).ok_or(CounterUnreachable);
-                }
-                Err(AdjustmentRejected(reservation)) => reservation,
-            },
-        };
-        if let Some(reservation) = undelivered {
-            self.backlog.put(now, reservation, envelope);
-        }
-        Err(CounterUnreachable)
+        self.routes.load_full()
     }
 
-    /// Reads a counter at its owner.
+    fn try_deliver<'a>(
+        &self,
+        now: Nanos,
+        to: Target<'a>,
+        envelope: AdjustmentEnvelope,
+        room: Option<BacklogRoom>,
+    ) -> Delivery<'a> {
+        match to {
+            Target::Local => match self.try_apply_locally(now, envelope) {
+                true => Delivery::Applied,
+                false => Delivery::Undelivered(room),
+            },
+            Target::Peer(link) => match link.adjust(now, envelope, room) {
+                Ok(sequence) => Delivery::Sent { link, sequence },
+                Err(AdjustmentRejected(room)) => Delivery::Undelivered(room),
+            },
+            Target::Unavailable => Delivery::Undelivered(room),
+        }
+    }
+
+    /// Applies an adjustment if its charge is on this node. Returns whether it did.
+    fn try_apply_locally(&self, now: Nanos, envelope: AdjustmentEnvelope) -> bool {
+        let (local, slot) = (&self.local, envelope.slot());
+        // This process cannot identify another boot's charge, so a rollback of one becomes a plain refund of its cost.
+        let envelope = envelope.for_owner(now, local.boot);
+        let is_own_charge = envelope.boot == Some(local.boot);
+        let adjustment = envelope.adjustment();
+        // If the previous owner's counters are overdue, another node's charge may still arrive with them.
+        if !is_own_charge && local.slot_states.state(slot) == SlotState::Overdue {
+            return false;
+        }
+        let is_applied_as_owner =
+            local
+                .store
+                .adjust_if_open(now, &adjustment.ask, adjustment.change);
+        if is_applied_as_owner {
+            local.activity.mark_counter_changed();
+            return true;
+        }
+        // This node is not the owner, but it may have charged its replica while the owner was unreachable.
+        let is_on_replica = is_own_charge && local.unreported.has_replica_charges(slot);
+        if is_on_replica {
+            local.adjust_replica(now, &adjustment);
+        }
+        is_on_replica
+    }
+
+    /// Reads the counter of a key and rule at its owner.
     pub(crate) async fn read_counter(
         &self,
         routes: &Routes,
@@ -148,46 +212,18 @@ impl Adjuster {
     /// Whether the adjustment would miss counts that are still being restored from a disk. A refund without a receipt
     /// and a reset remove whatever the counter has, so they must not reach it before those counts do.
     fn must_await_restore(&self, envelope: &AdjustmentEnvelope) -> bool {
-        let Adjustment { ask, change } = envelope.amendment;
+        let Adjustment { ask, change } = envelope.adjustment();
         matches!(change, Change::Refund | Change::Reset)
             && self.local.degradation.awaits_saved_counts(&ask.rule)
-    }
-
-    /// Applies an adjustment to this node's store. Returns false if it must be retried.
-    ///
-    /// This succeeds if the node decides the key, or if the charge is on the node's own replica.
-    fn apply_locally(&self, now: Nanos, envelope: AdjustmentEnvelope) -> bool {
-        let local = &self.local;
-        // This turns the rollback of another boot's charge into a refund, and updates the charge's age.
-        let envelope = envelope.for_owner(now, local.boot);
-        let is_own_charge = envelope.boot == Some(local.boot);
-        let adjustment = envelope.amendment;
-        let Adjustment { ask, change } = adjustment;
-        // `Overdue` means that this node has given up waiting for the previous owner's counters. Another node's charge
-        // may still arrive with them, and cannot be undone before that.
-        let may_lack_charge =
-            !is_own_charge && local.slot_states.state(ask.key.slot()) == SlotState::Overdue;
-        // The store accepts the change only while this node decides the key.
-        if !may_lack_charge && local.store.adjust_if_open(now, &ask, change) {
-            local.activity.mark_counter_changed();
-            return true;
-        }
-        // Otherwise this node can adjust only a charge that it made itself as standby, and has not yet reported to the
-        // owner. Such a charge is on its replica.
-        let is_on_replica = is_own_charge && local.unreported.has_replica_charges(ask.key.slot());
-        if is_on_replica {
-            local.adjust_replica(now, &adjustment);
-        }
-        is_on_replica
     }
 }
 
 /// Whether an adjustment must be skipped because its charge has expired and the owner could not tell.
 ///
-/// Say that a rollback comes 5 s after a charge in a 1 s window. The boot that made the charge knows that it has
-/// expired, so sending the rollback there is harmless. Any other owner would refund a newer charge instead.
-/// An envelope without a boot suits any owner, and is never skipped.
+/// Say that a charge in a 1 s window is undone after 5 s. The boot that made the charge knows that it has expired, so
+/// sending the adjustment there is harmless. Any other owner would take the cost off a newer charge instead. An
+/// envelope without a boot suits any owner, and is never skipped.
 fn is_stale(envelope: &AdjustmentEnvelope, now: Nanos, routes: &Routes) -> bool {
-    let owner_boot = routes.owner_boot(envelope.amendment.ask.key.slot());
+    let owner_boot = routes.owner_boot(envelope.slot());
     envelope.expires <= now && envelope.boot.is_some() && envelope.boot != owner_boot
 }

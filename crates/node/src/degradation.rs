@@ -1,20 +1,8 @@
 //! Decides when a response is marked `degraded`, which tells the client that the count behind it may be too low.
 //!
 //! Say that a key is at 90 of 100 when the cluster restarts. Until the 90 are read back from disk, the key's owner
-//! counts from zero and admits too much. The owner still answers, but marks the response. There are four such cases:
-//!
-//! 1. A running node is still sending the cluster the counts that it saved to disk before a restart.
-//! 2. A stopped node that has saved counts is expected back.
-//! 3. This node is cut off from the majority, or is *contested*: peers may be deciding its keys too.
-//! 4. The key's slot (its partition of the key space) lost all copies. This case lasts for one window of the limit,
-//!    but no longer than five minutes.
-//!
-//! In this file, `is_restoring` means case 1 or 2, and `is_any_node_restoring` means case 1 alone.
-//!
-//! The node also reads the mark itself. A client refunds a charge with a token, the *receipt*, and an internal
-//! *receipt counter* records that the receipt was used. If that count is too low, the receipt could work twice, so a
-//! refund waits while its receipt counter is degraded. Cases 2 to 4 can last minutes, which is too long to wait.
-//! Receipt counters are therefore degraded only in case 1, and otherwise the node accepts the risk of a second refund.
+//! counts from zero and admits too much. The owner still answers, but marks the response. Counts can be missing because
+//! they are still on a disk, because another node is counting the same key, or because all their copies were lost.
 //!
 //! On a healthy node the test costs four atomic reads.
 
@@ -33,65 +21,83 @@ pub(crate) struct Degradation {
     cluster_size_if_minority: AtomicUsize,
     /// Until this instant, other nodes may be deciding any of this node's keys.
     contested_until: AtomicU64,
-    /// The slots of case 4.
+    /// The slots (partitions of the key space) that have lost all copies of their counters.
     pub(crate) lost: Arc<LostSlots>,
-    /// The rules by which receipt counters are recognised.
+    /// The rules by which [receipt counters](Self::is_receipt_rule) are recognised.
     pub(crate) receipt_rules: OnceLock<Vec<Rule>>,
-    /// Whether case 1 or 2 applies: the cluster may lack counts that are on some node's disk.
+    /// Whether the cluster may lack counts that are on some node's disk. Either that node is restoring them now, or it
+    /// is stopped and expected back.
     is_recovery_incomplete: AtomicBool,
     pub(crate) persistence: OnceLock<Arc<PersistenceState>>,
 }
 
 impl Degradation {
-    /// Whether a decision on `ask` is degraded. The first test covers cases 1 and 2, and the second cases 3 and 4.
+    /// Whether a decision on the key and rule of `ask` is degraded.
     #[inline]
     pub(crate) fn applies(&self, now: Nanos, ask: &Ask) -> bool {
-        if self.is_recovery_incomplete() && self.is_affected_by_restore(&ask.rule) {
+        if self.is_recovery_incomplete() && self.is_affected_by_recovery(&ask.rule) {
             return true;
         }
-        let is_contested = now.as_nanos() < self.contested_until.load(Ordering::Relaxed);
-        let window = || ask.rule.window().span();
-        (self.is_minority() || is_contested || self.lost.affects(now, ask.key.slot(), window))
-            && !self.is_receipt_rule(&ask.rule)
+        let may_miss_counts =
+            self.is_contested(now) || self.is_minority() || self.has_lost_counts(now, ask);
+        may_miss_counts && !self.is_receipt_rule(&ask.rule)
     }
 
-    /// Whether case 1 applies to the counters of this rule, so that their saved counts are about to arrive.
+    /// Whether saved counts for this rule are being restored right now, and so are about to arrive.
     ///
-    /// A reset, for example, waits for those counts, because they would otherwise arrive after it and remain.
-    /// Nothing waits in case 2, as the stopped node may never return.
+    /// A reset, for example, waits for those counts, because they would otherwise arrive after it and remain. Nothing
+    /// waits for a stopped node, as it may never return.
     pub(crate) fn awaits_saved_counts(&self, rule: &Rule) -> bool {
-        let persistence = self.persistence.get();
         self.is_recovery_incomplete()
-            && self.is_affected_by_restore(rule)
-            && persistence.is_some_and(|it| it.recovery.is_any_node_restoring())
+            && self.is_affected_by_recovery(rule)
+            && self.is_restore_in_progress()
     }
 
+    /// Whether an incomplete recovery degrades the counters of this rule.
+    fn is_affected_by_recovery(&self, rule: &Rule) -> bool {
+        match self.is_receipt_rule(rule) {
+            true => self.is_restore_in_progress(),
+            false => self.is_saved_to_disk(rule),
+        }
+    }
+
+    /// Whether this is the rule of the internal counters that record which *receipts* (refund tokens) have been used.
+    ///
+    /// If such a count is too low, a receipt could work twice, so a refund waits while that counter is degraded. Only a
+    /// restore in progress ends soon enough to wait for. The other causes can last minutes, so they do not degrade
+    /// these counters, and the node accepts the risk of a second refund.
     fn is_receipt_rule(&self, rule: &Rule) -> bool {
         self.receipt_rules.get().is_some_and(|it| it.contains(rule))
     }
 
-    /// Whether the counters of this rule may lack saved counts, given that case 1 or 2 applies.
-    ///
-    /// A receipt counter is affected only in case 1. Any other counter is affected if it is saved to disk at all.
-    fn is_affected_by_restore(&self, rule: &Rule) -> bool {
-        self.persistence.get().is_some_and(|persistence| {
-            if self.is_receipt_rule(rule) {
-                return persistence.recovery.is_any_node_restoring();
-            }
-            let are_counts_saved = persistence.journal.selection.includes(&rule.algorithm);
-            // Bans are always saved.
-            are_counts_saved || rule.ban.is_some()
-        })
+    /// Whether a running node is sending the cluster the counts that it saved before a restart.
+    fn is_restore_in_progress(&self) -> bool {
+        let persistence = self.persistence.get();
+        persistence.is_some_and(|it| it.recovery.is_any_node_restoring())
     }
 
-    /// Whether case 1 or 2 applies.
+    fn is_saved_to_disk(&self, rule: &Rule) -> bool {
+        let Some(persistence) = self.persistence.get() else {
+            return false;
+        };
+        // Bans are always saved.
+        persistence.journal.selection.includes(&rule.algorithm) || rule.ban.is_some()
+    }
+
+    /// Whether the key's slot recently lost all copies. That counts for one window, but for at most five minutes.
+    #[inline]
+    fn has_lost_counts(&self, now: Nanos, ask: &Ask) -> bool {
+        let window = || ask.rule.window().span();
+        self.lost.affects(now, ask.key.slot(), window)
+    }
+
     pub(crate) fn is_recovery_incomplete(&self) -> bool {
         self.is_recovery_incomplete.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_recovery_incomplete(&self, is_restoring: bool) {
+    pub(crate) fn set_recovery_incomplete(&self, is_incomplete: bool) {
         self.is_recovery_incomplete
-            .store(is_restoring, Ordering::Relaxed);
+            .store(is_incomplete, Ordering::Relaxed);
     }
 
     pub(crate) fn is_minority(&self) -> bool {
@@ -106,7 +112,12 @@ impl Degradation {
         self.cluster_size_if_minority.store(size, Ordering::Relaxed);
     }
 
-    /// Degrades decisions until `until`, because peers may be deciding this node's keys.
+    #[inline]
+    fn is_contested(&self, now: Nanos) -> bool {
+        now.as_nanos() < self.contested_until.load(Ordering::Relaxed)
+    }
+
+    /// Degrades decisions until at least `until`, because peers may be deciding this node's keys.
     ///
     /// For example, peers fail over while this process pauses repeatedly. And if its seed nodes refuse to let it join,
     /// they serve the same keys as a separate cluster.

@@ -1,19 +1,18 @@
-//! Fallback: decides a check on the node that received it, when the key's owner cannot.
+//! Fallback counters, on which a node decides a check when the key's owner cannot. Their counts go to the owner later.
 //!
 //! A limit falls back in three cases: neither the owner nor its standby (replica) responds; all nodes are stopping, so
 //! that no key has an owner; or this node is on the minority side of a partition and the limit is set to fall back
-//! there. The node then counts in a *share*: a local counter that stands in for the owner's, and is later reported to
-//! the owner. The limit's [`Fallback`] setting selects a [`Substitute`], which says how to decide:
+//! there. The limit's [`Fallback`] setting selects a [`Substitute`], which says how to decide:
 //!
-//! | Setting | Substitute | The share | The client gets |
+//! | Setting | Substitute | The counter | The client gets |
 //! | --- | --- | --- | --- |
-//! | `LocalFull` | `Decide` | has the whole limit, and starts from the owner's last count | the share's verdict |
-//! | `LocalFair` | `Decide` | has the limit divided by the number of members | the share's verdict |
+//! | `LocalFull` | `Decide` | has the whole limit, and starts from the owner's last count | the counter's verdict |
+//! | `LocalFair` | `Decide` | has the limit divided by the number of members | the counter's verdict |
 //! | `Allow` | `Count` | is charged even over the limit | an admission |
 //! | `Deny` | `Say` | does not exist | a refusal |
 //!
-//! Shares have a store of their own, so that they are never mistaken for an owner's counts. It has a fixed budget,
-//! above which the least used are evicted. A [`NodeMutant`] is a bug that only tests switch on.
+//! The counters have a store of their own, so that they are never mistaken for an owner's counts. It has a fixed
+//! budget, above which the least used are evicted. A [`NodeMutant`] is a bug that only tests switch on.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -24,7 +23,7 @@ use tollgate_limit::{
     Store, StoreConfig, Verdict,
 };
 
-const SHARES_BYTES: u64 = 16 * 1024 * 1024;
+const MAX_STORE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The fallback counters, and the owners' last responses, from which new ones start.
 #[derive(Debug)]
@@ -40,7 +39,7 @@ impl FallbackCounters {
     pub(crate) fn new(config: StoreConfig) -> Self {
         Self {
             counters: Store::new(&StoreConfig {
-                max_bytes: SHARES_BYTES,
+                max_bytes: MAX_STORE_BYTES,
                 // Owners merge counts by the id of the store that wrote them, so this id differs from the main store's.
                 writer: config.writer.wrapping_add(u64::MAX / 2),
                 ..config
@@ -50,9 +49,10 @@ impl FallbackCounters {
         }
     }
 
-    /// Records an owner's count as the starting value of a future share. An existing share keeps its own count.
-    pub(crate) fn handle_answer(&self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
-        self.last_answers.record(now, key, used, rule.window());
+    /// Records an owner's count as the starting value of a future counter. An existing counter keeps its own count.
+    pub(crate) fn record_owner_usage(&self, now: Nanos, ask: &Ask, used: u64) {
+        self.last_answers
+            .record(now, ask.key, used, ask.rule.window());
     }
 
     pub(crate) fn reset(&self, key: KeyHash) {
@@ -60,17 +60,19 @@ impl FallbackCounters {
         self.counters.remove(key);
     }
 
-    /// Applies a refund, rollback or other adjustment. Returns `false` if no share has the charge,
+    /// Applies a refund, rollback or other adjustment. Returns `false` if no counter has the charge,
     /// for example because it has been reported to the owner.
-    pub(crate) fn adjust(&self, now: Nanos, Adjustment { ask, change }: &Adjustment) -> bool {
-        // A rollback (`GiveBack`) names the time slice that was charged. `force_charge` cannot name one when it charges
+    pub(crate) fn adjust(&self, now: Nanos, adjustment: &Adjustment) -> bool {
+        let ask = &adjustment.ask;
+        if self.counters.adjust(now, ask, adjustment.change) {
+            return true;
+        }
+        // A rollback names the time slice that was charged. `force_charge` cannot name one when it charges
         // over the limit, so a `Refund`, which only subtracts the cost, undoes that charge.
-        let is_rollback = matches!(change, Change::GiveBack { .. });
-        self.counters.adjust(now, ask, *change)
-            || is_rollback && self.counters.adjust(now, ask, Change::Refund)
+        adjustment.is_rollback() && self.counters.adjust(now, ask, Change::Refund)
     }
 
-    /// Moves the shares in `slots` (partitions of the keys) to `out`, one [`Series`] each, to be reported or saved.
+    /// Moves the counters in `slots` (partitions of the keys) to `out`, one [`Series`] each, to be reported or saved.
     ///
     /// The store is emptied one shard (a group of slots under one lock) at a time. Once `out` has gained `max_series`,
     /// the remaining slots are skipped and returned.
@@ -133,11 +135,11 @@ impl FallbackCounters {
         }
     }
 
-    /// Starts a new share at `used` units, of which a `LocalFair` share takes one member's part.
+    /// Starts a new counter at `used` units, of which a `LocalFair` counter takes one member's part.
     ///
     /// In a minority or while all nodes are stopping, this node may have the key's count itself, as its owner or
-    /// standby. The caller passes that count, so that the share does not start from zero.
-    pub(crate) fn seed(&self, now: Nanos, applied: &AppliedLimit, used: u64, members: usize) {
+    /// standby. The caller passes that count, so that the counter does not start from zero.
+    pub(crate) fn start_from(&self, now: Nanos, applied: &AppliedLimit, used: u64, members: usize) {
         let fallback = applied.limit.fallback();
         if let Substitute::Decide(rule) = substitute_for(&applied.rule, fallback, members) {
             let parts = if fallback == Fallback::LocalFair {
@@ -150,7 +152,7 @@ impl FallbackCounters {
         }
     }
 
-    /// Starts a `LocalFull` share from the owner's last response, unless that was about an earlier fixed window.
+    /// Starts a `LocalFull` counter from the owner's last response, unless that was about an earlier fixed window.
     fn start_from_last_answer(&self, now: Nanos, ask: &Ask) {
         // When the fixed window of that response ends. Windows follow Unix time, whereas `at` and `now` are monotonic.
         let window_end = self.last_answers.answered_at(ask.key).and_then(|at| {
@@ -177,27 +179,62 @@ impl FallbackCounters {
 
     /// Decides the `limits` of one check by their fallbacks, and charges all or none. Returns one verdict per limit.
     ///
-    /// `members` is the number of nodes among which `LocalFair` divides a limit. The limits that can refuse go first.
-    /// A refusal changes `mode` to `Peek`, so that the remaining limits are read but not charged.
-    pub(crate) fn fall_back(
+    /// `members` is the number of nodes among which `LocalFair` divides a limit.
+    pub(crate) fn decide(
         &self,
         now: Nanos,
         limits: &[&AppliedLimit],
-        mut mode: Mode,
+        mode: Mode,
         members: usize,
     ) -> FallbackVerdicts {
         let substitutes: SmallVec<[Substitute; 2]> = limits
             .iter()
             .map(|applied| substitute_for(&applied.rule, applied.limit.fallback(), members))
             .collect();
-        let substituted = || limits.iter().zip(&substitutes);
-        // 1. `Deny` refuses without a share.
-        if substitutes.iter().any(denies) {
-            mode = Mode::Peek;
+        // The limits that can refuse go first. After a refusal, the remaining ones are read but not charged.
+        let mode_after = |is_refused| if is_refused { Mode::Peek } else { mode };
+        let mut is_refused = substitutes.iter().any(always_refuses);
+
+        let asks = self.prepare_counters(now, limits, &substitutes);
+        let mut counter_verdicts = SmallVec::<[Verdict; 2]>::new();
+        if !asks.is_empty() {
+            self.in_use.store(true, Ordering::Relaxed);
+            self.counters
+                .decide_all(now, &asks, mode_after(is_refused), &mut counter_verdicts);
         }
-        // 2. `LocalFull` and `LocalFair` are decided together on their shares.
-        let mut asks = SmallVec::<[Ask; 2]>::new();
-        for (applied, substitute) in substituted() {
+        for (ask, verdict) in asks.iter().zip(&counter_verdicts) {
+            is_refused |= ask.rule.is_enforced() && !verdict.is_allowed();
+        }
+
+        let mode = mode_after(is_refused);
+        let mut counter_verdicts = counter_verdicts.into_iter();
+        let mut verdicts = SmallVec::new();
+        for (applied, substitute) in limits.iter().zip(&substitutes) {
+            let counter_verdict = match substitute {
+                Substitute::Decide(_) => counter_verdicts.next(),
+                Substitute::Count(rule, _) => {
+                    Some(self.force_charge(now, &with_rule(applied, *rule), mode))
+                }
+                Substitute::Say(_) => None,
+            };
+            let client_verdict = substitute.said(counter_verdict);
+            verdicts.extend(client_verdict);
+        }
+        FallbackVerdicts {
+            verdicts,
+            is_charged: mode == Mode::Consume,
+        }
+    }
+
+    /// Lists the `LocalFull` and `LocalFair` limits, whose counters decide, and gives new counters their start value.
+    fn prepare_counters(
+        &self,
+        now: Nanos,
+        limits: &[&AppliedLimit],
+        substitutes: &[Substitute],
+    ) -> SmallVec<[Ask; 2]> {
+        let mut asks = SmallVec::new();
+        for (applied, substitute) in limits.iter().zip(substitutes) {
             if let Substitute::Decide(rule) = substitute {
                 let ask = with_rule(applied, *rule);
                 if applied.limit.fallback() == Fallback::LocalFull {
@@ -206,51 +243,23 @@ impl FallbackCounters {
                 asks.push(ask);
             }
         }
-        let mut decided = SmallVec::<[Verdict; 2]>::new();
-        if !asks.is_empty() {
-            self.in_use.store(true, Ordering::Relaxed);
-            self.counters.decide_all(now, &asks, mode, &mut decided);
-        }
-        let refuses =
-            |(ask, verdict): (&Ask, &Verdict)| ask.rule.is_enforced() && !verdict.is_allowed();
-        if asks.iter().zip(&decided).any(refuses) {
-            mode = Mode::Peek;
-        }
-        // 3. `Allow` is charged, and the verdicts are collected in the order of `limits`.
-        let mut decided = decided.into_iter();
-        let verdicts: SmallVec<[Verdict; 2]> = substituted()
-            .filter_map(|(applied, substitute)| {
-                let share_verdict = match substitute {
-                    Substitute::Decide(_) => decided.next(),
-                    Substitute::Count(rule, _) => {
-                        Some(self.force_charge(now, &with_rule(applied, *rule), mode))
-                    }
-                    Substitute::Say(_) => None,
-                };
-                // The client's verdict, as in the table above.
-                substitute.said(share_verdict)
-            })
-            .collect();
-        FallbackVerdicts {
-            verdicts,
-            is_charged: mode == Mode::Consume,
-        }
+        asks
     }
 }
 
 pub(crate) struct FallbackVerdicts {
     pub(crate) verdicts: SmallVec<[Verdict; 2]>,
-    /// Whether the shares now hold counts that must be reported to the owners.
+    /// Whether the counters now hold counts that must be reported to the owners.
     pub(crate) is_charged: bool,
 }
 
-/// The key and cost of a check's limit, under the rule of its share.
+/// The key and cost of a check's limit, under the rule of its counter.
 fn with_rule(applied: &AppliedLimit, rule: Rule) -> Ask {
     let Ask { key, cost, .. } = applied.ask();
     Ask { key, rule, cost }
 }
 
-fn denies(substitute: &Substitute) -> bool {
+fn always_refuses(substitute: &Substitute) -> bool {
     match substitute {
         Substitute::Say(verdict) => !verdict.is_allowed(),
         Substitute::Decide(_) | Substitute::Count(..) => false,

@@ -11,6 +11,9 @@
 //! - INV-DECIDED-ONCE: a duplicate request gets the original verdicts.
 //! - A stream whose first frame is not a valid hello is closed.
 
+mod adjustments;
+mod callers;
+mod checks;
 mod dedup;
 mod deferred;
 mod outbox;
@@ -30,7 +33,7 @@ use tollgate_wire::{
     version::Protocol,
 };
 
-pub(crate) use self::dedup::Callers;
+pub(crate) use self::callers::Callers;
 use self::stream::{Stream, StreamKind};
 use crate::{
     clock::Clock as _,
@@ -126,7 +129,7 @@ async fn serve_stream(
     let mut stream: Option<Stream> = None;
     let mut out = Vec::new();
     loop {
-        let filled = match stream.as_ref().and_then(|it| it.outbox.clone()) {
+        let filled = match stream.as_ref().and_then(|it| it.checks.outbox.clone()) {
             None => frames.fill().await?,
             Some(outbox) => tokio::select! {
                 biased;

@@ -63,15 +63,15 @@ impl RouteTable {
         loop {
             let changed = self.changed();
             let routes = self.load_full();
-            let owners = async {
+            let all_reachable = async {
                 for link in routes.active_links() {
                     link.wait_until_usable().await;
                 }
             };
-            let is_owned = !routes.view.placement.members().is_empty();
+            let has_active_member = !routes.view.placement.members().is_empty();
             tokio::select! {
                 biased;
-                () = owners, if is_owned => return,
+                () = all_reachable, if has_active_member => return,
                 () = changed => {}
             }
         }
@@ -102,7 +102,7 @@ impl PartialEq for Target<'_> {
 pub(crate) struct Routes {
     pub(crate) view: Arc<View>,
     /// Indexed like the placement's members; `None` for this node.
-    links: Vec<Option<Arc<Link>>>,
+    by_index: Vec<Option<Arc<Link>>>,
     /// All other members, in any phase.
     by_node: BTreeMap<NodeId, Arc<Link>>,
 }
@@ -114,12 +114,12 @@ impl Routes {
             .map(|link| (link.peer().clone(), Arc::clone(link)))
             .collect();
         let members = view.placement.members().iter();
-        let links = members
+        let by_index = members
             .map(|member| by_node.get(&member.node).cloned())
             .collect();
         Self {
             view,
-            links,
+            by_index,
             by_node,
         }
     }
@@ -148,7 +148,7 @@ impl Routes {
 
     /// The link to an active member, by its index in the placement; `None` for this node.
     pub(crate) fn link(&self, owner: MemberIndex) -> Option<&Arc<Link>> {
-        self.links.get(owner.index())?.as_ref()
+        self.by_index.get(owner.index())?.as_ref()
     }
 
     /// The link to the peer that owns all of these keys, if one does.
@@ -167,9 +167,9 @@ impl Routes {
         let Some(failed) = failed.and_then(|failed| placement.index_of(failed)) else {
             return self.reachable(owner);
         };
-        // `failover_target` picks the first candidate that is not `failed`. If that one is unreachable, try without the owner.
-        match self.reachable(failover_target(&failed, owner, standby)) {
-            Target::Unavailable => self.reachable(failover_target(&failed, None, standby)),
+        let first_choice = failover_target(&failed, owner, standby);
+        match self.reachable(first_choice) {
+            Target::Unavailable => self.reachable(standby.filter(|it| *it != failed)),
             target @ (Target::Local | Target::Peer(_)) => target,
         }
     }
@@ -191,7 +191,7 @@ impl Routes {
 
     /// The links to all other active members.
     pub(crate) fn active_links(&self) -> impl Iterator<Item = &Arc<Link>> {
-        self.links.iter().flatten()
+        self.by_index.iter().flatten()
     }
 
     /// The link to a member in any phase, by its node id.

@@ -1,27 +1,16 @@
-//! Client actions on earlier charges: refund, settle (correct the cost), report (an outcome), release and reset.
+//! Carries out a client's actions on earlier charges: refund, settle (correct the cost), report, release and reset.
 //!
-//! A check returns a *receipt* that lists its charges, so any node can act on it. The action must take effect only once,
-//! even if a counter's *owner* (the node that decides its key) is unreachable just then. So the node takes three steps:
+//! A check returns a *receipt* that lists its charges, so any node can act on it. [`updates_for`] turns the action into
+//! one update per counter. These must take effect only once, even if a counter's owner is unreachable just then:
 //!
-//! 1. Reserve room in the *backlog*, the queue of retries, for one *adjustment* (change) per counter. If there is no
-//!    room, the action fails as unreachable and the receipt stays valid.
+//! 1. Reserve room for each update in the *backlog*, the queue of retries. If there is no room, the action fails as
+//!    unreachable and the receipt stays valid.
 //! 2. *Claim* the receipt: mark it as used, in a counter of its own. If that counter's owner does not respond, tell the
 //!    client that the action is pending, and retry in the background.
-//! 3. Send each adjustment, and read its counter on the same stream, so that the response reflects the adjustment.
+//! 3. Send each update, and read its counter on the same stream, so that the response reflects the update.
 //!
-//! After the claim, an adjustment is lost only if this node fails. The backlog resends it until it is acknowledged or
-//! its window has passed. The client gets its response within the check deadline in any case.
-//!
-//! A refund of a receipt becomes a *rollback* (`Change::GiveBack`), which undoes one particular charge. Only the *boot*
-//! (process run) that made the charge can identify it; any other just subtracts the cost. A refund without a receipt
-//! (`Change::Refund`) always just subtracts.
-//!
-//! Adjustments go to the key's current owner, unless another node made the charge in the owner's place:
-//!
-//! - The key's *standby* made it, on its replica. A rollback goes to that standby, through the backlog. The release of a
-//!   concurrency *permit* goes to both the owner and the standby.
-//! - This node made it on a *fallback counter*, because neither of those responded. The adjustment is applied to that
-//!   counter, unless this node has since sent the counter's counts to the owner.
+//! After the claim, an update is lost only if this node fails. The backlog resends it until it is acknowledged or its
+//! window has passed. The client gets its response within the check deadline in any case.
 
 use std::{
     sync::{Arc, Weak},
@@ -29,21 +18,20 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use smallvec::SmallVec;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, AppliedLimits, Ask, Change, ChargedAt, CheckError, Cost,
-    Counted, Ending, KeyHash, Nanos, Question, Receipt, ReceiptItem, Rule, SpecError,
+    Action, ActionError, AmendedLimit, AppliedLimits, Ask, Change, CheckError, Cost, KeyHash,
+    Nanos, Question, Receipt, Rule, SpecError,
 };
-use tollgate_wire::identity::BootId;
 use tracing::debug;
 
 use super::{
     Adjuster, CounterReading, CounterUnreachable,
     single_use_receipts::{Claim, Claims},
+    updates::{ChargeHolder, CounterUpdate, Updates, updates_for},
 };
 use crate::{
-    adjustment_backlog::{BacklogRoom, FALLBACK_BOOT, UNKNOWN_AGE, rollback_of},
+    adjustment_backlog::{BacklogRoom, FALLBACK_BOOT},
     check::{Checker, Intent},
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
@@ -52,7 +40,6 @@ use crate::{
 /// The interval between attempts to claim a pending action's receipt. It lets a timed-out attempt roll back first.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Turns actions on receipts and keys into adjustments of counters.
 #[derive(Debug)]
 pub(crate) struct Actions {
     checker: Arc<Checker>,
@@ -68,49 +55,16 @@ struct Timing {
     now: Nanos,
     deadline: Nanos,
     /// A lower bound on the age of the charge.
-    age: Nanos,
+    min_charge_age: Nanos,
 }
 
-type Updates = SmallVec<[CounterUpdate; 2]>;
-
-/// What an action does to one counter. Without an `adjustment`, the counter is only read.
-#[derive(Clone, Debug)]
-struct CounterUpdate {
-    limit: Arc<str>,
-    /// Which node made the charge. `Local` stands for a fallback counter.
-    charged_by: ChargedAt,
-    adjustment: Option<Adjustment>,
-    ask: Ask,
-    /// For a rollback: the boot that made the charge.
-    boot: Option<BootId>,
-    /// For a release: the boot that granted the permit.
-    granted_by: Option<BootId>,
-}
-
-impl CounterUpdate {
-    /// Whether the client reports a failed request, such as a wrong password, which counts towards a ban.
-    fn reports_failure(&self) -> bool {
-        let change = self.adjustment.map(|adjustment| adjustment.change);
-        change == Some(Change::Failure)
-    }
-
-    /// The client's response for this counter. Without a `reading`, it shows the update as pending.
-    fn result(&self, reading: Option<CounterReading>) -> AmendedLimit {
-        AmendedLimit {
-            limit: Arc::clone(&self.limit),
-            rule: self.ask.rule,
-            now: reading.as_ref().map(|reading| reading.verdict),
-            node: reading.map(|reading| reading.owner),
-        }
-    }
-}
-
-/// The result of adjusting a charge on a fallback counter.
-enum FallbackResult {
-    /// The charge was adjusted, or needs no adjustment.
-    Done,
-    /// This node has already sent its fallback counts to the owner, so the charge is there now.
-    MovedToOwner,
+/// An action whose receipt has not been claimed yet. Its room in the backlog bounds the number of such actions.
+struct UnclaimedAction {
+    /// The timing of the client's request.
+    timing: Timing,
+    receipt: Receipt,
+    updates: Updates,
+    room: BacklogRoom,
 }
 
 impl Actions {
@@ -135,46 +89,33 @@ impl Actions {
         receipt: Receipt,
         action: Action,
     ) -> Result<Vec<AmendedLimit>, ActionError> {
-        // The kill switch disables all counting.
+        // The operator's kill switch disables all counting.
         if self.checker.switches.is_killed() {
             return Ok(Vec::new());
         }
-        let mut updates = updates_for(&receipt, &action)?;
+        let updates = updates_for(&receipt, &action, self.adjuster.local.boot)?;
         if updates.is_empty() {
             return Ok(Vec::new());
         }
-        if receipt.id.boot != self.adjuster.local.boot.0 {
-            reject_remote_fallback_charges(&mut updates)?;
-        }
-        let reservation = self.adjuster.backlog.reserve(updates.len());
-        let reservation = reservation.ok_or(ActionError::Unreachable)?;
+        let room = self.reserve_room(&updates)?;
         let timing = self.receipt_timing(now, &receipt);
         // Releasing is idempotent, so it needs no claim.
         if action == Action::Release {
-            return Ok(self.apply_all(timing, updates, reservation).await);
+            return Ok(self.apply_all(timing, updates, room).await);
         }
-        if timing.age > receipt.lifetime() {
+        if timing.min_charge_age > receipt.lifetime() {
             return Err(ActionError::Unknown);
         }
-        let actions = Arc::clone(self);
-        // In a task, so that a client that disconnects after the claim cannot cancel the adjustments.
-        let acting = tokio::spawn(async move {
-            if actions.claims.claim(now, &receipt).await? == Claim::First {
-                return Ok(actions.apply_all(timing, updates, reservation).await);
-            }
-            // The claim is `Undecided`: respond that the action is pending, and keep trying.
-            let limits = updates.iter().map(|update| update.result(None)).collect();
-            let pending = PendingAction {
-                requested: timing,
-                receipt,
-                updates,
-                reservation,
-            };
-            tokio::spawn(pending.retry(Arc::downgrade(&actions)));
-            Ok(limits)
-        });
+        let unclaimed = UnclaimedAction {
+            timing,
+            receipt,
+            updates,
+            room,
+        };
+        // In a task, so that a client that disconnects after the claim cannot cancel the updates.
+        let task = tokio::spawn(unclaimed.claim_and_apply(Arc::clone(self)));
         // The task fails only when the runtime shuts down.
-        acting.await.unwrap_or(Err(ActionError::Unreachable))
+        task.await.unwrap_or(Err(ActionError::Unreachable))
     }
 
     /// Refunds the cost of a request without a receipt.
@@ -191,133 +132,119 @@ impl Actions {
         let updates: Updates = applied
             .iter()
             .filter(|applied| !applied.limit.is_concurrency())
-            .map(|applied| {
-                let ask = applied.ask();
-                let change = Change::Refund;
-                CounterUpdate {
-                    limit: applied.limit.name().into(),
-                    charged_by: ChargedAt::Owner,
-                    adjustment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
-                    ask,
-                    boot: None,
-                    granted_by: None,
-                }
-            })
+            .map(CounterUpdate::refund_without_receipt)
             .collect();
         Ok(async move {
-            let reservation = self.adjuster.backlog.reserve(updates.len());
-            let reservation = reservation.ok_or(ActionError::Unreachable)?;
-            Ok(self.apply_all(self.timing(now), updates, reservation).await)
+            let room = self.reserve_room(&updates)?;
+            Ok(self.apply_all(self.timing(now), updates, room).await)
         })
     }
 
+    /// Empties a counter at its owner. A reset that cannot be delivered is not retried.
     pub(crate) async fn reset(&self, key: KeyHash, rule: Rule) -> Result<(), CounterUnreachable> {
-        let ask = Ask {
-            key,
-            rule,
-            cost: Cost::ZERO,
-        };
-        // Clear this node's fallback counter and cached refusal for the key too.
-        self.checker.pipeline.shares.reset(key);
-        self.checker.pipeline.cache.forget(key);
+        self.checker.fallback_counters().reset(key);
+        self.checker.negative_cache().forget(key);
         let Timing { now, deadline, .. } = self.timing(self.clock.now());
-        let change = Change::Reset;
-        let reset = Some(AdjustmentEnvelope {
-            amendment: Adjustment { ask, change },
-            expires: deadline,
-            boot: None,
-        });
-        let reading = self
+        let cost = Cost::ZERO;
+        let reset = Adjustment {
+            ask: Ask { key, rule, cost },
+            change: Change::Reset,
+        };
+        let envelope = AdjustmentEnvelope::for_any_owner(reset, deadline);
+        let delivery = self
             .adjuster
-            .deliver_and_read(now, deadline, ask, reset, None)
-            .await;
+            .deliver_and_read(now, deadline, envelope, None, rule);
+        let reading = delivery.await;
         // A refusal that was in flight may have been cached meanwhile.
-        self.checker.pipeline.cache.forget(key);
+        self.checker.negative_cache().forget(key);
         reading.map(drop)
     }
 
-    /// Sends all updates concurrently. `reservation` must cover all of them.
+    fn reserve_room(&self, updates: &Updates) -> Result<BacklogRoom, ActionError> {
+        let room = self.adjuster.backlog.reserve(updates.len());
+        room.ok_or(ActionError::Unreachable)
+    }
+
+    /// Sends all updates concurrently. `room` must cover all of them.
     async fn apply_all(
         &self,
         timing: Timing,
         updates: Updates,
-        mut reservation: BacklogRoom,
+        mut room: BacklogRoom,
     ) -> Vec<AmendedLimit> {
         let applying = updates
             .into_iter()
-            .map(|update| self.apply_one(timing, update, reservation.split()));
+            .map(|update| self.apply_one(timing, update, room.split()));
         join_all(applying.collect::<Vec<_>>()).await
     }
 
-    /// Sends one update to the counter that holds its charge, and returns that counter's state if the owner gave it.
     async fn apply_one(
         &self,
         timing: Timing,
-        mut update: CounterUpdate,
-        reservation: Option<BacklogRoom>,
+        update: CounterUpdate,
+        room: Option<BacklogRoom>,
     ) -> AmendedLimit {
-        if update.adjustment.is_some() {
-            self.checker.pipeline.cache.forget(update.ask.key);
-        }
-        if update.charged_by == ChargedAt::Local {
-            match self.apply_to_fallback(timing, &update) {
-                // The owner imposes bans, so it needs the failure too.
-                FallbackResult::Done if update.reports_failure() => {}
-                FallbackResult::Done => return update.result(None),
-                // `FALLBACK_BOOT` matches no process, so the owner just subtracts the cost.
-                FallbackResult::MovedToOwner => update.boot = Some(FALLBACK_BOOT),
-            }
-        } else if let (Some(granted_by), Some(release)) = (update.granted_by, update.adjustment) {
-            self.adjuster
-                .release_at_standby(timing.now, granted_by, release);
-        }
-        update.result(self.send(timing, &update, reservation).await)
-    }
-
-    /// Adjusts a charge that this node made on its fallback counter.
-    fn apply_to_fallback(&self, timing: Timing, update: &CounterUpdate) -> FallbackResult {
-        let Some(adjustment) = update.adjustment else {
-            return FallbackResult::Done;
+        let reading = match update.adjustment {
+            Some(adjustment) => self.adjust(timing, &update, adjustment, room).await,
+            None if update.holder == ChargeHolder::Fallback => None,
+            None => self.read(timing.deadline, update.charge).await,
         };
-        let has_expired = adjustment.life_left(timing.age) == Nanos::ZERO;
-        if has_expired || self.checker.pipeline.shares.adjust(timing.now, &adjustment) {
-            FallbackResult::Done
-        } else {
-            FallbackResult::MovedToOwner
-        }
+        update.response(reading)
     }
 
-    /// Sends an update to the owner, or queues it for the standby that made the charge.
-    async fn send(
+    /// Sends an adjustment to the counter that has its charge. Returns the counter's new state if the owner gave it.
+    async fn adjust(
         &self,
-        Timing { now, deadline, age }: Timing,
+        timing: Timing,
         update: &CounterUpdate,
-        reservation: Option<BacklogRoom>,
+        adjustment: Adjustment,
+        mut room: Option<BacklogRoom>,
     ) -> Option<CounterReading> {
-        // `AdjustmentEnvelope` is the envelope in which an adjustment travels, with its expiry and the boot that it is meant for.
-        let envelope = update.adjustment.map(|adjustment| AdjustmentEnvelope {
+        let (adjuster, Timing { now, deadline, .. }) = (&self.adjuster, timing);
+        self.checker.negative_cache().forget(adjustment.ask.key);
+        let time_left = adjustment.life_left(timing.min_charge_age);
+        let mut envelope = AdjustmentEnvelope {
             amendment: adjustment,
             // By then the charge has left the window: a later rollback would remove another one.
-            expires: now.saturating_add(adjustment.life_left(age)),
-            boot: update.boot,
-        });
-        let adjuster = &self.adjuster;
-        // Any owner can release a permit by its number, so a release need not wait for the standby.
-        let is_release = update.granted_by.is_some();
-        let is_for_standby = update.charged_by == ChargedAt::Standby
-            && !is_release
-            && envelope.is_some_and(|it| adjuster.has_standby_charge(&it));
-        match (envelope, reservation) {
-            (Some(envelope), Some(reservation)) if is_for_standby => {
-                adjuster.backlog.put(now, reservation, envelope);
-                None
+            expires: now.saturating_add(time_left),
+            boot: update.charged_by,
+        };
+        match update.holder {
+            ChargeHolder::Owner => {}
+            ChargeHolder::Standby => {
+                // The backlog's task delivers it to that standby, unless the standby is gone or has become the owner.
+                if adjuster.has_standby_charge(&envelope)
+                    && let Some(room) = room.take()
+                {
+                    adjuster.backlog.put(now, room, envelope);
+                    return None;
+                }
             }
-            (_, reservation) => {
-                let applied =
-                    adjuster.deliver_and_read(now, deadline, update.ask, envelope, reservation);
-                applied.await.ok()
+            ChargeHolder::Fallback => {
+                let counters = self.checker.fallback_counters();
+                let is_done_here = time_left == Nanos::ZERO || counters.adjust(now, &adjustment);
+                // The owner imposes bans, so it needs a failure in any case.
+                if is_done_here && adjustment.change != Change::Failure {
+                    return None;
+                }
+                // The counter has been moved to the owner. `FALLBACK_BOOT` makes the owner just subtract the cost.
+                if !is_done_here {
+                    envelope.boot = Some(FALLBACK_BOOT);
+                }
+            }
+            // Any owner can release a permit by its number, so the owner's release need not wait for this one.
+            ChargeHolder::Permit { granted_by } => {
+                adjuster.release_at_standby(now, granted_by, adjustment);
             }
         }
+        let reading = adjuster.deliver_and_read(now, deadline, envelope, room, update.charge.rule);
+        reading.await.ok()
+    }
+
+    async fn read(&self, deadline: Nanos, counter: Ask) -> Option<CounterReading> {
+        let routes = self.adjuster.routes_after_handoff(deadline, counter).await;
+        let reading = self.adjuster.read_counter(&routes, deadline, counter);
+        reading.await.ok()
     }
 
     fn timing(&self, now: Nanos) -> Timing {
@@ -325,7 +252,7 @@ impl Actions {
         Timing {
             now,
             deadline,
-            age: Nanos::ZERO,
+            min_charge_age: Nanos::ZERO,
         }
     }
 
@@ -334,26 +261,32 @@ impl Actions {
     fn receipt_timing(&self, now: Nanos, receipt: &Receipt) -> Timing {
         let seconds = self.clock.unix_seconds(now).saturating_sub(receipt.made);
         Timing {
-            age: Nanos::from_millis(seconds.saturating_sub(1).saturating_mul(1000)),
+            min_charge_age: Nanos::from_millis(seconds.saturating_sub(1).saturating_mul(1000)),
             ..self.timing(now)
         }
     }
 }
 
-/// An action whose receipt could not be claimed yet. The claim is retried until it is decided; if the
-/// receipt turns out to be used, the action is dropped.
-///
-/// It keeps its reservation, which bounds the number of pending actions, and outlives neither the receipt nor the node.
-struct PendingAction {
-    /// The timing of the original request.
-    requested: Timing,
-    receipt: Receipt,
-    updates: Updates,
-    reservation: BacklogRoom,
-}
+impl UnclaimedAction {
+    /// Applies the action if the receipt can be claimed now. Otherwise responds that it is pending, and keeps trying.
+    async fn claim_and_apply(
+        self,
+        actions: Arc<Actions>,
+    ) -> Result<Vec<AmendedLimit>, ActionError> {
+        match actions.claims.claim(self.timing.now, &self.receipt).await? {
+            Claim::First => Ok(actions
+                .apply_all(self.timing, self.updates, self.room)
+                .await),
+            Claim::Undecided => {
+                let pending = self.updates.iter().map(|it| it.response(None)).collect();
+                tokio::spawn(self.retry(Arc::downgrade(&actions)));
+                Ok(pending)
+            }
+        }
+    }
 
-impl PendingAction {
-    /// Applies the action as soon as the receipt can be claimed.
+    /// Applies the action as soon as the receipt can be claimed. Gives up if the receipt expires or turns out to be
+    /// used, or if the node stops.
     async fn retry(self, actions: Weak<Actions>) {
         loop {
             tokio::time::sleep(CLAIM_RETRY_INTERVAL).await;
@@ -364,15 +297,17 @@ impl PendingAction {
             let mut timing = actions.receipt_timing(now, &self.receipt);
             // The age from whole seconds is too low, so also count the time waited. Otherwise a charge that has left a
             // short window would seem live, and its rollback would remove another request's charge.
-            let waited = now.saturating_sub(self.requested.now);
-            timing.age = timing.age.max(self.requested.age.saturating_add(waited));
-            if timing.age >= self.receipt.lifetime() {
+            let waited = now.saturating_sub(self.timing.now);
+            timing.min_charge_age = timing
+                .min_charge_age
+                .max(self.timing.min_charge_age.saturating_add(waited));
+            if timing.min_charge_age >= self.receipt.lifetime() {
                 debug!("a receipt expired before it could be claimed");
                 return;
             }
             match actions.claims.claim(now, &self.receipt).await {
                 Ok(Claim::First) => {
-                    let applied = actions.apply_all(timing, self.updates, self.reservation);
+                    let applied = actions.apply_all(timing, self.updates, self.room);
                     drop(applied.await);
                     return;
                 }
@@ -385,103 +320,5 @@ impl PendingAction {
                 Err(_never) => return,
             }
         }
-    }
-}
-
-/// Checks the updates of a receipt that another boot issued.
-///
-/// Only that boot holds its fallback counters, so adjusting a charge on one is an error. A client's report of a failed
-/// request needs no such counter, and goes to the owner instead.
-fn reject_remote_fallback_charges(updates: &mut Updates) -> Result<(), ActionError> {
-    let is_on_fallback = |update: &&mut CounterUpdate| update.charged_by == ChargedAt::Local;
-    for update in updates.iter_mut().filter(is_on_fallback) {
-        if !update.reports_failure() {
-            return Err(ActionError::Unknown);
-        }
-        update.charged_by = ChargedAt::Owner;
-    }
-    Ok(())
-}
-
-/// The updates that an action requires. A refund rolls back every charge except permits, and a release only permits.
-/// Settling adjusts by actual minus charged cost. A report affects only limits that count failures: a success rolls
-/// back the charge, and a failure is counted.
-fn updates_for(receipt: &Receipt, action: &Action) -> Result<Updates, ActionError> {
-    let mut updates = Updates::new();
-    for item in &receipt.items {
-        // The age of the charge is filled in on delivery, because it grows while the adjustment is queued.
-        let rollback = rollback_of(&item.charge, UNKNOWN_AGE);
-        let adjustment = match action {
-            Action::Refund | Action::Settle(_) if item.is_permit() => continue,
-            Action::Refund | Action::Report(_) if item.charge.cost == Cost::ZERO => continue,
-            Action::Release if !item.is_permit() => continue,
-            Action::Report(_) if item.counted == Counted::Requests => continue,
-            Action::Refund | Action::Release | Action::Report(Ending::Success) => Some(rollback),
-            Action::Settle(settling) => match settling.cost_of(&item.cost_source)? {
-                None => continue,
-                Some(cost) => difference(item, cost),
-            },
-            Action::Report(Ending::Failure) => Some(Adjustment {
-                ask: ask_of(item, item.charge.cost),
-                change: Change::Failure,
-            }),
-        };
-        let is_rollback = adjustment.is_some_and(|it| matches!(it.change, Change::GiveBack { .. }));
-        updates.push(CounterUpdate {
-            limit: item.limit.as_str().into(),
-            charged_by: item.at,
-            adjustment,
-            ask: ask_of(item, item.charge.cost),
-            boot: is_rollback.then_some(BootId(item.charge.boot)),
-            granted_by: item.is_permit().then_some(BootId(item.charge.boot)),
-        });
-    }
-    let name = match action {
-        // A refused check has nothing to refund, which is not an error.
-        Action::Refund => return Ok(updates),
-        Action::Settle(_) => "settle",
-        Action::Report(_) => "report on",
-        Action::Release => "release",
-    };
-    // Other actions fail if the receipt has charges and the action applies to none of them. A receipt without charges
-    // is no error, because a client cannot know that its check charged nothing. A cost of zero counts as a charge only
-    // for settling, which can raise it.
-    let is_settle = matches!(action, Action::Settle(_));
-    let mut items = receipt.items.iter();
-    let has_charges = items.any(|item| is_settle || item.charge.cost > Cost::ZERO);
-    if has_charges && updates.is_empty() {
-        return Err(ActionError::Nothing { action: name });
-    }
-    Ok(updates)
-}
-
-/// The adjustment from the charged to the actual cost: a new charge, or a partial rollback.
-fn difference(item: &ReceiptItem, actual: Cost) -> Option<Adjustment> {
-    let charged = item.charge.cost;
-    let between = |more: Cost, less: Cost| {
-        let units = more.units().saturating_sub(less.units());
-        Cost::new(units).unwrap_or(Cost::ZERO)
-    };
-    match actual.cmp(&charged) {
-        std::cmp::Ordering::Equal => None,
-        std::cmp::Ordering::Greater => Some(Adjustment {
-            ask: ask_of(item, between(actual, charged)),
-            change: Change::Charge,
-        }),
-        std::cmp::Ordering::Less => Some(Adjustment {
-            ask: ask_of(item, between(charged, actual)),
-            change: Change::GiveBack {
-                slice: item.charge.slice,
-                age: UNKNOWN_AGE,
-            },
-        }),
-    }
-}
-
-const fn ask_of(item: &ReceiptItem, cost: Cost) -> Ask {
-    Ask {
-        key: item.charge.key,
-        rule: item.charge.rule,
-        cost,
     }
 }

@@ -11,11 +11,10 @@ use tollgate_limit::{Nanos, SlotId};
 use tollgate_wire::identity::{BootId, Phase};
 use tracing::debug;
 
-use super::Adjuster;
+use super::{Adjuster, Delivery};
 use crate::{
     adjustment_backlog::{QueuedAdjustment, RETRY_INTERVAL, Rejection},
     clock::Clock as _,
-    link::AdjustmentRejected,
     routes::{Routes, Target},
 };
 
@@ -32,7 +31,7 @@ impl Adjuster {
             let (backlog, routes) = (Arc::clone(&adjuster.backlog), Arc::clone(&adjuster.routes));
             let routes_changed = routes.changed();
             let now = adjuster.local.clock.now();
-            backlog.drain(|queued| adjuster.deliver(now, &routes.load(), queued));
+            backlog.offer_each(|queued| adjuster.redeliver(now, &routes.load(), queued));
             drop(adjuster);
             let wait = match backlog.waiting() {
                 0 => IDLE_WAIT,
@@ -48,7 +47,7 @@ impl Adjuster {
     }
 
     /// Applies or sends an adjustment. Returns it if it must stay queued.
-    fn deliver(
+    fn redeliver(
         &self,
         now: Nanos,
         routes: &Routes,
@@ -62,12 +61,9 @@ impl Adjuster {
         if self.must_await_restore(&envelope) {
             return Some(queued);
         }
-        let link = match self.recipient(now, routes, &queued) {
-            Target::Local if self.apply_locally(now, envelope) => return None,
-            Target::Local | Target::Unavailable => return Some(queued),
-            Target::Peer(link) => link,
-        };
-        if let Some(Rejection { peer, not_before }) = &queued.rejection
+        let recipient = self.recipient(now, routes, &queued);
+        if let Target::Peer(link) = recipient
+            && let Some(Rejection { peer, not_before }) = &queued.rejection
             && peer == link.peer()
             && now < *not_before
         {
@@ -75,44 +71,29 @@ impl Adjuster {
             self.control.fetch_member_list(peer);
             return Some(queued);
         }
-        match link.adjust(now, envelope, Some(queued.reservation)) {
-            Ok(_sequence) => None,
-            // The link returns the reservation that it was given, so this is never `None`.
-            Err(AdjustmentRejected(reservation)) => Some(QueuedAdjustment {
-                reservation: reservation?,
-                ..queued
-            }),
+        match self.try_deliver(now, recipient, envelope, Some(queued.room)) {
+            Delivery::Applied | Delivery::Sent { .. } => None,
+            Delivery::Undelivered(room) => room.map(|room| QueuedAdjustment { room, ..queued }),
         }
     }
 
     /// The node that should apply an adjustment now, or `Unavailable` if it must wait.
-    ///
-    /// That is the standby that made the charge, if there is one, and otherwise the owner. The
-    /// owner also gets it if the standby has rejected it. If the standby is unresponsive, a remote
-    /// owner gets it after `STANDBY_TIMEOUT`, or at once if this node is leaving.
     fn recipient<'a>(
         &self,
         now: Nanos,
         routes: &'a Routes,
         queued: &QueuedAdjustment,
     ) -> Target<'a> {
-        let slot = queued.envelope.amendment.ask.key.slot();
+        let slot = queued.envelope.slot();
         let boot = queued.envelope.boot;
         let standby = boot.and_then(|boot| self.charging_standby(routes, slot, boot));
-        let key_owner = self.local.target(routes, slot);
+        let owner = self.local.target(routes, slot);
         let rejected_by = queued.rejection.as_ref().map(|it| &it.peer);
         match standby {
-            None => key_owner,
-            Some(Target::Peer(link)) if rejected_by == Some(link.peer()) => key_owner,
+            None => owner,
+            Some(Target::Peer(link)) if rejected_by == Some(link.peer()) => owner,
             Some(Target::Peer(link)) if !link.is_responsive(now) => {
-                let has_waited = now >= queued.queued_at.saturating_add(STANDBY_TIMEOUT);
-                let cannot_wait = routes.view.phase() == Phase::Leaving;
-                match key_owner {
-                    Target::Peer(_) if has_waited || cannot_wait => key_owner,
-                    // If this node is the owner, it waits: the standby's report cannot reach it, so it lacks the
-                    // charge.
-                    Target::Local | Target::Peer(_) | Target::Unavailable => Target::Unavailable,
-                }
+                recipient_without_standby(now, routes, queued, owner)
             }
             Some(standby) => standby,
         }
@@ -141,7 +122,7 @@ impl Adjuster {
 
     /// Whether the charge was made by a standby that is still a member.
     pub(super) fn has_standby_charge(&self, envelope: &AdjustmentEnvelope) -> bool {
-        let (routes, slot) = (self.routes.load(), envelope.amendment.ask.key.slot());
+        let (routes, slot) = (self.routes.load(), envelope.slot());
         let standby = |boot| self.charging_standby(&routes, slot, boot);
         envelope.boot.and_then(standby).is_some()
     }
@@ -157,5 +138,22 @@ impl Adjuster {
             }
             Some(Target::Unavailable) | None => {}
         }
+    }
+}
+
+/// The recipient while the standby that made the charge is unresponsive. A remote owner gets the adjustment after
+/// [`STANDBY_TIMEOUT`], or at once if this node is leaving.
+fn recipient_without_standby<'a>(
+    now: Nanos,
+    routes: &Routes,
+    queued: &QueuedAdjustment,
+    owner: Target<'a>,
+) -> Target<'a> {
+    let has_waited = now >= queued.queued_at.saturating_add(STANDBY_TIMEOUT);
+    let cannot_wait = routes.view.phase() == Phase::Leaving;
+    match owner {
+        Target::Peer(_) if has_waited || cannot_wait => owner,
+        // If this node is the owner, it waits: the standby's report cannot reach it, so it lacks the charge.
+        Target::Local | Target::Peer(_) | Target::Unavailable => Target::Unavailable,
     }
 }

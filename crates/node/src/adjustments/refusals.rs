@@ -35,8 +35,8 @@ pub(crate) fn count_refusals(
         for limit in &mut decision.limits {
             if let Some(banned) = report(&adjuster, limit, deadline).await {
                 // The cached refusal dates from before the ban.
-                checker.pipeline.cache.forget(limit.key);
-                // `banned` is the verdict for a cost of one. The check's own cost may have to wait longer, or never fit.
+                checker.negative_cache().forget(limit.key);
+                // `banned` is the verdict for a cost of one. The check's own cost may wait longer, or never fit.
                 let waits = limit.verdict.retry_after.zip(banned.retry_after);
                 let retry_after = waits.map(|(own, ban)| own.max(ban));
                 limit.verdict = Verdict {
@@ -57,25 +57,16 @@ fn refusal_of(limit: &LimitDecision) -> Option<Ask> {
 /// Reports one limit's refusal, if it counts. Returns the owner's verdict if the key is now banned.
 async fn report(adjuster: &Adjuster, limit: &LimitDecision, deadline: Nanos) -> Option<Verdict> {
     let refusal_counter = refusal_of(limit)?;
-    let limit_counter = Ask {
-        rule: limit.rule,
-        ..refusal_counter
-    };
     let now = adjuster.local.clock.now();
-    // `AdjustmentEnvelope` is the envelope in which any change to a counter travels to the owner.
-    let envelope = AdjustmentEnvelope {
-        amendment: Adjustment {
-            ask: refusal_counter,
-            change: Change::Failure,
-        },
-        expires: now.saturating_add(refusal_counter.rule.window().span()),
-        // Any process that owns the key may apply it.
-        boot: None,
+    let adjustment = Adjustment {
+        ask: refusal_counter,
+        change: Change::Failure,
     };
+    let expires = now.saturating_add(refusal_counter.rule.window().span());
+    let envelope = AdjustmentEnvelope::for_any_owner(adjustment, expires);
     // Reserve no room in the retry queue, so that a flood of refusals cannot displace refunds.
-    let no_reservation = None;
-    let reading =
-        adjuster.deliver_and_read(now, deadline, limit_counter, Some(envelope), no_reservation);
+    let no_room = None;
+    let reading = adjuster.deliver_and_read(now, deadline, envelope, no_room, limit.rule);
     let verdict = reading.await.ok()?.verdict;
     (verdict.outcome == Outcome::Refuse(Reason::Banned)).then_some(verdict)
 }

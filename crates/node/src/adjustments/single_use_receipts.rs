@@ -76,12 +76,12 @@ impl Claims {
         })
     }
 
-    fn limit_for(&self, life: Nanos) -> &Arc<Limit> {
+    fn limit_for(&self, lifetime: Nanos) -> &Arc<Limit> {
         let [short, middle, long] = &self.limits;
-        let [short_life, middle_life, _] = LIFETIMES;
-        if life <= short_life {
+        let [short_lifetime, middle_lifetime, _] = LIFETIMES;
+        if lifetime <= short_lifetime {
             short
-        } else if life <= middle_life {
+        } else if lifetime <= middle_lifetime {
             middle
         } else {
             long
@@ -138,9 +138,9 @@ impl Claims {
     }
 }
 
-fn limit(life: Nanos, hash_key: &HashKey) -> Result<Arc<Limit>, SpecError> {
+fn limit(lifetime: Nanos, hash_key: &HashKey) -> Result<Arc<Limit>, SpecError> {
     let algorithm = AlgorithmSpec::SlidingWindow {
-        window: life.saturating_add(CLOCK_SKEW),
+        window: lifetime.saturating_add(CLOCK_SKEW),
         slices: 1,
         hard: false,
     };

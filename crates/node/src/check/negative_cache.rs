@@ -1,4 +1,4 @@
-//! The negative cache: denials by owners, which this node repeats without forwarding.
+//! The negative cache: refusals by owners, which this node repeats without forwarding.
 //!
 //! The caching rules are in [`NegativeCache`]. When an entry expires, only one check, the *probe*, goes to the owner.
 //! The key's other checks wait for its result, and this module wakes them.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tollgate_limit::{AppliedLimit, AppliedLimits, Cost, Mode, Question, Subject};
 
-use super::{Checked, Checker, Observers, Request};
+use super::{Checked, Checker, Observers, state::CheckParams};
 use crate::clock::Clock as _;
 
 impl Checker {
@@ -17,16 +17,16 @@ impl Checker {
     pub(super) fn run_if_room(
         self: &Arc<Self>,
         mut must_have_room: AppliedLimits,
-        request: Request,
+        params: CheckParams,
         applied: &mut AppliedLimits,
         observers: Observers,
     ) -> Checked {
         if must_have_room.is_empty() {
-            return self.run(request, applied, observers);
+            return self.run(params, applied, observers);
         }
-        let peek = Request {
+        let peek = CheckParams {
             mode: Mode::Peek,
-            ..request
+            ..params
         };
         let peeked = self.run(peek, &mut must_have_room, Observers::default());
         let (checker, mut applied) = (Arc::clone(self), std::mem::take(applied));
@@ -34,12 +34,15 @@ impl Checker {
             let peeked = peeked.decision().await;
             if !peeked.is_allowed() {
                 // The metrics ignore peeks, but this one is the check's refusal.
-                checker.pipeline.tally(&request, &peeked.limits);
+                checker
+                    .pipeline
+                    .finisher
+                    .count_in_metrics(&params, &peeked.limits);
                 checker.notify(observers, &peeked);
                 return peeked;
             }
             let now = checker.clock.now();
-            let checked = checker.run(Request { now, ..request }, &mut applied, observers);
+            let checked = checker.run(CheckParams { now, ..params }, &mut applied, observers);
             checked.decision().await
         }))
     }

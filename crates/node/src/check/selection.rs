@@ -116,7 +116,7 @@ impl Checker {
         let Some(applied) = selected.iter().find(|it| it.rule.has_period_start()) else {
             return Ok(());
         };
-        if self.pipeline.forwarder.routes.load().view.cluster_version() >= PERIOD_START_VERSION {
+        if self.pipeline.routes.load().view.cluster_version() >= PERIOD_START_VERSION {
             return Ok(());
         }
         Err(CheckError::Spec(SpecError {
@@ -167,9 +167,9 @@ fn apply_inline(
     if call == CallKind::Check && limit.is_concurrency() {
         return Err(CheckError::OnlyConcurrency);
     }
-    let application = limit.apply(key, cost)?;
+    let selection = limit.apply(key, cost)?;
     Ok(
-        application.map(|CounterSelection { key, rule, cost }| AppliedLimit {
+        selection.map(|CounterSelection { key, rule, cost }| AppliedLimit {
             limit: Arc::clone(limit),
             key,
             rule,

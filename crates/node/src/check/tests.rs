@@ -7,17 +7,20 @@ use tollgate_cluster::ChargeSite;
 use tollgate_limit::{AppliedLimit, Ask, CheckId, Cost, DecidedBy, Fallback, Mode, Nanos};
 use tollgate_wire::peer::Route;
 
-use super::{Asks, Outcome, Purpose, Request, forward::Forward};
+use super::{
+    forward::Forward,
+    state::{Asks, CheckParams, Finality, GroupOutcome, Purpose},
+};
 use crate::node::tests::cluster::{Cluster, key_of, limit};
 
 #[tokio::test]
 async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
     let cluster = Cluster::start(2, vec![limit("user", 1, Fallback::Deny)]).await;
     let node = &cluster.nodes[0];
-    let forwarder = &node.checker.pipeline.forwarder;
+    let forwarder = &node.checker.pipeline.dispatcher.forwarder;
     let policies = node.policies();
     let limit = &policies.policy("default").unwrap().limits()[0];
-    for (number, is_partial) in [(1_u16, false), (1_000, true)] {
+    for (number, finality) in [(1_u16, Finality::Final), (1_000, Finality::Provisional)] {
         let user = cluster.owned_by(0, "user", usize::from(number));
         let ask = Ask {
             key: key_of(limit, "user", &user),
@@ -26,7 +29,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
         };
         let (now, number) = (node.now(), u64::from(number));
         let mut forward = Forward {
-            request: request(now, Mode::Consume),
+            params: params(now, Mode::Consume),
             link: Arc::clone(node.routes.load().links().next().unwrap()),
             // The peer may not relay this again, so it responds "not the owner", as after a handoff.
             route: Route::Relayed {
@@ -35,15 +38,18 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
                 number,
             },
             asks: Asks::from_slice(&[ask]),
-            is_partial,
+            finality,
         };
         let mut sent = forwarder.send(now, &forward, None).unwrap();
         let outcome = forwarder.complete(&mut forward, &mut sent).await;
-        assert!(matches!(outcome, Outcome::Decided { step, .. } if step == ChargeSite::Owner));
+        assert!(matches!(outcome, GroupOutcome::Decided { site, .. } if site == ChargeSite::Owner));
         let denial = node.local.store.decide(node.now(), &ask, Mode::Peek);
         assert!(!denial.is_allowed());
         let response = node.local.decider_as_owner(now, false, &[ask], &[denial]);
-        assert_eq!(response.is_some_and(|it| it.provisional), is_partial);
+        assert_eq!(
+            response.is_some_and(|it| it.provisional),
+            finality == Finality::Provisional
+        );
     }
 }
 
@@ -87,25 +93,25 @@ async fn the_local_shortcut_decides_as_the_full_pipeline_does() {
         cost: Cost::ONE,
     };
     for mode in [Mode::Peek, Mode::Consume].repeat(3) {
-        let request = request(now, mode);
+        let params = params(now, mode);
         let short = pipeline
-            .fast_path(&request, &mut [applied("a")].into_iter().collect())
+            .fast_path(&params, &mut [applied("a")].into_iter().collect())
             .unwrap();
-        let full = pipeline.run_stages(request, [applied("b")].into_iter().collect());
+        let full = pipeline.run_stages(params, [applied("b")].into_iter().collect());
         let mut full = full.decision().await;
         full.limits[0].key = short.limits[0].key;
         assert_eq!(format!("{short:?}"), format!("{full:?}"));
     }
 }
 
-fn request(now: Nanos, mode: Mode) -> Request {
-    Request {
+fn params(now: Nanos, mode: Mode) -> CheckParams {
+    CheckParams {
         id: CheckId { boot: 0, number: 1 },
         now,
         deadline: Nanos::MAX,
         mode,
         purpose: Purpose::Client,
-        is_handoff_overdue: false,
+        may_await_handoff: true,
         is_ordered: false,
         trace: None,
     }

@@ -8,7 +8,10 @@ use std::sync::Arc;
 
 use tollgate_limit::{AppliedLimit, AppliedLimits, Cost, DecidedBy, Decision, LimitDecision, Mode};
 
-use super::{Checked, Checker, Observers, Purpose, Request};
+use super::{
+    Checked, Checker, Observers,
+    state::{CheckParams, Purpose},
+};
 
 /// The response has no value of its own for an override, and reports it like the kill switch.
 const DECIDED_BY: DecidedBy = DecidedBy::Switch;
@@ -18,7 +21,7 @@ impl Checker {
     #[cold]
     pub(super) fn run_with_uncounted(
         self: &Arc<Self>,
-        mut request: Request,
+        mut params: CheckParams,
         applied: &mut AppliedLimits,
         observers: Observers,
     ) -> Checked {
@@ -29,12 +32,12 @@ impl Checker {
             .any(|it| it.limit.is_block() && it.rule.is_enforced())
         {
             // The pipeline sees no refusal, but its traffic statistics must count one.
-            request.purpose = Purpose::Blocked;
+            params.purpose = Purpose::Blocked;
         }
         let checker = Arc::clone(self);
-        let checked = self.run(request, &mut counted, Observers::default());
-        checked.amended(move |decision: &mut Decision| {
-            let decide = |applied| checker.decide_uncounted(applied, request.mode);
+        let checked = self.run(params, &mut counted, Observers::default());
+        checked.on_decision(move |decision: &mut Decision| {
+            let decide = |applied| checker.decide_uncounted(applied, params.mode);
             decision
                 .limits
                 .extend(uncounted.into_iter().filter_map(decide));
@@ -54,7 +57,7 @@ impl Checker {
             charged: Cost::ZERO,
             verdict,
             decided_by: DECIDED_BY,
-            node: self.pipeline.forwarder.local.node.clone(),
+            node: self.pipeline.local.node.clone(),
             boot: self.boot.0,
             degraded: false,
         })

@@ -23,13 +23,16 @@ use smallvec::SmallVec;
 use tollgate_cluster::{AskedAs, Disposition, Failure, OwnerStatus, SlotState};
 use tollgate_limit::{Ask, DecidedBy, Mode, Nanos, NodeId, Verdict};
 use tollgate_wire::{
+    CodecError, frame,
     identity::BootId,
-    peer::{Decider, Reply, Route},
+    peer::{Decider, Reply, Route, put_reply, put_verdicts},
 };
 
 use super::{
     PeerServer,
-    dedup::{Arrival, Caller, CallerHistory, Undecided},
+    callers::{CallerHistory, Origin},
+    dedup::{Arrival, Undecided},
+    outbox::{Outbox, Ticket},
 };
 use crate::{
     clock::Clock as _,
@@ -40,67 +43,89 @@ use crate::{
 /// Allows for timers that fire late at both ends.
 const TIMER_MARGIN: Nanos = Nanos::from_millis(3);
 
-pub(super) type Verdicts = SmallVec<[Verdict; 1]>;
+type Verdicts = SmallVec<[Verdict; 1]>;
 
 /// A check that is answered later than the requests that arrived with it.
 #[derive(Debug)]
 pub(super) struct DeferredCheck {
     pub(super) server: Arc<PeerServer>,
-    /// The *sender*: the node from which the check arrived. It differs from `caller` if it relayed the check.
-    pub(super) peer: NodeId,
+    /// The node from which the check arrived, which may have relayed it.
+    pub(super) sender: NodeId,
     pub(super) asks: SmallVec<[Ask; 2]>,
     pub(super) mode: Mode,
     /// Whether other limits of the check are decided elsewhere, so that this charge may be rolled back.
     pub(super) is_provisional: bool,
     pub(super) route: Route,
-    /// The recent requests of `caller`, for deduplication.
+    pub(super) origin: Origin,
+    /// The recent requests from that origin, for deduplication.
     pub(super) history: Arc<CallerHistory>,
-    /// The node that first sent the check. With `number`, it forms the deduplication key.
-    pub(super) caller: Caller,
-    pub(super) number: u64,
     /// When the sender stops waiting.
     pub(super) deadline: Nanos,
     pub(super) span: Option<OpenSpan>,
 }
 
+/// A handoff has just closed one of the check's slots to further decisions on this node.
+struct SlotClosed;
+
 /// The response to a deferred check.
 #[derive(Debug)]
-pub(super) enum Answer {
+enum Answer {
     /// The [`Decider`] says which node decided, and how. `None` stands for an ordinary decision by this node as owner.
     Verdicts(Option<Decider>, Verdicts),
     Other(Reply),
 }
 
+impl Answer {
+    fn send(&self, outbox: &Outbox, ticket: Ticket, frame_id: u64) -> Result<(), CodecError> {
+        let put_body = |body: &mut Vec<u8>| match self {
+            Self::Verdicts(decider, verdicts) => put_verdicts(body, decider.as_ref(), verdicts),
+            Self::Other(reply) => put_reply(body, reply),
+        };
+        outbox.put(ticket, |out| frame::put(out, frame_id, put_body))
+    }
+}
+
 impl DeferredCheck {
-    /// Decides or relays the check, and returns the final response.
+    /// Decides or relays the check, and puts the response into the outbox, where `ticket` has reserved room for it.
     ///
-    /// If a relayed request times out, `send_no_answer` may send the reply `NoAnswer` ahead of that response. It does
-    /// so on a best-effort basis, and its result is ignored.
-    ///
-    /// Returns `None` if nothing is left to send: the deadline has passed, or no verdicts followed the `NoAnswer`.
-    pub(super) async fn respond(self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
-        let answer = self.resolve(send_no_answer).await;
-        if let (Some(span), Some(Answer::Verdicts(decider, verdicts))) = (self.span, &answer) {
-            let is_own = |decider: &Decider| decider.boot == self.server.local.boot;
-            let is_relayed = !decider.as_ref().is_none_or(is_own);
+    /// If a relayed request times out, the reply `NoAnswer` may go ahead of that response.
+    pub(super) async fn respond(self, outbox: Arc<Outbox>, ticket: Ticket, frame_id: u64) {
+        let send_no_answer = || {
+            // If the outbox is full, the sender times out instead.
+            if let Some(ticket) = outbox.reserve() {
+                let _best_effort = Answer::Other(Reply::NoAnswer).send(&outbox, ticket, frame_id);
+            }
+        };
+        let Some(answer) = self.resolve(send_no_answer).await else {
+            return;
+        };
+        if let (Some(span), Answer::Verdicts(decider, verdicts)) = (self.span, &answer) {
+            let own_boot = self.server.local.boot;
+            let is_relayed = decider.as_ref().is_some_and(|it| it.boot != own_boot);
             self.server.spans.decided(span, is_relayed, verdicts);
         }
-        answer
+        if let Err(error) = answer.send(&outbox, ticket, frame_id) {
+            tracing::debug!(%error, "cannot encode a deferred response");
+        }
     }
 
-    async fn resolve(&self, send_no_answer: impl Fn() -> Option<()>) -> Option<Answer> {
+    /// Returns `None` if nothing is left to send: the deadline has passed, or no verdicts followed a `NoAnswer`.
+    async fn resolve(&self, send_no_answer: impl Fn()) -> Option<Answer> {
         loop {
             let now = self.server.local.clock.now();
             if now >= self.deadline {
                 return None;
             }
             match self.disposition(now) {
-                Disposition::Decide { .. } => match self.decide_as_owner(now) {
-                    Some(answer) => return Some(answer),
-                    // A handoff has just closed a slot to further decisions here. Wait until its new holder is known.
-                    None if !self.await_handoff().await => return Some(self.not_owner()),
-                    None => {}
-                },
+                Disposition::Decide { .. } => {
+                    if let Ok(answer) = self.decide_as_owner(now) {
+                        return Some(answer);
+                    }
+                    // Wait until the slot's new holder is known.
+                    if !self.await_handoff().await {
+                        return Some(self.not_owner());
+                    }
+                }
                 // Hold the check back, because the slot is on its way to this node.
                 Disposition::Hold => drop(self.await_handoff().await),
                 Disposition::Relay(to, until) => {
@@ -114,7 +139,7 @@ impl DeferredCheck {
 
     /// Waits for the handoff, but only while a response can still reach the sender in time. Returns whether it ended.
     async fn await_handoff(&self) -> bool {
-        let link = self.server.routes.load().link_to(&self.peer).cloned();
+        let link = self.server.routes.load().link_to(&self.sender).cloned();
         let round_trip = link.map_or(Nanos::ZERO, |link| link.path_round_trip());
         let until = self
             .deadline
@@ -124,9 +149,9 @@ impl DeferredCheck {
     }
 
     fn disposition(&self, now: Nanos) -> Disposition {
-        let hold = self.server.local.slot_state(&self.asks);
+        let slots = self.server.local.slot_state(&self.asks);
         let (owner, time) = (self.remote_owner(), (now, self.deadline));
-        Disposition::choose(self.asked_as(), &hold, time, owner.as_ref())
+        Disposition::choose(self.asked_as(), &slots, time, owner.as_ref())
     }
 
     const fn asked_as(&self) -> AskedAs {
@@ -153,21 +178,21 @@ impl DeferredCheck {
         Answer::Other(self.server.not_owner())
     }
 
-    /// Decides in slots that this node holds. Returns `None` if a handoff has just closed one.
-    fn decide_as_owner(&self, now: Nanos) -> Option<Answer> {
-        let (local, history, group) = (&self.server.local, &self.history, self.group());
+    /// Decides in slots that this node holds.
+    fn decide_as_owner(&self, now: Nanos) -> Result<Answer, SlotClosed> {
+        let (local, history, group) = (&self.server.local, &self.history.checks, self.group());
         let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
         match history.decide_as_owner(local, arrival, group, &mut verdicts) {
-            Ok(decider) => Some(Answer::Verdicts(decider, verdicts)),
-            Err(Undecided::TooLate) => Some(Answer::Other(Reply::TooLate)),
-            Err(Undecided::SlotClosed) => None,
+            Ok(decider) => Ok(Answer::Verdicts(decider, verdicts)),
+            Err(Undecided::TooLate) => Ok(Answer::Other(Reply::TooLate)),
+            Err(Undecided::SlotClosed) => Err(SlotClosed),
         }
     }
 
     fn arrival(&self, now: Nanos) -> Arrival {
         Arrival {
             now,
-            number: self.number,
+            number: self.origin.number,
             // Unlike the deadline, this tests whether the check may have waited through a pause of this process.
             is_late: self.server.local.pause.was_recently_paused(now),
         }
@@ -187,7 +212,7 @@ impl DeferredCheck {
         now: Nanos,
         until: Nanos,
         to: &NodeId,
-        send_no_answer: impl Fn() -> Option<()>,
+        send_no_answer: impl Fn(),
     ) -> Option<Answer> {
         if let Some(answer) = self.earlier_answer() {
             return Some(answer);
@@ -202,29 +227,32 @@ impl DeferredCheck {
         let (boot, number) = (sent.boot, sent.number);
         match self.receive(link, sent).await {
             Ok(answer) => Some(answer),
+            // The other node may still charge the check.
             Err(Failure::Timeout) if self.mode == Mode::Consume => match self.asked_as() {
-                // C may still charge the check. A now fails over, and only A knows whether to keep that charge or roll
-                // it back. So pass on even a late response.
+                // The sender now fails over, and only it knows whether to keep a late charge or roll it back. So pass
+                // on even a late response.
                 AskedAs::Owner => {
-                    // Without a reply, A would treat this node as unresponsive for its other keys too.
+                    // Without a reply, the sender would treat this node as unresponsive for its other keys too.
                     send_no_answer();
                     let (decider, verdicts) = link.await_late_reply(number).await?;
                     Some(relayed_answer(link, boot, decider, verdicts))
                 }
-                // Only a standby gets here, because a relayed check is not relayed again. The standby now answers A
-                // without C, so it must itself roll back C's charge if C responds late.
+                // Only a standby gets here, because a relayed check is not relayed again.
                 AskedAs::Standby | AskedAs::Relayed => {
                     let answer = self.handle_relay_failure(Failure::Timeout);
-                    let id = link.request_id(number);
-                    let charge_to_keep = None;
-                    let charges = HandledCharges::new(self.asks.clone(), charge_to_keep);
-                    // The link rolls back the charge when the late response arrives.
-                    link.roll_back_late_reply(number, id, Arc::new(charges));
+                    self.roll_back_late_charge(link, number);
                     answer
                 }
             },
             Err(failure) => self.handle_relay_failure(failure),
         }
+    }
+
+    /// Makes the link roll back the charge of a relayed request if its response still arrives.
+    fn roll_back_late_charge(&self, link: &Link, number: u64) {
+        let charge_to_keep = None;
+        let handled = HandledCharges::new(self.asks.clone(), charge_to_keep);
+        link.roll_back_late_reply(number, link.request_id(number), Arc::new(handled));
     }
 
     /// The recorded verdicts, if this node has already decided the check. Relaying it would then charge it twice.
@@ -236,7 +264,10 @@ impl DeferredCheck {
             AskedAs::Owner | AskedAs::Relayed => DecidedBy::Owner,
         };
         let (local, mut verdicts) = (&self.server.local, Verdicts::new());
-        let decider = self.history.repeat(local, self.number, by, &mut verdicts)?;
+        let decider = self
+            .history
+            .checks
+            .replay(local, self.origin.number, by, &mut verdicts)?;
         Some(Answer::Verdicts(Some(decider), verdicts))
     }
 
@@ -258,9 +289,9 @@ impl DeferredCheck {
 
     fn send(&self, now: Nanos, until: Nanos, link: &Link) -> Option<SentRequest> {
         let route = Route::Relayed {
-            boot: self.caller.boot,
-            link: self.caller.link,
-            number: self.number,
+            boot: self.origin.caller.boot,
+            link: self.origin.caller.link,
+            number: self.origin.number,
         };
         self.server.local.metrics.relayed.increment();
         let check = PeerCheck {
@@ -293,11 +324,11 @@ impl DeferredCheck {
         }
         // This node may have become the holder meanwhile.
         if self.server.local.slot_state(&self.asks) == SlotState::Held
-            && let Some(answer) = self.decide_as_owner(now)
+            && let Ok(answer) = self.decide_as_owner(now)
         {
             return Some(answer);
         }
-        let (local, history, group) = (&self.server.local, &self.history, self.group());
+        let (local, history, group) = (&self.server.local, &self.history.checks, self.group());
         let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
         let decider = history.decide_as_standby(local, arrival, group, is_degraded, &mut verdicts);
         Some(decider.map_or(Answer::Other(Reply::TooLate), |decider| {

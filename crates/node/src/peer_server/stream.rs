@@ -1,66 +1,48 @@
 //! Decodes and dispatches the requests on one peer's stream.
 //!
-//! Frames that arrive together are handled as a batch, with one clock reading and one write. A peer sends each rule
-//! once, as a numbered *shape*, and then refers to the number. An unknown request gets a fault and the stream
-//! continues; a malformed one ends the stream.
-//!
-//! A check is decided at once if this node holds the *slots* (partitions) of its keys. Otherwise it is *deferred* to a
-//! task that waits for the slots or *relays* the check to their holder. [`SlotState`] is a slot's state here: held (`Held`),
-//! on its way (`Awaiting`), no longer waited for (`Overdue`), handed off (`HandedOff`), or another node's (`NotHeld`).
-//!
-//! One check can arrive twice. Say node A sends it to B, and B relays it here. A times out, and fails over to this
-//! node as B's *standby* (backup). Both copies name the original *caller*, A's link to B, and the check's number on
-//! that link. The second copy finds the verdicts of the first in the caller's *history*, and is not charged.
+//! Frames that arrive together are handled as a batch, with one clock reading and one write. An unknown request gets a
+//! fault and the stream continues; a malformed one ends the stream.
 
 use std::sync::{Arc, atomic::Ordering};
 
-use smallvec::SmallVec;
 use tollgate_cluster::{Adjustment, SlotState};
-use tollgate_limit::{Ask, DecidedBy, Nanos, NodeId, Rule, TraceContext, Verdict};
+use tollgate_limit::{Ask, Nanos, NodeId, Rule};
 use tollgate_wire::{
     CodecError, frame,
     frame::Frame,
     peer::{
-        Amend, CheckHead, Decider, Hello, Inspection, MemberStatus, PENDING_VERSION, PeerAsk,
-        Reply, Request, Route, StateMessage, is_unknown_request, put_pending, put_reply,
-        put_verdicts, read_ask, read_request, shape_number,
+        Amend, Hello, Inspection, MemberStatus, PeerAsk, Reply, Request, StateMessage,
+        is_unknown_request, put_reply, read_ask, read_request, shape_number,
     },
     version::Protocol,
 };
 
 use super::{
     PeerServer,
-    dedup::{Arrival, Caller, CallerHistory, Undecided},
-    deferred::{Answer, DeferredCheck},
-    outbox::Outbox,
+    callers::Caller,
+    checks::{CheckHandler, IncomingCheck},
+    dedup::Arrival,
 };
 use crate::{
-    link::{AskGroup, MAX_SHAPES},
-    telemetry::spans::OpenSpan,
+    link::MAX_SHAPES,
     transport::frames::{FrameReader, FramesError, StreamError},
 };
 
+/// The frame version of operator queries, member statuses and operator state.
+const CONTROL_VERSION: u8 = MemberStatus::VERSION;
+
 #[derive(Debug)]
 pub(super) struct Stream {
-    peer: NodeId,
     /// The link at the other end of this stream.
     pub(super) caller: Caller,
-    history: Arc<CallerHistory>,
-    /// The original caller of the last relayed or failed-over check, and its history. Saves a lookup.
-    other_caller: Option<(Caller, Arc<CallerHistory>)>,
-    /// Queues the responses to deferred checks. Created when the first check is deferred.
-    pub(super) outbox: Option<Arc<Outbox>>,
+    pub(super) checks: CheckHandler,
     protocol: Protocol,
-    /// Interned rules by number; `None` for an unsupported one.
-    rules: Vec<Option<Rule>>,
-    /// The frame id and trace context of the next check, if it is traced.
-    traced: Option<(u64, TraceContext)>,
-    /// The limits of the current check. This buffer and the next are reused.
+    shapes: Shapes,
+    /// The limits of the current check. The buffer is reused.
     asks: Vec<Ask>,
-    verdicts: SmallVec<[Verdict; 4]>,
 }
 
-/// What the rest of a stream carries.
+/// What the stream carries from here on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StreamKind {
     Requests,
@@ -82,17 +64,18 @@ impl<E: Into<StreamError>> From<E> for RequestError {
     }
 }
 
+/// What the frames that arrived together have in common.
 #[derive(Clone, Copy)]
-struct Batch<'a> {
-    server: &'a Arc<PeerServer>,
-    now: Nanos,
+pub(super) struct Batch<'a> {
+    pub(super) server: &'a Arc<PeerServer>,
+    pub(super) now: Nanos,
     /// Whether the batch may have waited through a pause of this process. The peer may have failed over since, so new
     /// checks and adjustments are then rejected.
     is_late: bool,
 }
 
 impl Batch<'_> {
-    const fn arrival(self, number: u64) -> Arrival {
+    pub(super) const fn arrival(self, number: u64) -> Arrival {
         Arrival {
             now: self.now,
             number,
@@ -111,16 +94,11 @@ impl Stream {
         let Hello { boot, link, .. } = *hello;
         let caller = Caller { boot, link };
         Self {
-            peer,
-            protocol,
             caller,
-            history: server.callers.history(caller),
-            other_caller: None,
-            outbox: None,
-            rules: Vec::new(),
-            traced: None,
+            checks: CheckHandler::new(peer, protocol, caller, server.callers.history(caller)),
+            protocol,
+            shapes: Shapes::default(),
             asks: Vec::new(),
-            verdicts: SmallVec::new(),
         }
     }
 
@@ -146,7 +124,7 @@ impl Stream {
                     // If the frame defined a shape, clear that number: its old rule must not decide
                     // later requests.
                     if let Some(number) = shape_number(frame.body) {
-                        self.intern_rule(number, None)?;
+                        self.shapes.define(number, None)?;
                     }
                     write_reply(out, frame.id, &Reply::Fault(format!("unsupported {what}")))?;
                 }
@@ -165,8 +143,7 @@ impl Stream {
         if !self.protocol.supports(frame.version) {
             return Err(RequestError::Unsupported("version"));
         }
-        // All control messages share this frame version.
-        if frame.version == MemberStatus::VERSION
+        if frame.version == CONTROL_VERSION
             && let Some(kind) = self.handle_control_message(batch, frame, out)?
         {
             return Ok(kind);
@@ -180,39 +157,28 @@ impl Stream {
         match request {
             Request::Check(head) => {
                 self.read_asks(head.asks, body)?;
-                self.handle_check(batch, id, head, out)?;
+                let check = IncomingCheck {
+                    frame_id: id,
+                    head: &head,
+                    asks: &self.asks,
+                };
+                self.checks.handle(batch, check, out)?;
             }
-            Request::Shape { number, rule } => self.intern_rule(number, Some(rule))?,
+            Request::Shape { number, rule } => self.shapes.define(number, Some(rule))?,
             Request::Amend(amend) => {
                 let reply = self.handle_adjustment(batch, &amend)?;
                 write_reply(out, id, &reply)?;
             }
             Request::Read(ask) => {
-                let (ask, local) = (self.resolve(&ask)?, &server.local);
-                let reply = match local.slot_state(&[ask]) {
-                    SlotState::Held | SlotState::Overdue => {
-                        Reply::Counter(local.store.read(batch.now, ask.key, &ask.rule))
-                    }
-                    SlotState::Awaiting | SlotState::HandedOff(_) | SlotState::NotHeld => {
-                        server.not_owner()
-                    }
-                };
+                let reply = read_counter(batch, self.shapes.resolve(&ask)?);
                 write_reply(out, id, &reply)?;
             }
-            Request::Ping => {
-                let placement = server.view.load().placement.fingerprint();
-                let policies = server.policies_fingerprint.load(Ordering::Relaxed);
-                let pong = Reply::Pong {
-                    placement,
-                    policies,
-                };
-                write_reply(out, id, &pong)?;
-            }
+            Request::Ping => write_reply(out, id, &pong(server))?,
             Request::Switches(switches) => {
                 server.state.merge_switches(switches);
                 write_reply(out, id, &Reply::Done)?;
             }
-            Request::Trace(trace) => self.traced = Some((id, trace)),
+            Request::Trace(trace) => self.checks.trace_next(id, trace),
             Request::Follow => return Ok(StreamKind::Replication),
             Request::Hello(_) => {
                 return Err(StreamError::Malformed("a second hello".to_owned()).into());
@@ -238,12 +204,12 @@ impl Stream {
             return Ok(Some(StreamKind::Requests));
         }
         if let Some(status) = MemberStatus::read(body)? {
-            server.handle_status(now, &self.peer, status)?;
+            server.handle_status(now, self.checks.peer(), status)?;
             return Ok(Some(StreamKind::Requests));
         }
         match StateMessage::read(body)? {
             Some(StateMessage::Digest(digest)) => {
-                server.state.handle_digest(now, &self.peer, digest);
+                server.state.handle_digest(now, self.checks.peer(), digest);
                 Ok(Some(StreamKind::Requests))
             }
             Some(StateMessage::Pull(digests)) => Ok(Some(StreamKind::Pull(digests))),
@@ -252,91 +218,11 @@ impl Stream {
         }
     }
 
-    /// Responds to a check at once if it can. Every case that does not return early defers the check.
-    fn handle_check(
-        &mut self,
-        batch: Batch<'_>,
-        id: u64,
-        head: CheckHead,
-        out: &mut Vec<u8>,
-    ) -> Result<(), StreamError> {
-        let server = batch.server;
-        let (caller, number) = self.dedup_key(id, head.way);
-        // The caller's history is this stream's own, the cached one, or else is looked up and cached.
-        let history = match &mut self.other_caller {
-            _ if caller == self.caller => &self.history,
-            Some((last, history)) if *last == caller => &*history,
-            cached => &cached.insert((caller, server.callers.history(caller))).1,
-        };
-        let (local, verdicts) = (&*server.local, &mut self.verdicts);
-        verdicts.clear();
-        match local.slot_state(&self.asks) {
-            SlotState::Held | SlotState::Overdue => {
-                let group = AskGroup {
-                    asks: &self.asks,
-                    mode: head.mode,
-                    is_provisional: head.is_provisional,
-                };
-                match history.decide_as_owner(local, batch.arrival(number), group, verdicts) {
-                    Ok(decider) => {
-                        if !decider.as_ref().is_some_and(|it| it.repeated)
-                            && let Some(span) = begin_span(&mut self.traced, server, id, batch.now)
-                        {
-                            let is_relayed = false;
-                            server.spans.decided(span, is_relayed, verdicts);
-                        }
-                        return write_verdicts(out, id, decider.as_ref(), verdicts);
-                    }
-                    Err(Undecided::TooLate) => return write_reply(out, id, &Reply::TooLate),
-                    // A handoff has just taken a slot away: defer.
-                    Err(Undecided::SlotClosed) => {}
-                }
-            }
-            // A relayed check is never relayed again. Repeat its earlier verdicts, or else reject it.
-            SlotState::NotHeld if matches!(head.way, Route::Relayed { .. }) => {
-                if let Some(decider) = history.repeat(local, number, DecidedBy::Owner, verdicts) {
-                    return write_verdicts(out, id, Some(&decider), verdicts);
-                }
-                local.metrics.not_owner.increment();
-                return write_reply(out, id, &server.not_owner());
-            }
-            // Defer. The task waits, relays or rejects, and also never relays a check twice.
-            SlotState::NotHeld | SlotState::Awaiting | SlotState::HandedOff(_) => {}
-        }
-        let budget = Nanos::new(u64::from(head.budget_micros) * 1000);
-        let check = DeferredCheck {
-            server: Arc::clone(server),
-            peer: self.peer.clone(),
-            asks: self.asks.as_slice().into(),
-            mode: head.mode,
-            is_provisional: head.is_provisional,
-            route: head.way,
-            history: Arc::clone(history),
-            caller,
-            number,
-            deadline: batch.now.saturating_add(budget),
-            span: begin_span(&mut self.traced, server, id, batch.now),
-        };
-        self.defer(id, batch.now, check, out)
-    }
-
-    /// The caller and number under which a check was first sent, and under which its verdicts are recorded.
-    const fn dedup_key(&self, id: u64, route: Route) -> (Caller, u64) {
-        let boot = self.caller.boot;
-        match route {
-            // Number 0 means that the caller failed over without sending a request to the owner.
-            Route::Owner | Route::Standby { number: 0, .. } => (self.caller, id),
-            // A failover, as in the example above: `link` and `number` name the peer's earlier request to the owner.
-            Route::Standby { link, number } => (Caller { boot, link }, number),
-            Route::Relayed { boot, link, number } => (Caller { boot, link }, number),
-        }
-    }
-
     fn read_asks(&mut self, count: u8, mut body: &[u8]) -> Result<(), RequestError> {
         self.asks.clear();
         for _ in 0..count {
             let ask = read_ask(&mut body)?;
-            let ask = self.resolve(&ask)?;
+            let ask = self.shapes.resolve(&ask)?;
             self.asks.push(ask);
         }
         if body.is_empty() {
@@ -346,71 +232,29 @@ impl Stream {
         }
     }
 
-    /// Hands a check to a task of its own. The check gets up to three replies, in this order:
-    ///
-    /// 1. "Pending", if this node was asked as owner. It tells the peer to wait longer.
-    /// 2. `NoAnswer`, if the check was relayed and that request timed out.
-    /// 3. The final response, unless the task gives up.
-    ///
-    /// The last two go through the outbox, where each needs a ticket. If there is no ticket for the final response,
-    /// the only reply is `TooLate`, which tells the peer that nothing was charged, and to fail over at once.
-    fn defer(
-        &mut self,
-        id: u64,
-        now: Nanos,
-        check: DeferredCheck,
-        out: &mut Vec<u8>,
-    ) -> Result<(), StreamError> {
-        let outbox = self.outbox.get_or_insert_with(|| Arc::new(Outbox::new()));
-        let Some(ticket) = outbox.reserve() else {
-            check.history.reject(&check.server.local, now, check.number);
-            return write_reply(out, id, &Reply::TooLate);
-        };
-        if check.route == Route::Owner && self.protocol.supports(PENDING_VERSION) {
-            frame::put_versioned(out, PENDING_VERSION, id, |body| {
-                put_pending(body);
-                Ok::<(), CodecError>(())
-            })?;
-        }
-        let outbox = Arc::clone(outbox);
-        // `main` is a single-threaded runtime, so tasks start in the order of their checks.
-        check.server.main.clone().spawn(async move {
-            let send_no_answer = || {
-                // If the outbox is full, the caller times out instead.
-                let ticket = outbox.reserve()?;
-                let put = |body: &mut Vec<u8>| put_reply(body, &Reply::NoAnswer);
-                outbox.put(ticket, |out| frame::put(out, id, put)).ok()
-            };
-            let Some(answer) = check.respond(send_no_answer).await else {
-                return;
-            };
-            let written = outbox.put(ticket, |out| {
-                frame::put(out, id, |body| match &answer {
-                    Answer::Verdicts(decider, verdicts) => {
-                        put_verdicts(body, decider.as_ref(), verdicts)
-                    }
-                    Answer::Other(reply) => put_reply(body, reply),
-                })
-            });
-            if let Err(error) = written {
-                tracing::debug!(%error, "cannot encode a deferred response");
-            }
-        });
-        Ok(())
-    }
-
     /// Applies a refund, rollback or other later change to a counter. The wire calls such an adjustment `Amend`.
     fn handle_adjustment(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, RequestError> {
         let adjustment = Adjustment {
-            ask: self.resolve(&amend.ask)?,
+            ask: self.shapes.resolve(&amend.ask)?,
             change: amend.change,
         };
         let arrival = batch.arrival(amend.sequence);
-        Ok(self.history.adjust_once(batch.server, arrival, &adjustment))
+        let history = &self.checks.own_history().adjustments;
+        Ok(history.apply_once(batch.server, arrival, &adjustment))
     }
+}
 
-    /// Defines the rule with this number, which must be the next unused one or replace an earlier rule.
-    fn intern_rule(&mut self, number: u16, rule: Option<Rule>) -> Result<(), StreamError> {
+/// The rules that the peer has defined on this stream. It sends each rule once, as a numbered *shape*, and its requests
+/// then refer to the number.
+#[derive(Debug, Default)]
+struct Shapes {
+    /// Indexed by number; `None` for a rule that this node does not support.
+    rules: Vec<Option<Rule>>,
+}
+
+impl Shapes {
+    /// The number must be the next unused one, or replace an earlier shape.
+    fn define(&mut self, number: u16, rule: Option<Rule>) -> Result<(), StreamError> {
         let index = usize::from(number);
         if index == self.rules.len() && number < MAX_SHAPES {
             self.rules.push(rule);
@@ -435,26 +279,23 @@ impl Stream {
     }
 }
 
-/// Begins the span of a check, if it is part of a recorded trace.
-fn begin_span(
-    traced: &mut Option<(u64, TraceContext)>,
-    server: &PeerServer,
-    id: u64,
-    now: Nanos,
-) -> Option<OpenSpan> {
-    let (traced_id, trace) = traced.take()?;
-    (traced_id == id).then(|| server.spans.begin(trace, now))?
+fn read_counter(Batch { server, now, .. }: Batch<'_>, ask: Ask) -> Reply {
+    match server.local.slot_state(&[ask]) {
+        SlotState::Held | SlotState::Overdue => {
+            Reply::Counter(server.local.store.read(now, ask.key, &ask.rule))
+        }
+        SlotState::Awaiting | SlotState::HandedOff(_) | SlotState::NotHeld => server.not_owner(),
+    }
 }
 
-fn write_verdicts(
-    out: &mut Vec<u8>,
-    id: u64,
-    decider: Option<&Decider>,
-    verdicts: &[Verdict],
-) -> Result<(), StreamError> {
-    frame::put(out, id, |body| put_verdicts(body, decider, verdicts)).map_err(StreamError::from)
+/// The response to a ping. Its fingerprints let the peer notice that the two nodes differ.
+fn pong(server: &PeerServer) -> Reply {
+    Reply::Pong {
+        placement: server.view.load().placement.fingerprint(),
+        policies: server.policies_fingerprint.load(Ordering::Relaxed),
+    }
 }
 
-fn write_reply(out: &mut Vec<u8>, id: u64, reply: &Reply) -> Result<(), StreamError> {
+pub(super) fn write_reply(out: &mut Vec<u8>, id: u64, reply: &Reply) -> Result<(), StreamError> {
     frame::put(out, id, |body| put_reply(body, reply)).map_err(StreamError::from)
 }

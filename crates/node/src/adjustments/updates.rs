@@ -1,0 +1,181 @@
+//! Works out what a client's action does to each counter. Nothing here changes one.
+//!
+//! A check returns a *receipt*, with one item per charged limit. The client can later act on it:
+//!
+//! | Action | Items that it affects | Change |
+//! | --- | --- | --- |
+//! | refund | all but *permits* (charges to a concurrency limit) | rolls back the charge |
+//! | release | permits | rolls back the charge |
+//! | settle | all but permits | charges or rolls back the difference to the actual cost |
+//! | report a success | limits that count failed requests | rolls back the charge |
+//! | report a failure | limits that count failed requests | counts a failure towards a ban |
+
+use std::{cmp::Ordering, sync::Arc};
+
+use smallvec::SmallVec;
+use tollgate_cluster::Adjustment;
+use tollgate_limit::{
+    Action, ActionError, AmendedLimit, AppliedLimit, Ask, Change, ChargedAt, Cost, Counted, Ending,
+    Receipt, ReceiptItem,
+};
+use tollgate_wire::identity::BootId;
+
+use super::CounterReading;
+use crate::adjustment_backlog::{UNKNOWN_AGE, rollback_of};
+
+pub(super) type Updates = SmallVec<[CounterUpdate; 2]>;
+
+/// What an action does to one counter.
+#[derive(Clone, Debug)]
+pub(super) struct CounterUpdate {
+    limit_name: Arc<str>,
+    /// The counter's key and rule, and the cost that was charged.
+    pub(super) charge: Ask,
+    pub(super) holder: ChargeHolder,
+    /// `None` if the counter is only read.
+    pub(super) adjustment: Option<Adjustment>,
+    /// For a rollback, the *boot* (process run) that made the charge. Only that boot can identify it.
+    pub(super) charged_by: Option<BootId>,
+}
+
+/// The counter that has the original charge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ChargeHolder {
+    /// The counter on the node that owns the key.
+    Owner,
+    /// The replica on the key's standby, which decided because the owner was unreachable.
+    Standby,
+    /// A fallback counter on the node that issued the receipt, which decided because neither of those responded.
+    Fallback,
+    /// The charge is a permit. The owner has it, and so does the standby if that granted it.
+    Permit { granted_by: BootId },
+}
+
+impl CounterUpdate {
+    /// The refund of a cost for which the client has no receipt. It subtracts the cost from the owner's counter.
+    pub(super) fn refund_without_receipt(applied: &AppliedLimit) -> Self {
+        let (ask, change) = (applied.ask(), Change::Refund);
+        Self {
+            limit_name: applied.limit.name().into(),
+            charge: ask,
+            holder: ChargeHolder::Owner,
+            adjustment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
+            charged_by: None,
+        }
+    }
+
+    /// The client's response for this counter. Without a `reading`, it shows the update as pending.
+    pub(super) fn response(&self, reading: Option<CounterReading>) -> AmendedLimit {
+        AmendedLimit {
+            limit: Arc::clone(&self.limit_name),
+            rule: self.charge.rule,
+            now: reading.as_ref().map(|reading| reading.verdict),
+            node: reading.map(|reading| reading.owner),
+        }
+    }
+}
+
+/// The updates that an action requires, if the process `own_boot` carries it out.
+pub(super) fn updates_for(
+    receipt: &Receipt,
+    action: &Action,
+    own_boot: BootId,
+) -> Result<Updates, ActionError> {
+    let is_own_receipt = receipt.id.boot == own_boot.0;
+    let mut updates = Updates::new();
+    for item in receipt.items.iter().filter(|item| affects(action, item)) {
+        // The age of a charge is filled in on delivery, because it grows while the adjustment is queued.
+        let adjustment = match action {
+            Action::Refund | Action::Release | Action::Report(Ending::Success) => {
+                Some(rollback_of(&item.charge, UNKNOWN_AGE))
+            }
+            Action::Report(Ending::Failure) => Some(Adjustment {
+                ask: ask_of(item, item.charge.cost),
+                change: Change::Failure,
+            }),
+            Action::Settle(costs) => match costs.cost_of(&item.cost_source)? {
+                Some(actual) => correction_to(actual, item),
+                None => continue,
+            },
+        };
+        let is_rollback = adjustment.is_some_and(|it| it.is_rollback());
+        updates.push(CounterUpdate {
+            limit_name: item.limit.as_str().into(),
+            charge: ask_of(item, item.charge.cost),
+            holder: holder_of(item, action, is_own_receipt),
+            adjustment,
+            charged_by: is_rollback.then_some(BootId(item.charge.boot)),
+        });
+    }
+    if updates.is_empty() {
+        ensure_nothing_was_charged(receipt, action)?;
+    }
+    // No other process can reach the fallback counters of the one that issued the receipt.
+    if !is_own_receipt && updates.iter().any(|it| it.holder == ChargeHolder::Fallback) {
+        return Err(ActionError::Unknown);
+    }
+    Ok(updates)
+}
+
+fn affects(action: &Action, item: &ReceiptItem) -> bool {
+    let is_charged = item.charge.cost > Cost::ZERO;
+    match action {
+        Action::Refund => is_charged && !item.is_permit(),
+        Action::Release => item.is_permit(),
+        Action::Settle(_) => !item.is_permit(),
+        Action::Report(_) => is_charged && item.counted != Counted::Requests,
+    }
+}
+
+fn holder_of(item: &ReceiptItem, action: &Action, is_own_receipt: bool) -> ChargeHolder {
+    // The owner imposes bans, so it can take a failure even if another process has the fallback counter.
+    let skips_fallback = !is_own_receipt && *action == Action::Report(Ending::Failure);
+    match item.at {
+        ChargedAt::Local if !skips_fallback => ChargeHolder::Fallback,
+        ChargedAt::Owner | ChargedAt::Standby | ChargedAt::Local if item.is_permit() => {
+            let granted_by = BootId(item.charge.boot);
+            ChargeHolder::Permit { granted_by }
+        }
+        ChargedAt::Standby => ChargeHolder::Standby,
+        ChargedAt::Owner | ChargedAt::Local => ChargeHolder::Owner,
+    }
+}
+
+/// An action that affects no item is the client's mistake, unless the receipt has no charges. A client cannot know that
+/// its check charged nothing.
+fn ensure_nothing_was_charged(receipt: &Receipt, action: &Action) -> Result<(), ActionError> {
+    let has_cost = receipt.items.iter().any(|it| it.charge.cost > Cost::ZERO);
+    let (action, has_charges) = match action {
+        // Having nothing to refund is never an error.
+        Action::Refund => return Ok(()),
+        // Settling can raise a cost of zero, so that counts as a charge.
+        Action::Settle(_) => ("settle", !receipt.items.is_empty()),
+        Action::Report(_) => ("report on", has_cost),
+        Action::Release => ("release", has_cost),
+    };
+    match has_charges {
+        true => Err(ActionError::Nothing { action }),
+        false => Ok(()),
+    }
+}
+
+/// The adjustment from the charged to the actual cost: a new charge, or a partial rollback.
+fn correction_to(actual: Cost, item: &ReceiptItem) -> Option<Adjustment> {
+    let charged = item.charge.cost;
+    let change = match actual.cmp(&charged) {
+        Ordering::Equal => return None,
+        Ordering::Greater => Change::Charge,
+        Ordering::Less => rollback_of(&item.charge, UNKNOWN_AGE).change,
+    };
+    let difference = Cost::new(actual.units().abs_diff(charged.units()));
+    let ask = ask_of(item, difference.unwrap_or(Cost::ZERO));
+    Some(Adjustment { ask, change })
+}
+
+const fn ask_of(item: &ReceiptItem, cost: Cost) -> Ask {
+    Ask {
+        key: item.charge.key,
+        rule: item.charge.rule,
+        cost,
+    }
+}

@@ -1,0 +1,111 @@
+//! The last stage of a check: builds its decision, rolls back the charges of a refused check, and updates the metrics.
+//!
+//! Say that a check falls under a limit per user, which this node owns, and a limit per address, which a peer owns.
+//! This node charges the user's counter, and then the peer refuses. A refused check must cost nothing, so the user's
+//! charge is rolled back.
+
+use std::sync::Arc;
+
+use tollgate_cluster::{Adjustment, Rollback};
+use tollgate_limit::{Charge, Decision, LimitDecision, Mode, Nanos, NodeId};
+use tollgate_wire::identity::BootId;
+
+use super::{
+    negative_cache::SharedNegativeCache,
+    state::{CheckParams, Purpose, RunningCheck},
+};
+use crate::{
+    adjustment_backlog::{AdjustmentBacklog, FALLBACK_BOOT, rollback_of},
+    fallback::FallbackCounters,
+    owner::LocalNode,
+    routes::RouteTable,
+    telemetry::traffic::Traffic,
+};
+
+#[derive(Clone, Debug)]
+pub(super) struct Finisher {
+    pub(super) local: Arc<LocalNode>,
+    pub(super) routes: Arc<RouteTable>,
+    /// Queues the rollbacks that must wait for their key's owner.
+    pub(super) backlog: Arc<AdjustmentBacklog>,
+    pub(super) cache: Arc<SharedNegativeCache>,
+    /// The counters that this node charges while a key's owner is unreachable.
+    pub(super) fallback_counters: Arc<FallbackCounters>,
+    pub(super) traffic: Arc<Traffic>,
+}
+
+impl Finisher {
+    pub(super) fn finish(&self, now: Nanos, check: RunningCheck) -> Decision {
+        let params = check.params;
+        let combined = check.combiner.finish(params.mode, &check.applied);
+        let (limits, rollbacks) = (combined.limits, combined.give_back);
+        let age = now.saturating_sub(params.now);
+        for rollback in &rollbacks {
+            match rollback {
+                Rollback::Owner(charge) => self.roll_back_in_store(now, age, charge),
+                Rollback::Fallback(charge) => self.roll_back_on_fallback(now, age, charge),
+                Rollback::Peer(peer, charge) => self.roll_back_at_peer(now, age, charge, peer),
+            }
+        }
+        self.count_in_metrics(&params, &limits);
+        Decision {
+            id: params.id,
+            limits,
+        }
+    }
+
+    /// Undoes a charge that this node made as the key's owner, or on its replica in the owner's place.
+    fn roll_back_in_store(&self, now: Nanos, age: Nanos, charge: &Charge) {
+        let (local, slot) = (&self.local, charge.key.slot());
+        let Adjustment { ask, change } = rollback_of(charge, age);
+        local.store.adjust(now, &ask, change);
+        // A charge on the replica may already have been reported to the owner, which then needs the rollback too.
+        if !local.slot_states.holds(slot) {
+            local.unreported.record_replica_rollback(slot);
+        }
+        local.activity.mark_counter_changed();
+    }
+
+    fn roll_back_on_fallback(&self, now: Nanos, age: Nanos, charge: &Charge) {
+        let rollback = rollback_of(charge, age);
+        let is_undone = self.fallback_counters.adjust(now, &rollback);
+        if !is_undone {
+            // The counter has been moved to the key's owner meanwhile. `FALLBACK_BOOT` sends the rollback there.
+            self.backlog
+                .queue_rollback(now, age, rollback, FALLBACK_BOOT);
+        }
+    }
+
+    fn roll_back_at_peer(&self, now: Nanos, age: Nanos, charge: &Charge, peer: &NodeId) {
+        // The rollback frees capacity, so a cached refusal of the key may no longer be true.
+        self.cache.forget(charge.key);
+        if let Some(link) = self.routes.load().link_to(peer) {
+            let rollback = rollback_of(charge, age);
+            link.roll_back(now, age, rollback, Some(BootId(charge.boot)));
+        }
+    }
+
+    /// Counts a decision, unless the check only read its counters.
+    pub(super) fn count_in_metrics(&self, params: &CheckParams, limits: &[LimitDecision]) {
+        if params.mode != Mode::Consume {
+            return;
+        }
+        match params.purpose {
+            Purpose::Client => self.traffic.count(limits),
+            // An operator's block refuses this check, whatever its limits decided.
+            Purpose::Blocked => self.traffic.count_blocked(),
+            Purpose::Claim => {}
+        }
+        for limit in limits {
+            // Limits that a caller defines in the check itself share one tally.
+            let tally = match limit.limit.is_inline() {
+                true => self.traffic.inline_tally,
+                false => limit.limit.tally(),
+            };
+            tally.count(&limit.verdict, limit.decided_by);
+            if limit.degraded && limit.verdict.is_allowed() {
+                self.local.metrics.degraded_admissions.increment();
+            }
+        }
+    }
+}

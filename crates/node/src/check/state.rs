@@ -1,0 +1,119 @@
+//! The state of one check (a rate-limit request) while the pipeline decides it.
+//!
+//! A check can fall under several limits, whose counters may be on different nodes. The limits that one node decides
+//! together, charging all of them or none, are a *group*. A [`RunningCheck`] collects one [`GroupOutcome`] per group.
+
+use smallvec::SmallVec;
+use tollgate_cluster::{ChargeSite, Combiner, LimitVerdict, sabotage::NodeMutant};
+use tollgate_limit::{AppliedLimits, Ask, CheckId, Mode, Nanos, TraceContext};
+
+use crate::link::AskGroup;
+
+/// A check in progress. The pipeline refers to a limit by its index in `applied`.
+#[derive(Clone)]
+pub(super) struct RunningCheck {
+    pub(super) params: CheckParams,
+    pub(super) applied: AppliedLimits,
+    /// Collects the verdict of each limit as it arrives.
+    pub(super) combiner: Combiner,
+}
+
+impl RunningCheck {
+    #[inline]
+    pub(super) fn new(params: CheckParams, applied: AppliedLimits) -> Self {
+        Self {
+            params,
+            combiner: Combiner::new(&applied),
+            applied,
+        }
+    }
+
+    /// Whether a limit has refused, so that the remaining ones must not be charged.
+    pub(super) const fn is_refused(&self) -> bool {
+        self.combiner.is_refused()
+    }
+
+    /// Records a verdict that no counter was charged for.
+    pub(super) fn record_uncharged(&mut self, limit: usize, verdict: LimitVerdict) {
+        self.combiner
+            .record(ChargeSite::Nowhere, &[limit], [verdict]);
+    }
+
+    pub(super) fn asks(&self, limits: &[usize]) -> Asks {
+        let mut asks = Asks::new();
+        for limit in limits {
+            asks.push(self.applied[*limit].ask());
+        }
+        asks
+    }
+}
+
+/// Limits in the form that an owner decides: key, rule and cost.
+pub(super) type Asks = SmallVec<[Ask; 2]>;
+
+/// The parameters that all limits of a check share.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CheckParams {
+    pub(super) id: CheckId,
+    /// When the check arrived, or resumed after waiting.
+    pub(super) now: Nanos,
+    pub(super) deadline: Nanos,
+    pub(super) mode: Mode,
+    pub(super) purpose: Purpose,
+    /// Whether the check may still wait for counters that their previous owner is handing off to this node.
+    pub(super) may_await_handoff: bool,
+    /// Whether later checks of the key must not overtake this one. It then never waits for another check's response.
+    pub(super) is_ordered: bool,
+    /// The parent of the spans that peers record.
+    pub(super) trace: Option<TraceContext>,
+}
+
+impl CheckParams {
+    /// The request to decide `asks` together.
+    pub(super) fn group<'a>(&self, asks: &'a [Ask], charge: Finality) -> AskGroup<'a> {
+        AskGroup {
+            asks,
+            mode: self.mode,
+            is_provisional: charge == Finality::Provisional
+                && self.mode == Mode::Consume
+                // The simulator injects this bug to test its checker.
+                && !NodeMutant::PartialChargeIsFinal.is_active(),
+        }
+    }
+}
+
+/// Why a check runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Client,
+    /// A client's check that an operator's block refuses, whatever its limits decide.
+    Blocked,
+    /// An internal check that marks a receipt (a client's token for a refund) as used. A claim never fails over, as a
+    /// slow owner and its standby would each accept one use. It is never cached or sampled, as each key occurs once.
+    Claim,
+}
+
+/// Whether a group's charge is expected to stay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Finality {
+    Final,
+    /// Another group of the check is still undecided, and its refusal would roll this charge back.
+    Provisional,
+}
+
+/// How the attempt to decide one group ended.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the large variant is the hot path, which must not allocate"
+)]
+pub(super) enum GroupOutcome {
+    /// One verdict per limit. A rollback of the charge must go to `site`.
+    Decided {
+        site: ChargeSite,
+        verdicts: SmallVec<[LimitVerdict; 2]>,
+    },
+    /// No node decided, so each limit's `fallback` setting applies.
+    Undecided,
+    /// The limits were retried separately: one outcome per limit.
+    Split(Vec<Self>),
+}
