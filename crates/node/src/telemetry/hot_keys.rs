@@ -10,6 +10,8 @@
 //! A report covers the current and the previous period. It shows a credential only as a mask. An *alias* is a hash that
 //! both the credential and its mask yield, by which an operator's later query finds the counter of a masked key.
 
+mod key_name;
+mod sketch;
 #[cfg(test)]
 mod tests;
 
@@ -24,38 +26,50 @@ use std::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tollgate_limit::{
-    AppliedLimit, AppliedLimits, Attributes, Decision, DirectCounter, KeyHash, Limit, Nanos,
-    Question, Subject,
+    AppliedLimit, AppliedLimits, Decision, DirectCounter, KeyHash, Limit, Nanos, Question, Subject,
 };
 use tollgate_wire::peer::{KeyCounts, TrafficReport};
 
+use self::{
+    key_name::{AliasedKey, KeyName},
+    sketch::{KeyCount, Sketch},
+};
 use super::aliases::Aliases;
 
 const PERIOD: Nanos = Nanos::from_millis(10_000);
 /// The target number of samples in a period.
 const SAMPLES_PER_PERIOD: u64 = 4_096;
-/// The most characters that are kept of each attribute value.
-const MAX_VALUE_CHARS: usize = 64;
-/// The most bytes of attributes that are kept in full for one key. An operator's override accepts no more.
-const MAX_ATTRIBUTE_BYTES: usize = 2_048;
+/// 2^64 divided by the golden ratio.
+const FIBONACCI_HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[derive(Debug)]
 pub(crate) struct HotKeys {
     /// One check in this many is sampled. A power of two.
     stride: AtomicU64,
     periods: Mutex<Periods>,
-    aliases: Mutex<Aliases>,
+    /// The aliases of the keys that have appeared in reports.
+    reported_aliases: Mutex<Aliases>,
 }
 
 #[derive(Debug, Default)]
 struct Periods {
-    since: Nanos,
-    /// The samples since the period began or the stride last grew.
+    current: Period,
+    previous: Period,
+    /// The samples since the current period began or the stride last grew.
     samples: u64,
-    current: Sketch,
-    last: Sketch,
-    /// The start of the previous period.
-    last_since: Nanos,
+}
+
+#[derive(Debug, Default)]
+struct Period {
+    started_at: Nanos,
+    sketch: Sketch,
+}
+
+/// The keys of the current and the previous period, most frequent first.
+struct Ranking {
+    /// The time that the two periods cover.
+    length: Nanos,
+    keys: Vec<KeyCount>,
 }
 
 /// A sampled check, with the names of its keys.
@@ -63,17 +77,6 @@ pub(crate) struct Sample {
     names: SmallVec<[(KeyHash, KeyName); 2]>,
     /// The number of checks that it represents.
     weight: u64,
-}
-
-/// What a report says about a key. See [`KeyCounts`].
-#[derive(Clone, Debug, Default)]
-struct KeyName {
-    text: String,
-    attributes: Vec<(String, String)>,
-    tier: Option<(String, String)>,
-    /// The alias and key of each counter of the sampled check whose key has a credential. With them, an operator can
-    /// read all limits of a customer who is reported under only one.
-    aliases: Arc<[(KeyHash, KeyHash)]>,
 }
 
 /// A frequently checked key.
@@ -103,7 +106,7 @@ impl Default for HotKeys {
         Self {
             stride: AtomicU64::new(1),
             periods: Mutex::default(),
-            aliases: Mutex::default(),
+            reported_aliases: Mutex::default(),
         }
     }
 }
@@ -116,13 +119,16 @@ impl HotKeys {
         question: &Question<'_>,
         applied: &AppliedLimits,
     ) -> Option<Box<Sample>> {
-        let weight = self.weight(number)?;
+        let weight = self.weight_if_sampled(number)?;
         let (Subject::Policy { attributes, .. }
         | Subject::Inline {
             key: attributes, ..
         }) = &question.subject;
-        let alias = |it: &AppliedLimit| Some((it.limit.alias_of(attributes)?, it.key));
-        let aliases: Arc<[_]> = applied.iter().filter_map(alias).collect();
+        let aliased_key = |it: &AppliedLimit| {
+            let alias = it.limit.alias_of(attributes)?;
+            Some(AliasedKey { alias, key: it.key })
+        };
+        let aliases: Arc<[_]> = applied.iter().filter_map(aliased_key).collect();
         let name = |it: &AppliedLimit| KeyName::new(&it.limit, attributes, Arc::clone(&aliases));
         let names = applied.iter().map(|it| (it.key, name(it)));
         let names = names.collect();
@@ -136,7 +142,7 @@ impl HotKeys {
         counter: &DirectCounter<'_>,
         applied: &AppliedLimit,
     ) -> Option<Box<Sample>> {
-        let weight = self.weight(number)?;
+        let weight = self.weight_if_sampled(number)?;
         let name = KeyName {
             text: counter.describe(&applied.limit),
             ..KeyName::default()
@@ -146,11 +152,12 @@ impl HotKeys {
     }
 
     /// The number of checks that this check represents; `None` if it is not sampled.
-    fn weight(&self, number: u64) -> Option<u64> {
-        let weight = self.stride.load(Ordering::Relaxed);
+    fn weight_if_sampled(&self, number: u64) -> Option<u64> {
+        let stride = self.stride.load(Ordering::Relaxed);
         // Hash the number: taking every nth check would miss keys of a client that rotates through them.
-        let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        (mixed & weight.wrapping_sub(1) == 0).then_some(weight)
+        let hash = number.wrapping_mul(FIBONACCI_HASH_FACTOR) >> 32;
+        let is_multiple_of_stride = hash & stride.wrapping_sub(1) == 0;
+        is_multiple_of_stride.then_some(stride)
     }
 
     pub(crate) fn record(&self, now: Nanos, sample: Sample, decision: &Decision) {
@@ -162,7 +169,7 @@ impl HotKeys {
             let Some(limit) = limits.find(|limit| limit.key == key) else {
                 continue;
             };
-            periods.current.add(KeyCount {
+            periods.current.sketch.add(KeyCount {
                 key,
                 limit: Arc::clone(&limit.limit),
                 name,
@@ -184,8 +191,8 @@ impl HotKeys {
 
     /// The most frequent keys of the current and the previous period.
     pub(crate) fn report(&self, now: Nanos) -> HotReport {
-        let (length, keys) = self.ranked(now);
-        self.remember(&keys);
+        let Ranking { length, keys } = self.rank(now);
+        self.remember_aliases(&keys);
         let keys = keys.into_iter().map(|entry| HotKey {
             limit: entry.limit,
             name: entry.name.text,
@@ -199,12 +206,12 @@ impl HotKeys {
     /// As many of those keys as a [`TrafficReport`] takes, and the time that they cover. Half are the most frequent,
     /// and half the most refused of the rest.
     pub(super) fn busiest(&self, now: Nanos) -> (Nanos, Vec<KeyCounts>) {
-        let (length, mut keys) = self.ranked(now);
+        let Ranking { length, mut keys } = self.rank(now);
         if let Some(rest) = keys.get_mut(TrafficReport::MAX_KEYS / 2..) {
             rest.sort_by_key(|it| Reverse(it.refused));
         }
         keys.truncate(TrafficReport::MAX_KEYS);
-        self.remember(&keys);
+        self.remember_aliases(&keys);
         let counts = keys.into_iter().map(|entry| {
             let mut counts = KeyCounts::default();
             entry.limit.policy().clone_into(&mut counts.policy);
@@ -220,183 +227,78 @@ impl HotKeys {
 
     /// Those of the aliases that this node has reported or recently sampled, each with its counter's key.
     pub(crate) fn resolve(&self, aliases: &[KeyHash]) -> Vec<(KeyHash, KeyHash)> {
-        let periods = self.periods.lock();
-        let entries = periods.current.keys().iter().chain(periods.last.keys());
-        let sampled: Vec<_> = entries.map(|it| Arc::clone(&it.name.aliases)).collect();
-        drop(periods);
-        let reported = self.aliases.lock();
-        let resolve = |alias: &KeyHash| {
-            let mut pairs = sampled.iter().flat_map(|it| it.iter().copied());
-            let known = reported.key(*alias).map(|key| (*alias, key));
-            known.or_else(|| pairs.find(|it| it.0 == *alias))
-        };
-        aliases.iter().filter_map(resolve).collect()
+        let sampled = self.periods.lock().aliases();
+        let reported = self.reported_aliases.lock();
+        let mut resolved = Vec::new();
+        for &alias in aliases {
+            let mut sampled_keys = sampled.iter().flat_map(|it| it.iter());
+            let find_sampled = || sampled_keys.find(|it| it.alias == alias).map(|it| it.key);
+            if let Some(key) = reported.key(alias).or_else(find_sampled) {
+                resolved.push((alias, key));
+            }
+        }
+        resolved
     }
 
-    fn remember(&self, reported: &[KeyCount]) {
-        let mut aliases = self.aliases.lock();
-        for (alias, key) in reported.iter().flat_map(|it| it.name.aliases.iter()) {
-            aliases.insert(*alias, *key);
+    /// Keeps the aliases of reported keys, so that an operator can look those keys up after their period has ended.
+    fn remember_aliases(&self, reported: &[KeyCount]) {
+        let mut aliases = self.reported_aliases.lock();
+        for aliased in reported.iter().flat_map(|it| it.name.aliases.iter()) {
+            aliases.insert(aliased.alias, aliased.key);
         }
     }
 
-    /// The length of the current and the previous period, and their keys, most frequent first.
-    fn ranked(&self, now: Nanos) -> (Nanos, Vec<KeyCount>) {
+    fn rank(&self, now: Nanos) -> Ranking {
         let mut periods = self.periods.lock();
         periods.rotate(now, &self.stride);
-        let mut both = periods.last.clone();
-        for entry in periods.current.keys() {
+        let mut both = periods.previous.sketch.clone();
+        for entry in periods.current.sketch.keys() {
             both.add(entry.clone());
         }
-        let length = now.saturating_sub(periods.last_since);
+        let length = now.saturating_sub(periods.previous.started_at);
         drop(periods);
-        let mut keys = both.keys;
+        let mut keys = both.into_keys();
         keys.sort_by(|one, other| {
             let by_name = || one.name.text.cmp(&other.name.text);
             other.checks.cmp(&one.checks).then_with(by_name)
         });
-        (length, keys)
+        Ranking { length, keys }
     }
-}
-
-impl KeyName {
-    fn new(limit: &Limit, given: &Attributes<'_>, aliases: Arc<[(KeyHash, KeyHash)]>) -> Self {
-        let pairs = limit.display_key(given);
-        let mut attributes: Vec<_> = pairs
-            .map(|(name, value)| (name.to_owned(), value))
-            .collect();
-        let text = text_of(&attributes);
-        // The attributes let an operator make an override from a report. Drop them if that override would be rejected.
-        let bytes = attributes.iter().map(|it| it.0.len() + it.1.len());
-        if bytes.sum::<usize>() > MAX_ATTRIBUTE_BYTES
-            || !attributes.iter().all(|it| is_valid_in_override(&it.1))
-        {
-            attributes = Vec::new();
-        }
-        let tier = limit.tier_attribute().filter(|it| !limit.masks(it));
-        let tier = tier.and_then(|name| {
-            Some((
-                name,
-                given.value(name).filter(|it| is_valid_in_override(it))?,
-            ))
-        });
-        Self {
-            text,
-            attributes,
-            tier: tier.map(|(name, value)| (name.to_owned(), value.to_owned())),
-            aliases,
-        }
-    }
-}
-
-/// Whether an operator's request accepts this value. A proxied request may have any value.
-fn is_valid_in_override(value: &str) -> bool {
-    value.len() <= tollgate_limit::MAX_VALUE_LENGTH && !value.contains(char::is_control)
 }
 
 impl Periods {
-    /// Begins a new period if the current one is over. Discards its counts if it began two or more periods ago.
+    /// Begins a new period if the current one is over, and sets the stride from its load. Discards its counts if it
+    /// began two or more periods ago.
     fn rotate(&mut self, now: Nanos, stride: &AtomicU64) {
-        let length = now.saturating_sub(self.since);
+        let length = now.saturating_sub(self.current.started_at);
         if length < PERIOD {
             return;
         }
-        let current = std::mem::take(&mut self.current);
-        let checks_per_sample = current.total() / SAMPLES_PER_PERIOD;
-        let next = checks_per_sample
-            .checked_next_power_of_two()
-            .unwrap_or(1)
-            .max(1);
-        stride.store(next, Ordering::Relaxed);
-        let is_adjacent = length < PERIOD.saturating_add(PERIOD);
-        (self.last, self.last_since) = if is_adjacent {
-            (current, self.since)
-        } else {
-            (Sketch::default(), now)
+        let ended = std::mem::replace(&mut self.current, Period::starting_at(now));
+        let checks_per_sample = ended.sketch.total() / SAMPLES_PER_PERIOD;
+        let next_stride = checks_per_sample.checked_next_power_of_two().unwrap_or(1);
+        stride.store(next_stride, Ordering::Relaxed);
+        let is_recent = length < PERIOD.saturating_add(PERIOD);
+        self.previous = match is_recent {
+            true => ended,
+            false => Period::starting_at(now),
         };
-        (self.since, self.samples) = (now, 0);
+        self.samples = 0;
+    }
+
+    /// The aliases of each key in the two periods.
+    fn aliases(&self) -> Vec<Arc<[AliasedKey]>> {
+        let (current, previous) = (&self.current.sketch, &self.previous.sketch);
+        let keys = current.keys().iter().chain(previous.keys());
+        keys.map(|it| Arc::clone(&it.name.aliases)).collect()
     }
 }
 
-/// A key's display name, from the attributes that its limit counts by.
-fn text_of(attributes: &[(String, String)]) -> String {
-    let mut name = String::new();
-    for (attribute, value) in attributes {
-        if !name.is_empty() {
-            name.push_str(", ");
+impl Period {
+    fn starting_at(now: Nanos) -> Self {
+        Self {
+            started_at: now,
+            sketch: Sketch::default(),
         }
-        name.push_str(attribute);
-        name.push('=');
-        let mut chars = value.chars().map(|it| {
-            if it.is_control() {
-                char::REPLACEMENT_CHARACTER
-            } else {
-                it
-            }
-        });
-        name.extend(chars.by_ref().take(MAX_VALUE_CHARS));
-        if chars.next().is_some() {
-            name.push('…');
-        }
-    }
-    name
-}
-
-const MAX_KEYS: usize = 128;
-
-#[derive(Clone, Debug)]
-struct KeyCount {
-    key: KeyHash,
-    limit: Arc<Limit>,
-    name: KeyName,
-    checks: u64,
-    /// Never overcounted: unlike `checks`, it is not inherited from an evicted key.
-    refused: u64,
-}
-
-/// A top-k summary in fixed memory: the Space-Saving algorithm of Metwally, Agrawal and El Abbadi (2005).
-///
-/// Any key with more than `1 / MAX_KEYS` of the total is present, and no key is overcounted by more than that share.
-#[derive(Clone, Debug, Default)]
-struct Sketch {
-    keys: Vec<KeyCount>,
-    /// The low half of each entry's key, and its `checks`. Searching these dense copies avoids most cache misses.
-    hashes: Vec<u64>,
-    checks: Vec<u64>,
-    total: u64,
-}
-
-impl Sketch {
-    /// Adds to a key's counts. If the sketch is full, a new key replaces the rarest one and inherits its checks.
-    fn add(&mut self, entry: KeyCount) {
-        self.total = self.total.saturating_add(entry.checks);
-        let hash = entry.key.low();
-        let mut positions = 0..self.keys.len();
-        if let Some(at) =
-            positions.find(|at| self.hashes[*at] == hash && self.keys[*at].key == entry.key)
-        {
-            let known = &mut self.keys[at];
-            known.checks = known.checks.saturating_add(entry.checks);
-            known.refused = known.refused.saturating_add(entry.refused);
-            known.name = entry.name;
-            self.checks[at] = known.checks;
-        } else if self.keys.len() < MAX_KEYS {
-            self.hashes.push(hash);
-            self.checks.push(entry.checks);
-            self.keys.push(entry);
-        } else if let Some(at) = (0..MAX_KEYS).min_by_key(|at| self.checks[*at]) {
-            let checks = self.checks[at].saturating_add(entry.checks);
-            (self.hashes[at], self.checks[at]) = (hash, checks);
-            self.keys[at] = KeyCount { checks, ..entry };
-        }
-    }
-
-    const fn total(&self) -> u64 {
-        self.total
-    }
-
-    /// The tracked keys, unordered.
-    fn keys(&self) -> &[KeyCount] {
-        &self.keys
     }
 }

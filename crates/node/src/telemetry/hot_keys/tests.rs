@@ -7,7 +7,7 @@ use tollgate_limit::{
     Attributes, CallKind, Cost, Fallback, HashKey, KeyHash, Limit, Mode, Nanos, Question, Subject,
 };
 
-use super::{KeyCount, KeyName, MAX_KEYS, PERIOD, SAMPLES_PER_PERIOD, Sketch};
+use super::{KeyCount, KeyName, PERIOD, SAMPLES_PER_PERIOD, Sketch, sketch::CAPACITY};
 use crate::node::{
     Node,
     tests::cluster::{Cluster, limit},
@@ -40,8 +40,8 @@ proptest! {
             sketch.add(entry(*number, &limit));
             *exact.entry(number.to_string()).or_default() += 1;
         }
-        let share = sketch.total() / u64::try_from(MAX_KEYS).unwrap();
-        prop_assert!(sketch.keys().len() <= MAX_KEYS);
+        let share = sketch.total() / u64::try_from(CAPACITY).unwrap();
+        prop_assert!(sketch.keys().len() <= CAPACITY);
         let held: BTreeMap<_, _> = sketch.keys().iter().map(|it| (it.name.text.clone(), it)).collect();
         for (name, count) in exact {
             match held.get(&name) {
