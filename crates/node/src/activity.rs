@@ -14,29 +14,32 @@ use tokio::{
 };
 use tollgate_limit::Nanos;
 
+/// The slack allows for the network hops of an indirect probe: to the helper, to the target, and back.
+const INDIRECT_PROBE_HOPS: u64 = 4;
+
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
-    is_busy: AtomicBool,
+    has_counter_changed: AtomicBool,
     wake: Notify,
-    slack: AtomicU64,
+    slack_ns: AtomicU64,
 }
 
 impl Activity {
-    /// Marks the node as busy and wakes the task. Call it after changing a counter; under load it is one atomic read.
+    /// Wakes the task to replicate a changed counter. Under load it is one atomic read.
     #[inline]
     pub(crate) fn mark_counter_changed(&self) {
-        if !self.is_busy.load(Ordering::Relaxed) {
-            self.is_busy.store(true, Ordering::Relaxed);
+        if !self.has_counter_changed.load(Ordering::Relaxed) {
+            self.has_counter_changed.store(true, Ordering::Relaxed);
             self.wake();
         }
     }
 
     /// Whether [`mark_counter_changed`](Self::mark_counter_changed) was called since the last call.
     pub(crate) fn take_counter_changed(&self) -> bool {
-        self.is_busy.swap(false, Ordering::Relaxed)
+        self.has_counter_changed.swap(false, Ordering::Relaxed)
     }
 
-    /// Wakes the task without marking the node as busy, as when a connection to a peer needs attention.
+    /// Wakes the task for another reason, as when a connection to a peer needs attention.
     pub(crate) fn wake(&self) {
         self.wake.notify_one();
     }
@@ -47,7 +50,7 @@ impl Activity {
 
     /// The time to add to failure detection timeouts because the maintenance task runs late.
     pub(crate) fn slack(&self) -> Nanos {
-        Nanos::new(self.slack.load(Ordering::Relaxed))
+        Nanos::new(self.slack_ns.load(Ordering::Relaxed))
     }
 
     /// Runs `work` with a timeout of `limit` plus the slack, which is read only once `limit` has passed.
@@ -63,12 +66,12 @@ impl Activity {
         }
     }
 
-    /// The recent delay of one network hop. The slack allows for four: those of an indirect probe.
+    /// The recent delay of one network hop.
     pub(crate) fn hop_delay(&self) -> Nanos {
-        Nanos::new(self.slack().as_nanos() / 4)
+        Nanos::new(self.slack().as_nanos() / INDIRECT_PROBE_HOPS)
     }
 
     pub(crate) fn set_slack(&self, slack: Nanos) {
-        self.slack.store(slack.as_nanos(), Ordering::Relaxed);
+        self.slack_ns.store(slack.as_nanos(), Ordering::Relaxed);
     }
 }

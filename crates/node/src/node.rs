@@ -45,6 +45,7 @@ use crate::{
     config::{InlineLimits, NodeConfig},
     credentials::Credentials,
     direct_counters::{Counting, DirectCounters},
+    fallback::FallbackCounters,
     gossip::Control,
     operator_state::OperatorState,
     owner::LocalNode,
@@ -52,6 +53,7 @@ use crate::{
     persistence::{PersistenceReport, Persister},
     replication::ReplicationDriver,
     routes::RouteTable,
+    status::StatusBoard,
     telemetry::{hot_keys::HotReport, traffic::Traffic},
     transport::{
         Http3Connection, Transport,
@@ -70,29 +72,34 @@ pub struct Node {
     control: Control,
     pub(crate) transport: Arc<Transport>,
     pub(crate) routes: Arc<RouteTable>,
+    /// The counters that this node owns or replicates.
     pub(crate) local: Arc<LocalNode>,
+    /// The counters that decide a check while neither the key's owner nor its standby responds.
+    fallback: Arc<FallbackCounters>,
+    /// Decides clients' checks, here or by forwarding them.
     pub(crate) checker: Arc<Checker>,
+    /// Serves the requests of peers.
     pub(crate) server: Arc<PeerServer>,
+    statuses: Arc<StatusBoard>,
+    /// The overrides, blocks and switches.
     operator_state: Arc<OperatorState>,
+    /// Delivers changes to earlier charges, such as refunds, to the owners of the counters.
     adjuster: Arc<Adjuster>,
+    /// Turns clients' refunds, resets and similar requests into such changes.
     actions: Arc<Actions>,
     direct_counters: Arc<DirectCounters>,
     replication: Arc<ReplicationDriver>,
     persister: Option<Persister>,
     clients: Mutex<ClientStreams>,
     pub(crate) traffic: Arc<Traffic>,
-    inspections: Semaphore,
+    /// Limits the operator queries to all members that are in progress.
+    inspection_permits: Semaphore,
     /// The inline tally of `traffic`, which a `const` accessor cannot reach through the `Arc`.
     inline_tally: &'static Tally,
 }
 
+/// Checks, and other operations on counters.
 impl Node {
-    /// Calls `callback` whenever this node rolls back a charge whose reply came too late to be used. The simulator
-    /// records these, since no response reveals them. Only the first callback is kept, and it must not block.
-    pub fn observe_late_rollbacks(&self, callback: impl Fn(&Ask) + Send + Sync + 'static) {
-        self.adjuster.backlog.late_rollbacks.set(Box::new(callback));
-    }
-
     /// Decides a check. `now` comes from [`Node::now`], and one reading may serve a whole batch.
     ///
     /// # Errors
@@ -121,11 +128,7 @@ impl Node {
         };
         let mut applied = AppliedLimits::new();
         self.checker.select(now, question, intent, &mut applied)?;
-        // Some limits ban a key after repeated refusals. A caller with `max_delay` is exempt, because it is refused
-        // while it waits for its turn.
-        let may_ban = applied.iter().any(|it| it.limit.bans_for_refusals())
-            && mode_of(question, options) == Mode::Consume
-            && options.max_delay.is_none();
+        let may_ban = may_refusal_ban(&applied, question, options);
         let checked = self.checker.start(now, question, &mut applied, options);
         if !may_ban {
             return Ok(checked);
@@ -216,7 +219,10 @@ impl Node {
         let ask = Ask { key, rule, cost };
         self.adjuster.read_counter(&routes, deadline, ask).await
     }
+}
 
+/// The node's state and settings.
+impl Node {
     /// The keys checked most often through this node in the last 10 to 20 seconds, including those of other owners.
     #[must_use]
     pub fn hot_keys(&self) -> HotReport {
@@ -240,25 +246,6 @@ impl Node {
     #[must_use]
     pub const fn clock(&self) -> &TokioClock {
         &self.clock
-    }
-
-    /// Realigns fixed windows if the wall clock has changed. Otherwise it costs three clock reads.
-    fn follow_wall_clock(&self) {
-        self.clock.follow_system();
-        let (before, origin) = (self.local.store.unix_origin(), self.clock.unix_origin());
-        if before != origin {
-            let now = self.now();
-            self.local.store.set_unix_origin(now, origin);
-            self.checker.pipeline.shares.set_unix_origin(now, origin);
-            if let Some(persister) = &self.persister {
-                persister.handle_clock_change(now);
-            }
-            let step_ms = origin
-                .ceil_millis()
-                .wrapping_sub(before.ceil_millis())
-                .cast_signed();
-            tracing::warn!(step_ms, "wall clock changed");
-        }
     }
 
     /// The first message of a stream to a peer, without the link's number.
@@ -332,6 +319,15 @@ impl Node {
         self.replace_fingerprint_part(old.fingerprint(), fingerprint);
     }
 
+    /// Keeps a traffic history for these policies' limits and the node's internal ones.
+    fn track_traffic(&self, policies: &Policies) {
+        let configured = policies.iter().flat_map(|(_, policy)| policy.limits());
+        let direct = KeySpace::ALL.iter().map(|it| self.direct_limit(*it));
+        let limits = configured.chain(direct).cloned();
+        self.traffic
+            .track(self.now(), limits.chain([self.blocked_limit()]));
+    }
+
     /// Replaces one part of the fingerprint by which members compare their policies, which is the XOR of all parts. A
     /// front end with limits of its own adds a part, with 0 as the first `old`.
     pub fn replace_fingerprint_part(&self, old: u64, new: u64) {
@@ -346,10 +342,10 @@ impl Node {
     /// [`TlsError`]: nothing was changed.
     pub fn replace_credentials(&self, credentials: &Credentials) -> Result<(), TlsError> {
         self.transport.replace_credentials(credentials)?;
-        self.server.statuses.set_credentials(credentials);
+        self.statuses.set_credentials(credentials);
         self.routes
             .load()
-            .announce_status(&self.server.statuses.own());
+            .announce_status(&self.statuses.base_status());
         Ok(())
     }
 
@@ -397,6 +393,15 @@ impl Node {
         self.local.slot_states.holds(slot)
     }
 
+    /// Calls `callback` whenever this node rolls back a charge whose reply came too late to be used. The simulator
+    /// records these, since no response reveals them. Only the first callback is kept, and it must not block.
+    pub fn observe_late_rollbacks(&self, callback: impl Fn(&Ask) + Send + Sync + 'static) {
+        self.adjuster.backlog.late_rollbacks.set(Box::new(callback));
+    }
+}
+
+/// Clients that connect to the node's QUIC port.
+impl Node {
     /// Adds ALPN `h3` to the QUIC port, given the current credentials, and returns the admitted connections.
     ///
     /// # Errors
@@ -418,4 +423,17 @@ impl Node {
     pub async fn next_authorized_stream(&self) -> Option<AuthorizedStream> {
         self.clients.lock().await.next().await
     }
+}
+
+/// Whether a refusal of this check counts towards a ban, which some limits impose after repeated refusals. A caller
+/// with `max_delay` is exempt, because it is refused while it waits for its turn.
+#[inline]
+fn may_refusal_ban(
+    applied: &AppliedLimits,
+    question: &Question<'_>,
+    options: CheckOptions,
+) -> bool {
+    applied.iter().any(|it| it.limit.bans_for_refusals())
+        && mode_of(question, options) == Mode::Consume
+        && options.max_delay.is_none()
 }

@@ -1,51 +1,38 @@
-//! A restart loses the counters in memory. This module saves them to a [`Storage`] and restores them.
+//! Saves a node's counters to a [`Storage`], and restores them after a restart. This file has the public settings and
+//! types; [`Persister`] runs the parts below.
 //!
-//! - `writer` appends the *journal*, a buffer of changes, to a *log* on disk. It compacts the log with snapshots.
-//! - `membership` saves the *roster*: the processes that hold the counters, and their zones. It also saves a
-//!   *departure* for each process that the cluster has continued without.
-//! - `replay` reads the log at the next start, on the writer's thread, while the node already serves checks. The
-//!   counters then wait in [`Staging`], apart from the live store.
-//! - `survivors` uses the roster and the departures to find the members that kept running, and so have newer counters.
-//! - `recovery` discards the saved counters that those members held, and reports the rest to their owners.
+//! While the node runs:
 //!
-//! A node is *restoring* until its own saved counters have reached their owners. Its recovery is *incomplete* for
-//! longer, until the other members that stopped have restored theirs too. While any member's recovery is incomplete,
-//! responses are marked as *degraded*, because counts may be missing. [`Persister::advance`] drives these steps.
+//! - `writer` appends changed counters to a log on disk, and compacts that log with snapshots.
+//! - `roster` and `departures` record changes of membership, from which a later start tells which counters are stale.
+//!
+//! At the next start, while the node already serves checks:
+//!
+//! 1. `loader` reads the log into a [`Replay`].
+//! 2. `survivors` finds the members that kept running, and so have newer counters.
+//! 3. `recovery` discards the saved counters that those members held, and sends the rest through `restore_queue` to
+//!    their owners.
 //!
 //! Invariant: the log of the previous run is kept until the current owners have had time to save its counters.
 
-mod membership;
+mod departures;
+mod loader;
+mod persister;
 mod recovery;
 mod replay;
+mod restore_queue;
+mod roster;
 mod survivors;
 mod writer;
+mod writer_state;
 
 use std::{io, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
-use tokio::sync::watch;
-use tollgate_limit::{Nanos, SlotSet, StoreStats};
-use tollgate_wire::{
-    identity::Phase,
-    peer::{Absence, StateEntry},
-    replica::saved::{Progress, Status},
-};
+use tollgate_wire::peer::StateEntry;
 
 pub use self::replay::Replay;
-pub(crate) use self::writer::JOURNAL_LAG;
-use self::{
-    membership::{History, Roster},
-    recovery::Recovery,
-    writer::{Writer, WriterState},
-};
-use crate::{
-    clock::Clock as _,
-    config::ControlHost,
-    fallback::FallbackCounters,
-    owner::LocalNode,
-    persistence_state::{Journal, PersistenceState, RecoveryStatuses, SaveFilter, Staging},
-    view::View,
-};
+pub(crate) use self::{persister::Persister, writer::JOURNAL_LAG};
+use crate::config::ControlHost;
 
 /// A durable log of blocks. With [`ControlHost::OwnThread`] it gets a thread and may block.
 pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
@@ -166,236 +153,6 @@ pub struct PersistenceReport {
     pub damaged: bool,
     /// Whether the cluster may still lack saved state, so that responses are degraded.
     pub incomplete: bool,
-}
-
-/// The running parts of persistence.
-#[derive(Debug)]
-pub(crate) struct Persister {
-    local: Arc<LocalNode>,
-    /// The part that replication and checks also use.
-    shared: Arc<PersistenceState>,
-    writer: Arc<Mutex<WriterState>>,
-    /// Closed when the writer has stopped.
-    running: watch::Receiver<()>,
-    /// `None` until the log has been read, and once recovery is complete and this process has saved its first roster.
-    recovery: Mutex<Option<Recovery>>,
-    /// The recent changes of membership, from which rosters and departures are made.
-    history: Mutex<History>,
-    /// The former members whose saved counters recovery did without.
-    missing_members: Mutex<Vec<Absence>>,
-    /// Whether this node started without saved state, and does not know yet whether its peers are restoring theirs.
-    is_unsure_of_peers: Mutex<bool>,
-}
-
-impl Persister {
-    pub(crate) fn start(
-        persistence: Persistence,
-        local: &Arc<LocalNode>,
-        host: ControlHost,
-    ) -> io::Result<Self> {
-        let Persistence {
-            storage,
-            replay,
-            interval,
-            min_window,
-            is_deferred,
-            ..
-        } = persistence;
-        // The counters that mark receipts as used are always saved, or a restart would allow a second refund.
-        let receipts = local.degradation.receipt_rules.get().into_iter().flatten();
-        let selection = SaveFilter {
-            min_window: min_window.into(),
-            receipts: receipts.map(|rule| rule.algorithm).collect(),
-        };
-        let shared = Arc::new(PersistenceState {
-            journal: Journal::new(selection, local.clock.clone()),
-            staging: Staging::default(),
-            recovery: RecoveryStatuses::new(Status {
-                boot: local.boot,
-                progress: Progress::Restoring,
-                is_incomplete: false,
-                departures: Vec::new(),
-            }),
-        });
-        for cell in [
-            &local.replicator.persistence,
-            &local.degradation.persistence,
-        ] {
-            cell.get_or_init(|| Arc::clone(&shared));
-        }
-        let writer = Writer::new(storage, local, Arc::clone(&shared), interval.into());
-        let unread = if is_deferred {
-            Some(replay)
-        } else {
-            writer.resume(replay);
-            None
-        };
-        Ok(Self {
-            local: Arc::clone(local),
-            shared,
-            writer: Arc::clone(&writer.state),
-            running: writer.spawn(host, unread)?,
-            recovery: Mutex::default(),
-            history: Mutex::default(),
-            missing_members: Mutex::default(),
-            is_unsure_of_peers: Mutex::default(),
-        })
-    }
-
-    /// Advances recovery and saves changes of membership. Returns whether to call it again soon.
-    pub(crate) fn advance(&self, now: Nanos, view: &Arc<View>) -> bool {
-        let mut writer = self.writer.lock();
-        writer.detect_stall(now);
-        let mut history = self.history.lock();
-        history.record_departures(now, view, &self.local, &self.shared);
-        if writer.replayed.is_none() {
-            // The writer is still reading the log. Missing counts matter to peers only once this node decides checks.
-            let is_incomplete = view.phase() == Phase::Active;
-            self.shared
-                .recovery
-                .announce(Progress::Restoring, is_incomplete);
-            self.update_degradation(view, true);
-            return false;
-        }
-        let mut recovery = self.recovery.lock();
-        if let Some(started) = writer.recovery.take() {
-            *recovery = Some(started);
-            *self.is_unsure_of_peers.lock() = writer.roster.is_none();
-        }
-        let is_busy = recovery
-            .as_mut()
-            .is_some_and(|it| self.advance_recovery(now, view, it, &mut writer));
-        let is_complete = recovery.as_ref().is_none_or(Recovery::is_complete);
-        // The old roster describes the old log, so it stays until a snapshot has replaced that log.
-        if is_complete
-            && writer.has_trimmed
-            && let Some(roster) = history.poll_roster(now, view, &self.local)
-        {
-            writer.save_roster(now, roster, &self.shared);
-            if let Some(recovery) = recovery.take() {
-                recovery.finish(now, &self.local, &self.shared);
-            }
-        }
-        self.update_degradation(view, !is_complete);
-        is_busy
-    }
-
-    /// Takes a step of recovery, and tells the writer once it may delete the old log. Returns whether to repeat it soon.
-    fn advance_recovery(
-        &self,
-        now: Nanos,
-        view: &View,
-        recovery: &mut Recovery,
-        writer: &mut WriterState,
-    ) -> bool {
-        let was_complete = recovery.is_complete();
-        let is_busy = recovery.advance(now, view, &self.local, &self.shared);
-        if recovery.is_complete() && !was_complete {
-            *self.missing_members.lock() = recovery.missing_members();
-        }
-        if recovery.may_trim(now) && !writer.may_trim {
-            writer.may_trim = true;
-            self.shared.journal.wake.notify_one();
-        }
-        is_busy
-    }
-
-    /// Marks responses as degraded while the recovery of this node or of a peer is incomplete.
-    ///
-    /// A peer announces an incomplete recovery only once it is active. A node without a saved roster cannot tell
-    /// whether to expect one, so it also degrades while a peer may be restoring. It stops doing so for good once it is
-    /// active, its own recovery is complete and no peer may be restoring.
-    fn update_degradation(&self, view: &View, is_own_incomplete: bool) {
-        let statuses = &self.shared.recovery;
-        let is_inactive = view.own.is_none();
-        let has_yet_to_meet_peers = is_inactive && view.members.is_empty();
-        let mut is_unsure = self.is_unsure_of_peers.lock();
-        let may_peer_be_restoring =
-            *is_unsure && (has_yet_to_meet_peers || statuses.may_be_restoring(&view.members));
-        *is_unsure &= may_peer_be_restoring || is_own_incomplete || is_inactive;
-        let is_peer_incomplete = statuses.peers.lock().values().any(|it| it.is_incomplete);
-        let is_incomplete = is_own_incomplete || is_peer_incomplete || may_peer_be_restoring;
-        self.local
-            .degradation
-            .set_recovery_incomplete(is_incomplete);
-    }
-
-    /// Once recovery is complete, returns the former members whose saved counters it did without. Later calls return none.
-    pub(crate) fn take_unrestored_members(&self) -> Vec<Absence> {
-        std::mem::take(&mut *self.missing_members.lock())
-    }
-
-    pub(crate) fn is_restored(&self) -> bool {
-        self.shared.recovery.own.borrow().progress != Progress::Restoring
-    }
-
-    pub(crate) async fn restored(&self) {
-        let mut status = self.shared.recovery.own.subscribe();
-        let restored = status.wait_for(|it| it.progress != Progress::Restoring);
-        drop(restored.await);
-    }
-
-    /// After a complete handoff, records which members now hold this node's counters.
-    pub(crate) fn handle_handoff(&self, view: &View) {
-        let recovery = &self.recovery;
-        let is_complete = recovery.lock().as_ref().is_none_or(Recovery::is_complete);
-        let mut writer = self.writer.lock();
-        if is_complete
-            && writer.has_trimmed
-            && !view.placement.members().is_empty()
-            && self.local.handoff.is_drained_for(view)
-        {
-            let now = self.local.clock.now();
-            writer.save_roster(now, Roster::new(now, view, &self.local), &self.shared);
-        }
-    }
-
-    /// Stops deciding, saves the changes and fallback counts that the journal lacks, and waits for the writer.
-    pub(crate) async fn close(&self, shares: &FallbackCounters) {
-        let (store, all, mut series) = (&self.local.store, SlotSet::all(), Vec::new());
-        store.close(&all);
-        let now = self.local.clock.now();
-        // `seal` exports the last changes of closed slots. The journal already has the unchanged counters.
-        let include_unchanged = false;
-        store.seal(now, &all, include_unchanged, &mut series);
-        shares.withdraw(now, &all, usize::MAX, &mut series);
-        self.writer.lock().last_changes = Some((now, series));
-        self.shared.journal.wake.notify_one();
-        let _stopped = self.running.clone().changed().await;
-    }
-
-    /// Saves a record with the corrected wall time, from which the next start measures its downtime.
-    pub(crate) fn handle_clock_change(&self, now: Nanos) {
-        self.shared.save_timestamp(now);
-    }
-
-    /// The statistics of the store into which the log was read.
-    pub(crate) fn replay_stats(&self) -> StoreStats {
-        self.writer.lock().replayed.unwrap_or_default().stats
-    }
-
-    /// A warning for the node's status, if the saved counters did not fit. Here "the log" is the diagnostic output.
-    pub(crate) fn warning(&self) -> Option<String> {
-        let dropped = self.writer.lock().dropped;
-        (dropped > 0).then(|| {
-            format!(
-                "{dropped} saved counters did not fit in max_memory_mb at startup; the log names \
-                 the directory that still has them"
-            )
-        })
-    }
-
-    pub(crate) fn report(&self) -> PersistenceReport {
-        let (now, writer) = (self.local.clock.now(), self.writer.lock());
-        PersistenceReport {
-            last_write_age: writer.last_write.map(|at| now.saturating_sub(at).into()),
-            error: writer.error.clone(),
-            failures: writer.failures,
-            bytes: writer.bytes,
-            damaged: writer.replayed.is_some_and(|it| it.is_damaged),
-            incomplete: self.local.degradation.is_recovery_incomplete(),
-        }
-    }
 }
 
 /// Runs a task that writes to a [`Storage`].

@@ -35,24 +35,23 @@ const MAX_NON_MEMBERS: usize = 64;
 pub(crate) struct StatusBoard {
     own: Mutex<MemberStatus>,
     peers: Mutex<BTreeMap<NodeId, MemberStatus>>,
-    /// Newly forgotten voters wait here until this node next checks whether it has a majority.
-    forgotten: Mutex<Vec<NodeId>>,
-    lost: Arc<LostSlots>,
+    pub(crate) voters_to_forget: ForgetQueue,
+    losses: Arc<LostSlots>,
     pub(crate) absences: Absences,
-    /// The digest of the operator state, which links announce.
+    /// The digest of this node's overrides, blocks and switches. Links announce it along with the status.
     state_digest: AtomicU64,
 }
 
 impl StatusBoard {
-    pub(crate) fn new(identity: Identity, zone: Option<&Zone>, lost: Arc<LostSlots>) -> Self {
+    pub(crate) fn new(identity: Identity, zone: Option<&Zone>, losses: Arc<LostSlots>) -> Self {
         let mut own = MemberStatus::new(identity);
         env!("CARGO_PKG_VERSION").clone_into(&mut own.release);
         own.zone = zone.map(Zone::to_string);
         Self {
             own: Mutex::new(own),
             peers: Mutex::default(),
-            forgotten: Mutex::default(),
-            lost,
+            voters_to_forget: ForgetQueue::default(),
+            losses,
             absences: Absences::default(),
             state_digest: AtomicU64::new(0),
         }
@@ -62,19 +61,24 @@ impl StatusBoard {
         self.state_digest.load(Ordering::Acquire)
     }
 
+    /// Whether this node has any overrides, blocks or switches. The digest of none is zero.
+    pub(crate) fn has_operator_state(&self) -> bool {
+        self.state_digest() != 0
+    }
+
     pub(crate) fn set_state_digest(&self, digest: u64) {
         self.state_digest.store(digest, Ordering::Release);
     }
 
-    /// This node's status, with `forgotten`, `losses` and `absences` left empty.
-    pub(crate) fn own(&self) -> MemberStatus {
+    /// This node's status with `forgotten`, `losses` and `absences` left empty. A sender adds only the new entries.
+    pub(crate) fn base_status(&self) -> MemberStatus {
         self.own.lock().clone()
     }
 
     /// This node's status with every known loss and absence, for a peer that may have missed earlier statuses.
     pub(crate) fn full_status(&self, now: Nanos) -> MemberStatus {
-        let mut status = self.own();
-        status.losses = self.lost.all(now);
+        let mut status = self.base_status();
+        status.losses = self.losses.all(now);
         status.absences = self.absences.all(now);
         status
     }
@@ -84,7 +88,9 @@ impl StatusBoard {
         let mut own = self.own.lock();
         let joining = view.members.iter().filter(|it| it.phase == Phase::Joining);
         own.joining = joining.take(MemberStatus::MAX_ENTRIES).cloned().collect();
-        std::mem::replace(&mut own.identity, view.identity.clone()) != view.identity
+        let has_changed = own.identity != view.identity;
+        own.identity = view.identity.clone();
+        has_changed
     }
 
     pub(crate) fn set_credentials(&self, credentials: &Credentials) {
@@ -104,11 +110,12 @@ impl StatusBoard {
 
     /// Stores a peer's status, and adopts the losses, the absences and the forgotten voters that it lists.
     pub(crate) fn record(&self, now: Nanos, mut status: MemberStatus, view: &View) {
-        self.lost
+        self.losses
             .merge(now, std::mem::take(&mut status.losses), view);
         self.absences
             .record(now, std::mem::take(&mut status.absences));
-        self.forget(std::mem::take(&mut status.forgotten));
+        self.voters_to_forget
+            .push(std::mem::take(&mut status.forgotten));
         // The caller has passed these to gossip, and storing them for every peer would only take memory.
         status.joining = Vec::new();
         let mut peers = self.peers.lock();
@@ -116,16 +123,6 @@ impl StatusBoard {
             peers.retain(|node, _| view.peer(node).is_some());
         }
         peers.insert(status.identity.node.clone(), status);
-    }
-
-    pub(crate) fn forget(&self, nodes: Vec<NodeId>) {
-        let mut forgotten = self.forgotten.lock();
-        forgotten.extend(nodes);
-        forgotten.truncate(MemberStatus::MAX_VOTERS);
-    }
-
-    pub(crate) fn take_forgotten(&self) -> Vec<NodeId> {
-        std::mem::take(&mut *self.forgotten.lock())
     }
 
     /// Reads a member's status, if its current boot has sent one.
@@ -149,15 +146,31 @@ impl StatusBoard {
     }
 
     /// The members that could not open a new connection to this node, because one side does not trust the other's CA.
-    pub(crate) fn distrusted(&self, view: &View) -> Vec<NodeId> {
-        let own = self.own();
-        let is_distrusted = |peer: &MemberStatus| {
+    pub(crate) fn ca_mismatches(&self, view: &View) -> Vec<NodeId> {
+        let own = self.base_status();
+        let is_mismatch = |peer: &MemberStatus| {
             !own.trusted.contains(&peer.issuer) || !peer.trusted.contains(&own.issuer)
         };
         let members = view.members.iter();
         members
-            .filter(|member| self.read(member, is_distrusted) == Some(true))
+            .filter(|member| self.read(member, is_mismatch) == Some(true))
             .map(|member| member.node.clone())
             .collect()
+    }
+}
+
+/// Newly forgotten voters wait here until this node next checks whether it has a majority.
+#[derive(Debug, Default)]
+pub(crate) struct ForgetQueue(Mutex<Vec<NodeId>>);
+
+impl ForgetQueue {
+    pub(crate) fn push(&self, voters: Vec<NodeId>) {
+        let mut queue = self.0.lock();
+        queue.extend(voters);
+        queue.truncate(MemberStatus::MAX_VOTERS);
+    }
+
+    pub(crate) fn take(&self) -> Vec<NodeId> {
+        std::mem::take(&mut *self.0.lock())
     }
 }

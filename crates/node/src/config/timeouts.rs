@@ -4,7 +4,7 @@
 //! has a replica. If that times out too, this node decides. All of it fits in one deadline.
 //!
 //! A fixed 20 ms would always give up on a peer that is 30 ms away. An *adaptive* timeout grows with the round trip
-//! instead. For fixed timeouts, [`advice`] tells the operator which setting to raise.
+//! instead. For fixed timeouts, [`Timeouts::advice`] tells the operator which setting to raise.
 
 use std::time::Duration;
 
@@ -17,6 +17,10 @@ const RESPONSE_RESERVE: Duration = Duration::from_millis(2);
 const MARGIN: Duration = Duration::from_millis(4);
 /// Adaptive timeouts stop growing this long before a check's time is up, so that this node can still decide it.
 pub(crate) const LOCAL_FAILOVER: Duration = Duration::from_millis(2);
+/// How many round trips an adaptive timeout allows the owner.
+const OWNER_ROUND_TRIPS: u32 = 2;
+/// A standby needs twice as long, because it first tries to relay the check to the owner.
+const STANDBY_ROUND_TRIPS: u32 = 2 * OWNER_ROUND_TRIPS;
 /// The least adaptive timeout for the owner.
 const OWNER_FLOOR: Duration = Duration::from_millis(20);
 /// The least adaptive timeout for the standby: the default 50 ms deadline, less the 2 ms reserve and the owner's 20 ms.
@@ -57,6 +61,35 @@ impl Timeouts {
         let reserve = RESPONSE_RESERVE.min(self.check_deadline / 4);
         self.check_deadline.saturating_sub(reserve).into()
     }
+
+    /// Advice on the first setting that allows less than 1.25 round trips to a peer.
+    pub(crate) fn advice(&self, round_trip: Nanos) -> Option<TimeoutAdvice> {
+        let round_trip = Duration::from(round_trip);
+        let minimum = round_trip + round_trip / 4;
+        if Duration::from(self.longest_wait()) < minimum {
+            return Some(TimeoutAdvice {
+                setting: "check_deadline_ms",
+                current: self.check_deadline,
+                // The deadline must also leave time for failover.
+                needed: advised_timeout(round_trip * STANDBY_ROUND_TRIPS),
+            });
+        }
+        let is_too_short = |timeout| timeout != Self::ADAPTIVE && timeout < minimum;
+        let (setting, current) = if is_too_short(self.forward) {
+            ("forward_timeout_ms", self.forward)
+        } else if is_too_short(self.standby) {
+            ("standby_timeout_ms", self.standby)
+        } else {
+            return None;
+        };
+        // The configuration would reject a timeout above the deadline.
+        let needed = advised_timeout(round_trip * OWNER_ROUND_TRIPS).min(self.check_deadline);
+        Some(TimeoutAdvice {
+            setting,
+            current,
+            needed,
+        })
+    }
 }
 
 impl Default for Timeouts {
@@ -92,9 +125,8 @@ pub(crate) fn timeout(
     budget: Nanos,
 ) -> Nanos {
     let (configured, floor, round_trips) = match route {
-        Route::Owner | Route::Relayed { .. } => (timeouts.forward, OWNER_FLOOR, 2),
-        // A standby needs twice as long, because it first tries to relay the check to the owner.
-        Route::Standby { .. } => (timeouts.standby, STANDBY_FLOOR, 4),
+        Route::Owner | Route::Relayed { .. } => (timeouts.forward, OWNER_FLOOR, OWNER_ROUND_TRIPS),
+        Route::Standby { .. } => (timeouts.standby, STANDBY_FLOOR, STANDBY_ROUND_TRIPS),
     };
     let budget = Duration::from(budget);
     if configured != Timeouts::ADAPTIVE {
@@ -117,33 +149,10 @@ fn shrink_to_budget(timeout: Duration, full_budget: Duration, budget: Duration) 
     }
 }
 
-/// The first setting that allows less than 1.25 round trips to a peer. The advised value covers two
-/// round trips, or four for the deadline, which must leave time for failover.
-pub(crate) fn advice(timeouts: &Timeouts, round_trip: Nanos) -> Option<TimeoutAdvice> {
-    let round_trip = Duration::from(round_trip);
-    let minimum = round_trip + round_trip / 4;
-    let is_short = |timeout| timeout != Timeouts::ADAPTIVE && timeout < minimum;
-    let (setting, current, round_trips) = if Duration::from(timeouts.longest_wait()) < minimum {
-        ("check_deadline_ms", timeouts.check_deadline, 4)
-    } else if is_short(timeouts.forward) {
-        ("forward_timeout_ms", timeouts.forward, 2)
-    } else if is_short(timeouts.standby) {
-        ("standby_timeout_ms", timeouts.standby, 2)
-    } else {
-        return None;
-    };
-    let needed_ms = Nanos::from(round_trip * round_trips + MARGIN).ceil_millis();
-    let mut needed = Duration::from_millis(needed_ms.next_multiple_of(10));
-    let is_within_deadline = current < timeouts.check_deadline;
-    if is_within_deadline {
-        // The setting is a forward or standby timeout, and the configuration would reject one above the deadline.
-        needed = needed.min(timeouts.check_deadline);
-    }
-    Some(TimeoutAdvice {
-        setting,
-        current,
-        needed,
-    })
+/// `network_time` plus the [`MARGIN`], rounded up to a multiple of 10 ms.
+fn advised_timeout(network_time: Duration) -> Duration {
+    let millis = Nanos::from(network_time + MARGIN).ceil_millis();
+    Duration::from_millis(millis.next_multiple_of(10))
 }
 
 #[cfg(test)]
@@ -164,7 +173,7 @@ mod tests {
     #[test]
     fn an_explicit_timeout_wins_and_is_named_if_it_is_too_short() {
         assert_eq!(wait(Timeouts::default(), 30, 48), 20);
-        let advice = advice(&Timeouts::default(), Nanos::from_millis(30)).unwrap();
+        let advice = Timeouts::default().advice(Nanos::from_millis(30)).unwrap();
         assert_eq!(
             (advice.setting, advice.needed.as_millis()),
             ("forward_timeout_ms", 50)

@@ -1,16 +1,18 @@
-//! Puts an operator's question to every member: what traffic it has received, and which counters masked keys stand for.
-//! Reports show a credential only as a *mask*. A node finds the masked key's counter by an *alias*: a hash that both
-//! the credential and its mask yield.
+//! Sends an operator's query to every member and collects the responses. There are two queries:
 //!
-//! Each question uses a stream of its own, so a large response never delays a check's frames. A member that does not
-//! answer is reported with the cause, and never as having no traffic.
+//! - What traffic has the member received?
+//! - Which counters do these *aliases* stand for? Reports show a credential only in a masked form. An alias is a hash
+//!   that both the credential and that form yield, so a member that has seen the credential can find its counter.
+//!
+//! Each query uses a stream of its own, so a large response never delays a check's frames. A member that does not
+//! respond is reported with the cause, and never as having no traffic.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use thiserror::Error;
 use tokio::time::timeout;
-use tollgate_limit::{KeyHash, KeySpace, NodeId, Policies};
+use tollgate_limit::{KeyHash, NodeId};
 use tollgate_wire::{
     frame,
     identity::Identity,
@@ -23,16 +25,18 @@ use crate::{
     transport::frames::{Filled, FrameReader},
 };
 
-/// The most questions in progress. A peer allows 16 streams, and checks and replication need some of them.
+/// The most queries in progress. A peer allows 16 streams, and checks and replication need some of them.
 pub(super) const MAX_INSPECTIONS: usize = 4;
-/// How long a question waits for its turn, and then for each member.
+/// How long a query waits for a permit, and then for each member.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// A stream carries only one query, so its frames need no distinct ids.
+const FRAME_ID: u64 = 0;
 
 /// Why a member's answer is missing. Nothing was changed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum InspectionError {
-    /// The member does not know the question.
+    /// The member does not know the query.
     #[error("runs a release before 0.3.0")]
     OlderRelease,
     /// There is no connection to the member, or it broke.
@@ -41,7 +45,7 @@ pub enum InspectionError {
     /// The member is slow or has stopped.
     #[error("no response within 2 s")]
     TimedOut,
-    /// This node has too many questions in progress.
+    /// This node has too many queries in progress.
     #[error("not asked, because this node is busy with other operator requests")]
     Busy,
 }
@@ -61,7 +65,7 @@ impl Node {
             Ok(*report)
         };
         let request = Inspection::ReportTraffic { step_ms, lag_ms };
-        let responses = self.ask_all(&request).await.into_iter();
+        let responses = self.query_all(&request).await.into_iter();
         responses
             .map(|(node, response)| (node, response.and_then(report)))
             .collect()
@@ -71,12 +75,12 @@ impl Node {
     /// [`Inspection::MAX_ALIASES`]. Returns within 4 s.
     pub async fn resolve_aliases(&self, mut aliases: Vec<KeyHash>) -> BTreeMap<KeyHash, KeyHash> {
         aliases.truncate(Inspection::MAX_ALIASES);
-        let own = self.traffic.hot.resolve(&aliases);
-        if own.len() == aliases.len() {
-            return own.into_iter().collect();
+        let known_here = self.traffic.hot.resolve(&aliases);
+        if known_here.len() == aliases.len() {
+            return known_here.into_iter().collect();
         }
         let mut keys = BTreeMap::new();
-        for (_, response) in self.ask_all(&Inspection::ResolveAliases(aliases)).await {
+        for (_, response) in self.query_all(&Inspection::ResolveAliases(aliases)).await {
             if let Ok(Inspection::Aliases(pairs)) = response {
                 keys.extend(pairs);
             }
@@ -84,44 +88,39 @@ impl Node {
         keys
     }
 
-    /// Keeps a history for these policies' limits and the node's internal ones.
-    pub(super) fn track_traffic(&self, policies: &Policies) {
-        let configured = policies.iter().flat_map(|(_, policy)| policy.limits());
-        let direct = KeySpace::ALL.iter().map(|it| self.direct_limit(*it));
-        let limits = configured.chain(direct).cloned();
-        self.traffic
-            .track(self.now(), limits.chain([self.blocked_limit()]));
-    }
-
-    async fn ask_all(
+    /// Returns the response of each member, this node first.
+    async fn query_all(
         &self,
         request: &Inspection,
     ) -> Vec<(NodeId, Result<Inspection, InspectionError>)> {
-        let own = self.traffic.respond(self.now(), request);
-        let own = (self.config.node.clone(), own.ok_or(InspectionError::Busy));
-        let turn = timeout(TIMEOUT, self.inspections.acquire()).await;
-        let (routes, has_turn) = (self.routes.load_full(), turn.is_ok());
-        let questions = routes.view.members.iter().map(|member| {
-            let link = routes.link_to(&member.node);
+        let own_response = self.traffic.respond(self.now(), request);
+        let own_response = own_response.ok_or(InspectionError::Busy);
+        let mut responses = vec![(self.config.node.clone(), own_response)];
+
+        let permit = timeout(TIMEOUT, self.inspection_permits.acquire()).await;
+        let has_permit = permit.is_ok();
+        let routes = self.routes.load_full();
+        let queries = routes.view.members.iter().map(|peer| {
+            let link = routes.link_to(&peer.node);
             async move {
-                let response = match has_turn {
-                    true => self.ask(member, link, request).await,
+                let response = match has_permit {
+                    true => self.query_peer(peer, link, request).await,
                     false => Err(InspectionError::Busy),
                 };
-                (member.node.clone(), response)
+                (peer.node.clone(), response)
             }
         });
-        let others = join_all(questions).await;
-        std::iter::once(own).chain(others).collect()
+        responses.extend(join_all(queries).await);
+        responses
     }
 
-    async fn ask(
+    async fn query_peer(
         &self,
-        member: &Identity,
+        peer: &Identity,
         link: Option<&Arc<Link>>,
         request: &Inspection,
     ) -> Result<Inspection, InspectionError> {
-        if member.newest_version < Inspection::VERSION {
+        if peer.newest_version < Inspection::VERSION {
             return Err(InspectionError::OlderRelease);
         }
         let link = link.ok_or(InspectionError::Unreachable)?;
@@ -138,8 +137,11 @@ impl Node {
             ..self.hello()
         });
         let mut bytes = Vec::new();
-        frame::put(&mut bytes, 0, |body| put_request(body, &hello)).ok()?;
-        frame::put_versioned(&mut bytes, Inspection::VERSION, 0, |it| request.put(it)).ok()?;
+        frame::put(&mut bytes, FRAME_ID, |body| put_request(body, &hello)).ok()?;
+        frame::put_versioned(&mut bytes, Inspection::VERSION, FRAME_ID, |it| {
+            request.put(it)
+        })
+        .ok()?;
         let (mut send, receive) = link.connection()?.open_bi().await.ok()?;
         send.write_all(&bytes).await.ok()?;
         send.finish().ok()?;

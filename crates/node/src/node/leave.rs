@@ -1,8 +1,9 @@
 //! Graceful shutdown. A node that simply stopped would lose its counts, so it leaves in three steps:
 //!
-//! 1. It hands off its *slots* (key partitions). It then relays checks for a while, for peers that have an old view.
-//! 2. It delivers pending refunds and counts to their owners, and announces its departure.
-//! 3. It saves its counters, if it has persistence.
+//! 1. [`Node::hand_over`] transfers its *slots* (key partitions) to other members. The node then relays checks for a
+//!    while, for peers that have an old view.
+//! 2. [`Node::depart`] delivers pending refunds and counts to their owners, and ends the node's membership.
+//! 3. [`Node::save`] saves its counters, if it has persistence.
 //!
 //! The last node has no member to hand off to. If it also has no persistence, its counts would be lost. DNS seeds
 //! suggest that a replacement may start soon, so with such seeds the node waits briefly for that *newcomer*.
@@ -11,6 +12,7 @@
 
 use std::time::Duration;
 
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 
 use super::Node;
@@ -35,10 +37,7 @@ impl Node {
     pub async fn leave(&self) {
         self.hand_over().await;
         self.depart().await;
-        if tokio::time::timeout(SAVE_TIMEOUT, self.save())
-            .await
-            .is_err()
-        {
+        if timeout(SAVE_TIMEOUT, self.save()).await.is_err() {
             warn!("stopping before the last counters were saved");
         }
     }
@@ -51,7 +50,7 @@ impl Node {
         self.local.memory.lock().log_evictions(&stats);
         if let Some(persister) = &self.persister {
             // The writer logs its own failures.
-            let counters = persister.close(&self.replication.shares);
+            let counters = persister.close(&self.fallback);
             let (_flushed, ()) = tokio::join!(biased; self.operator_state.flush(), counters);
         }
     }
@@ -64,32 +63,46 @@ impl Node {
         if self.persister.is_some() && !self.view().members.is_empty() {
             // Let the peers' journals save the latest replicated changes. If all nodes stop at
             // once, this is the last chance for those to reach a second disk.
-            tokio::time::sleep(JOURNAL_LAG.into()).await;
+            sleep(JOURNAL_LAG.into()).await;
         }
+        // Announce that this node is leaving, so that its slots get new owners.
         self.control.leave().await;
-        let handoff = &self.local.handoff;
         self.report_counts_now();
-        let started = self.clock.instant(self.clock.now());
-        let until = started + HANDOFF_TIMEOUT;
-        // Repeats if more slots arrive during the relay period, or if a newcomer is needed again.
+        self.await_handoff().await;
+    }
+
+    /// Waits until other members hold all of this node's slots, and relays checks for a while afterwards. Repeats that
+    /// if more slots arrive meanwhile, or if a newcomer is needed again.
+    async fn await_handoff(&self) {
+        let handoff = &self.local.handoff;
+        let started = self.now_instant();
+        let newcomer_deadline = started + NEWCOMER_TIMEOUT;
+        let handoff_deadline = started + HANDOFF_TIMEOUT;
         loop {
-            drop(tokio::time::timeout_at(started + NEWCOMER_TIMEOUT, self.await_newcomer()).await);
+            drop(timeout_at(newcomer_deadline, self.await_newcomer()).await);
             if self.view().members.is_empty() {
-                break;
+                return;
             }
             let drained = handoff.drained(|| self.view());
-            let is_late = tokio::time::timeout_at(until, drained).await.is_err();
-            if is_late {
+            let has_timed_out = timeout_at(handoff_deadline, drained).await.is_err();
+            if has_timed_out {
                 warn!("leaving before all slots were handed over");
             }
             // Peers with an old view may still send checks or hand off slots to this node.
-            tokio::time::sleep(RELAY_PERIOD).await;
-            let may_wait = self.clock.instant(self.clock.now()) < started + NEWCOMER_TIMEOUT;
-            let awaits_newcomer = || may_wait && self.needs_newcomer();
-            if is_late || (handoff.is_drained_for(&self.view()) && !awaits_newcomer()) {
-                break;
+            sleep(RELAY_PERIOD).await;
+            if has_timed_out {
+                return;
+            }
+            let must_repeat = !handoff.is_drained_for(&self.view())
+                || (self.now_instant() < newcomer_deadline && self.needs_newcomer());
+            if !must_repeat {
+                return;
             }
         }
+    }
+
+    fn now_instant(&self) -> Instant {
+        self.clock.instant(self.clock.now())
     }
 
     /// Makes the maintenance task send the counts that this node made on behalf of other owners, without the usual
@@ -101,17 +114,18 @@ impl Node {
 
     /// Whether this node has state that neither a disk nor a member can take, and DNS seeds suggest a new node.
     fn needs_newcomer(&self) -> bool {
-        let has_state = || {
-            let stats = self.local.store.stats();
-            let has_operator_state = || self.server.statuses.state_digest() != 0;
-            stats.keys + stats.foreign > 0 || has_operator_state()
-        };
-        let is_name = |seed: &Seed| matches!(seed, Seed::Name { .. });
+        let is_dns_name = |seed: &Seed| matches!(seed, Seed::Name { .. });
         self.persister.is_none()
-            && self.config.seeds.iter().any(is_name)
+            && self.config.seeds.iter().any(is_dns_name)
             && !self.view().has_handoff_target()
             && self.local.handoff.holds_any()
-            && has_state()
+            && (self.has_counters() || self.statuses.has_operator_state())
+    }
+
+    /// Whether the store has any counts, made by this node (`keys`) or by others (`foreign`).
+    fn has_counters(&self) -> bool {
+        let stats = self.local.store.stats();
+        stats.keys + stats.foreign > 0
     }
 
     async fn await_newcomer(&self) {
@@ -123,29 +137,30 @@ impl Node {
     /// most one second plus the timeouts of the control task and the transport.
     pub async fn depart(&self) {
         self.report_counts_now();
-        let delivered = tokio::time::timeout(DELIVERY_TIMEOUT, self.await_deliveries());
+        let delivered = timeout(DELIVERY_TIMEOUT, self.await_deliveries());
         if delivered.await.is_err() {
             warn!("leaving before all changes of counters were told");
         }
         if let Some(persister) = &self.persister {
             // Save which members have this node's counters now, for the next start.
-            persister.handle_handoff(&self.view());
+            persister.save_roster_after_handoff(&self.view());
         }
         self.control.depart().await;
         self.transport.close(CloseCode::Leaving).await;
     }
 
-    /// Waits until all adjustments, and all counts made on behalf of other owners, are delivered. The last
-    /// node does not wait for the counts, which have no recipient.
     async fn await_deliveries(&self) {
-        let is_pending = || {
-            let routes = self.routes.load();
-            self.adjuster.backlog.waiting() > 0
-                || routes.links().any(|link| link.has_pending_adjustments())
-                || routes.view.has_handoff_target() && !self.local.unreported.is_empty()
-        };
-        while is_pending() {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        while self.has_undelivered_changes() {
+            sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Whether adjustments, or counts made on behalf of other owners, are still on their way. The last node ignores the
+    /// counts, which have no recipient.
+    fn has_undelivered_changes(&self) -> bool {
+        let routes = self.routes.load();
+        self.adjuster.backlog.waiting() > 0
+            || routes.links().any(|link| link.has_pending_adjustments())
+            || (routes.view.has_handoff_target() && !self.local.unreported.is_empty())
     }
 }

@@ -1,280 +1,195 @@
 //! The node's periodic task. All timed work on counters shares one task, because a wakeup costs more than the work.
 //!
-//! Each run detects pauses of this process and replicates the changes that are due. At most every 100 ms, a run also
-//! includes an *inspection*, which examines the links to the peers and removes expired state.
+//! Each run detects pauses of this process and replicates the changes that are due. At most every 100 ms, a run is a
+//! *full run*, which also checks the links to the peers and removes expired state.
 //!
 //! The task then sleeps until the first of these times, but for at least 5 ms:
 //!
 //! | Wakeup | Condition |
 //! | --- | --- |
 //! | At once | An event, such as a changed counter, wakes the task, or the last run left work over |
-//! | When a change is due for replication | |
+//! | When a change is due for replication | Always |
 //! | After 50 ms | A counter has changed in the last 300 ms |
-//! | 100 ms after the last inspection | The node is not idle |
-//! | 500 ms after the last inspection | The node is idle: no event woke that run, and no link is in trouble |
-//!
-//! Late wakeups and slow pings show that this node is overloaded. From both, the task derives the node's *slack*: the
-//! time added to failure detection timeouts, so that the node does not blame its peers for its own delays.
+//! | 100 ms after the last full run | The node is not idle |
+//! | 500 ms after the last full run | The node is idle: no event woke that run, and no link is in trouble |
+
+mod housekeeping;
+mod pauses;
 
 use std::sync::{Arc, Weak};
 
 use tokio::time::{sleep_until, timeout_at};
 use tollgate_cluster::{PING_INTERVAL, TimeoutSlack};
 use tollgate_limit::{Nanos, Series};
-use tracing::{debug, warn};
 
+use self::{housekeeping::Housekeeping, pauses::PauseTracker};
 use super::{Node, monitor::Monitor, settling::Settling};
-use crate::{
-    clock::Clock as _,
-    owner::LocalNode,
-    telemetry::{LogThrottle, memory::CLEAR_BELOW_PERCENT},
-};
+use crate::{clock::Clock as _, owner::LocalNode};
 
-const MIN_TICK: Nanos = Nanos::from_millis(5);
-const BUSY_TICK: Nanos = Nanos::from_millis(50);
-const INSPECTION_INTERVAL: Nanos = PING_INTERVAL;
-const IDLE_TICK: Nanos = Nanos::from_millis(500);
-/// How long a node counts as loaded after a counter has changed.
+const MIN_SLEEP: Nanos = Nanos::from_millis(5);
+const FULL_RUN_INTERVAL: Nanos = PING_INTERVAL;
+const IDLE_FULL_RUN_INTERVAL: Nanos = Nanos::from_millis(500);
+/// After a counter has changed, the task runs at least every [`BUSY_INTERVAL`] for this long.
 const BUSY_FOR: Nanos = Nanos::from_millis(300);
+const BUSY_INTERVAL: Nanos = Nanos::from_millis(50);
 /// While the owner of a key is unreachable, this node counts in its place. It tries this often to report those counts.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
-/// The sweep covers one of the store's 1,024 shards per this many milliseconds, so a round takes about ten seconds.
-const SWEEP_MS_PER_SHARD: u64 = 9;
-/// How often expired entries are dropped from the caches.
-const CACHES_INTERVAL: Nanos = Nanos::from_millis(10_000);
-/// A node that is paused again within this time is starved of CPU.
-const STARVED_FOR: Nanos = Nanos::from_millis(500);
-
-#[derive(Debug, Default)]
-struct Maintenance {
-    health: TimeoutSlack,
-    pauses: PauseLog,
-    /// Determines whether the cluster is stable enough for the store to compact counters.
-    settling: Settling,
-    /// When the last pause ended.
-    resumed_at: Nanos,
-    busy_until: Nanos,
-    last_inspection: Nanos,
-    next_report: Nanos,
-    next_caches: Nanos,
-    scratch: Vec<Series>,
-}
 
 /// Runs until the node is dropped.
-pub(super) async fn run(node: Weak<Node>, seed: u64) {
-    let (mut state, mut monitor) = (Maintenance::default(), Monitor::new(seed));
-    let mut planned_wakeup = Nanos::MAX;
+pub(super) async fn run(node: Weak<Node>, rng_seed: u64) {
+    let mut maintenance = Maintenance::new(rng_seed);
     while let Some(node) = node.upgrade() {
-        let now = node.clock.now();
-        let lateness = now.saturating_sub(planned_wakeup);
-        state.health.handle_delay(now, lateness);
-        state.detect_pause(&node, now);
-        let next_send = state.restore_and_replicate(&node, now);
-        let mut inspection_interval = INSPECTION_INTERVAL;
-        if now >= state.last_inspection.saturating_add(INSPECTION_INTERVAL) {
-            let has_link_work = state.inspect_links(&node, &mut monitor, now);
-            state.clean_up(&node, now);
-            state.last_inspection = now;
-            // The node is idle only if no event woke this task ahead of its timer.
-            let was_woken_early = now < planned_wakeup;
-            if !has_link_work && !was_woken_early {
-                inspection_interval = IDLE_TICK;
-            }
-        }
-        let next_inspection = state.last_inspection.saturating_add(inspection_interval);
-        let earliest = now.saturating_add(MIN_TICK);
-        let latest = next_inspection.min(next_send).max(earliest);
+        let window = maintenance.run_once(&node);
+        // Do not keep the node alive during the sleep.
         let local = Arc::clone(&node.local);
         drop(node);
-        planned_wakeup = sleep(&local, earliest, latest).await;
+        maintenance.schedule.planned_wakeup = Some(sleep(&local, window).await);
     }
 }
 
-/// Sleeps until `latest` or until an event wakes the task, but at least until `earliest`.
-///
-/// Returns the planned wakeup. If the next run starts before that time, an event woke it. If it starts after that time,
-/// the process is running late. The pause detector is told of each timer, or it would take the sleep for a pause.
-async fn sleep(local: &LocalNode, earliest: Nanos, latest: Nanos) -> Nanos {
-    let clock = &local.clock;
-    local.pause.expect_sleep_until(latest);
-    drop(timeout_at(clock.instant(latest), local.activity.woken()).await);
-    if clock.now() >= earliest {
-        return latest;
-    }
-    local.pause.expect_sleep_until(earliest);
-    sleep_until(clock.instant(earliest)).await;
-    earliest
+#[derive(Debug)]
+struct Maintenance {
+    schedule: Schedule,
+    /// The time to add to failure detection timeouts while this node is overloaded, so that it does not blame its peers
+    /// for its own delays. Late wakeups and slow pings raise it.
+    slack: TimeoutSlack,
+    pauses: PauseTracker,
+    link_monitor: Monitor,
+    /// Determines whether the cluster is stable enough for the store to compact counters.
+    settling: Settling,
+    housekeeping: Housekeeping,
+    next_report: Nanos,
+    send_buffer: Vec<Series>,
 }
 
 impl Maintenance {
-    /// Gives the pause detector its heartbeat, and records any pause since the previous one.
-    fn detect_pause(&mut self, node: &Node, now: Nanos) {
-        let Some(pause) = node.local.pause.heartbeat(now) else {
-            return;
-        };
-        node.local.metrics.pauses.increment();
-        self.pauses.record(now, pause.length);
-        let ran_for = now
-            .saturating_sub(pause.length)
-            .saturating_sub(self.resumed_at);
-        // Peers fail over while this node is starved. Its keys are then *contested*: two nodes may decide them, so this
-        // node marks its responses as degraded.
-        if ran_for < STARVED_FOR && !node.view().members.is_empty() {
-            node.local
-                .degradation
-                .set_contested(now.saturating_add(STARVED_FOR));
+    fn new(rng_seed: u64) -> Self {
+        Self {
+            schedule: Schedule::default(),
+            slack: TimeoutSlack::default(),
+            pauses: PauseTracker::default(),
+            link_monitor: Monitor::new(rng_seed),
+            settling: Settling::default(),
+            housekeeping: Housekeeping::default(),
+            next_report: Nanos::ZERO,
+            send_buffer: Vec::new(),
         }
-        self.resumed_at = now;
     }
 
-    /// Advances the restore from disk, if any. Then sends due changes to replicas, and counts made for other owners to
-    /// those owners. Returns when to call it again.
-    fn restore_and_replicate(&mut self, node: &Node, now: Nanos) -> Nanos {
+    /// Does the work that is due, and returns when to run again.
+    fn run_once(&mut self, node: &Node) -> WakeWindow {
+        let now = node.clock.now();
+        self.slack.handle_delay(now, self.schedule.lateness(now));
+        self.pauses.heartbeat(node, now);
+        let next_send = self.send_counters(node, now);
+
+        let mut is_idle = false;
+        if self.schedule.is_full_run_due(now) {
+            let has_link_work = self.check_links(node, now);
+            let elapsed = now.saturating_sub(self.schedule.last_full_run);
+            self.housekeeping
+                .run(node, now, elapsed, &mut self.settling);
+            self.schedule.last_full_run = now;
+            is_idle = !has_link_work && self.schedule.was_woken_by_timer(now);
+        }
+        self.schedule.next_window(now, next_send, is_idle)
+    }
+
+    /// Sends changed counters to their replicas. Also sends to their owners the counters that this node counted in
+    /// their place or, after a restart, read from disk. Returns when there is more to send, if that is known.
+    fn send_counters(&mut self, node: &Node, now: Nanos) -> Option<Nanos> {
         if now >= self.next_report {
             self.next_report = now.saturating_add(REPORT_INTERVAL);
             node.replication.review_unreported();
         }
-        // This reads and clears a flag that every change of a counter sets.
         let has_counter_changed = node.local.activity.take_counter_changed();
-        let persister = node.persister.as_ref();
-        let has_more_to_restore = persister.is_some_and(|it| it.advance(now, &node.view()));
+        let mut has_work_left = false;
+        if let Some(persister) = &node.persister {
+            persister.advance(now, &node.view());
+            has_work_left = persister.is_sending_saved_counters();
+        }
         self.settling.review_if_alone(node, now);
-        let has_more_to_send = node.replication.send(&mut self.scratch);
-        let has_reports_pending = || !node.local.unreported.reports().is_all_acknowledged();
-        if has_counter_changed || has_reports_pending() {
-            self.busy_until = now.saturating_add(BUSY_FOR);
+        has_work_left |= node.replication.send(&mut self.send_buffer);
+
+        if has_counter_changed || !node.local.unreported.reports().is_all_acknowledged() {
+            self.schedule.busy_until = now.saturating_add(BUSY_FOR);
         }
-        let at_once = (has_more_to_send || has_more_to_restore).then_some(now);
-        let busy_tick = (now < self.busy_until).then(|| now.saturating_add(BUSY_TICK));
-        let times = [at_once, node.local.store.next_due(), busy_tick];
-        times.into_iter().flatten().min().unwrap_or(Nanos::MAX)
+        match has_work_left {
+            true => Some(now),
+            false => node.local.store.next_due(),
+        }
     }
 
-    /// Updates the slack and runs the monitor. Returns whether a link needs another inspection soon.
-    fn inspect_links(&mut self, node: &Node, monitor: &mut Monitor, now: Nanos) -> bool {
-        self.health.handle_delay(now, monitor.typical_round_trip);
-        let slack = self.health.slack(now);
+    /// Publishes the slack and checks the links to all peers. Returns whether a link needs another check soon.
+    fn check_links(&mut self, node: &Node, now: Nanos) -> bool {
+        let round_trip = self.link_monitor.typical_round_trip;
+        self.slack.handle_delay(now, round_trip);
+        let slack = self.slack.slack(now);
         node.local.activity.set_slack(slack);
-        monitor.inspect(node, now, slack)
-    }
-
-    /// Updates the state that changes with time alone. The first step realigns fixed windows if the wall clock was set.
-    fn clean_up(&mut self, node: &Node, now: Nanos) {
-        node.follow_wall_clock();
-        node.traffic.sample(now);
-        node.operator_state.expire();
-        // This call records that the node has received the operators' changes from its peers, which then stays true.
-        // Make it regularly, so that the result does not depend on when a client first asks.
-        let _is_caught_up = node.operator_state.update_caught_up();
-        retract_losses(node, now);
-        self.sweep_counters(node, now);
-        self.watch_memory(node, now);
-        self.sweep_caches(node, now);
-    }
-
-    /// Removes expired counters from the next few shards, and compacts the others.
-    ///
-    /// A counter has one part for each node that has charged it, and compaction merges those parts. That is safe only
-    /// once the other nodes have stopped writing, which `cluster_state` tells the store.
-    fn sweep_counters(&mut self, node: &Node, now: Nanos) {
-        let elapsed = now.saturating_sub(self.last_inspection).min(IDLE_TICK);
-        let shards = usize::try_from(elapsed.ceil_millis() / SWEEP_MS_PER_SHARD).unwrap_or(1);
-        node.local.store.sweep(now, shards);
-        let cluster_state = self.settling.update(node, now);
-        node.local.store.compact(now, shards, cluster_state);
-        // `shares` has the fallback counters, which decide checks while neither owner nor standby responds.
-        node.checker.pipeline.shares.sweep(now, shards);
-    }
-
-    /// Updates the memory warning. That locks every shard, so it is done only when a cache sweep is due, or when usage
-    /// is high enough for a warning to last. Call it before `sweep_caches`, which resets `next_caches`.
-    fn watch_memory(&self, node: &Node, now: Nanos) {
-        let (store, budget) = (&node.local.store, node.config.max_memory_bytes);
-        if now >= self.next_caches || store.used_bytes() >= budget / 100 * CLEAR_BELOW_PERCENT {
-            let (stats, view) = (store.stats(), node.view());
-            let mut memory = node.local.memory.lock();
-            memory.observe(now, &stats);
-            if let Some(own) = view.own {
-                memory.forecast(now, &stats, &view.placement, own);
-            }
-        }
-    }
-
-    /// Drops the expired entries of the caches that are kept beside the store.
-    fn sweep_caches(&mut self, node: &Node, now: Nanos) {
-        if now >= self.next_caches {
-            self.next_caches = now.saturating_add(CACHES_INTERVAL);
-            node.server.callers.sweep(now);
-            node.checker.pipeline.shares.sweep_answers(now);
-            node.checker.pipeline.cache.denials.sweep(now);
-        }
+        self.link_monitor.check_links(node, now, slack)
     }
 }
 
-/// Nodes announce a *loss* when a member disappears with the only copy of some counters. This reviews the known losses,
-/// and tells the peers about those whose member has returned.
-fn retract_losses(node: &Node, now: Nanos) {
-    let (degradation, routes) = (&node.local.degradation, node.routes.load());
-    let retractions = degradation.lost.update(now, &routes.view, |member| {
-        let persistence = degradation.persistence.get();
-        persistence.is_some_and(|it| it.recovery.has_restored(member))
-    });
-    if !retractions.is_empty() {
-        let mut status = node.server.statuses.own();
-        status.losses = retractions;
-        routes.announce_status(&status);
-    }
-}
-
-/// Aggregates pauses into one warning a minute.
+/// Computes the wakeups in the table at the top of this file.
 #[derive(Debug, Default)]
-struct PauseLog {
-    throttle: LogThrottle,
-    count: u64,
-    longest: Nanos,
+struct Schedule {
+    /// When the timer of the last sleep was to fire; `None` in the first run.
+    planned_wakeup: Option<Nanos>,
+    last_full_run: Nanos,
+    busy_until: Nanos,
 }
 
-impl PauseLog {
-    fn record(&mut self, now: Nanos, length: Nanos) {
-        let length_ms = length.ceil_millis();
-        match self.add(now, length) {
-            Some((pauses, longest)) => warn!(
-                pauses,
-                longest_ms = longest.ceil_millis(),
-                "this process was paused: what waited is answered as too late"
-            ),
-            None => debug!(length_ms, "this process was paused again"),
-        }
+/// The task sleeps until `deadline`. An event wakes it sooner, but not before `not_before`.
+#[derive(Clone, Copy, Debug)]
+struct WakeWindow {
+    not_before: Nanos,
+    deadline: Nanos,
+}
+
+impl Schedule {
+    fn lateness(&self, now: Nanos) -> Nanos {
+        now.saturating_sub(self.planned_wakeup.unwrap_or(now))
     }
 
-    /// Adds a pause. If a warning is due, returns the number of pauses since the last one and the longest.
-    fn add(&mut self, now: Nanos, length: Nanos) -> Option<(u64, Nanos)> {
-        self.count = self.count.saturating_add(1);
-        self.longest = self.longest.max(length);
-        if !self.throttle.try_acquire(now) {
-            return None;
+    fn was_woken_by_timer(&self, now: Nanos) -> bool {
+        self.planned_wakeup.is_some_and(|planned| now >= planned)
+    }
+
+    fn is_full_run_due(&self, now: Nanos) -> bool {
+        now >= self.last_full_run.saturating_add(FULL_RUN_INTERVAL)
+    }
+
+    fn next_window(&self, now: Nanos, next_send: Option<Nanos>, is_idle: bool) -> WakeWindow {
+        let full_run_interval = match is_idle {
+            true => IDLE_FULL_RUN_INTERVAL,
+            false => FULL_RUN_INTERVAL,
+        };
+        let mut deadline = self.last_full_run.saturating_add(full_run_interval);
+        if let Some(next_send) = next_send {
+            deadline = deadline.min(next_send);
         }
-        let (count, longest) = (self.count, self.longest);
-        (self.count, self.longest) = (0, Nanos::default());
-        Some((count, longest))
+        if now < self.busy_until {
+            deadline = deadline.min(now.saturating_add(BUSY_INTERVAL));
+        }
+        let not_before = now.saturating_add(MIN_SLEEP);
+        WakeWindow {
+            not_before,
+            deadline: deadline.max(not_before),
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use tollgate_limit::Nanos;
-
-    use super::PauseLog;
-
-    #[test]
-    fn the_first_pause_is_logged_at_once_and_later_ones_once_a_minute() {
-        let at = |second: u64| Nanos::from_millis(second * 1_000);
-        let long = Nanos::from_millis;
-        let mut log = PauseLog::default();
-        assert_eq!(log.add(at(1), long(60)), Some((1, long(60))));
-        assert_eq!(log.add(at(2), long(400)), None);
-        assert_eq!(log.add(at(60), long(70)), None);
-        assert_eq!(log.add(at(61), long(80)), Some((3, long(400))));
-        assert_eq!(log.add(at(130), long(90)), Some((1, long(90))));
+/// Sleeps as `window` says, and returns the time for which it set its last timer.
+///
+/// The pause detector is told of each timer, or it would take the sleep for a pause of the process.
+async fn sleep(local: &LocalNode, window: WakeWindow) -> Nanos {
+    let clock = &local.clock;
+    local.pause.expect_sleep_until(window.deadline);
+    drop(timeout_at(clock.instant(window.deadline), local.activity.woken()).await);
+    if clock.now() >= window.not_before {
+        return window.deadline;
     }
+    local.pause.expect_sleep_until(window.not_before);
+    sleep_until(clock.instant(window.not_before)).await;
+    window.not_before
 }

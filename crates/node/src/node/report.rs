@@ -7,7 +7,7 @@ use tollgate_wire::{identity::Identity, peer::MemberStatus};
 
 use super::Node;
 use crate::{
-    config::timeouts::{self, TimeoutAdvice},
+    config::timeouts::TimeoutAdvice,
     gossip::list,
     link::Fingerprints,
     owner::{FollowerReport, ReplicaReport},
@@ -160,10 +160,10 @@ impl Node {
                 relayed_by: relay.filter(|_| link.is_responsive(self.now())),
                 advice: health
                     .confirmed_round_trip()
-                    .and_then(|it| timeouts::advice(&self.config.timeouts, it)),
+                    .and_then(|it| self.config.timeouts.advice(it)),
             }
         });
-        let (view, statuses) = (&*routes.view, &self.server.statuses);
+        let (view, statuses) = (&*routes.view, &self.statuses);
         let members = view.members.iter().map(|member| {
             let details = statuses.read(member, MemberDetails::of);
             (
@@ -171,7 +171,10 @@ impl Node {
                 details.unwrap_or_else(|| MemberDetails::without_status(member)),
             )
         });
-        let own = (self.config.node.clone(), MemberDetails::of(&statuses.own()));
+        let own = (
+            self.config.node.clone(),
+            MemberDetails::of(&statuses.base_status()),
+        );
         Connectivity {
             minority: self.local.degradation.is_minority(),
             peers: peers.collect(),
@@ -184,13 +187,13 @@ impl Node {
 
     fn warnings(&self, view: &View) -> Vec<String> {
         let mut warnings = self.control.discovery().warnings.clone();
-        let distrusted = self.server.statuses.distrusted(view);
-        if !distrusted.is_empty() {
+        let mismatched = self.statuses.ca_mismatches(view);
+        if !mismatched.is_empty() {
             warnings.push(format!(
                 "the secrets (or CAs) of this node and of {} differ, so new connections between them \
                  will fail; a rotation step was skipped: put both the old and the new secret on \
                  every node before you remove the old one",
-                list(distrusted.iter())
+                list(mismatched.iter())
             ));
         }
         let old = view.members.iter();
@@ -211,9 +214,13 @@ impl Node {
                 list(nodes.iter())
             ));
         }
-        warnings.extend(self.server.statuses.absences.warning(self.now()));
+        warnings.extend(self.statuses.absences.warning(self.now()));
         warnings.extend(self.local.memory.lock().warnings(self.now()));
-        warnings.extend(self.persister.as_ref().and_then(Persister::warning));
+        warnings.extend(
+            self.persister
+                .as_ref()
+                .and_then(Persister::eviction_warning),
+        );
         warnings
     }
 

@@ -88,7 +88,7 @@ impl Router {
         lost.merge(now, losses.clone(), view);
         let has_new_identity = self.statuses.handle_view(view);
         if has_new_identity || !losses.is_empty() {
-            let mut status = self.statuses.own();
+            let mut status = self.statuses.base_status();
             status.losses = losses;
             last.announce_status(&status);
         }

@@ -3,9 +3,12 @@
 //! The transport starts first, then the control task (membership), then the data plane (checks and replication). The
 //! node answers checks at once; while it is joining, it forwards them or uses their fallback.
 //!
-//! [`Node::start_with_options`] does the work. The other three `start` functions only fill in defaults for it.
+//! [`Node::start_with_options`] runs these steps. The other three `start` functions only fill in defaults for it.
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::{
+    io,
+    sync::{Arc, atomic::AtomicU64},
+};
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use thiserror::Error;
@@ -18,13 +21,14 @@ use tollgate_limit::{OverrideIndex, Policies, SpecError, StoreConfig};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    Node, inspection::MAX_INSPECTIONS, maintenance, monitor, packet_relay::Relay, router::Router,
+    Node, inspection::MAX_INSPECTIONS, maintenance, monitor::LinkEvidence, packet_relay::Relay,
+    router::Router,
 };
 use crate::{
     adjustments::{Actions, Adjuster},
     check::{Checker, Forwarder, Pipeline},
     clock::{Clock as _, TokioClock},
-    config::{NodeConfig, NodeOptions, Surroundings},
+    config::{ControlHost, NodeConfig, NodeOptions, Surroundings},
     credentials::Credentials,
     direct_counters::DirectCounters,
     fallback::FallbackCounters,
@@ -127,135 +131,36 @@ impl Node {
         surroundings: Surroundings,
         persistence: Option<Persistence>,
     ) -> Result<Arc<Self>, StartError> {
-        let Surroundings {
-            clock,
-            seed,
-            control: host,
-            ..
-        } = &surroundings;
-        // The boot id names this run of the process. `seed` is a random seed, unrelated to seed nodes.
-        let boot = BootId(StdRng::seed_from_u64(*seed).random());
-        let context = workers.enter();
-        let (transport, accepted) = Transport::start(
-            &credentials,
-            (config.clients, config.timeouts.connection_age),
-            &surroundings,
-        )?;
-        let clients = ClientStreams::start(accepted.clients);
-        drop(context);
-        let mut identity = first_identity(&config, boot, clock);
-        if let Some(zone) = &options.zone {
-            identity.set_zone(zone.id());
-        }
-        let routes = Arc::new(RouteTable::new(identity.clone()));
-        let last_heard = monitor::LinkEvidence {
-            routes: Arc::clone(&routes),
-            activity: Arc::clone(&transport.activity),
-            clock: clock.clone(),
+        let rng_seed = surroundings.seed;
+        // The boot id names this run of the process.
+        let boot = BootId(StdRng::seed_from_u64(rng_seed).random());
+        let startup = Startup {
+            config,
+            options,
+            surroundings,
+            boot,
         };
-        let start = ControlStart {
-            config: Arc::new(config.clone()),
-            identity,
-            transport: Arc::clone(&transport),
-            accepted: accepted.gossip,
-            clock: clock.clone(),
-            seed: *seed,
-            host: *host,
-            resolver: Arc::clone(&surroundings.resolver),
-            last_heard: Arc::new(last_heard),
-        };
-        let control = Control::start_with(start, options.dns_ttl)?;
-        let network = Network {
-            transport,
-            control,
-            routes,
-            clients,
-        };
-        let mut node = Self::assemble(config, &options, boot, policies, network, &surroundings)?;
-        node.server.statuses.set_credentials(&credentials);
-        if let Some(mut persistence) = persistence {
-            if let Some(saved) = persistence.operator_state.take() {
-                node.operator_state
-                    .restore_and_start_saving(saved, *host)
-                    .map_err(ControlError::from)?;
-            }
-            let persister =
-                Persister::start(persistence, &node.local, *host).map_err(ControlError::from)?;
-            persister.advance(node.now(), &node.view());
-            node.persister = Some(persister);
+        let (network, accepted_peers) = startup.start_network(workers, &credentials)?;
+        let mut node = startup.build_node(policies, network)?;
+        node.statuses.set_credentials(&credentials);
+        if let Some(persistence) = persistence {
+            let host = startup.surroundings.control;
+            let persister = start_persistence(&node, persistence, host);
+            node.persister = Some(persister.map_err(ControlError::from)?);
         }
         node.track_traffic(&node.policies());
         let node = Arc::new(node);
-        spawn_tasks(&node, *seed, accepted.peers);
+        spawn_tasks(&node, rng_seed, accepted_peers);
         Ok(node)
     }
+}
 
-    /// Builds the data plane on top of the running `network`. [`spawn_tasks`] starts its tasks later.
-    fn assemble(
-        config: NodeConfig,
-        options: &NodeOptions,
-        boot: BootId,
-        policies: Arc<Policies>,
-        network: Network,
-        surroundings: &Surroundings,
-    ) -> Result<Self, SpecError> {
-        let (control, routes) = (network.control, network.routes);
-        let clock = surroundings.clock.clone();
-        let store = store_config(&config, &clock, boot);
-        let activity = Arc::clone(&network.transport.activity);
-        let local = Arc::new(LocalNode::new(&config, boot, &clock, &store, activity));
-        // A node with no seed nodes to join is already active, and must be able to decide its first check.
-        local.handle_view(&control.view());
-        // The fallback counters, which decide a check when the key's owner cannot be reached.
-        let shares = Arc::new(FallbackCounters::new(store));
-        let spans = Spans::new(surroundings.spans.clone(), clock.clone(), boot.0);
-        let statuses = status_board(&control, options, &local);
-        let state = operator_state(&config, &policies, &local, &routes, &statuses)?;
-        let server = Arc::new(PeerServer {
-            statuses,
-            introductions: control.introductions(),
-            local: Arc::clone(&local),
-            cluster: config.cluster.clone(),
-            cluster_fingerprint: cluster_fingerprint(&config.cluster, &config.hash_key),
-            policies_fingerprint: AtomicU64::new(policies.fingerprint()),
-            view: control.views(),
-            routes: Arc::clone(&routes),
-            state: Arc::clone(&state),
-            callers: Callers::new(config.timeouts.check_deadline.saturating_mul(2).into()),
-            spans: Arc::new(spans),
-            traffic: Arc::new(Traffic::new(clock.now())),
-            main: Handle::current(),
-        });
-        let adjuster = Arc::new(Adjuster {
-            backlog: Arc::default(),
-            local: Arc::clone(&local),
-            routes: Arc::clone(&routes),
-            control: control.clone(),
-        });
-        let replication = replication(&server, &shares, &control);
-        let checker = checker(&config, policies, &server, &adjuster, shares);
-        Ok(Self {
-            // Serves the clients' changes to counters outside a check, such as refunds and resets.
-            actions: Arc::new(Actions::new(&config, &checker, &adjuster)?),
-            direct_counters: Arc::new(DirectCounters::new(&config, &checker, &adjuster)?),
-            transport: network.transport,
-            clients: Mutex::new(network.clients),
-            traffic: Arc::clone(&server.traffic),
-            inline_tally: server.traffic.inline_tally,
-            inspections: Semaphore::new(MAX_INSPECTIONS),
-            config,
-            clock,
-            control,
-            routes,
-            local,
-            checker,
-            server,
-            operator_state: state,
-            adjuster,
-            replication,
-            persister: None,
-        })
-    }
+/// The inputs that every step of the start needs.
+struct Startup {
+    config: NodeConfig,
+    options: NodeOptions,
+    surroundings: Surroundings,
+    boot: BootId,
 }
 
 /// The parts that start before the data plane.
@@ -266,66 +171,211 @@ struct Network {
     clients: ClientStreams,
 }
 
-fn checker(
-    config: &NodeConfig,
-    policies: Arc<Policies>,
-    server: &PeerServer,
-    adjuster: &Adjuster,
-    shares: Arc<FallbackCounters>,
-) -> Arc<Checker> {
-    let forwarder = Forwarder {
-        local: Arc::clone(&server.local),
-        routes: Arc::clone(&server.routes),
-        control: adjuster.control.clone(),
-        timeouts: config.timeouts,
-        cache: Arc::default(),
-        shares,
-    };
-    let (backlog, traffic) = (Arc::clone(&adjuster.backlog), Arc::clone(&server.traffic));
-    Arc::new(Checker::new(
-        Pipeline::new(forwarder, backlog, traffic),
-        policies,
-        Arc::clone(&server.state),
-        Arc::clone(&server.spans),
-    ))
+/// The state that the services of the data plane share.
+struct SharedState {
+    control: Control,
+    routes: Arc<RouteTable>,
+    local: Arc<LocalNode>,
+    fallback: Arc<FallbackCounters>,
+    statuses: Arc<StatusBoard>,
+    operator_state: Arc<OperatorState>,
+    spans: Arc<Spans>,
+    traffic: Arc<Traffic>,
 }
 
-fn replication(
-    server: &PeerServer,
-    shares: &Arc<FallbackCounters>,
-    control: &Control,
-) -> Arc<ReplicationDriver> {
-    Arc::new(ReplicationDriver {
-        local: Arc::clone(&server.local),
-        shares: Arc::clone(shares),
-        statuses: Arc::clone(&server.statuses),
-        routes: Arc::clone(&server.routes),
-        control: control.clone(),
-    })
+impl Startup {
+    /// Starts the transport and the control task. Also returns the connections that peers open for the data plane.
+    fn start_network(
+        &self,
+        workers: &Handle,
+        credentials: &Credentials,
+    ) -> Result<(Network, mpsc::Receiver<NodeConnection>), StartError> {
+        let (config, surroundings) = (&self.config, &self.surroundings);
+        let on_workers = workers.enter();
+        let (transport, accepted) = Transport::start(
+            credentials,
+            (config.clients, config.timeouts.connection_age),
+            surroundings,
+        )?;
+        let clients = ClientStreams::start(accepted.clients);
+        drop(on_workers);
+
+        let mut identity = first_identity(config, self.boot, &surroundings.clock);
+        if let Some(zone) = &self.options.zone {
+            identity.set_zone(zone.id());
+        }
+        let routes = Arc::new(RouteTable::new(identity.clone()));
+        let link_evidence = LinkEvidence {
+            routes: Arc::clone(&routes),
+            activity: Arc::clone(&transport.activity),
+            clock: surroundings.clock.clone(),
+        };
+        let control_start = ControlStart {
+            config: Arc::new(config.clone()),
+            identity,
+            transport: Arc::clone(&transport),
+            accepted: accepted.gossip,
+            clock: surroundings.clock.clone(),
+            seed: surroundings.seed,
+            host: surroundings.control,
+            resolver: Arc::clone(&surroundings.resolver),
+            last_heard: Arc::new(link_evidence),
+        };
+        let control = Control::start_with(control_start, self.options.dns_ttl)?;
+        let network = Network {
+            transport,
+            control,
+            routes,
+            clients,
+        };
+        Ok((network, accepted.peers))
+    }
+
+    /// Builds the data plane on top of the running `network`. [`spawn_tasks`] starts its tasks later.
+    fn build_node(&self, policies: Arc<Policies>, network: Network) -> Result<Node, SpecError> {
+        let config = &self.config;
+        let shared = self.build_shared_state(&policies, &network)?;
+        let server = Arc::new(shared.peer_server(config, &policies));
+        let adjuster = Arc::new(shared.adjuster());
+        let replication = Arc::new(shared.replication_driver());
+        let checker = Arc::new(shared.checker(config, policies, &adjuster));
+        Ok(Node {
+            actions: Arc::new(Actions::new(config, &checker, &adjuster)?),
+            direct_counters: Arc::new(DirectCounters::new(config, &checker, &adjuster)?),
+            config: config.clone(),
+            clock: self.surroundings.clock.clone(),
+            transport: network.transport,
+            clients: Mutex::new(network.clients),
+            control: network.control,
+            routes: network.routes,
+            local: shared.local,
+            fallback: shared.fallback,
+            statuses: shared.statuses,
+            operator_state: shared.operator_state,
+            inline_tally: shared.traffic.inline_tally,
+            traffic: shared.traffic,
+            inspection_permits: Semaphore::new(MAX_INSPECTIONS),
+            checker,
+            server,
+            adjuster,
+            replication,
+            persister: None,
+        })
+    }
+
+    fn build_shared_state(
+        &self,
+        policies: &Arc<Policies>,
+        network: &Network,
+    ) -> Result<SharedState, SpecError> {
+        let (config, boot, clock) = (&self.config, self.boot, &self.surroundings.clock);
+        let store_config = store_config(config, clock, boot);
+        let activity = Arc::clone(&network.transport.activity);
+        let local = Arc::new(LocalNode::new(config, boot, clock, &store_config, activity));
+        // A node with no seed nodes to join is already active, and must be able to decide its first check.
+        local.handle_view(&network.control.view());
+        let fallback = Arc::new(FallbackCounters::new(store_config));
+        let spans = Spans::new(self.surroundings.spans.clone(), clock.clone(), boot.0);
+        let statuses = Arc::new(StatusBoard::new(
+            network.control.view().identity.clone(),
+            self.options.zone.as_ref(),
+            Arc::clone(&local.degradation.lost),
+        ));
+        let context = operator_state::Context {
+            node: config.node.clone(),
+            boot,
+            clock: clock.clone(),
+            routes: Arc::clone(&network.routes),
+            statuses: Arc::clone(&statuses),
+        };
+        let overrides = OverrideIndex::new(Arc::clone(policies), config.hash_key)?;
+        Ok(SharedState {
+            control: network.control.clone(),
+            routes: Arc::clone(&network.routes),
+            local,
+            fallback,
+            statuses,
+            operator_state: Arc::new(OperatorState::new(overrides, context)),
+            spans: Arc::new(spans),
+            traffic: Arc::new(Traffic::new(clock.now())),
+        })
+    }
 }
 
-fn status_board(control: &Control, options: &NodeOptions, local: &LocalNode) -> Arc<StatusBoard> {
-    let identity = control.view().identity.clone();
-    let lost = Arc::clone(&local.degradation.lost);
-    Arc::new(StatusBoard::new(identity, options.zone.as_ref(), lost))
+impl SharedState {
+    fn peer_server(&self, config: &NodeConfig, policies: &Policies) -> PeerServer {
+        PeerServer {
+            statuses: Arc::clone(&self.statuses),
+            introductions: self.control.introductions(),
+            local: Arc::clone(&self.local),
+            cluster: config.cluster.clone(),
+            cluster_fingerprint: cluster_fingerprint(&config.cluster, &config.hash_key),
+            policies_fingerprint: AtomicU64::new(policies.fingerprint()),
+            view: self.control.views(),
+            routes: Arc::clone(&self.routes),
+            state: Arc::clone(&self.operator_state),
+            callers: Callers::new(config.timeouts.check_deadline.saturating_mul(2).into()),
+            spans: Arc::clone(&self.spans),
+            traffic: Arc::clone(&self.traffic),
+            main: Handle::current(),
+        }
+    }
+
+    fn adjuster(&self) -> Adjuster {
+        Adjuster {
+            backlog: Arc::default(),
+            local: Arc::clone(&self.local),
+            routes: Arc::clone(&self.routes),
+            control: self.control.clone(),
+        }
+    }
+
+    fn replication_driver(&self) -> ReplicationDriver {
+        ReplicationDriver {
+            local: Arc::clone(&self.local),
+            shares: Arc::clone(&self.fallback),
+            statuses: Arc::clone(&self.statuses),
+            routes: Arc::clone(&self.routes),
+            control: self.control.clone(),
+        }
+    }
+
+    fn checker(
+        &self,
+        config: &NodeConfig,
+        policies: Arc<Policies>,
+        adjuster: &Adjuster,
+    ) -> Checker {
+        let forwarder = Forwarder {
+            local: Arc::clone(&self.local),
+            routes: Arc::clone(&self.routes),
+            control: self.control.clone(),
+            timeouts: config.timeouts,
+            cache: Arc::default(),
+            shares: Arc::clone(&self.fallback),
+        };
+        let backlog = Arc::clone(&adjuster.backlog);
+        Checker::new(
+            Pipeline::new(forwarder, backlog, Arc::clone(&self.traffic)),
+            policies,
+            Arc::clone(&self.operator_state),
+            Arc::clone(&self.spans),
+        )
+    }
 }
 
-fn operator_state(
-    config: &NodeConfig,
-    policies: &Arc<Policies>,
-    local: &LocalNode,
-    routes: &Arc<RouteTable>,
-    statuses: &Arc<StatusBoard>,
-) -> Result<Arc<OperatorState>, SpecError> {
-    let context = operator_state::Context {
-        node: config.node.clone(),
-        boot: local.boot,
-        clock: local.clock.clone(),
-        routes: Arc::clone(routes),
-        statuses: Arc::clone(statuses),
-    };
-    let index = OverrideIndex::new(Arc::clone(policies), config.hash_key)?;
-    Ok(Arc::new(OperatorState::new(index, context)))
+/// Starts the tasks that restore and save the operators' overrides and the counters.
+fn start_persistence(
+    node: &Node,
+    mut persistence: Persistence,
+    host: ControlHost,
+) -> io::Result<Persister> {
+    if let Some(saved) = persistence.operator_state.take() {
+        node.operator_state.restore_and_start_saving(saved, host)?;
+    }
+    let persister = Persister::start(persistence, &node.local, host)?;
+    persister.advance(node.now(), &node.view());
+    Ok(persister)
 }
 
 fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreConfig {
@@ -339,13 +389,13 @@ fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreC
 }
 
 /// Spawns the data plane's tasks. Each holds the node weakly or ends with its input, so dropping the node stops them.
-fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection>) {
+fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnection>) {
     let dialler = Dialler {
         replica: node.local.clone(),
         transport: Arc::clone(&node.transport),
         pacer: Arc::new(Pacer::new(Arc::clone(&node.local.activity))),
         hello: node.hello(),
-        seed,
+        seed: rng_seed,
         drain_timeout: node.config.timeouts.check_deadline,
     };
     // This task fetches the overrides, blocks and switches that peers have and this node lacks.
@@ -355,7 +405,7 @@ fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection
     let router = Router {
         local: Arc::clone(&node.local),
         switches: Arc::clone(&node.checker.switches),
-        statuses: Arc::clone(&node.server.statuses),
+        statuses: Arc::clone(&node.statuses),
         dialler,
         adjustments: Arc::clone(&node.adjuster.backlog),
         routes: Arc::clone(&node.routes),
@@ -370,7 +420,7 @@ fn spawn_tasks(node: &Arc<Node>, seed: u64, peers: mpsc::Receiver<NodeConnection
         .workers
         .spawn(accept_peers(Arc::clone(&node.server), relay, peers));
     tokio::spawn(Adjuster::run(Arc::downgrade(&node.adjuster)));
-    tokio::spawn(maintenance::run(Arc::downgrade(node), seed));
+    tokio::spawn(maintenance::run(Arc::downgrade(node), rng_seed));
     tokio::spawn(ReplicationDriver::run_handoff_timer(Arc::downgrade(
         &node.replication,
     )));

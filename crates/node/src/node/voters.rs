@@ -8,8 +8,8 @@
 //! A new node F that joins D and E has never seen A, B and C, and would count a majority. F therefore *inherits* the
 //! minority from the members that announce missing voters.
 //!
-//! A voter that is down stops counting after a timeout, or when an operator calls [`Node::forget_member`]. [`Quorum`]
-//! can drop it sooner if it is *delisted*: DNS no longer lists it, or another member has its address.
+//! A voter that is down stops counting after a timeout, or when an operator calls [`Node::forget_member`]. It can stop
+//! sooner if DNS no longer lists its address, or another member has taken that address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,16 +23,31 @@ use tollgate_wire::identity::{BootId, Identity, Phase};
 use tracing::{info, warn};
 
 use super::Node;
-use crate::{routes::Routes, view::View};
+use crate::{routes::Routes, status::StatusBoard, view::View};
 
 #[derive(Debug, Default)]
 pub(super) struct Voters {
     quorum: Quorum,
-    /// The last address of each member and each unreachable voter, to test whether it is delisted.
+    /// The last address of each member, including this node, and of each unreachable voter.
     addresses: BTreeMap<NodeId, SocketAddr>,
-    /// The processes that were members while this node was joining. It inherits a minority only from them.
-    prior_members: BTreeSet<BootId>,
-    has_joined: bool,
+    prior_members: PriorMembers,
+}
+
+/// A member, and whether this node currently reaches it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reachability<'a> {
+    pub(super) member: &'a Identity,
+    pub(super) is_reachable: bool,
+}
+
+/// This node's side of a partition, if there is one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Side {
+    Majority,
+    /// A limit can be set to give each node of a minority an equal part, which needs the whole cluster's size.
+    Minority {
+        cluster_size: usize,
+    },
 }
 
 /// [`Node::forget_member`] failed. Nothing was changed.
@@ -48,117 +63,159 @@ pub enum ForgetError {
 }
 
 impl Voters {
-    /// Recounts the quorum from each peer's reachability, sets the minority state and announces missing voters.
-    pub(super) fn count<'a>(
+    /// Recounts the voters, tells the check path whether this node is in a minority, and announces missing voters.
+    pub(super) fn update<'a>(
         &mut self,
         node: &Node,
         now: Nanos,
         routes: &Routes,
-        peers: impl Iterator<Item = (&'a Identity, bool)>,
+        peers: impl Iterator<Item = Reachability<'a>>,
     ) {
-        let (view, statuses) = (&*routes.view, &node.server.statuses);
-        // Drop the voters that an operator has told the cluster to forget, unless they are members again.
-        for forgotten in statuses.take_forgotten() {
-            if view.member(&forgotten).is_none() {
-                self.quorum.forget(&forgotten);
-            }
+        let view = &*routes.view;
+        self.drop_forgotten_voters(&node.statuses, view);
+        let this_node = Reachability {
+            member: &view.identity,
+            is_reachable: true,
+        };
+        self.record_member(now, this_node);
+        for peer in peers {
+            self.record_member(now, peer);
         }
-        self.handle_member(now, &view.identity, true);
-        for (member, is_reachable) in peers {
-            self.handle_member(now, member, is_reachable);
-        }
-        if !self.has_joined {
-            self.prior_members = view.members.iter().map(|it| it.boot).collect();
-        }
-        self.has_joined = view.phase() != Phase::Joining;
-        self.recount_quorum(node, view, now);
+        self.prior_members.observe(view);
+        self.recount(node, now, view);
+
         let unreachable: Vec<_> = self.quorum.unreachable_voters(now).cloned().collect();
-        // Forget the addresses of former voters. There can be some only if there are more addresses than the peers
-        // in `view.members` plus this node.
-        if self.addresses.len() > view.members.len() + 1 {
-            self.addresses
-                .retain(|id, _| view.member(id).is_some() || unreachable.contains(id));
-        }
-        self.publish_minority(node, view);
-        let missing = self.quorum.is_minority().then_some(unreachable);
-        if statuses.set_missing_voters(missing.unwrap_or_default()) {
-            routes.announce_status(&statuses.own());
+        self.prune_addresses(view, &unreachable);
+        publish_side(node, view, self.side(&node.statuses, view));
+        let missing = match self.quorum.is_minority() {
+            true => unreachable,
+            false => Vec::new(),
+        };
+        let has_changed = node.statuses.set_missing_voters(missing);
+        if has_changed {
+            routes.announce_status(&node.statuses.base_status());
         }
     }
 
-    /// Counts the voters that this node reaches, and drops those that are delisted or have been down for too long.
-    fn recount_quorum(&mut self, node: &Node, view: &View, now: Nanos) {
+    /// Drops the voters that an operator has told the cluster to forget, unless they are members again.
+    fn drop_forgotten_voters(&mut self, statuses: &StatusBoard, view: &View) {
+        for id in statuses.voters_to_forget.take() {
+            if view.member(&id).is_none() {
+                self.quorum.forget(&id);
+            }
+        }
+    }
+
+    fn record_member(&mut self, now: Nanos, reachability: Reachability<'_>) {
+        let Reachability {
+            member,
+            is_reachable,
+        } = reachability;
+        self.quorum
+            .handle_member(now, &member.node, member.phase, is_reachable);
+        let address = member.peer;
+        if self.addresses.get(&member.node) != Some(&address) {
+            self.addresses.insert(member.node.clone(), address);
+        }
+    }
+
+    /// Counts the voters that this node reaches, and drops those that have lost their address or timed out.
+    fn recount(&mut self, node: &Node, now: Nanos, view: &View) {
         let discovery = node.control.discovery();
-        let is_delisted = |id: &NodeId| {
+        let has_lost_address = |id: &NodeId| {
             self.addresses.get(id).is_some_and(|address| {
-                discovery.delisted.contains(address) || is_reused(view, id, *address)
+                discovery.delisted.contains(address) || is_address_reused(view, id, *address)
             })
         };
-        self.quorum.update_with_dns(now, is_delisted);
-        // `shrink` drops the voters that have timed out. With an expired certificate this node cannot connect, so
-        // silence does not show that they are gone.
+        self.quorum.update_with_dns(now, has_lost_address);
+        // With an expired certificate this node cannot connect, so silence does not show that a voter is gone.
         if !node.transport.is_expired(&node.clock) {
             self.quorum.expire_down_voters(now);
         }
     }
 
-    /// Tells the check path whether this node is in a minority, its own or an inherited one, and logs any change.
-    fn publish_minority(&self, node: &Node, view: &View) {
-        // A limit can be set to give each node of a minority an equal part, which needs the whole cluster's size.
-        let cluster_size_if_minority = match self.quorum.is_minority() {
-            true => Some(self.quorum.voters()),
-            false => self
-                .inherited_missing_voters(node, view)
-                .map(|it| it + self.quorum.voters()),
-        };
-        match (
-            node.local.degradation.is_minority(),
-            cluster_size_if_minority.is_some(),
-        ) {
-            // A leaving node outlives its connections by a moment, and would log a false loss of the majority.
-            _ if view.phase() == Phase::Leaving => {}
-            (false, true) => warn!("lost the majority of the cluster: responses are degraded"),
-            (true, false) => info!("regained the majority of the cluster"),
-            (false, false) | (true, true) => {}
-        }
-        node.local
-            .degradation
-            .set_cluster_size_if_minority(cluster_size_if_minority.unwrap_or(0));
-    }
-
-    fn handle_member(&mut self, now: Nanos, member: &Identity, is_reachable: bool) {
-        self.quorum
-            .handle_member(now, &member.node, member.phase, is_reachable);
-        if self.addresses.get(&member.node) != Some(&member.peer) {
-            self.addresses.insert(member.node.clone(), member.peer);
+    /// Forgets the addresses of former voters.
+    fn prune_addresses(&mut self, view: &View, unreachable: &[NodeId]) {
+        let peers_and_this_node = view.members.len() + 1;
+        if self.addresses.len() > peers_and_this_node {
+            self.addresses
+                .retain(|id, _| view.member(id).is_some() || unreachable.contains(id));
         }
     }
 
-    /// If this node has joined a minority, the largest number of missing voters that one of its members announces.
-    fn inherited_missing_voters(&self, node: &Node, view: &View) -> Option<usize> {
-        let prior_members = view
-            .members
-            .iter()
-            .filter(|it| self.prior_members.contains(&it.boot));
-        let missing_counts = prior_members.filter_map(|member| {
-            node.server.statuses.read(member, |status| {
-                // If this node sees one of those voters as a member, it is not cut off from them, so the report does
-                // not apply to it.
-                let is_cut_off_too = status.missing.iter().all(|id| view.member(id).is_none());
-                if is_cut_off_too {
-                    status.missing.len()
-                } else {
-                    0
-                }
-            })
-        });
-        missing_counts.max().filter(|count| *count > 0)
+    fn side(&self, statuses: &StatusBoard, view: &View) -> Side {
+        let known_voters = self.quorum.voters();
+        if self.quorum.is_minority() {
+            return Side::Minority {
+                cluster_size: known_voters,
+            };
+        }
+        match self.prior_members.missing_voter_count(statuses, view) {
+            0 => Side::Majority,
+            unseen_voters => Side::Minority {
+                cluster_size: known_voters + unseen_voters,
+            },
+        }
     }
 }
 
 /// Whether a node is down and a member has taken its address, which proves that it has stopped.
-fn is_reused(view: &View, id: &NodeId, address: SocketAddr) -> bool {
+fn is_address_reused(view: &View, id: &NodeId, address: SocketAddr) -> bool {
     view.member(id).is_none() && view.members.iter().any(|it| it.peer == address)
+}
+
+/// Tells the check path which side this node is on, and logs any change.
+fn publish_side(node: &Node, view: &View, side: Side) {
+    let degradation = &node.local.degradation;
+    let was_minority = degradation.is_minority();
+    let is_minority = side != Side::Majority;
+    // A leaving node outlives its connections by a moment, and would log a false loss of the majority.
+    if is_minority != was_minority && view.phase() != Phase::Leaving {
+        match is_minority {
+            true => warn!("lost the majority of the cluster: responses are degraded"),
+            false => info!("regained the majority of the cluster"),
+        }
+    }
+    degradation.set_cluster_size_if_minority(match side {
+        Side::Majority => 0,
+        Side::Minority { cluster_size } => cluster_size,
+    });
+}
+
+/// The processes that were already members while this node was joining. It inherits a minority only from them.
+#[derive(Debug, Default)]
+struct PriorMembers {
+    boots: BTreeSet<BootId>,
+    has_joined: bool,
+}
+
+impl PriorMembers {
+    /// Follows the member list up to and including the first view in which this node has joined.
+    fn observe(&mut self, view: &View) {
+        if !self.has_joined {
+            self.boots = view.members.iter().map(|it| it.boot).collect();
+        }
+        self.has_joined = view.phase() != Phase::Joining;
+    }
+
+    /// The largest number of missing voters that one of these members announces.
+    fn missing_voter_count(&self, statuses: &StatusBoard, view: &View) -> usize {
+        let mut largest = 0;
+        for member in view
+            .members
+            .iter()
+            .filter(|it| self.boots.contains(&it.boot))
+        {
+            statuses.read(member, |status| {
+                // If this node sees one of those voters as a member, it is not cut off from them.
+                let is_cut_off_too = status.missing.iter().all(|id| view.member(id).is_none());
+                if is_cut_off_too {
+                    largest = largest.max(status.missing.len());
+                }
+            });
+        }
+        largest
+    }
 }
 
 impl Node {
@@ -175,22 +232,22 @@ impl Node {
             return Err(ForgetError::NotMissing);
         }
         warn!(node_id = %id, "an operator made the cluster forget a member");
-        let mut status = self.server.statuses.own();
+        let mut status = self.statuses.base_status();
         status.forgotten.push(id.clone());
         routes.announce_status(&status);
-        self.server.statuses.forget(status.forgotten);
+        self.statuses.voters_to_forget.push(status.forgotten);
         self.local.activity.wake();
         Ok(())
     }
 
     /// The voters whose absence leaves this node or another member in a minority.
     pub(super) fn missing_voters(&self, view: &View) -> BTreeSet<NodeId> {
-        let statuses = &self.server.statuses;
+        let statuses = &self.statuses;
         let of_peers = view
             .members
             .iter()
             .filter_map(|it| statuses.read(it, |status| status.missing.clone()));
         let down = of_peers.flatten().filter(|id| view.member(id).is_none());
-        down.chain(statuses.own().missing).collect()
+        down.chain(statuses.base_status().missing).collect()
     }
 }

@@ -6,12 +6,10 @@
 use tollgate_limit::{Nanos, SHARD_COUNT, SlotSet, Store, StoreConfig};
 use tollgate_wire::replica::saved::{Departure, Record, Timestamp};
 
-use super::membership::RosterReader;
+use super::roster::RosterReader;
 
-/// The log also has counters that later expired, so the replay may exceed the memory budget by a
-/// *slack*: a quarter of the budget, up to this.
-const MAX_SLACK_BYTES: u64 = 64 << 20;
-/// The assumed size of a series (one node's part of a counter), to estimate when the slack is full.
+const MAX_HEADROOM_BYTES: u64 = 64 << 20;
+/// The assumed size of a series (one node's part of a counter), to estimate when the headroom is full.
 const BYTES_PER_SERIES: u64 = 512;
 /// The least log time between two sweeps, as on a running node.
 const SWEEP_INTERVAL: Nanos = Nanos::from_millis(10_000);
@@ -22,10 +20,11 @@ pub struct Replay {
     pub(super) store: Store,
     /// The slots that may have counters.
     pub(super) slots: SlotSet,
-    pub(super) roster: RosterReader,
+    pub(super) rosters: RosterReader,
     pub(super) departures: Vec<Departure>,
     pub(super) is_damaged: bool,
-    pub(super) last: Option<Timestamp>,
+    /// `None` if the log is empty.
+    pub(super) last_record_at: Option<Timestamp>,
     max_bytes: u64,
     swept_at: Nanos,
     series_since_sweep: u64,
@@ -37,7 +36,7 @@ impl Replay {
     pub fn new(max_bytes: u64) -> Self {
         let max_bytes = max_bytes.clamp(StoreConfig::MIN_BYTES, StoreConfig::MAX_BYTES);
         let store = Store::new(&StoreConfig {
-            max_bytes: max_bytes + slack(max_bytes),
+            max_bytes: max_bytes + headroom_bytes(max_bytes),
             ..StoreConfig::default()
         });
         // Only owners may compact several nodes' counts into one. Closing the slots prevents that.
@@ -45,10 +44,10 @@ impl Replay {
         Self {
             store,
             slots: SlotSet::new(),
-            roster: RosterReader::default(),
+            rosters: RosterReader::default(),
             departures: Vec::new(),
             is_damaged: false,
-            last: None,
+            last_record_at: None,
             max_bytes,
             swept_at: Nanos::ZERO,
             series_since_sweep: 0,
@@ -61,8 +60,9 @@ impl Replay {
             let Ok((at, record)) = Record::take(&mut block) else {
                 return false;
             };
-            if self.last.is_none_or(|last| last.log <= at.log) {
-                self.advance(at);
+            if self.last_record_at.is_none_or(|last| last.log <= at.log) {
+                self.align_wall_clock(at);
+                self.last_record_at = Some(at);
             }
             match record {
                 Record::Series(batch) => {
@@ -76,7 +76,7 @@ impl Replay {
                     self.store.forget(&slots);
                     self.slots.subtract(&slots);
                 }
-                Record::Manifest(manifest) => self.roster.read(manifest.into_owned()),
+                Record::Manifest(manifest) => self.rosters.read(manifest.into_owned()),
                 Record::Departures(departures) => self.departures = departures.into_owned(),
             }
         }
@@ -88,47 +88,59 @@ impl Replay {
         self.is_damaged = true;
     }
 
-    /// Ages the counters by the downtime. Returns the offset of log time from `now`, this process's monotonic time.
-    pub(super) fn resume(&mut self, now: Nanos, unix_origin: Nanos) -> Nanos {
-        let Some(last) = self.last else {
+    /// The number of series that were read, including tombstones.
+    pub(super) fn series_count(&self) -> usize {
+        // This store has counted nothing itself, so all its series are `foreign`, and its tombstones are `voids`.
+        let stats = self.store.stats();
+        usize::try_from(stats.foreign + stats.voids).unwrap_or(usize::MAX)
+    }
+
+    /// Ages the counters by the time since the last record. Returns how far log time is ahead of `now`, which is this
+    /// process's monotonic time.
+    pub(super) fn age_by_downtime(&self, now: Nanos, unix_origin: Nanos) -> Nanos {
+        let Some(stopped_at) = self.last_record_at else {
             return Nanos::ZERO;
         };
         let unix = unix_origin.saturating_add(now);
-        let log = last
-            .log
-            .saturating_add(unix.saturating_sub(last.unix))
-            .max(now);
-        self.advance(Timestamp { log, unix });
-        // Recovery needs the time of the last record.
-        self.last = Some(last);
+        let downtime = unix.saturating_sub(stopped_at.unix);
+        let log = stopped_at.log.saturating_add(downtime).max(now);
+        self.align_wall_clock(Timestamp { log, unix });
         self.store.sweep(log, SHARD_COUNT);
         log.saturating_sub(now)
     }
 
-    /// Sweeps expired counters before `series` more are merged, so that they evict no live ones.
-    /// Runs only near the budget, after a slack's worth of series, and once per `SWEEP_INTERVAL`.
-    fn sweep_if_full(&mut self, now: Nanos, series: usize) {
-        self.series_since_sweep += series as u64;
-        if self.store.used_bytes() > self.max_bytes - self.max_bytes / 32
-            && self.series_since_sweep > slack(self.max_bytes) / BYTES_PER_SERIES
+    /// Sweeps expired counters before `new_series` more are merged, so that those evict no live ones.
+    fn sweep_if_full(&mut self, now: Nanos, new_series: usize) {
+        self.series_since_sweep += new_series as u64;
+        let series_in_headroom = headroom_bytes(self.max_bytes) / BYTES_PER_SERIES;
+        if self.is_near_budget()
+            && self.series_since_sweep > series_in_headroom
             && now >= self.swept_at.saturating_add(SWEEP_INTERVAL)
         {
             self.store.sweep(now, SHARD_COUNT);
-            (self.swept_at, self.series_since_sweep) = (now, 0);
+            self.swept_at = now;
+            self.series_since_sweep = 0;
         }
     }
 
-    fn advance(&mut self, to: Timestamp) {
-        let origin = to.unix.saturating_sub(to.log);
+    /// Whether the store uses more than about 97% of the memory budget.
+    fn is_near_budget(&self) -> bool {
+        self.store.used_bytes() > self.max_bytes - self.max_bytes / 32
+    }
+
+    /// Realigns the store's fixed windows if `at` shows that the wall clock has moved relative to log time.
+    fn align_wall_clock(&self, at: Timestamp) {
+        let origin = at.unix.saturating_sub(at.log);
         if origin != self.store.unix_origin() {
             // Windows that have ended must not be revived by a clock that was set back.
-            self.store.sweep(to.log, SHARD_COUNT);
-            self.store.set_unix_origin(to.log, origin);
+            self.store.sweep(at.log, SHARD_COUNT);
+            self.store.set_unix_origin(at.log, origin);
         }
-        self.last = Some(to);
     }
 }
 
-fn slack(max_bytes: u64) -> u64 {
-    (max_bytes / 4).min(MAX_SLACK_BYTES)
+/// How far a replay may exceed the memory budget. It needs the room because the log also has counters that later
+/// expired.
+fn headroom_bytes(max_bytes: u64) -> u64 {
+    (max_bytes / 4).min(MAX_HEADROOM_BYTES)
 }

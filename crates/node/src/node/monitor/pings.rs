@@ -4,7 +4,7 @@
 //! - *Routine* pings go to one peer after another, and keep the measured round trips current.
 //! - A peer on a *detour* (reached through another member) is pinged out of turn, since that path is in doubt.
 //! - A pong carries *fingerprints*: hashes of the peer's policies and of its placement (which member owns which keys).
-//!   A peer whose last pong differed from this node is *stale*, and is asked again out of turn.
+//!   A peer whose last pong differed from this node has *diverged*, and is asked again out of turn.
 //!
 //! If a new pong still shows another placement, this node may have missed gossip. It fetches that peer's member list.
 
@@ -15,18 +15,18 @@ use tollgate_limit::Nanos;
 use tollgate_wire::identity::Phase;
 
 use super::{Node, Peer};
-use crate::{config::timeouts, gossip::SMALL_CLUSTER, link::Fingerprints, view::View};
+use crate::{gossip::SMALL_CLUSTER, link::Fingerprints, view::View};
 
 /// How many other peers are pinged when a single one has stopped replying.
 const WITNESSES: usize = 4;
 /// The minimum time between routine pings. Overload lengthens it, up to [`PER_PEER_INTERVAL`].
 const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
-/// A peer that was pinged within this time gets no routine ping, even if it is stale.
+/// A peer that was pinged within this time gets no routine ping, even if it has diverged.
 const PER_PEER_INTERVAL: Nanos = Nanos::from_millis(900);
-/// With this much slack, the node is too overloaded to ping stale peers out of turn.
+/// With this much slack, the node is too overloaded to ping diverged peers out of turn.
 const PACING_SLACK: Nanos = PING_INTERVAL;
-/// The most stale peers that are pinged at once.
-const MAX_STALE_PINGS: usize = 2;
+/// The most diverged peers that are pinged at once.
+const MAX_DIVERGED_PINGS: usize = 2;
 /// After this node's fingerprints change, peers get this long to follow before a difference counts.
 const CONVERGENCE_TIME: Nanos = Nanos::from_millis(400);
 /// The minimum time between two fetches of a member list.
@@ -41,8 +41,18 @@ pub(super) struct Pinger {
     next_fetch: Nanos,
 }
 
+/// Which rule decides on a peer's next ping.
+#[derive(Clone, Copy, Debug)]
+enum PingRule {
+    /// The peer needs no ping from here.
+    Skip,
+    Detour,
+    Diverged,
+    Routine,
+}
+
 impl Pinger {
-    /// Sends the due pings, and returns whether stale peers still await one. `peers` is sorted by last ping, oldest
+    /// Sends the due pings, and returns whether diverged peers still await one. `peers` is sorted by last ping, oldest
     /// first. `slack` is the extra time that this node allows while it is overloaded.
     pub(super) fn run(
         &mut self,
@@ -56,60 +66,68 @@ impl Pinger {
             placement: view.placement.fingerprint(),
             policies: node.server.policies_fingerprint.load(Ordering::Relaxed),
         };
-        if self.own_fingerprints.replace(own) != Some(own) {
+        if self.own_fingerprints != Some(own) {
+            self.own_fingerprints = Some(own);
             self.converged_at = now.saturating_add(CONVERGENCE_TIME).saturating_add(slack);
         }
         ping_witnesses(now, peers);
         self.fetch_if_placement_differs(node, now, own.placement, peers);
-        self.ping_responsive_peers(node, now, peers)
-    }
 
-    fn ping_responsive_peers(&mut self, node: &Node, now: Nanos, peers: &[Peer<'_>]) -> bool {
-        let (mut stale, mut current) = (Vec::new(), Vec::new());
+        let (mut diverged, mut routine) = (Vec::new(), Vec::new());
         for peer in peers {
-            // A peer whose reply is this late is already pinged by its own link, every `PING_INTERVAL`.
-            let is_silent = peer.health.silence(now) > PING_INTERVAL;
-            if is_silent || now < peer.health.last_ping.saturating_add(PER_PEER_INTERVAL) {
-                continue;
-            }
-            if peer.has_detour {
-                peer.link.ping(now);
-            } else if now >= self.converged_at && peer.link.fingerprints() != self.own_fingerprints
-            {
-                stale.push(peer);
-            } else {
-                current.push(peer);
+            match self.rule_for(now, peer) {
+                PingRule::Skip => {}
+                PingRule::Detour => peer.link.ping(now),
+                PingRule::Diverged => diverged.push(peer),
+                PingRule::Routine => routine.push(peer),
             }
         }
-        let slack = node.local.activity.slack();
         let is_routine_due = now >= self.next_routine;
         if is_routine_due {
-            self.next_routine =
-                now.saturating_add(slack.clamp(ROUTINE_INTERVAL, PER_PEER_INTERVAL));
-            send_routine_pings(node, now, &current);
+            let interval = slack.clamp(ROUTINE_INTERVAL, PER_PEER_INTERVAL);
+            self.next_routine = now.saturating_add(interval);
+            send_routine_pings(node, now, &routine);
         }
-        // After a change all members find each other stale, so a large or overloaded cluster keeps to the routine pace.
+        // After a change all members find that the others have diverged, so a large or overloaded cluster keeps to the
+        // routine pace.
         let must_pace = peers.len() > SMALL_CLUSTER || slack >= PACING_SLACK;
-        if must_pace && !is_routine_due {
-            return !stale.is_empty();
-        }
-        for peer in stale.iter().take(MAX_STALE_PINGS) {
+        let allowed_pings = match must_pace && !is_routine_due {
+            true => 0,
+            false => MAX_DIVERGED_PINGS,
+        };
+        for peer in diverged.iter().take(allowed_pings) {
             peer.link.ping(now);
         }
-        stale.len() > MAX_STALE_PINGS
+        diverged.len() > allowed_pings
+    }
+
+    fn rule_for(&self, now: Nanos, peer: &Peer<'_>) -> PingRule {
+        // A peer whose reply is this late is already pinged by its own link, every `PING_INTERVAL`.
+        let is_silent = peer.health.silence(now) > PING_INTERVAL;
+        let was_pinged_recently = now < peer.health.last_ping.saturating_add(PER_PEER_INTERVAL);
+        if is_silent || was_pinged_recently {
+            PingRule::Skip
+        } else if peer.has_detour {
+            PingRule::Detour
+        } else if now >= self.converged_at && peer.link.fingerprints() != self.own_fingerprints {
+            PingRule::Diverged
+        } else {
+            PingRule::Routine
+        }
     }
 
     fn fetch_if_placement_differs(
         &mut self,
         node: &Node,
         now: Nanos,
-        own: u64,
+        own_placement: u64,
         peers: &[Peer<'_>],
     ) {
-        let since = self.converged_at.max(self.next_fetch);
+        // Ignoring pongs from before `next_fetch` also limits the rate of fetches.
+        let pongs_since = self.converged_at.max(self.next_fetch);
         let differs = |peer: &&Peer<'_>| {
-            let has_new_pong = peer.health.sample_since(since).is_some();
-            has_new_pong && peer.link.fingerprints().map(|it| it.placement) != Some(own)
+            let has_new_pong = peer.health.sample_since(pongs_since).is_some();
+            has_new_pong && peer.link.fingerprints().map(|it| it.placement) != Some(own_placement)
         };
         if let Some(peer) = peers.iter().find(differs) {
             node.control.fetch_member_list(&peer.member.node);
@@ -121,8 +139,12 @@ impl Pinger {
 /// Pings the least recently pinged peer, and another whose round trip is unconfirmed or too long.
 fn send_routine_pings(node: &Node, now: Nanos, peers: &[&Peer<'_>]) {
     let to_measure = peers.iter().skip(1).find(|peer| {
-        let is_too_slow =
-            || timeouts::advice(&node.config.timeouts, peer.link.round_trip()).is_some();
+        let is_too_slow = || {
+            node.config
+                .timeouts
+                .advice(peer.link.round_trip())
+                .is_some()
+        };
         peer.health.needs_sample() || is_too_slow()
     });
     for peer in peers.first().into_iter().chain(to_measure) {
@@ -130,16 +152,16 @@ fn send_routine_pings(node: &Node, now: Nanos, peers: &[&Peer<'_>]) {
     }
 }
 
-/// Once an active peer is a suspect (its reply is overdue), pings [`WITNESSES`] others. With two suspects this node may
-/// have lost the majority, so it pings all others. Pings sent since the latest silence began count towards the number.
+/// Once an active peer's reply is overdue, pings [`WITNESSES`] others. With two such peers this node may have
+/// lost the majority, so it pings all others. Pings sent since the latest silence began count towards the number.
 fn ping_witnesses(now: Nanos, peers: &[Peer<'_>]) {
-    let (mut suspects, others): (Vec<_>, Vec<_>) = peers.iter().partition(|peer| peer.is_suspect());
-    suspects.retain(|peer| peer.member.phase == Phase::Active);
-    let silences = suspects.iter().filter_map(|peer| peer.health.silent_since);
+    let (mut overdue, others): (Vec<_>, Vec<_>) = peers.iter().partition(|peer| peer.is_overdue());
+    overdue.retain(|peer| peer.member.phase == Phase::Active);
+    let silences = overdue.iter().filter_map(|peer| peer.health.silent_since);
     let Some(since) = silences.max() else {
         return;
     };
-    let wanted = match suspects.len() {
+    let wanted = match overdue.len() {
         1 => WITNESSES,
         _ => peers.len(),
     };

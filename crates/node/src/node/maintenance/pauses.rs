@@ -1,0 +1,93 @@
+//! Counts and logs the pauses of this process, such as those from a suspend or from CPU starvation.
+//!
+//! A pause shows as a gap between two heartbeats of the maintenance task. If pauses follow each other closely, peers
+//! fail over and decide this node's keys too, so this node marks its responses as degraded.
+
+use tollgate_limit::Nanos;
+use tracing::{debug, warn};
+
+use crate::{node::Node, telemetry::LogThrottle};
+
+/// A node that is paused again within this time is starved of CPU, and stays degraded for as long.
+const STARVATION_WINDOW: Nanos = Nanos::from_millis(500);
+
+#[derive(Debug, Default)]
+pub(super) struct PauseTracker {
+    last_pause_ended_at: Nanos,
+    log: PauseLog,
+}
+
+impl PauseTracker {
+    /// Gives the pause detector its heartbeat, and handles any pause since the previous one.
+    pub(super) fn heartbeat(&mut self, node: &Node, now: Nanos) {
+        let Some(pause) = node.local.pause.heartbeat(now) else {
+            return;
+        };
+        node.local.metrics.pauses.increment();
+        self.log.record(now, pause.length);
+        let pause_began_at = now.saturating_sub(pause.length);
+        let is_starved =
+            pause_began_at.saturating_sub(self.last_pause_ended_at) < STARVATION_WINDOW;
+        if is_starved && !node.view().members.is_empty() {
+            let until = now.saturating_add(STARVATION_WINDOW);
+            node.local.degradation.set_contested(until);
+        }
+        self.last_pause_ended_at = now;
+    }
+}
+
+/// Aggregates pauses into one warning a minute.
+#[derive(Debug, Default)]
+struct PauseLog {
+    throttle: LogThrottle,
+    since_last_warning: PauseSummary,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct PauseSummary {
+    count: u64,
+    longest: Nanos,
+}
+
+impl PauseLog {
+    fn record(&mut self, now: Nanos, length: Nanos) {
+        let length_ms = length.ceil_millis();
+        match self.add(now, length) {
+            Some(summary) => warn!(
+                pauses = summary.count,
+                longest_ms = summary.longest.ceil_millis(),
+                "this process was paused: what waited is answered as too late"
+            ),
+            None => debug!(length_ms, "this process was paused again"),
+        }
+    }
+
+    /// Adds a pause. If a warning is due, returns the pauses since the last one.
+    fn add(&mut self, now: Nanos, length: Nanos) -> Option<PauseSummary> {
+        let summary = &mut self.since_last_warning;
+        summary.count = summary.count.saturating_add(1);
+        summary.longest = summary.longest.max(length);
+        let is_warning_due = self.throttle.try_acquire(now);
+        is_warning_due.then(|| std::mem::take(summary))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_limit::Nanos;
+
+    use super::{PauseLog, PauseSummary};
+
+    #[test]
+    fn the_first_pause_is_logged_at_once_and_later_ones_once_a_minute() {
+        let at = |second: u64| Nanos::from_millis(second * 1_000);
+        let long = Nanos::from_millis;
+        let warning = |count, longest| Some(PauseSummary { count, longest });
+        let mut log = PauseLog::default();
+        assert_eq!(log.add(at(1), long(60)), warning(1, long(60)));
+        assert_eq!(log.add(at(2), long(400)), None);
+        assert_eq!(log.add(at(60), long(70)), None);
+        assert_eq!(log.add(at(61), long(80)), warning(3, long(400)));
+        assert_eq!(log.add(at(130), long(90)), warning(1, long(90)));
+    }
+}

@@ -1,0 +1,159 @@
+//! The *roster*: the saved list of the members that hold the cluster's counters, and their zones.
+//!
+//! A restarted node must not restore a counter of which a running member has a newer copy. From its last roster, it
+//! recomputes the placement, and so learns which members had a copy of each counter. For that to be true, a node saves
+//! a roster only once the counters are where the placement says; [`RosterSchedule`] decides when that is.
+//!
+//! In the log on disk, a roster is a [`Manifest`] record, preceded by a [`ZoneRecord`] if any member has a zone.
+
+use std::borrow::Cow;
+
+use tollgate_cluster::Placement;
+use tollgate_limit::{Nanos, NodeId};
+use tollgate_wire::{
+    identity::{BootId, Phase, ZoneId},
+    replica::saved::{Manifest, Record, SavedMember},
+};
+
+use crate::{clock::Clock as _, owner::LocalNode, persistence_state::Journal, view::View};
+
+/// How long the membership must be unchanged before all replicas are assumed to have subscribed.
+const STABLE_AFTER: Nanos = Nanos::from_millis(1_000);
+
+#[derive(Clone, Debug)]
+pub(super) struct Roster {
+    /// The members, including this node, and when the roster was made.
+    pub(super) manifest: Manifest,
+    zones: Option<ZoneRecord>,
+}
+
+impl Roster {
+    /// The roster of the members in the current placement.
+    pub(super) fn new(now: Nanos, view: &View, local: &LocalNode) -> Self {
+        let placement = &view.placement;
+        let all_members = view.members.iter().chain([&view.identity]);
+        let members = all_members
+            .filter(|it| placement.index_of(&it.node).is_some())
+            .map(|it| SavedMember {
+                node: it.node.clone(),
+                boot: it.boot,
+                weight: it.weight,
+            });
+        let manifest = Manifest {
+            boot: local.boot,
+            saved_at_ms: local.clock.unix_millis(now).max(ZoneRecord::MARKER + 1),
+            members: members.collect(),
+        };
+        let zones = ZoneRecord::encode(&manifest, |node| placement.zone(placement.index_of(node)?));
+        Self { manifest, zones }
+    }
+
+    /// Queues the roster for writing to the log.
+    pub(super) fn save(&self, now: Nanos, journal: &Journal) {
+        if let Some(ZoneRecord(zones)) = &self.zones {
+            journal.push(now, &Record::Manifest(Cow::Borrowed(zones)));
+        }
+        journal.push(now, &Record::Manifest(Cow::Borrowed(&self.manifest)));
+    }
+
+    /// The placement at the time of saving.
+    pub(super) fn placement(&self) -> Placement {
+        let members = self.manifest.members.iter();
+        let weights: Vec<_> = members.map(|it| (it.node.clone(), it.weight)).collect();
+        Placement::new(&weights).with_zones(|node: &NodeId| self.zones.as_ref()?.zone_of(node))
+    }
+}
+
+/// Decides when to save a roster: once after each change of membership, when the counters have finished moving.
+#[derive(Debug, Default)]
+pub(super) struct RosterSchedule {
+    /// When the membership last changed; `None` once a roster describes it.
+    unsaved_since: Option<Nanos>,
+}
+
+impl RosterSchedule {
+    pub(super) const fn handle_view_change(&mut self, now: Nanos) {
+        self.unsaved_since = Some(now);
+    }
+
+    pub(super) const fn mark_saved(&mut self) {
+        self.unsaved_since = None;
+    }
+
+    pub(super) fn is_due(&self, now: Nanos, view: &View, local: &LocalNode) -> bool {
+        let Some(changed_at) = self.unsaved_since else {
+            return false;
+        };
+        now.saturating_sub(changed_at) >= STABLE_AFTER
+            && view.phase() == Phase::Active
+            && !local.handoff.has_moving_slots()
+            && are_replicas_complete(now, view, local)
+    }
+}
+
+/// Whether each active peer has received all the counters that it replicates from this node.
+fn are_replicas_complete(now: Nanos, view: &View, local: &LocalNode) -> bool {
+    let mut active_peers = view.members.iter().filter(|it| it.phase == Phase::Active);
+    active_peers.all(|peer| {
+        let backlog = local.replicator.backlog(now, &peer.node);
+        backlog.is_some_and(|it| it.slots_to_copy == 0)
+    })
+}
+
+/// Finds the last roster among the manifest records of a log.
+#[derive(Debug, Default)]
+pub(super) struct RosterReader {
+    pub(super) latest: Option<Roster>,
+    /// Zones whose manifest has not been read yet.
+    pending_zones: Option<ZoneRecord>,
+}
+
+impl RosterReader {
+    pub(super) fn read(&mut self, manifest: Manifest) {
+        if manifest.saved_at_ms == ZoneRecord::MARKER {
+            self.pending_zones = Some(ZoneRecord(manifest));
+            return;
+        }
+        let is_from_same_process = |ZoneRecord(zones): &ZoneRecord| zones.boot == manifest.boot;
+        let zones = self.pending_zones.take().filter(is_from_same_process);
+        self.latest = Some(Roster { manifest, zones });
+    }
+}
+
+/// The members' zones, stored as an extra manifest whose `boot` fields hold the hashes of the zones.
+///
+/// The log format has no record for zones, and a new kind of record would prevent a downgrade. An older release keeps
+/// only the last manifest that it reads, which is the real one.
+#[derive(Clone, Debug)]
+struct ZoneRecord(Manifest);
+
+impl ZoneRecord {
+    /// The `saved_at_ms` that distinguishes this record from a real manifest.
+    const MARKER: u64 = 0;
+
+    /// Returns `None` if no member of `manifest` has a zone.
+    fn encode(manifest: &Manifest, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> Option<Self> {
+        let mut members = Vec::new();
+        for member in &manifest.members {
+            if let Some(zone) = zone_of(&member.node) {
+                members.push(SavedMember {
+                    boot: BootId(zone.hash()),
+                    ..member.clone()
+                });
+            }
+        }
+        if members.is_empty() {
+            return None;
+        }
+        Some(Self(Manifest {
+            boot: manifest.boot,
+            saved_at_ms: Self::MARKER,
+            members,
+        }))
+    }
+
+    fn zone_of(&self, node: &NodeId) -> Option<ZoneId> {
+        let member = self.0.members.iter().find(|it| it.node == *node)?;
+        Some(ZoneId::new(member.boot.0))
+    }
+}
