@@ -253,7 +253,7 @@ impl Node {
                 policies: fingerprints.map(|Fingerprints { policies, .. }| policies),
             }
         });
-        let counters = &self.local.metrics;
+        let metrics = &self.local.metrics;
         NodeReport {
             placement: placement.fingerprint(),
             policies,
@@ -262,14 +262,14 @@ impl Node {
             replicas: self.local.replica_report(),
             known_denials: self.checker.pipeline.cache.denials.len(),
             store: self.store_stats(),
-            local_shares: self.checker.pipeline.shares.keys(),
-            decided_for_peers: counters.decided_for_peers.value(),
-            repeated: counters.repeated.value(),
-            not_owner: counters.not_owner.value(),
-            too_late: counters.too_late.value(),
-            pauses: counters.pauses.value(),
-            given_back: counters.given_back.value(),
-            degraded_admissions: counters.degraded_admissions.value(),
+            local_shares: self.fallback.keys(),
+            decided_for_peers: metrics.decided_for_peers.value(),
+            repeated: metrics.repeated.value(),
+            not_owner: metrics.not_owner.value(),
+            too_late: metrics.too_late.value(),
+            pauses: metrics.pauses.value(),
+            given_back: metrics.given_back.value(),
+            degraded_admissions: metrics.degraded_admissions.value(),
         }
     }
 

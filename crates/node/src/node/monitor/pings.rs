@@ -15,7 +15,7 @@ use tollgate_limit::Nanos;
 use tollgate_wire::identity::Phase;
 
 use super::{Node, Peer};
-use crate::{gossip::SMALL_CLUSTER, link::Fingerprints, view::View};
+use crate::{config::Timeouts, gossip::SMALL_CLUSTER, link::Fingerprints, view::View};
 
 /// How many other peers are pinged when a single one has stopped replying.
 const WITNESSES: usize = 4;
@@ -86,7 +86,7 @@ impl Pinger {
         if is_routine_due {
             let interval = slack.clamp(ROUTINE_INTERVAL, PER_PEER_INTERVAL);
             self.next_routine = now.saturating_add(interval);
-            send_routine_pings(node, now, &routine);
+            send_routine_pings(&node.config.timeouts, now, &routine);
         }
         // After a change all members find that the others have diverged, so a large or overloaded cluster keeps to the
         // routine pace.
@@ -137,14 +137,9 @@ impl Pinger {
 }
 
 /// Pings the least recently pinged peer, and another whose round trip is unconfirmed or too long.
-fn send_routine_pings(node: &Node, now: Nanos, peers: &[&Peer<'_>]) {
+fn send_routine_pings(timeouts: &Timeouts, now: Nanos, peers: &[&Peer<'_>]) {
     let to_measure = peers.iter().skip(1).find(|peer| {
-        let is_too_slow = || {
-            node.config
-                .timeouts
-                .advice(peer.link.round_trip())
-                .is_some()
-        };
+        let is_too_slow = || timeouts.advice(peer.link.round_trip()).is_some();
         peer.health.needs_sample() || is_too_slow()
     });
     for peer in peers.first().into_iter().chain(to_measure) {
