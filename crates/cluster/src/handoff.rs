@@ -18,8 +18,8 @@
 //! - `Awaiting`: this node owns the slot, and checks wait for the handoff.
 //! - `Overdue`: the handoff took too long, so this node decides on its replica meanwhile.
 //!
-//! The actions are [`HandoffAction`]s. `Give` is step 2. A node in `NotHeld` gives too: if the holder has crashed, the owner
-//! asks for that node's replica.
+//! The actions are [`HandoffAction`]s. `Give` is step 2. A node in `NotHeld` gives too: if the holder has crashed,
+//! the owner asks for that node's replica.
 //!
 //! | State | Event | Next state | Action |
 //! | --- | --- | --- | --- |
@@ -43,26 +43,35 @@
 //! differ, or if one of them wrongly considers the other down.
 //!
 //! INV-ACK-BEFORE-FORGET: a node drops the counters of a slot that it held only after another node acknowledges them.
+//!
+//! Start reading at `machine`, which receives the events and passes them to the handlers.
 
 mod action;
-mod assignment;
 mod by_member;
-mod holdings;
+mod doubts;
+mod giving;
 mod incoming;
+mod ledger;
+mod locate;
 mod machine;
-mod replicas;
+mod offers;
+mod recovery;
+mod retention;
 mod slot_states;
+mod subscriptions;
 mod takes;
 #[cfg(test)]
 mod tests;
 mod transfers;
+mod vacancy;
+mod view;
 mod view_change;
 
 pub use self::{
     action::HandoffAction,
-    assignment::HandoffView,
     incoming::RETRY,
     machine::Handoff,
-    replicas::FORGET_AFTER,
+    retention::FORGET_AFTER,
     slot_states::{SlotState, SlotStates},
+    view::HandoffView,
 };

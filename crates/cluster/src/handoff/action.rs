@@ -26,7 +26,8 @@ pub enum HandoffAction {
     Acked(NodeId, SlotSet),
     /// Tell the owner of these slots that this node has counters that it needs.
     Offer(NodeId, SlotSet),
-    /// Close these slots and send their final delta to a follower, with [`Source::give`](crate::Source::start_handoff).
+    /// Close these slots and send their final delta to a follower, with
+    /// [`ReplicationSender::start_handoff`](crate::ReplicationSender::start_handoff).
     Give(NodeId, SlotSet),
 }
 

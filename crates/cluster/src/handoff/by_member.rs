@@ -35,6 +35,12 @@ impl SlotsByMember {
         }
     }
 
+    pub(super) fn add_all(&mut self, other: &Self) {
+        for (member, slots) in other.iter() {
+            self.add(member, slots);
+        }
+    }
+
     pub(super) fn remove_slots_of(&mut self, member: &NodeId, slots: &SlotSet) {
         if let Some(known) = self.0.get_mut(member) {
             known.subtract(slots);

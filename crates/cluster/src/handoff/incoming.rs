@@ -1,7 +1,10 @@
 //! The new owner's side of a handoff: the *slots* (partitions of the keys) that this node waits for, and from whom.
 //!
 //! This node sends `Take` to a *source*, a member that streams counters to it, and repeats it until `Final` says that
-//! the source has stopped deciding the slots. A source can prompt the `Take` with an `Offer`.
+//! the source has stopped deciding the slots.
+//!
+//! A slot is usually both *awaited* (its checks wait) and *requested* (a `Take` is unanswered). It is only awaited
+//! while the stream to its source is down. It is only requested if this node just wants a member's counts of it.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +13,6 @@ use tollgate_wire::identity::BootId;
 
 use super::{
     action::{HandoffAction, Output},
-    assignment::MAX_VIEW_LAG,
     by_member::SlotsByMember,
 };
 
@@ -20,16 +22,49 @@ pub const RETRY: Nanos = Nanos::from_millis(100);
 #[derive(Debug, Default)]
 pub(super) struct Incoming {
     /// The members to which this node has a stream, each with its *boot* (run of its process).
-    pub(super) connected: BTreeMap<NodeId, BootId>,
+    connected: BTreeMap<NodeId, BootId>,
     /// Slots that this node owns and does not decide yet, by the member that must hand them off.
-    pub(super) awaited: SlotsByMember,
+    awaited: SlotsByMember,
     /// Slots with an unanswered `Take` on a current stream. A `Final` lets this node start deciding only these.
-    pub(super) requested: SlotsByMember,
+    requested: SlotsByMember,
     /// Awaited members that are neither in the member list nor connected, and since when.
     missing_since: BTreeMap<NodeId, Nanos>,
 }
 
+// Queries.
 impl Incoming {
+    pub(super) fn connected_sources(&self) -> impl Iterator<Item = &NodeId> {
+        self.connected.keys()
+    }
+
+    pub(super) fn is_connected(&self, source: &NodeId) -> bool {
+        self.connected.contains_key(source)
+    }
+
+    pub(super) fn boot_of(&self, source: &NodeId) -> Option<BootId> {
+        self.connected.get(source).copied()
+    }
+
+    pub(super) const fn awaited(&self) -> &SlotsByMember {
+        &self.awaited
+    }
+
+    pub(super) fn all_awaited(&self) -> SlotSet {
+        self.awaited.all()
+    }
+
+    pub(super) fn requested_from(&self, source: &NodeId) -> SlotSet {
+        self.requested.of(source)
+    }
+
+    pub(super) fn all_requested(&self) -> SlotSet {
+        self.requested.all()
+    }
+}
+
+// Changes.
+impl Incoming {
+    /// Records a new stream to `source`, and requests the slots that are awaited from it.
     pub(super) fn connect(&mut self, source: &NodeId, boot: BootId, output: &mut Output) {
         self.requested.remove(source);
         self.connected.insert(source.clone(), boot);
@@ -49,58 +84,71 @@ impl Incoming {
         }
     }
 
+    pub(super) fn mark_awaited(&mut self, source: &NodeId, slots: &SlotSet) {
+        self.awaited.add(source, slots);
+    }
+
     pub(super) fn await_and_request(&mut self, sources: &SlotsByMember, output: &mut Output) {
         for (source, slots) in sources.iter() {
-            self.awaited.add(source, slots);
+            self.mark_awaited(source, slots);
             self.request(source, slots, output);
         }
     }
 
-    /// Returns the awaited members that have been neither in the member list nor connected for [`MAX_VIEW_LAG`].
-    pub(super) fn take_lost(
+    /// Sends `Take` for all awaited slots.
+    pub(super) fn repeat_requests(&mut self, output: &mut Output) {
+        for (source, slots) in self.awaited.clone().iter() {
+            self.request(source, slots, output);
+        }
+    }
+
+    /// Records a `Final` for `slots`, and returns those of them that were requested from `source`.
+    pub(super) fn finish_requests(&mut self, source: &NodeId, slots: &SlotSet) -> SlotSet {
+        let requested = slots.intersection(&self.requested.of(source));
+        self.requested.remove_slots_of(source, slots);
+        requested
+    }
+
+    /// Ensures that a `Final` for `slots` no longer lets this node start deciding them. No message is sent.
+    pub(super) fn cancel_requests(&mut self, slots: &SlotSet) {
+        self.requested.remove_slots(slots);
+    }
+
+    pub(super) fn stop_awaiting(&mut self, slots: &SlotSet) {
+        self.awaited.remove_slots(slots);
+    }
+
+    pub(super) fn remove_slots(&mut self, slots: &SlotSet) {
+        self.stop_awaiting(slots);
+        self.cancel_requests(slots);
+    }
+
+    /// Expects nothing more from `source`, and returns the slots that were awaited from it.
+    pub(super) fn remove_source(&mut self, source: &NodeId) -> SlotSet {
+        self.requested.remove(source);
+        self.awaited.remove(source)
+    }
+
+    /// Notes which awaited sources are neither members nor connected, and returns those missing for `timeout`.
+    pub(super) fn expire_missing_sources(
         &mut self,
         now: Nanos,
+        timeout: Nanos,
         is_member: impl Fn(&NodeId) -> bool,
     ) -> Vec<NodeId> {
-        let previous = std::mem::take(&mut self.missing_since);
-        for (source, _) in self.awaited.iter() {
-            if !is_member(source) && !self.connected.contains_key(source) {
-                let since = previous.get(source).copied().unwrap_or(now);
+        let previously_missing = std::mem::take(&mut self.missing_since);
+        let mut expired = Vec::new();
+        for (source, _slots) in self.awaited.iter() {
+            if is_member(source) || self.is_connected(source) {
+                continue;
+            }
+            let since = previously_missing.get(source).copied().unwrap_or(now);
+            if now >= since.saturating_add(timeout) {
+                expired.push(source.clone());
+            } else {
                 self.missing_since.insert(source.clone(), since);
             }
         }
-        let is_lost = |_: &NodeId, since: &mut Nanos| now >= since.saturating_add(MAX_VIEW_LAG);
-        let lost = self.missing_since.extract_if(.., is_lost);
-        lost.map(|(source, _)| source).collect()
-    }
-}
-
-/// Offers that this node could not accept, usually because it had yet to learn of the placement that makes it the
-/// owner. They are tried again when it does, because checks cannot wait until the member repeats its offer.
-#[derive(Debug, Default)]
-pub(super) struct EarlyOffers {
-    slots: SlotsByMember,
-    last_offer_at: Nanos,
-}
-
-impl EarlyOffers {
-    /// Prepares for a new offer of `slots`: drops earlier offers of them and expired offers, and restarts the expiry.
-    pub(super) fn supersede(&mut self, now: Nanos, slots: &SlotSet) {
-        self.slots = self.take_recent(now);
-        self.slots.remove_slots(slots);
-        self.last_offer_at = now;
-    }
-
-    pub(super) fn add(&mut self, member: &NodeId, slots: &SlotSet) {
-        self.slots.add(member, slots);
-    }
-
-    /// Removes and returns all offers. Returns nothing if the last one is [`RETRY`] old: a member repeats its offer, so
-    /// an offer that was not repeated has been withdrawn.
-    pub(super) fn take_recent(&mut self, now: Nanos) -> SlotsByMember {
-        if now >= self.last_offer_at.saturating_add(RETRY) {
-            self.slots = SlotsByMember::default();
-        }
-        std::mem::take(&mut self.slots)
+        expired
     }
 }

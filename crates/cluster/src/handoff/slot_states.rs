@@ -1,8 +1,8 @@
 //! The handoff state of every *slot* (partition of the keys), which each check reads with one atomic load.
 //!
-//! Each slot has one 32-bit word: its [`SlotState`] in bits 0-2, the member that it was given to (the *recipient*) in
-//! bits 3-15, and the member from which this node has a complete replica (the *source*) in bits 16-28. Members are
-//! stored as indices into a [`PeerTable`]. There is one writer, so updates need no compare-and-swap.
+//! Each slot has one 32-bit [`SlotWord`]. It has the [`SlotState`], the member to which checks are relayed (the
+//! *recipient*), and the member from which this node has a complete replica (the *source*). Members are stored as
+//! indices into a [`PeerTable`]. There is one writer, so updates need no compare-and-swap.
 
 use std::sync::{
     PoisonError, RwLock,
@@ -36,80 +36,75 @@ pub struct SlotStates {
     peers: PeerTable,
 }
 
-/// A [`SlotState`] to *publish*: to show to checks. `HandedOff` also names the process, so that its end can clear the state.
+/// A [`SlotState`] to *publish*: to show to checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NewState {
     Held,
     NotHeld,
     Awaiting,
     Overdue,
-    HandedOff(NodeId, BootId),
+    /// Becomes [`SlotState::HandedOff`]. It also names the process, so that its end can clear the state.
+    RelayTo(NodeId, BootId),
 }
 
 impl SlotStates {
     /// Whether this node holds a slot. Costs one atomic load.
     #[must_use]
     pub fn holds(&self, slot: SlotId) -> bool {
-        self.word(slot) & STATE == HELD
+        self.word(slot).state() == HELD
     }
 
     /// The state of a slot.
     #[must_use]
     pub fn state(&self, slot: SlotId) -> SlotState {
         let word = self.word(slot);
-        match word & STATE {
+        match word.state() {
             HELD => SlotState::Held,
             AWAITING => SlotState::Awaiting,
             OVERDUE => SlotState::Overdue,
             HANDED_OFF => {
-                let to = self
-                    .peers
-                    .node(PeerIndex::from_bits(word >> RECIPIENT_SHIFT));
-                to.map_or(SlotState::NotHeld, SlotState::HandedOff)
+                let recipient = self.peers.node(word.recipient());
+                recipient.map_or(SlotState::NotHeld, SlotState::HandedOff)
             }
-            _no => SlotState::NotHeld,
+            _not_held => SlotState::NotHeld,
         }
     }
 
     /// Whether this node has a complete replica of a slot from that process of its owner.
     #[must_use]
     pub fn has_complete_replica(&self, slot: SlotId, owner: BootId) -> bool {
-        let source = PeerIndex::from_bits(self.word(slot) >> SOURCE_SHIFT);
-        self.peers.boot(source) == Some(owner)
+        self.peers.boot(self.word(slot).source()) == Some(owner)
     }
 
     /// Sets the state of slots. An overdue slot does not return to `Awaiting`.
     pub(super) fn set(&self, slots: &SlotSet, state: &NewState) {
-        let (bits, to) = match state {
+        let (state, recipient) = match state {
             NewState::Held => (HELD, PeerIndex::NONE),
             NewState::NotHeld => (NOT_HELD, PeerIndex::NONE),
             NewState::Awaiting => (AWAITING, PeerIndex::NONE),
             NewState::Overdue => (OVERDUE, PeerIndex::NONE),
-            NewState::HandedOff(node, boot) => match self.peers.insert(node, *boot) {
+            NewState::RelayTo(node, boot) => match self.peers.insert(node, *boot) {
                 // The peer table is full, so checks get `NotOwner` instead of being relayed.
                 PeerIndex::NONE => (NOT_HELD, PeerIndex::NONE),
-                to => (HANDED_OFF, to),
+                recipient => (HANDED_OFF, recipient),
             },
         };
         self.update(slots, |word| {
-            let stays = bits == AWAITING && word & STATE == OVERDUE;
-            if stays {
+            if state == AWAITING && word.state() == OVERDUE {
                 return word;
             }
-            word & !(STATE | PEER << RECIPIENT_SHIFT) | bits | to.bits() << RECIPIENT_SHIFT
+            word.with_state(state, recipient)
         });
     }
 
     /// Records that the replicas of `slots` from that process are complete.
     pub(super) fn set_replica(&self, slots: &SlotSet, node: &NodeId, boot: BootId) {
         let source = self.peers.insert(node, boot);
-        self.update(slots, |word| {
-            word & !(PEER << SOURCE_SHIFT) | source.bits() << SOURCE_SHIFT
-        });
+        self.update(slots, |word| word.with_source(source));
     }
 
     pub(super) fn clear_replica(&self, slots: &SlotSet) {
-        self.update(slots, |word| word & !(PEER << SOURCE_SHIFT));
+        self.update(slots, |word| word.with_source(PeerIndex::NONE));
     }
 
     /// Clears every reference to a process, and frees its index.
@@ -118,18 +113,7 @@ impl SlotStates {
             return;
         };
         for word in &self.words {
-            let clear = |mut word: u32| {
-                if word & STATE == HANDED_OFF
-                    && PeerIndex::from_bits(word >> RECIPIENT_SHIFT) == peer
-                {
-                    word &= !(STATE | PEER << RECIPIENT_SHIFT);
-                }
-                if PeerIndex::from_bits(word >> SOURCE_SHIFT) == peer {
-                    word &= !(PEER << SOURCE_SHIFT);
-                }
-                word
-            };
-            update_word(word, clear);
+            update_word(word, |word| word.without_peer(peer));
         }
         self.peers.remove(peer);
     }
@@ -139,12 +123,12 @@ impl SlotStates {
         SlotSet::from_fn(|slot| self.state(slot) == SlotState::Overdue)
     }
 
-    fn word(&self, slot: SlotId) -> u32 {
+    fn word(&self, slot: SlotId) -> SlotWord {
         let word = self.words.get(slot.index());
-        word.map_or(NOT_HELD, |word| word.load(Ordering::Acquire))
+        SlotWord(word.map_or(NOT_HELD, |word| word.load(Ordering::Acquire)))
     }
 
-    fn update(&self, slots: &SlotSet, with: impl Fn(u32) -> u32) {
+    fn update(&self, slots: &SlotSet, with: impl Fn(SlotWord) -> SlotWord) {
         for slot in slots.iter() {
             if let Some(word) = self.words.get(slot.index()) {
                 update_word(word, &with);
@@ -158,7 +142,7 @@ impl std::fmt::Debug for SlotStates {
         let held = self
             .words
             .iter()
-            .filter(|word| word.load(Ordering::Relaxed) & STATE == HELD);
+            .filter(|word| SlotWord(word.load(Ordering::Relaxed)).state() == HELD);
         write!(f, "SlotStates({} held)", held.count())
     }
 }
@@ -173,26 +157,64 @@ impl Default for SlotStates {
 }
 
 /// Skips the store if nothing changes, which keeps the cache line shared with readers.
-fn update_word(word: &AtomicU32, with: impl Fn(u32) -> u32) {
-    let old = word.load(Ordering::Acquire);
+fn update_word(word: &AtomicU32, with: impl Fn(SlotWord) -> SlotWord) {
+    let old = SlotWord(word.load(Ordering::Acquire));
     let new = with(old);
     if new != old {
-        word.store(new, Ordering::Release);
+        word.store(new.0, Ordering::Release);
     }
 }
 
-/// The mask of the [`SlotState`], and its values.
-const STATE: u32 = 0b111;
+/// One slot's state in bits 0-2, its recipient in bits 3-15, and its source in bits 16-28.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct SlotWord(u32);
+
+impl SlotWord {
+    const STATE_MASK: u32 = 0b111;
+    const RECIPIENT_SHIFT: u32 = 3;
+    const RECIPIENT_MASK: u32 = PeerIndex::MASK << Self::RECIPIENT_SHIFT;
+    const SOURCE_SHIFT: u32 = 16;
+    const SOURCE_MASK: u32 = PeerIndex::MASK << Self::SOURCE_SHIFT;
+
+    const fn state(self) -> u32 {
+        self.0 & Self::STATE_MASK
+    }
+
+    const fn recipient(self) -> PeerIndex {
+        PeerIndex::from_bits(self.0 >> Self::RECIPIENT_SHIFT)
+    }
+
+    const fn source(self) -> PeerIndex {
+        PeerIndex::from_bits(self.0 >> Self::SOURCE_SHIFT)
+    }
+
+    const fn with_state(self, state: u32, recipient: PeerIndex) -> Self {
+        let rest = self.0 & !(Self::STATE_MASK | Self::RECIPIENT_MASK);
+        Self(rest | state | (recipient.bits() << Self::RECIPIENT_SHIFT))
+    }
+
+    const fn with_source(self, source: PeerIndex) -> Self {
+        let rest = self.0 & !Self::SOURCE_MASK;
+        Self(rest | (source.bits() << Self::SOURCE_SHIFT))
+    }
+
+    fn without_peer(mut self, peer: PeerIndex) -> Self {
+        if self.state() == HANDED_OFF && self.recipient() == peer {
+            self = self.with_state(NOT_HELD, PeerIndex::NONE);
+        }
+        if self.source() == peer {
+            self = self.with_source(PeerIndex::NONE);
+        }
+        self
+    }
+}
+
+// The values of `SlotWord::state`, one for each `SlotState`.
 const NOT_HELD: u32 = 0;
 const HELD: u32 = 1;
 const AWAITING: u32 = 2;
 const OVERDUE: u32 = 3;
 const HANDED_OFF: u32 = 4;
-
-/// The mask of a peer index, and the positions of the recipient and of the replica's source.
-const PEER: u32 = PeerIndex::MASK;
-const RECIPIENT_SHIFT: u32 = 3;
-const SOURCE_SHIFT: u32 = 16;
 
 /// Room for all current members, and for former ones that have yet to be removed.
 const MAX_PEERS: usize = 4 * MAX_MEMBERS;
@@ -229,7 +251,11 @@ impl PeerIndex {
 }
 
 /// A member and its *boot*: one run of its process.
-type Peer = (NodeId, BootId);
+#[derive(Debug)]
+struct Peer {
+    node: NodeId,
+    boot: BootId,
+}
 
 /// The processes that slot words refer to. An index is reused after its process is removed. A check that races with the
 /// reuse may be relayed to the wrong member, which responds `NotOwner`.
@@ -250,7 +276,10 @@ impl PeerTable {
         if free >= MAX_PEERS {
             return PeerIndex::NONE;
         }
-        let peer = Some((node.clone(), boot));
+        let peer = Some(Peer {
+            node: node.clone(),
+            boot,
+        });
         match entries.get_mut(free) {
             Some(entry) => *entry = peer,
             None => entries.push(peer),
@@ -260,8 +289,10 @@ impl PeerTable {
 
     fn find(&self, node: &NodeId, boot: BootId) -> Option<PeerIndex> {
         let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
-        let matches =
-            |peer: &Option<Peer>| peer.as_ref().is_some_and(|p| p.0 == *node && p.1 == boot);
+        let matches = |peer: &Option<Peer>| {
+            peer.as_ref()
+                .is_some_and(|it| it.node == *node && it.boot == boot)
+        };
         entries.iter().position(matches).map(PeerIndex::at)
     }
 
@@ -274,13 +305,13 @@ impl PeerTable {
 
     fn node(&self, peer: PeerIndex) -> Option<NodeId> {
         let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
-        let (node, _) = entries.get(peer.position()?)?.as_ref()?;
+        let Peer { node, .. } = entries.get(peer.position()?)?.as_ref()?;
         Some(node.clone())
     }
 
     fn boot(&self, peer: PeerIndex) -> Option<BootId> {
         let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
-        let (_, boot) = entries.get(peer.position()?)?.as_ref()?;
+        let Peer { boot, .. } = entries.get(peer.position()?)?.as_ref()?;
         Some(*boot)
     }
 }

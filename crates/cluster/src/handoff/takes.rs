@@ -2,7 +2,8 @@
 //!
 //! With `Take`, a *follower* (a member to which this node streams counters) asks to decide the slots' checks in this
 //! node's place. The follower repeats the request for as long as it wants the slots. There is no cancel message, so a
-//! slot that it stops requesting expires.
+//! slot that it stops requesting expires: time is cut into periods, and a slot that was not requested during a whole
+//! period is dropped at its end.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +30,8 @@ pub(super) struct PendingTake {
     pub(super) slots: SlotSet,
     /// Every slot has been pending at least since this time.
     pub(super) last_slot_added_at: Nanos,
-    /// The slots that were requested since `period_start`.
-    repeated: SlotSet,
+    /// The slots that will outlast the current period.
+    requested_this_period: SlotSet,
     period_start: Nanos,
 }
 
@@ -70,28 +71,27 @@ impl Takes {
             take.last_slot_added_at = now;
         }
         take.slots.extend(slots);
-        take.repeated.extend(slots);
+        take.requested_this_period.extend(slots);
         true
     }
 
     pub(super) fn mark_answered(&mut self, follower: &NodeId, slots: &SlotSet) {
         if let Some(take) = self.pending.get_mut(follower) {
             take.slots.subtract(slots);
-            take.repeated.subtract(slots);
+            take.requested_this_period.subtract(slots);
         }
     }
 
-    /// Drops the expired slots, and returns a copy of the remaining requests.
-    pub(super) fn unexpired(
-        &mut self,
-        now: Nanos,
-        backoff: Nanos,
-    ) -> BTreeMap<NodeId, PendingTake> {
+    /// Drops the slots that are no longer requested, and the requests that have no slots left.
+    pub(super) fn expire(&mut self, now: Nanos, backoff: Nanos) {
         self.pending.retain(|_, take| {
             take.expire(now, backoff);
             !take.slots.is_empty()
         });
-        self.pending.clone()
+    }
+
+    pub(super) const fn pending(&self) -> &BTreeMap<NodeId, PendingTake> {
+        &self.pending
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -105,7 +105,7 @@ impl PendingTake {
     fn expire(&mut self, now: Nanos, backoff: Nanos) {
         let period = EXPIRY_PERIOD.saturating_add(backoff.saturating_add(backoff));
         if now >= self.period_start.saturating_add(period) {
-            self.slots = std::mem::take(&mut self.repeated);
+            self.slots = std::mem::take(&mut self.requested_this_period);
             self.period_start = now;
         }
     }

@@ -222,7 +222,7 @@ fn an_acknowledgement_covers_only_the_counters_that_were_sent() {
     let given = world.nodes[&name(1)].held.clone();
     let now = world.now;
     let machine = &mut world.nodes.get_mut(&name(0)).unwrap().machine;
-    let recent = given.intersection(&machine.holdings.transfers.by_recipient[&name(1)].slots);
+    let recent = given.intersection(&machine.ledger.transfers.slots_of(&name(1)));
     assert!(!recent.is_empty());
     machine.handle_final(now, &name(2), &recent);
     machine.handle_acked(now, &name(1), &recent);

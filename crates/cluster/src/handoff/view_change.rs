@@ -1,128 +1,166 @@
-//! Works out, after the membership has changed, which member has the counters of each *slot* (partition of the keys).
+//! Applies a new *view* (member list and placement) to the handoffs of *slots* (partitions of the keys).
 //!
-//! A node that becomes a slot's *owner* must fetch the slot's counters, or its keys would start again from zero. No
-//! directory says where the counters are. So the node compares the *views* (member list and placement, here an
-//! [`Assignment`]) from before and after the change.
+//! A view names each slot's *owner*. The slot's *holder*, which decides its checks, may still be another node. When the
+//! view changes, this node repairs the handoffs that the change has interrupted, stops waiting for the slots that it no
+//! longer owns, and requests those that it now owns. [`ViewHandler::apply`] lists the steps.
 //!
-//! A placement names three members for each slot: the owner, and two that keep replicas. These are the *standby*, and
-//! the *successor*, which would own the slot without the owner. Say they were A, B and C, and this node is the new
-//! owner. It asks A if A *survives*: A is in both views with the same *boot* (run of its process). If A has crashed, it
-//! asks B, and if B has crashed too, C.
-//!
-//! A placement includes only *active* members: those that are neither joining nor leaving.
+//! Nothing happens here to a held slot that has a new owner. This node keeps deciding it until that owner asks for it.
 
-use tollgate_limit::{NodeId, SlotId, SlotSet};
-use tollgate_wire::identity::{BootId, Phase};
+use tollgate_limit::{Nanos, SlotId, SlotSet};
+use tollgate_wire::identity::Phase;
 
-use super::{assignment::Assignment, by_member::SlotsByMember};
-use crate::placement::MemberIndex;
+use super::{
+    action::HandoffAction, by_member::SlotsByMember, ledger::Ledger, locate,
+    recovery::RecoveryHandler, slot_states::SlotStates, subscriptions::Subscriptions, view::View,
+};
+use crate::sabotage::{self, Sabotage};
 
-#[derive(Debug, Default)]
-pub(super) struct ViewChange {
-    /// The members that did not survive, because they left or restarted.
-    pub(super) gone: Vec<(NodeId, BootId)>,
-    /// Survivors that were declared down and are joining again. They decide no slots, but still have their counters.
-    pub(super) rejoining: Vec<NodeId>,
-    /// The slots that peers must hand off: their owner survives, but no longer owns them.
-    pub(super) moving_from_peers: SlotSet,
-    /// Slots that this node has asked their owner to take (`offered`), and whose owner has since changed.
-    pub(super) to_offer_again: SlotSet,
+/// Borrows the parts of the handoff state machine that a change of view affects.
+pub(super) struct ViewHandler<'a> {
+    /// The previous view, unless this is the first.
+    pub(super) before: Option<&'a View>,
+    pub(super) after: &'a View,
+    /// The latest view older than `before` in which this node was active.
+    pub(super) last_active: Option<&'a View>,
+    pub(super) ledger: &'a mut Ledger,
+    pub(super) subscriptions: &'a mut Subscriptions,
+    pub(super) states: &'a SlotStates,
 }
 
-impl ViewChange {
-    pub(super) fn between(before: &Assignment, after: &Assignment, offered: &SlotSet) -> Self {
-        let mut change = Self::default();
-        for (node, (boot, phase)) in &before.members {
-            if after.boot(node) != Some(*boot) {
-                change.gone.push((node.clone(), *boot));
-            } else if *phase != Phase::Joining && after.is_in(node, Phase::Joining) {
-                change.rejoining.push(node.clone());
+impl ViewHandler<'_> {
+    pub(super) fn apply(&mut self, now: Nanos) {
+        self.subscriptions
+            .invalidate(self.ledger.incoming.connected_sources());
+        self.clear_outdated_offers();
+        self.close_all_if_joining();
+        // These two come before `acquire_newly_owned`, which skips the slots that they have opened or requested.
+        self.forget_departed_members();
+        self.reclaim_from_rejoining_members();
+        self.stop_awaiting_unowned(now);
+        self.note_slots_still_on_peers(now);
+        self.acquire_newly_owned();
+        self.ledger.route_to_holders_if_vacant(self.after);
+    }
+
+    /// Lets the slots that were offered to a former owner be offered to the new one.
+    fn clear_outdated_offers(&mut self) {
+        let Some(before) = self.before else { return };
+        let has_new_owner = |slot: &SlotId| before.owner(*slot) != self.after.owner(*slot);
+        let outdated: SlotSet = self.ledger.offered().iter().filter(has_new_owner).collect();
+        self.ledger.clear_offered(&outdated);
+    }
+
+    /// A node that is joining again, as after a pause, must decide nothing: others may have taken its slots.
+    fn close_all_if_joining(&mut self) {
+        // `sabotage` is a deliberate bug that only tests can switch on.
+        if self.after.phase == Phase::Joining && !sabotage::is(Sabotage::JoiningNodeOwns) {
+            self.ledger.close_all();
+        }
+    }
+
+    /// Forgets each *boot* (run of a peer's process) that has left the view, and recovers its handoffs.
+    fn forget_departed_members(&mut self) {
+        let Some(before) = self.before else { return };
+        for (member, boot) in before.peer_boots() {
+            if self.after.boot(member) != Some(boot) {
+                self.ledger.vacancy.remove_holder(member);
+                self.recovery().handle_member_gone(member, boot);
+                self.subscriptions
+                    .handle_source_gone(self.states, member, boot);
+                self.states.remove_peer(member, boot);
             }
         }
-        let has_new_owner = |slot: &SlotId| before.owner(*slot) != after.owner(*slot);
-        change.to_offer_again = offered.iter().filter(has_new_owner).collect();
-        change.moving_from_peers = moving_from_peers(before, after);
-        change
     }
-}
 
-/// The slots whose owner in `before` survives, but does not own them in `after`.
-fn moving_from_peers(before: &Assignment, after: &Assignment) -> SlotSet {
-    if before.placement.fingerprint() == after.placement.fingerprint() {
-        return SlotSet::new();
-    }
-    let survivors = survivors(before, after);
-    // A member has a different index in each placement, so translate the old indices before comparing owners.
-    let members = before.placement.members().iter();
-    let new_indices: Vec<_> = members
-        .map(|it| after.placement.index_of(&it.node))
-        .collect();
-    SlotSet::from_fn(|slot| {
-        before.placement.owner(slot).is_some_and(|owner| {
-            let new_index = new_indices.get(owner.index()).copied().flatten();
-            survivors.get(owner.index()) == Some(&true) && new_index != after.placement.owner(slot)
-        })
-    })
-}
-
-/// Picks, for each slot that this node has `gained`, the member to ask for it. A slot that is missing from the result
-/// needs no handoff, and this node starts deciding it at once.
-///
-/// If this node was active in `before`, it asks the first of the slot's old owner, standby and successor that survives.
-/// It asks no member if it comes first in that order itself, or if all three have gone.
-///
-/// If this node was not active, it asks the old owner if that survives. Otherwise it asks its own successor in `after`,
-/// which would own the slot without this node. Say owner A crashes while this node is joining. C may take the slot over
-/// before this node becomes active, and then C has newer counters than A's replicas. For the same reason, a node with
-/// no earlier view asks its successor.
-///
-/// `last_active` is the latest view in which this node was active.
-pub(super) fn sources_of(
-    gained: &SlotSet,
-    before: Option<&Assignment>,
-    after: &Assignment,
-    last_active: Option<&Assignment>,
-) -> SlotsByMember {
-    let Some(before) = before else {
-        return after.successors(gained);
-    };
-    // If all members were joining or leaving, `before` is *vacant*: it names no owners. No member gained a slot in it,
-    // so an earlier view still tells where the counters are.
-    let locating_view = last_active.filter(|_| before.is_vacant()).unwrap_or(before);
-    let survivors = survivors(locating_view, after);
-    let newest = |slot| newest_copy(locating_view, slot, &survivors);
-    // `index` is this node's own index in the placement.
-    let newest_on_peer = |slot| newest(slot).filter(|member| locating_view.index != Some(*member));
-    let mut sources = SlotsByMember::group(&locating_view.placement, gained, newest_on_peer);
-    let this_node_was_active = before.is_active();
-    if !this_node_was_active {
-        let without_copy = gained.iter().filter(|slot| newest(*slot).is_none());
-        for (successor, slots) in after.successors(&without_copy.collect()).iter() {
-            sources.add(successor, slots);
+    /// A member that was declared down joins again with the same boot. It decides no slots, but still has its counters.
+    fn reclaim_from_rejoining_members(&mut self) {
+        let Some(before) = self.before else { return };
+        for (member, boot) in before.peer_boots() {
+            let is_same_boot = self.after.boot(member) == Some(boot);
+            if is_same_boot && !before.is_joining(member) && self.after.is_joining(member) {
+                self.recovery().handle_member_rejoining(member);
+            }
         }
     }
-    sources
-}
 
-/// The first of a slot's owner, standby and successor in `view` that survives or is this node.
-///
-/// If this node was not active in `view`, only the owner counts, because the replicas may be outdated: see
-/// [`sources_of`].
-fn newest_copy(view: &Assignment, slot: SlotId, survivors: &[bool]) -> Option<MemberIndex> {
-    let this_node_was_active = view.is_active();
-    let replicas = [view.placement.standby(slot), view.placement.successor(slot)];
-    let replicas = replicas
-        .into_iter()
-        .flatten()
-        .filter(|_| this_node_was_active);
-    let mut candidates = view.placement.owner(slot).into_iter().chain(replicas);
-    candidates.find(|at| view.index == Some(*at) || survivors.get(at.index()) == Some(&true))
-}
+    /// Stops waiting for the slots that this node no longer owns. The member that it waited for may still hold them.
+    fn stop_awaiting_unowned(&mut self, now: Nanos) {
+        let unowned = self
+            .ledger
+            .incoming
+            .all_awaited()
+            .without(&self.after.owned);
+        self.ledger.incoming.stop_awaiting(&unowned);
+        self.ledger.route_to_owner(&unowned);
+        self.ledger.note_held_elsewhere(now, &unowned);
+        // After a check's timeout, this node may have begun to decide some of them on its replica.
+        self.ledger.output.push(HandoffAction::Close(unowned));
+    }
 
-/// Whether each member of the placement of `before` survives, by index. False for this node,
-/// because `Assignment::boot` knows only peers.
-fn survivors(before: &Assignment, after: &Assignment) -> Vec<bool> {
-    let members = before.placement.members().iter();
-    let survives = |node| before.boot(node).is_some() && before.boot(node) == after.boot(node);
-    members.map(|member| survives(&member.node)).collect()
+    /// A peer still holds the slots that it has just ceased to own, so this node must not give its replicas of them
+    /// away yet. Slots whose counters this node has yet to deliver are exempt, because this node had them last.
+    fn note_slots_still_on_peers(&mut self, now: Nanos) {
+        let Some(before) = self.before else { return };
+        let moving = locate::moving_from_peers(before, self.after);
+        let still_on_peers = moving.without(self.ledger.undelivered());
+        self.ledger.note_held_elsewhere(now, &still_on_peers);
+    }
+
+    /// Requests the newly owned slots from the members that have their counters, and starts deciding the rest.
+    fn acquire_newly_owned(&mut self) {
+        let newly_owned = self.newly_owned();
+        let mut sources = self.end_vacancy();
+        sources.retain_slots(&newly_owned);
+        if self.after.phase != Phase::Joining {
+            let rest = newly_owned.without(&sources.all());
+            sources.add_all(&locate::sources_of(
+                &rest,
+                self.before,
+                self.after,
+                self.last_active,
+            ));
+        }
+        let awaited = sources.all();
+        self.ledger.open(&newly_owned.without(&awaited));
+        self.ledger.make_checks_wait(&awaited);
+        self.ledger
+            .incoming
+            .await_and_request(&sources, &mut self.ledger.output);
+    }
+
+    /// The slots that this node owns, and neither holds nor awaits.
+    ///
+    /// Say B joins, and takes a slot before this node learns that B is active. This node's next view may still assign
+    /// the slot to this node, but taking it back would undo the handoff. So a slot that this node owned before and gave
+    /// away does not count. If the view never catches up, [`RecoveryHandler`] takes the slot back after a timeout.
+    fn newly_owned(&self) -> SlotSet {
+        let mut slots = self.after.owned.without(self.ledger.held());
+        slots.subtract(&self.ledger.incoming.all_awaited());
+        if let Some(before) = self.before {
+            let given_away = self.ledger.transfers.all_slots();
+            slots.subtract(&given_away.intersection(&before.owned));
+        }
+        slots
+    }
+
+    /// While no member was active, slots had no owners, and checks went straight to the holders. If that *vacancy* has
+    /// just ended, sends checks to the owners again, and returns the holders.
+    fn end_vacancy(&mut self) -> SlotsByMember {
+        let has_ended = self.before.is_some_and(View::is_vacant) && !self.after.is_vacant();
+        if !has_ended {
+            return SlotsByMember::default();
+        }
+        let holders = self.ledger.vacancy.end();
+        let held_by_peers = holders.all().without(self.ledger.held());
+        self.ledger.route_to_owner(&held_by_peers);
+        holders
+    }
+
+    const fn recovery(&mut self) -> RecoveryHandler<'_> {
+        RecoveryHandler {
+            view: Some(self.after),
+            ledger: self.ledger,
+            states: self.states,
+        }
+    }
 }

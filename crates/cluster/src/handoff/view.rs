@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
+use tollgate_limit::{NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
 
 use super::by_member::SlotsByMember;
@@ -13,10 +13,6 @@ use crate::{
     placement::{MemberIndex, Placement},
     sabotage::{self, Sabotage},
 };
-
-/// How long the view may lag behind a handoff. After that, a node requests back the slots that it handed off but
-/// still owns in its view. It also stops waiting for a member that is neither in the view nor connected.
-pub(super) const MAX_VIEW_LAG: Nanos = Nanos::from_millis(2_000);
 
 /// The cluster as this node sees it.
 #[derive(Clone, Debug)]
@@ -33,57 +29,65 @@ pub struct HandoffView {
     pub members: Vec<(NodeId, BootId, Phase)>,
 }
 
-/// A view, and the slots that it assigns to this node, whether or not their handoffs have finished.
+/// A [`HandoffView`] with the slots that it assigns to this node, whether or not their handoffs have finished.
 #[derive(Debug)]
-pub(super) struct Assignment {
+pub(super) struct View {
     pub(super) placement: Arc<Placement>,
-    /// The other members, each with its *boot* (run of its process).
-    pub(super) members: BTreeMap<NodeId, (BootId, Phase)>,
+    /// This node's phase.
     pub(super) phase: Phase,
-    /// This node's index in `placement`, if it is active.
-    pub(super) index: Option<MemberIndex>,
     /// Whether a joining node knows which slots it will own and who holds them, so that it can finish joining.
     pub(super) knows_future_slots: bool,
     pub(super) owned: SlotSet,
     /// The slots to replicate, by owner.
     pub(super) replicated: SlotsByMember,
     pub(super) owned_or_replicated: SlotSet,
-    /// Hashes of the current and the prospective placement, and `index`. While they stay equal, the sets are reused.
-    cache_key: (u64, Option<u64>, Option<MemberIndex>),
+    /// The other members.
+    peers: BTreeMap<NodeId, Peer>,
+    key: PlacementKey,
 }
 
-impl Assignment {
+#[derive(Debug)]
+struct Peer {
+    /// Identifies the current run of the member's process.
+    boot: BootId,
+    phase: Phase,
+}
+
+/// What determines the owned and the replicated slots. While it stays the same, the next view reuses those sets.
+#[derive(Debug, PartialEq, Eq)]
+struct PlacementKey {
+    fingerprint: u64,
+    prospective_fingerprint: Option<u64>,
+    /// This node's index in the placement, if it is active.
+    own_index: Option<MemberIndex>,
+}
+
+impl View {
     pub(super) fn new(view: &HandoffView, before: Option<&Self>) -> Self {
-        let prospective = view.prospective.as_deref();
-        let prospective = prospective.filter(|_| view.phase == Phase::Joining);
-        let prospective_hash = prospective.map(Placement::fingerprint);
-        let cache_key = (view.placement.fingerprint(), prospective_hash, view.own);
-        let (owned, replicated) = match before.filter(|it| it.cache_key == cache_key) {
+        let is_joining = view.phase == Phase::Joining;
+        let prospective = view.prospective.as_deref().filter(|_| is_joining);
+        let key = PlacementKey {
+            fingerprint: view.placement.fingerprint(),
+            prospective_fingerprint: prospective.map(Placement::fingerprint),
+            own_index: view.own,
+        };
+        let (owned, replicated) = match before.filter(|before| before.key == key) {
             Some(before) => (before.owned.clone(), before.replicated.clone()),
             None => owned_and_replicated(view, prospective),
         };
         let mut owned_or_replicated = replicated.all();
         owned_or_replicated.extend(&owned);
-        let knows_future_slots = if view.placement.members().is_empty() {
-            // No member is active, so this node will own every slot. But a leaving member may be
-            // handing off to an active node that this node has not met yet. So wait until no member is leaving.
-            let mut phases = view.members.iter().map(|(_, _, phase)| *phase);
-            phases.all(|phase| phase != Phase::Leaving)
-        } else {
-            view.prospective.is_some()
-        };
         let members = view.members.iter().cloned();
-        let members = members.map(|(node, boot, phase)| (node, (boot, phase)));
+        let peers = members.map(|(node, boot, phase)| (node, Peer { boot, phase }));
         Self {
             placement: Arc::clone(&view.placement),
-            members: members.collect(),
             phase: view.phase,
-            index: view.own,
-            knows_future_slots,
+            knows_future_slots: knows_future_slots(view),
             owned,
             replicated,
             owned_or_replicated,
-            cache_key,
+            peers: peers.collect(),
+            key,
         }
     }
 
@@ -105,8 +109,13 @@ impl Assignment {
         slots.iter().filter(owned).collect()
     }
 
+    /// Whether this node is active.
     pub(super) const fn is_active(&self) -> bool {
-        self.index.is_some()
+        self.key.own_index.is_some()
+    }
+
+    pub(super) fn is_this_node(&self, member: MemberIndex) -> bool {
+        self.key.own_index == Some(member)
     }
 
     /// Groups this node's slots by the member that would own them if this node left.
@@ -123,17 +132,41 @@ impl Assignment {
 
     /// Whether a member can take slots from this node, now or once it has joined.
     pub(super) fn has_recipients(&self) -> bool {
-        let mut members = self.members.values();
-        !self.is_vacant() || members.any(|(_, phase)| *phase == Phase::Joining)
+        !self.is_vacant() || self.peers.values().any(|it| it.phase == Phase::Joining)
     }
 
-    pub(super) fn boot(&self, member: &NodeId) -> Option<BootId> {
-        self.members.get(member).map(|(boot, _)| *boot)
+    pub(super) fn peer_boots(&self) -> impl Iterator<Item = (&NodeId, BootId)> {
+        self.peers.iter().map(|(node, peer)| (node, peer.boot))
     }
 
-    pub(super) fn is_in(&self, member: &NodeId, phase: Phase) -> bool {
-        matches!(self.members.get(member), Some((_, actual)) if *actual == phase)
+    /// `None` for this node, and for a node that is not a member.
+    pub(super) fn boot(&self, peer: &NodeId) -> Option<BootId> {
+        self.peers.get(peer).map(|it| it.boot)
     }
+
+    pub(super) fn is_joining(&self, peer: &NodeId) -> bool {
+        self.peers
+            .get(peer)
+            .is_some_and(|it| it.phase == Phase::Joining)
+    }
+
+    pub(super) fn is_leaving(&self, peer: &NodeId) -> bool {
+        self.peers
+            .get(peer)
+            .is_some_and(|it| it.phase == Phase::Leaving)
+    }
+}
+
+fn knows_future_slots(view: &HandoffView) -> bool {
+    let has_active_member = !view.placement.members().is_empty();
+    if has_active_member {
+        return view.prospective.is_some();
+    }
+    // This node will own every slot. But a leaving member may be handing off to an active node that this node has not
+    // met yet. So wait until no member is leaving.
+    view.members
+        .iter()
+        .all(|(_, _, phase)| *phase != Phase::Leaving)
 }
 
 fn owned_and_replicated(

@@ -1,0 +1,56 @@
+//! Decides when to drop the counters of *slots* (partitions of the keys) that this node no longer needs.
+
+use std::collections::VecDeque;
+
+use tollgate_limit::{Nanos, SlotSet};
+
+/// How long a node keeps the counters of a slot that it no longer holds or replicates.
+pub const FORGET_AFTER: Nanos = Nanos::from_millis(10_000);
+
+/// The most deadlines that a [`Retention`] tracks. Further slots join the last deadline and postpone it.
+const MAX_DEADLINES: usize = 64;
+
+/// Expires a slot [`FORGET_AFTER`] after it was last needed. A slot that is needed never expires.
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    needed: SlotSet,
+    /// Disjoint sets, in the order of their deadlines.
+    expiring: VecDeque<(Nanos, SlotSet)>,
+}
+
+impl Retention {
+    pub(super) fn set_needed(&mut self, now: Nanos, needed: SlotSet) {
+        if needed == self.needed {
+            return;
+        }
+        let unneeded = self.needed.without(&needed);
+        let added = needed.without(&self.needed);
+        self.needed = needed;
+        for (_, slots) in &mut self.expiring {
+            slots.subtract(&added);
+        }
+        self.expiring.retain(|(_, slots)| !slots.is_empty());
+        if unneeded.is_empty() {
+            return;
+        }
+        let deadline = now.saturating_add(FORGET_AFTER);
+        if self.expiring.len() < MAX_DEADLINES {
+            self.expiring.push_back((deadline, unneeded));
+        } else if let Some((last, slots)) = self.expiring.back_mut() {
+            *last = deadline;
+            slots.extend(&unneeded);
+        }
+    }
+
+    pub(super) fn take_expired(&mut self, now: Nanos) -> SlotSet {
+        let mut expired = SlotSet::new();
+        while let Some((_, slots)) = self.expiring.pop_front_if(|(at, _)| *at <= now) {
+            expired.extend(&slots);
+        }
+        expired
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        self.expiring.front().map(|(at, _)| *at)
+    }
+}
