@@ -83,13 +83,13 @@ pub use self::{
     operator_state::{MAX_TOMBSTONES, StateChange, StateMap},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication::{
-        owed_slots::UnreportedSlots,
         receiver::{MergeCounts, merge_series},
         reports::{
             MAX_REPORTS, MAX_WITHDRAWN, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
             ReportScheduler, ReportTo,
         },
         sender::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender},
+        unreported_slots::UnreportedSlots,
     },
     switches::{Switch, SwitchBoard},
 };

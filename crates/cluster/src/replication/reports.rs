@@ -1,17 +1,20 @@
 //! Schedules *reports*, which send the owner of a *slot* (partition of the keys) the counts that it missed.
 //!
-//! Say the owner is unreachable for a while, and this node admits 3 requests in its place. The slot is now *owed*.
-//! Once an owner is reachable, [`ReportScheduler::poll_report`] names the slot, and the caller reads the 3 and sends them.
-//! If no acknowledgement arrives, the slot is owed again. Counts travel as *series*, each one node's part of a counter.
+//! Say the owner is unreachable for a while, and this node admits 3 requests in its place. It *marks* the slot, which
+//! then waits for a report. Once an owner is reachable, [`ReportScheduler::poll_report`] names the slot, and the caller
+//! reads the 3 and sends them. If no acknowledgement arrives, the slot waits again.
 //!
-//! Counts in a replica can be read again for that retry. Those in the *local shares*, the counters used when no replica
+//! Counts in a replica can be read again for that retry. Those in the fallback counters, which decide when no replica
 //! is reachable, cannot: sending *withdraws* (removes) them, so that the next outage starts from the owner's count.
-//! This module therefore keeps withdrawn series until they are acknowledged.
+//! The scheduler therefore keeps withdrawn counts until they are acknowledged. They are stored as *series*, each one
+//! node's part of a counter.
 //!
-//! INV-OWED-UNTIL-ACKNOWLEDGED: every count made before its slot was marked as owed is in an acknowledged
-//! report, is in a report in flight, or belongs to a slot that is still owed.
+//! INV-OWED-UNTIL-ACKNOWLEDGED: every count made before its slot was marked is in an acknowledged report, is in a
+//! report in flight, or belongs to a slot that is still marked or waiting.
 //!
 //! A slot has at most one report in flight. It gets at most one per [`REPORT_INTERVAL`], unless it had a refund.
+
+mod in_flight;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,22 +24,26 @@ use std::{
 
 use tollgate_limit::{Nanos, NodeId, Series, SlotId, SlotSet};
 
-use super::owed_slots::{SLOTS_PER_SHARD, UnreportedSlots};
+use self::in_flight::{InFlight, SentReport};
+use super::{
+    WaitingSeries,
+    unreported_slots::{SLOTS_PER_SHARD, UnreportedSlots},
+};
 
 /// The most slots in one report.
 pub const REPORT_SLOTS: usize = 256;
 
-/// The most reports in flight. Further slots stay owed.
+/// The most reports in flight. Further slots keep waiting.
 pub const MAX_REPORTS: usize = 64;
 
-/// The most withdrawn series that are kept. Further series stay in the local shares, which evict the least used first.
+/// The most withdrawn series. Further series stay in the fallback counters, which evict the least used first.
 pub const MAX_WITHDRAWN: usize = 65_536;
 
 /// The least time between two reports of a slot without refunds.
 pub const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
-/// How long to wait for an acknowledgement before the slots are owed again. A peer that no longer holds the slots does
-/// not acknowledge their report, so a leaving node may have to wait this long.
+/// How long to wait for an acknowledgement before a report counts as failed. A peer that no longer holds the slots
+/// does not acknowledge their report, so a leaving node may have to wait this long.
 pub const REPORT_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
 /// The most slots whose owner one poll looks up.
@@ -57,67 +64,35 @@ pub enum ReportTo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Report {
-    /// The owner. `None` means this node, which merges its local shares and `kept` into its own store.
+    /// The owner. `None` means this node, which merges its fallback counters and `kept` into its own store.
     pub to: Option<NodeId>,
     /// The slots to be reported.
     pub slots: SlotSet,
     /// Series withdrawn for an earlier report that failed. Send them too.
     pub kept: Vec<Series>,
-    /// How many more series may be withdrawn. If some do not fit, mark their slots as owed again.
+    /// How many more series may be withdrawn. If some do not fit, mark their slots again.
     pub room: usize,
 }
 
 /// The slots with unreported counts, and the reports in flight.
 #[derive(Debug, Default)]
 pub struct ReportScheduler {
-    /// Slots that other threads have marked as owed. Each poll moves them to `owed`.
-    marked: Arc<UnreportedSlots>,
+    /// Slots that other threads have marked. Each poll moves them to `waiting`.
+    due_marks: Arc<UnreportedSlots>,
     /// Marked slots that had a refund, and so bypass the throttle.
-    urgent: Arc<UnreportedSlots>,
-    owed: SlotSet,
-    in_flight_slots: SlotSet,
-    in_flight: Vec<SentReport>,
-    /// Slots reported within the last [`REPORT_INTERVAL`].
-    throttled: SlotSet,
-    /// When each of those may be reported again, in order.
-    throttle_ends: VecDeque<(Nanos, SlotId)>,
-    /// Withdrawn series that are in no report, by slot.
-    unsent: BTreeMap<u16, Vec<Withdrawn>>,
-    /// The number of withdrawn series, in `unsent` and in flight.
-    withdrawn_count: usize,
+    urgent_marks: Arc<UnreportedSlots>,
+    /// Slots that wait for a report.
+    waiting: SlotSet,
+    in_flight: InFlight,
+    throttle: Throttle,
+    retry_buffer: RetryBuffer,
     next_frame: u64,
     /// The shard (a run of 64 slots) that the next poll begins with.
     next_shard: usize,
 }
 
-/// A report in flight. It is split into numbered frames.
-#[derive(Debug)]
-struct SentReport {
-    to: NodeId,
-    slots: SlotSet,
-    unacked_frames: Range<u64>,
-    sent_at: Nanos,
-    withdrawn: Vec<Series>,
-}
-
-/// A withdrawn series, and when it was exported.
-#[derive(Debug)]
-struct Withdrawn {
-    since: Nanos,
-    series: Series,
-}
-
-impl Withdrawn {
-    /// A series carries the sender's clock at sending, by which the owner ages its counts. So add the time it waited.
-    fn into_series(mut self, now: Nanos) -> Series {
-        let waited = now.saturating_sub(self.since);
-        self.series.clock = self.series.clock.wrapping_add(waited.as_nanos());
-        self.series
-    }
-}
-
 impl ReportScheduler {
-    /// Nothing is owed.
+    /// A scheduler with nothing to report.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -126,42 +101,43 @@ impl ReportScheduler {
     /// The set in which other threads mark a slot after counting in it.
     #[must_use]
     pub fn due_marks(&self) -> Arc<UnreportedSlots> {
-        Arc::clone(&self.marked)
+        Arc::clone(&self.due_marks)
     }
 
-    /// The set of urgent slots, which skip [`REPORT_INTERVAL`]. After a refund, mark the slot in `marked` first and
-    /// then here. A poll reads the sets in the opposite order, so a slot that it finds urgent is also owed.
+    /// The set of urgent slots, which skip [`REPORT_INTERVAL`]. After a refund, mark the slot in `due_marks` first
+    /// and then here. A poll reads the sets in the opposite order, so a slot that it finds urgent is also due.
     #[must_use]
     pub fn urgent_marks(&self) -> Arc<UnreportedSlots> {
-        Arc::clone(&self.urgent)
+        Arc::clone(&self.urgent_marks)
     }
 
-    /// The next report to build; call it until `None`. `to` looks up a slot's destination.
+    /// The next report to build; call it until `None`. `destination_of` looks up where a slot's report would go.
     pub fn poll_report(
         &mut self,
         now: Nanos,
-        to: impl FnMut(SlotId) -> ReportTo,
+        destination_of: impl FnMut(SlotId) -> ReportTo,
     ) -> Option<Report> {
-        let mut urgent = SlotSet::new();
-        self.urgent.take_into(&mut urgent);
-        self.throttled.subtract(&urgent);
-        self.marked.take_into(&mut self.owed);
-        self.expire(now);
-        if self.in_flight.len() >= MAX_REPORTS || self.owed.is_empty() {
+        self.collect_marks();
+        self.throttle.expire(now);
+        self.retry_if(|report| report.sent_at.saturating_add(REPORT_TIMEOUT) <= now);
+        if self.in_flight.report_count() >= MAX_REPORTS || self.waiting.is_empty() {
             return None;
         }
-        let (to, slots) = self.choose_slots(to)?;
-        self.owed.subtract(&slots);
-        self.throttled.extend(&slots);
-        let until = now.saturating_add(REPORT_INTERVAL);
-        self.throttle_ends
-            .extend(slots.iter().map(|slot| (until, slot)));
-        let unsent = slots
-            .iter()
-            .filter_map(|it| self.unsent.remove(&it.number()));
-        let kept: Vec<_> = unsent.flatten().map(|it| it.into_series(now)).collect();
-        let room = MAX_WITHDRAWN.saturating_sub(self.withdrawn_count);
-        self.withdrawn_count = self.withdrawn_count.saturating_sub(kept.len());
+        let scan = self.scan(destination_of);
+        let to = match scan.destination {
+            ReportTo::Peer(peer) => Some(peer),
+            ReportTo::Here => None,
+            ReportTo::Later => {
+                // No scanned slot has a reachable owner, so the next poll continues from here.
+                self.next_shard = scan.last_shard;
+                return None;
+            }
+        };
+        let slots: SlotSet = scan.slots.into_iter().collect();
+        self.waiting.subtract(&slots);
+        self.throttle.start(now, &slots);
+        let room = MAX_WITHDRAWN.saturating_sub(self.withdrawn_count());
+        let kept = self.retry_buffer.remove(now, &slots);
         Some(Report {
             to,
             slots,
@@ -170,49 +146,10 @@ impl ReportScheduler {
         })
     }
 
-    /// Chooses the destination and slots of one report. Scans the owed slots that are neither throttled nor in flight,
-    /// from `next_shard` and wrapping around. The first with a reachable owner sets the destination, and later ones
-    /// with the same destination join it.
-    fn choose_slots(
-        &mut self,
-        mut to: impl FnMut(SlotId) -> ReportTo,
-    ) -> Option<(Option<NodeId>, SlotSet)> {
-        let mut eligible = self.owed.clone();
-        eligible.subtract(&self.throttled);
-        eligible.subtract(&self.in_flight_slots);
-        let shard_of = |slot: &SlotId| slot.index() / SLOTS_PER_SHARD;
-        let ahead = eligible.iter().filter(|it| shard_of(it) >= self.next_shard);
-        let wrapped = eligible.iter().filter(|it| shard_of(it) < self.next_shard);
-        let (mut destination, mut slots) = (ReportTo::Later, Vec::new());
-        let mut last_shard = self.next_shard;
-        for slot in ahead.chain(wrapped).take(MAX_SCANNED) {
-            last_shard = shard_of(&slot);
-            let target = to(slot);
-            if destination == ReportTo::Later {
-                destination.clone_from(&target);
-            }
-            if target != ReportTo::Later && target == destination {
-                slots.push(slot);
-            }
-            if slots.len() >= REPORT_SLOTS {
-                break;
-            }
-        }
-        match destination {
-            ReportTo::Peer(peer) => Some((Some(peer), slots.into_iter().collect())),
-            ReportTo::Here => Some((None, slots.into_iter().collect())),
-            ReportTo::Later => {
-                // No scanned slot has a reachable owner, so the next poll continues from here.
-                self.next_shard = last_shard;
-                None
-            }
-        }
-    }
-
     /// Records that a report is sent in `frames` frames, and returns their numbers.
     ///
-    /// `withdrawn` is all its series from local shares: [`Report::kept`] and those newly withdrawn. A
-    /// report to this node, or one without frames, is complete at once.
+    /// `withdrawn` is all its series from fallback counters: [`Report::kept`] and those newly withdrawn. A report
+    /// to this node, or one without frames, is complete at once.
     pub fn handle_sent(
         &mut self,
         now: Nanos,
@@ -225,9 +162,7 @@ impl ReportScheduler {
         };
         self.next_frame = first.saturating_add(frames);
         let numbers = first..self.next_frame;
-        self.in_flight_slots.extend(&report.slots);
-        self.withdrawn_count = self.withdrawn_count.saturating_add(withdrawn.len());
-        self.in_flight.push(SentReport {
+        self.in_flight.insert(SentReport {
             to,
             slots: report.slots,
             unacked_frames: numbers.clone(),
@@ -237,100 +172,174 @@ impl ReportScheduler {
         numbers
     }
 
-    /// Marks an unsendable report as owed again. `withdrawn` is as in [`handle_sent`](Self::handle_sent).
+    /// Schedules a retry of a report that could not be sent. `withdrawn` is as in [`handle_sent`](Self::handle_sent).
     pub fn handle_unsent(&mut self, now: Nanos, report: &Report, withdrawn: Vec<Series>) {
-        self.withdrawn_count = self.withdrawn_count.saturating_add(withdrawn.len());
-        self.requeue(now, &report.slots, withdrawn);
+        self.schedule_retry(now, &report.slots, withdrawn);
     }
 
     /// Records a peer's acknowledgement of one frame. Frames are acknowledged in order.
     pub fn handle_reported(&mut self, peer: &NodeId, number: u64) {
-        let is_next_frame =
-            |sent: &SentReport| sent.to == *peer && sent.unacked_frames.start == number;
-        let Some(at) = self.in_flight.iter().position(is_next_frame) else {
-            return;
-        };
-        let Some(report) = self.in_flight.get_mut(at) else {
-            return;
-        };
-        report.unacked_frames.next();
-        if report.unacked_frames.is_empty() {
-            let done = self.in_flight.remove(at);
-            self.in_flight_slots.subtract(&done.slots);
-            self.withdrawn_count = self.withdrawn_count.saturating_sub(done.withdrawn.len());
-        }
+        self.in_flight.acknowledge(peer, number);
     }
 
-    /// Marks a peer's unacknowledged reports as owed again, after its stream closed or it restarted.
+    /// Schedules a retry of a peer's unacknowledged reports, after its stream closed or it restarted.
     pub fn handle_disconnected(&mut self, peer: &NodeId) {
-        self.requeue_if(|report| report.to == *peer);
+        self.retry_if(|report| report.to == *peer);
     }
 
     /// Ends the current [`REPORT_INTERVAL`] of every slot, so that a leaving node reports everything at once.
     pub fn clear_throttle(&mut self) {
-        self.throttled = SlotSet::new();
-        self.throttle_ends.clear();
+        self.throttle = Throttle::default();
     }
 
-    /// Whether nothing is owed or in flight.
+    /// Whether no slot is marked, waiting or in flight.
     #[must_use]
     pub fn is_all_acknowledged(&self) -> bool {
-        self.in_flight.is_empty() && self.owed.is_empty() && self.marked.is_empty()
+        self.in_flight.report_count() == 0 && self.waiting.is_empty() && self.due_marks.is_empty()
     }
 
     /// All slots for which [`is_unreported`](Self::is_unreported) is true.
     #[must_use]
     pub fn unreported_slots(&self) -> SlotSet {
-        let mut slots = self.marked.snapshot();
-        slots.extend(&self.owed);
-        slots.extend(&self.in_flight_slots);
+        let mut slots = self.due_marks.snapshot();
+        slots.extend(&self.waiting);
+        slots.extend(self.in_flight.slots());
         slots
     }
 
     /// Whether the owner may lack counts of this slot. If so, they must not be deleted.
     #[must_use]
     pub fn is_unreported(&self, slot: SlotId) -> bool {
-        self.owed.contains(slot)
-            || self.in_flight_slots.contains(slot)
-            || self.marked.contains(slot)
+        self.waiting.contains(slot)
+            || self.in_flight.slots().contains(slot)
+            || self.due_marks.contains(slot)
     }
 
     /// The number of withdrawn series that await acknowledgement, whether in flight or waiting for a retry.
     #[must_use]
     pub const fn withdrawn_count(&self) -> usize {
-        self.withdrawn_count
+        self.in_flight
+            .withdrawn_count()
+            .saturating_add(self.retry_buffer.len)
     }
 
-    /// How many slots wait for a report. Unlike [`unreported_slots`](Self::unreported_slots), this omits those in flight and those
-    /// marked since the last poll.
+    /// How many slots wait for a report. This omits those in flight, and those marked since the last poll.
     #[must_use]
     pub fn waiting_slot_count(&self) -> usize {
-        self.owed.len()
+        self.waiting.len()
+    }
+
+    fn collect_marks(&mut self) {
+        let mut urgent = SlotSet::new();
+        self.urgent_marks.take_into(&mut urgent);
+        self.throttle.exempt(&urgent);
+        self.due_marks.take_into(&mut self.waiting);
+    }
+
+    /// Chooses the slots of one report. Scans the waiting slots that are neither throttled nor in flight, from
+    /// `next_shard` and wrapping around.
+    fn scan(&self, mut destination_of: impl FnMut(SlotId) -> ReportTo) -> Scan {
+        let mut eligible = self.waiting.without(&self.throttle.slots);
+        eligible.subtract(self.in_flight.slots());
+        let shard_of = |slot: &SlotId| slot.index() / SLOTS_PER_SHARD;
+        let ahead = eligible.iter().filter(|it| shard_of(it) >= self.next_shard);
+        let wrapped = eligible.iter().filter(|it| shard_of(it) < self.next_shard);
+        let mut scan = Scan {
+            destination: ReportTo::Later,
+            slots: Vec::new(),
+            last_shard: self.next_shard,
+        };
+        for slot in ahead.chain(wrapped).take(MAX_SCANNED) {
+            scan.last_shard = shard_of(&slot);
+            let destination = destination_of(slot);
+            if destination == ReportTo::Later {
+                continue;
+            }
+            // The first slot with a reachable owner sets the destination, and later ones with the same one join it.
+            if scan.slots.is_empty() || destination == scan.destination {
+                scan.destination = destination;
+                scan.slots.push(slot);
+            }
+            if scan.slots.len() >= REPORT_SLOTS {
+                break;
+            }
+        }
+        scan
+    }
+
+    fn retry_if(&mut self, has_failed: impl Fn(&SentReport) -> bool) {
+        for report in self.in_flight.remove_if(has_failed) {
+            self.schedule_retry(report.sent_at, &report.slots, report.withdrawn);
+        }
+    }
+
+    fn schedule_retry(&mut self, read_at: Nanos, slots: &SlotSet, withdrawn: Vec<Series>) {
+        self.waiting.extend(slots);
+        for series in withdrawn {
+            self.waiting.insert(series.key.slot());
+            self.retry_buffer.insert(read_at, series);
+        }
+    }
+}
+
+/// The slots that a scan has chosen for one report.
+struct Scan {
+    /// `Later` if no scanned slot has a reachable owner.
+    destination: ReportTo,
+    slots: Vec<SlotId>,
+    last_shard: usize,
+}
+
+/// The slots that were reported within the last [`REPORT_INTERVAL`].
+#[derive(Debug, Default)]
+struct Throttle {
+    slots: SlotSet,
+    /// When each slot may be reported again, in order.
+    ends: VecDeque<(Nanos, SlotId)>,
+}
+
+impl Throttle {
+    fn start(&mut self, now: Nanos, slots: &SlotSet) {
+        self.slots.extend(slots);
+        let end = now.saturating_add(REPORT_INTERVAL);
+        self.ends.extend(slots.iter().map(|slot| (end, slot)));
+    }
+
+    fn exempt(&mut self, slots: &SlotSet) {
+        self.slots.subtract(slots);
     }
 
     fn expire(&mut self, now: Nanos) {
-        while let Some((_, slot)) = self.throttle_ends.pop_front_if(|it| it.0 <= now) {
-            self.throttled.remove(slot);
-        }
-        self.requeue_if(|report| report.sent_at.saturating_add(REPORT_TIMEOUT) <= now);
-    }
-
-    fn requeue_if(&mut self, has_failed: impl Fn(&SentReport) -> bool) {
-        let failed: Vec<_> = self.in_flight.extract_if(.., |it| has_failed(it)).collect();
-        for report in failed {
-            self.in_flight_slots.subtract(&report.slots);
-            self.requeue(report.sent_at, &report.slots, report.withdrawn);
+        while let Some((_, slot)) = self.ends.pop_front_if(|(end, _)| *end <= now) {
+            self.slots.remove(slot);
         }
     }
+}
 
-    fn requeue(&mut self, since: Nanos, slots: &SlotSet, withdrawn: Vec<Series>) {
-        self.owed.extend(slots);
-        for series in withdrawn {
-            let slot = series.key.slot();
-            self.owed.insert(slot);
-            let kept = self.unsent.entry(slot.number()).or_default();
-            kept.push(Withdrawn { since, series });
+/// The withdrawn series of failed reports, until the next report of their slot.
+#[derive(Debug, Default)]
+struct RetryBuffer {
+    by_slot_number: BTreeMap<u16, Vec<WaitingSeries>>,
+    /// The number of series.
+    len: usize,
+}
+
+impl RetryBuffer {
+    fn insert(&mut self, since: Nanos, series: Series) {
+        let of_slot = self.by_slot_number.entry(series.key.slot().number());
+        of_slot.or_default().push(WaitingSeries { since, series });
+        self.len = self.len.saturating_add(1);
+    }
+
+    fn remove(&mut self, now: Nanos, slots: &SlotSet) -> Vec<Series> {
+        let mut removed = Vec::new();
+        for slot in slots.iter() {
+            if let Some(waiting) = self.by_slot_number.remove(&slot.number()) {
+                removed.extend(waiting.into_iter().map(|it| it.into_series(now)));
+            }
         }
+        self.len = self.len.saturating_sub(removed.len());
+        removed
     }
 }
 

@@ -1,49 +1,33 @@
 //! Streams this node's counters to one *follower*, a member that keeps replicas of them.
 //!
 //! The follower subscribes to *slots* (partitions of the keys). It gets a full copy of each slot, ended by `Copied`,
-//! and then each changed *series* (one node's part of a counter). A slow follower must not exhaust this node's memory,
-//! so each follower has its own [`ReplicationSender`] with a bounded queue. If a change does not fit, the `ReplicationSender` drops the
-//! change, and later sends a new full copy of that slot.
+//! and then each changed *series* (one node's part of a counter). Changes wait in a bounded queue, so that a slow
+//! follower cannot exhaust this node's memory. A change that does not fit is dropped, and its slot is copied again.
 //!
 //! The stream also carries *handoffs*, in which the follower takes over deciding a slot's checks:
 //!
-//! 1. [`ReplicationSender::start_handoff`] *closes* the slot in the store, which stops this node deciding. The handoff joins the queue.
-//! 2. When the handoff's turn comes, the store *seals* the slot: it exports the *final delta*, the counts that the
-//!    follower still lacks. The `ReplicationSender` sends the delta and then `Final`.
+//! 1. This node closes the slot in the store, which stops it deciding, and queues the handoff behind earlier changes.
+//! 2. When the handoff's turn comes, this node sends the counts that the follower still lacks, and then `Final`. If the
+//!    slot has been reopened meanwhile, the handoff is cancelled, and no `Final` is sent.
 //!
-//! If the handoff is cancelled in between, this node reopens the slot, and sends no `Final` for it.
-//!
-//! Invariants: `Final` is never dropped, and is sent only after everything that this node counted in those slots. The
-//! queue holds at most [`MAX_QUEUED`] series and, apart from the last one, at most [`MAX_QUEUED_BYTES`].
-//!
-//! The `sabotage::is` branches and the names with `mutant` are deliberate bugs that only tests can switch on.
+//! Invariant: `Final` is never dropped, and is sent only after everything that this node counted in those slots.
 
-use std::collections::VecDeque;
+mod outbox;
+mod progress;
+mod queue;
 
-use tollgate_limit::{Body, Nanos, Series, SlotSet, Store};
-use tollgate_wire::replica::{self, BATCH_BYTES, Delivery, MAX_BATCH};
+use tollgate_limit::{Nanos, Series, SlotSet, Store};
+use tollgate_wire::replica::Delivery;
 
+pub use self::queue::{MAX_QUEUED, MAX_QUEUED_BYTES};
+use self::{
+    mutants::LateSeries,
+    outbox::{Chunk, Outbox},
+    progress::Progress,
+    queue::{HandoffPosition, Item, Queue},
+};
+use super::WaitingSeries;
 use crate::sabotage::{self, Sabotage};
-
-/// The most queued series per follower. Beyond that, their slots get a full copy later.
-pub const MAX_QUEUED: usize = 65_536;
-
-/// The queue accepts no more series once it has this many bytes. One long sliding log can take 240 kB.
-pub const MAX_QUEUED_BYTES: usize = 32 << 20;
-
-/// The most queued handoffs per follower. Further slots are added to the last one.
-const MAX_QUEUED_HANDOFFS: usize = 256;
-
-/// The most queued acknowledgements of reports. Further ones are dropped, and the follower reports again.
-const MAX_QUEUED_ACKS: usize = 4_096;
-
-/// One read of the store covers this many shards, each of which has 64 slots.
-const SHARDS_PER_READ: usize = 64;
-
-/// Full copies and final deltas are exported in *chunks*: reads are repeated until they have yielded this many series
-/// or [`CHUNK_BYTES`]. Large chunks save work, because the follower handles one `Copied` or `Final` per chunk.
-const CHUNK_SERIES: usize = 4_096;
-const CHUNK_BYTES: usize = 4 << 20;
 
 /// Tell [`Store::seal`] to export all counters of a slot, or only those with changes that are not replicated yet.
 const ALL_COUNTERS: bool = true;
@@ -55,41 +39,29 @@ const UNSENT_COUNTERS: bool = false;
 /// `None` whenever the stream has room.
 ///
 /// The changed series that [`Store::take_due`] returns must reach [`handle_changed`](Self::handle_changed) before the
-/// next `give`, or they would follow `Final`. Hold one lock across both.
+/// next `start_handoff`, or they would follow `Final`. Hold one lock across both.
 #[derive(Debug, Default)]
 pub struct ReplicationSender {
-    subscribed: SlotSet,
-    /// Subscribed slots whose full copy and later changes are all sent or queued. Their final delta needs only the
-    /// latest changes, whereas that of any other slot is a full copy.
-    in_sync: SlotSet,
-    /// Subscribed slots that await a full copy, because they are new or the follower has missed a change.
-    needs_copy: SlotSet,
-    /// Subscribed slots that were copied while this node did not *hold* (decide) them.
-    ///
-    /// A follower subscribes at a slot's new owner, which may still await the counters from the old one. Such a copy
-    /// may lack counts, so it gets no `Copied`, and is repeated once this node opens the slot.
-    copied_unheld: SlotSet,
-    /// Slots that are closed for a handoff and not sealed yet.
+    /// The subscribed slots, and which of them await a full copy.
+    progress: Progress,
+    /// Changes, handoffs and acknowledgements, in order.
+    queue: Queue,
+    /// The slots of the queued handoffs.
     handing_off: SlotSet,
-    queue: VecDeque<Queued>,
-    queued_series: usize,
-    queued_bytes: usize,
-    queued_acks: usize,
-    queued_handoffs: usize,
-    /// Messages that have left the queue or the store, and that `poll_delivery` returns next.
-    ready: Batches,
-    /// The queue and the full copies take turns, so that neither starves.
-    queue_went_last: bool,
-    /// Series that the `FinalAfterRedirect` mutant (a deliberate bug, for tests) delays, with their release times.
-    mutant_delayed: VecDeque<(Nanos, Series)>,
+    /// The messages that `poll_delivery` returns next.
+    outbox: Outbox,
+    last_turn: Turn,
+    /// Empty, unless a test has switched on a deliberate bug.
+    late_series: LateSeries,
 }
 
-#[derive(Debug)]
-enum Queued {
-    /// A changed series, and when it was queued.
-    Changed(Nanos, Series),
-    Handoff(SlotSet),
-    ReportAck(u64),
+/// What refills the outbox. The queue and the full copies take turns, so that neither starves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Turn {
+    Queue,
+    Copy,
+    #[default]
+    Idle,
 }
 
 impl ReplicationSender {
@@ -101,42 +73,32 @@ impl ReplicationSender {
 
     /// Replaces the follower's subscription.
     pub fn handle_subscribe(&mut self, slots: &SlotSet) {
-        self.needs_copy.extend(&slots.without(&self.subscribed));
-        self.needs_copy.intersect(slots);
-        self.in_sync.intersect(slots);
-        self.copied_unheld.intersect(slots);
-        self.subscribed = slots.clone();
+        self.progress.subscribe(slots);
     }
 
     /// Queues the changed series that belong to subscribed slots.
     pub fn handle_changed(&mut self, now: Nanos, series: &[Series]) {
+        // `sabotage` is a deliberate bug that only tests can switch on.
         if sabotage::is(Sabotage::NoReplication) {
             return;
         }
         for series in series {
             let slot = series.key.slot();
             if self.handing_off.contains(slot) {
-                // A charge made before the slot closed can arrive here afterwards. In the queue it
-                // would follow `Final`, so the final delta exports this slot in full instead.
-                self.in_sync.remove(slot);
-                continue;
+                // A charge made before the slot closed can arrive here afterwards. In the queue it would follow
+                // `Final`, so the handoff sends all counters of this slot instead.
+                self.progress.mark_out_of_sync(slot);
+            } else if self.progress.wants_changes(slot) {
+                if self.queue.has_room_for_change() {
+                    self.queue.push_change(now, series.clone());
+                } else {
+                    self.progress.handle_change_dropped(slot);
+                }
             }
-            // A pending full copy will include this change.
-            if !self.subscribed.contains(slot) || self.needs_copy.contains(slot) {
-                continue;
-            }
-            if self.queued_series >= MAX_QUEUED || self.queued_bytes >= MAX_QUEUED_BYTES {
-                self.needs_copy.insert(slot);
-                self.in_sync.remove(slot);
-                continue;
-            }
-            self.queued_series = self.queued_series.saturating_add(1);
-            self.queued_bytes = self.queued_bytes.saturating_add(bytes_of(series));
-            self.queue.push_back(Queued::Changed(now, series.clone()));
         }
     }
 
-    /// Starts a handoff: closes the slots in the store and queues their final delta.
+    /// Closes the slots in the store, and queues their handoff.
     pub fn start_handoff(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
         store.close(slots);
         let slots = slots.without(&self.handing_off);
@@ -144,295 +106,176 @@ impl ReplicationSender {
             return;
         }
         self.handing_off.extend(&slots);
-        // A copy made before this node held the slot lacks the counts that it received with the slot.
-        self.in_sync
-            .subtract(&slots.intersection(&self.copied_unheld));
+        self.progress.handle_handoff_started(&slots);
         if sabotage::is(Sabotage::FinalAfterRedirect) {
-            self.mutant_delay_final_delta(now, store, &slots);
+            self.late_series.hold_back(now, store, &slots);
         }
-        if self.queued_handoffs >= MAX_QUEUED_HANDOFFS
-            && let Some(last) = self.last_handoff()
-        {
-            last.extend(&slots);
-            // Their queued changes may now come after the handoff, so export these slots in full.
-            self.in_sync.subtract(&slots);
-            return;
+        if self.queue.push_handoff(&slots) == HandoffPosition::Earlier {
+            // Their queued changes may now follow `Final`, so the handoff sends all their counters.
+            self.progress.mark_all_out_of_sync(&slots);
         }
-        self.queued_handoffs = self.queued_handoffs.saturating_add(1);
-        self.queue.push_back(Queued::Handoff(slots));
     }
 
     /// Queues the acknowledgement of a merged *report*: counts that the follower made while this node was unreachable.
     pub fn queue_report_ack(&mut self, number: u64) {
-        if self.queued_acks < MAX_QUEUED_ACKS {
-            self.queued_acks = self.queued_acks.saturating_add(1);
-            self.queue.push_back(Queued::ReportAck(number));
-        }
+        self.queue.push_report_ack(number);
     }
 
     /// The next message to send.
     pub fn poll_delivery(&mut self, now: Nanos, store: &Store) -> Option<Delivery> {
-        self.recopy_opened(store);
-        while self.ready.is_empty() {
-            self.mutant_release_delayed(now);
-            let copies_pending = !self.needs_copy.is_empty();
-            let yields_to_copy = copies_pending && self.queue_went_last;
-            let is_queues_turn = !(self.queue.is_empty() || yields_to_copy);
-            self.queue_went_last = is_queues_turn;
-            if is_queues_turn {
-                self.send_queued(now, store);
-            } else if copies_pending {
-                self.copy_chunk(now, store);
-            } else {
-                break;
+        self.progress.recopy_opened(store);
+        while self.outbox.is_empty() {
+            self.late_series.release(now, &mut self.outbox);
+            self.last_turn = self.next_turn();
+            match self.last_turn {
+                Turn::Queue => self.prepare_queued(now, store),
+                Turn::Copy => self.prepare_copy(now, store),
+                Turn::Idle => break,
             }
         }
-        self.ready.pop()
+        self.outbox.pop()
     }
 
     /// When the oldest waiting change was queued.
     #[must_use]
     pub fn oldest_queued_at(&self) -> Option<Nanos> {
-        let delayed = self.mutant_delayed.iter().map(|(since, _)| *since);
-        let queued = self.queue.iter().filter_map(|item| match item {
-            Queued::Changed(since, _) => Some(*since),
-            Queued::Handoff(_) | Queued::ReportAck(_) => None,
-        });
-        queued.chain(delayed).next()
+        let oldest = self.queue.oldest_change_at();
+        oldest.or_else(|| self.late_series.next_release())
     }
 
     /// The backlog, as `(queued series, slots that await a full copy)`.
     #[must_use]
     pub fn behind(&self) -> (usize, usize) {
-        (self.queued_series, self.needs_copy.len())
+        (self.queue.series_count(), self.progress.needs_copy().len())
     }
 
-    fn last_handoff(&mut self) -> Option<&mut SlotSet> {
-        let mut items = self.queue.iter_mut().rev();
-        items.find_map(|item| match item {
-            Queued::Handoff(slots) => Some(slots),
-            Queued::Changed(..) | Queued::ReportAck(_) => None,
-        })
+    fn next_turn(&self) -> Turn {
+        let has_copies = !self.progress.needs_copy().is_empty();
+        if has_copies && (self.last_turn == Turn::Queue || self.queue.is_empty()) {
+            Turn::Copy
+        } else if self.queue.is_empty() {
+            Turn::Idle
+        } else {
+            Turn::Queue
+        }
     }
 
-    fn send_queued(&mut self, now: Nanos, store: &Store) {
-        match self.queue.pop_front() {
-            Some(Queued::Changed(since, series)) => self.send_changed(now, since, series),
-            Some(Queued::Handoff(slots)) => self.send_final_delta(now, store, slots),
-            Some(Queued::ReportAck(number)) => {
-                self.queued_acks = self.queued_acks.saturating_sub(1);
-                self.ready.push_marker(Delivery::Reported(number));
-            }
+    fn prepare_queued(&mut self, now: Nanos, store: &Store) {
+        match self.queue.pop() {
+            Some(Item::Change(first)) => self.prepare_changes(now, first),
+            Some(Item::Handoff(slots)) => self.prepare_handoff(now, store, &slots),
+            Some(Item::ReportAck(number)) => self.outbox.push(Delivery::Reported(number)),
             None => {}
         }
     }
 
-    /// Batches consecutive changes. A series' `clock` is its time of sending, so the wait is added.
-    fn send_changed(&mut self, now: Nanos, since: Nanos, series: Series) {
-        let mut next = Some((since, series));
-        while let Some((since, mut series)) = next.take() {
-            self.queued_series = self.queued_series.saturating_sub(1);
-            self.queued_bytes = self.queued_bytes.saturating_sub(bytes_of(&series));
-            let waited = now.saturating_sub(since).as_nanos();
-            series.clock = series.clock.wrapping_add(waited);
-            if self.ready.push(series) {
-                break;
-            }
-            let is_change = |it: &mut Queued| matches!(it, Queued::Changed(..));
-            if let Some(Queued::Changed(since, series)) = self.queue.pop_front_if(is_change) {
-                next = Some((since, series));
-            }
-        }
-        self.ready.flush();
+    /// Prepares one batch: `first`, and the changes that directly follow it in the queue.
+    fn prepare_changes(&mut self, now: Nanos, first: WaitingSeries) {
+        let following = std::iter::from_fn(|| self.queue.pop_change());
+        let changes = std::iter::once(first).chain(following);
+        self.outbox
+            .push_batch(changes.map(|change| change.into_series(now)));
     }
 
-    /// Sends the final delta and `Final` for one chunk of a handoff, and requeues the rest. [`Store::seal`] exports the
-    /// delta: only the unsent changes of a slot in `in_sync`, all of any other slot, and nothing of a reopened slot.
-    fn send_final_delta(&mut self, now: Nanos, store: &Store, mut slots: SlotSet) {
-        let (mut series, mut sealed) = (Vec::new(), SlotSet::new());
-        let chunk = export_chunk(&slots, &mut series, |read, series| {
-            if sabotage::is(Sabotage::FinalAfterRedirect) {
-                sealed.extend(read);
-                return;
-            }
-            let (synced, unsynced) = (
-                read.intersection(&self.in_sync),
-                read.without(&self.in_sync),
-            );
-            sealed.extend(&store.seal(now, &synced, UNSENT_COUNTERS, series));
-            sealed.extend(&store.seal(now, &unsynced, ALL_COUNTERS, series));
+    /// Prepares the last counts and `Final` for as many of `slots` as fit one chunk, and requeues the rest.
+    fn prepare_handoff(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
+        let mut still_closed = SlotSet::new();
+        let chunk = Chunk::export(slots, |slots, series| {
+            still_closed.extend(&self.export_last_counts(now, store, slots, series));
         });
-        slots.subtract(&chunk);
-        self.handing_off.subtract(&chunk);
-        self.ready.extend(series);
-        self.resume_replication(&chunk.without(&sealed));
-        self.announce_sealed(sealed);
-        if slots.is_empty() {
-            self.queued_handoffs = self.queued_handoffs.saturating_sub(1);
-        } else {
-            self.queue.push_front(Queued::Handoff(slots));
-        }
-    }
+        self.handing_off.subtract(&chunk.slots);
+        self.outbox.push_batches(chunk.series);
 
-    /// Handles slots that were reopened before their handoff's turn. Those not `in_sync` may have missed changes.
-    fn resume_replication(&mut self, reopened: &SlotSet) {
-        let subscribed = reopened.intersection(&self.subscribed);
-        self.needs_copy.extend(&subscribed.without(&self.in_sync));
-    }
-
-    /// Sends `Final` after the final delta of the `sealed` slots. The follower then has all their counts. So the delta
-    /// also serves as any pending full copy, and the slots are `in_sync`, which keeps a repeated handoff small.
-    fn announce_sealed(&mut self, sealed: SlotSet) {
-        let copied = sealed.intersection(&self.needs_copy);
+        let reopened = chunk.slots.without(&still_closed);
+        self.progress.handle_handoff_cancelled(&reopened);
+        let copied = self.progress.handle_handoff_sent(&still_closed);
         if !copied.is_empty() {
-            self.ready.push_marker(Delivery::Copied(copied));
+            self.outbox.push(Delivery::Copied(copied));
         }
-        self.needs_copy.subtract(&sealed);
-        self.in_sync.extend(&sealed.intersection(&self.subscribed));
-        if !sealed.is_empty() {
-            self.ready.push_marker(Delivery::Final(sealed));
+        if !still_closed.is_empty() {
+            self.outbox.push(Delivery::Final(still_closed));
+        }
+
+        let rest = slots.without(&chunk.slots);
+        if !rest.is_empty() {
+            self.queue.put_back_handoff(rest);
         }
     }
 
-    /// Schedules a new full copy of the slots that this node has begun to hold since it copied them.
-    fn recopy_opened(&mut self, store: &Store) {
-        if self.copied_unheld.is_empty() {
-            return;
+    /// Appends to `series` what the follower lacks of those `slots` that are still closed, and returns those slots.
+    fn export_last_counts(
+        &self,
+        now: Nanos,
+        store: &Store,
+        slots: &SlotSet,
+        series: &mut Vec<Series>,
+    ) -> SlotSet {
+        if sabotage::is(Sabotage::FinalAfterRedirect) {
+            return slots.clone();
         }
-        let opened = store.open_subset(&self.copied_unheld);
-        self.copied_unheld.subtract(&opened);
-        self.in_sync.subtract(&opened);
-        self.needs_copy.extend(&opened);
+        let in_sync = slots.intersection(self.progress.in_sync());
+        let out_of_sync = slots.without(&in_sync);
+        let mut closed = store.seal(now, &in_sync, UNSENT_COUNTERS, series);
+        closed.extend(&store.seal(now, &out_of_sync, ALL_COUNTERS, series));
+        closed
     }
 
-    fn copy_chunk(&mut self, now: Nanos, store: &Store) {
-        let mut series = Vec::new();
+    /// Prepares a full copy of as many waiting slots as fit one chunk.
+    fn prepare_copy(&mut self, now: Nanos, store: &Store) {
         // Read this before the export, so that a slot opened during it is copied again.
-        let held = store.open_subset(&self.needs_copy);
-        let chunk = export_chunk(&self.needs_copy, &mut series, |read, series| {
+        let open = store.open_subset(self.progress.needs_copy());
+        let chunk = Chunk::export(self.progress.needs_copy(), |slots, series| {
             if !sabotage::is(Sabotage::NoReplication) {
-                store.export(now, read, series);
+                store.export(now, slots, series);
             }
         });
-        self.ready.extend(series);
-        self.needs_copy.subtract(&chunk);
-        if !sabotage::is(Sabotage::NoReplication) {
-            self.in_sync.extend(&chunk);
+        self.outbox.push_batches(chunk.series);
+        self.progress.handle_copied(&chunk.slots, &open);
+        if sabotage::is(Sabotage::NoReplication) {
+            self.progress.mark_all_out_of_sync(&chunk.slots);
         }
-        self.copied_unheld.extend(&chunk.without(&held));
-        let copied = chunk.intersection(&held);
-        if copied.is_empty() {
-            self.ready.flush();
-        } else {
-            self.ready.push_marker(Delivery::Copied(copied));
+        // The copy of a closed slot may lack counts that are still on their way to this node, so it gets no `Copied`.
+        let complete = chunk.slots.intersection(&open);
+        if !complete.is_empty() {
+            self.outbox.push(Delivery::Copied(complete));
         }
-    }
-
-    /// The `FinalAfterRedirect` mutant: sends the final delta long after `Final`.
-    fn mutant_delay_final_delta(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
-        let mut series = Vec::new();
-        drop(store.seal(now, slots, ALL_COUNTERS, &mut series));
-        let until = now.saturating_add(MUTANT_DELAY);
-        let delayed = series.into_iter().map(|series| (until, series));
-        self.mutant_delayed.extend(delayed);
-    }
-
-    fn mutant_release_delayed(&mut self, now: Nanos) {
-        while let Some((_, mut series)) =
-            self.mutant_delayed.pop_front_if(|(until, _)| *until <= now)
-        {
-            series.clock = series.clock.wrapping_add(MUTANT_DELAY.as_nanos());
-            self.ready.push(series);
-        }
-        self.ready.flush();
     }
 }
 
-/// Messages ready to send, with series packed into frame-sized batches. It is drained before it is
-/// refilled, so it holds at most one chunk.
-#[derive(Debug, Default)]
-struct Batches {
-    ready: VecDeque<Delivery>,
-    batch: Vec<Series>,
-    batch_bytes: usize,
-}
+/// The deliberate bug [`Sabotage::FinalAfterRedirect`], which sends a handoff's last counts long after `Final`.
+mod mutants {
+    use std::collections::VecDeque;
 
-impl Batches {
-    /// Adds a series. Returns whether that filled the batch.
-    fn push(&mut self, series: Series) -> bool {
-        self.batch_bytes = self.batch_bytes.saturating_add(replica::size_of(&series));
-        self.batch.push(series);
-        let is_full = self.batch.len() >= MAX_BATCH || self.batch_bytes >= BATCH_BYTES;
-        if is_full {
-            self.flush();
+    use tollgate_limit::{Nanos, Series, SlotSet, Store};
+
+    use super::{ALL_COUNTERS, Outbox};
+
+    const DELAY: Nanos = Nanos::from_millis(500);
+
+    /// The delayed series, each with the time of its release.
+    #[derive(Debug, Default)]
+    pub(super) struct LateSeries(VecDeque<(Nanos, Series)>);
+
+    impl LateSeries {
+        pub(super) fn hold_back(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
+            let mut series = Vec::new();
+            drop(store.seal(now, slots, ALL_COUNTERS, &mut series));
+            let release_at = now.saturating_add(DELAY);
+            self.0.extend(series.into_iter().map(|it| (release_at, it)));
         }
-        is_full
-    }
 
-    fn extend(&mut self, series: Vec<Series>) {
-        for series in series {
-            self.push(series);
+        pub(super) fn release(&mut self, now: Nanos, outbox: &mut Outbox) {
+            outbox.push_batches(std::iter::from_fn(|| {
+                let (_, mut series) = self.0.pop_front_if(|(at, _)| *at <= now)?;
+                series.clock = series.clock.wrapping_add(DELAY.as_nanos());
+                Some(series)
+            }));
         }
-    }
 
-    /// Adds a message that must follow all series added so far.
-    fn push_marker(&mut self, delivery: Delivery) {
-        self.flush();
-        self.ready.push_back(delivery);
-    }
-
-    fn flush(&mut self) {
-        self.batch_bytes = 0;
-        if !self.batch.is_empty() {
-            let series = std::mem::take(&mut self.batch);
-            self.ready.push_back(Delivery::Batch(series));
+        pub(super) fn next_release(&self) -> Option<Nanos> {
+            self.0.front().map(|(at, _)| *at)
         }
     }
-
-    fn is_empty(&self) -> bool {
-        self.ready.is_empty()
-    }
-
-    fn pop(&mut self) -> Option<Delivery> {
-        self.ready.pop_front()
-    }
-}
-
-const MUTANT_DELAY: Nanos = Nanos::from_millis(500);
-
-/// Exports slots, a few shards at a time, until `series` holds a chunk. Returns the exported slots.
-fn export_chunk(
-    slots: &SlotSet,
-    series: &mut Vec<Series>,
-    mut export: impl FnMut(&SlotSet, &mut Vec<Series>),
-) -> SlotSet {
-    let (mut chunk, mut bytes) = (SlotSet::new(), 0_usize);
-    let mut shards = slots.shards().peekable();
-    while shards.peek().is_some() {
-        let mut read = SlotSet::new();
-        for shard in shards.by_ref().take(SHARDS_PER_READ) {
-            read.set_shard(shard, slots.shard_bits(shard));
-        }
-        let before = series.len();
-        export(&read, series);
-        chunk.extend(&read);
-        let exported = series.iter().skip(before).map(bytes_of);
-        bytes = exported.fold(bytes, usize::saturating_add);
-        if series.len() >= CHUNK_SERIES || bytes >= CHUNK_BYTES {
-            break;
-        }
-    }
-    chunk
-}
-
-/// The memory that a queued series takes.
-fn bytes_of(series: &Series) -> usize {
-    let words = match &series.body {
-        Body::Counts { words, .. } if words.spilled() => words.len(),
-        Body::Counts { .. } | Body::Void => 0,
-    };
-    let more = words.saturating_mul(size_of::<u64>());
-    size_of::<Queued>().saturating_add(more)
 }
 
 #[cfg(test)]

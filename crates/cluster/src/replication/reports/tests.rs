@@ -45,7 +45,7 @@ fn sent(reports: &mut ReportScheduler, now: u64, frames: u64) -> std::ops::Range
 }
 
 #[test]
-fn a_marked_slot_is_owed_until_every_frame_is_acknowledged() {
+fn a_marked_slot_is_unreported_until_every_frame_is_acknowledged() {
     let mut reports = ReportScheduler::new();
     assert!(reports.is_all_acknowledged());
     assert_eq!(reports.poll_report(at(0), to("a")), None);
@@ -145,7 +145,7 @@ fn slots_are_grouped_by_owner_and_unreachable_ones_wait() {
 }
 
 #[test]
-fn an_unacknowledged_report_is_owed_again() {
+fn an_unacknowledged_report_is_retried() {
     for is_lost in [true, false] {
         let mut reports = marked([7]);
         let first = sent(&mut reports, 0, 1);
