@@ -1,14 +1,13 @@
 //! Remembers the *absent* nodes: members that disappeared without leaving, and may still be running behind a partition.
 //!
-//! Each node that charges a counter writes its own part of the count, a *series*. Say that A disappears and B takes
-//! over its counters. To save memory, B wants to *continue* A's series, instead of keeping a second one. But if A is
-//! still writing that series, one node's counts overwrite the other's. So B keeps the series apart while it *awaits* A.
+//! Say that A disappears and B takes over its counters. B keeps A's counts apart from its own, which costs memory. It
+//! may combine them only once A has stopped: if both nodes write the same counts, one overwrites the other. So B
+//! *awaits* A, until a member appears with A's id (A is back) or with A's address (A has stopped).
 //!
-//! B knows that the wait is over when a member appears with A's id (A is back) or with A's address (A has stopped).
-//! Otherwise B eventually *presumes* that A has stopped:
+//! If neither happens, B eventually *presumes* that A has stopped:
 //!
 //! - after an hour, or earlier if B's store is short of memory;
-//! - after 24 hours if A is on the majority side of a partition. That side continues the series after its own hour, so
+//! - after 24 hours if A is on the majority side of a partition. That side combines the counts after its own hour, so
 //!   the minority must hold back for much longer.
 //!
 //! A presumption can be wrong, so A's entry stays. If the same process returns, B warns that counts may be lost.
@@ -19,7 +18,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use parking_lot::Mutex;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::{
-    identity::BootId,
+    identity::{BootId, Identity},
     peer::{Absence, MemberStatus},
 };
 use tracing::{info, warn};
@@ -28,95 +27,43 @@ use crate::view::View;
 
 const HOUR_MS: u64 = 3_600_000;
 const PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(HOUR_MS);
-/// If a partition lasts longer, the majority and the minority both continue the same series, and counts are lost.
+/// If a partition lasts longer, the majority and the minority both write the same counts, and some are lost.
 const MAJORITY_PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(24 * HOUR_MS);
 /// How long an entry stays, so that its return is noticed.
 const REMEMBERED_FOR: Nanos = Nanos::from_millis(7 * 24 * HOUR_MS);
 /// How long the status warns of lost counts.
-const LOSS_SHOWN_FOR: Nanos = Nanos::from_millis(HOUR_MS);
+const WARNING_SHOWN_FOR: Nanos = Nanos::from_millis(HOUR_MS);
 
 #[derive(Debug, Default)]
 pub(crate) struct Absences {
     /// At most [`MemberStatus::MAX_VOTERS`]. Beyond that, the oldest is dropped.
     entries: Mutex<BTreeMap<NodeId, Entry>>,
-    losses: Mutex<CountLosses>,
+    wrong_presumptions: Mutex<WrongPresumptions>,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-struct Entry {
-    address: Option<SocketAddr>,
-    /// Identifies the absent process, as opposed to a later one with the same node id.
-    boot: Option<BootId>,
-    /// How long the node had been absent at `recorded_at`. That may be longer than this process has run.
-    age: Nanos,
-    recorded_at: Nanos,
-    /// Whether the absent node is on the majority side of a partition, and this node on the minority side.
-    is_in_majority: bool,
-    /// Whether its series may have been continued.
-    was_presumed_stopped: bool,
-}
-
-/// What wrong guesses have cost since the start.
-#[derive(Debug, Default)]
-struct CountLosses {
-    /// Members that returned after they were presumed to have stopped.
-    members: u64,
-    /// Counters of which this node and another wrote the same series.
-    counters: u64,
-    last_at: Option<Nanos>,
-}
-
-/// Which absent nodes this node still awaits. A later variant takes precedence over an earlier one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// Which absent nodes this node still awaits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AbsentNodes {
     /// No node is absent, or every absent node is past its timeout.
     None,
-    /// Only nodes that are not known to have the majority.
-    Others,
+    /// Some nodes, none of which is known to be on the majority side of a partition.
+    NotMajority,
     /// At least one node on the majority side of a partition.
     Majority,
 }
 
-impl Entry {
-    fn age(&self, now: Nanos) -> Nanos {
-        self.age
-            .saturating_add(now.saturating_sub(self.recorded_at))
-    }
-
-    fn awaited(&self, now: Nanos) -> AbsentNodes {
-        let (awaited, timeout) = if self.is_in_majority {
-            (AbsentNodes::Majority, MAJORITY_PRESUMED_STOPPED_AFTER)
-        } else {
-            (AbsentNodes::Others, PRESUMED_STOPPED_AFTER)
-        };
-        if self.age(now) < timeout {
-            awaited
-        } else {
-            AbsentNodes::None
-        }
-    }
-}
-
 impl Absences {
-    /// Records absences that this node or a peer has noticed. For each node, the most recent absence wins.
+    /// Records absences that this node or a peer has noticed.
     pub(crate) fn record(&self, now: Nanos, absences: impl IntoIterator<Item = Absence>) {
         let mut entries = self.entries.lock();
         for absence in absences {
-            let entry = entries.entry(absence.node).or_insert_with(|| Entry {
-                age: Nanos::MAX,
-                ..Entry::default()
-            });
-            if absence.age <= entry.age(now) {
-                (entry.age, entry.recorded_at) = (absence.age, now);
-                entry.boot = absence.boot.or(entry.boot);
-            }
-            entry.address = absence.address.or(entry.address);
-            entry.is_in_majority |= absence.is_in_majority;
-            if entries.len() > MemberStatus::MAX_VOTERS
-                && let Some((oldest, _)) = entries.iter().max_by_key(|(_, it)| it.age(now))
-            {
-                let oldest = oldest.clone();
-                entries.remove(&oldest);
+            let news = Entry::new(now, &absence);
+            let entry = entries.entry(absence.node);
+            entry
+                .and_modify(|known| known.merge(now, &news))
+                .or_insert(news);
+            if entries.len() > MemberStatus::MAX_VOTERS {
+                remove_oldest(&mut entries, now);
             }
         }
     }
@@ -124,84 +71,204 @@ impl Absences {
     /// Called once this node has been in a minority for minutes: the nodes that it awaits must be the majority.
     pub(crate) fn mark_absent_as_majority(&self, now: Nanos) {
         for entry in self.entries.lock().values_mut() {
-            entry.is_in_majority |= entry.awaited(now) != AbsentNodes::None;
+            if entry.is_awaited(now) {
+                entry.is_in_majority = true;
+            }
         }
     }
 
-    /// Records that the store has continued the series of the absent nodes early, for lack of memory.
+    /// Records that the store has presumed all absent nodes to have stopped, for lack of memory.
     pub(crate) fn set_presumed_stopped(&self) {
         for entry in self.entries.lock().values_mut() {
             entry.was_presumed_stopped = true;
         }
     }
 
-    /// Removes the entries of nodes that have returned or been replaced, and those older than [`REMEMBERED_FOR`].
-    /// Returns which nodes are still awaited.
+    /// Applies the current membership and the timeouts. Returns which nodes are still awaited.
     pub(crate) fn update(&self, now: Nanos, view: &View) -> AbsentNodes {
-        let (mut entries, mut has_majority_returned) = (self.entries.lock(), false);
-        entries.retain(|node, entry| {
-            let mut members = view.members.iter().chain([&view.identity]);
-            let member = members.find(|it| it.node == *node || Some(it.peer) == entry.address);
-            let Some(member) = member else {
-                if entry.awaited(now) == AbsentNodes::None && !entry.was_presumed_stopped {
-                    entry.was_presumed_stopped = true;
-                    info!(node_id = %node, "assuming that a lost member has stopped");
+        let mut entries = self.entries.lock();
+        let mut has_partition_healed = false;
+        entries.retain(|node, entry| match entry.returned_or_replaced_by(node, view) {
+            Some(member) => {
+                has_partition_healed |= entry.is_in_majority;
+                if entry.was_presumed_stopped && entry.boot == Some(member.boot) {
+                    warn!(node_id = %node, "a member that was taken for stopped is back: some counts may be lost");
+                    self.wrong_presumptions.lock().record_return(now);
                 }
-                return entry.age(now) < REMEMBERED_FOR;
-            };
-            has_majority_returned |= entry.is_in_majority;
-            if entry.was_presumed_stopped && entry.boot == Some(member.boot) {
-                warn!(node_id = %node, "a member that was taken for stopped is back: some counts may be lost");
-                let mut losses = self.losses.lock();
-                (losses.members, losses.last_at) = (losses.members + 1, Some(now));
+                false
             }
-            false
+            None => {
+                entry.presume_stopped_if_due(now, node);
+                entry.age(now) < REMEMBERED_FOR
+            }
         });
-        if has_majority_returned {
-            // The partition has healed. The majority's other nodes will either reappear soon or have been replaced, so
-            // they start again with the shorter timeout.
-            for entry in entries.values_mut().filter(|it| it.is_in_majority) {
-                entry.is_in_majority = false;
-                (entry.age, entry.recorded_at) = (Nanos::ZERO, now);
+        if has_partition_healed {
+            for entry in entries.values_mut() {
+                entry.end_partition(now);
             }
         }
-        let awaited = entries.values().map(|entry| entry.awaited(now));
-        awaited.max().unwrap_or(AbsentNodes::None)
+        still_awaited(&entries, now)
     }
 
+    /// The entries to send to a peer.
     pub(crate) fn all(&self, now: Nanos) -> Vec<Absence> {
         let entries = self.entries.lock();
-        let absences = entries.iter().map(|(node, entry)| {
-            let mut absence = Absence::new(node.clone(), entry.address, entry.age(now));
-            (absence.boot, absence.is_in_majority) = (entry.boot, entry.is_in_majority);
-            absence
-        });
+        let absences = entries
+            .iter()
+            .map(|(node, entry)| entry.to_absence(now, node));
         absences.collect()
     }
 
-    /// Records that another node has continued the series that this one was writing in `counters` counters.
+    /// Records that the store has found `counters` counters in which this node and another wrote the same counts.
     pub(crate) fn record_conflicts(&self, now: Nanos, counters: u64) {
         if counters > 0 {
             warn!(
                 counters,
                 "two nodes continued the same counters: some counts are lost"
             );
-            let mut losses = self.losses.lock();
-            (losses.counters, losses.last_at) = (losses.counters + counters, Some(now));
+            self.wrong_presumptions
+                .lock()
+                .record_conflicts(now, counters);
         }
     }
 
     /// The warning for the node's status, if counts may have been lost recently.
     pub(crate) fn warning(&self, now: Nanos) -> Option<String> {
-        let losses = self.losses.lock();
-        let age = now.saturating_sub(losses.last_at?);
-        (age < LOSS_SHOWN_FOR).then(|| {
+        self.wrong_presumptions.lock().warning(now)
+    }
+}
+
+fn still_awaited(entries: &BTreeMap<NodeId, Entry>, now: Nanos) -> AbsentNodes {
+    let awaited = || entries.values().filter(|entry| entry.is_awaited(now));
+    if awaited().any(|entry| entry.is_in_majority) {
+        AbsentNodes::Majority
+    } else if awaited().next().is_some() {
+        AbsentNodes::NotMajority
+    } else {
+        AbsentNodes::None
+    }
+}
+
+fn remove_oldest(entries: &mut BTreeMap<NodeId, Entry>, now: Nanos) {
+    let oldest = entries.iter().max_by_key(|(_, entry)| entry.age(now));
+    if let Some(node) = oldest.map(|(node, _)| node.clone()) {
+        entries.remove(&node);
+    }
+}
+
+/// One absent node.
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    address: Option<SocketAddr>,
+    /// Identifies the absent process, as opposed to a later one with the same node id.
+    boot: Option<BootId>,
+    /// How long the node had been absent at `recorded_at`. That may be longer than this process has run.
+    recorded_age: Nanos,
+    recorded_at: Nanos,
+    /// Whether the absent node is on the majority side of a partition, and this node on the minority side.
+    is_in_majority: bool,
+    was_presumed_stopped: bool,
+}
+
+impl Entry {
+    const fn new(now: Nanos, absence: &Absence) -> Self {
+        Self {
+            address: absence.address,
+            boot: absence.boot,
+            recorded_age: absence.age,
+            recorded_at: now,
+            is_in_majority: absence.is_in_majority,
+            was_presumed_stopped: false,
+        }
+    }
+
+    fn to_absence(self, now: Nanos, node: &NodeId) -> Absence {
+        let mut absence = Absence::new(node.clone(), self.address, self.age(now));
+        absence.boot = self.boot;
+        absence.is_in_majority = self.is_in_majority;
+        absence
+    }
+
+    /// How long the node has been absent.
+    fn age(&self, now: Nanos) -> Nanos {
+        self.recorded_age
+            .saturating_add(now.saturating_sub(self.recorded_at))
+    }
+
+    fn is_awaited(&self, now: Nanos) -> bool {
+        let timeout = if self.is_in_majority {
+            MAJORITY_PRESUMED_STOPPED_AFTER
+        } else {
+            PRESUMED_STOPPED_AFTER
+        };
+        self.age(now) < timeout
+    }
+
+    /// The member, possibly this node, that has the absent node's id or address.
+    fn returned_or_replaced_by<'a>(&self, node: &NodeId, view: &'a View) -> Option<&'a Identity> {
+        let mut members = view.members.iter().chain([&view.identity]);
+        members.find(|member| member.node == *node || Some(member.peer) == self.address)
+    }
+
+    /// Adds `news` of the same node. The more recent disappearance wins.
+    fn merge(&mut self, now: Nanos, news: &Self) {
+        if news.age(now) <= self.age(now) {
+            self.recorded_age = news.recorded_age;
+            self.recorded_at = news.recorded_at;
+            self.boot = news.boot.or(self.boot);
+        }
+        self.address = news.address.or(self.address);
+        self.is_in_majority |= news.is_in_majority;
+    }
+
+    fn presume_stopped_if_due(&mut self, now: Nanos, node: &NodeId) {
+        if !self.is_awaited(now) && !self.was_presumed_stopped {
+            self.was_presumed_stopped = true;
+            info!(node_id = %node, "assuming that a lost member has stopped");
+        }
+    }
+
+    /// One node of the majority is back. Its other nodes will either reappear soon or have been replaced, so they start
+    /// again with the shorter timeout.
+    const fn end_partition(&mut self, now: Nanos) {
+        if self.is_in_majority {
+            self.is_in_majority = false;
+            self.recorded_age = Nanos::ZERO;
+            self.recorded_at = now;
+        }
+    }
+}
+
+/// The evidence, since this node started, that a node was still running after it was presumed to have stopped.
+#[derive(Debug, Default)]
+struct WrongPresumptions {
+    /// Such nodes that have come back.
+    returned_members: u64,
+    /// Counters in which this node and another wrote the same counts.
+    conflicts: u64,
+    last_at: Option<Nanos>,
+}
+
+impl WrongPresumptions {
+    const fn record_return(&mut self, now: Nanos) {
+        self.returned_members += 1;
+        self.last_at = Some(now);
+    }
+
+    const fn record_conflicts(&mut self, now: Nanos, counters: u64) {
+        self.conflicts += counters;
+        self.last_at = Some(now);
+    }
+
+    fn warning(&self, now: Nanos) -> Option<String> {
+        let age = now.saturating_sub(self.last_at?);
+        (age < WARNING_SHOWN_FOR).then(|| {
             format!(
                 "{} members came back after they were taken for stopped, and {} counters had two \
                  writers, the last {} s ago, so some charges from the partition may be lost; repair \
                  partitions within an hour, and keep counter memory under 80%",
-                losses.members,
-                losses.counters,
+                self.returned_members,
+                self.conflicts,
                 age.ceil_millis() / 1000
             )
         })

@@ -4,14 +4,13 @@
 //! moves a slot to a new owner. A slot's [`SlotState`] says what this node does with its checks:
 //!
 //! - `Held`: this node *holds* the slot, and decides.
-//! - `Awaiting`: it is the new owner, and checks wait for the old holder's last changes, the *final
-//!   delta*.
+//! - `Awaiting`: it is the new owner, and checks wait for the old holder's last changes, the *final delta*.
 //! - `Overdue`: a check has timed out in that wait, so this node decides on its replica.
 //! - `HandedOff`, `NotHeld`: another node decides. If that one fails, the standby decides on its replica.
 //!
-//! The store also has a flag for each slot, *open* or *closed*, and refuses to decide as owner in a
-//! closed one. The store tests the flag under the lock of the charge, so no charge can miss the final delta. The `SlotState`
-//! state needs no lock and serves for routing. During a handoff, the two can briefly disagree.
+//! The store also has a flag for each slot, *open* or *closed*, and refuses to decide as owner in a closed one. It
+//! tests the flag under the lock of the charge, so no charge can miss the final delta. The [`SlotState`] needs no lock
+//! and serves for routing. During a handoff, the two can briefly disagree.
 //!
 //! A decision is *degraded* if it may be inexact: counts may be missing, or another node may be deciding the same key.
 //!
@@ -22,9 +21,10 @@
 //!
 //! 1. `HandoffDriver::state` or `Unreported::reports`, never both.
 //! 2. The tables of replication streams: `Replicator::followers` (outgoing) or `Replicator::sources` (incoming).
-//! 3. The send queue of one such stream: `FollowerStream::queue` or an [`OrderQueue`].
+//! 3. The send queue of one such stream: `FollowerStream::sender` or an [`OrderQueue`].
 //! 4. A shard of the store, the store's journal of changes, or `Unreported::slots`.
 
+mod followers;
 mod handoff;
 mod orders;
 mod replicator;
@@ -44,8 +44,8 @@ use tollgate_limit::{
 use tollgate_wire::{identity::BootId, peer::Decider};
 
 pub use self::replicator::FollowerReport;
+pub(crate) use self::{followers::FollowerStream, orders::OrderQueue};
 use self::{handoff::HandoffDriver, replicator::Replicator, unreported::Unreported};
-pub(crate) use self::{orders::OrderQueue, replicator::FollowerStream};
 use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},
@@ -65,7 +65,6 @@ pub(crate) struct LocalNode {
     pub(crate) boot: BootId,
     pub(crate) clock: TokioClock,
     pub(crate) store: Store,
-    /// The [`SlotState`] of each slot.
     pub(crate) slot_states: Arc<SlotStates>,
     /// Moves slots to and from other nodes.
     pub(crate) handoff: HandoffDriver,
@@ -79,7 +78,6 @@ pub(crate) struct LocalNode {
     pub(crate) activity: Arc<Activity>,
     /// The conditions that degrade decisions, such as being on the minority side of a partition.
     pub(crate) degradation: Degradation,
-    /// Metrics. The rate-limit counters are in `store`.
     pub(crate) metrics: NodeMetrics,
     /// Warns when the store is nearly full.
     pub(crate) memory: Mutex<MemoryWatch>,
@@ -126,21 +124,16 @@ impl LocalNode {
     /// Applies an event to the handoff state machine at the current time, and executes its actions.
     pub(crate) fn handoff_event(&self, event: impl FnOnce(&mut Handoff, Nanos)) {
         let (handoff, now) = (&self.handoff, self.clock.now());
-        handoff.handle(&self.store, now, |machine| event(machine, now));
+        handoff.apply(&self.store, now, |machine| event(machine, now));
     }
 
-    /// The state of the slots of these keys, combined by [`SlotState::of_all`]. Costs one atomic read for each held slot.
+    /// The state of the slots of these keys, combined by [`SlotState::of_all`]. Costs one atomic read per held slot.
     pub(crate) fn slot_state(&self, asks: &[Ask]) -> SlotState {
-        if asks
-            .iter()
-            .all(|ask| self.slot_states.holds(ask.key.slot()))
-        {
+        let slots = || asks.iter().map(|ask| ask.key.slot());
+        if slots().all(|slot| self.slot_states.holds(slot)) {
             return SlotState::Held;
         }
-        SlotState::of_all(
-            asks.iter()
-                .map(|ask| self.slot_states.state(ask.key.slot())),
-        )
+        SlotState::of_all(slots().map(|slot| self.slot_states.state(slot)))
     }
 
     /// Whether a check of this key is forwarded to another node.
@@ -163,15 +156,20 @@ impl LocalNode {
             }
             let wait = timeout_at(self.clock.instant(until), changed);
             if wait.await.is_err() {
-                // The old holder may be slow rather than gone, and the slots may stay there or move on to a third
-                // node. That node then needs a report of what this one counts, so mark them before the first charge.
-                self.handoff_event(|machine, _| {
-                    let overdue = machine.handle_overdue(&slots);
-                    self.unreported.record_replica_charges(overdue.iter());
-                });
+                self.stop_waiting_for(&slots);
                 return false;
             }
         }
+    }
+
+    /// Makes the awaited ones among `slots` overdue.
+    fn stop_waiting_for(&self, slots: &SlotSet) {
+        // The old holder may be slow rather than gone, and the slots may stay there or move on to a third node. That
+        // node then needs a report of what this one counts, so record them before the first charge.
+        self.handoff_event(|machine, _now| {
+            let overdue = machine.handle_overdue(slots);
+            self.unreported.record_replica_charges(overdue.iter());
+        });
     }
 
     /// Whether any slot is awaited, or is closed in the store while its `SlotState` lags behind.
@@ -294,17 +292,17 @@ impl LocalNode {
     pub(crate) fn is_replica_exact(&self, routes: &Routes, asks: &[Ask]) -> bool {
         let now = self.clock.now();
         asks.iter().all(|ask| {
-            if ask.rule.window().span() < MIN_REPLICATED_WINDOW
-                || self.degradation.applies(now, ask)
-            {
-                return false;
-            }
-            let slot = ask.key.slot();
-            let boot = routes.owner_boot(slot);
-            let link = routes.owner(slot).and_then(|owner| routes.link(owner));
-            boot.is_some_and(|boot| self.slot_states.has_complete_replica(slot, boot))
-                && !link.is_some_and(|link| link.health().may_still_serve_others(now))
+            ask.rule.window().span() >= MIN_REPLICATED_WINDOW
+                && !self.degradation.applies(now, ask)
+                && self.has_all_of_owners_counts(now, routes, ask.key.slot())
         })
+    }
+
+    fn has_all_of_owners_counts(&self, now: Nanos, routes: &Routes, slot: SlotId) -> bool {
+        let owner_boot = routes.owner_boot(slot);
+        let owner_link = routes.owner(slot).and_then(|owner| routes.link(owner));
+        owner_boot.is_some_and(|boot| self.slot_states.has_complete_replica(slot, boot))
+            && !owner_link.is_some_and(|link| link.health().may_still_serve_others(now))
     }
 
     pub(crate) fn decider(&self, by: DecidedBy, degraded: bool) -> Decider {
@@ -326,11 +324,11 @@ impl LocalNode {
             outgoing_slots,
             is_warm: self.handoff.is_warm(),
             sent: totals.sent.load(Ordering::Relaxed),
-            handed_over_slots: totals.handed_over_slots.load(Ordering::Relaxed),
-            taken_in: totals.taken_in.load(Ordering::Relaxed),
-            reconciled: totals.reconciled.load(Ordering::Relaxed),
-            lost: totals.lost.load(Ordering::Relaxed),
-            owed_slots: self.unreported.len(),
+            handed_over_slots: totals.handed_off_slots.load(Ordering::Relaxed),
+            taken_in: totals.merged.load(Ordering::Relaxed),
+            reconciled: totals.merged_from_reports.load(Ordering::Relaxed),
+            lost: totals.rejected.load(Ordering::Relaxed),
+            owed_slots: self.unreported.pending_slot_count(),
         }
     }
 }

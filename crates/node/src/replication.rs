@@ -74,19 +74,19 @@ impl ReplicationDriver {
         true
     }
 
-    /// Called about once a second. Schedules reports for *shares*, the local counters that decide when a key's owner
-    /// and standby do not respond. A report resets a share, so it waits until the share may no longer be needed:
+    /// Called about once a second. Schedules reports for the fallback counters, which decide when a key's owner and
+    /// standby do not respond. A report resets such a counter, so it waits until the counter may no longer be needed:
     ///
-    /// - A share that was charged while this node could not reach a majority of the cluster waits until it can.
-    /// - Any other share waits for the second call after its charge. By then an unresponsive owner has been detected.
+    /// - One that was charged while this node could not reach a majority of the cluster waits until it can.
+    /// - Any other waits for the second call after its charge. By then an unresponsive owner has been detected.
     pub(crate) fn review_unreported(&self) {
         let local = &*self.local;
         if !local.degradation.is_minority() {
-            local.unreported.release_minority_shares();
+            local.unreported.release_minority_slots();
         }
         local.unreported.advance_period();
         // The handoff state machine drops unused replicas, and must keep those with unreported counts.
-        if let Some(unreported) = local.unreported.poll_pinned() {
+        if let Some(unreported) = local.unreported.poll_due_slots() {
             local.handoff_event(|machine, now| machine.handle_unreported(now, &unreported));
         }
     }

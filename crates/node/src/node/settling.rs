@@ -10,7 +10,7 @@
 //!
 //! | State | Condition | Series are continued |
 //! | --- | --- | --- |
-//! | `Mixed` | A member runs a release older than [`EXCLUSIVE_VERSION`], whose handoffs prove nothing | never |
+//! | `MixedReleases` | A member is older than [`EXCLUSIVE_VERSION`], so its handoffs prove nothing | never |
 //! | `CutOff` | This node is in a minority, or was in a [lasting one](LASTING_MINORITY) and is still cut off | never |
 //! | `Unsettled` | A node is absent, or [`is_in_transition`] | after a handoff, or if memory is short |
 //! | `Alone` | There is no other member | in all its slots |
@@ -19,7 +19,11 @@
 use std::sync::Arc;
 
 use tollgate_limit::{ClusterState, Nanos};
-use tollgate_wire::{identity::Phase, peer::Absence, replica::EXCLUSIVE_VERSION};
+use tollgate_wire::{
+    identity::{Identity, Phase},
+    peer::Absence,
+    replica::EXCLUSIVE_VERSION,
+};
 
 use super::Node;
 use crate::{absences::AbsentNodes, owner::LocalNode, view::View};
@@ -33,9 +37,10 @@ const STABLE_AFTER: Nanos = Nanos::from_millis(3_000);
 /// That record keeps C `CutOff` until their absence ends.
 const LASTING_MINORITY: Nanos = Nanos::from_millis(240_000);
 
+/// Tracks the [`ClusterState`].
 #[derive(Debug, Default)]
 pub(super) struct Settling {
-    /// The membership at the last review. The `members` of a view exclude this node.
+    /// The membership at the last update. The `members` of a view exclude this node.
     view: Option<Arc<View>>,
     /// The last time at which the cluster was changing.
     changed_at: Nanos,
@@ -44,7 +49,7 @@ pub(super) struct Settling {
 }
 
 impl Settling {
-    /// Lets a single node become `Alone` as soon as it has restored its counters, ahead of the next periodic review.
+    /// Lets a single node become `Alone` as soon as it has restored its counters, ahead of the next periodic update.
     pub(super) fn review_if_alone(&mut self, node: &Node, now: Nanos) {
         if self.state == ClusterState::Unsettled && node.view().members.is_empty() {
             self.update(node, now);
@@ -55,31 +60,40 @@ impl Settling {
     pub(super) fn update(&mut self, node: &Node, now: Nanos) -> ClusterState {
         let (view, local) = (node.view(), &node.local);
         let absences = &node.server.statuses.absences;
-        if let Some(persister) = &node.persister {
-            // After a restart, the former members whose saved counters never arrived are absent too.
-            absences.record(now, persister.take_unrestored_members());
-        }
-        let last_view = self.view.replace(Arc::clone(&view));
-        if let Some(last_view) = last_view.filter(|last| !Arc::ptr_eq(last, &view)) {
-            self.changed_at = now;
-            record_view_change(node, now, &last_view, &view);
-        }
+        self.record_absences(node, now, &view);
         let is_minority = local.degradation.is_minority();
-        self.minority_since = is_minority.then(|| self.minority_since.unwrap_or(now));
-        let awaited = absences.update(now, &view);
-        if now.saturating_sub(self.minority_since.unwrap_or(now)) >= LASTING_MINORITY {
+        let time_in_minority = self.track_minority(now, is_minority);
+        let absent = absences.update(now, &view);
+        if time_in_minority >= LASTING_MINORITY {
             absences.mark_absent_as_majority(now);
         }
-        let is_changing =
-            awaited != AbsentNodes::None || is_minority || is_in_transition(local, &view);
-        if is_changing {
+
+        let conditions = Conditions {
+            is_cut_off: is_minority || absent == AbsentNodes::Majority,
+            is_changing: absent != AbsentNodes::None
+                || is_minority
+                || is_in_transition(local, &view),
+        };
+        if conditions.is_changing {
             self.changed_at = now;
         }
-        let state = if view.cluster_version() < EXCLUSIVE_VERSION {
+        let state = self.choose_state(now, &view, &conditions);
+        if state != self.state {
+            self.state = state;
+            local.store.set_cluster_state(now, state);
+        }
+        // A conflict is a series that two nodes did write at once. `absences` warns of the lost counts.
+        absences.record_conflicts(now, local.store.take_conflicts());
+        state
+    }
+
+    /// The table at the top of this file.
+    fn choose_state(&self, now: Nanos, view: &View, conditions: &Conditions) -> ClusterState {
+        if view.cluster_version() < EXCLUSIVE_VERSION {
             ClusterState::MixedReleases
-        } else if is_minority || awaited == AbsentNodes::Majority {
+        } else if conditions.is_cut_off {
             ClusterState::CutOff
-        } else if is_changing {
+        } else if conditions.is_changing {
             ClusterState::Unsettled
         } else if view.members.is_empty() {
             ClusterState::Alone
@@ -87,36 +101,55 @@ impl Settling {
             ClusterState::Settled
         } else {
             ClusterState::Unsettled
-        };
-        if std::mem::replace(&mut self.state, state) != state {
-            local.store.set_cluster_state(now, state);
         }
-        // A conflict is a series that two nodes did write at once. `absences` warns of the lost counts.
-        absences.record_conflicts(now, local.store.take_conflicts());
-        state
+    }
+
+    /// Records the nodes that have become absent since the last update.
+    fn record_absences(&mut self, node: &Node, now: Nanos, view: &Arc<View>) {
+        let absences = &node.server.statuses.absences;
+        if let Some(persister) = &node.persister {
+            // After a restart, the former members whose saved counters never arrived are absent too.
+            absences.record(now, persister.take_unrestored_members());
+        }
+        let Some(before) = self.view.replace(Arc::clone(view)) else {
+            return;
+        };
+        if Arc::ptr_eq(&before, view) {
+            return;
+        }
+        self.changed_at = now;
+        // A store that is short of memory presumes that the absent nodes have stopped, and continues their series. Note
+        // that now, so that a warning is logged if this change of view is the return of one of them.
+        if node.local.store.take_forced_continuation() {
+            absences.set_presumed_stopped();
+        }
+        absences.record(now, gone_without_leaving(&before, view));
+    }
+
+    /// Returns how long this node has been in a minority.
+    fn track_minority(&mut self, now: Nanos, is_minority: bool) -> Nanos {
+        if !is_minority {
+            self.minority_since = None;
+            return Nanos::ZERO;
+        }
+        now.saturating_sub(*self.minority_since.get_or_insert(now))
     }
 }
 
-/// Records as absent the members that have gone without leaving.
-fn record_view_change(node: &Node, now: Nanos, last: &View, view: &View) {
-    let absences = &node.server.statuses.absences;
-    // A store that is short of memory presumes that the absent nodes have stopped, and continues their series. Note
-    // that now, so that a warning is logged if this change of view is the return of one of them.
-    if node.local.store.take_forced_continuation() {
-        absences.set_presumed_stopped();
-    }
-    let gone = last
-        .members
-        .iter()
-        .filter(|it| view.peer(&it.node).is_none());
-    let lost = gone.filter(|it| it.phase != Phase::Leaving);
-    let lost = lost.map(|member| {
-        let age = Nanos::ZERO;
-        let mut absence = Absence::new(member.node.clone(), Some(member.peer), age);
+struct Conditions {
+    /// This node is in a minority, or still awaits a node of the majority.
+    is_cut_off: bool,
+    /// A node is absent, this node is in a minority, or the cluster [`is_in_transition`].
+    is_changing: bool,
+}
+
+fn gone_without_leaving(before: &View, after: &View) -> impl Iterator<Item = Absence> {
+    let is_absent = |it: &&Identity| after.peer(&it.node).is_none() && it.phase != Phase::Leaving;
+    before.members.iter().filter(is_absent).map(|member| {
+        let mut absence = Absence::new(member.node.clone(), Some(member.peer), Nanos::ZERO);
         absence.boot = Some(member.boot);
         absence
-    });
-    absences.record(now, lost);
+    })
 }
 
 /// Whether a member is joining or leaving, or counters are still on their way from a disk or between nodes.

@@ -35,15 +35,17 @@ pub(crate) struct HandoffDriver {
     unreported: Arc<Unreported>,
     /// Makes the callers of [`wait_for_turn`](Self::wait_for_turn) take turns. It protects no data.
     turn: tokio::sync::Mutex<()>,
-    changed: Notify,
-    timer: Notify,
+    /// Wakes the checks and tasks that wait for a handoff, after each event.
+    state_changed: Notify,
+    /// Wakes the task that fires the timeouts, whose next deadline any event may move.
+    timer_wakeup: Notify,
 }
 
 #[derive(Debug)]
 struct State {
     machine: Handoff,
-    /// The last view that the machine was given.
-    view: ViewStamp,
+    /// Identifies the last view (snapshot of the membership) that the machine was given.
+    view_stamp: ViewStamp,
     /// While this node is joining: the placement that will apply once it is active.
     prospective: Option<Arc<Placement>>,
 }
@@ -54,14 +56,14 @@ impl HandoffDriver {
         Self {
             state: Mutex::new(State {
                 machine: Handoff::new(),
-                view: ViewStamp::default(),
+                view_stamp: ViewStamp::default(),
                 prospective: None,
             }),
             replicator: Arc::clone(replicator),
             unreported: Arc::clone(unreported),
             turn: tokio::sync::Mutex::default(),
-            changed: Notify::new(),
-            timer: Notify::new(),
+            state_changed: Notify::new(),
+            timer_wakeup: Notify::new(),
         }
     }
 
@@ -71,19 +73,19 @@ impl HandoffDriver {
     }
 
     /// Applies an event to the state machine and executes the resulting actions.
-    pub(super) fn handle(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut Handoff)) {
-        self.update(store, now, |state| event(&mut state.machine));
+    pub(super) fn apply(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut Handoff)) {
+        self.apply_to_state(store, now, |state| event(&mut state.machine));
     }
 
-    fn update(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut State)) {
+    fn apply_to_state(&self, store: &Store, now: Nanos, event: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         event(&mut state);
         while let Some(action) = state.machine.poll_action() {
             self.execute(store, now, action);
         }
         drop(state);
-        self.changed.notify_waiters();
-        self.timer.notify_one();
+        self.state_changed.notify_waiters();
+        self.timer_wakeup.notify_one();
     }
 
     fn execute(&self, store: &Store, now: Nanos, action: HandoffAction) {
@@ -115,9 +117,9 @@ impl HandoffDriver {
         // Computing a placement is slow, so it happens outside the lock.
         let previous = self.state.lock().prospective.clone();
         let machine_view = machine_view(view, previous.as_ref());
-        self.update(store, now, |state| {
+        self.apply_to_state(store, now, |state| {
             state.machine.handle_view(now, &machine_view);
-            state.view = ViewStamp::of(view);
+            state.view_stamp = ViewStamp::of(view);
             state.prospective = machine_view.prospective;
         });
     }
@@ -131,7 +133,7 @@ impl HandoffDriver {
 
     /// Completes at the state machine's first event after this call.
     pub(super) fn changed(&self) -> Notified<'_> {
-        self.changed.notified()
+        self.state_changed.notified()
     }
 
     /// Sets the extra delay before a handoff request is repeated.
@@ -146,12 +148,12 @@ impl HandoffDriver {
 
     /// Makes the handoff timer check its conditions again.
     pub(crate) fn wake_timer(&self) {
-        self.timer.notify_one();
+        self.timer_wakeup.notify_one();
     }
 
     /// Waits for an event or for [`wake_timer`](Self::wake_timer). Cancel safe.
     pub(crate) async fn timer_woken(&self) {
-        self.timer.notified().await;
+        self.timer_wakeup.notified().await;
     }
 
     /// The slots that `source` has yet to hand off to this node.
@@ -177,7 +179,8 @@ impl HandoffDriver {
     }
 
     pub(crate) fn has_moving_slots(&self) -> bool {
-        self.moving_slots() != (0, 0)
+        let (incoming, outgoing) = self.moving_slots();
+        incoming > 0 || outgoing > 0
     }
 
     /// Whether a joining node has replicated all the slots that it will own.
@@ -188,7 +191,7 @@ impl HandoffDriver {
     /// As [`is_warm`](Self::is_warm), but false unless the state machine has exactly this view.
     pub(crate) fn is_warm_for(&self, view: &View) -> bool {
         let state = self.state.lock();
-        state.view == ViewStamp::of(view) && state.machine.is_warm()
+        state.view_stamp == ViewStamp::of(view) && state.machine.is_warm()
     }
 
     /// Whether a leaving node has handed off all slots and reported all counts that it made for other owners, or has no
@@ -196,7 +199,7 @@ impl HandoffDriver {
     pub(crate) fn is_drained_for(&self, view: &View) -> bool {
         let is_reported = !view.has_handoff_target() || self.unreported.is_empty();
         let state = self.state.lock();
-        is_reported && state.view == ViewStamp::of(view) && state.machine.is_drained()
+        is_reported && state.view_stamp == ViewStamp::of(view) && state.machine.is_drained()
     }
 
     /// Waits until this node [is drained](Self::is_drained_for) for the then current view.

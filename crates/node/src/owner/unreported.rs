@@ -1,15 +1,16 @@
 //! Tracks the *slots* (partitions of the keys) in which this node has counts that the slot's owner has not seen.
 //!
 //! When an owner does not respond, the node with the slot's replica charges that replica. If that node does not respond
-//! either, the node that received the check charges a *share*: a local counter with all or part of the limit. The owner
-//! needs these counts later. A slot is *due* from when they may be reported until the owner acknowledges them.
-//! [`ReportScheduler`] schedules the reports of due slots, and holds them back while the owner is known to be unresponsive.
+//! either, the node that received the check charges a local *fallback counter*. The owner needs these counts later.
+//! A slot is *due* from when they may be reported until the owner acknowledges them. [`ReportScheduler`] schedules the
+//! reports of due slots, and holds them back while the owner is known to be unresponsive.
+//!
+//! A report resets a fallback counter, so it must not be sent while that counter still enforces the limit:
 //!
 //! - A charge on a replica is due at once.
-//! - A charge on a share is due after one to two *periods* of about a second. A report resets the share, so it must not
-//!   be sent while the share still enforces the limit. Say that an owner crashes and the first check falls back at
-//!   0.3 s. One timeout does not mark the owner as unresponsive, but the further ones until 2 s do.
-//! - A share that was charged because this node is in a minority of the cluster is due when the majority returns.
+//! - A fallback charge is due after one to two *periods* of about a second. Say that an owner crashes and the first
+//!   check falls back at 0.3 s. One timeout does not mark the owner as unresponsive, but the further ones until 2 s do.
+//! - A fallback charge made because this node is in a minority of the cluster is due when the majority returns.
 //!
 //! Invariant: a slot is recorded before the response to its first charge is sent, and stays recorded
 //! until the owner has acknowledged the charge or this node has become the owner.
@@ -33,19 +34,37 @@ pub(crate) struct Unreported {
 
 #[derive(Debug, Default)]
 struct Slots {
-    // Slots with shares that are not due yet, by when they were charged.
-    this_period: SlotSet,
-    last_period: SlotSet,
+    fallback: RecentSlots,
+    /// The slots with fallback charges that wait for the majority to return.
     in_minority: SlotSet,
     /// The slots whose replica this node has charged, until that replica is dropped.
     replica_charged: SlotSet,
-    /// The last result of [`Unreported::poll_pinned`].
-    pinned: SlotSet,
+    /// The last result of [`Unreported::poll_due_slots`].
+    last_polled: SlotSet,
 }
 
-impl Slots {
-    const fn has_waiting_shares(&self) -> bool {
-        !(self.this_period.is_empty() && self.last_period.is_empty())
+/// The slots with fallback charges that are too recent to be due.
+#[derive(Debug, Default)]
+struct RecentSlots {
+    this_period: SlotSet,
+    last_period: SlotSet,
+}
+
+impl RecentSlots {
+    /// Ends a period, and moves the slots of the period before it to `due`.
+    fn advance(&mut self, due: &UnreportedSlots) {
+        due.mark_all(&self.last_period);
+        self.last_period = std::mem::take(&mut self.this_period);
+    }
+
+    const fn is_empty(&self) -> bool {
+        self.this_period.is_empty() && self.last_period.is_empty()
+    }
+
+    fn all(&self) -> SlotSet {
+        let mut all = self.this_period.clone();
+        all.extend(&self.last_period);
+        all
     }
 }
 
@@ -85,36 +104,32 @@ impl Unreported {
     }
 
     pub(crate) fn record_fallback_charge(&self, slot: SlotId) {
-        self.slots.lock().this_period.insert(slot);
+        self.slots.lock().fallback.this_period.insert(slot);
     }
 
-    /// Records the charge of a share that must keep counting while this node is in a minority.
+    /// Records the charge of a fallback counter that must keep counting while this node is in a minority.
     pub(crate) fn record_minority_charge(&self, slot: SlotId) {
         self.slots.lock().in_minority.insert(slot);
     }
 
-    /// Removes the slots with minority shares from a set, since reporting those shares would reset them.
-    pub(crate) fn without_minority_shares(&self, mut slots: SlotSet) -> SlotSet {
+    /// Removes the slots with minority charges from a set, since a report would reset their fallback counters.
+    pub(crate) fn without_minority_slots(&self, mut slots: SlotSet) -> SlotSet {
         slots.subtract(&self.slots.lock().in_minority);
         slots
     }
 
-    /// Makes the slots with minority shares due.
-    pub(crate) fn release_minority_shares(&self) {
+    /// Makes the slots with minority charges due.
+    pub(crate) fn release_minority_slots(&self) {
         let mut slots = self.slots.lock();
         if !slots.in_minority.is_empty() {
             self.due.mark_all(&std::mem::take(&mut slots.in_minority));
         }
     }
 
-    /// Ends a period, which makes the shares of the period before it due.
+    /// Ends a period, which makes the fallback charges of the period before it due.
     pub(crate) fn advance_period(&self) {
-        let mut slots = self.slots.lock();
-        if slots.has_waiting_shares() {
-            // Marked under the lock, so that a reader finds each slot in at least one set.
-            self.due.mark_all(&slots.last_period);
-            slots.last_period = std::mem::take(&mut slots.this_period);
-        }
+        // They are marked under the lock, so that another thread finds each slot in at least one set.
+        self.slots.lock().fallback.advance(&self.due);
     }
 
     pub(crate) fn mark_due(&self, slots: &SlotSet) {
@@ -123,21 +138,23 @@ impl Unreported {
 
     /// Makes every slot with unreported counts due and lifts the interval between reports, as this node is leaving.
     pub(crate) fn flush(&self) {
-        self.release_minority_shares();
+        self.release_minority_slots();
+        // End both the last period and this one.
         self.advance_period();
         self.advance_period();
         self.reports().clear_throttle();
     }
 
-    /// Returns the due slots if they have changed since the last call. The caller *pins* their replicas, that is, keeps
-    /// them from being dropped with their unreported counts.
-    pub(crate) fn poll_pinned(&self) -> Option<SlotSet> {
+    /// Returns the due slots if they have changed since the last call. The caller must keep their replicas from being
+    /// dropped.
+    pub(crate) fn poll_due_slots(&self) -> Option<SlotSet> {
         let due = self.reports().unreported_slots();
         let mut slots = self.slots.lock();
-        (slots.pinned != due).then(|| {
-            slots.pinned.clone_from(&due);
-            due
-        })
+        if slots.last_polled == due {
+            return None;
+        }
+        slots.last_polled.clone_from(&due);
+        Some(due)
     }
 
     /// Locks the schedule of reports, which has the due slots.
@@ -145,21 +162,18 @@ impl Unreported {
         self.reports.lock()
     }
 
-    /// Whether no slot is due or waits for a period to end. Minority shares are not considered.
+    /// Whether no slot is due or waits for a period to end. Minority charges are not considered.
     pub(crate) fn is_empty(&self) -> bool {
-        // Shares are read first, so that a slot that becomes due meanwhile is not missed.
-        let has_waiting_shares = self.slots.lock().has_waiting_shares();
-        !has_waiting_shares && self.reports().is_all_acknowledged()
+        // The recent slots are read first, so that a slot that becomes due meanwhile is not missed.
+        let has_recent_slots = !self.slots.lock().fallback.is_empty();
+        !has_recent_slots && self.reports().is_all_acknowledged()
     }
 
     /// The number of slots that are due or wait for a period to end.
-    pub(super) fn len(&self) -> usize {
-        // Shares are read first, as in `is_empty`.
-        let slots = self.slots.lock();
-        let mut all = slots.this_period.clone();
-        all.extend(&slots.last_period);
-        drop(slots);
-        all.extend(&self.reports().unreported_slots());
-        all.len()
+    pub(super) fn pending_slot_count(&self) -> usize {
+        // The recent slots are read first, as in `is_empty`.
+        let mut pending = self.slots.lock().fallback.all();
+        pending.extend(&self.reports().unreported_slots());
+        pending.len()
     }
 }

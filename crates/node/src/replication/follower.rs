@@ -16,7 +16,7 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::watch;
 use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::{
-    frame,
+    CodecError, frame,
     identity::{BootId, Identity},
     peer::{Hello, Request, put_request},
     replica::{
@@ -55,12 +55,12 @@ async fn follow(
 ) {
     loop {
         let Identity { node, boot, .. } = identity.borrow_and_update().clone();
-        let Some(streams) = open(&connection, &hello).await else {
+        let Some((send, receive)) = open(&connection, &hello).await else {
             return;
         };
         tokio::select! {
             biased;
-            () = run_stream(&local, streams, (&node, boot)) => return,
+            () = run_stream(&local, send, receive, &node, boot) => return,
             () = await_restart(&mut identity, boot) => {}
         }
     }
@@ -87,8 +87,10 @@ async fn open(connection: &Connection, hello: &Hello) -> Option<(SendStream, Rec
 /// Registers a stream to a source, replacing any older one, and serves it until it ends.
 async fn run_stream(
     local: &LocalNode,
-    (send, receive): (SendStream, RecvStream),
-    (source, boot): (&NodeId, BootId),
+    send: SendStream,
+    receive: RecvStream,
+    source: &NodeId,
+    boot: BootId,
 ) {
     let orders = Arc::<OrderQueue>::default();
     let has_replaced = local.replicator.add_source(source, &orders);
@@ -109,7 +111,7 @@ async fn run_stream(
     tokio::select! {
         biased;
         () = write_orders(&orders, send, local.boot.0 ^ boot.0) => {}
-        () = read_deliveries(local, (source, boot), receive) => {}
+        () = read_frames(Receiver::new(local, source, boot), receive) => {}
     }
 }
 
@@ -128,13 +130,8 @@ async fn write_orders(orders: &OrderQueue, mut send: SendStream, jitter: u64) {
     }
 }
 
-async fn read_deliveries(
-    local: &LocalNode,
-    (source, boot): (&NodeId, BootId),
-    receive: RecvStream,
-) {
-    let mut is_status_known = false;
-    let mut exclusive = SlotSet::new();
+async fn read_frames(mut receiver: Receiver<'_>, receive: RecvStream) {
+    let source = receiver.source;
     let mut frames = FrameReader::new(receive);
     while let Ok(Filled::More) = frames.fill().await {
         loop {
@@ -146,35 +143,86 @@ async fn read_deliveries(
                     return;
                 }
             };
-            // The version byte also tells the frame's type: status, exclusive slots or delivery.
-            let handled = if frame.version == STATUS_VERSION {
-                Status::read(frame.body).map(|status| handle_status(local, source, status))
-            } else if frame.version == EXCLUSIVE_VERSION {
-                read_exclusive(frame.body).map(|slots| exclusive = slots)
-            } else {
-                if !is_status_known {
-                    handle_status(local, source, status_without_persistence(boot));
-                }
-                let delivery = read_delivery(frame.body);
-                if matches!(delivery, Ok(Delivery::Copied(_) | Delivery::Final(_))) {
-                    // These run the handoff state machine, which is slow enough to delay checks.
-                    local.handoff.wait_for_turn().await;
-                }
-                if let Ok(Delivery::Final(slots)) = &delivery {
-                    local
-                        .store
-                        .accept_exclusive(slots, &std::mem::take(&mut exclusive));
-                }
-                delivery.map(|delivery| handle_delivery(local, source, delivery))
-            };
-            is_status_known |= frame.version != EXCLUSIVE_VERSION;
-            if let Err(error) = handled {
+            if let Err(error) = receiver.handle_frame(frame.version, frame.body).await {
                 warn!(%source, %error, "closing peer connection: malformed delivery");
                 return;
             }
         }
     }
     debug!(%source, "a replication stream ended");
+}
+
+/// Handles the frames that one boot of a source sends on one stream.
+struct Receiver<'a> {
+    local: &'a LocalNode,
+    source: &'a NodeId,
+    boot: BootId,
+    is_status_known: bool,
+    /// The exclusive slots of the next `Final`.
+    exclusive: SlotSet,
+}
+
+impl<'a> Receiver<'a> {
+    const fn new(local: &'a LocalNode, source: &'a NodeId, boot: BootId) -> Self {
+        Self {
+            local,
+            source,
+            boot,
+            is_status_known: false,
+            exclusive: SlotSet::new(),
+        }
+    }
+
+    /// Each kind of frame has its own `version`: that of the protocol that introduced it.
+    async fn handle_frame(&mut self, version: u8, body: &[u8]) -> Result<(), CodecError> {
+        match version {
+            STATUS_VERSION => self.handle_status(Status::read(body)?),
+            EXCLUSIVE_VERSION => self.exclusive = read_exclusive(body)?,
+            _delivery => {
+                if !self.is_status_known {
+                    self.handle_status(status_without_persistence(self.boot));
+                }
+                self.handle_delivery(read_delivery(body)?).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_status(&mut self, status: Status) {
+        self.is_status_known = true;
+        let local = self.local;
+        if let Some(persistence) = local.replicator.persistence.get() {
+            if persistence.recovery.handle_status(self.source, status) {
+                persistence.save_departures(local.clock.now());
+            }
+            local.activity.wake();
+        }
+    }
+
+    /// The handoff state machine is slow enough to delay checks, so the deliveries that run it wait for their turn.
+    async fn handle_delivery(&mut self, delivery: Delivery) {
+        let (local, source) = (self.local, self.source);
+        match delivery {
+            Delivery::Batch(series) => {
+                local
+                    .replicator
+                    .merge(&local.store, local.clock.now(), series);
+            }
+            Delivery::Copied(slots) => {
+                local.handoff.wait_for_turn().await;
+                local.handoff_event(|machine, now| machine.handle_copied(now, source, &slots));
+            }
+            Delivery::Final(slots) => {
+                local.handoff.wait_for_turn().await;
+                let exclusive = std::mem::take(&mut self.exclusive);
+                local.store.accept_exclusive(&slots, &exclusive);
+                local.handoff_event(|machine, now| machine.handle_final(now, source, &slots));
+            }
+            Delivery::Reported(number) => {
+                local.unreported.reports().handle_reported(source, number);
+            }
+        }
+    }
 }
 
 /// The status that is assumed if a source's first frame is not a status: the source has nothing to restore.
@@ -184,30 +232,5 @@ const fn status_without_persistence(boot: BootId) -> Status {
         progress: Progress::Unavailable,
         is_incomplete: false,
         departures: Vec::new(),
-    }
-}
-
-fn handle_status(local: &LocalNode, source: &NodeId, status: Status) {
-    if let Some(persistence) = local.replicator.persistence.get() {
-        if persistence.recovery.handle_status(source, status) {
-            persistence.save_departures(local.clock.now());
-        }
-        local.activity.wake();
-    }
-}
-
-fn handle_delivery(local: &LocalNode, source: &NodeId, delivery: Delivery) {
-    match delivery {
-        Delivery::Batch(series) => {
-            let now = local.clock.now();
-            local.replicator.merge(&local.store, now, series);
-        }
-        Delivery::Copied(slots) => {
-            local.handoff_event(|it, now| it.handle_copied(now, source, &slots));
-        }
-        Delivery::Final(slots) => {
-            local.handoff_event(|it, now| it.handle_final(now, source, &slots));
-        }
-        Delivery::Reported(number) => local.unreported.reports().handle_reported(source, number),
     }
 }

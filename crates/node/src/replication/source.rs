@@ -47,77 +47,122 @@ pub(crate) async fn serve_follower(
     boot: BootId,
     protocol: Protocol,
 ) -> Result<(), StreamError> {
-    let follower = Arc::<FollowerStream>::default();
+    let stream = Arc::<FollowerStream>::default();
     // Register the stream and tell the handoff state machine under one lock, so that the next `Final` uses this stream.
     local.handoff_event(|handoff, now| {
-        local.replicator.add_follower(peer, boot, &follower);
+        local.replicator.add_follower(peer, boot, &stream);
         handoff.handle_follower_connected(now, peer, boot);
     });
     let _disconnect = OnDrop(|| {
         local.handoff_event(|handoff, now| {
             // An older stream of this peer may still be open. It then counts as a new stream, on which the state
             // machine repeats unacknowledged handoffs.
-            if let Some(boot) = local.replicator.remove_follower(peer, &follower) {
+            if let Some(boot) = local.replicator.remove_follower(peer, &stream) {
                 handoff.handle_follower_connected(now, peer, boot);
             }
         });
     });
     let persistence = local.replicator.persistence.get();
     let persistence = persistence.filter(|_| protocol.newest() >= STATUS_VERSION);
-    let own_status = persistence.map(|it| it.recovery.own.subscribe());
+    let status_feed = StatusFeed::new(persistence.map(|it| it.recovery.own.subscribe()));
     tokio::select! {
         biased;
-        ended = read_orders(local, frames, peer, &follower) => ended,
-        ended = write_deliveries(local, send, &follower, own_status, protocol) => ended,
+        ended = read_orders(local, frames, peer, &stream) => ended,
+        ended = write_deliveries(local, send, &stream, status_feed, protocol) => ended,
     }
 }
 
 async fn write_deliveries(
     local: &LocalNode,
     mut send: SendStream,
-    follower: &FollowerStream,
-    mut status: Option<watch::Receiver<Status>>,
+    stream: &FollowerStream,
+    mut status_feed: StatusFeed,
     protocol: Protocol,
 ) -> Result<(), StreamError> {
     let mut bytes = Vec::new();
     let ended = |_closed| StreamError::Ended;
-    status.iter_mut().for_each(watch::Receiver::mark_changed);
     loop {
-        if let Some(status) = &mut status
-            && status.has_changed().unwrap_or(false)
-        {
-            bytes.clear();
-            frame::put_versioned(&mut bytes, STATUS_VERSION, UNNUMBERED, |body| {
-                status.borrow_and_update().put(body)
-            })?;
+        bytes.clear();
+        status_feed.encode_if_changed(&mut bytes)?;
+        if !bytes.is_empty() {
             send.write_all(&bytes).await.map_err(ended)?;
         }
         let now = local.clock.now();
-        let delivery = follower.queue.lock().poll_delivery(now, &local.store);
-        let Some(delivery) = delivery else {
-            match &mut status {
-                Some(status) => tokio::select! {
-                    biased;
-                    () = follower.ready.notified() => {}
-                    Ok(()) = status.changed() => status.mark_changed(),
-                },
-                None => follower.ready.notified().await,
+        let delivery = stream.sender.lock().poll_delivery(now, &local.store);
+        if let Some(delivery) = delivery {
+            count_in_metrics(local, &delivery);
+            bytes.clear();
+            encode_delivery(local, &delivery, protocol, &mut bytes)?;
+            send.write_all(&bytes).await.map_err(ended)?;
+        } else {
+            tokio::select! {
+                biased;
+                () = stream.ready.notified() => {}
+                () = status_feed.changed() => {}
             }
-            continue;
-        };
-        let totals = &local.replicator.totals;
-        match &delivery {
-            Delivery::Batch(series) => add(&totals.sent, series.len()),
-            Delivery::Final(slots) => add(&totals.handed_over_slots, slots.len()),
-            Delivery::Copied(_) | Delivery::Reported(_) => {}
         }
-        bytes.clear();
-        if let Delivery::Final(slots) = &delivery {
-            pass_on_exclusivity(local, slots, protocol, &mut bytes)?;
-        }
-        frame::put(&mut bytes, UNNUMBERED, |body| put_delivery(body, &delivery))?;
-        send.write_all(&bytes).await.map_err(ended)?;
     }
+}
+
+/// This node's [`Status`], as far as one follower has yet to be told of it.
+struct StatusFeed {
+    /// `None` if this node has no persistence, or the follower is too old to receive a status.
+    status: Option<watch::Receiver<Status>>,
+}
+
+impl StatusFeed {
+    /// The current status counts as a change.
+    fn new(mut status: Option<watch::Receiver<Status>>) -> Self {
+        if let Some(status) = &mut status {
+            status.mark_changed();
+        }
+        Self { status }
+    }
+
+    fn encode_if_changed(&mut self, bytes: &mut Vec<u8>) -> Result<(), StreamError> {
+        if let Some(status) = &mut self.status
+            && status.has_changed().unwrap_or(false)
+        {
+            frame::put_versioned(bytes, STATUS_VERSION, UNNUMBERED, |body| {
+                status.borrow_and_update().put(body)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Waits until [`Self::encode_if_changed`] has something to encode. Cancel safe.
+    async fn changed(&mut self) {
+        if let Some(status) = &mut self.status
+            && status.changed().await.is_ok()
+        {
+            // Waiting has marked the change as seen.
+            status.mark_changed();
+        } else {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+fn count_in_metrics(local: &LocalNode, delivery: &Delivery) {
+    let totals = &local.replicator.totals;
+    match delivery {
+        Delivery::Batch(series) => add(&totals.sent, series.len()),
+        Delivery::Final(slots) => add(&totals.handed_off_slots, slots.len()),
+        Delivery::Copied(_) | Delivery::Reported(_) => {}
+    }
+}
+
+fn encode_delivery(
+    local: &LocalNode,
+    delivery: &Delivery,
+    protocol: Protocol,
+    bytes: &mut Vec<u8>,
+) -> Result<(), StreamError> {
+    if let Delivery::Final(slots) = delivery {
+        pass_on_exclusivity(local, slots, protocol, bytes)?;
+    }
+    frame::put(bytes, UNNUMBERED, |body| put_delivery(body, delivery))?;
+    Ok(())
 }
 
 /// Appends the frame that precedes `Final` and lists the *exclusive* slots: those that no earlier owner still writes.
@@ -144,13 +189,13 @@ async fn read_orders(
     local: &LocalNode,
     mut frames: FrameReader,
     peer: &NodeId,
-    follower: &FollowerStream,
+    stream: &FollowerStream,
 ) -> Result<(), StreamError> {
     loop {
         // Orders that arrived together with the `Follow` request are already buffered.
         while let Some(frame) = frames.next().map_err(FramesError::from)? {
             let order = read_order(frame.body)?;
-            handle_order(local, peer, follower, order);
+            handle_order(local, peer, stream, order);
         }
         match frames.fill().await? {
             Filled::More => local.handoff.wait_for_turn().await,
@@ -159,21 +204,21 @@ async fn read_orders(
     }
 }
 
-fn handle_order(local: &LocalNode, peer: &NodeId, follower: &FollowerStream, order: Order) {
+fn handle_order(local: &LocalNode, peer: &NodeId, stream: &FollowerStream, order: Order) {
     let replicator = &local.replicator;
     match order {
-        Order::Subscribe(slots) => replicator.subscribe(follower, &slots),
+        Order::Subscribe(slots) => replicator.subscribe(stream, &slots),
         Order::Take(slots) => local.handoff_event(|it, now| it.handle_take(now, peer, &slots)),
         Order::Acked(slots) => local.handoff_event(|it, now| it.handle_acked(now, peer, &slots)),
         Order::Offer(slots) => local.handoff_event(|it, now| it.handle_offer(now, peer, &slots)),
         Order::Report { number, series } => {
             let slots: SlotSet = series.iter().map(|series| series.key.slot()).collect();
             let new = replicator.merge(&local.store, local.clock.now(), series);
-            add(&replicator.totals.reconciled, new);
+            add(&replicator.totals.merged_from_reports, new);
             // Acknowledge only if this node decides all these slots. Otherwise the peer times out and reports again.
             if slots.iter().all(|slot| local.slot_states.holds(slot)) {
-                follower.queue.lock().queue_report_ack(number);
-                follower.ready.notify_one();
+                stream.sender.lock().queue_report_ack(number);
+                stream.ready.notify_one();
             }
         }
     }
