@@ -5,7 +5,8 @@
 //! refuted within a round trip. It also keeps them while packets still arrive from it ([`VETO`]),
 //! because one node that cannot receive would report every other node down.
 //!
-//! An identity has a *boot* (one run of the process), a *phase* (joining, active, leaving) and a rising *generation*.
+//! An [`Identity`] has a node id, an address (the field `peer`), a *boot* (one run of the process), a *phase* (joining,
+//! active, leaving) and a *generation*, which rises with every change.
 //!
 //! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node. The *placement*, which
 //! maps slots to owners, is computed from the active members, including this node.
@@ -21,7 +22,7 @@ use std::{
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{BootId, Identity, Phase};
 
-use crate::placement::{MAX_MEMBERS, Member, Placement, ZONES_VERSION};
+use crate::placement::{MAX_MEMBERS, Placement, ZONES_VERSION};
 
 /// The least time that a member keeps its slots after gossip reports it down.
 pub const GRACE: Nanos = Nanos::from_millis(300);
@@ -104,7 +105,8 @@ pub struct Membership {
     peers: BTreeMap<NodeId, Peer>,
     placement: Arc<Placement>,
     is_placement_stale: bool,
-    full_reported: bool,
+    /// Whether [`Change::MembersFull`] has been emitted since there was last room.
+    is_full_reported: bool,
     changes: VecDeque<Change>,
 }
 
@@ -120,8 +122,15 @@ struct Peer {
 struct PendingDown {
     /// When to remove the peer, unless it is vetoed.
     decide_at: Nanos,
-    /// Whether the removal has been vetoed before; only the first veto is reported.
-    vetoed: bool,
+    /// Only the first veto is reported.
+    was_vetoed: bool,
+}
+
+/// What to do with a peer that may have been reported down.
+enum Resolution {
+    Keep,
+    KeepAndReportVeto,
+    Remove(RemovalReason),
 }
 
 impl Membership {
@@ -133,10 +142,10 @@ impl Membership {
             peers: BTreeMap::new(),
             placement: Arc::new(Placement::new(&[])),
             is_placement_stale: true,
-            full_reported: false,
+            is_full_reported: false,
             changes: VecDeque::new(),
         };
-        membership.rebuild();
+        membership.rebuild_placement();
         membership
     }
 
@@ -153,8 +162,12 @@ impl Membership {
         {
             return;
         }
-        if !self.claim_address(&identity) {
-            return;
+        if let Some(incumbent) = self.other_peer_at_address_of(&identity) {
+            if !incumbent.gives_way_to(&identity) {
+                return;
+            }
+            let node = incumbent.identity.node.clone();
+            self.remove(&node, RemovalReason::AddressTaken);
         }
         match self.peers.get_mut(&identity.node) {
             Some(known) if recency(&identity) == recency(&known.identity) => {
@@ -177,17 +190,16 @@ impl Membership {
         let Some(peer) = self.peers.get_mut(&identity.node) else {
             return;
         };
-        if recency(identity) < recency_of_boot(&peer.identity) || peer.pending_down.is_some() {
+        if is_older_in_any_phase(identity, &peer.identity) || peer.pending_down.is_some() {
             return;
         }
         peer.pending_down = Some(PendingDown {
             decide_at: now.saturating_add(GRACE),
-            vetoed: false,
+            was_vetoed: false,
         });
-        if peer.identity.phase == Phase::Leaving {
-            return;
+        if !peer.is_leaving() {
+            self.emit(Change::MemberDoubted(identity.node.clone()));
         }
-        self.emit(Change::MemberDoubted(identity.node.clone()));
     }
 
     /// Records a packet from a peer, which is direct evidence that it is alive.
@@ -209,23 +221,10 @@ impl Membership {
         let mut gone = Vec::new();
         let mut vetoed = Vec::new();
         for (node, peer) in &mut self.peers {
-            let Some(pending_down) = peer.pending_down.as_mut().filter(|it| it.decide_at <= now)
-            else {
-                continue;
-            };
-            let veto_ends = peer.last_heard.map(|heard| heard.saturating_add(VETO));
-            match veto_ends.filter(|veto_ends| now < *veto_ends) {
-                None if peer.identity.phase == Phase::Leaving => {
-                    gone.push((node.clone(), RemovalReason::Left));
-                }
-                None => gone.push((node.clone(), RemovalReason::Down)),
-                Some(veto_ends) => {
-                    pending_down.decide_at = veto_ends;
-                    let was_reported = std::mem::replace(&mut pending_down.vetoed, true);
-                    if !was_reported && peer.identity.phase != Phase::Leaving {
-                        vetoed.push(node.clone());
-                    }
-                }
+            match peer.resolve_pending_down(now) {
+                Resolution::Keep => {}
+                Resolution::KeepAndReportVeto => vetoed.push(node.clone()),
+                Resolution::Remove(why) => gone.push((node.clone(), why)),
             }
         }
         for node in vetoed {
@@ -252,7 +251,7 @@ impl Membership {
             return None;
         }
         let before = self.placement.fingerprint();
-        self.rebuild();
+        self.rebuild_placement();
         let fingerprint = self.placement.fingerprint();
         (fingerprint != before).then_some(Change::PlacementChanged { fingerprint })
     }
@@ -291,7 +290,8 @@ impl Membership {
 
     fn add(&mut self, identity: Identity) {
         if self.peers.len() >= MAX_PEERS {
-            if !std::mem::replace(&mut self.full_reported, true) {
+            if !self.is_full_reported {
+                self.is_full_reported = true;
                 self.emit(Change::MembersFull(identity.node));
             }
             return;
@@ -310,25 +310,16 @@ impl Membership {
         if let Some(peer) = self.peers.remove(node) {
             let was = peer.identity;
             self.is_placement_stale = true;
-            self.full_reported = false;
+            self.is_full_reported = false;
             self.emit(Change::MemberGone { was, why });
         }
     }
 
-    /// Whether a newcomer may use its address. Removes another node at that address if it is older or reported down.
-    fn claim_address(&mut self, newcomer: &Identity) -> bool {
-        let holder = self.peers.values().find(|peer| {
-            peer.identity.peer == newcomer.peer && peer.identity.node != newcomer.node
-        });
-        let Some(holder) = holder else { return true };
-        let known = &holder.identity;
-        let newer = (known.generation, &known.node) < (newcomer.generation, &newcomer.node);
-        if !newer && holder.pending_down.is_none() {
-            return false;
-        }
-        let node = known.node.clone();
-        self.remove(&node, RemovalReason::AddressTaken);
-        true
+    fn other_peer_at_address_of(&self, newcomer: &Identity) -> Option<&Peer> {
+        let address = newcomer.peer;
+        self.peers
+            .values()
+            .find(|it| it.identity.peer == address && it.identity.node != newcomer.node)
     }
 
     fn emit(&mut self, change: Change) {
@@ -338,15 +329,9 @@ impl Membership {
         self.changes.push_back(change);
     }
 
-    fn rebuild(&mut self) {
+    fn rebuild_placement(&mut self) {
         self.is_placement_stale = false;
-        let active = self.members().map(|member| member.identity);
-        let active: BTreeMap<NodeId, u8> = active
-            .filter(|identity| identity.phase == Phase::Active)
-            .map(|identity| (identity.node.clone(), identity.weight.max(1)))
-            .collect();
-        let active: Vec<_> = active.into_iter().collect();
-        let placed: Vec<_> = self.placement.members().iter().map(pair).collect();
+        let weights = self.active_weights();
         // Members on an older release ignore zones, and all members must place replicas alike.
         let uses_zones = self
             .members()
@@ -354,15 +339,66 @@ impl Membership {
         let zone_of = |node: &NodeId| {
             let peer = self.peers.get(node);
             let identity = peer.map_or(&self.own, |peer| &peer.identity);
-            identity.zone().filter(|_| uses_zones)
+            if uses_zones { identity.zone() } else { None }
         };
-        if placed != active || !self.placement.has_zones(zone_of) {
-            self.placement = Arc::new(self.placement.with_members(&active).with_zones(zone_of));
+        let is_current = self.placement.weights() == weights && self.placement.zones_match(zone_of);
+        if !is_current {
+            self.placement = Arc::new(self.placement.with_members(&weights).with_zones(zone_of));
         }
+    }
+
+    /// The active members and their weights, sorted by node id.
+    fn active_weights(&self) -> Vec<(NodeId, u8)> {
+        let mut weights: Vec<_> = self
+            .members()
+            .map(|member| member.identity)
+            .filter(|identity| identity.phase == Phase::Active)
+            .map(|identity| (identity.node.clone(), identity.weight.max(1)))
+            .collect();
+        weights.sort();
+        weights
     }
 }
 
 impl Peer {
+    fn is_leaving(&self) -> bool {
+        self.identity.phase == Phase::Leaving
+    }
+
+    /// Whether another node may take this peer's address: it may if this peer is older or reported down.
+    fn gives_way_to(&self, newcomer: &Identity) -> bool {
+        let own = &self.identity;
+        let is_older = (own.generation, &own.node) < (newcomer.generation, &newcomer.node);
+        is_older || self.pending_down.is_some()
+    }
+
+    /// Decides on a down report whose time has come. A recent packet vetoes the removal, and postpones the decision.
+    fn resolve_pending_down(&mut self, now: Nanos) -> Resolution {
+        let Some(pending) = self.pending_down else {
+            return Resolution::Keep;
+        };
+        if now < pending.decide_at {
+            return Resolution::Keep;
+        }
+        if let Some(heard_at) = self.last_heard
+            && now < heard_at.saturating_add(VETO)
+        {
+            self.pending_down = Some(PendingDown {
+                decide_at: heard_at.saturating_add(VETO),
+                was_vetoed: true,
+            });
+            if pending.was_vetoed || self.is_leaving() {
+                Resolution::Keep
+            } else {
+                Resolution::KeepAndReportVeto
+            }
+        } else if self.is_leaving() {
+            Resolution::Remove(RemovalReason::Left)
+        } else {
+            Resolution::Remove(RemovalReason::Down)
+        }
+    }
+
     const fn view(&self) -> MemberView<'_> {
         MemberView {
             identity: &self.identity,
@@ -374,18 +410,14 @@ impl Peer {
     }
 }
 
-fn pair(member: &Member) -> (NodeId, u8) {
-    (member.node.clone(), member.weight)
-}
-
 /// Orders the identities of one node: the greater is the newer.
 const fn recency(identity: &Identity) -> (u64, BootId, Phase) {
     (identity.generation, identity.boot, identity.phase)
 }
 
-/// Like [`recency`] with the lowest phase, because a down report applies to a boot in any phase.
-const fn recency_of_boot(identity: &Identity) -> (u64, BootId, Phase) {
-    (identity.generation, identity.boot, Phase::Joining)
+/// Like [`recency`], but ignores the phase, because a down report applies to a boot in any phase.
+fn is_older_in_any_phase(one: &Identity, other: &Identity) -> bool {
+    (one.generation, one.boot) < (other.generation, other.boot)
 }
 
 /// This node is one of the members.

@@ -1,22 +1,24 @@
 //! Placement: the owner and standby of each *slot* (partition of the keys). The owner decides the slot's checks.
 //!
-//! Rendezvous hashing ranks the members for every slot by a hash of (slot, node id). A member of weight
-//! k gets the best of k draws. Rank 0 is the owner, and rank 1 is the successor, which owns the slot if
-//! the owner leaves. A change therefore moves only the slots of the member that changed. The standby,
-//! which decides while the owner is unreachable, is the successor unless the two share a zone.
+//! Rendezvous hashing ranks the members for every slot by a hash of (slot, node id), so a change moves only the slots of
+//! the member that changed. Three members have a role for each slot:
+//!
+//! - The *owner* ranks first.
+//! - The *successor* ranks second, and owns the slot if the owner leaves.
+//! - The *standby* decides while the owner is unreachable. It is the successor, unless that shares the owner's [`Zone`].
 //!
 //! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every platform and
 //! after any order of events. Hence it uses fixed hash keys and integer arithmetic, and breaks ties by node id.
 
+mod rank;
 mod score;
 mod zone;
-
-use std::cmp::Reverse;
 
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 use tollgate_wire::identity::ZoneId;
 
-use self::score::{Draws, Weighted, fingerprint_of};
+use self::rank::{MemberChange, Ranks, rank_all};
+use self::score::{Weighted, fingerprint_of};
 pub(crate) use self::zone::ZONES_VERSION;
 pub use self::zone::Zone;
 use self::zone::{effective_zones, standby_of};
@@ -57,20 +59,6 @@ pub struct Member {
     pub weight: u8,
 }
 
-/// The first two ranks of one slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Ranks {
-    owner: MemberIndex,
-    successor: MemberIndex,
-}
-
-impl Ranks {
-    const EMPTY: Self = Self {
-        owner: MemberIndex::NONE,
-        successor: MemberIndex::NONE,
-    };
-}
-
 /// An immutable table from slot to owner and standby: 256 KiB, or 384 KiB with zones.
 ///
 /// A lookup is one read of the table, whatever the number of members. A full build hashes every slot
@@ -104,28 +92,10 @@ impl Placement {
         if members == self.members {
             return Self::from_ranks(members, self.ranks.clone());
         }
-        let weighted: Vec<Weighted> = members.iter().map(Weighted::from).collect();
-        // A member whose weight changes leaves and joins again.
-        let mut new_index = vec![MemberIndex::NONE; self.members.len()];
-        let mut joiners = Vec::new();
-        for (index, member) in (0..).map(MemberIndex).zip(&members) {
-            let old = self.find(&member.node).ok();
-            let old = old.filter(|old| self.members.get(*old) == Some(member));
-            match old.and_then(|old| new_index.get_mut(old)) {
-                Some(new) => *new = index,
-                None => joiners.push(index),
-            }
-        }
-        let survivor = |old: MemberIndex| new_index.get(old.index())?.to_option();
+        let change = MemberChange::between(&self.members, &members);
         let mut table = self.ranks.clone();
-        for (ranks, slot) in table.iter_mut().zip(0..=u16::MAX) {
-            *ranks = match (survivor(ranks.owner), survivor(ranks.successor)) {
-                (Some(owner), Some(successor)) if joiners.is_empty() => Ranks { owner, successor },
-                (Some(owner), Some(successor)) => {
-                    rank_joiners(&weighted, slot, Ranks { owner, successor }, &joiners)
-                }
-                (None, _) | (_, None) => rank_all(&weighted, slot),
-            };
+        for (slot, ranks) in (0..=u16::MAX).zip(&mut table) {
+            *ranks = change.rerank(slot, *ranks);
         }
         Self::from_ranks(members, table)
     }
@@ -138,13 +108,17 @@ impl Placement {
         if zones == self.zones {
             return self;
         }
-        let weighted: Vec<Weighted> = self.members.iter().map(Weighted::from).collect();
-        let slots = self.ranks.iter().zip(0..=u16::MAX);
-        let standbys = slots
-            .filter(|_| !zones.is_empty())
-            .map(|(ranks, slot)| standby_of(&weighted, &zones, slot, *ranks));
+        let standbys = if zones.is_empty() {
+            Box::default()
+        } else {
+            let weighted: Vec<Weighted> = self.members.iter().map(Weighted::from).collect();
+            (0..=u16::MAX)
+                .zip(&self.ranks)
+                .map(|(slot, ranks)| standby_of(&weighted, &zones, slot, *ranks))
+                .collect()
+        };
         Self {
-            standbys: standbys.collect(),
+            standbys,
             fingerprint: fingerprint_of(&self.members, &zones),
             zones,
             ..self
@@ -152,7 +126,7 @@ impl Placement {
     }
 
     /// Whether [`with_zones`](Self::with_zones) would change nothing.
-    pub(crate) fn has_zones(&self, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> bool {
+    pub(crate) fn zones_match(&self, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> bool {
         effective_zones(&self.members, zone_of) == self.zones
     }
 
@@ -165,7 +139,7 @@ impl Placement {
     /// The placement with a member added or its weight changed. No member is added beyond [`MAX_MEMBERS`].
     #[must_use]
     pub fn with_member(&self, node: &NodeId, weight: u8) -> Self {
-        let mut members = self.members_except(node);
+        let mut members = self.weights_without(node);
         if members.len() < MAX_MEMBERS {
             members.push((node.clone(), weight));
         }
@@ -175,10 +149,10 @@ impl Placement {
     /// The placement with one member less.
     #[must_use]
     pub fn without_member(&self, node: &NodeId) -> Self {
-        self.with_members(&self.members_except(node))
+        self.with_members(&self.weights_without(node))
     }
 
-    /// Rank 0 of a slot; `None` without members.
+    /// The member that ranks first for a slot; `None` without members.
     #[must_use]
     #[inline]
     pub fn owner(&self, slot: SlotId) -> Option<MemberIndex> {
@@ -195,7 +169,7 @@ impl Placement {
         }
     }
 
-    /// Rank 1 of a slot, which is also the standby unless it shares the owner's zone.
+    /// The member that ranks second for a slot, which is also the standby unless it shares the owner's zone.
     #[must_use]
     #[inline]
     pub fn successor(&self, slot: SlotId) -> Option<MemberIndex> {
@@ -224,7 +198,8 @@ impl Placement {
     /// A node's index; `None` if it is not a member.
     #[must_use]
     pub fn index_of(&self, node: &NodeId) -> Option<MemberIndex> {
-        self.find(node).ok().map(MemberIndex::at)
+        let found = self.members.binary_search_by(|it| it.node.cmp(node));
+        found.ok().map(MemberIndex::at)
     }
 
     /// A hash of the set of (node id, weight), and of the zones if they make a difference.
@@ -242,8 +217,7 @@ impl Placement {
     /// The number of slots whose counters a member keeps, as their owner or as a replica.
     #[must_use]
     pub fn slots_kept(&self, member: MemberIndex) -> usize {
-        let slots = (0..=u16::MAX).map(SlotId::new);
-        slots.filter(|slot| self.keeps(*slot, member)).count()
+        all_slots().filter(|slot| self.keeps(*slot, member)).count()
     }
 
     /// The most slots that `member` takes on, beyond [`slots_kept`](Self::slots_kept), when one other member leaves.
@@ -252,34 +226,35 @@ impl Placement {
     /// Each takes a few milliseconds at any cluster size.
     #[must_use]
     pub fn most_slots_inherited(&self, member: MemberIndex) -> usize {
-        let heaviest = |is_in_own_zone: bool| {
-            let all = (0..).map(MemberIndex).zip(&self.members);
-            let candidates = all.filter(|(other, _)| {
-                *other != member && (self.zone(*other) == self.zone(member)) == is_in_own_zone
-            });
-            candidates.max_by_key(|(_, it)| it.weight)
-        };
-        let leavers = [heaviest(true), heaviest(false)].into_iter().flatten();
-        let inherited = leavers.map(|(leaver, _)| self.slots_inherited(member, leaver));
-        inherited.max().unwrap_or(0)
+        let (same_zone, other_zones): (Vec<_>, Vec<_>) = indexed(&self.members)
+            .filter(|(other, _)| *other != member)
+            .partition(|(other, _)| self.zone(*other) == self.zone(member));
+        let mut most = 0;
+        for group in [same_zone, other_zones] {
+            if let Some((heaviest, _)) = group.into_iter().max_by_key(|(_, it)| it.weight) {
+                most = most.max(self.slots_inherited(member, heaviest));
+            }
+        }
+        most
     }
 
     /// The number of further slots that `member` keeps once `leaver` is gone. Only the leaver's slots are ranked again.
     fn slots_inherited(&self, member: MemberIndex, leaver: MemberIndex) -> usize {
-        let all = (0..).map(MemberIndex).zip(&self.members);
-        let remaining = all.filter(|(index, _)| *index != leaver);
+        let remaining = indexed(&self.members).filter(|(index, _)| *index != leaver);
         let (weighted, zones): (Vec<_>, Vec<_>) = remaining
             .map(|(index, it)| (Weighted::from(it), self.zone(index)))
             .unzip();
-        // The members after the leaver move up by one.
-        let new_index = MemberIndex(member.0.saturating_sub(u16::from(member > leaver)));
+        let index_after = if member > leaver {
+            MemberIndex(member.0.saturating_sub(1))
+        } else {
+            member
+        };
         let will_keep = |slot: SlotId| {
             let ranks = rank_all(&weighted, slot.number());
             let standby = standby_of(&weighted, &zones, slot.number(), ranks);
-            [ranks.owner, ranks.successor, standby].contains(&new_index)
+            [ranks.owner, ranks.successor, standby].contains(&index_after)
         };
-        let slots = (0..=u16::MAX).map(SlotId::new);
-        slots
+        all_slots()
             .filter(|slot| self.keeps(*slot, leaver) && !self.keeps(*slot, member))
             .filter(|slot| will_keep(*slot))
             .count()
@@ -289,16 +264,16 @@ impl Placement {
         self.owner(slot) == Some(member) || self.is_replica(slot, member)
     }
 
-    fn find(&self, node: &NodeId) -> Result<usize, usize> {
-        self.members
-            .binary_search_by(|member| member.node.cmp(node))
+    /// The members in the form that [`with_members`](Self::with_members) takes.
+    pub(crate) fn weights(&self) -> Vec<(NodeId, u8)> {
+        let members = self.members.iter();
+        members.map(|it| (it.node.clone(), it.weight)).collect()
     }
 
-    fn members_except(&self, node: &NodeId) -> Vec<(NodeId, u8)> {
-        let others = self.members.iter().filter(|member| member.node != *node);
-        others
-            .map(|member| (member.node.clone(), member.weight))
-            .collect()
+    fn weights_without(&self, node: &NodeId) -> Vec<(NodeId, u8)> {
+        let mut weights = self.weights();
+        weights.retain(|(other, _)| other != node);
+        weights
     }
 
     fn from_ranks(members: Vec<Member>, ranks: Box<[Ranks]>) -> Self {
@@ -321,6 +296,7 @@ impl Placement {
     }
 }
 
+/// Applies the rules of [`Placement::new`], and sorts by node id.
 fn normalized(members: &[(NodeId, u8)]) -> Vec<Member> {
     let mut members: Vec<Member> = members
         .iter()
@@ -336,48 +312,13 @@ fn normalized(members: &[(NodeId, u8)]) -> Vec<Member> {
     members
 }
 
-fn rank_all(members: &[Weighted], slot: u16) -> Ranks {
-    let draws = Draws::of(slot);
-    let mut ranks = Ranks::EMPTY;
-    let (mut owner, mut successor) = (0, 0);
-    for (index, member) in (0..).map(MemberIndex).zip(members) {
-        let score = member.score(&draws);
-        // A strict comparison, so that the smaller node id wins a tie.
-        if ranks.owner == MemberIndex::NONE || score > owner {
-            (ranks.successor, successor) = (ranks.owner, owner);
-            (ranks.owner, owner) = (index, score);
-        } else if ranks.successor == MemberIndex::NONE || score > successor {
-            (ranks.successor, successor) = (index, score);
-        }
-    }
-    ranks
+/// Pairs a list that has one item for each member with the members' indexes.
+fn indexed<T>(members: &[T]) -> impl Iterator<Item = (MemberIndex, &T)> {
+    (0..).map(MemberIndex).zip(members)
 }
 
-/// Updates a slot's first two ranks for new members: a joiner that beats the successor replaces it, and then swaps with
-/// the owner if it beats that too.
-fn rank_joiners(
-    members: &[Weighted],
-    slot: u16,
-    mut ranks: Ranks,
-    joiners: &[MemberIndex],
-) -> Ranks {
-    let draws = Draws::of(slot);
-    let priority = |index: MemberIndex| {
-        let score = members.get(index.index()).map_or(0, |it| it.score(&draws));
-        (score, Reverse(index))
-    };
-    let mut threshold = priority(ranks.successor);
-    for &joiner in joiners {
-        let candidate = priority(joiner);
-        if candidate > threshold {
-            ranks.successor = joiner;
-            if candidate > priority(ranks.owner) {
-                std::mem::swap(&mut ranks.owner, &mut ranks.successor);
-            }
-            threshold = priority(ranks.successor);
-        }
-    }
-    ranks
+fn all_slots() -> impl Iterator<Item = SlotId> {
+    (0..=u16::MAX).map(SlotId::new)
 }
 
 #[cfg(test)]

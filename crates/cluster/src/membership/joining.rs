@@ -1,17 +1,27 @@
 //! Joining: decides when a starting node may become *active*, and so own *slots* (partitions of the keys).
 //!
-//! The node contacts its *seeds* (the configured peer addresses), copies a member list, and then waits for the counters
-//! of its future slots, so that no counts are lost (guarantee P6). It is *warm* once they have arrived. It becomes
-//! active without them after [`WARM_TIMEOUT`], so that checks are answered (P3). If no seed responds, it starts alone.
+//! The node fetches a member list from its *seeds* (the configured peer addresses). It then waits for the counters of its
+//! future slots, so that no counts are lost. It becomes active without them after [`WARM_TIMEOUT`], so that checks are
+//! answered. If no seed responds, it starts alone.
 //!
-//! Invariant: if every node that responded has refused it, no timeout makes it active.
+//! ```text
+//! NoResponse <--> Refused
+//!     |              |
+//!     +--> Accepted <+
+//!             |
+//!      AwaitingCounters --> Done
+//! ```
+//!
+//! A fetched member list leads to `AwaitingCounters` from any earlier state.
+//!
+//! Invariant: a timeout leads to `Done` from every state but `Refused`, so a refused node never starts alone.
 
 use tollgate_limit::Nanos;
 
 /// The default time that a node waits for any member to respond before it starts alone.
 pub const JOIN_TIMEOUT: Nanos = Nanos::from_millis(3_000);
 
-/// How long a node waits for its slots' counters after copying the member list.
+/// How long a node waits for its slots' counters after fetching the member list.
 pub const WARM_TIMEOUT: Nanos = Nanos::from_millis(3_000);
 
 /// The interval between reports that this node is being refused.
@@ -45,130 +55,133 @@ pub enum JoinTimeoutOutcome {
 #[derive(Clone, Debug)]
 pub struct Joining {
     join_timeout: Nanos,
-    /// When to stop waiting, or to report a refusal; `None` when done.
-    deadline: Option<Nanos>,
-    progress: Progress,
+    state: State,
+    /// When the current state times out. Unused once done.
+    deadline: Nanos,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Progress {
+enum State {
     NoResponse,
     /// Every node that responded refused this one.
     Refused,
-    /// A member accepted this node.
-    Found,
-    /// The member list was copied; the counters are still to come.
-    MembersCopied,
+    /// A member accepted this node, but the members are not known yet.
+    Accepted,
+    AwaitingCounters,
+    Done,
 }
 
 impl Joining {
     /// Starts joining; `join_timeout` is [`JOIN_TIMEOUT`] unless configured.
     #[must_use]
     pub fn new(now: Nanos, seeds: Seeds, join_timeout: Nanos) -> Self {
-        let deadline = match seeds {
-            Seeds::None => None,
-            Seeds::Some => Some(now.saturating_add(join_timeout)),
+        let state = match seeds {
+            Seeds::None => State::Done,
+            Seeds::Some => State::NoResponse,
         };
         Self {
             join_timeout,
-            deadline,
-            progress: Progress::NoResponse,
+            state,
+            deadline: now.saturating_add(join_timeout),
         }
     }
 
     /// A member responded, which extends the wait for the member list and overrides refusals by others.
     pub fn handle_accepted(&mut self, now: Nanos) {
-        if self.progress == Progress::MembersCopied {
-            return;
-        }
-        let refused = self.progress == Progress::Refused;
-        self.progress = Progress::Found;
-        if let Some(deadline) = &mut self.deadline {
-            let later = now.saturating_add(self.join_timeout);
-            *deadline = if refused { later } else { later.max(*deadline) };
+        let restarted = now.saturating_add(self.join_timeout);
+        match self.state {
+            State::NoResponse | State::Accepted => {
+                self.enter(State::Accepted, self.deadline.max(restarted));
+            }
+            // This state's deadline only paces the reports of the refusal.
+            State::Refused => self.enter(State::Accepted, restarted),
+            State::AwaitingCounters | State::Done => {}
         }
     }
 
     /// A peer refused to let this node join, for a reason that will not resolve itself. Ignored after any acceptance.
     pub fn handle_refused(&mut self) {
-        if self.progress == Progress::NoResponse {
-            self.progress = Progress::Refused;
+        if self.state == State::NoResponse {
+            self.state = State::Refused;
         }
     }
 
     /// The refusals have stopped and no member has accepted this node, so the join timeout restarts.
     pub fn handle_refusals_over(&mut self, now: Nanos) {
-        if self.progress == Progress::Refused {
-            self.progress = Progress::NoResponse;
-            self.deadline = self.deadline.map(|_| now.saturating_add(self.join_timeout));
+        if self.state == State::Refused {
+            self.enter(State::NoResponse, now.saturating_add(self.join_timeout));
         }
     }
 
-    /// The member list was copied, which starts the wait for counters.
+    /// The member list was fetched, which starts the wait for counters.
     pub fn handle_members_fetched(&mut self, now: Nanos) {
-        if self.progress != Progress::MembersCopied {
-            self.progress = Progress::MembersCopied;
-            self.deadline = self.deadline.map(|_| now.saturating_add(WARM_TIMEOUT));
+        if self.needs_members() {
+            self.enter(State::AwaitingCounters, now.saturating_add(WARM_TIMEOUT));
         }
     }
 
-    /// All available counters of the node's future slots have arrived. Ignored until the member list is
-    /// copied, because the slots are unknown before that.
+    /// All available counters of the node's future slots have arrived. Ignored until the member list is fetched, because
+    /// the slots are unknown before that.
     pub fn handle_counters_received(&mut self) {
-        if self.progress == Progress::MembersCopied {
-            self.deadline = None;
+        if self.state == State::AwaitingCounters {
+            self.state = State::Done;
         }
     }
 
     /// Keeps a node that is waiting for its counters from giving up before `until`.
     pub fn postpone(&mut self, until: Nanos) {
-        if self.progress == Progress::MembersCopied {
-            self.deadline = self.deadline.map(|deadline| deadline.max(until));
+        if self.state == State::AwaitingCounters {
+            self.deadline = self.deadline.max(until);
         }
     }
 
-    /// Past the deadline, ends the join at any stage, unless peers refuse this node. Returns what
-    /// to log: nothing if a member responded but the member list was never copied.
+    /// Past the deadline, ends the join at any stage, unless peers refuse this node. Returns what to log: nothing if a
+    /// member responded but the member list was never fetched.
     pub fn handle_timeout(&mut self, now: Nanos) -> Option<JoinTimeoutOutcome> {
-        if now < self.deadline? {
+        if now < self.deadline {
             return None;
         }
-        match self.progress {
-            Progress::NoResponse => {
-                self.deadline = None;
-                Some(JoinTimeoutOutcome::Alone)
+        let outcome = match self.state {
+            State::Refused => {
+                self.deadline = now.saturating_add(REFUSED_AGAIN_AFTER);
+                return Some(JoinTimeoutOutcome::Refused);
             }
-            Progress::Refused => {
-                self.deadline = Some(now.saturating_add(REFUSED_AGAIN_AFTER));
-                Some(JoinTimeoutOutcome::Refused)
-            }
-            Progress::Found => {
-                self.deadline = None;
-                None
-            }
-            Progress::MembersCopied => {
-                self.deadline = None;
-                Some(JoinTimeoutOutcome::Cold)
-            }
-        }
+            State::NoResponse => Some(JoinTimeoutOutcome::Alone),
+            State::AwaitingCounters => Some(JoinTimeoutOutcome::Cold),
+            State::Accepted | State::Done => None,
+        };
+        self.state = State::Done;
+        outcome
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     #[must_use]
     pub const fn poll_timeout(&self) -> Option<Nanos> {
-        self.deadline
+        if self.is_done() {
+            None
+        } else {
+            Some(self.deadline)
+        }
     }
 
     /// Whether the node may become active.
     #[must_use]
     pub const fn is_done(&self) -> bool {
-        self.deadline.is_none()
+        matches!(self.state, State::Done)
     }
 
-    /// Whether the member list has yet to be copied from a seed.
+    /// Whether the member list has yet to be fetched from a seed.
     #[must_use]
     pub fn needs_members(&self) -> bool {
-        !self.is_done() && self.progress != Progress::MembersCopied
+        match self.state {
+            State::NoResponse | State::Refused | State::Accepted => true,
+            State::AwaitingCounters | State::Done => false,
+        }
+    }
+
+    const fn enter(&mut self, state: State, deadline: Nanos) {
+        self.state = state;
+        self.deadline = deadline;
     }
 }
 

@@ -6,19 +6,17 @@
 //! | A voter is | when it is | It stops being a voter |
 //! | --- | --- | --- |
 //! | *present* | a member, and reachable | when it begins to leave |
-//! | *absent* | a member, but unreachable | when it begins to leave |
-//! | *absent* and *down* | missing from the member list | after 10 s in a majority, or five minutes in a minority |
+//! | *unreachable* | a member, but not reachable | when it begins to leave |
+//! | *down* | missing from the member list | after 10 s in a majority, or five minutes in a minority |
 //!
 //! The survivors of an abrupt scale-down should not have to wait those five minutes. DNS can tell them that the other
-//! nodes were stopped on purpose: a node is *delisted* once the DNS name used to find peers no longer returns it. But a
-//! delisted node may still be running, and one DNS answer must never give both sides a majority. So there are two
-//! rules. In the examples, the voters are `a`, `b` and `c`, DNS lists only `c`, and `c` cannot reach the other two.
+//! nodes were stopped on purpose: a node is *delisted* once the DNS name used to find peers no longer returns it.
 //!
-//! 1. A side whose present voters are all listed removes the voters that are down and delisted at once. So `c` removes
-//!    `a` and `b`, and is a majority alone.
-//! 2. A side with a delisted present voter must expect the other side to apply rule 1. It *yields* (is a minority) if a
-//!    listed node is absent, unless more listed nodes are present than absent. So `a` and `b`, which count no listed
-//!    node present and one absent, yield to `c`.
+//! Say the voters are `a`, `b` and `c`, DNS lists only `c`, and `c` has lost the other two.
+//!
+//! - `c` is listed, so it stops counting the delisted `a` and `b` at once, and is a majority alone.
+//! - But `a` and `b` may still be running, and two of three would be a second majority. They see that they are delisted
+//!   and that the listed `c` is missing, so they *yield*: they consider themselves the minority.
 
 use std::collections::BTreeMap;
 
@@ -30,32 +28,42 @@ pub const MINORITY_TIMEOUT: Nanos = Nanos::from_millis(300_000);
 /// The same for a majority: long enough for this node to learn whether it lost other voters at the same time.
 const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
 
-/// The voters as one node sees them. Report every member, this node included, with
-/// [`handle_member`](Self::handle_member), then call [`update`](Self::update) with the same instant. A voter not reported
-/// at that instant is down.
+/// The voters as one node sees them.
+///
+/// Use it like a roll call. Report every member, this node included, with [`handle_member`](Self::handle_member), then
+/// call [`update`](Self::update). All calls of one roll call take the same `now`, which identifies it.
 #[derive(Debug, Default)]
 pub struct Quorum {
     voters: BTreeMap<NodeId, Voter>,
-    /// Former voters that `shrink` removed, and when each was last seen. They do not count towards a majority. While
-    /// DNS lists them, they count as absent for rule 2, because one may be running across a partition and apply rule 1.
-    timed_out: BTreeMap<NodeId, Nanos>,
+    /// The voters that were removed for being down too long, and when each was last reported. They do not count towards
+    /// a majority, but one that DNS still lists may be running across a partition, so this side may have to yield to it.
+    expired_voters: BTreeMap<NodeId, Nanos>,
     is_minority: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Voter {
-    /// When it was last reported as a member.
-    last_seen: Nanos,
+    /// The last roll call that reported it as a member.
+    last_reported: Nanos,
     is_reachable: bool,
 }
 
-impl Voter {
-    fn is_present(self, now: Nanos) -> bool {
-        !self.is_down(now) && self.is_reachable
-    }
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Status {
+    Present,
+    Unreachable,
+    Down,
+}
 
-    fn is_down(self, now: Nanos) -> bool {
-        self.last_seen != now
+impl Voter {
+    fn status(self, roll_call: Nanos) -> Status {
+        if self.last_reported != roll_call {
+            Status::Down
+        } else if self.is_reachable {
+            Status::Present
+        } else {
+            Status::Unreachable
+        }
     }
 }
 
@@ -63,10 +71,10 @@ impl Quorum {
     /// Reports a current member.
     pub fn handle_member(&mut self, now: Nanos, node: &NodeId, phase: Phase, is_reachable: bool) {
         let voter = Voter {
-            last_seen: now,
+            last_reported: now,
             is_reachable,
         };
-        self.timed_out.remove(node);
+        self.expired_voters.remove(node);
         if phase == Phase::Leaving {
             self.voters.remove(node);
         } else if let Some(known) = self.voters.get_mut(node) {
@@ -83,63 +91,72 @@ impl Quorum {
         } else {
             MAJORITY_TIMEOUT
         };
-        let age = |last_seen: Nanos| now.saturating_sub(last_seen);
-        let expired = self
-            .voters
-            .extract_if(.., |_, voter| age(voter.last_seen) >= timeout);
-        self.timed_out
-            .extend(expired.map(|(node, voter)| (node, voter.last_seen)));
-        self.timed_out
-            .retain(|_, last_seen| age(*last_seen) < MINORITY_TIMEOUT);
+        let has_expired = |voter: &Voter| now.saturating_sub(voter.last_reported) >= timeout;
+        for (node, voter) in self.voters.extract_if(.., |_, voter| has_expired(voter)) {
+            self.expired_voters.insert(node, voter.last_reported);
+        }
+        self.expired_voters
+            .retain(|_, last_reported| now.saturating_sub(*last_reported) < MINORITY_TIMEOUT);
     }
 
     /// Removes a voter that is known to be gone for good.
     pub fn forget(&mut self, node: &NodeId) {
         self.voters.remove(node);
-        self.timed_out.remove(node);
+        self.expired_voters.remove(node);
     }
 
-    /// Updates [`is_minority`](Self::is_minority) from the voters that were reported as reachable at `now`.
+    /// Ends the roll call at `now`, and updates [`is_minority`](Self::is_minority).
     pub fn update(&mut self, now: Nanos) {
         self.update_with_dns(now, |_| false);
     }
 
-    /// As [`update`](Self::update), but first applies the two DNS rules, which may remove voters.
+    /// As [`update`](Self::update), but takes DNS into account, which may remove voters.
     pub fn update_with_dns(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
-        self.timed_out.retain(|node, _| !is_delisted(node));
-        let must_yield = if self.present(now).any(&is_delisted) {
-            // Rule 2.
-            let listed_present = self.present(now).filter(|node| !is_delisted(node)).count();
-            let listed_absent = self
-                .unreachable_voters(now)
-                .filter(|node| !is_delisted(node))
-                .count();
-            listed_absent > 0 && listed_absent >= listed_present
+        self.expired_voters.retain(|node, _| !is_delisted(node));
+        let is_this_side_listed = !self.present_voters(now).any(&is_delisted);
+        if is_this_side_listed {
+            self.remove_delisted_down_voters(now, &is_delisted);
+            self.is_minority = !self.has_majority(now);
         } else {
-            // Rule 1.
-            self.voters
-                .retain(|node, voter| !(voter.is_down(now) && is_delisted(node)));
-            false
-        };
-        self.is_minority = must_yield || !self.has_majority(now);
+            self.is_minority = self.must_yield(now, &is_delisted) || !self.has_majority(now);
+        }
+    }
+
+    fn remove_delisted_down_voters(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
+        self.voters
+            .retain(|node, voter| !(voter.status(now) == Status::Down && is_delisted(node)));
+    }
+
+    /// Whether the listed nodes that this side cannot reach might be a majority, once they stop counting delisted ones.
+    fn must_yield(&self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) -> bool {
+        let is_listed = |node: &&NodeId| !is_delisted(node);
+        let listed_here = self.present_voters(now).filter(is_listed).count();
+        let listed_elsewhere = self.unreachable_voters(now).filter(is_listed).count();
+        listed_elsewhere > 0 && listed_elsewhere >= listed_here
     }
 
     fn has_majority(&self, now: Nanos) -> bool {
-        let doubled = self.present(now).count().saturating_mul(2);
+        let present = self.present_voters(now).count();
+        let missing = self.voters.len().saturating_sub(present);
         let lowest_voter = self.voters.values().next();
-        let wins_ties = lowest_voter.is_none_or(|voter| voter.is_present(now));
-        doubled > self.voters.len() || (doubled == self.voters.len() && wins_ties)
+        let wins_ties = lowest_voter.is_none_or(|voter| voter.status(now) == Status::Present);
+        present > missing || (present == missing && wins_ties)
     }
 
-    fn present(&self, now: Nanos) -> impl Iterator<Item = &NodeId> {
-        let voters = self.voters.iter().filter(move |it| it.1.is_present(now));
-        voters.map(|(node, _)| node)
+    fn present_voters(&self, now: Nanos) -> impl Iterator<Item = &NodeId> {
+        self.voters
+            .iter()
+            .filter(move |(_, voter)| voter.status(now) == Status::Present)
+            .map(|(node, _)| node)
     }
 
-    /// The voters that were not reported as reachable at `now`, and those that timed out recently.
+    /// The voters that are unreachable or down in the roll call at `now`, and those that expired recently.
     pub fn unreachable_voters(&self, now: Nanos) -> impl Iterator<Item = &NodeId> {
-        let voters = self.voters.iter().filter(move |it| !it.1.is_present(now));
-        voters.map(|(node, _)| node).chain(self.timed_out.keys())
+        self.voters
+            .iter()
+            .filter(move |(_, voter)| voter.status(now) != Status::Present)
+            .map(|(node, _)| node)
+            .chain(self.expired_voters.keys())
     }
 
     /// The number of voters.
@@ -148,7 +165,7 @@ impl Quorum {
         self.voters.len()
     }
 
-    /// Whether the last count put this node in the minority.
+    /// Whether the last update put this node in the minority.
     #[must_use]
     pub const fn is_minority(&self) -> bool {
         self.is_minority

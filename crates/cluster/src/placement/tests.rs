@@ -6,7 +6,8 @@ use proptest::prelude::*;
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 
 use super::{
-    MAX_MEMBERS, Member, MemberIndex, Placement, Ranks, Zone, rank_all, rank_joiners,
+    MAX_MEMBERS, Member, MemberIndex, Placement, Zone,
+    rank::{Ranks, rank_all, rank_joiners},
     score::Weighted,
 };
 

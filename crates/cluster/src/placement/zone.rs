@@ -10,7 +10,8 @@ use tollgate_limit::NodeId;
 use tollgate_wire::identity::ZoneId;
 
 use super::{
-    Member, MemberIndex, Ranks,
+    Member, MemberIndex, indexed,
+    rank::Ranks,
     score::{Draws, Weighted},
 };
 
@@ -62,10 +63,7 @@ pub(super) fn standby_of(
         return ranks.successor;
     }
     let draws = Draws::of(slot);
-    let outside = (0..)
-        .map(MemberIndex)
-        .zip(members)
-        .filter(|(index, _)| zone(*index) != owner_zone);
+    let outside = indexed(members).filter(|(index, _)| zone(*index) != owner_zone);
     outside
         .max_by_key(|(index, member)| (member.score(&draws), Reverse(*index)))
         .map_or(ranks.successor, |(index, _)| index)
