@@ -367,8 +367,9 @@ impl Peer {
 
     /// Whether another node may take this peer's address: it may if this peer is older or reported down.
     fn gives_way_to(&self, newcomer: &Identity) -> bool {
-        let own = &self.identity;
-        let is_older = (own.generation, &own.node) < (newcomer.generation, &newcomer.node);
+        let incumbent = &self.identity;
+        let is_older =
+            (incumbent.generation, &incumbent.node) < (newcomer.generation, &newcomer.node);
         is_older || self.pending_down.is_some()
     }
 

@@ -1,11 +1,11 @@
 //! Placement: the owner and standby of each *slot* (partition of the keys). The owner decides the slot's checks.
 //!
-//! Rendezvous hashing ranks the members for every slot by a hash of (slot, node id), so a change moves only the slots of
-//! the member that changed. Three members have a role for each slot:
+//! Rendezvous hashing ranks the members for every slot by a hash of (slot, node id), so a change moves only the slots
+//! of the member that changed. Each slot has three roles:
 //!
 //! - The *owner* ranks first.
 //! - The *successor* ranks second, and owns the slot if the owner leaves.
-//! - The *standby* decides while the owner is unreachable. It is the successor, unless that shares the owner's [`Zone`].
+//! - The *standby* decides while the owner is unreachable. It is the successor, unless the two share a [`Zone`].
 //!
 //! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every platform and
 //! after any order of events. Hence it uses fixed hash keys and integer arithmetic, and breaks ties by node id.

@@ -3,8 +3,16 @@
 //! One task, the `driver`, owns the gossip library (foca), the membership and the join procedure. The *data plane* (the
 //! code that serves checks) reaches it through [`Control`]. Gossip packets are datagrams on dedicated QUIC connections.
 //!
+//! A node is in one of three *phases*, and owns *slots* (key partitions) only while it is active:
+//!
+//! | Phase | The node | Until the data plane calls |
+//! | --- | --- | --- |
+//! | joining | fetches a member list, then its future slots' counters | [`Control::report_counters_received`] |
+//! | active | decides the checks of its slots | [`Control::leave`] |
+//! | leaving | hands its slots to their next owners | [`Control::depart`] |
+//!
 //! Invariants: a packet is accepted only if its sender matches the connection's certificate; no check waits for this
-//! module; a node that was declared down or paused for too long owns no *slots* (key partitions) until it has rejoined.
+//! module; a node that was declared down or paused for too long owns no slots until it has joined again.
 
 mod codec;
 mod discovery;
@@ -32,7 +40,7 @@ pub(crate) use self::{
     discovery::{DiscoveryReport, list},
     timing::SMALL_CLUSTER,
 };
-use self::{driver::Driver, events::Command};
+use self::{driver::Driver, events::Command, publisher::Published};
 pub use self::{identity::first_identity, timing::LEAVE_TIMEOUT};
 use crate::{
     config::{ControlHost, NodeConfig},
@@ -109,9 +117,7 @@ pub struct ControlError(#[from] std::io::Error);
 /// A handle to the control task. When the last one is dropped, the task stops without notifying its peers.
 #[derive(Clone, Debug)]
 pub struct Control {
-    views: Arc<ArcSwap<View>>,
-    changes: watch::Receiver<Arc<View>>,
-    discovery: Arc<ArcSwap<DiscoveryReport>>,
+    published: Published,
     commands: mpsc::Sender<Command>,
 }
 
@@ -137,6 +143,7 @@ impl Control {
         Self::start_with(start, None)
     }
 
+    /// As [`start`](Self::start). `dns_ttl` is the maximum age of a cached DNS answer for the seeds' names.
     pub(crate) fn start_with(
         start: ControlStart,
         dns_ttl: Option<Duration>,
@@ -159,9 +166,7 @@ impl Control {
             }
         }
         Ok(Self {
-            views: published.views,
-            changes: published.changes,
-            discovery: published.discovery,
+            published,
             commands: commands_tx,
         })
     }
@@ -169,63 +174,62 @@ impl Control {
     /// The cluster as this node sees it now.
     #[must_use]
     pub fn view(&self) -> Arc<View> {
-        self.views.load_full()
+        self.published.current_view.load_full()
     }
 
     /// The shared cell that holds the current view, for callers that read it on every check.
     #[must_use]
     pub fn views(&self) -> Arc<ArcSwap<View>> {
-        self.views.clone()
+        self.published.current_view.clone()
     }
 
     /// Subscribes to new views. A slow receiver may skip views, but always gets the latest.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<Arc<View>> {
-        self.changes.clone()
+        self.published.view_updates.clone()
     }
 
     /// The result of the latest discovery round.
     pub(crate) fn discovery(&self) -> Arc<DiscoveryReport> {
-        self.discovery.load_full()
+        self.published.discovery.load_full()
     }
 
     pub(crate) fn introductions(&self) -> Introductions {
         Introductions(self.commands.downgrade())
     }
 
+    /// Rejoins at another IP address.
     pub(crate) fn change_address(&self, ip: IpAddr) {
         self.command(Command::ChangeAddress(ip));
     }
 
     /// Fetches the member list of a peer whose view differs from this node's, unless that fetch is already running.
     pub fn fetch_member_list(&self, from: &NodeId) {
-        self.command(Command::Pull(from.clone()));
+        self.command(Command::FetchMemberList(from.clone()));
     }
 
     /// Rejoins under a new identity, for example after the process was paused. The node is in the joining
     /// phase until it has fetched a member list.
     pub fn rejoin(&self) {
-        self.command(Command::Renew);
+        self.command(Command::Rejoin);
     }
 
-    /// Reports that this node is *warm*: it has the counters of the slots that it will own after joining `view`. A
-    /// joining node becomes active once it is warm for the latest view.
+    /// Reports that this node has the counters of the slots that it will own after joining `view`. A joining node
+    /// becomes active once that is true of the latest view.
     pub fn report_counters_received(&self, view: &View) {
-        self.command(Command::Warm(ViewStamp::of(view)));
+        self.command(Command::CountersReceived(ViewStamp::of(view)));
     }
 
-    /// Enters the leaving phase, in which this node hands off its slots, and returns when the view shows it. Failure
-    /// detection continues until [`Control::depart`].
+    /// The first step of a shutdown: enters the leaving phase, in which this node hands off its slots. Returns when the
+    /// view shows it. Failure detection continues until [`Control::depart`].
     pub async fn leave(&self) {
-        let (done, completed) = oneshot::channel();
-        self.command_and_wait(Command::Leave(done), completed).await;
+        self.command_and_wait(Command::StartLeaving).await;
     }
 
-    /// Announces this node's departure and stops the control task. Waits at most [`LEAVE_TIMEOUT`].
+    /// The last step of a shutdown: announces this node's departure and stops the control task. Waits at most
+    /// [`LEAVE_TIMEOUT`].
     pub async fn depart(&self) {
-        let (done, completed) = oneshot::channel();
-        self.command_and_wait(Command::Depart(done), completed)
-            .await;
+        self.command_and_wait(Command::Depart).await;
     }
 
     fn command(&self, command: Command) {
@@ -234,8 +238,10 @@ impl Control {
         }
     }
 
-    async fn command_and_wait(&self, command: Command, completed: oneshot::Receiver<()>) {
-        if self.commands.send(command).await.is_err() {
+    /// Sends a command with a channel on which the control task signals its completion, and waits for that signal.
+    async fn command_and_wait(&self, command: fn(oneshot::Sender<()>) -> Command) {
+        let (done, completed) = oneshot::channel();
+        if self.commands.send(command(done)).await.is_err() {
             return;
         }
         if tokio::time::timeout(LEAVE_TIMEOUT, completed)

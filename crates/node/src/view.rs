@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tollgate_cluster::{MemberIndex, Placement};
+use tollgate_cluster::{MemberIndex, Membership, Placement};
 use tollgate_limit::NodeId;
 use tollgate_wire::identity::{BootId, Identity, Phase};
 
@@ -12,11 +12,11 @@ use tollgate_wire::identity::{BootId, Identity, Phase};
 pub struct View {
     /// The assignment of slots to the active members.
     pub placement: Arc<Placement>,
-    /// This node in the placement; `None` while it is not active.
+    /// This node's index in the placement; `None` while it is not active.
     pub own: Option<MemberIndex>,
     /// This node's identity as it is gossiped now, with its phase: joining, active or leaving.
     pub identity: Identity,
-    /// All other members in any phase, sorted by id.
+    /// This node's *peers*: all other members in any phase, sorted by id.
     pub members: Arc<[Identity]>,
 }
 
@@ -26,22 +26,21 @@ impl View {
         Some(self.peer(self.placement.member(member)?)?.boot)
     }
 
+    /// Another member, by id.
     pub(crate) fn peer(&self, node: &NodeId) -> Option<&Identity> {
-        let at = self.members.binary_search_by(|known| known.node.cmp(node));
-        self.members.get(at.ok()?)
+        let index = self.members.binary_search_by(|peer| peer.node.cmp(node));
+        self.members.get(index.ok()?)
     }
 
-    /// Like [`peer`](Self::peer), but also finds this node.
+    /// A peer or this node, by id.
     pub(crate) fn member(&self, node: &NodeId) -> Option<&Identity> {
-        self.peer(node)
-            .or_else(|| Some(&self.identity).filter(|own| own.node == *node))
+        let own = (self.identity.node == *node).then_some(&self.identity);
+        self.peer(node).or(own)
     }
 
-    /// Whether another member is active or joining, and so could take this node's slots.
+    /// Whether a peer is active or joining, and so could take this node's slots.
     pub(crate) fn has_handoff_target(&self) -> bool {
-        self.members
-            .iter()
-            .any(|member| member.phase != Phase::Leaving)
+        self.members.iter().any(|peer| peer.phase != Phase::Leaving)
     }
 
     /// The newest peer protocol version that all members support, including those joining or leaving.
@@ -49,8 +48,8 @@ impl View {
     /// A feature of version `n` may be used while this is at least `n`. It falls again if a node is downgraded.
     #[must_use]
     pub fn cluster_version(&self) -> u8 {
-        let others = self.members.iter().map(|member| member.newest_version);
-        others.fold(self.identity.newest_version, u8::min)
+        let peer_versions = self.members.iter().map(|peer| peer.newest_version);
+        peer_versions.fold(self.identity.newest_version, u8::min)
     }
 
     /// This node's phase.
@@ -60,36 +59,47 @@ impl View {
     }
 }
 
-/// A cheap summary of a view. A joining or leaving node compares stamps to tell whether "my slots are copied" or "my
-/// slots are handed off" was established for the current view.
+/// A cheap summary of a view, to tell whether a result still applies.
+///
+/// For example, a joining node receives the counters of its future slots, and keeps the stamp of the view that it used.
+/// If another node has become active meanwhile, the stamps differ, and it may need other counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ViewStamp {
     /// The version of this node's identity, which increases at each start, phase change and rejoin.
     generation: u64,
     placement_fingerprint: u64,
-    /// The number of other members. The fingerprint covers only the active ones, so this catches other changes, such
-    /// as a leaving member that appears with slots to hand off. While no member is active, only the leaving ones count:
-    /// joining ones have no counters, so their arrival does not outdate a copy.
-    members: usize,
+    /// The fingerprint covers only active members. This count catches other changes, such as a leaving member that
+    /// appears with slots to hand off.
+    relevant_peers: usize,
 }
 
 impl ViewStamp {
-    pub(crate) fn new<'a>(
+    pub(crate) fn of(view: &View) -> Self {
+        Self::new(&view.identity, &view.placement, view.members.iter())
+    }
+
+    /// The stamp of the view that `membership` would yield now.
+    pub(crate) fn of_membership(membership: &Membership) -> Self {
+        let peers = membership.peers().map(|peer| peer.identity);
+        Self::new(membership.own(), &membership.placement(), peers)
+    }
+
+    fn new<'a>(
         own: &Identity,
         placement: &Placement,
-        members: impl Iterator<Item = &'a Identity>,
+        peers: impl Iterator<Item = &'a Identity>,
     ) -> Self {
-        let is_vacant = placement.members().is_empty();
+        let has_active_member = !placement.members().is_empty();
+        let relevant_peers = if has_active_member {
+            peers.count()
+        } else {
+            // Only leaving peers have counters, so the arrival of a joining one outdates nothing.
+            peers.filter(|peer| peer.phase == Phase::Leaving).count()
+        };
         Self {
             generation: own.generation,
             placement_fingerprint: placement.fingerprint(),
-            members: members
-                .filter(|it| !is_vacant || it.phase == Phase::Leaving)
-                .count(),
+            relevant_peers,
         }
-    }
-
-    pub(crate) fn of(view: &View) -> Self {
-        Self::new(&view.identity, &view.placement, view.members.iter())
     }
 }

@@ -1,8 +1,8 @@
 //! Joining: decides when a starting node may become *active*, and so own *slots* (partitions of the keys).
 //!
-//! The node fetches a member list from its *seeds* (the configured peer addresses). It then waits for the counters of its
-//! future slots, so that no counts are lost. It becomes active without them after [`WARM_TIMEOUT`], so that checks are
-//! answered. If no seed responds, it starts alone.
+//! The node fetches a member list from its *seeds* (the configured peer addresses). It then waits for the counters of
+//! its future slots, so that no counts are lost. It becomes active without them after [`WARM_TIMEOUT`], so that checks
+//! are answered. If no seed responds, it starts alone.
 //!
 //! ```text
 //! NoResponse <--> Refused
@@ -120,8 +120,8 @@ impl Joining {
         }
     }
 
-    /// All available counters of the node's future slots have arrived. Ignored until the member list is fetched, because
-    /// the slots are unknown before that.
+    /// All available counters of the node's future slots have arrived. Ignored until the member list is fetched,
+    /// because the slots are unknown before that.
     pub fn handle_counters_received(&mut self) {
         if self.state == State::AwaitingCounters {
             self.state = State::Done;

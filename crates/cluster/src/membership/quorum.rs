@@ -36,7 +36,8 @@ const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
 pub struct Quorum {
     voters: BTreeMap<NodeId, Voter>,
     /// The voters that were removed for being down too long, and when each was last reported. They do not count towards
-    /// a majority, but one that DNS still lists may be running across a partition, so this side may have to yield to it.
+    /// a majority, but one that DNS still lists may be running across a partition, so this side may have to yield to
+    /// it.
     expired_voters: BTreeMap<NodeId, Nanos>,
     is_minority: bool,
 }

@@ -3,8 +3,8 @@
 //! The wire format consists of plain tuples, so it does not depend on foca's types. Invariant: an item that
 //! does not fit the buffer is not written at all.
 
-use bytes::{Buf, BufMut};
-use foca::{Header, Incarnation, Member, Message, ProbeNumber, State};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use foca::{Codec as _, Header, Incarnation, Member, Message, ProbeNumber, State};
 use tollgate_wire::{CodecError, decode_gossip, encode_gossip, identity::Identity};
 
 use super::identity::Gossiped;
@@ -86,6 +86,39 @@ pub(super) const fn expects_reply(message: &Message<Gossiped>) -> bool {
         | Message::Broadcast
         | Message::TurnUndead => false,
     }
+}
+
+/// Removes the Down updates from an outgoing packet (a header, a `u16` count, the updates). Returns `None` for a
+/// malformed packet and for `TurnUndead`, which itself notifies the recipient that it is down.
+pub(super) fn strip_down_updates(packet: &Bytes) -> Option<Bytes> {
+    let mut rest = &**packet;
+    let header = GossipCodec.decode_header(&mut rest).ok()?;
+    if header.message == Message::TurnUndead {
+        return None;
+    }
+    let header_bytes = consumed(packet, rest)?;
+    let Ok(count) = rest.try_get_u16() else {
+        // The packet has no updates.
+        return Some(packet.clone());
+    };
+    let (mut kept_count, mut kept_updates) = (0, BytesMut::new());
+    for _ in 0..count {
+        let before = rest;
+        let member = GossipCodec.decode_member(&mut rest).ok()?;
+        if member.state() != State::Down {
+            kept_count += 1;
+            kept_updates.extend_from_slice(consumed(before, rest)?);
+        }
+    }
+    let mut stripped = BytesMut::from(header_bytes);
+    stripped.put_u16(kept_count);
+    stripped.unsplit(kept_updates);
+    Some(stripped.freeze())
+}
+
+/// The bytes that a decoder has read from `input` if `rest` remains.
+fn consumed<'a>(input: &'a [u8], rest: &[u8]) -> Option<&'a [u8]> {
+    input.get(..input.len().saturating_sub(rest.len()))
 }
 
 fn message_parts(message: &Message<Gossiped>) -> MessageParts<&Identity> {

@@ -21,17 +21,17 @@ use crate::{
 #[derive(Debug)]
 pub(super) enum Command {
     /// Fetch a member's list of members.
-    Pull(NodeId),
+    FetchMemberList(NodeId),
     /// Rejoin under a new identity.
-    Renew,
+    Rejoin,
     /// Rejoin at another IP address.
     ChangeAddress(IpAddr),
     /// Tell gossip of an identity that a peer reported on its connection for checks.
     Introduce(Box<Identity>),
     /// The counters that this node will own have arrived, for this view of the membership.
-    Warm(ViewStamp),
+    CountersReceived(ViewStamp),
     /// Enter the leaving phase.
-    Leave(oneshot::Sender<()>),
+    StartLeaving(oneshot::Sender<()>),
     /// Announce the departure and stop.
     Depart(oneshot::Sender<()>),
     /// Block the thread, to simulate a paused process.
@@ -76,7 +76,7 @@ pub(super) enum Event {
         source: ConnectionRef,
         error: ConnectionError,
     },
-    /// A fetch for [`Command::Pull`] has ended.
+    /// A fetch for [`Command::FetchMemberList`] has ended.
     Fetched {
         node: NodeId,
         result: Result<MemberList, FetchError>,
@@ -84,7 +84,7 @@ pub(super) enum Event {
     /// A discovery round has taken a step.
     Discovery {
         round: u64,
-        progress: Progress,
+        progress: RoundProgress,
     },
 }
 
@@ -99,7 +99,7 @@ impl Event {
 
 /// The steps of a discovery round: the DNS lookups, one response for each dialled address, and the end.
 #[derive(Debug)]
-pub(super) enum Progress {
+pub(super) enum RoundProgress {
     Resolved(Vec<Lookup>),
     Response {
         address: SocketAddr,
@@ -111,7 +111,7 @@ pub(super) enum Progress {
 /// The result of looking up one name.
 #[derive(Debug)]
 pub(super) struct Lookup {
-    /// The index of the seed.
-    pub(super) seed: usize,
+    /// The name's position among the configured seeds.
+    pub(super) seed_index: usize,
     pub(super) result: Result<BTreeSet<SocketAddr>, String>,
 }

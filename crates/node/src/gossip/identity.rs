@@ -43,9 +43,25 @@ pub(super) fn generation_after(last: u64, clock: &TokioClock) -> u64 {
     unix_millis.max(last.saturating_add(GENERATION_STEP))
 }
 
+/// Whether two identities exclude each other: an id belongs to one member, and so does an address.
+pub(super) fn shares_id_or_address(one: &Identity, other: &Identity) -> bool {
+    one.node == other.node || one.peer == other.peer
+}
+
 /// An [`Identity`] that implements foca's identity trait.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Gossiped(pub(super) Identity);
+
+impl Gossiped {
+    pub(super) const fn identity(&self) -> &Identity {
+        &self.0
+    }
+}
+
+/// The identity in one of foca's member records.
+pub(super) fn identity_of(member: &foca::Member<Gossiped>) -> &Identity {
+    member.id().identity()
+}
 
 impl foca::Identity for Gossiped {
     type Addr = SocketAddr;

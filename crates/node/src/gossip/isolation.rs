@@ -8,12 +8,10 @@
 
 use std::collections::VecDeque;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use foca::{Codec as _, Message, State};
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::Identity;
 
-use super::{codec::GossipCodec, timing::ISOLATED_AFTER};
+use super::timing::ISOLATED_AFTER;
 
 /// The most members in `marked_down`. The oldest is dropped first.
 const MAX_MARKED_DOWN: usize = 1_024;
@@ -21,17 +19,24 @@ const MAX_MARKED_DOWN: usize = 1_024;
 #[derive(Debug)]
 pub(super) struct IsolationDetector {
     last_heard: Nanos,
-    /// Whether a member was marked down during the current silence.
-    marked_any: bool,
+    has_marked_down_in_this_silence: bool,
     /// The members marked down in this or an earlier silence. One that was running all along may be heard much later.
     marked_down: VecDeque<Identity>,
+}
+
+/// A node that has just been heard, and whether gossip already has its identity.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Sender<'a> {
+    Known(&'a Identity),
+    /// The node is new, or may have restarted.
+    New(&'a Identity),
 }
 
 impl IsolationDetector {
     pub(super) const fn new(now: Nanos) -> Self {
         Self {
             last_heard: now,
-            marked_any: false,
+            has_marked_down_in_this_silence: false,
             marked_down: VecDeque::new(),
         }
     }
@@ -45,65 +50,52 @@ impl IsolationDetector {
         self.last_heard = self.last_heard.saturating_add(late);
     }
 
+    /// Remembers a Down verdict if it was reached in isolation.
     pub(super) fn handle_down(&mut self, now: Nanos, member: &Identity) {
         if !self.is_isolated(now) {
             return;
         }
-        self.marked_any = true;
+        self.has_marked_down_in_this_silence = true;
         if self.marked_down.len() >= MAX_MARKED_DOWN {
             self.marked_down.pop_front();
         }
         self.marked_down.push_back(member.clone());
     }
 
-    /// Records gossip from `sender`, and returns true if it shows that this node marked members down wrongly.
-    /// `is_known` says whether gossip already has the sender's identity, which rules out a restart.
-    pub(super) fn handle_heard(&mut self, now: Nanos, sender: &Identity, is_known: bool) -> bool {
-        self.last_heard = now;
-        let marked_down_in_this_silence = std::mem::take(&mut self.marked_any);
-        let cluster_was_running = marked_down_in_this_silence && is_known;
-        cluster_was_running || self.marked_down.contains(sender)
-    }
-}
-
-/// Removes the Down updates from an outgoing packet (a header, a `u16` count, the updates). Returns `None` for a
-/// malformed packet and for `TurnUndead`, which itself notifies the recipient that it is down.
-pub(super) fn strip_down_updates(packet: &Bytes) -> Option<Bytes> {
-    let mut rest = &**packet;
-    let header = GossipCodec.decode_header(&mut rest).ok()?;
-    if header.message == Message::TurnUndead {
-        return None;
-    }
-    let (head, _) = packet.split_at_checked(packet.len().saturating_sub(rest.len()))?;
-    let Ok(count) = rest.try_get_u16() else {
-        return Some(packet.clone());
-    };
-    let (mut kept, mut members) = (0, BytesMut::new());
-    for _ in 0..count {
-        let from = rest;
-        let member = GossipCodec.decode_member(&mut rest).ok()?;
-        if member.state() != State::Down {
-            kept += 1;
-            members.extend_from_slice(from.get(..from.len().saturating_sub(rest.len()))?);
+    /// Whether hearing from `sender` shows that this node marked members down wrongly. Ask before
+    /// [`handle_heard`](Self::handle_heard), which ends the silence.
+    pub(super) fn disproves_verdicts(&self, sender: Sender<'_>) -> bool {
+        match sender {
+            // A known sender has not restarted, so the cluster was running throughout the silence.
+            Sender::Known(_) if self.has_marked_down_in_this_silence => true,
+            Sender::Known(identity) | Sender::New(identity) => self.marked_down.contains(identity),
         }
     }
-    let mut packet = BytesMut::from(head);
-    packet.put_u16(kept);
-    packet.unsplit(members);
-    Some(packet.freeze())
+
+    pub(super) const fn handle_heard(&mut self, now: Nanos) {
+        self.last_heard = now;
+        self.has_marked_down_in_this_silence = false;
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use tollgate_limit::Nanos;
 
-    use super::IsolationDetector;
+    use super::{IsolationDetector, Sender};
     use crate::gossip::{tests::identity, timing::ISOLATED_AFTER};
 
     const SILENCE: Nanos = Nanos::new(ISOLATED_AFTER.as_nanos() + 1);
 
     fn after(silences: u32) -> Nanos {
         Nanos::new(SILENCE.as_nanos() * u64::from(silences))
+    }
+
+    /// Returns whether the sender disproves a verdict.
+    fn hear(isolation: &mut IsolationDetector, now: Nanos, sender: Sender<'_>) -> bool {
+        let disproves = isolation.disproves_verdicts(sender);
+        isolation.handle_heard(now);
+        disproves
     }
 
     #[test]
@@ -113,13 +105,13 @@ mod tests {
         isolation.handle_down(after(1), &dead);
         let back = identity("dead", 2);
         assert!(
-            !isolation.handle_heard(after(1), &back, false),
+            !hear(&mut isolation, after(1), Sender::New(&back)),
             "a new start"
         );
-        assert!(!isolation.handle_heard(after(2), &back, true));
-        assert!(!isolation.handle_heard(after(3), &known, true));
+        assert!(!hear(&mut isolation, after(2), Sender::Known(&back)));
+        assert!(!hear(&mut isolation, after(3), Sender::Known(&known)));
         assert!(
-            isolation.handle_heard(after(3), &dead, false),
+            hear(&mut isolation, after(3), Sender::New(&dead)),
             "it was there all the time"
         );
     }
@@ -129,10 +121,18 @@ mod tests {
         let mut isolation = IsolationDetector::new(after(0));
         isolation.handle_down(after(0), &identity("dead", 1));
         assert!(
-            !isolation.handle_heard(after(1), &identity("known", 1), true),
+            !hear(
+                &mut isolation,
+                after(1),
+                Sender::Known(&identity("known", 1))
+            ),
             "others were heard"
         );
         isolation.handle_down(after(2), &identity("dead", 1));
-        assert!(isolation.handle_heard(after(2), &identity("known", 1), true));
+        assert!(hear(
+            &mut isolation,
+            after(2),
+            Sender::Known(&identity("known", 1))
+        ));
     }
 }

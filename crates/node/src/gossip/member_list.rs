@@ -21,7 +21,10 @@ use tollgate_wire::{
     identity::{Identity, Phase},
 };
 
-use super::{codec::GossipCodec, identity::Gossiped};
+use super::{
+    codec::GossipCodec,
+    identity::{Gossiped, identity_of},
+};
 use crate::transport::{DialError, NodeConnection, close::CloseCode, may_heal};
 
 pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,7 +49,7 @@ impl MemberList {
 
     pub(super) fn running(&self) -> impl Iterator<Item = &Identity> {
         let running = self.members.iter().filter(|it| it.state() != State::Down);
-        running.map(|it| &it.id().0)
+        running.map(identity_of)
     }
 
     pub(super) fn has_active_member(&self) -> bool {
@@ -97,8 +100,17 @@ impl FetchError {
         }
     }
 
-    /// The address of another process with this node's id, if dialling `seed` failed for that reason.
+    /// The address of another process with this node's id, if dialling `seed` failed for that reason. That process is
+    /// either the seed itself or one of the members that the seed listed.
     pub(super) fn duplicate_at(&self, seed: SocketAddr) -> Option<SocketAddr> {
+        if *self == Self::Dial(DialError::SameName) {
+            return Some(seed);
+        }
+        self.listed_duplicate()
+    }
+
+    /// The address of another running process with this node's id, if the fetched list had one.
+    pub(super) const fn listed_duplicate(&self) -> Option<SocketAddr> {
         if let Self::DuplicateId {
             address,
             is_own: true,
@@ -107,7 +119,7 @@ impl FetchError {
         {
             return Some(*address);
         }
-        (*self == Self::Dial(DialError::SameName)).then_some(seed)
+        None
     }
 
     /// The cause and the cure of a refusal by `seed`, an address that this node dialled to join.
@@ -187,7 +199,7 @@ pub(super) async fn fetch(
     while rest.has_remaining() {
         members.push(GossipCodec.decode_member(&mut rest)?);
     }
-    let responder = members.first().ok_or(CodecError::Malformed)?.id().0.clone();
+    let responder = identity_of(members.first().ok_or(CodecError::Malformed)?).clone();
     if responder.node != from.node {
         return Err(FetchError::OtherSender);
     }

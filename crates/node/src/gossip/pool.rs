@@ -1,30 +1,32 @@
 //! The pool of gossip connections: dials on demand, buffers packets during a dial and replaces stale connections.
 //!
-//! Both sides dial, so two nodes may have several connections. All are read, and packets go to the most
-//! recently active one. A connection to a dead process drops datagrams silently until its idle timeout, so a
-//! packet whose reply is overdue is resent on a new connection. A node also dials when all its connections to
-//! a peer have reached their maximum age, and closes those once the new one has delivered a packet.
+//! Both sides dial, so two nodes may have several connections. All are read, and packets go to the most recently active
+//! one. A packet is either a *probe*, which expects a reply, or an *update*. The pool dials a peer in three cases:
 //!
-//! Dials and readers run as tasks. They send [`Event`]s to the *driver*, the gossip event loop that owns the pool.
+//! - There is a packet for the peer, and no connection.
+//! - All connections to the peer have reached their maximum age. They are closed once the new one has delivered a
+//!   packet.
+//! - The reply to a probe is overdue. A connection to a dead process drops datagrams silently until its idle timeout,
+//!   so the probe is resent on a new one.
 //!
-//! Invariants: each peer has a bounded number of connections and at most one dial; the buffer of a dial is
-//! bounded and drops its oldest packets, since gossip is redundant.
+//! Dials and readers run as [`tasks`], which send [`Event`]s to the gossip event loop that owns the pool.
+//!
+//! Invariants: each peer has a bounded number of connections and at most one dial; the buffer of a dial is bounded and
+//! drops its oldest packets, since gossip is redundant.
 
 mod peer;
+mod tasks;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use quinn::{Connection, ConnectionError, RecvStream, SendStream};
+use quinn::{Connection, ConnectionError};
 use tokio::sync::mpsc;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{BootId, Identity};
 
-use self::peer::Peer;
-use super::{
-    events::{ConnectionId, ConnectionRef, Event, MemberListRequest},
-    member_list,
-};
+use self::peer::{Peer, SendOutcome};
+use super::events::{ConnectionId, ConnectionRef, Event};
 use crate::transport::{
     DialError, NodeConnection, Transport,
     close::CloseCode,
@@ -34,9 +36,8 @@ use crate::transport::{
 
 /// The most concurrent dials. A packet that would need another one is dropped.
 const MAX_DIALS: usize = 64;
-/// A *request* is a packet that expects a reply, such as a probe; any other is an *update*. Once
-/// this many peers are connected, an update no longer dials a further peer.
-const ENOUGH_FOR_UPDATES: usize = 12;
+/// Once this many peers are connected or being dialled, an update does not dial a further one.
+const ENOUGH_PEERS_FOR_UPDATES: usize = 12;
 /// The pause after a dial that was refused or failed.
 const REDIAL_PAUSE: Nanos = Nanos::from_millis(500);
 /// How long a node without a connection is remembered.
@@ -48,14 +49,22 @@ pub(super) struct Pool {
     events: mpsc::Sender<Event>,
     peers: BTreeMap<NodeId, Peer>,
     next_id: u64,
-    /// While this node is leaving, refused connections are expected and not logged as warnings.
-    leaving: bool,
+    /// Whether refused connections are logged at debug level, instead of as warnings.
+    expects_refusals: bool,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Packet {
+    pub(super) to: Identity,
     pub(super) bytes: Bytes,
     pub(super) expects_reply: bool,
+}
+
+/// What the end of a connection says about the peer.
+pub(super) enum Closed {
+    /// This boot (run of the peer's process) closed it because it is shutting down.
+    PeerLeft(BootId),
+    Inconclusive,
 }
 
 impl Pool {
@@ -65,12 +74,13 @@ impl Pool {
             events,
             peers: BTreeMap::new(),
             next_id: 0,
-            leaving: false,
+            expects_refusals: false,
         }
     }
 
-    pub(super) const fn leave(&mut self) {
-        self.leaving = true;
+    /// Stops warning of refused connections, which are normal while this node shuts down.
+    pub(super) const fn expect_refusals(&mut self) {
+        self.expects_refusals = true;
     }
 
     /// Adds a connection, starts its reader and sends the buffered packets.
@@ -83,32 +93,36 @@ impl Pool {
         self.next_id = self.next_id.wrapping_add(1);
         let id = ConnectionId(self.next_id);
         peer.add(now, id, connection.clone());
-        tokio::spawn(read(
+        tokio::spawn(tasks::read(
             connection,
             ConnectionRef { id, node },
             self.events.clone(),
         ));
     }
 
-    /// Sends a packet, and dials if the peer has no connection or only old ones. An update dials
-    /// only within the bounds of `may_dial` and `ENOUGH_FOR_UPDATES`.
-    pub(super) fn send(&mut self, now: Nanos, to: &Identity, packet: Packet) {
-        let peer = self.peers.entry(to.node.clone()).or_default();
+    /// Sends a packet, and dials if the peer has no connection or only old ones.
+    pub(super) fn send(&mut self, now: Nanos, packet: Packet) {
+        let max_age = self.max_connection_age();
+        let peer = self.peers.entry(packet.to.node.clone()).or_default();
         if packet.expects_reply {
-            peer.track_request(now, to, &packet);
+            peer.track_probe(now, packet.clone());
         }
-        let is_sent = peer.send(now, &packet);
-        // Replacing old connections only when sending spreads the dials over time.
-        let is_replacement =
-            is_sent && peer.needs_replacement(now, self.transport.connection_age().into());
-        if is_sent && !is_replacement {
-            return;
-        }
-        // An update can reach the peer through others, but an unsent probe would make it a suspect.
-        let is_worth_a_dial = || is_replacement || self.connected() < ENOUGH_FOR_UPDATES;
-        if packet.expects_reply || (is_worth_a_dial() && self.may_dial(now, to)) {
-            // A replacement sends the packet a second time, which gossip tolerates.
-            self.dial(now, to, packet);
+        let should_dial = match peer.send(now, &packet, max_age) {
+            SendOutcome::Sent => false,
+            // Replacing old connections only when sending spreads the dials over time. The packet is sent again on the
+            // new connection, which gossip tolerates.
+            SendOutcome::SentOnOldConnection => {
+                packet.expects_reply || self.has_dial_budget(now, &packet.to)
+            }
+            // An unsent probe would make the peer a suspect, but an update can reach it through others.
+            SendOutcome::NoConnection if packet.expects_reply => true,
+            SendOutcome::NoConnection => {
+                self.peers_in_use() < ENOUGH_PEERS_FOR_UPDATES
+                    && self.has_dial_budget(now, &packet.to)
+            }
+        };
+        if should_dial {
+            self.send_after_dial(now, packet);
         }
     }
 
@@ -122,14 +136,15 @@ impl Pool {
             Ok(connected) => {
                 self.add(now, connected);
                 if let Some(peer) = self.peers.get_mut(node) {
-                    peer.stop_dialling();
+                    peer.end_dial();
                 }
             }
             Err(error) => {
                 if let Some(peer) = self.peers.get_mut(node) {
-                    peer.stop_dialling();
+                    peer.end_dial();
                     peer.no_dial_before = now.saturating_add(REDIAL_PAUSE);
-                    peer.log_failure(node, self.leaving || error.may_heal(), &error);
+                    let is_expected = self.expects_refusals || error.may_heal();
+                    peer.log_failure(node, is_expected, &error);
                 }
             }
         }
@@ -142,53 +157,68 @@ impl Pool {
         }
     }
 
-    /// Removes a closed connection. If the peer closed it because it is leaving, returns the peer's boot.
+    /// Removes a closed connection.
     pub(super) fn handle_closed(
         &mut self,
         now: Nanos,
         source: &ConnectionRef,
         error: &ConnectionError,
-    ) -> Option<BootId> {
-        let peer = self.peers.get_mut(&source.node)?;
-        let boot = peer.remove(source.id);
+    ) -> Closed {
+        let Some(peer) = self.peers.get_mut(&source.node) else {
+            return Closed::Inconclusive;
+        };
+        let last_sender = peer.last_sender_on(source.id);
+        peer.remove(source.id);
         tracing::debug!(node_id = %source.node, %error, "a gossip connection has ended");
         match CloseCode::of(error) {
-            Some(CloseCode::Leaving) => return boot,
+            Some(CloseCode::Leaving) => {
+                return last_sender.map_or(Closed::Inconclusive, Closed::PeerLeft);
+            }
             Some(CloseCode::Refused | CloseCode::Malformed | CloseCode::Busy) => {
                 peer.no_dial_before = now.saturating_add(REDIAL_PAUSE);
-                peer.log_failure(&source.node, self.leaving || may_heal(error), error);
+                let is_expected = self.expects_refusals || may_heal(error);
+                peer.log_failure(&source.node, is_expected, error);
             }
             Some(CloseCode::Replaced) | None => {}
         }
-        // The last request may have been lost with the connection, for example in a restart.
-        if let Some((to, packet)) = peer.take_request(now) {
-            self.send(now, &to, packet);
+        // The last probe may have been lost with the connection, for example in a restart.
+        if let Some(probe) = peer.take_unanswered_probe(now) {
+            self.send(now, probe);
         }
-        None
+        Closed::Inconclusive
     }
 
-    /// Resends overdue requests on new connections, and closes the connections that were replaced. `slack` is the extra
-    /// time that a reply gets while this node runs late.
+    /// Closes replaced connections, resends overdue probes and forgets unused peers. `slack` is the extra time that a
+    /// reply gets while this node runs late.
     pub(super) fn handle_timeout(&mut self, now: Nanos, slack: Nanos) {
-        let age = self.transport.connection_age().into();
+        let max_age = self.max_connection_age();
         for peer in self.peers.values() {
-            peer.close_replaced(now, age);
+            peer.close_replaced(now, max_age);
         }
-        let late = self
-            .peers
-            .values_mut()
-            .filter_map(|peer| peer.take_overdue_request(now.saturating_sub(slack)));
-        let late: Vec<_> = late.collect();
-        for (to, packet) in late {
-            if self.may_dial(now, &to) {
-                self.dial(now, &to, packet);
+        self.resend_overdue_probes(now, slack);
+        self.peers.retain(|_node, peer| {
+            peer.is_in_use() || now.saturating_sub(peer.last_used) < FORGET_AFTER
+        });
+    }
+
+    fn resend_overdue_probes(&mut self, now: Nanos, slack: Nanos) {
+        let cutoff = now.saturating_sub(slack);
+        let mut overdue = Vec::new();
+        for peer in self.peers.values_mut() {
+            if peer.resend_at().is_some_and(|at| at <= cutoff) {
+                overdue.extend(peer.mark_for_resend());
+            }
+        }
+        for probe in overdue {
+            if self.has_dial_budget(now, &probe.to) {
+                self.send_after_dial(now, probe);
             }
         }
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     pub(super) fn poll_timeout(&self, slack: Nanos) -> Option<Nanos> {
-        let first = self.peers.values().filter_map(Peer::request_deadline).min();
+        let first = self.peers.values().filter_map(Peer::resend_at).min();
         first.map(|at| at.saturating_add(slack))
     }
 
@@ -219,116 +249,48 @@ impl Pool {
         self.peers.clear();
     }
 
-    /// Removes peers that have no connection and have been unused for [`FORGET_AFTER`].
-    pub(super) fn forget_unused(&mut self, now: Nanos) {
-        self.peers.retain(|_node, peer| {
-            peer.is_in_use() || now.saturating_sub(peer.last_used) < FORGET_AFTER
-        });
+    fn max_connection_age(&self) -> Nanos {
+        self.transport.connection_age().into()
     }
 
-    fn connected(&self) -> usize {
+    fn peers_in_use(&self) -> usize {
         self.peers.values().filter(|peer| peer.is_in_use()).count()
     }
 
-    /// Whether a dial for an update or a resend may start: fewer than [`CONCURRENT_DIALS`] recent dials to other peers
-    /// are running. Under overload, no other recent dial may be running. Older dials do not count,
-    /// since their peers are probably dead.
-    fn may_dial(&self, now: Nanos, to: &Identity) -> bool {
+    /// Whether an optional dial may start: fewer than [`CONCURRENT_DIALS`] recent dials to other peers are running, or
+    /// none under overload. Older dials do not count, since their peers are probably dead.
+    fn has_dial_budget(&self, now: Nanos, to: &Identity) -> bool {
         let slack = self.transport.activity.slack();
-        let since = now.saturating_sub(DIAL_COUNTS_FOR.saturating_add(slack));
-        let max_dials = if slack > DIAL_COUNTS_FOR {
-            1
-        } else {
-            CONCURRENT_DIALS
-        };
+        let is_overloaded = slack > DIAL_COUNTS_FOR;
+        let budget = if is_overloaded { 1 } else { CONCURRENT_DIALS };
+        let cutoff = now.saturating_sub(DIAL_COUNTS_FOR.saturating_add(slack));
         let others = self.peers.iter().filter(|(node, _)| **node != to.node);
-        others
-            .filter(|(_, peer)| peer.is_dialling() && peer.dialled_at > since)
+        let dial_starts = others.filter_map(|(_, peer)| peer.dial_started_at());
+        dial_starts
+            .filter(|started_at| *started_at > cutoff)
             .count()
-            < max_dials
+            < budget
     }
 
-    /// Buffers the packet, and starts a dial unless one is in progress.
-    fn dial(&mut self, now: Nanos, to: &Identity, packet: Packet) {
+    /// Buffers the packet for a running dial, or starts one. Drops the packet during the peer's [`REDIAL_PAUSE`], and
+    /// beyond [`MAX_DIALS`].
+    fn send_after_dial(&mut self, now: Nanos, packet: Packet) {
         let dials = self.peers.values().filter(|it| it.is_dialling()).count();
-        let peer = self.peers.entry(to.node.clone()).or_default();
-        if !peer.is_dialling() && (now < peer.no_dial_before || dials >= MAX_DIALS) {
-            return;
+        let peer = self.peers.entry(packet.to.node.clone()).or_default();
+        if !peer.is_dialling() {
+            if now < peer.no_dial_before || dials >= MAX_DIALS {
+                return;
+            }
+            peer.begin_dial(now);
+            let (transport, events) = (self.transport.clone(), self.events.clone());
+            tokio::spawn(tasks::dial(transport, packet.to.clone(), events));
         }
-        if peer.wait_for_dial(packet) {
-            peer.dialled_at = now;
-            let dialling = dial(self.transport.clone(), to.clone(), self.events.clone());
-            tokio::spawn(dialling);
-        }
+        peer.buffer(packet);
     }
 }
 
 impl Drop for Pool {
     fn drop(&mut self) {
         self.close_all(CloseCode::Busy);
-    }
-}
-
-async fn dial(transport: Arc<Transport>, to: Identity, events: mpsc::Sender<Event>) {
-    let result = transport.connect_gossip(to.peer, Some(&to.node)).await;
-    let node = to.node;
-    Event::Dialled { node, result }.send(&events).await;
-}
-
-/// Turns a connection's datagrams and streams into events, until it or the driver ends. A full event queue
-/// slows the reading, and QUIC then drops the oldest datagrams.
-pub(super) async fn read(
-    connection: Connection,
-    source: ConnectionRef,
-    events: mpsc::Sender<Event>,
-) {
-    if let Err(error) = read_all(&connection, &source, &events).await {
-        Event::Closed { source, error }.send(&events).await;
-    }
-}
-
-/// Returns `Ok` when the driver has stopped.
-async fn read_all(
-    connection: &Connection,
-    source: &ConnectionRef,
-    events: &mpsc::Sender<Event>,
-) -> Result<(), ConnectionError> {
-    loop {
-        tokio::select! {
-            biased;
-            packet = connection.read_datagram() => {
-                let event = Event::Packet { source: source.clone(), packet: packet? };
-                if events.send(event).await.is_err() {
-                    return Ok(());
-                }
-            }
-            stream = connection.accept_bi() => {
-                // The connection's stream limit bounds the number of these tasks.
-                let (response, request_stream) = stream?;
-                tokio::spawn(read_member_list_request(source.clone(), response, request_stream, events.clone()));
-            }
-        }
-    }
-}
-
-/// Reads a peer's query for the member list from its stream, and passes it to the driver.
-async fn read_member_list_request(
-    source: ConnectionRef,
-    response: SendStream,
-    mut request_stream: RecvStream,
-    events: mpsc::Sender<Event>,
-) {
-    match member_list::read_request(&mut request_stream).await {
-        Ok(fingerprint) => {
-            let request = MemberListRequest {
-                source,
-                fingerprint,
-                response,
-            };
-            Event::MemberListRequest(request).send(&events).await;
-        }
-        Err(error) => {
-            tracing::debug!(node_id = %source.node, %error, "cannot read a member list request");
-        }
     }
 }

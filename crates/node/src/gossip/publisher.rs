@@ -7,39 +7,45 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
 use tollgate_cluster::{Change, Membership, RemovalReason};
+use tollgate_limit::Nanos;
 
 use super::discovery::DiscoveryReport;
 use crate::view::View;
 
 /// The readers' side of a [`Publisher`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Published {
-    pub(super) views: Arc<ArcSwap<View>>,
-    pub(super) changes: watch::Receiver<Arc<View>>,
+    pub(super) current_view: Arc<ArcSwap<View>>,
+    /// The same views, for readers that wait for the next one.
+    pub(super) view_updates: watch::Receiver<Arc<View>>,
     pub(super) discovery: Arc<ArcSwap<DiscoveryReport>>,
 }
 
-/// The control task's side. `views` serves reads, and `changes` wakes subscribers.
+/// The control task's side.
 #[derive(Debug)]
 pub(super) struct Publisher {
-    views: Arc<ArcSwap<View>>,
-    changes: watch::Sender<Arc<View>>,
+    current_view: Arc<ArcSwap<View>>,
+    view_updates: watch::Sender<Arc<View>>,
     discovery: Arc<ArcSwap<DiscoveryReport>>,
+    has_unpublished_change: bool,
+    coalescing_until: Option<Nanos>,
 }
 
 impl Publisher {
     pub(super) fn new(membership: &Membership) -> (Self, Published) {
         let first = Arc::new(view_of(membership));
-        let (sender, changes) = watch::channel(first.clone());
+        let (sender, receiver) = watch::channel(first.clone());
         let published = Published {
-            views: Arc::new(ArcSwap::new(first)),
-            changes,
+            current_view: Arc::new(ArcSwap::new(first)),
+            view_updates: receiver,
             discovery: Arc::default(),
         };
         let publisher = Self {
-            views: Arc::clone(&published.views),
-            changes: sender,
+            current_view: Arc::clone(&published.current_view),
+            view_updates: sender,
             discovery: Arc::clone(&published.discovery),
+            has_unpublished_change: false,
+            coalescing_until: None,
         };
         (publisher, published)
     }
@@ -48,10 +54,39 @@ impl Publisher {
         self.discovery.store(Arc::new(discovery));
     }
 
-    pub(super) fn publish(&self, membership: &Membership) {
-        let view = Arc::new(view_of(membership));
-        self.views.store(view.clone());
-        self.changes.send_replace(view);
+    /// The time before which changes are held back, so that a burst of them causes only one rebalance.
+    pub(super) const fn coalescing_until(&self) -> Option<Nanos> {
+        self.coalescing_until
+    }
+
+    /// Makes a new view due at once. This is for changes of this node's own identity, which are never held back.
+    pub(super) const fn expedite(&mut self) {
+        self.has_unpublished_change = true;
+        self.coalescing_until = None;
+    }
+
+    /// Logs and publishes the membership's changes, unless they are held back. Then holds later ones for `interval`.
+    pub(super) fn publish_if_due(
+        &mut self,
+        now: Nanos,
+        membership: &mut Membership,
+        interval: Option<Nanos>,
+    ) {
+        if self.coalescing_until.is_some_and(|until| now < until) {
+            return;
+        }
+        self.coalescing_until = None;
+        while let Some(change) = membership.poll_change() {
+            log_change(&change);
+            self.has_unpublished_change = true;
+        }
+        if self.has_unpublished_change {
+            let view = Arc::new(view_of(membership));
+            self.current_view.store(view.clone());
+            self.view_updates.send_replace(view);
+            self.has_unpublished_change = false;
+            self.coalescing_until = interval.map(|interval| now.saturating_add(interval));
+        }
     }
 }
 
@@ -72,7 +107,7 @@ fn view_of(membership: &Membership) -> View {
 }
 
 /// Logs a membership change. The messages are documented in `docs/monitoring.md`.
-pub(super) fn log_change(change: &Change) {
+fn log_change(change: &Change) {
     match change {
         Change::MemberUp(is) => {
             tracing::info!(node_id = %is.node, phase = is.phase.as_str(), peer = %is.peer, "a member is up");

@@ -41,16 +41,9 @@ impl Attempts {
         self.0.insert(address, Attempt { at, outcome });
     }
 
-    /// Returns whether the refusal is new.
-    pub(super) fn handle_refused(
-        &mut self,
-        at: Nanos,
-        address: SocketAddr,
-        error: FetchError,
-    ) -> bool {
+    pub(super) fn handle_refused(&mut self, at: Nanos, address: SocketAddr, error: FetchError) {
         let outcome = Outcome::Refused(error);
-        let last = self.0.insert(address, Attempt { at, outcome });
-        !last.is_some_and(|last| matches!(last.outcome, Outcome::Refused(_)))
+        self.0.insert(address, Attempt { at, outcome });
     }
 
     /// Records a transient failure. If `is_joining`, an earlier refusal stays, because the node
@@ -95,6 +88,11 @@ impl Attempts {
                 Outcome::Refused(error) => Some((*address, error)),
                 Outcome::Reached(_) | Outcome::Silent { .. } => None,
             })
+    }
+
+    pub(super) fn is_refused_by(&self, address: SocketAddr) -> bool {
+        let last = self.0.get(&address);
+        last.is_some_and(|last| matches!(last.outcome, Outcome::Refused(_)))
     }
 
     pub(super) fn has_refusals(&self) -> bool {
@@ -155,9 +153,11 @@ mod tests {
     #[test]
     fn a_refusal_is_new_once_and_outlasts_silence_while_joining() {
         let mut attempts = Attempts::default();
-        assert!(attempts.handle_refused(NOW, at(1), FetchError::OtherCluster));
+        assert!(!attempts.is_refused_by(at(1)));
+        attempts.handle_refused(NOW, at(1), FetchError::OtherCluster);
         attempts.handle_silence(NOW, at(1), FetchError::TimedOut, true);
-        assert!(!attempts.handle_refused(NOW, at(1), FetchError::OtherCluster));
+        assert!(attempts.is_refused_by(at(1)));
+        attempts.handle_refused(NOW, at(1), FetchError::OtherCluster);
         attempts.handle_silence(NOW, at(1), FetchError::TimedOut, false);
         assert_eq!(attempts.refusals().count(), 0);
     }

@@ -2,7 +2,8 @@
 //!
 //! Suppose DNS answers are cached for 30 s, and a deploy has just replaced every node. A new node may get an old
 //! answer, find no active member there, and start a second cluster. So it first waits for an answer that is newer than
-//! its own start. The starting nodes then take turns: if they became active at once, each would briefly own every key.
+//! its own start. The starting nodes then *stagger* their starts in the order of their ids: if they became active at
+//! once, each would briefly own every key.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -10,11 +11,11 @@ use tollgate_cluster::MINORITY_TIMEOUT;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::{Identity, Phase};
 
-use super::{ActiveRound, KnownMembers};
+use super::{KnownMembers, rounds::Round};
 
-/// A node waits this many milliseconds for each joining node with a lower id, for at most [`MAX_TURNS`] of them.
-const TURN_MS: u64 = 2_000;
-const MAX_TURNS: usize = 4;
+/// A node waits this long for each joining node with a lower id, for at most [`MAX_STAGGER_STEPS`] of them.
+const STAGGER_STEP_MS: u64 = 2_000;
+const MAX_STAGGER_STEPS: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct DnsWait {
@@ -22,8 +23,14 @@ pub(super) struct DnsWait {
     caches_expire_at: Nanos,
     /// Five minutes after the start, which is also how long a minority waits for members that it cannot reach.
     give_up_at: Nanos,
-    /// When this node got a fresh answer or gave up on one.
-    turns_start_at: Option<Nanos>,
+    /// When this node first got an answer that it trusts, or gave up on one.
+    stagger_from: Option<Nanos>,
+}
+
+#[must_use]
+pub(super) enum WaitStatus {
+    Waiting,
+    Over,
 }
 
 impl DnsWait {
@@ -31,36 +38,50 @@ impl DnsWait {
         Self {
             caches_expire_at: now.saturating_add(ttl),
             give_up_at: now.saturating_add(MINORITY_TIMEOUT),
-            turns_start_at: None,
+            stagger_from: None,
         }
     }
 
-    /// Whether the wait ends with this round of lookups and dials. The node first needs a DNS
-    /// answer that it trusts, or gives up on one at `give_up_at`. It then waits for its turn.
-    /// `listed` has the seeds' current addresses.
-    pub(super) fn is_over(
+    /// Advances the wait after a round of lookups and dials. `listed` has the seeds' current addresses.
+    pub(super) fn handle_round(
         &mut self,
         now: Nanos,
-        round: &ActiveRound,
+        round: &Round,
+        known: &KnownMembers,
+        listed: &BTreeSet<SocketAddr>,
+    ) -> WaitStatus {
+        if !self.trusts_answer(round, known, listed) && now < self.give_up_at {
+            return WaitStatus::Waiting;
+        }
+        let stagger_from = *self.stagger_from.get_or_insert(now);
+        if now < stagger_from.saturating_add(stagger_delay(known)) {
+            WaitStatus::Waiting
+        } else {
+            WaitStatus::Over
+        }
+    }
+
+    fn trusts_answer(
+        &self,
+        round: &Round,
         known: &KnownMembers,
         listed: &BTreeSet<SocketAddr>,
     ) -> bool {
-        let own = known.own();
-        let is_fresh = round.has_dns_answer && round.started >= self.caches_expire_at;
-        let trusts_answer = if known.is_alone() {
+        let is_fresh = round.has_dns_answer && round.started_at >= self.caches_expire_at;
+        if known.is_alone() {
             // This node has no other evidence, and an address that failed may belong to a running member.
-            is_fresh && !round.has_failure
+            is_fresh && !round.has_failed_dial
         } else {
             // This node has met other starting nodes, so weaker evidence will do. An answer that lists this node is at
             // least as recent as its start, unless its address was reused.
-            is_fresh || listed.contains(&own.peer)
-        };
-        if !trusts_answer && now < self.give_up_at {
-            return false;
+            let own_address = known.own.peer;
+            is_fresh || listed.contains(&own_address)
         }
-        let goes_first = |other: &&Identity| other.phase == Phase::Joining && other.node < own.node;
-        let turns = known.members.iter().filter(goes_first).count();
-        let delay = Nanos::from_millis(TURN_MS * turns.min(MAX_TURNS) as u64);
-        now >= self.turns_start_at.get_or_insert(now).saturating_add(delay)
     }
+}
+
+fn stagger_delay(known: &KnownMembers) -> Nanos {
+    let goes_first = |peer: &&Identity| peer.phase == Phase::Joining && peer.node < known.own.node;
+    let nodes_ahead = known.peers.iter().filter(goes_first).count();
+    Nanos::from_millis(STAGGER_STEP_MS * nodes_ahead.min(MAX_STAGGER_STEPS) as u64)
 }

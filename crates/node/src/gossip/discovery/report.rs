@@ -1,13 +1,17 @@
-//! Tells the operator about problems with the *seeds* (configured addresses or DNS names), in the log and the status.
+//! Tells the operator about problems with the *seeds* (configured addresses or DNS names), in the status and the log.
 //!
-//! A node that cannot join through a seed counts separately from the nodes there, which must never go unnoticed.
-//! The facts come from the [`Joiner`], which dials the seeds and decides when this node has finished joining.
+//! A node that cannot join through a seed counts separately from the nodes there, which must never go unnoticed. A seed
+//! is either *silent*, which may pass, or it *refuses* this node, for example because its secret differs. The facts
+//! come from [`Rounds`], which looks up and dials the seeds, and from [`JoinProgress`].
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use tollgate_limit::Nanos;
 
-use super::{Joiner, KnownMembers, list, seed_addresses::name_of};
+use super::{
+    KnownMembers, join_progress::JoinProgress, list, rounds::Rounds, seed_addresses::name_of,
+};
+use crate::{gossip::member_list::FetchError, telemetry::LogThrottle};
 
 /// The operator is warned of a seed address that has never been a member and has been silent for this long.
 const ADDRESS_GRACE: Nanos = Nanos::from_millis(8_000);
@@ -19,131 +23,170 @@ const DNS_GRACE: Nanos = Nanos::from_millis(60_000);
 pub(crate) struct DiscoveryReport {
     /// The addresses that have left the seeds' DNS answers.
     pub(crate) delisted: BTreeSet<SocketAddr>,
-    /// Whether this node cannot finish joining, because its seeds reject it or another process has its id.
+    /// Whether this node cannot finish joining, because its seeds refuse it or another process has its id.
     pub(crate) is_refused: bool,
     /// Whether this node is alone and a seed refuses it. This can also be true after it has finished joining.
     pub(crate) is_alone_and_refused: bool,
     pub(crate) warnings: Vec<String>,
 }
 
-impl Joiner {
-    pub(super) fn report(&self, now: Nanos, known: &KnownMembers) -> DiscoveryReport {
-        let refusal = self.refusal_warning();
-        let unreached = self.unreached_warning(now, known);
-        DiscoveryReport {
-            delisted: self.seed_addresses.delisted(),
-            is_refused: self.is_refused(),
+impl DiscoveryReport {
+    pub(super) fn new(
+        now: Nanos,
+        rounds: &Rounds,
+        join: &JoinProgress,
+        known: &KnownMembers,
+    ) -> Self {
+        let is_join_blocked = join.is_blocked(&rounds.attempts);
+        let refusal = if is_join_blocked {
+            blocked_join_warning(rounds)
+        } else {
+            separate_cluster_warning(rounds)
+        };
+        let unreached = if !is_join_blocked && join.awaits_fresh_dns() {
+            Some(dns_wait_warning(rounds))
+        } else if let Some(warning) = silent_seeds_warning(now, rounds, known) {
+            Some(warning)
+        } else if !is_join_blocked && known.is_alone() {
+            failed_lookup_warning(rounds)
+        } else {
+            None
+        };
+        Self {
+            delisted: rounds.seeds.delisted(),
+            is_refused: is_join_blocked,
             is_alone_and_refused: known.is_alone() && refusal.is_some(),
             warnings: refusal.into_iter().chain(unreached).collect(),
         }
     }
+}
 
-    /// Says who refuses this node, with advice for one of them. A duplicate node id is explained first.
-    fn refusal_warning(&self) -> Option<String> {
-        let (seeds, is_refused) = (self.seed_addresses.addresses(), self.is_refused());
-        let mut refusals: Vec<_> = self.attempts.refusals().collect();
-        // A refusal by an address that is no seed, such as a former member's, matters only if it blocks the join.
-        refusals.retain(|(address, _)| is_refused || seeds.contains(address));
-        refusals.sort_by_key(|(address, error)| error.duplicate_at(*address).is_none());
-        let (address, error) = refusals.first()?;
-        let advice = error.advice(*address);
-        let refusing = list(refusals.iter().map(|(address, _)| address));
-        Some(if is_refused {
-            format!("this node is refused by its seeds and stays out of the cluster; {advice}")
-        } else {
-            format!("seeds that count separately from this node: {refusing}; {advice}")
-        })
-    }
+fn blocked_join_warning(rounds: &Rounds) -> Option<String> {
+    let refusals = duplicates_first(rounds.attempts.refusals());
+    let (address, error) = refusals.first()?;
+    let advice = error.advice(*address);
+    Some(format!(
+        "this node is refused by its seeds and stays out of the cluster; {advice}"
+    ))
+}
 
-    /// Says why seeds have not been reached: DNS may be out of date, they do not respond, or their lookup fails.
-    fn unreached_warning(&self, now: Nanos, known: &KnownMembers) -> Option<String> {
-        let silent = self.silent_seeds(now, known);
-        let failed_lookups = list(self.seed_addresses.failures().iter());
-        let awaits_fresh_dns = self.dns_wait.is_some();
-        if awaits_fresh_dns && !self.is_refused() {
-            let mut cause = self.errors();
-            if cause.is_empty() {
-                cause.push_str("its seeds list no other node");
-            }
-            Some(format!(
-                "this node has met no running member and waits for a fresh DNS answer ({cause}); \
-                 if this lasts longer than dns_ttl, check DNS, UDP and the listed nodes; it starts \
-                 alone after five minutes"
-            ))
-        } else if !silent.is_empty() {
-            Some(format!(
-                "seeds that have never responded: {silent}; nodes that run there count separately, \
-                 so check UDP between the nodes, or remove these seeds"
-            ))
-        } else if known.is_alone() && !self.is_refused() && !failed_lookups.is_empty() {
-            Some(format!(
-                "this node is alone and cannot look up its seeds ({failed_lookups}); check their names and DNS"
-            ))
-        } else {
-            None
-        }
-    }
+/// For refusals that do not block the join. Ignores addresses that are not seeds, such as a former member's.
+fn separate_cluster_warning(rounds: &Rounds) -> Option<String> {
+    let seeds = rounds.seeds.addresses();
+    let all_refusals = rounds.attempts.refusals();
+    let refusals = duplicates_first(all_refusals.filter(|(address, _)| seeds.contains(address)));
+    let (address, error) = refusals.first()?;
+    let advice = error.advice(*address);
+    let refusing = list(refusals.iter().map(|(address, _)| address));
+    Some(format!(
+        "seeds that count separately from this node: {refusing}; {advice}"
+    ))
+}
 
-    /// Lists the seed addresses that have never been members, and have been silent for their grace period.
-    fn silent_seeds(&self, now: Nanos, known: &KnownMembers) -> String {
-        let grace = match self.seed_addresses.has_names() {
-            true => DNS_GRACE.saturating_add(self.dns_ttl.unwrap_or_default()),
-            false => ADDRESS_GRACE,
-        };
-        let never_members = &self.seed_addresses.addresses() - &known.addresses;
-        let silent = self.attempts.silences().filter(|(address, since)| {
-            never_members.contains(address) && now.saturating_sub(*since) >= grace
-        });
-        list(silent.map(|(address, _)| address))
-    }
+/// A warning gives advice only for its first refusal, and a duplicate node id matters most.
+fn duplicates_first<'a>(
+    refusals: impl Iterator<Item = (SocketAddr, &'a FetchError)>,
+) -> Vec<(SocketAddr, &'a FetchError)> {
+    let (mut duplicates, others): (Vec<_>, Vec<_>) =
+        refusals.partition(|(address, error)| error.duplicate_at(*address).is_some());
+    duplicates.extend(others);
+    duplicates
+}
 
-    /// Logs that this node is still alone after joining, or that another process has its id.
-    pub(super) fn log_problems(&mut self, now: Nanos, known: &KnownMembers) {
-        if known.is_alone() && self.is_done() && !self.seed_addresses.seeds().is_empty() {
-            let errors = self.errors();
-            if !errors.is_empty() && self.alone_log.try_acquire(now) {
-                tracing::warn!(
-                    seeds = self.seed_names(),
-                    errors,
-                    "this node is alone: it finds none of its seeds"
-                );
-            }
-        }
-        if self.has_duplicate() {
-            self.log_refusal(now);
-        }
-    }
+fn dns_wait_warning(rounds: &Rounds) -> String {
+    let cause = errors(rounds).unwrap_or_else(|| "its seeds list no other node".to_owned());
+    format!(
+        "this node has met no running member and waits for a fresh DNS answer ({cause}); \
+         if this lasts longer than dns_ttl, check DNS, UDP and the listed nodes; it starts \
+         alone after five minutes"
+    )
+}
 
-    pub(super) fn log_starting_alone(&mut self, now: Nanos) {
-        if !self.seed_addresses.seeds().is_empty() && self.alone_log.try_acquire(now) {
+/// Names the seed addresses that have never been members, and have been silent for their grace period.
+fn silent_seeds_warning(now: Nanos, rounds: &Rounds, known: &KnownMembers) -> Option<String> {
+    let grace = if rounds.seeds.has_names() {
+        DNS_GRACE.saturating_add(rounds.seeds.dns_ttl().unwrap_or_default())
+    } else {
+        ADDRESS_GRACE
+    };
+    let never_members = &rounds.seeds.addresses() - &known.addresses_ever_known;
+    let silences = rounds.attempts.silences();
+    let silent = silences.filter(|(address, since)| {
+        never_members.contains(address) && now.saturating_sub(*since) >= grace
+    });
+    let silent = list_if_any(silent.map(|(address, _)| address))?;
+    Some(format!(
+        "seeds that have never responded: {silent}; nodes that run there count separately, \
+         so check UDP between the nodes, or remove these seeds"
+    ))
+}
+
+fn failed_lookup_warning(rounds: &Rounds) -> Option<String> {
+    let failures = list_if_any(rounds.seeds.failed_lookups().iter())?;
+    Some(format!(
+        "this node is alone and cannot look up its seeds ({failures}); check their names and DNS"
+    ))
+}
+
+/// Logs that this node is alone, and that it is refused, each at most once a minute.
+#[derive(Debug, Default)]
+pub(super) struct DiscoveryLog {
+    alone: LogThrottle,
+    refused: LogThrottle,
+}
+
+impl DiscoveryLog {
+    /// The search has timed out without a response.
+    pub(super) fn starting_alone(&mut self, now: Nanos, rounds: &Rounds) {
+        if !rounds.seeds.is_empty() && self.alone.try_acquire(now) {
             tracing::warn!(
-                seeds = self.seed_names(),
-                errors = self.errors(),
+                seeds = seed_names(rounds),
+                errors = errors(rounds).unwrap_or_default(),
                 "no seed answered within the join timeout: this node goes on alone"
             );
         }
     }
 
-    pub(super) fn log_refusal(&mut self, now: Nanos) {
-        if let Some((address, error)) = self.attempts.refusals().next()
-            && self.refusal_log.try_acquire(now)
+    /// This node has finished joining, and another round has found nobody.
+    pub(super) fn still_alone(&mut self, now: Nanos, rounds: &Rounds) {
+        if !rounds.seeds.is_empty()
+            && let Some(errors) = errors(rounds)
+            && self.alone.try_acquire(now)
+        {
+            tracing::warn!(
+                seeds = seed_names(rounds),
+                errors,
+                "this node is alone: it finds none of its seeds"
+            );
+        }
+    }
+
+    pub(super) fn refused(&mut self, now: Nanos, rounds: &Rounds) {
+        if let Some((address, error)) = rounds.attempts.refusals().next()
+            && self.refused.try_acquire(now)
         {
             tracing::error!(
                 %address,
                 reason = %error,
-                refusing = self.attempts.refusals().count(),
+                refusing = rounds.attempts.refusals().count(),
                 compare = error.settings_to_compare(),
                 "this node is refused by its seeds and stays out of the cluster"
             );
         }
     }
+}
 
-    fn seed_names(&self) -> String {
-        list(self.seed_addresses.seeds().iter().map(name_of))
-    }
+fn seed_names(rounds: &Rounds) -> String {
+    list(rounds.seeds.configured().iter().map(name_of))
+}
 
-    fn errors(&self) -> String {
-        let failed_lookups = self.seed_addresses.failures().iter().cloned();
-        list(failed_lookups.chain(self.attempts.errors()))
-    }
+/// The errors of the latest lookups and dials.
+fn errors(rounds: &Rounds) -> Option<String> {
+    let failed_lookups = rounds.seeds.failed_lookups().iter().cloned();
+    list_if_any(failed_lookups.chain(rounds.attempts.errors()))
+}
+
+fn list_if_any(items: impl Iterator<Item = impl std::fmt::Display>) -> Option<String> {
+    let text = list(items);
+    (!text.is_empty()).then_some(text)
 }

@@ -5,15 +5,16 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use futures_util::{FutureExt as _, StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::{sync::mpsc, time::timeout};
 use tollgate_cluster::MAX_MEMBERS;
 use tollgate_wire::identity::Identity;
 
+use super::KnownMembers;
 use crate::{
     config::Seed,
     gossip::{
-        events::{Event, Lookup, Progress},
+        events::{Event, Lookup, RoundProgress},
         member_list::{self, FetchError, MemberList},
     },
     seeds::{LOOK_UP_TIMEOUT, Resolve},
@@ -30,58 +31,68 @@ const MAX_PROBES: usize = 4;
 /// Closes a connection that is no longer needed. With any other code, the peer would back off or mark this node down.
 const HARMLESS_CLOSE: CloseCode = CloseCode::Replaced;
 
-/// What the tasks of a round need. `fingerprint` is the hash of the cluster's settings, which both sides must share.
+/// What the tasks of a round need.
 #[derive(Clone, Debug)]
 pub(in crate::gossip) struct RoundIo {
-    pub(in crate::gossip) round_number: u64,
     pub(in crate::gossip) transport: Arc<Transport>,
     pub(in crate::gossip) resolver: Arc<dyn Resolve>,
+    /// The hash of the cluster's settings, which both sides must share.
     pub(in crate::gossip) fingerprint: u64,
     pub(in crate::gossip) events: mpsc::Sender<Event>,
 }
 
+/// One node id that this node and a fetched list attribute to different processes.
+struct IdConflict<'a> {
+    known: &'a Identity,
+    listed: &'a Identity,
+}
+
 impl RoundIo {
-    pub(super) async fn resolve(self, seeds: Vec<Seed>) {
-        let round = &self;
-        let lookups = seeds
-            .iter()
-            .enumerate()
-            .filter_map(|(seed, name)| match name {
-                Seed::Name { host, port } => Some(async move {
-                    let result = round.look_up(host, *port).await;
-                    Lookup { seed, result }
-                }),
-                Seed::Address(_) => None,
-            });
-        self.send(Progress::Resolved(join_all(lookups).await)).await;
+    /// Looks up all seeds that are names, at once.
+    pub(super) async fn look_up_seeds(self, round: u64, seeds: Vec<Seed>) {
+        let mut lookups = Vec::new();
+        for (seed_index, seed) in seeds.iter().enumerate() {
+            if let Seed::Name { host, port } = seed {
+                let lookup = self.look_up(host, *port);
+                lookups.push(lookup.map(move |result| Lookup { seed_index, result }));
+            }
+        }
+        let lookups = join_all(lookups).await;
+        self.report(round, RoundProgress::Resolved(lookups)).await;
     }
 
-    /// Dials the targets in order, a few at a time. `members` lists this node first.
-    pub(super) async fn dial(self, targets: Vec<SocketAddr>, members: Vec<Identity>) {
+    /// Fetches a member list from each target, in order and a few at a time.
+    pub(super) async fn fetch_lists(
+        self,
+        round: u64,
+        targets: Vec<SocketAddr>,
+        known: KnownMembers,
+    ) {
         let pacer = Pacer::new(Arc::clone(&self.transport.activity));
-        let request = |address| {
-            let response = pacer.run(self.request(address, &members));
-            async move { (address, response.await) }
-        };
-        let mut requests: FuturesUnordered<_> = targets.iter().copied().map(request).collect();
-        let mut lists = 0;
+        let mut fetches = FuturesUnordered::new();
+        for &address in &targets {
+            let fetch = pacer.run(self.fetch_list(address, &known));
+            fetches.push(fetch.map(move |result| (address, result)));
+        }
+        let mut lists_fetched = 0;
         // The targets that no fetched list names. Any of them could lead to a running cluster.
-        let mut unaccounted = targets.clone();
-        while (lists < ENOUGH_LISTS || !unaccounted.is_empty())
-            && let Some((address, result)) = requests.next().await
+        let mut unaccounted = targets;
+        while (lists_fetched < ENOUGH_LISTS || !unaccounted.is_empty())
+            && let Some((address, result)) = fetches.next().await
         {
-            if let Ok(fetched) = &result {
-                lists += 1;
-                if fetched.has_active_member() {
+            if let Ok(list) = &result {
+                lists_fetched += 1;
+                if list.has_active_member() {
                     unaccounted.clear();
                 } else {
-                    unaccounted.retain(|it| !fetched.knows(*it));
+                    unaccounted.retain(|target| !list.knows(*target));
                 }
             }
             let result = result.map(Box::new);
-            self.send(Progress::Response { address, result }).await;
+            self.report(round, RoundProgress::Response { address, result })
+                .await;
         }
-        self.send(Progress::Done).await;
+        self.report(round, RoundProgress::Done).await;
     }
 
     async fn look_up(&self, host: &str, port: u16) -> Result<BTreeSet<SocketAddr>, String> {
@@ -94,50 +105,49 @@ impl RoundIo {
         }
     }
 
-    /// Fetches a member list. Rejects it if it has a known node id with another boot (run of a process) and address,
-    /// and both processes are running. A restart at a new address passes, because the old process does not respond.
-    async fn request(
+    async fn fetch_list(
         &self,
         address: SocketAddr,
-        members: &[Identity],
+        known: &KnownMembers,
     ) -> Result<MemberList, FetchError> {
         let connection = self.transport.connect_gossip(address, None).await?;
-        let fetched = member_list::fetch(connection, self.fingerprint).await?;
-        let conflicts: Vec<_> = fetched
-            .running()
-            .filter_map(|theirs| {
-                let index = members.iter().position(|ours| ours.node == theirs.node)?;
-                let ours = &members[index];
-                let is_other_process = ours.boot != theirs.boot && ours.peer != theirs.peer;
-                is_other_process.then_some((index == 0, ours, theirs))
-            })
-            .take(MAX_PROBES)
-            .collect();
-        for (is_own, ours, theirs) in conflicts {
-            if self.responds(theirs).await && (is_own || self.responds(ours).await) {
-                HARMLESS_CLOSE.close(&fetched.from.connection);
-                return Err(FetchError::DuplicateId {
-                    node: theirs.node.clone(),
-                    address: theirs.peer,
+        let list = member_list::fetch(connection, self.fingerprint).await?;
+        if let Some(error) = self.find_duplicate_id(&list, known).await {
+            HARMLESS_CLOSE.close(&list.from.connection);
+            return Err(error);
+        }
+        Ok(list)
+    }
+
+    /// Looks for a conflict in which both processes are running. A restart at a new address is none, because the old
+    /// process does not respond.
+    async fn find_duplicate_id(
+        &self,
+        list: &MemberList,
+        known: &KnownMembers,
+    ) -> Option<FetchError> {
+        for conflict in id_conflicts(list, known) {
+            let is_own = conflict.known.node == known.own.node;
+            if self.responds(conflict.listed).await
+                && (is_own || self.responds(conflict.known).await)
+            {
+                return Some(FetchError::DuplicateId {
+                    node: conflict.listed.node.clone(),
+                    address: conflict.listed.peer,
                     is_own,
                 });
             }
         }
-        Ok(fetched)
+        None
     }
 
     /// Whether a process with this member's id runs at its address. A dial to a process with this
     /// node's own id fails with `SameName`, which therefore counts as a response.
     async fn responds(&self, member: &Identity) -> bool {
-        let dial = self
-            .transport
-            .connect_gossip(member.peer, Some(&member.node));
-        match self
-            .transport
-            .activity
-            .timeout_with_slack(PROBE_TIMEOUT, dial)
-            .await
-        {
+        let transport = &self.transport;
+        let dial = transport.connect_gossip(member.peer, Some(&member.node));
+        let dial = transport.activity.timeout_with_slack(PROBE_TIMEOUT, dial);
+        match dial.await {
             Ok(Ok(dialled)) => {
                 HARMLESS_CLOSE.close(&dialled.connection);
                 true
@@ -147,11 +157,19 @@ impl RoundIo {
         }
     }
 
-    async fn send(&self, progress: Progress) {
-        let event = Event::Discovery {
-            round: self.round_number,
-            progress,
-        };
-        event.send(&self.events).await;
+    async fn report(&self, round: u64, progress: RoundProgress) {
+        Event::Discovery { round, progress }
+            .send(&self.events)
+            .await;
     }
+}
+
+/// The first few running members of `list` whose id this node knows with another boot (run of a process) and address.
+fn id_conflicts<'a>(list: &'a MemberList, members: &'a KnownMembers) -> Vec<IdConflict<'a>> {
+    let conflicts = list.running().filter_map(|listed| {
+        let known = members.member(&listed.node)?;
+        let is_other_process = known.boot != listed.boot && known.peer != listed.peer;
+        is_other_process.then_some(IdConflict { known, listed })
+    });
+    conflicts.take(MAX_PROBES).collect()
 }

@@ -7,22 +7,35 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use rand::{RngExt as _, seq::SliceRandom as _};
+use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
 use tokio::task::JoinSet;
-use tollgate_limit::{Nanos, NodeId};
+use tollgate_limit::Nanos;
 
-use super::{Joiner, KnownMembers};
-use crate::{
-    gossip::{events::Lookup, member_list::FetchError, timing::URGENT_DISCOVERY_PERIOD},
-    transport::DialError,
+use super::{
+    KnownMembers, attempts::Attempts, join_progress::JoinProgress, round_io::RoundIo,
+    seed_addresses::SeedAddresses,
 };
+use crate::gossip::{events::Lookup, timing::URGENT_DISCOVERY_PERIOD};
 
 /// The time between routine rounds, in milliseconds.
 const ROUTINE_PERIOD_MS: std::ops::Range<u64> = 3_000..5_000;
-/// The most addresses that a node dials in one round while it is joining or alone.
-const MAX_TARGETS: usize = 64;
-/// The most addresses that any other member dials in one round.
+/// The most addresses that one round dials.
+const MAX_URGENT_TARGETS: usize = 64;
 const MAX_ROUTINE_TARGETS: usize = 4;
+
+#[derive(Debug)]
+pub(in crate::gossip) struct Rounds {
+    /// The results of the lookups.
+    pub(super) seeds: SeedAddresses,
+    /// The results of the dials.
+    pub(super) attempts: Attempts,
+    io: RoundIo,
+    random: StdRng,
+    running: Option<Round>,
+    rounds_started: u64,
+    next_urgent_at: Nanos,
+    next_routine_at: Nanos,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::gossip) enum Urgency {
@@ -31,146 +44,194 @@ pub(in crate::gossip) enum Urgency {
 }
 
 #[derive(Debug)]
-pub(super) struct ActiveRound {
-    pub(super) urgency: Urgency,
-    pub(super) started: Nanos,
+pub(in crate::gossip) struct Round {
+    /// The round's tasks tag their events with it, so that those of an aborted round are ignored.
+    number: u64,
+    pub(in crate::gossip) urgency: Urgency,
+    pub(super) started_at: Nanos,
     pub(super) has_dns_answer: bool,
     /// Whether a dialled address did not respond, or refused.
-    pub(super) has_failure: bool,
-    /// Where this round met another process with this node's id.
+    pub(super) has_failed_dial: bool,
+    /// The address at which the round found another process with this node's id.
     pub(super) duplicate: Option<SocketAddr>,
     /// Aborts the round when dropped.
     tasks: JoinSet<()>,
 }
 
-impl Joiner {
+/// The order in which an urgent round dials, first to last.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum DialOrder {
+    /// A process that may share this node's id.
+    Duplicate,
+    /// A peer from before this node rejoined the cluster, at a seed's address.
+    FormerPeerAndSeed,
+    FormerPeer,
+    Seed,
+    Other,
+}
+
+impl Rounds {
+    pub(super) fn new(now: Nanos, seeds: SeedAddresses, io: RoundIo, random: StdRng) -> Self {
+        Self {
+            seeds,
+            attempts: Attempts::default(),
+            io,
+            random,
+            running: None,
+            rounds_started: 0,
+            next_urgent_at: now,
+            next_routine_at: now,
+        }
+    }
+
+    /// Aborts the running round, forgets the results of all dials, and makes an urgent round due.
+    pub(super) fn restart(&mut self, now: Nanos) {
+        self.next_urgent_at = now;
+        self.attempts = Attempts::default();
+        self.running = None;
+    }
+
+    /// Makes the next urgent round due.
+    pub(super) fn expedite(&mut self, now: Nanos) {
+        self.next_urgent_at = self.next_urgent_at.min(now);
+    }
+
+    /// When the next urgent round is due; `None` while a round is running.
+    pub(super) fn next_urgent_start(&self) -> Option<Nanos> {
+        self.running.is_none().then_some(self.next_urgent_at)
+    }
+
+    /// The round with this number, unless it has ended or was aborted.
+    pub(in crate::gossip) fn running(&self, number: u64) -> Option<&Round> {
+        self.running.as_ref().filter(|round| round.number == number)
+    }
+
     /// Starts the lookups of a round, if one is due.
-    pub(in crate::gossip) fn start_round(&mut self, now: Nanos, urgency: Urgency) {
-        let due = match urgency {
-            Urgency::Urgent => self.next_urgent,
-            Urgency::Routine => self.next_routine,
+    pub(in crate::gossip) fn start_if_due(&mut self, now: Nanos, urgency: Urgency) {
+        let due_at = match urgency {
+            Urgency::Urgent => self.next_urgent_at,
+            Urgency::Routine => self.next_routine_at,
         };
-        if self.round.is_some() || now < due {
+        if self.running.is_some() || now < due_at {
             return;
         }
-        let period = Nanos::from_millis(self.random.random_range(ROUTINE_PERIOD_MS));
-        self.next_urgent = now.saturating_add(URGENT_DISCOVERY_PERIOD);
-        self.next_routine = now.saturating_add(period);
-        // The round's tasks tag their events with this number, so that those of an aborted round are ignored.
-        self.round_io.round_number += 1;
-        let seeds = self.seed_addresses.seeds().to_vec();
+        let routine_period = Nanos::from_millis(self.random.random_range(ROUTINE_PERIOD_MS));
+        self.next_urgent_at = now.saturating_add(URGENT_DISCOVERY_PERIOD);
+        self.next_routine_at = now.saturating_add(routine_period);
+        self.rounds_started += 1;
+        let number = self.rounds_started;
+        let seeds = self.seeds.configured().to_vec();
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.round_io.clone().resolve(seeds));
-        self.round = Some(ActiveRound {
+        tasks.spawn(self.io.clone().look_up_seeds(number, seeds));
+        self.running = Some(Round {
+            number,
             urgency,
-            started: now,
+            started_at: now,
             has_dns_answer: false,
-            has_failure: false,
+            has_failed_dial: false,
             duplicate: None,
             tasks,
         });
     }
 
-    /// The urgency of the round with this number, or `None` if it has ended or was aborted.
-    pub(in crate::gossip) fn urgency_of(&self, number: u64) -> Option<Urgency> {
-        let round = self.round.as_ref()?;
-        (number == self.round_io.round_number).then_some(round.urgency)
-    }
-
-    /// Records the round's lookups and starts its dials.
-    pub(in crate::gossip) fn handle_resolved(&mut self, lookups: Vec<Lookup>, known: KnownMembers) {
-        let Some(mut round) = self.round.take() else {
+    /// Records the running round's lookups and starts its dials.
+    pub(super) fn start_dials(
+        &mut self,
+        lookups: Vec<Lookup>,
+        known: KnownMembers,
+        join: &JoinProgress,
+    ) {
+        let Some(mut round) = self.running.take() else {
             return;
         };
         round.has_dns_answer = lookups.iter().any(|lookup| lookup.result.is_ok());
-        let members = known.members.iter().map(|member| member.peer).collect();
-        self.seed_addresses
-            .handle_lookups(round.started, lookups, &members);
-        let targets = match round.urgency {
-            Urgency::Urgent => self.urgent_targets(&known),
-            Urgency::Routine => self.routine_targets(&known, &members),
+        let member_addresses = known.member_addresses();
+        self.seeds
+            .handle_lookups(round.started_at, lookups, &member_addresses);
+        let candidates = match round.urgency {
+            Urgency::Urgent => self.urgent_candidates(&known, join),
+            Urgency::Routine => &self.seeds.addresses() - &member_addresses,
         };
-        let dials = self.round_io.clone().dial(targets, known.members);
-        round.tasks.spawn(dials);
-        self.round = Some(round);
+        self.attempts.retain(|address| candidates.contains(address));
+        let candidates = Vec::from_iter(candidates);
+        let targets = match round.urgency {
+            Urgency::Urgent => self.choose_urgent_targets(candidates, join),
+            Urgency::Routine => self.choose_routine_targets(candidates, &known),
+        };
+        let fetches = self.io.clone().fetch_lists(round.number, targets, known);
+        round.tasks.spawn(fetches);
+        self.running = Some(round);
     }
 
-    /// Records a failed dial or fetch: as silence if the error may be transient, and otherwise as a refusal.
-    pub(in crate::gossip) fn handle_failure(
-        &mut self,
-        now: Nanos,
-        address: SocketAddr,
-        error: FetchError,
-        own: &NodeId,
-    ) {
-        if error == FetchError::Dial(DialError::Itself) {
-            // The seed is an address of this node, which is no failure.
-            return self.attempts.handle_reached(now, address, own.clone());
-        }
-        let (is_joining, message) = (!self.is_done(), error.to_string());
-        let duplicate = error.duplicate_at(address);
-        if let Some(round) = &mut self.round {
-            round.has_failure = true;
+    /// A dial of the running round has failed, perhaps because the process at `duplicate` has this node's id.
+    pub(super) fn record_failure(&mut self, duplicate: Option<SocketAddr>) {
+        if let Some(round) = &mut self.running {
+            round.has_failed_dial = true;
             round.duplicate = round.duplicate.or(duplicate);
         }
-        if is_joining {
-            self.duplicate = self.duplicate.or(duplicate);
-        }
-        let is_new_refusal = if error.may_heal() {
-            self.attempts
-                .handle_silence(now, address, error, is_joining);
-            false
-        } else {
-            self.joining.handle_refused();
-            self.attempts.handle_refused(now, address, error)
-        };
-        if is_new_refusal {
-            tracing::warn!(%address, error = message, "a seed does not take this node in");
-        } else {
-            tracing::debug!(%address, error = message, "cannot join through a seed");
-        }
     }
 
-    /// For a node that is joining or alone. First comes a process that may share this node's id, then the members from
-    /// before a rejoin, then the seeds, then other known addresses. The order within each group is random.
-    fn urgent_targets(&mut self, known: &KnownMembers) -> Vec<SocketAddr> {
-        let seeds = self.seed_addresses.addresses();
-        let mut all = &seeds | &known.addresses;
-        all.extend(self.members_before_rejoin.iter().chain(&self.duplicate));
-        all.remove(&known.own().peer);
-        self.attempts.retain(|address| all.contains(address));
-        let mut targets = Vec::from_iter(all);
-        targets.shuffle(&mut self.random);
-        targets.sort_by_key(|it| {
-            let is_duplicate = Some(*it) == self.duplicate;
-            (
-                !is_duplicate,
-                !self.members_before_rejoin.contains(it),
-                !seeds.contains(it),
-            )
-        });
-        targets.truncate(MAX_TARGETS);
-        targets
+    pub(super) const fn finish(&mut self) -> Option<Round> {
+        self.running.take()
     }
 
-    /// A few of the seeds that are not members, least recently dialled first.
-    fn routine_targets(
+    /// Every address that this node knows, except its own.
+    fn urgent_candidates(&self, known: &KnownMembers, join: &JoinProgress) -> BTreeSet<SocketAddr> {
+        let mut addresses = self.seeds.addresses();
+        addresses.extend(&known.addresses_ever_known);
+        addresses.extend(join.unreached_former_peers());
+        addresses.extend(join.duplicate());
+        addresses.remove(&known.own.peer);
+        addresses
+    }
+
+    /// The first candidates by [`DialOrder`], in random order within each group.
+    fn choose_urgent_targets(
         &mut self,
-        known: &KnownMembers,
-        members: &BTreeSet<SocketAddr>,
+        mut candidates: Vec<SocketAddr>,
+        join: &JoinProgress,
     ) -> Vec<SocketAddr> {
-        let non_members = &self.seed_addresses.addresses() - members;
-        self.attempts
-            .retain(|address| non_members.contains(address));
+        let seeds = self.seeds.addresses();
+        candidates.shuffle(&mut self.random);
+        candidates.sort_by_key(|address| {
+            let is_former_peer = join.unreached_former_peers().contains(address);
+            let is_seed = seeds.contains(address);
+            if join.duplicate() == Some(*address) {
+                DialOrder::Duplicate
+            } else if is_former_peer && is_seed {
+                DialOrder::FormerPeerAndSeed
+            } else if is_former_peer {
+                DialOrder::FormerPeer
+            } else if is_seed {
+                DialOrder::Seed
+            } else {
+                DialOrder::Other
+            }
+        });
+        candidates.truncate(MAX_URGENT_TARGETS);
+        candidates
+    }
+
+    /// A few of the candidates, least recently dialled first.
+    fn choose_routine_targets(
+        &mut self,
+        mut candidates: Vec<SocketAddr>,
+        known: &KnownMembers,
+    ) -> Vec<SocketAddr> {
         // A seed that led to a member is another address of that member, or a load balancer. Each of N members dials
         // it with probability 1/N, so that the seed gets about one dial per round at any cluster size.
-        let is_my_turn = self.random.random_range(0..known.members.len()) == 0;
-        let is_member = |node: &NodeId| known.members.iter().any(|member| member.node == *node);
-        let mut targets = Vec::from_iter(non_members);
-        targets.retain(|it| is_my_turn || !self.attempts.reached(*it).is_some_and(is_member));
-        targets.shuffle(&mut self.random);
-        targets.sort_by_key(|it| self.attempts.last_dialled(*it));
-        targets.truncate(MAX_ROUTINE_TARGETS);
-        targets
+        let member_count = known.members().count();
+        let is_my_turn = self.random.random_range(0..member_count) == 0;
+        if !is_my_turn {
+            let led_to_member = |address| {
+                let responder = self.attempts.reached(address);
+                responder.is_some_and(|node| known.member(node).is_some())
+            };
+            candidates.retain(|address| !led_to_member(*address));
+        }
+        candidates.shuffle(&mut self.random);
+        candidates.sort_by_key(|address| self.attempts.last_dialled(*address));
+        candidates.truncate(MAX_ROUTINE_TARGETS);
+        candidates
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! An address is *delisted* after [`MISSES`] successful lookups in a row without it; a failed lookup changes nothing. A
 //! member that is down and delisted was removed on purpose, so the test for a majority of members stops counting it.
+//!
 //! A new member's address is *expected* in DNS, so that it is delisted even if the member dies before DNS lists it.
 
 use std::{
@@ -17,29 +18,36 @@ use crate::{config::Seed, gossip::events::Lookup};
 const MISSES: u8 = 2;
 /// How long an unlisted address is remembered: longer than a down member counts in the test for a majority.
 const REMEMBERED_FOR: Nanos = Nanos::from_millis(600_000);
-const MAX_ENTRIES: usize = 8_192;
+const MAX_TRACKED: usize = 8_192;
 
 #[derive(Debug)]
 pub(super) struct SeedAddresses {
     seeds: Vec<Seed>,
+    dns_ttl: Option<Nanos>,
     /// By seed: its address, or the last successful answer for its name.
     answers: Vec<BTreeSet<SocketAddr>>,
-    /// The names whose last lookup failed.
-    failures: Vec<String>,
-    entries: BTreeMap<SocketAddr, Entry>,
+    failed_lookups: Vec<String>,
+    /// The addresses that DNS has listed, or is expected to list.
+    tracked: BTreeMap<SocketAddr, Tracked>,
 }
 
 #[derive(Debug)]
-struct Entry {
-    /// The seed that listed the address; `None` while it is only expected to appear.
-    seed: Option<usize>,
-    /// Only lookups that start after this time can miss it: when it was last listed, or is expected to be.
-    misses_count_after: Nanos,
+struct Tracked {
+    source: Source,
+    /// When it was last listed, or is expected to be. Only lookups that start later can miss it.
+    listed_or_due_at: Nanos,
     misses: u8,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    /// The seed with this index listed the address.
+    Seed(usize),
+    Expected,
+}
+
 impl SeedAddresses {
-    pub(super) fn new(seeds: Vec<Seed>) -> Self {
+    pub(super) fn new(seeds: Vec<Seed>, dns_ttl: Option<Nanos>) -> Self {
         let answers = seeds.iter().map(|seed| match seed {
             Seed::Address(address) => BTreeSet::from([*address]),
             Seed::Name { .. } => BTreeSet::new(),
@@ -47,13 +55,19 @@ impl SeedAddresses {
         Self {
             answers: answers.collect(),
             seeds,
-            failures: Vec::new(),
-            entries: BTreeMap::new(),
+            dns_ttl,
+            failed_lookups: Vec::new(),
+            tracked: BTreeMap::new(),
         }
     }
 
-    pub(super) fn seeds(&self) -> &[Seed] {
+    pub(super) fn configured(&self) -> &[Seed] {
         &self.seeds
+    }
+
+    /// Whether no seed is configured.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.seeds.is_empty()
     }
 
     pub(super) fn has_names(&self) -> bool {
@@ -62,86 +76,119 @@ impl SeedAddresses {
             .any(|seed| matches!(seed, Seed::Name { .. }))
     }
 
+    /// The maximum age of a cached DNS answer, if it is configured and a seed is a name.
+    pub(super) fn dns_ttl(&self) -> Option<Nanos> {
+        self.dns_ttl.filter(|_| self.has_names())
+    }
+
     pub(super) fn addresses(&self) -> BTreeSet<SocketAddr> {
         self.answers.iter().flatten().copied().collect()
     }
 
     /// One `name: error` for each name whose last lookup failed.
-    pub(super) fn failures(&self) -> &[String] {
-        &self.failures
-    }
-
-    /// Expects DNS to list a new member. Lookups before `by` may be cached, and are not misses.
-    pub(super) fn expect(&mut self, address: SocketAddr, by: Nanos) {
-        if self
-            .entries
-            .get(&address)
-            .is_none_or(|entry| entry.misses > 0)
-        {
-            self.insert(address, None, by);
-        }
-    }
-
-    /// Records the lookups of all names, which began at `started`. `members` has the current members' addresses.
-    ///
-    /// A listed address is missed if its seed's answer lacks it. An expected one is missed if all
-    /// seeds answer without it.
-    pub(super) fn handle_lookups(
-        &mut self,
-        started: Nanos,
-        lookups: Vec<Lookup>,
-        members: &BTreeSet<SocketAddr>,
-    ) {
-        self.failures.clear();
-        let mut answered = BTreeSet::new();
-        for Lookup { seed, result } in lookups {
-            match result {
-                Ok(addresses) => {
-                    addresses
-                        .iter()
-                        .for_each(|it| self.insert(*it, Some(seed), started));
-                    self.answers[seed] = addresses;
-                    answered.insert(seed);
-                }
-                Err(error) => self
-                    .failures
-                    .push(format!("{}: {error}", name_of(&self.seeds[seed]))),
-            }
-        }
-        let all_answered = self.failures.is_empty();
-        self.entries.retain(|address, entry| {
-            let is_missed = entry.misses_count_after < started
-                && entry
-                    .seed
-                    .map_or(all_answered, |seed| answered.contains(&seed));
-            entry.misses = entry.misses.saturating_add(is_missed.into());
-            // Forget a running member that DNS has never listed: its absence from DNS says nothing about its removal.
-            let is_external = is_missed && entry.seed.is_none() && members.contains(address);
-            !is_external && started.saturating_sub(entry.misses_count_after) < REMEMBERED_FOR
-        });
+    pub(super) fn failed_lookups(&self) -> &[String] {
+        &self.failed_lookups
     }
 
     pub(super) fn delisted(&self) -> BTreeSet<SocketAddr> {
-        let is_listed = |address| self.answers.iter().any(|answer| answer.contains(address));
-        let missed = self
-            .entries
-            .iter()
-            .filter(|(_, entry)| entry.misses >= MISSES);
-        missed
-            .map(|(address, _)| address)
-            .filter(|address| !is_listed(*address))
-            .copied()
-            .collect()
+        let mut delisted = BTreeSet::new();
+        for (address, tracked) in &self.tracked {
+            if tracked.misses >= MISSES && !self.answers.iter().any(|it| it.contains(address)) {
+                delisted.insert(*address);
+            }
+        }
+        delisted
     }
 
-    fn insert(&mut self, address: SocketAddr, seed: Option<usize>, misses_count_after: Nanos) {
-        if self.entries.len() < MAX_ENTRIES || self.entries.contains_key(&address) {
-            let entry = Entry {
-                seed,
-                misses_count_after,
+    /// Gives DNS one TTL to list a new member's address. Earlier answers may be cached, so they are not misses.
+    pub(super) fn expect_listing(&mut self, now: Nanos, address: SocketAddr) {
+        let Some(ttl) = self.dns_ttl() else {
+            return;
+        };
+        let is_listed_or_expected = self.tracked.get(&address).is_some_and(|it| it.misses == 0);
+        if !is_listed_or_expected {
+            self.track(address, Source::Expected, now.saturating_add(ttl));
+        }
+    }
+
+    /// Records the lookups of all names, which began at `started_at`. `members` has the current members' addresses.
+    pub(super) fn handle_lookups(
+        &mut self,
+        started_at: Nanos,
+        lookups: Vec<Lookup>,
+        members: &BTreeSet<SocketAddr>,
+    ) {
+        let answered_seeds = self.record_answers(started_at, lookups);
+        let missed = self.missed_addresses(started_at, &answered_seeds);
+        for address in missed {
+            self.record_miss(address, members);
+        }
+        self.tracked
+            .retain(|_, it| started_at.saturating_sub(it.listed_or_due_at) < REMEMBERED_FOR);
+    }
+
+    /// Returns the indexes of the seeds whose lookup succeeded.
+    fn record_answers(&mut self, started_at: Nanos, lookups: Vec<Lookup>) -> BTreeSet<usize> {
+        self.failed_lookups.clear();
+        let mut answered_seeds = BTreeSet::new();
+        for Lookup { seed_index, result } in lookups {
+            match result {
+                Ok(addresses) => {
+                    for address in &addresses {
+                        self.track(*address, Source::Seed(seed_index), started_at);
+                    }
+                    self.answers[seed_index] = addresses;
+                    answered_seeds.insert(seed_index);
+                }
+                Err(error) => {
+                    let name = name_of(&self.seeds[seed_index]);
+                    self.failed_lookups.push(format!("{name}: {error}"));
+                }
+            }
+        }
+        answered_seeds
+    }
+
+    /// A listed address is missed if its seed answered without it, and an expected one if all seeds did.
+    fn missed_addresses(
+        &self,
+        started_at: Nanos,
+        answered_seeds: &BTreeSet<usize>,
+    ) -> Vec<SocketAddr> {
+        let is_missed = |tracked: &Tracked| {
+            let has_answer = match tracked.source {
+                Source::Seed(index) => answered_seeds.contains(&index),
+                Source::Expected => self.failed_lookups.is_empty(),
+            };
+            has_answer && tracked.listed_or_due_at < started_at
+        };
+        let missed = self
+            .tracked
+            .iter()
+            .filter(|(_, tracked)| is_missed(tracked));
+        missed.map(|(address, _)| *address).collect()
+    }
+
+    fn record_miss(&mut self, address: SocketAddr, members: &BTreeSet<SocketAddr>) {
+        let Some(tracked) = self.tracked.get_mut(&address) else {
+            return;
+        };
+        if tracked.source == Source::Expected && members.contains(&address) {
+            // DNS has never listed this running member, so its absence from DNS says nothing about its removal.
+            self.tracked.remove(&address);
+        } else {
+            tracked.misses = tracked.misses.saturating_add(1);
+        }
+    }
+
+    fn track(&mut self, address: SocketAddr, source: Source, listed_or_due_at: Nanos) {
+        if self.tracked.len() < MAX_TRACKED || self.tracked.contains_key(&address) {
+            let tracked = Tracked {
+                source,
+                listed_or_due_at,
                 misses: 0,
             };
-            self.entries.insert(address, entry);
+            self.tracked.insert(address, tracked);
         }
     }
 }
@@ -164,9 +211,9 @@ mod tests {
     /// One lookup every 4 s, in which an empty answer is a failure. Port 9 is expected by 6 s.
     fn delisted(answers: &[&[u16]], members: &[u16]) -> Vec<u16> {
         let host = "nodes".to_owned();
-        let mut seed_addresses =
-            SeedAddresses::new(vec![Seed::Name { host, port: 1 }, Seed::Address(at(7))]);
-        seed_addresses.expect(at(9), Nanos::from_millis(6_000));
+        let seeds = vec![Seed::Name { host, port: 1 }, Seed::Address(at(7))];
+        let mut seed_addresses = SeedAddresses::new(seeds, Some(Nanos::from_millis(6_000)));
+        seed_addresses.expect_listing(Nanos::ZERO, at(9));
         let set = |ports: &[u16]| ports.iter().copied().map(at).collect::<BTreeSet<_>>();
         for (number, answer) in (0..).zip(answers) {
             let result = if answer.is_empty() {
@@ -174,7 +221,10 @@ mod tests {
             } else {
                 Ok(set(answer))
             };
-            let lookups = vec![Lookup { seed: 0, result }];
+            let lookups = vec![Lookup {
+                seed_index: 0,
+                result,
+            }];
             seed_addresses.handle_lookups(
                 Nanos::from_millis(4_000 * number),
                 lookups,

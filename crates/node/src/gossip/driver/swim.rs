@@ -1,24 +1,52 @@
-//! Runs foca, the SWIM library, which does no I/O: fires its timers, sends its packets and applies its notifications.
+//! Wraps foca, the SWIM library. It does no I/O: the caller fires its timers, and polls its packets and notifications.
 //!
-//! A member that is wrongly declared down must rejoin, and its keys move twice. So plain SWIM is restrained here:
+//! A member that is wrongly declared down must rejoin the cluster, and its keys move twice. So SWIM is restrained here:
 //! - A suspect is declared down only if it is also silent on the *data plane*, the connections that carry checks.
 //! - While this node is overloaded and runs late, its timers get extra time, the *slack*.
-//! - A node that hears no gossip at all is probably the one at fault, so it tells nobody that others are down.
+//! - A node that hears no gossip at all is probably *isolated* itself, so it tells nobody that others are down.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
-use foca::{Codec as _, Foca, Message, NoCustomBroadcast, OwnedNotification, State, Timer};
+use foca::{
+    AccumulatingRuntime, Codec as _, Foca, Member, Message, NoCustomBroadcast, OwnedNotification,
+    State, Timer,
+};
 use rand::{SeedableRng as _, rngs::StdRng};
+use tollgate_cluster::Membership;
 use tollgate_limit::Nanos;
-use tollgate_wire::identity::{Identity, Phase};
+use tollgate_wire::identity::Identity;
 
-use super::{Driver, Gossiped, timing};
 use crate::gossip::{
-    codec::{GossipCodec, expects_reply},
-    isolation::strip_down_updates,
+    LastHeard,
+    codec::{GossipCodec, expects_reply, strip_down_updates},
+    identity::{Gossiped, identity_of},
+    isolation::{IsolationDetector, Sender},
     pool::Packet,
+    timing::{self, Timers},
 };
 
-pub(super) type Swim = Foca<Gossiped, GossipCodec, StdRng, NoCustomBroadcast>;
+pub(super) struct Swim {
+    foca: Foca<Gossiped, GossipCodec, StdRng, NoCustomBroadcast>,
+    /// The packets, timer requests and notifications that foca has produced.
+    outbox: AccumulatingRuntime<Gossiped>,
+    timers: Timers,
+    /// The periodic gossip timer, parked while there are no updates to spread.
+    parked_gossip_timer: Option<Timer<Gossiped>>,
+    /// The number of members for which foca is configured.
+    cluster_size: usize,
+    isolation: IsolationDetector,
+    data_plane: Arc<dyn LastHeard>,
+}
+
+#[derive(Debug)]
+pub(super) enum Notification {
+    /// A peer is new, is back, or has a new identity.
+    PeerUp(Identity),
+    PeerDown(Identity),
+    /// A peer has declared this node down.
+    ThisNodeDown,
+}
 
 /// Whether this node passes member states on to others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,143 +55,75 @@ pub(super) enum Spread {
     KeepLocal,
 }
 
-impl Driver {
-    pub(super) fn run_foca_timers(&mut self, now: Nanos) {
-        while let Some(timer) = self.timers.pop_due(now) {
-            // With nothing to spread, hold the timer back. `flush_foca` sets it again.
-            if matches!(timer, Timer::PeriodicGossip(_)) && self.foca.updates_backlog() == 0 {
-                self.idle_gossip = Some(timer);
-                continue;
-            }
-            if let Timer::ChangeSuspectToDown { member_id, .. } = &timer
-                && let Some(silence) = self.data_plane_silence(&member_id.0)
-            {
-                // The suspect responds, so drop the timer. The next failed probe sets it again.
-                if silence == Nanos::ZERO {
-                    continue;
-                }
-                let needed = timing::suspicion(self.cluster_size).saturating_add(self.slack(now));
-                if silence < needed {
-                    let remaining = needed.saturating_sub(silence);
-                    self.timers.set(now.saturating_add(remaining), timer);
-                    continue;
-                }
-            }
-            if let Err(error) = self.foca.handle_timer(timer, &mut self.outbox) {
-                tracing::debug!(%error, "a gossip timer failed");
-            }
-            self.flush_foca(now);
+/// What the data plane says about a suspect whose suspicion timeout has ended.
+enum SuspectVerdict {
+    Responding,
+    /// It is silent, but must stay so for this much longer.
+    WaitFor(Nanos),
+    Down,
+}
+
+impl Swim {
+    /// Starts without peers.
+    pub(super) fn new(
+        now: Nanos,
+        own: Identity,
+        data_plane: Arc<dyn LastHeard>,
+        random: &mut StdRng,
+    ) -> Self {
+        let random = StdRng::from_rng(random);
+        Self {
+            foca: Foca::new(Gossiped(own), timing::config(1), random, GossipCodec),
+            outbox: AccumulatingRuntime::new(),
+            timers: Timers::default(),
+            parked_gossip_timer: None,
+            cluster_size: 1,
+            isolation: IsolationDetector::new(now),
+            data_plane,
         }
     }
 
-    /// How long a suspect has left requests unanswered. `None` without a link, or if its id is now at another address.
-    fn data_plane_silence(&self, suspect: &Identity) -> Option<Nanos> {
-        match self.membership.member(&suspect.node) {
-            Some(member) if member.identity.peer != suspect.peer => None,
-            _ => self.data_plane.silence(&suspect.node),
-        }
+    // The members.
+
+    pub(super) fn own_state(&self) -> Member<Gossiped> {
+        Member::alive(self.foca.identity().clone())
     }
 
-    /// Processes all of foca's output. It must run before the event loop waits again.
-    pub(super) fn flush_foca(&mut self, now: Nanos) {
-        while self.outbox.backlog() > 0 {
-            while let Some((after, timer)) = self.outbox.to_schedule() {
-                self.schedule(now, after.into(), timer);
-            }
-            while let Some((to, bytes)) = self.outbox.to_send() {
-                if let Some(packet) = self.outgoing_packet(now, &to.0, bytes) {
-                    self.pool.send(now, &to.0, packet);
-                }
-            }
-            while let Some(notification) = self.outbox.to_notify() {
-                self.handle_notification(now, notification);
-            }
-        }
-        let has_updates = self.foca.updates_backlog() > 0;
-        if let Some(timer) = self.idle_gossip.take_if(|_| has_updates) {
-            self.timers.set(now, timer);
-        }
+    /// Every peer with its state: alive, suspect or down.
+    pub(super) fn peer_states(&self) -> impl Iterator<Item = &Member<Gossiped>> {
+        self.foca.iter_membership_state()
     }
 
-    fn schedule(&mut self, now: Nanos, mut after: Nanos, timer: Timer<Gossiped>) {
-        if let Timer::ChangeSuspectToDown { member_id, .. } = &timer {
-            // Silence is measured from an unanswered request, so send one.
-            self.data_plane.probe(&member_id.0.node);
-        }
-        if matches!(
-            timer,
-            Timer::ProbeRandomMember(_)
-                | Timer::SendIndirectProbe { .. }
-                | Timer::ChangeSuspectToDown { .. }
-        ) {
-            after = after.saturating_add(self.slack(now));
-        } else if matches!(timer, Timer::PeriodicGossip(_)) {
-            // The slack allows for the four hops of an indirect probe, and gossip travels only one.
-            let one_hop = Nanos::new(self.slack(now).as_nanos() / 4);
-            after = after.saturating_add(one_hop);
-        }
-        self.timers.set(now.saturating_add(after), timer);
+    /// The peers in any state.
+    pub(super) fn known_peers(&self) -> impl Iterator<Item = &Identity> {
+        self.peer_states().map(identity_of)
     }
 
-    fn outgoing_packet(&self, now: Nanos, to: &Identity, mut bytes: Bytes) -> Option<Packet> {
-        let (own, message) = (self.membership.own(), message_of(&bytes));
-        // foca also contacts down members, which may include an earlier identity of this node.
-        let is_to_self = to.node == own.node || to.peer == own.peer;
-        // foca sends `TurnUndead` ("you are down") at the end of every suspicion, even one that was refuted.
-        let is_false_notice = message == Some(Message::TurnUndead) && self.is_up(to);
-        if is_to_self || is_false_notice {
-            return None;
-        }
-        if self.isolation.is_isolated(now) {
-            bytes = strip_down_updates(&bytes)?;
-        }
-        Some(Packet {
-            bytes,
-            expects_reply: message.as_ref().is_some_and(expects_reply),
-        })
+    /// The peers that are alive or suspect.
+    pub(super) fn up_peers(&self) -> impl Iterator<Item = &Identity> {
+        self.foca.iter_members().map(identity_of)
     }
 
-    fn handle_notification(&mut self, now: Nanos, notification: OwnedNotification<Gossiped>) {
-        match notification {
-            OwnedNotification::MemberUp(member) => self.handle_up(now, member.0),
-            OwnedNotification::MemberDown(member) => {
-                self.isolation.handle_down(now, &member.0);
-                self.membership.handle_down(now, &member.0);
-            }
-            OwnedNotification::Rename(_was, is) => {
-                if self.is_up(&is.0) {
-                    self.handle_up(now, is.0);
-                }
-            }
-            OwnedNotification::Defunct => self.rejoin(now, "declared down by a peer"),
-            // Never occurs, because foca is not allowed to choose a new identity. `rejoin` does that.
-            OwnedNotification::Rejoin(_) => {}
-            OwnedNotification::Active => tracing::debug!("gossip has peers"),
-            OwnedNotification::Idle => tracing::debug!("gossip has no peers"),
-        }
+    /// Whether no peer is up.
+    pub(super) fn is_alone(&self) -> bool {
+        self.foca.num_members() == 0
     }
 
-    /// Adds a member that foca reports up, and tells the joiner of a new address or an active member. If the identity
-    /// is a *duplicate*, another process with this node's id, this node steps back instead.
-    fn handle_up(&mut self, now: Nanos, identity: Identity) {
-        if self.detect_duplicate(now, &identity) {
-            return self.yield_to_duplicate(now, identity.peer);
-        }
-        if self
-            .membership
-            .member(&identity.node)
-            .is_none_or(|it| it.identity.peer != identity.peer)
-        {
-            self.joiner.handle_new_member(now, identity.peer);
-        }
-        if identity.phase == Phase::Active {
-            self.joiner.handle_active_member(now);
-        }
-        self.membership.handle_up(now, identity);
+    fn is_up(&self, identity: &Identity) -> bool {
+        self.up_peers().any(|it| it == identity)
+    }
+
+    fn is_down(&self, identity: &Identity) -> bool {
+        self.peer_states()
+            .any(|it| it.state() == State::Down && identity_of(it) == identity)
+    }
+
+    pub(super) const fn cluster_size(&self) -> usize {
+        self.cluster_size
     }
 
     /// Reconfigures foca, whose suspicion timeout and gossip rate depend on the cluster size.
-    pub(super) fn update_cluster_size(&mut self) {
+    pub(super) fn adapt_to_cluster_size(&mut self) {
         let members = self.foca.num_members().saturating_add(1);
         if members == self.cluster_size {
             return;
@@ -174,13 +134,19 @@ impl Driver {
         }
     }
 
-    /// Applies member states to foca.
-    pub(super) fn apply_members(
+    // Input.
+
+    pub(super) fn handle_packet(&mut self, packet: &[u8]) -> Result<(), foca::Error> {
+        self.foca.handle_data(packet, &mut self.outbox)
+    }
+
+    /// Applies member states that did not arrive by gossip.
+    pub(super) fn apply(
         &mut self,
-        members: impl Iterator<Item = foca::Member<Gossiped>>,
+        members: impl IntoIterator<Item = Member<Gossiped>>,
         spread: Spread,
     ) {
-        let broadcast = spread == Spread::Gossip;
+        let (members, broadcast) = (members.into_iter(), spread == Spread::Gossip);
         if let Err(error) = self.foca.apply_many(members, broadcast, &mut self.outbox) {
             tracing::warn!(%error, "cannot apply member updates");
         }
@@ -193,30 +159,224 @@ impl Driver {
         }
     }
 
-    /// Whether foca has this exact identity, in any state.
-    pub(super) fn is_known(&self, identity: &Identity) -> bool {
-        let mut known = self.foca.iter_membership_state();
-        known.any(|member| member.id().0 == *identity)
+    /// Gossips a new identity of this node.
+    pub(super) fn change_identity(&mut self, own: Identity) {
+        if let Err(error) = self.foca.change_identity(Gossiped(own), &mut self.outbox) {
+            tracing::warn!(%error, "cannot announce this node's new identity");
+        }
+        // foca goes idle after a change of identity. An empty update makes it resume.
+        self.apply([], Spread::Gossip);
     }
 
-    /// Whether foca has this exact identity as alive or suspect.
-    fn is_up(&self, identity: &Identity) -> bool {
-        let mut up = self.foca.iter_members();
-        up.any(|member| member.id().0 == *identity)
+    pub(super) fn announce_departure(&mut self) {
+        if let Err(error) = self.foca.leave_cluster(&mut self.outbox) {
+            tracing::debug!(%error, "cannot announce the departure");
+        }
     }
 
-    /// Whether foca has this exact identity as down.
-    pub(super) fn is_down(&self, identity: &Identity) -> bool {
-        let mut known = self.foca.iter_membership_state();
-        known.any(|member| member.state() == State::Down && member.id().0 == *identity)
+    pub(super) fn repeat_departure(&mut self) {
+        if let Err(error) = self.foca.gossip(&mut self.outbox) {
+            tracing::debug!(%error, "cannot repeat the departure announcement");
+        }
+    }
+
+    // Isolation.
+
+    /// Whether hearing from `sender` shows that this node was cut off, and has marked running peers down. Either it did
+    /// so while it heard no gossip, or it has marked every peer down, including `sender`.
+    pub(super) fn proves_isolation(&self, sender: &Identity) -> bool {
+        let is_known = self.known_peers().any(|it| it == sender);
+        let heard = if is_known {
+            Sender::Known(sender)
+        } else {
+            Sender::New(sender)
+        };
+        self.isolation.disproves_verdicts(heard) || (self.is_alone() && self.is_down(sender))
+    }
+
+    pub(super) const fn record_heard(&mut self, now: Nanos) {
+        self.isolation.handle_heard(now);
+    }
+
+    pub(super) fn record_lateness(&mut self, late: Nanos) {
+        self.isolation.handle_late(late);
+    }
+
+    // Timers.
+
+    pub(super) fn suspicion_timeout(&self) -> Nanos {
+        timing::suspicion(self.cluster_size)
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        self.timers.next_deadline()
+    }
+
+    /// The next timer to [`fire`](Self::fire). Due timers that must not fire yet are parked, postponed or dropped.
+    pub(super) fn pop_due_timer(
+        &mut self,
+        now: Nanos,
+        slack: Nanos,
+        membership: &Membership,
+    ) -> Option<Timer<Gossiped>> {
+        loop {
+            let timer = self.timers.pop_due(now)?;
+            if let Timer::ChangeSuspectToDown { member_id, .. } = &timer {
+                match self.judge_suspect(member_id.identity(), slack, membership) {
+                    // The next failed probe sets the timer again.
+                    SuspectVerdict::Responding => {}
+                    SuspectVerdict::WaitFor(wait) => {
+                        self.timers.set(now.saturating_add(wait), timer);
+                    }
+                    SuspectVerdict::Down => return Some(timer),
+                }
+            } else if matches!(timer, Timer::PeriodicGossip(_)) && !self.has_updates() {
+                self.parked_gossip_timer = Some(timer);
+            } else {
+                return Some(timer);
+            }
+        }
+    }
+
+    pub(super) fn fire(&mut self, timer: Timer<Gossiped>) {
+        if let Err(error) = self.foca.handle_timer(timer, &mut self.outbox) {
+            tracing::debug!(%error, "a gossip timer failed");
+        }
+    }
+
+    fn judge_suspect(
+        &self,
+        suspect: &Identity,
+        slack: Nanos,
+        membership: &Membership,
+    ) -> SuspectVerdict {
+        // If the suspect's id is now at another address, the data plane talks to another process.
+        let member = membership.member(&suspect.node);
+        if member.is_some_and(|member| member.identity.peer != suspect.peer) {
+            return SuspectVerdict::Down;
+        }
+        let Some(silence) = self.data_plane.silence(&suspect.node) else {
+            // There is no connection to ask.
+            return SuspectVerdict::Down;
+        };
+        let required = self.suspicion_timeout().saturating_add(slack);
+        if silence == Nanos::ZERO {
+            SuspectVerdict::Responding
+        } else if silence < required {
+            SuspectVerdict::WaitFor(required.saturating_sub(silence))
+        } else {
+            SuspectVerdict::Down
+        }
+    }
+
+    /// Sets the parked gossip timer again if there are updates to spread.
+    pub(super) fn resume_gossip(&mut self, now: Nanos) {
+        if self.has_updates()
+            && let Some(timer) = self.parked_gossip_timer.take()
+        {
+            self.timers.set(now, timer);
+        }
+    }
+
+    fn has_updates(&self) -> bool {
+        self.foca.updates_backlog() > 0
+    }
+
+    // Output.
+
+    pub(super) fn has_output(&self) -> bool {
+        self.outbox.backlog() > 0
+    }
+
+    pub(super) fn set_requested_timers(&mut self, now: Nanos, slack: Nanos) {
+        while let Some((after, timer)) = self.outbox.to_schedule() {
+            if let Timer::ChangeSuspectToDown { member_id, .. } = &timer {
+                // The data plane measures silence from an unanswered request, so send one.
+                self.data_plane.probe(&member_id.identity().node);
+            }
+            let delay = Nanos::from(after).saturating_add(slack_for(&timer, slack));
+            self.timers.set(now.saturating_add(delay), timer);
+        }
+    }
+
+    pub(super) fn poll_packet(&mut self, now: Nanos, own: &Identity) -> Option<Packet> {
+        loop {
+            let (Gossiped(to), bytes) = self.outbox.to_send()?;
+            if let Some(packet) = self.screen_packet(now, own, to, bytes) {
+                return Some(packet);
+            }
+        }
+    }
+
+    /// Returns the packet as it may be sent, or `None` to drop it.
+    fn screen_packet(
+        &self,
+        now: Nanos,
+        own: &Identity,
+        to: Identity,
+        mut bytes: Bytes,
+    ) -> Option<Packet> {
+        let message = message_of(&bytes);
+        // foca also contacts down members, which may include an earlier identity of this node.
+        let is_to_self = to.node == own.node || to.peer == own.peer;
+        // foca sends `TurnUndead` ("you are down") at the end of every suspicion, even one that was refuted.
+        let is_false_notice = message == Some(Message::TurnUndead) && self.is_up(&to);
+        if is_to_self || is_false_notice {
+            return None;
+        }
+        if self.isolation.is_isolated(now) {
+            bytes = strip_down_updates(&bytes)?;
+        }
+        Some(Packet {
+            to,
+            bytes,
+            expects_reply: message.as_ref().is_some_and(expects_reply),
+        })
+    }
+
+    pub(super) fn poll_notification(&mut self, now: Nanos) -> Option<Notification> {
+        loop {
+            match self.outbox.to_notify()? {
+                OwnedNotification::MemberUp(Gossiped(peer)) => {
+                    return Some(Notification::PeerUp(peer));
+                }
+                OwnedNotification::MemberDown(Gossiped(peer)) => {
+                    self.isolation.handle_down(now, &peer);
+                    return Some(Notification::PeerDown(peer));
+                }
+                OwnedNotification::Rename(_old, Gossiped(new)) => {
+                    if self.is_up(&new) {
+                        return Some(Notification::PeerUp(new));
+                    }
+                }
+                OwnedNotification::Defunct => return Some(Notification::ThisNodeDown),
+                // Never occurs, because foca is not allowed to choose a new identity for this node.
+                OwnedNotification::Rejoin(_) => {}
+                OwnedNotification::Active => tracing::debug!("gossip has peers"),
+                OwnedNotification::Idle => tracing::debug!("gossip has no peers"),
+            }
+        }
+    }
+}
+
+/// The part of the slack by which a timer is delayed.
+fn slack_for(timer: &Timer<Gossiped>, slack: Nanos) -> Nanos {
+    let detects_failures = matches!(
+        timer,
+        Timer::ProbeRandomMember(_)
+            | Timer::SendIndirectProbe { .. }
+            | Timer::ChangeSuspectToDown { .. }
+    );
+    if detects_failures {
+        slack
+    } else if matches!(timer, Timer::PeriodicGossip(_)) {
+        // The slack allows for the four hops of an indirect probe, and gossip travels only one.
+        Nanos::new(slack.as_nanos() / 4)
+    } else {
+        Nanos::ZERO
     }
 }
 
 fn message_of(mut packet: &[u8]) -> Option<Message<Gossiped>> {
     Some(GossipCodec.decode_header(&mut packet).ok()?.message)
-}
-
-pub(super) fn new_foca(own: Identity, random: &mut StdRng) -> Swim {
-    let random = StdRng::from_rng(random);
-    Foca::new(Gossiped(own), timing::config(1), random, GossipCodec)
 }

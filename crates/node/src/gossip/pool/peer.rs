@@ -1,13 +1,13 @@
 //! The gossip connections to one peer. Packets go to the most recently active one, or are buffered during a dial. The
-//! last packet that expects a reply is kept, so that the pool can resend it on a new connection.
+//! last *probe* (a packet that expects a reply) is kept, so that the pool can resend it on a new connection.
 //!
-//! Invariants: there are at most [`MAX_CONNECTIONS`] connections and [`MAX_WAITING`] buffered packets.
+//! Invariants: there are at most [`MAX_CONNECTIONS`] connections and [`MAX_BUFFERED`] buffered packets.
 
 use std::collections::VecDeque;
 
 use quinn::{Connection, SendDatagramError};
 use tollgate_limit::{Nanos, NodeId};
-use tollgate_wire::identity::{BootId, Identity};
+use tollgate_wire::identity::BootId;
 
 use super::Packet;
 use crate::{
@@ -20,15 +20,13 @@ use crate::{
 
 /// The most connections to one peer. A further one evicts the least recently active.
 const MAX_CONNECTIONS: usize = 3;
-const MAX_WAITING: usize = 32;
+const MAX_BUFFERED: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     connections: Vec<OpenConnection>,
-    /// The buffered packets; `Some` while a dial is in progress.
-    waiting: Option<VecDeque<Packet>>,
-    request: Option<PendingRequest>,
-    pub(super) dialled_at: Nanos,
+    dial: Option<Dial>,
+    unanswered_probe: Option<SentProbe>,
     pub(super) no_dial_before: Nanos,
     pub(super) last_heard: Option<Nanos>,
     pub(super) last_used: Nanos,
@@ -44,16 +42,29 @@ struct OpenConnection {
     /// When it was opened or last delivered a packet.
     active_at: Nanos,
     /// The boot (run of the peer's process) that sent its last packet; `None` until it has delivered one.
-    boot: Option<BootId>,
+    last_sender: Option<BootId>,
 }
 
-/// The last packet that expects a reply and has not had one.
+/// A dial in progress.
 #[derive(Debug)]
-struct PendingRequest {
-    at: Nanos,
-    to: Identity,
+struct Dial {
+    started_at: Nanos,
+    /// The packets to send once there is a connection.
+    buffered: VecDeque<Packet>,
+}
+
+#[derive(Debug)]
+struct SentProbe {
+    sent_at: Nanos,
     packet: Packet,
     is_resent: bool,
+}
+
+pub(super) enum SendOutcome {
+    Sent,
+    /// Every connection has reached the maximum age, and no dial is replacing them.
+    SentOnOldConnection,
+    NoConnection,
 }
 
 impl Peer {
@@ -73,119 +84,134 @@ impl Peer {
             connection,
             opened_at: now,
             active_at: now,
-            boot: None,
+            last_sender: None,
         };
-        for packet in self.waiting.iter_mut().flat_map(std::mem::take) {
-            open.send(&packet);
+        if let Some(dial) = &mut self.dial {
+            for packet in std::mem::take(&mut dial.buffered) {
+                open.send(&packet);
+            }
         }
         self.connections.push(open);
-        if self.connections.len() > MAX_CONNECTIONS {
-            let connections = self.connections.iter().enumerate();
-            let least = connections.min_by_key(|(_, open)| (open.active_at, open.id));
-            if let Some((index, _)) = least {
-                CloseCode::Replaced.close(&self.connections.remove(index).connection);
-            }
+        if self.connections.len() > MAX_CONNECTIONS
+            && let Some(least_active) = self.connections.iter().min_by_key(|open| open.recency())
+        {
+            CloseCode::Replaced.close(&least_active.connection);
+            self.remove(least_active.id);
         }
     }
 
-    /// Sends a packet on the most recently active connection. Returns `false` if there is none.
-    pub(super) fn send(&mut self, now: Nanos, packet: &Packet) -> bool {
+    pub(super) fn remove(&mut self, id: ConnectionId) {
+        self.connections.retain(|open| open.id != id);
+    }
+
+    /// Sends a packet on the most recently active connection, and removes those that turn out to be lost.
+    pub(super) fn send(&mut self, now: Nanos, packet: &Packet, max_age: Nanos) -> SendOutcome {
         self.last_used = now;
-        while let Some(open) = self.most_active() {
+        loop {
+            let Some(open) = self.most_active() else {
+                return SendOutcome::NoConnection;
+            };
             if open.send(packet) {
-                return true;
+                break;
             }
-            let id = open.id;
-            self.connections.retain(|open| open.id != id);
+            self.remove(open.id);
         }
-        false
-    }
-
-    /// Buffers a packet. Returns whether the caller must start a dial.
-    pub(super) fn wait_for_dial(&mut self, packet: Packet) -> bool {
-        let start = self.waiting.is_none();
-        let waiting = self.waiting.get_or_insert_default();
-        if waiting.len() == MAX_WAITING {
-            waiting.pop_front();
-        }
-        waiting.push_back(packet);
-        start
-    }
-
-    pub(super) const fn is_dialling(&self) -> bool {
-        self.waiting.is_some()
-    }
-
-    pub(super) fn needs_replacement(&self, now: Nanos, age: Nanos) -> bool {
-        !self.is_dialling() && self.connections.iter().all(|open| open.is_older(now, age))
-    }
-
-    /// Closes the connections that have reached `age`, once a younger one has delivered a packet.
-    pub(super) fn close_replaced(&self, now: Nanos, age: Nanos) {
-        let is_proven = |open: &OpenConnection| !open.is_older(now, age) && open.boot.is_some();
-        if self.connections.iter().any(is_proven) {
-            let old = self
-                .connections
-                .iter()
-                .filter(|open| open.is_older(now, age));
-            old.for_each(|open| CloseCode::Replaced.close(&open.connection));
+        let are_all_old = self.connections.iter().all(|it| it.is_old(now, max_age));
+        if are_all_old && !self.is_dialling() {
+            SendOutcome::SentOnOldConnection
+        } else {
+            SendOutcome::Sent
         }
     }
 
-    pub(super) fn stop_dialling(&mut self) {
-        self.waiting = None;
+    /// Closes the connections that have reached `max_age`, once a younger one has delivered a packet.
+    pub(super) fn close_replaced(&self, now: Nanos, max_age: Nanos) {
+        let is_replacement = |it: &OpenConnection| !it.is_old(now, max_age) && it.has_delivered();
+        if !self.connections.iter().any(is_replacement) {
+            return;
+        }
+        for open in &self.connections {
+            if open.is_old(now, max_age) {
+                CloseCode::Replaced.close(&open.connection);
+            }
+        }
     }
 
     pub(super) const fn is_in_use(&self) -> bool {
         !self.connections.is_empty() || self.is_dialling()
     }
 
-    pub(super) fn handle_heard(&mut self, now: Nanos, id: ConnectionId, boot: BootId) {
-        self.last_heard = Some(now);
-        self.request = None;
-        if let Some(open) = self.connections.iter_mut().find(|open| open.id == id) {
-            open.active_at = now;
-            open.boot = Some(boot);
+    pub(super) const fn is_dialling(&self) -> bool {
+        self.dial.is_some()
+    }
+
+    pub(super) fn dial_started_at(&self) -> Option<Nanos> {
+        self.dial.as_ref().map(|dial| dial.started_at)
+    }
+
+    pub(super) fn begin_dial(&mut self, now: Nanos) {
+        self.dial = Some(Dial {
+            started_at: now,
+            buffered: VecDeque::new(),
+        });
+    }
+
+    /// Keeps a packet until the dial in progress has connected. A full buffer drops its oldest packet.
+    pub(super) fn buffer(&mut self, packet: Packet) {
+        if let Some(dial) = &mut self.dial {
+            if dial.buffered.len() == MAX_BUFFERED {
+                dial.buffered.pop_front();
+            }
+            dial.buffered.push_back(packet);
         }
     }
 
-    /// Removes a connection, and returns the boot that last sent on it.
-    pub(super) fn remove(&mut self, id: ConnectionId) -> Option<BootId> {
-        let index = self.connections.iter().position(|open| open.id == id)?;
-        self.connections.remove(index).boot
+    pub(super) fn end_dial(&mut self) {
+        self.dial = None;
     }
 
-    /// Remembers a packet that expects a reply, in place of any earlier one.
-    pub(super) fn track_request(&mut self, at: Nanos, to: &Identity, packet: &Packet) {
-        let (to, packet) = (to.clone(), packet.clone());
-        self.request = Some(PendingRequest {
-            at,
-            to,
+    /// Records a packet from the peer. Any packet counts as the reply to a probe.
+    pub(super) fn handle_heard(&mut self, now: Nanos, id: ConnectionId, sender: BootId) {
+        self.last_heard = Some(now);
+        self.unanswered_probe = None;
+        if let Some(open) = self.connections.iter_mut().find(|open| open.id == id) {
+            open.active_at = now;
+            open.last_sender = Some(sender);
+        }
+    }
+
+    pub(super) fn last_sender_on(&self, id: ConnectionId) -> Option<BootId> {
+        let open = self.connections.iter().find(|open| open.id == id)?;
+        open.last_sender
+    }
+
+    /// Remembers a probe, in place of any earlier one.
+    pub(super) fn track_probe(&mut self, now: Nanos, packet: Packet) {
+        self.unanswered_probe = Some(SentProbe {
+            sent_at: now,
             packet,
             is_resent: false,
         });
     }
 
-    /// Takes the unanswered request after a lost connection, unless it is older than [`PROBE_PERIOD`] and so obsolete.
-    pub(super) fn take_request(&mut self, now: Nanos) -> Option<(Identity, Packet)> {
-        let request = self.request.take()?;
-        let is_fresh = now.saturating_sub(request.at) < PROBE_PERIOD.into();
-        is_fresh.then_some((request.to, request.packet))
+    /// Forgets the unanswered probe, and returns it unless it is older than [`PROBE_PERIOD`] and so obsolete.
+    pub(super) fn take_unanswered_probe(&mut self, now: Nanos) -> Option<Packet> {
+        let probe = self.unanswered_probe.take()?;
+        let is_fresh = now.saturating_sub(probe.sent_at) < PROBE_PERIOD.into();
+        is_fresh.then_some(probe.packet)
     }
 
-    /// Returns the request for resending, once, if it has had no reply within [`PROBE_RTT`].
-    pub(super) fn take_overdue_request(&mut self, now: Nanos) -> Option<(Identity, Packet)> {
-        if self.request_deadline()? > now {
-            return None;
-        }
-        let request = self.request.as_mut()?;
-        request.is_resent = true;
-        Some((request.to.clone(), request.packet.clone()))
+    /// When the reply to the unanswered probe is overdue. A probe is resent only once for that reason.
+    pub(super) fn resend_at(&self) -> Option<Nanos> {
+        let probe = self.unanswered_probe.as_ref()?;
+        (!probe.is_resent).then(|| probe.sent_at.saturating_add(PROBE_RTT.into()))
     }
 
-    pub(super) fn request_deadline(&self) -> Option<Nanos> {
-        let request = self.request.as_ref().filter(|request| !request.is_resent)?;
-        Some(request.at.saturating_add(PROBE_RTT.into()))
+    /// Marks the unanswered probe as resent, and returns a copy to send.
+    pub(super) fn mark_for_resend(&mut self) -> Option<Packet> {
+        let probe = self.unanswered_probe.as_mut()?;
+        probe.is_resent = true;
+        Some(probe.packet.clone())
     }
 
     pub(super) fn connection(&self) -> Option<Connection> {
@@ -203,14 +229,14 @@ impl Peer {
         }
     }
 
-    /// Warns once per outage. Failures that are `expected` (transient, or while leaving) are logged at debug level.
+    /// Warns once per outage. An expected failure (transient, or while leaving) is logged at debug level.
     pub(super) fn log_failure(
         &mut self,
         node: &NodeId,
-        expected: bool,
+        is_expected: bool,
         error: &impl std::fmt::Display,
     ) {
-        if expected || self.has_warned {
+        if is_expected || self.has_warned {
             tracing::debug!(node_id = %node, %error, "cannot reach a member");
         } else {
             self.has_warned = true;
@@ -219,15 +245,22 @@ impl Peer {
     }
 
     fn most_active(&self) -> Option<&OpenConnection> {
-        self.connections
-            .iter()
-            .max_by_key(|open| (open.active_at, open.id))
+        self.connections.iter().max_by_key(|open| open.recency())
     }
 }
 
 impl OpenConnection {
-    fn is_older(&self, now: Nanos, age: Nanos) -> bool {
-        now.saturating_sub(self.opened_at) >= age
+    /// Orders connections by their last activity. The later opened one wins a tie.
+    const fn recency(&self) -> (Nanos, ConnectionId) {
+        (self.active_at, self.id)
+    }
+
+    fn is_old(&self, now: Nanos, max_age: Nanos) -> bool {
+        now.saturating_sub(self.opened_at) >= max_age
+    }
+
+    const fn has_delivered(&self) -> bool {
+        self.last_sender.is_some()
     }
 
     /// Sends a packet. Returns `false` if the connection is lost.

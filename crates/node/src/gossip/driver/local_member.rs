@@ -1,0 +1,344 @@
+//! This node as a member of the cluster: applies SWIM's verdicts on its peers, and changes its own identity.
+//!
+//! An [`Identity`] is the record that a node gossips: its id, its address (the field `peer`), its *boot* (one run of
+//! the process) and its *phase* (joining, active or leaving). Each change raises its *generation*, so that peers prefer
+//! it.
+//!
+//! An identity that was declared down stays down, so the node must *rejoin* under a new one. It also rejoins after a
+//! long pause, an isolation, an address change, or finding a *duplicate*: another running process with its id.
+//!
+//! Invariant: a node that rejoins forgets which members were down, because its verdicts from a pause or an isolation
+//! are less reliable than those of any member.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use rand::rngs::StdRng;
+use tollgate_cluster::{MemberState, Membership, TimeoutSlack};
+use tollgate_limit::{Nanos, NodeId};
+use tollgate_wire::identity::{Identity, Phase};
+
+use super::swim::{Notification, Swim};
+use crate::{
+    clock::{Clock as _, TokioClock},
+    gossip::{LastHeard, discovery::Discovery, identity::generation_after, pool::Pool},
+    telemetry::LogThrottle,
+};
+
+pub(super) struct LocalMember {
+    /// Reports members as up or down.
+    pub(super) swim: Swim,
+    /// Applies those reports and assigns the keys to the active members. It also holds this node's identity.
+    pub(super) membership: Membership,
+    /// Searches for the cluster, and decides when this node has finished joining.
+    pub(super) discovery: Discovery,
+    /// The gossip connections to other nodes.
+    pub(super) pool: Pool,
+    /// The *data plane* is the code that serves checks. Its connections give further evidence of a peer's liveness.
+    pub(super) data_plane: Arc<dyn LastHeard>,
+    shutdown: Shutdown,
+    /// How late the control task has recently woken up.
+    lateness: TimeoutSlack,
+    has_identity_changed: bool,
+    clock: TokioClock,
+    random: StdRng,
+    duplicate_log: LogThrottle,
+}
+
+/// How far a graceful shutdown has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shutdown {
+    NotStarted,
+    /// The node is handing its counters to their next owners, and still detects failures.
+    HandingOff,
+    /// The handoff is over, and the node has announced its departure.
+    Departed,
+}
+
+impl LocalMember {
+    pub(super) fn new(
+        mut own: Identity,
+        discovery: Discovery,
+        pool: Pool,
+        data_plane: Arc<dyn LastHeard>,
+        clock: TokioClock,
+        mut random: StdRng,
+    ) -> Self {
+        if discovery.join.is_done() {
+            own.phase = Phase::Active;
+        }
+        Self {
+            swim: Swim::new(clock.now(), own.clone(), data_plane.clone(), &mut random),
+            membership: Membership::new(own),
+            discovery,
+            pool,
+            data_plane,
+            shutdown: Shutdown::NotStarted,
+            lateness: TimeoutSlack::default(),
+            has_identity_changed: false,
+            clock,
+            random,
+            duplicate_log: LogThrottle::default(),
+        }
+    }
+
+    pub(super) const fn identity(&self) -> &Identity {
+        self.membership.own()
+    }
+
+    pub(super) const fn shutdown(&self) -> Shutdown {
+        self.shutdown
+    }
+
+    /// The identities of the other members.
+    pub(super) fn peers(&self) -> impl Iterator<Item = &Identity> {
+        self.membership.peers().map(|peer| peer.identity)
+    }
+
+    /// The addresses of current and former peers.
+    pub(super) fn known_addresses(&self) -> BTreeSet<SocketAddr> {
+        let known = self.swim.known_peers().chain(self.peers());
+        let others = known.filter(|it| it.node != self.identity().node);
+        others.map(|identity| identity.peer).collect()
+    }
+
+    /// The time to add to timeouts while the control task or the data plane runs late, so that overload evicts no peer.
+    pub(super) fn slack(&self, now: Nanos) -> Nanos {
+        self.lateness.slack(now).max(self.data_plane.slack())
+    }
+
+    pub(super) fn record_lateness(&mut self, now: Nanos, late: Nanos) {
+        self.swim.record_lateness(late);
+        self.lateness.handle_delay(now, late);
+    }
+
+    /// The earliest timer of SWIM, the membership and the pool.
+    pub(super) fn next_deadline(&self, now: Nanos) -> Option<Nanos> {
+        let slack = self.slack(now);
+        let next_removal = self.membership.poll_timeout();
+        let deadlines = [
+            self.swim.next_deadline(),
+            next_removal.map(|at| at.saturating_add(slack)),
+            self.pool.poll_timeout(slack),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    // Applying SWIM's verdicts on peers.
+
+    pub(super) fn run_swim_timers(&mut self, now: Nanos) {
+        let slack = self.slack(now);
+        while let Some(timer) = self.swim.pop_due_timer(now, slack, &self.membership) {
+            self.swim.fire(timer);
+            self.flush_swim(now);
+        }
+    }
+
+    /// Processes all of SWIM's output. It must run before the event loop waits again.
+    pub(super) fn flush_swim(&mut self, now: Nanos) {
+        while self.swim.has_output() {
+            self.swim.set_requested_timers(now, self.slack(now));
+            while let Some(packet) = self.swim.poll_packet(now, self.membership.own()) {
+                self.pool.send(now, packet);
+            }
+            while let Some(notification) = self.swim.poll_notification(now) {
+                match notification {
+                    Notification::PeerUp(identity) => self.handle_peer_up(now, identity),
+                    Notification::PeerDown(identity) => self.membership.handle_down(now, &identity),
+                    Notification::ThisNodeDown => self.rejoin(now, "declared down by a peer"),
+                }
+            }
+        }
+        self.swim.resume_gossip(now);
+    }
+
+    fn handle_peer_up(&mut self, now: Nanos, identity: Identity) {
+        if self.is_duplicate(&identity) {
+            self.log_duplicate(now, &identity);
+            self.yield_to_duplicate(now, identity.peer);
+            return;
+        }
+        let known = self.membership.member(&identity.node);
+        if known.is_none_or(|known| known.identity.peer != identity.peer) {
+            self.discovery.handle_new_address(now, identity.peer);
+        }
+        if identity.phase == Phase::Active {
+            self.discovery.handle_active_member(now);
+        }
+        self.membership.handle_up(now, identity);
+    }
+
+    /// Applies SWIM's pending reports, and removes the peers that are down.
+    ///
+    /// A peer that SWIM reports down stays a member for a grace period, and then for as long as its packets still
+    /// arrive, through the data plane or gossip.
+    pub(super) fn update_membership(&mut self, now: Nanos) {
+        self.flush_swim(now);
+        self.swim.adapt_to_cluster_size();
+        for node in self.peers_reported_down() {
+            self.data_plane.probe(&node);
+            let by_gossip = self.pool.last_heard(&node);
+            let by_data_plane = self.data_plane.last_heard(&node);
+            if let Some(heard_at) = by_data_plane.max(by_gossip) {
+                self.membership.handle_heard(heard_at, &node);
+            }
+        }
+        // Setting the time back extends every grace period by the slack.
+        let delayed_now = now.saturating_sub(self.slack(now));
+        self.membership.handle_timeout(delayed_now);
+    }
+
+    fn peers_reported_down(&self) -> Vec<NodeId> {
+        let peers = self.membership.peers();
+        let reported = peers.filter(|peer| peer.state == MemberState::DownPending);
+        reported.map(|peer| peer.identity.node.clone()).collect()
+    }
+
+    // This node's phase.
+
+    pub(super) fn activate(&mut self, now: Nanos) {
+        // A rejoin restarts SWIM, which then never reports on the peers that vanished meanwhile.
+        let up: BTreeSet<_> = self.swim.up_peers().map(|it| &it.node).collect();
+        let vanished: Vec<_> = self
+            .peers()
+            .filter(|it| !up.contains(&it.node))
+            .cloned()
+            .collect();
+        for identity in vanished {
+            self.membership.handle_down(now, &identity);
+        }
+        self.enter_phase(Phase::Active);
+    }
+
+    pub(super) fn start_leaving(&mut self) {
+        if self.shutdown == Shutdown::NotStarted {
+            self.shutdown = Shutdown::HandingOff;
+            self.pool.expect_refusals();
+            self.enter_phase(Phase::Leaving);
+        }
+    }
+
+    pub(super) fn depart(&mut self) {
+        self.swim.announce_departure();
+        self.pool.expect_refusals();
+        self.shutdown = Shutdown::Departed;
+    }
+
+    fn enter_phase(&mut self, phase: Phase) {
+        if self.identity().phase == phase {
+            return;
+        }
+        let mut own = self.identity().clone();
+        own.generation = own.generation.saturating_add(1);
+        own.phase = phase;
+        tracing::info!(node_id = %own.node, phase = phase.as_str(), "this node enters a phase");
+        self.swim.change_identity(own.clone());
+        self.set_identity(own);
+    }
+
+    // Rejoining.
+
+    /// Takes a new identity, and restarts SWIM and the search for the cluster. `why` is for the log.
+    pub(super) fn rejoin(&mut self, now: Nanos, why: &'static str) {
+        let phase = match self.shutdown {
+            Shutdown::NotStarted => Phase::Joining,
+            Shutdown::HandingOff => Phase::Leaving,
+            Shutdown::Departed => return,
+        };
+        let mut own = self.identity().clone();
+        own.generation = generation_after(own.generation, &self.clock);
+        own.phase = phase;
+        tracing::warn!(
+            node_id = %own.node,
+            generation = own.generation,
+            why,
+            "this node comes back under a new identity"
+        );
+        let known_addresses = self.known_addresses();
+        let up_addresses = self.swim.up_peers().map(|it| it.peer).collect();
+        self.discovery.rejoin(now, &known_addresses, up_addresses);
+        self.swim = Swim::new(now, own.clone(), self.data_plane.clone(), &mut self.random);
+        self.set_identity(own);
+    }
+
+    /// Records that `sender` was heard. Rejoins if that shows that this node was cut off and marked running peers down.
+    pub(super) fn rejoin_if_isolated(&mut self, now: Nanos, sender: &Identity) {
+        // A leaving sender proves nothing, because it keeps sending after it is down.
+        let was_isolated = sender.phase != Phase::Leaving && self.swim.proves_isolation(sender);
+        self.swim.record_heard(now);
+        if was_isolated {
+            self.rejoin(now, "isolated");
+        }
+    }
+
+    /// Rejoins at another IP address. The API address follows if it had the same IP.
+    pub(super) fn change_address(&mut self, now: Nanos, ip: IpAddr) {
+        let mut own = self.identity().clone();
+        if own.api.ip() == own.peer.ip() {
+            own.api.set_ip(ip);
+        }
+        own.peer.set_ip(ip);
+        self.membership.handle_own(own);
+        self.rejoin(now, "its address changed");
+    }
+
+    /// Takes a generation above `remembered`, which peers have from an earlier boot of this node whose clock was ahead.
+    pub(super) fn raise_generation_above(&mut self, remembered: u64) {
+        let mut own = self.identity().clone();
+        own.generation = generation_after(remembered, &self.clock);
+        tracing::warn!(
+            node_id = %own.node,
+            generation = own.generation,
+            "peers remember a higher generation of this node"
+        );
+        self.swim.change_identity(own.clone());
+        self.set_identity(own);
+    }
+
+    fn set_identity(&mut self, own: Identity) {
+        self.membership.handle_own(own);
+        self.has_identity_changed = true;
+    }
+
+    /// Whether this node has taken a new identity since the last call.
+    pub(super) fn take_identity_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_identity_changed)
+    }
+
+    // Duplicates.
+
+    /// Whether `other` is a duplicate. An earlier boot of this node would have a lower generation or the same address.
+    pub(super) fn is_duplicate(&self, other: &Identity) -> bool {
+        let own = self.identity();
+        other.node == own.node
+            && other.boot != own.boot
+            && other.peer != own.peer
+            && other.generation > own.generation
+    }
+
+    pub(super) fn log_duplicate(&mut self, now: Nanos, other: &Identity) {
+        if self.duplicate_log.try_acquire(now) {
+            let own = self.identity();
+            tracing::warn!(
+                node_id = %own.node,
+                own = %own.peer,
+                own_boot = format_args!("{:016x}", own.boot.0),
+                other = %other.peer,
+                other_boot = format_args!("{:016x}", other.boot.0),
+                "another process uses this node's id"
+            );
+        }
+    }
+
+    /// Goes back to joining, and stays out of the cluster for as long as the duplicate at `address` is running.
+    pub(super) fn yield_to_duplicate(&mut self, now: Nanos, address: SocketAddr) {
+        if self.shutdown == Shutdown::NotStarted && !self.discovery.join.has_duplicate() {
+            self.rejoin(now, "another process has its id");
+            self.membership = Membership::new(self.identity().clone());
+            self.discovery.join.handle_duplicate(address);
+        }
+    }
+}
