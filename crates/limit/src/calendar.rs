@@ -222,7 +222,7 @@ fn date_window_at(
     // If a clock change repeats the start time, the first counts. If it skips the start time, the
     // start moves later by the length of the gap: 02:30 becomes 03:30.
     let start_of = |date: Date| {
-        let local = period_start.within(unit, date)?;
+        let local = period_start.start_in(unit, date)?;
         unix_nanos(zone.to_ambiguous_timestamp(local).compatible().ok()?)
     };
     let mut date = first_of(unit, zone.to_datetime(timestamp(unix)?).date())?;

@@ -12,40 +12,40 @@ use crate::{
     key::KeyHash,
     policy::AppliedLimit,
     question::CheckOptions,
-    rule::Algorithm,
-    units::Nanos,
+    rule::{Algorithm, LeakyBucket},
+    units::{Cost, Nanos},
     verdict::{DecidedBy, Outcome, Reason},
 };
 
-/// The key of each shortened queue, with the configured `set_aside` for `restore` to put back.
+/// The queues that [`apply`](Self::apply) has shortened for one check, for [`restore`](Self::restore) to put back.
 #[derive(Debug)]
-pub struct DelayCap(SmallVec<[(KeyHash, u64); 2]>);
+pub struct DelayCap(SmallVec<[ShortenedQueue; 2]>);
+
+#[derive(Debug)]
+struct ShortenedQueue {
+    key: KeyHash,
+    configured_set_aside: u64,
+}
 
 impl DelayCap {
-    /// Shortens the queue of each enforced leaky bucket to the units that drain within the options' `max_delay`. If the
-    /// check *yields*, it also leaves the queue's last place to other callers.
+    /// Shortens the queue of each enforced leaky bucket to the units that drain within the options' `max_delay`. With
+    /// [`CheckOptions::yields`], the check also leaves the queue's last place to other callers.
     #[must_use]
     pub fn apply(limits: &mut [AppliedLimit], options: CheckOptions) -> Self {
-        let max_delay = options.max_delay.unwrap_or(Nanos::MAX);
         let mut shortened = SmallVec::new();
         for limit in limits.iter_mut().filter(|it| it.rule.is_enforced()) {
             let Algorithm::LeakyBucket(bucket) = limit.rule.algorithm else {
                 continue;
             };
-            let drained = u128::from(bucket.limit).saturating_mul(max_delay.as_nanos().into());
-            let ahead = drained.checked_div(bucket.window.span().as_nanos().into());
-            let ahead = u64::try_from(ahead.unwrap_or(0)).unwrap_or(u64::MAX);
-            let cost = limit.cost.units();
-            let ahead = match options.yields {
-                // The queue must have room for this check, and for one more of the same cost.
-                true => ahead.min(bucket.capacity().saturating_sub(cost.saturating_mul(2))),
-                false => ahead,
-            };
-            let usable = ahead.saturating_add(cost);
-            let beyond = bucket.capacity().saturating_sub(usable);
-            if beyond > limit.rule.set_aside {
-                shortened.push((limit.key, limit.rule.set_aside));
-                limit.rule.set_aside = beyond;
+            let max_ahead = max_units_ahead(bucket, limit.cost, options);
+            let usable_capacity = max_ahead.saturating_add(limit.cost.units());
+            let set_aside = bucket.capacity().saturating_sub(usable_capacity);
+            if set_aside > limit.rule.set_aside {
+                shortened.push(ShortenedQueue {
+                    key: limit.key,
+                    configured_set_aside: limit.rule.set_aside,
+                });
+                limit.rule.set_aside = set_aside;
             }
         }
         Self(shortened)
@@ -54,10 +54,10 @@ impl DelayCap {
     /// Makes the decision describe the configured queues. A turn that is too late is refused as `queue_full`.
     pub fn restore(&self, decision: &mut Decision) {
         for limit in &mut decision.limits {
-            let Some((_, set_aside)) = self.0.iter().find(|(key, _)| *key == limit.key) else {
+            let Some(queue) = self.0.iter().find(|queue| queue.key == limit.key) else {
                 continue;
             };
-            limit.rule.set_aside = *set_aside;
+            limit.rule.set_aside = queue.configured_set_aside;
             let verdict = &mut limit.verdict;
             if verdict.outcome == Outcome::Refuse(Reason::SetAside) {
                 verdict.outcome = Outcome::Refuse(Reason::QueueFull);
@@ -68,4 +68,22 @@ impl DelayCap {
             }
         }
     }
+}
+
+/// The most units that may be queued before a check of `cost`.
+fn max_units_ahead(bucket: LeakyBucket, cost: Cost, options: CheckOptions) -> u64 {
+    let within_delay = units_drained_in(bucket, options.max_delay.unwrap_or(Nanos::MAX));
+    if !options.yields {
+        return within_delay;
+    }
+    // The queue must have room for this check, and for one more of the same cost.
+    let two_checks = cost.units().saturating_mul(2);
+    within_delay.min(bucket.capacity().saturating_sub(two_checks))
+}
+
+/// `limit * time / window`, rounded down.
+fn units_drained_in(bucket: LeakyBucket, time: Nanos) -> u64 {
+    let product = u128::from(bucket.limit).saturating_mul(time.as_nanos().into());
+    let units = product.checked_div(bucket.window.span().as_nanos().into());
+    u64::try_from(units.unwrap_or(0)).unwrap_or(u64::MAX)
 }

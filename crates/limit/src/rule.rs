@@ -1,8 +1,13 @@
 //! Rules: an algorithm and its parameters, which is all that a node needs to decide a limit on a counter.
 //!
-//! A rule has no name, key or policy. Its *capacity* is the most units that it admits at once: a window's limit, a
-//! token bucket's burst, or a leaky bucket's queue plus one. A limit of 0 is a *block*, which refuses all. A rule with
-//! an *overdraft* also counts the checks that it refuses, as Envoy expects.
+//! A rule has no name, key or policy. A limit of 0 is a *block*, which refuses all. Four numbers describe its size:
+//!
+//! | Number | Meaning | Token bucket of 60 a minute, burst 10 |
+//! | --- | --- | --- |
+//! | limit | The units for each window | 60 |
+//! | [capacity](Rule::capacity) | The most units admitted at once; except in a bucket, the limit | 10 |
+//! | [open capacity](Rule::open_capacity) | The capacity that this check may use | 8, if 2 are set aside |
+//! | [ceiling](Rule::ceiling) | The largest capacity of the rules that share a bucket | 100, if a paid plan has that |
 //!
 //! Invariant: a rule's parameters are within their bounds. The policy compiler and the wire decoder validate them.
 
@@ -15,8 +20,8 @@ use crate::{
     verdict::{Outcome, Reason, Verdict},
 };
 
-/// The ceiling that marks a fixed window with an overdraft. It is above every valid capacity.
-const OVERDRAFT: u64 = u64::MAX;
+/// The value of [`Rule::ceiling`] that marks [an overdraft](Rule::with_overdraft). It is above every valid capacity.
+const OVERDRAFT_MARKER: u64 = u64::MAX;
 
 /// An algorithm with its parameters, and the settings that apply to any algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -51,14 +56,16 @@ impl Rule {
         }
     }
 
-    /// An epoch-aligned fixed window that is charged even beyond its limit, up to 2^53.
+    /// An epoch-aligned fixed window with an *overdraft*: it also counts the checks that it refuses, as Envoy expects,
+    /// up to 2^53.
     ///
     /// The store counts every check and refuses none. The node that received the check refuses it instead, with
-    /// [`enforce_overdraft`](Self::enforce_overdraft). Inside the cluster, a check is thus still charged exactly if it is admitted.
+    /// [`enforce_overdraft`](Self::enforce_overdraft). Inside the cluster, a check is thus still charged exactly if it
+    /// is admitted.
     #[must_use]
     pub fn with_overdraft(limit: u32, window: Window) -> Self {
         Self {
-            ceiling: OVERDRAFT,
+            ceiling: OVERDRAFT_MARKER,
             ..Self::new(Algorithm::FixedWindow(FixedWindow {
                 limit: limit.into(),
                 alignment: Alignment::Epoch(window),
@@ -69,7 +76,7 @@ impl Rule {
     /// Whether the rule was made by [`with_overdraft`](Self::with_overdraft).
     #[must_use]
     pub const fn has_overdraft(&self) -> bool {
-        self.ceiling == OVERDRAFT && matches!(self.algorithm, Algorithm::FixedWindow(_))
+        self.ceiling == OVERDRAFT_MARKER && matches!(self.algorithm, Algorithm::FixedWindow(_))
     }
 
     /// Applies an overdraft rule's limit to a store's verdict on `cost`: the result refuses if `used` exceeds the
@@ -103,16 +110,22 @@ impl Rule {
     #[must_use]
     #[inline]
     pub fn has_period_start(&self) -> bool {
-        matches!(self.algorithm, Algorithm::FixedWindow(FixedWindow { alignment: Alignment::Calendar(_, zone), .. }) if zone.period_start().is_some())
+        let Algorithm::FixedWindow(window) = &self.algorithm else {
+            return false;
+        };
+        match window.alignment {
+            Alignment::Calendar(_, zone) => zone.period_start().is_some(),
+            Alignment::Epoch(_) => false,
+        }
     }
 
     /// The time from Unix time `unix` to the end of its fixed window; `None` for other algorithms.
     #[must_use]
     pub fn window_left(&self, unix: Nanos) -> Option<Nanos> {
-        let Algorithm::FixedWindow(rule) = &self.algorithm else {
+        let Algorithm::FixedWindow(params) = &self.algorithm else {
             return None;
         };
-        let (_start, end) = rule.window_at(unix);
+        let (_start, end) = params.window_at(unix);
         Some(end.saturating_sub(unix))
     }
 
@@ -191,20 +204,20 @@ impl Algorithm {
     #[must_use]
     pub const fn capacity(&self) -> u64 {
         match self {
-            Self::SlidingWindow(rule) => rule.limit,
-            Self::SlidingLog(rule) => rule.limit,
-            Self::FixedWindow(rule) => rule.limit,
-            Self::TokenBucket(rule) => rule.burst,
-            Self::LeakyBucket(rule) => rule.capacity(),
-            Self::Concurrency(rule) => rule.limit,
+            Self::SlidingWindow(params) => params.limit,
+            Self::SlidingLog(params) => params.limit,
+            Self::FixedWindow(params) => params.limit,
+            Self::TokenBucket(params) => params.burst,
+            Self::LeakyBucket(params) => params.capacity(),
+            Self::Concurrency(params) => params.limit,
         }
     }
 
     /// The `limit` field of any algorithm. It differs from the capacity only for a bucket, where it is the drain rate.
     pub(crate) const fn units_per_window(&self) -> u64 {
         match self {
-            Self::TokenBucket(rule) => rule.limit,
-            Self::LeakyBucket(rule) => rule.limit,
+            Self::TokenBucket(params) => params.limit,
+            Self::LeakyBucket(params) => params.limit,
             Self::SlidingWindow(_)
             | Self::SlidingLog(_)
             | Self::FixedWindow(_)
@@ -216,15 +229,15 @@ impl Algorithm {
     #[must_use]
     pub const fn window(&self) -> Window {
         match self {
-            Self::SlidingWindow(rule) => rule.window,
-            Self::SlidingLog(rule) => rule.window,
-            Self::FixedWindow(rule) => match rule.alignment {
+            Self::SlidingWindow(params) => params.window,
+            Self::SlidingLog(params) => params.window,
+            Self::FixedWindow(params) => match params.alignment {
                 Alignment::Epoch(window) => window,
                 Alignment::Calendar(unit, _) => unit.nominal(),
             },
-            Self::TokenBucket(rule) => rule.window,
-            Self::LeakyBucket(rule) => rule.window,
-            Self::Concurrency(rule) => rule.ttl,
+            Self::TokenBucket(params) => params.window,
+            Self::LeakyBucket(params) => params.window,
+            Self::Concurrency(params) => params.ttl,
         }
     }
 
@@ -232,15 +245,8 @@ impl Algorithm {
     #[must_use]
     pub fn refill_time(&self) -> Nanos {
         let window = self.window().span();
-        let limit = match self {
-            Self::TokenBucket(rule) => rule.limit,
-            Self::LeakyBucket(rule) => rule.limit,
-            Self::SlidingWindow(_)
-            | Self::SlidingLog(_)
-            | Self::FixedWindow(_)
-            | Self::Concurrency(_) => return window,
-        };
-        if limit == 0 {
+        let limit = self.units_per_window();
+        if limit == 0 || limit == self.capacity() {
             return window;
         }
         let product = u128::from(window.as_nanos()).saturating_mul(u128::from(self.capacity()));

@@ -21,11 +21,11 @@ pub struct SlotSet {
 /// The number of non-zero words determines the variant, so equal sets have equal representations.
 #[derive(Clone, PartialEq, Eq)]
 enum Words {
-    /// The non-zero words, sorted by shard.
+    /// `(shard, word)` for each non-zero word, sorted by shard.
     Sparse(Vec<(usize, u64)>),
     Dense {
         words: Box<[u64]>,
-        non_zero: usize,
+        non_zero_count: usize,
     },
 }
 
@@ -44,7 +44,7 @@ impl SlotSet {
         Self {
             words: Words::Dense {
                 words: vec![u64::MAX; WORDS].into(),
-                non_zero: WORDS,
+                non_zero_count: WORDS,
             },
         }
     }
@@ -53,10 +53,10 @@ impl SlotSet {
     #[must_use]
     pub fn from_fn(is_in: impl Fn(SlotId) -> bool) -> Self {
         let mut set = Self::new();
-        for (shard, first) in (0..=u16::MAX).step_by(BITS).enumerate() {
-            let word = (0..64).fold(0, |word, bit| {
-                word | u64::from(is_in(SlotId::new(first | bit))).rotate_left(bit.into())
-            });
+        for (shard, first_slot) in (0..=u16::MAX).step_by(BITS).enumerate() {
+            let slots = (first_slot..=u16::MAX).take(BITS).map(SlotId::new);
+            let members = slots.filter(|slot| is_in(*slot));
+            let word = members.fold(0, |word, slot| word | bit_of(slot));
             set.set_shard(shard, word);
         }
         set
@@ -64,21 +64,22 @@ impl SlotSet {
 
     /// Adds a slot and returns whether it is new.
     pub fn insert(&mut self, slot: SlotId) -> bool {
-        let (shard, bit) = locate(slot);
-        self.update(shard, |word| word | bit) & bit == 0
+        let bit = bit_of(slot);
+        let before = self.replace_word(shard_of(slot), |word| word | bit);
+        before & bit == 0
     }
 
     /// Removes a slot and returns whether it was present.
     pub fn remove(&mut self, slot: SlotId) -> bool {
-        let (shard, bit) = locate(slot);
-        self.update(shard, |word| word & !bit) & bit != 0
+        let bit = bit_of(slot);
+        let before = self.replace_word(shard_of(slot), |word| word & !bit);
+        before & bit != 0
     }
 
     /// Whether the set contains a slot.
     #[must_use]
     pub fn contains(&self, slot: SlotId) -> bool {
-        let (shard, bit) = locate(slot);
-        self.shard_bits(shard) & bit != 0
+        self.shard_bits(shard_of(slot)) & bit_of(slot) != 0
     }
 
     /// Whether the set is empty.
@@ -90,23 +91,15 @@ impl SlotSet {
     /// The number of slots.
     #[must_use]
     pub fn len(&self) -> usize {
-        let ones = self.non_zero().map(|(_, word)| word.count_ones());
+        let ones = self.non_zero_words().map(|(_, word)| word.count_ones());
         ones.filter_map(|ones| usize::try_from(ones).ok())
             .fold(0, usize::saturating_add)
     }
 
     /// The slots in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = SlotId> {
-        self.non_zero().flat_map(|(shard, mut word)| {
-            let first = shard.saturating_mul(BITS);
-            std::iter::from_fn(move || {
-                let bit = usize::try_from(word.trailing_zeros()).ok()?;
-                // Clears the lowest bit, or ends the iteration at zero.
-                word &= word.checked_sub(1)?;
-                let slot = u16::try_from(first.saturating_add(bit)).ok()?;
-                Some(SlotId::new(slot))
-            })
-        })
+        self.non_zero_words()
+            .flat_map(|(shard, word)| slots_in(shard, word))
     }
 
     /// Adds the slots of another set.
@@ -114,26 +107,30 @@ impl SlotSet {
         match (&self.words, &other.words) {
             (_, Words::Sparse(words)) => {
                 for (shard, bits) in words {
-                    self.update(*shard, |word| word | bits);
+                    self.replace_word(*shard, |word| word | bits);
                 }
             }
             (Words::Sparse(_), Words::Dense { .. }) => {
                 let smaller = std::mem::replace(self, other.clone());
                 Self::extend(self, &smaller);
             }
-            (Words::Dense { .. }, Words::Dense { .. }) => self.zip(other, |own, other| own | other),
+            (Words::Dense { .. }, Words::Dense { .. }) => {
+                self.combine_with(other, |own, other| own | other);
+            }
         }
     }
 
     /// Removes the slots of another set.
     pub fn subtract(&mut self, other: &Self) {
         match &other.words {
-            Words::Sparse(words) if words.len() < self.shard_count() => {
+            Words::Sparse(words) if words.len() < self.non_zero_count() => {
                 for (shard, bits) in words {
-                    self.update(*shard, |word| word & !bits);
+                    self.replace_word(*shard, |word| word & !bits);
                 }
             }
-            Words::Sparse(_) | Words::Dense { .. } => self.zip(other, |own, other| own & !other),
+            Words::Sparse(_) | Words::Dense { .. } => {
+                self.combine_with(other, |own, other| own & !other);
+            }
         }
     }
 
@@ -145,11 +142,11 @@ impl SlotSet {
     /// The intersection of two sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
-        if other.shard_count() < self.shard_count() {
+        if other.non_zero_count() < self.non_zero_count() {
             return other.intersection(self);
         }
         let mut common = self.clone();
-        common.zip(other, |own, other| own & other);
+        common.combine_with(other, |own, other| own & other);
         common
     }
 
@@ -166,11 +163,9 @@ impl SlotSet {
     pub fn shard_bits(&self, shard: usize) -> u64 {
         match &self.words {
             Words::Sparse(words) => {
-                let found = words.binary_search_by_key(&shard, |(shard, _)| *shard);
-                found
-                    .ok()
-                    .and_then(|at| words.get(at))
-                    .map_or(0, |(_, word)| *word)
+                let index = words.binary_search_by_key(&shard, |(shard, _)| *shard).ok();
+                let entry = index.and_then(|index| words.get(index));
+                entry.map_or(0, |(_, word)| *word)
             }
             Words::Dense { words, .. } => words.get(shard).copied().unwrap_or(0),
         }
@@ -179,23 +174,25 @@ impl SlotSet {
     /// Replaces the slots of one shard.
     pub fn set_shard(&mut self, shard: usize, slots: u64) {
         if shard < WORDS {
-            self.update(shard, |_| slots);
+            self.replace_word(shard, |_| slots);
         }
     }
 
     /// The shards that have a slot in the set, in ascending order.
     pub fn shards(&self) -> impl Iterator<Item = usize> {
-        self.non_zero().map(|(shard, _)| shard)
+        self.non_zero_words().map(|(shard, _)| shard)
     }
 
-    const fn shard_count(&self) -> usize {
+    const fn non_zero_count(&self) -> usize {
         match &self.words {
             Words::Sparse(words) => words.len(),
-            Words::Dense { non_zero, .. } => *non_zero,
+            Words::Dense { non_zero_count, .. } => *non_zero_count,
         }
     }
 
-    fn non_zero(&self) -> impl Iterator<Item = (usize, u64)> {
+    /// Each shard that has a slot in the set, with its word.
+    fn non_zero_words(&self) -> impl Iterator<Item = (usize, u64)> {
+        // One of the two is empty. Chaining them gives both variants the same iterator type.
         let (sparse, dense): (&[(usize, u64)], &[u64]) = match &self.words {
             Words::Sparse(words) => (words, &[]),
             Words::Dense { words, .. } => (&[], words),
@@ -208,7 +205,7 @@ impl SlotSet {
     }
 
     /// Changes the word of one shard and returns its previous value.
-    fn update(&mut self, shard: usize, change: impl FnOnce(u64) -> u64) -> u64 {
+    fn replace_word(&mut self, shard: usize, change: impl FnOnce(u64) -> u64) -> u64 {
         let before = self.shard_bits(shard);
         let after = change(before);
         if after == before {
@@ -216,21 +213,26 @@ impl SlotSet {
         }
         match &mut self.words {
             Words::Sparse(words) => {
-                let at = words.partition_point(|(other, _)| *other < shard);
+                let index = words.partition_point(|(other, _)| *other < shard);
                 if before == 0 {
-                    words.insert(at, (shard, after));
+                    words.insert(index, (shard, after));
                 } else if after == 0 {
-                    words.remove(at);
-                } else if let Some((_, word)) = words.get_mut(at) {
+                    words.remove(index);
+                } else if let Some((_, word)) = words.get_mut(index) {
                     *word = after;
                 }
             }
-            Words::Dense { words, non_zero } => {
+            Words::Dense {
+                words,
+                non_zero_count,
+            } => {
                 if let Some(word) = words.get_mut(shard) {
                     *word = after;
-                    *non_zero = non_zero
-                        .wrapping_add((before == 0).into())
-                        .wrapping_sub((after == 0).into());
+                    if before == 0 {
+                        *non_zero_count = non_zero_count.wrapping_add(1);
+                    } else if after == 0 {
+                        *non_zero_count = non_zero_count.wrapping_sub(1);
+                    }
                 }
             }
         }
@@ -239,25 +241,28 @@ impl SlotSet {
     }
 
     /// Sets each word to `join(own, other)`. A sparse set skips its zero words, so there `join(0, _)` must be 0.
-    fn zip(&mut self, other: &Self, join: impl Fn(u64, u64) -> u64) {
+    fn combine_with(&mut self, other: &Self, join: impl Fn(u64, u64) -> u64) {
         match &mut self.words {
             Words::Sparse(words) => words.retain_mut(|(shard, word)| {
                 *word = join(*word, other.shard_bits(*shard));
                 *word != 0
             }),
-            Words::Dense { words, non_zero } => {
+            Words::Dense {
+                words,
+                non_zero_count,
+            } => {
                 let mut count = 0_usize;
-                for (own, other) in words.iter_mut().zip(other.dense().iter()) {
+                for (own, other) in words.iter_mut().zip(other.to_dense().iter()) {
                     *own = join(*own, *other);
                     count = count.wrapping_add((*own != 0).into());
                 }
-                *non_zero = count;
+                *non_zero_count = count;
             }
         }
         self.normalize();
     }
 
-    fn dense(&self) -> Cow<'_, [u64]> {
+    fn to_dense(&self) -> Cow<'_, [u64]> {
         match &self.words {
             Words::Sparse(sparse) => {
                 let mut words = vec![0; WORDS];
@@ -274,14 +279,14 @@ impl SlotSet {
 
     /// Switches to the representation that fits the set's size.
     fn normalize(&mut self) {
-        let non_zero = self.shard_count();
+        let non_zero_count = self.non_zero_count();
         self.words = match self.words {
-            Words::Sparse(_) if non_zero > MAX_SPARSE => Words::Dense {
-                words: self.dense().into(),
-                non_zero,
+            Words::Sparse(_) if non_zero_count > MAX_SPARSE => Words::Dense {
+                words: self.to_dense().into(),
+                non_zero_count,
             },
-            Words::Dense { .. } if non_zero <= MAX_SPARSE => {
-                Words::Sparse(self.non_zero().take(non_zero).collect())
+            Words::Dense { .. } if non_zero_count <= MAX_SPARSE => {
+                Words::Sparse(self.non_zero_words().take(non_zero_count).collect())
             }
             Words::Sparse(_) | Words::Dense { .. } => return,
         };
@@ -316,10 +321,28 @@ impl FromIterator<SlotId> for SlotSet {
     }
 }
 
-/// The shard of a slot, and the slot's bit in that shard's word.
-fn locate(slot: SlotId) -> (usize, u64) {
-    let bit = u32::from(slot.number()) % u64::BITS;
-    (slot.index() / BITS, 1_u64.rotate_left(bit))
+fn shard_of(slot: SlotId) -> usize {
+    slot.index() / BITS
+}
+
+/// The slot's bit in the word of its shard.
+fn bit_of(slot: SlotId) -> u64 {
+    1_u64.unbounded_shl(u32::from(slot.number()) % u64::BITS)
+}
+
+/// The slots whose bits are set in a shard's `word`, in ascending order.
+fn slots_in(shard: usize, mut word: u64) -> impl Iterator<Item = SlotId> {
+    let first_slot = shard.saturating_mul(BITS);
+    std::iter::from_fn(move || {
+        if word == 0 {
+            return None;
+        }
+        let lowest_bit = usize::try_from(word.trailing_zeros()).ok()?;
+        // Clears that bit.
+        word &= word.wrapping_sub(1);
+        let slot = u16::try_from(first_slot.saturating_add(lowest_bit)).ok()?;
+        Some(SlotId::new(slot))
+    })
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
 //! Billing periods: calendar periods that start on another day or at another time than the calendar's.
+//!
+//! A monthly quota may renew on the 15th at 09:00, for example, instead of on the 1st at midnight.
 
 use jiff::{
     Timestamp,
@@ -21,9 +23,9 @@ const WEEKDAYS: [&str; 7] = [
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PeriodStart {
     /// Months after January.
-    month: u8,
+    month_offset: u8,
     /// Days after Monday, or after the first of the month.
-    day: u8,
+    day_offset: u8,
     hour: u8,
     minute: u8,
     second: u8,
@@ -38,9 +40,9 @@ impl PeriodStart {
     /// A description of the valid forms.
     pub fn parse(text: &str, unit: CalendarUnit, zone: Zone) -> Result<Self, &'static str> {
         let text = text.trim();
-        let start = match local_time(text, zone) {
-            Some(at) => Self::of(at, unit),
-            None => Self::parse_parts(text, unit),
+        let start = match parse_datetime(text, zone) {
+            Some(datetime) => Self::from_datetime(datetime, unit),
+            None => Self::parse_day_and_time(text, unit),
         };
         start.ok_or(match unit {
             // Hours take no start, so this names the windows that do.
@@ -58,39 +60,45 @@ impl PeriodStart {
         })
     }
 
-    fn parse_parts(text: &str, unit: CalendarUnit) -> Option<Self> {
-        let (date, time) = text.split_once(' ').unwrap_or((text, "0"));
-        let from_one = |text: &str| text.parse::<u8>().ok()?.checked_sub(1);
-        let (month, day, time) = match unit {
-            CalendarUnit::Hour | CalendarUnit::Day => (0, 0, text),
-            CalendarUnit::Week => {
-                let date = date.to_ascii_lowercase();
-                let day = WEEKDAYS
-                    .iter()
-                    .position(|it| date.len() >= 3 && it.starts_with(&date))?;
-                (0, u8::try_from(day).ok()?, time)
-            }
-            CalendarUnit::Month => (0, from_one(date)?, time),
-            CalendarUnit::Year => {
-                let (month, day) = date.split_once('-')?;
-                // 2000 is a leap year.
-                Date::new(2000, month.parse().ok()?, day.parse().ok()?).ok()?;
-                (from_one(month)?, from_one(day)?, time)
+    /// Reads the forms without a year, such as `09:00`, `sunday` or `04-06 09:00`.
+    fn parse_day_and_time(text: &str, unit: CalendarUnit) -> Option<Self> {
+        let (day_text, time_text) = match unit {
+            CalendarUnit::Hour | CalendarUnit::Day => ("", text),
+            CalendarUnit::Week | CalendarUnit::Month | CalendarUnit::Year => {
+                text.split_once(' ').unwrap_or((text, "00:00"))
             }
         };
-        let mut time = time.trim().splitn(3, ':');
-        let mut next = || time.next().map_or(Some(0), |it| it.parse().ok());
-        Self::from_parts(unit, [month, day, next()?, next()?, next()?])
+        let (month_offset, day_offset) = match unit {
+            CalendarUnit::Hour | CalendarUnit::Day => (0, 0),
+            CalendarUnit::Week => (0, parse_weekday(day_text)?),
+            CalendarUnit::Month => (0, parse_ordinal(day_text)?),
+            CalendarUnit::Year => {
+                let (month, day) = day_text.split_once('-')?;
+                if !is_day_of_some_year(month, day) {
+                    return None;
+                }
+                (parse_ordinal(month)?, parse_ordinal(day)?)
+            }
+        };
+        let [hour, minute, second] = parse_time(time_text)?;
+        Self::from_parts(unit, [month_offset, day_offset, hour, minute, second])
     }
 
-    fn of(at: DateTime, unit: CalendarUnit) -> Option<Self> {
-        let (month, day) = match unit {
+    /// The place of `time` within its `unit`.
+    fn from_datetime(time: DateTime, unit: CalendarUnit) -> Option<Self> {
+        let (month_offset, day_offset) = match unit {
             CalendarUnit::Hour | CalendarUnit::Day => (0, 0),
-            CalendarUnit::Week => (0, at.weekday().to_monday_zero_offset()),
-            CalendarUnit::Month => (0, at.day().saturating_sub(1)),
-            CalendarUnit::Year => (at.month().saturating_sub(1), at.day().saturating_sub(1)),
+            CalendarUnit::Week => (0, time.weekday().to_monday_zero_offset()),
+            CalendarUnit::Month => (0, time.day().saturating_sub(1)),
+            CalendarUnit::Year => (time.month().saturating_sub(1), time.day().saturating_sub(1)),
         };
-        let parts = [month, day, at.hour(), at.minute(), at.second()];
+        let parts = [
+            month_offset,
+            day_offset,
+            time.hour(),
+            time.minute(),
+            time.second(),
+        ];
         Self::from_parts(unit, parts.map(i8::cast_unsigned))
     }
 
@@ -111,8 +119,8 @@ impl PeriodStart {
             return None;
         }
         Some(Self {
-            month,
-            day,
+            month_offset: month,
+            day_offset: day,
             hour,
             minute,
             second,
@@ -122,43 +130,87 @@ impl PeriodStart {
     /// The month, day, hour, minute and second within the unit, each counted from zero.
     #[must_use]
     pub const fn parts(self) -> [u8; 5] {
-        [self.month, self.day, self.hour, self.minute, self.second]
+        [
+            self.month_offset,
+            self.day_offset,
+            self.hour,
+            self.minute,
+            self.second,
+        ]
     }
 
     /// The start as [`parse`](Self::parse) reads it.
     #[must_use]
     pub fn describe(self, unit: CalendarUnit) -> String {
-        let (month, day) = (self.month.saturating_add(1), self.day.saturating_add(1));
+        let (month, day) = (
+            self.month_offset.saturating_add(1),
+            self.day_offset.saturating_add(1),
+        );
         let time = format!("{:02}:{:02}:{:02}", self.hour, self.minute, self.second);
         match unit {
             CalendarUnit::Hour | CalendarUnit::Day => time,
             CalendarUnit::Week => format!(
                 "{} {time}",
-                WEEKDAYS.get(usize::from(self.day)).unwrap_or(&"")
+                WEEKDAYS.get(usize::from(self.day_offset)).unwrap_or(&"")
             ),
             CalendarUnit::Month => format!("{day} {time}"),
             CalendarUnit::Year => format!("{month:02}-{day:02} {time}"),
         }
     }
 
-    /// The local start in the unit whose first day is `first`. A day that a month lacks is its last day.
-    pub(super) fn within(self, unit: CalendarUnit, first: Date) -> Option<DateTime> {
-        let [month, day, hour, minute, second] = self.parts().map(u8::cast_signed);
+    /// The local time of the start in the unit that begins on `first_day`. A day that a month lacks is its last day.
+    pub(super) fn start_in(self, unit: CalendarUnit, first_day: Date) -> Option<DateTime> {
+        let [month_offset, day_offset, hour, minute, second] = self.parts().map(u8::cast_signed);
         let date = match unit {
-            CalendarUnit::Hour | CalendarUnit::Day => first,
-            CalendarUnit::Week => (0..day).try_fold(first, |date, _| date.tomorrow().ok())?,
+            CalendarUnit::Hour | CalendarUnit::Day => first_day,
+            CalendarUnit::Week => {
+                (0..day_offset).try_fold(first_day, |date, _| date.tomorrow().ok())?
+            }
             CalendarUnit::Month | CalendarUnit::Year => {
-                let first = Date::new(first.year(), first.month().saturating_add(month), 1).ok()?;
-                let day = day.saturating_add(1).min(first.days_in_month());
-                Date::new(first.year(), first.month(), day).ok()?
+                let year = first_day.year();
+                let month = first_day.month().saturating_add(month_offset);
+                let last_day = Date::new(year, month, 1).ok()?.days_in_month();
+                Date::new(year, month, day_offset.saturating_add(1).min(last_day)).ok()?
             }
         };
         Some(date.to_datetime(Time::new(hour, minute, second, 0).ok()?))
     }
 }
 
+/// Reads at least three letters of a weekday as the days after Monday.
+fn parse_weekday(text: &str) -> Option<u8> {
+    if text.len() < 3 {
+        return None;
+    }
+    let prefix = text.to_ascii_lowercase();
+    let index = WEEKDAYS.iter().position(|name| name.starts_with(&prefix))?;
+    u8::try_from(index).ok()
+}
+
+/// Reads a day or month that counts from one as an offset that counts from zero.
+fn parse_ordinal(text: &str) -> Option<u8> {
+    text.parse::<u8>().ok()?.checked_sub(1)
+}
+
+fn is_day_of_some_year(month: &str, day: &str) -> bool {
+    const LEAP_YEAR: i16 = 2000;
+    let (Ok(month), Ok(day)) = (month.parse(), day.parse()) else {
+        return false;
+    };
+    Date::new(LEAP_YEAR, month, day).is_ok()
+}
+
+/// Reads `HH`, `HH:MM` or `HH:MM:SS` as hour, minute and second, without checking their ranges.
+fn parse_time(text: &str) -> Option<[u8; 3]> {
+    let mut time = [0; 3];
+    for (number, digits) in time.iter_mut().zip(text.trim().splitn(3, ':')) {
+        *number = digits.parse().ok()?;
+    }
+    Some(time)
+}
+
 /// Reads Unix seconds or an ISO 8601 date, with or without a time and an offset, as a local time of `zone`.
-fn local_time(text: &str, zone: Zone) -> Option<DateTime> {
+fn parse_datetime(text: &str, zone: Zone) -> Option<DateTime> {
     let instant = match text.as_bytes() {
         // A year and a hyphen begin an ISO 8601 date.
         [_, _, _, _, b'-', ..] => match text.parse() {
