@@ -1,7 +1,7 @@
 //! The counting algorithms. Each has a `merge` submodule that combines the counts of several nodes.
 //!
-//! An algorithm is a set of pure functions on a counter's state, a borrowed slice of `u64` words. The store
-//! owns the words, and `counter` dispatches from a rule to its algorithm.
+//! An algorithm is a set of pure functions on a counter's state, which it borrows as a [`CounterRef`] or a
+//! [`CounterMut`]. The store owns the state, and `counter` dispatches from a rule to its algorithm.
 //!
 //! | Module | Algorithms |
 //! | --- | --- |
@@ -10,10 +10,76 @@
 //! | `log` | `sliding-log`, `concurrency` |
 //! | `bucket` | `token-bucket`, `leaky-bucket` |
 //!
-//! Each module only reports usage. `admission` turns usage into a verdict.
+//! Each module only reports usage. `admission` turns usage into a verdict. `grid` counts per slice of time, for the
+//! sliding window and the bucket.
 
 pub(crate) mod admission;
 pub(crate) mod bucket;
 pub(crate) mod fixed_window;
+mod grid;
 pub(crate) mod log;
 pub(crate) mod sliding_window;
+
+use crate::{rule::Rule, units::Nanos};
+
+/// A counter's state, borrowed for reading.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CounterRef<'a> {
+    /// The [`Rule::recorded_capacity`] of the rule that last charged the counter.
+    pub(crate) recorded_capacity: u64,
+    /// The time of the last charge. A bucket's refunds and merges advance it too.
+    pub(crate) updated_at: Nanos,
+    /// The counts, in the layout of the counter's algorithm.
+    pub(crate) words: &'a [u64],
+}
+
+impl CounterRef<'_> {
+    pub(crate) const fn empty(rule: &Rule, now: Nanos) -> Self {
+        Self {
+            recorded_capacity: rule.recorded_capacity(),
+            updated_at: now,
+            words: &[],
+        }
+    }
+}
+
+/// A counter's state, borrowed for writing. The fields are those of [`CounterRef`].
+#[derive(Debug)]
+pub(crate) struct CounterMut<'a> {
+    pub(crate) recorded_capacity: u64,
+    pub(crate) updated_at: &'a mut Nanos,
+    pub(crate) words: &'a mut [u64],
+}
+
+impl CounterMut<'_> {
+    pub(crate) const fn view(&self) -> CounterRef<'_> {
+        CounterRef {
+            recorded_capacity: self.recorded_capacity,
+            updated_at: *self.updated_at,
+            words: self.words,
+        }
+    }
+
+    pub(crate) const fn reborrow(&mut self) -> CounterMut<'_> {
+        CounterMut {
+            recorded_capacity: self.recorded_capacity,
+            updated_at: self.updated_at,
+            words: self.words,
+        }
+    }
+
+    /// Sets `updated_at` to `time`, unless it is later already.
+    pub(crate) fn advance_to(&mut self, time: Nanos) {
+        *self.updated_at = time.max(*self.updated_at);
+    }
+}
+
+/// The units that a stored count stands for. A count is negative if another node's refund was replicated before its
+/// charge, and then stands for zero.
+const fn units_in(count: i64) -> u64 {
+    if count < 0 { 0 } else { count.cast_unsigned() }
+}
+
+fn to_u64(number: usize) -> u64 {
+    u64::try_from(number).unwrap_or(u64::MAX)
+}

@@ -7,15 +7,18 @@
 //!
 //! To bound the number of series, a store may *compact* two old ones: it replaces them with their sum.
 //!
-//! Nodes share no clock, so times in a series are on its writer's monotonic clock, and the sender attaches that clock's
-//! reading. If a series sent at 100 s arrives when the local clock reads 530 s, its charge at 97 s is dated 527 s. This
-//! ignores the time in transit, so counts expire late by the delivery delay, and never early.
+//! Nodes share no clock, so times in a series are on its writer's monotonic clock. The receiver converts them.
+
+mod view;
 
 use smallvec::SmallVec;
 
+pub(crate) use self::view::{
+    BucketWriters, SeriesRef, SeriesUpdate, add_clock_offset, clock_offset, last_update,
+};
 use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 
-/// The id that tells a counter's series apart. Despite its name, it does not identify a node.
+/// The id that tells a counter's series apart. One node at a time writes under it.
 ///
 /// A node begins the series of many keys under one id, say 7. When it hands those keys off to another node, that node
 /// may *continue* the series: it writes the next versions, still under 7. The first node takes a new id, as it also
@@ -48,6 +51,10 @@ pub enum CounterKind {
     /// The ban of the key.
     Ban,
 }
+
+/// The writer id reserved for a *baseline*. A node that cannot reach a key's owner starts its own counter from the
+/// usage that the owner last reported. It stores that usage as a series of this writer, and never sends it.
+pub(crate) const BASELINE_WRITER: u64 = u64::MAX;
 
 /// The highest version. It marks a series that can never change, such as the result of a compaction.
 pub(crate) const FINAL_VERSION: u64 = (1 << 48) - 1;
@@ -100,95 +107,4 @@ pub enum MergeOutcome {
     Own,
     /// The counter has too many series, or the words are malformed.
     Refused,
-}
-
-/// A borrowed series, with times on its writer's clock.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SeriesRef<'a> {
-    pub(crate) writer: u64,
-    /// The time of the last charge.
-    pub(crate) updated_at: Nanos,
-    /// The local clock minus the writer's, in two's complement.
-    pub(crate) clock_offset: u64,
-    pub(crate) words: &'a [u64],
-}
-
-impl<'a> SeriesRef<'a> {
-    /// Wraps the words of a total as a series on the local clock. A total has no writer, so the id is only a
-    /// placeholder, and does not make the total a seed.
-    pub(crate) const fn from_total(latest: Nanos, words: &'a [u64]) -> Self {
-        Self {
-            writer: BASELINE_WRITER,
-            updated_at: latest,
-            clock_offset: 0,
-            words,
-        }
-    }
-
-    /// The series as seen from a local clock that is ahead by `nanos`.
-    pub(crate) const fn ahead_by(self, nanos: u64) -> Self {
-        Self {
-            clock_offset: self.clock_offset.wrapping_add(nanos),
-            ..self
-        }
-    }
-
-    /// Converts a time on the writer's clock to the local clock, clamped to `0..=bound`.
-    pub(crate) fn local_time(&self, instant: u64, bound: Nanos) -> u64 {
-        add_clock_offset(instant, self.clock_offset).min(bound.as_nanos())
-    }
-
-    /// The time of the last charge on the local clock, at most `bound`.
-    pub(crate) fn local_updated_at(&self, bound: Nanos) -> Nanos {
-        Nanos::new(self.local_time(self.updated_at.as_nanos(), bound))
-    }
-}
-
-/// The ids that the merge of a token or leaky bucket must recognise.
-///
-/// A bucket drains as a whole, so each of its series holds all the usage that its writer knows of. To keep the merge
-/// from counting a charge twice, the series also lists, by id, whose charges that usage includes.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct BucketWriters<'a> {
-    /// The id under which this node writes.
-    pub(crate) local: u64,
-    /// The writers whose series have been replaced by a tombstone ([`Body::Void`]). Their charges no longer count.
-    pub(crate) deleted: &'a [u64],
-    /// The same list before the update that is being merged. The difference is what that update deletes.
-    pub(crate) deleted_before: &'a [u64],
-}
-
-impl<'a> BucketWriters<'a> {
-    /// For an operation that does not change which writers are deleted.
-    pub(crate) const fn new(local: u64, deleted: &'a [u64]) -> Self {
-        Self {
-            local,
-            deleted,
-            deleted_before: deleted,
-        }
-    }
-}
-
-/// The writer id reserved for a *seed*. A node that cannot reach a key's owner starts its own counter from the usage
-/// that the owner last reported. It stores that usage as a series of this writer, and never sends it.
-pub(crate) const BASELINE_WRITER: u64 = u64::MAX;
-
-/// Adds a two's complement `offset` to an instant, saturating at both ends.
-pub(crate) fn add_clock_offset(instant: u64, offset: u64) -> u64 {
-    match offset.cast_signed() {
-        back @ ..0 => instant.saturating_sub(back.unsigned_abs()),
-        ahead => instant.saturating_add(ahead.unsigned_abs()),
-    }
-}
-
-/// The [`SeriesRef::clock_offset`] of a series that was sent at `sent_at` on its writer's clock and arrives at `now`.
-pub(crate) fn clock_offset(now: Nanos, sent_at: u64, latest: Nanos) -> u64 {
-    // A faulty writer may date its `latest` charge after `sent_at`. Use the later time, so no charge is in the future.
-    let is_faulty = latest.as_nanos().wrapping_sub(sent_at).cast_signed() > 0;
-    let sent_at = if is_faulty {
-        latest.as_nanos()
-    } else {
-        sent_at
-    };
-    now.as_nanos().wrapping_sub(sent_at)
 }

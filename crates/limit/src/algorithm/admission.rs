@@ -75,7 +75,8 @@ impl Admission {
         &self,
         usage: &impl Usage,
         outcome: Outcome,
-        (cost, pending): (Cost, Cost),
+        cost: Cost,
+        pending: Cost,
     ) -> Verdict {
         let wanted = cost.units().saturating_add(pending.units());
         let retry_after = if cost == Cost::ZERO {

@@ -1,73 +1,109 @@
 //! The fixed window: one count that restarts with each window of wall time.
 //!
-//! The state is three `u64` words: the start and end of the last charge's window, in Unix time, and the count. By
-//! design, up to twice the limit can be admitted around a boundary.
+//! The state is a [`WindowCount`]: the window of the last charge, and its count. By design, up to twice the limit can
+//! be admitted around a boundary.
 //!
 //! A counter stays in its window until that ends. This holds even for a window that has not yet begun locally, which a
 //! node with a faster clock can replicate here. `store::wall_clock` handles clock corrections.
 
 pub(crate) mod merge;
 
+use super::{
+    admission::{self, Usage as _},
+    units_in,
+};
 use crate::{
-    algorithm::admission::{self, Usage as _},
     rule::FixedWindow,
     units::{Cost, Nanos},
 };
 
 pub(crate) const WORDS: usize = 3;
 
-/// A fixed window's usage at one instant.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct FixedUsage {
-    /// The current window, in Unix time.
+/// The state of a counter, which is stored as three `u64` words.
+#[derive(Clone, Copy, Debug, Default)]
+struct WindowCount {
+    /// The window's bounds, in Unix time.
     start: Nanos,
     end: Nanos,
     /// Negative if another node's refund was replicated before its charge.
-    counted: i64,
-    /// The caller's Unix time, from which waits are measured.
-    requested: Nanos,
+    count: i64,
+}
+
+impl WindowCount {
+    const fn decode(words: &[u64]) -> Option<Self> {
+        let [start, end, count] = *words else {
+            return None;
+        };
+        Some(Self {
+            start: Nanos::new(start),
+            end: Nanos::new(end),
+            count: count.cast_signed(),
+        })
+    }
+
+    const fn encode(self) -> [u64; WORDS] {
+        let (start, end) = (self.start.as_nanos(), self.end.as_nanos());
+        [start, end, self.count.cast_unsigned()]
+    }
+
+    const fn write_to(self, words: &mut [u64]) {
+        if words.len() == WORDS {
+            words.copy_from_slice(&self.encode());
+        }
+    }
+
+    const fn bounds(self) -> (Nanos, Nanos) {
+        (self.start, self.end)
+    }
+
+    /// The last representable window never ends.
+    fn is_endless(self) -> bool {
+        self.end == Nanos::MAX
+    }
+}
+
+/// A fixed window's usage at one instant.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FixedUsage {
+    current: WindowCount,
+    /// In Unix time.
+    now: Nanos,
 }
 
 impl FixedUsage {
-    /// Reads a counter that was last charged at `latest`. Both times are Unix times.
-    pub(crate) fn at(rule: &FixedWindow, words: &[u64], latest: Nanos, requested: Nanos) -> Self {
-        let unix = requested.max(latest);
-        if let [start, end, used] = *words
-            // A window from a clock that is ahead counts as current. The last representable window never ends.
-            && (unix.as_nanos() < end || end == u64::MAX)
-        {
-            return Self {
-                start: Nanos::new(start),
-                end: Nanos::new(end),
-                counted: used.cast_signed(),
-                requested,
-            };
-        }
-        let (start, end) = rule.window_at(unix);
-        Self {
-            start,
-            end,
-            counted: 0,
-            requested,
-        }
+    /// Reads a counter that was last charged at `updated_at`. Both times are Unix times.
+    pub(crate) fn at(params: &FixedWindow, words: &[u64], updated_at: Nanos, now: Nanos) -> Self {
+        let clamped_now = now.max(updated_at);
+        let current = match WindowCount::decode(words) {
+            Some(stored) if clamped_now < stored.end || stored.is_endless() => stored,
+            Some(_) | None => {
+                let (start, end) = params.window_at(clamped_now);
+                WindowCount {
+                    start,
+                    end,
+                    count: 0,
+                }
+            }
+        };
+        Self { current, now }
     }
 
     /// The start of the window, which identifies it in a receipt.
     pub(crate) const fn start(&self) -> u64 {
-        self.start.as_nanos()
+        self.current.start.as_nanos()
     }
 }
 
 impl admission::Usage for FixedUsage {
     fn used(&self) -> u64 {
-        self.counted.max(0).unsigned_abs()
+        units_in(self.current.count)
     }
 
     fn wait_until_within(&self, room: u64) -> Nanos {
         if self.used() <= room {
             return Nanos::ZERO;
         }
-        self.end.saturating_sub(self.requested)
+        self.current.end.saturating_sub(self.now)
     }
 
     fn wait_until_empty(&self) -> Nanos {
@@ -77,18 +113,15 @@ impl admission::Usage for FixedUsage {
 
 /// Adds `units` without checking the limit.
 pub(crate) fn charge(words: &mut [u64], usage: &FixedUsage, units: u64) {
-    if let [start, end, used] = words {
-        *start = usage.start.as_nanos();
-        *end = usage.end.as_nanos();
-        let counted = usage.counted.saturating_add_unsigned(units);
-        *used = counted.cast_unsigned();
-    }
+    let mut charged = usage.current;
+    charged.count = charged.count.saturating_add_unsigned(units);
+    charged.write_to(words);
 }
 
 /// Puts a new counter into the window with these bounds, in Unix time.
 pub(crate) const fn set_window(words: &mut [u64], (start, end): (Nanos, Nanos)) {
-    if let [stored_start, stored_end, _] = words {
-        (*stored_start, *stored_end) = (start.as_nanos(), end.as_nanos());
+    if let Some(WindowCount { count, .. }) = WindowCount::decode(words) {
+        WindowCount { start, end, count }.write_to(words);
     }
 }
 
@@ -102,12 +135,13 @@ pub(crate) fn refund_at(words: &mut [u64], usage: &FixedUsage, start: u64, cost:
 
 /// Refunds from the current window, down to zero. Returns whether the state changed.
 pub(crate) fn refund(words: &mut [u64], usage: &FixedUsage, cost: Cost) -> bool {
-    match words {
-        [start, _, used] if *start == usage.start() => {
+    match WindowCount::decode(words) {
+        Some(mut stored) if stored.start == usage.current.start => {
             let taken = cost.units().min(usage.used());
-            *used = used.wrapping_sub(taken);
+            stored.count = stored.count.wrapping_sub_unsigned(taken);
+            stored.write_to(words);
             taken > 0
         }
-        _ => false,
+        Some(_) | None => false,
     }
 }

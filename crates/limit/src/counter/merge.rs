@@ -11,8 +11,7 @@
 //!
 //! A bucket drains as a whole, so its series overlap and cannot be added. Say A and B both have a level of 8, and then
 //! A charges 6 and B charges 4. B's series holds 12, and lists how much each writer has charged. From that list, A sees
-//! that it lacks only B's 4, and arrives at 18, not 14 + 12. [`BucketWriters`] tells a bucket's merge which writer in such a
-//! list is this node, and which writers' series have been deleted.
+//! that it lacks only B's 4, and arrives at 18, not 14 + 12. Only buckets use the [`BucketWriters`] parameter.
 //!
 //! - Foreign times are converted to the local clock and never placed in the future. Counts expire late by the
 //!   delivery delay, plus at most one slice in a sliding window, but never early.
@@ -27,7 +26,10 @@ use crate::{
         sliding_window,
     },
     rule::{Algorithm, FixedWindow, Rule, SlidingWindow},
-    series::{Body, BucketWriters, CounterKind, FINAL_VERSION, Series, SeriesRef, SeriesWords},
+    series::{
+        Body, BucketWriters, CounterKind, FINAL_VERSION, Series, SeriesRef, SeriesUpdate,
+        SeriesWords, last_update,
+    },
     units::{Nanos, Window},
 };
 
@@ -41,12 +43,12 @@ enum Family<'a> {
 
 const fn family(algorithm: &Algorithm) -> Family<'_> {
     match algorithm {
-        Algorithm::SlidingWindow(rule) => Family::Sliding(rule),
-        Algorithm::FixedWindow(rule) => Family::Fixed(rule),
-        Algorithm::SlidingLog(rule) => Family::Log(EntryKind::Charges(rule.window)),
-        Algorithm::Concurrency(rule) => Family::Log(EntryKind::Permits(rule.ttl)),
-        Algorithm::TokenBucket(rule) => Family::Bucket(rule.window),
-        Algorithm::LeakyBucket(rule) => Family::Bucket(rule.window),
+        Algorithm::SlidingWindow(params) => Family::Sliding(params),
+        Algorithm::FixedWindow(params) => Family::Fixed(params),
+        Algorithm::SlidingLog(params) => Family::Log(EntryKind::Charges(params.window)),
+        Algorithm::Concurrency(params) => Family::Log(EntryKind::Permits(params.ttl)),
+        Algorithm::TokenBucket(params) => Family::Bucket(params.window),
+        Algorithm::LeakyBucket(params) => Family::Bucket(params.window),
     }
 }
 
@@ -57,20 +59,16 @@ const fn family(algorithm: &Algorithm) -> Family<'_> {
 pub(crate) fn build_total(
     rule: &Rule,
     total: CounterMut<'_>,
-    at: ClockReading,
+    clock: ClockReading,
     series: &[SeriesRef<'_>],
     deleted: &[u64],
 ) {
-    let (total, now, all) = (
-        (total.words, total.updated_at),
-        at.now,
-        series.iter().copied(),
-    );
+    let now = clock.now;
     match family(&rule.algorithm) {
-        Family::Sliding(rule) => sliding_window::merge::combine(rule, total, now, all),
-        Family::Fixed(_) => fixed_window::merge::combine(total, now, all),
-        Family::Log(kind) => log::merge::combine(kind, total, now, series),
-        Family::Bucket(window) => bucket::merge::combine(window, total, now, series, deleted),
+        Family::Sliding(params) => sliding_window::merge::build_total(params, total, now, series),
+        Family::Fixed(_) => fixed_window::merge::build_total(total, now, series.iter().copied()),
+        Family::Log(kind) => log::merge::build_total(kind, total, now, series),
+        Family::Bucket(window) => bucket::merge::build_total(window, total, now, series, deleted),
     }
 }
 
@@ -78,90 +76,85 @@ pub(crate) fn build_total(
 pub(crate) fn local_series(
     rule: &Rule,
     total: CounterRef<'_>,
-    at: ClockReading,
+    clock: ClockReading,
     foreign: &[SeriesRef<'_>],
     writers: BucketWriters<'_>,
 ) -> SeriesWords {
-    let (words, latest, all) = (total.words, total.updated_at, foreign.iter().copied());
     match family(&rule.algorithm) {
-        Family::Sliding(rule) => sliding_window::merge::local_series(rule, (words, latest), all),
-        Family::Fixed(_) => fixed_window::merge::local_series(words, all),
-        Family::Log(kind) => log::merge::local_series(kind, (words, latest), at.now, foreign),
-        Family::Bucket(_) => bucket::merge::local_series((words, latest), at.now, foreign, writers),
+        Family::Sliding(params) => sliding_window::merge::local_series(params, total, foreign),
+        Family::Fixed(_) => fixed_window::merge::local_series(total.words, foreign.iter().copied()),
+        Family::Log(kind) => log::merge::local_series(kind, total, clock.now, foreign),
+        Family::Bucket(_) => bucket::merge::local_series(total, clock.now, foreign, writers),
     }
 }
 
-/// Updates a total after a `change` of one writer's series, given as `(old, new)`. `others` are the remaining foreign
-/// series.
+/// Updates a total when one writer's series changes from `old` to `new`. `others` are the remaining foreign series.
 ///
 /// A bucket drains by the limit and capacity of its newest charge, which each series carries. Returns true if the total
 /// has adopted those of `new`, so that the caller must record the new capacity.
 pub(crate) fn update_total(
     rule: &Rule,
     total: CounterMut<'_>,
-    at: ClockReading,
+    clock: ClockReading,
     others: &[SeriesRef<'_>],
-    change: (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
+    (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
     writers: BucketWriters<'_>,
 ) -> bool {
-    let (total, now) = ((total.words, total.updated_at), at.now);
+    let now = clock.now;
+    let update = SeriesUpdate { others, old, new };
+    let mut adopted_tier = None;
     match family(&rule.algorithm) {
-        Family::Sliding(rule) => sliding_window::merge::replace(rule, total, now, others, change),
-        Family::Fixed(_) => fixed_window::merge::replace(total, now, others, change),
-        Family::Log(kind) => log::merge::replace(kind, total, now, others, change),
+        Family::Sliding(params) => sliding_window::merge::update_total(params, total, now, update),
+        Family::Fixed(_) => fixed_window::merge::update_total(total, now, update),
+        Family::Log(kind) => log::merge::update_total(kind, total, now, update),
         Family::Bucket(window) => {
-            return bucket::merge::replace(window, total, now, others, change, writers);
+            adopted_tier = bucket::merge::update_total(window, total, now, update, writers);
         }
     }
-    false
+    adopted_tier.is_some()
 }
 
 /// Sums two series into one, to bound their number. Returns the local time of its last charge, and its words.
 pub(crate) fn compact(
     rule: &Rule,
-    at: ClockReading,
+    clock: ClockReading,
     both: [SeriesRef<'_>; 2],
     writers: BucketWriters<'_>,
 ) -> (Nanos, SeriesWords) {
     if let Family::Bucket(window) = family(&rule.algorithm) {
-        return bucket::merge::compact(window, at.now, both, writers);
+        let updated_at = last_update(both.into_iter(), clock.now).unwrap_or(clock.now);
+        let words = bucket::merge::handoff::compact(window, updated_at, both, writers);
+        return (updated_at, words);
     }
-    let (mut latest, mut words) = (Nanos::ZERO, vec![0; words_needed(rule, None, &both)]);
-    let sum = CounterMut {
+    let mut updated_at = Nanos::ZERO;
+    let mut sum = CounterMut {
         recorded_capacity: rule.recorded_capacity(),
-        updated_at: &mut latest,
-        words: &mut words,
+        updated_at: &mut updated_at,
+        words: &mut vec![0; words_needed(rule, None, &both)],
     };
-    build_total(rule, sum, at, &both, writers.deleted);
-    let sum = CounterRef {
-        words: &words,
-        ..CounterRef::empty(rule, latest)
-    };
+    build_total(rule, sum.reborrow(), clock, &both, writers.deleted);
     // With no foreign series to subtract, this only encodes the sum as a series.
-    (latest, local_series(rule, sum, at, &[], writers))
+    let words = local_series(rule, sum.view(), clock, &[], writers);
+    (updated_at, words)
 }
 
 /// What to add to the local clock so that a sliding window's time slices begin where those of
 /// `series` do. Zero for other algorithms.
 pub(crate) fn grid_offset(rule: &Rule, series: SeriesRef<'_>) -> u64 {
     match family(&rule.algorithm) {
-        Family::Sliding(rule) => sliding_window::merge::phase(rule, series),
+        Family::Sliding(params) => sliding_window::merge::grid_offset(params, series),
         Family::Fixed(_) | Family::Log(_) | Family::Bucket(_) => 0,
     }
 }
 
 /// The units that a series has charged, including any that have expired since.
 pub(crate) fn charged_units(rule: &Rule, series: SeriesRef<'_>) -> u64 {
-    let counts = match family(&rule.algorithm) {
-        Family::Sliding(_) => series.words,
-        // The words are the window's start, its end and the count.
-        Family::Fixed(_) => series.words.get(2..).unwrap_or_default(),
-        // The words are the ring's position, the sum of the entries, and the entries.
-        Family::Log(_) => series.words.get(1..2).unwrap_or_default(),
-        Family::Bucket(_) => return bucket::merge::charged_units(series),
-    };
-    let charges = counts.iter().filter(|count| count.cast_signed() > 0);
-    charges.fold(0, |sum, count| sum.saturating_add(*count))
+    match family(&rule.algorithm) {
+        Family::Sliding(_) => sliding_window::merge::charged_units(series),
+        Family::Fixed(_) => fixed_window::merge::charged_units(series),
+        Family::Log(_) => log::merge::charged_units(series),
+        Family::Bucket(_) => bucket::merge::encoding::charged_units(series),
+    }
 }
 
 /// Makes a bucket's new total list the charges of the `inherited` series as this node's own.
@@ -176,7 +169,7 @@ pub(crate) fn inherit_charges<'a>(
     inherited: impl Iterator<Item = SeriesRef<'a>>,
 ) {
     if let Family::Bucket(_) = family(&rule.algorithm) {
-        bucket::merge::inherit_charges(words, now, continued, inherited);
+        bucket::merge::handoff::inherit_charges(words, now, continued, inherited);
     }
 }
 
@@ -185,15 +178,21 @@ pub(crate) fn inherit_charges<'a>(
 ///
 /// A bucket's series then lists as charged only the units that have not drained, so that the receiver adds only those.
 pub(crate) fn finalize(series: &mut Series) {
-    let Body::Counts { latest, words, .. } = &mut series.body else {
+    let Body::Counts {
+        latest: updated_at,
+        words,
+        ..
+    } = &mut series.body
+    else {
         return;
     };
     series.version = FINAL_VERSION;
     if let CounterKind::Charges(algorithm) = &series.counter
         && let Family::Bucket(window) = family(algorithm)
     {
-        let since_last_charge = Nanos::new(series.clock).saturating_sub(*latest);
-        bucket::merge::encoding::finalize(window, words, since_last_charge);
+        let sent_at = Nanos::new(series.clock);
+        let since_last_charge = sent_at.saturating_sub(*updated_at);
+        bucket::merge::handoff::finalize(window, words, since_last_charge);
     }
 }
 
@@ -203,7 +202,7 @@ pub(crate) fn finalize(series: &mut Series) {
 /// its own charges.
 pub(crate) fn clear_local_charges(rule: &Rule, words: &mut [u64]) {
     if let Family::Bucket(_) = family(&rule.algorithm) {
-        bucket::merge::encoding::clear_local_charges(words);
+        bucket::merge::handoff::clear_local_charges(words);
     }
 }
 
@@ -227,12 +226,12 @@ pub(crate) fn words_in_use(rule: &Rule, padded: &[u64]) -> usize {
 }
 
 /// When a series stops counting, on the local clock.
-pub(crate) fn expires_at(rule: &Rule, at: ClockReading, source: SeriesRef<'_>) -> Nanos {
+pub(crate) fn expires_at(rule: &Rule, clock: ClockReading, series: SeriesRef<'_>) -> Nanos {
     match family(&rule.algorithm) {
-        Family::Sliding(rule) => sliding_window::merge::expires_at(rule, source),
-        Family::Fixed(_) => fixed_window::merge::expires_at(at.unix_origin, source.words),
-        Family::Log(kind) => log::merge::expires_at(kind, source),
-        Family::Bucket(window) => bucket::merge::encoding::expires_at(window, source),
+        Family::Sliding(params) => sliding_window::merge::expires_at(params, series),
+        Family::Fixed(_) => fixed_window::merge::expires_at(clock.unix_origin, series.words),
+        Family::Log(kind) => log::merge::expires_at(kind, series),
+        Family::Bucket(window) => bucket::merge::encoding::expires_at(window, series),
     }
 }
 
@@ -240,7 +239,7 @@ pub(crate) fn expires_at(rule: &Rule, at: ClockReading, source: SeriesRef<'_>) -
 pub(crate) fn is_valid(rule: &Rule, words: &[u64]) -> bool {
     match family(&rule.algorithm) {
         Family::Sliding(_) => words.len() == word_count(&rule.algorithm),
-        Family::Fixed(rule) => fixed_window::merge::is_valid(rule, words),
+        Family::Fixed(params) => fixed_window::merge::is_valid(params, words),
         Family::Log(_) => log::merge::is_valid(words),
         Family::Bucket(_) => bucket::merge::encoding::is_valid(words),
     }

@@ -1,145 +1,236 @@
 //! Records a bucket's recent charges, so that a refund does not cancel later charges.
 //!
 //! A bucket drains 1 unit per second. It is charged 10, and 8 seconds later 5, so its *level* (used capacity) is 7.
-//! Refunding all 10 would now erase the 5 too. The refund must stop at the *floor*: the level that the later charges
-//! alone would have produced. Here the floor is 5, so only 2 units are refunded.
+//! Refunding all 10 would now erase the 5 too. The refund must stop at the level that the later charges alone would
+//! have left. Here that is 5, so only 2 units are refunded.
 //!
-//! To find the floor, the history counts the charged units per time slice, with the `sliding_window` algorithm. It is
-//! stored in the last ten of the bucket's `u64` words. It does not know when in its slice a charge was made, so a floor
-//! can be too high by one slice's drain. That error does not depend on the number or order of refunds.
+//! To find that level, the history counts the charged units per *slice* of time, as a sliding window does. It does not
+//! know when in its slice a charge was made, so the result can be too high by one slice's drain. That error does not
+//! depend on the number or order of refunds.
 //!
 //! Invariant: the counts from any slice onwards are at least the unrefunded charges since that slice began,
-//! so the floor is never too low. See `docs/decisions/0014-reservations-of-buckets.md`.
+//! so the result is never too low. See `docs/decisions/0014-reservations-of-buckets.md`.
 
 use smallvec::SmallVec;
 
-use super::{BucketParams, BucketUsage, REFUNDED, limit_of, position, word};
+use super::{BucketParams, layout, params::Parts, position, refund::Charge};
 use crate::{
-    algorithm::sliding_window::{self, Slice},
-    rule::{OldestSlice, SlidingWindow},
+    algorithm::grid::{Cursor, Grid, units_at},
     series::SeriesRef,
-    units::{Cost, Nanos, Window},
+    units::{Nanos, Window},
 };
 
-/// The index of the *span*: how far back the history reaches, in nanoseconds. It is zero until recording starts.
-const SPAN: usize = REFUNDED + 1;
-/// The index of the time at which recording started. Earlier charges are not in the history.
-const STARTED_AT: usize = SPAN + 1;
-/// The index of the first count. There is one for each slice of the span, and one for the current slice.
-const FIRST_COUNT: usize = SPAN + 2;
-const COUNTS: usize = 8;
+/// The history is stored as two `u64` words, for [`Recorded::span`] and [`Recorded::since`], and a ring of counts.
+pub(super) const WORDS: usize = RING_START + RING_LENGTH;
+const RING_START: usize = 2;
+/// One count for each slice of the span, and one for the current slice.
+const RING_LENGTH: usize = 8;
 const SLICES_PER_SPAN: u8 = 7;
-/// The end of the history, and of the bucket's words.
-pub(super) const END: usize = FIRST_COUNT + COUNTS;
 
 /// A refund needs the check's receipt, which expires after an hour, so older charges need no history.
 const MAX_SPAN: Nanos = Nanos::from_millis(3_600_000);
 /// How far a refund may overstate a charge's age, because receipts record whole seconds.
 const MAX_AGE_ERROR: Nanos = Nanos::from_millis(2_500);
-/// A [`position`] keeps only the low bits of its slice number. From this age in spans of 7 slices, those may have
-/// wrapped around.
-const AMBIGUOUS_AFTER_SPANS: u64 = position::SLICE_PERIOD / 7 - 1;
 
-/// Records a local charge and returns its slice. Restarts the history if the bucket's parameters have changed.
-pub(super) fn charge(words: &mut [u64], usage: &BucketUsage, now: Nanos, mut units: u64) -> u64 {
-    let params = &usage.params;
-    let span = span_for(params);
-    if limit_of(words) != params.limit || word(words, SPAN) != span.as_nanos() {
-        // History from another drain rate is useless. Assume that the whole level was charged now.
-        restart(words, span, now);
-        units = units.saturating_add(params.parts_to_units(usage.level));
-    }
-    record(words, params.window, (usage.latest, now), units)
+/// A bucket's history, borrowed for writing.
+pub(super) struct History<'a> {
+    words: &'a mut [u64],
+    /// The time up to which the ring has been advanced.
+    updated_at: Nanos,
 }
 
-/// Adds `units` to the slice that contains `now`, and returns that slice. `latest` is the time of the previous record.
-/// If recording has not started, it starts with a span of one `window`.
-pub(super) fn record(
-    words: &mut [u64],
-    window: Window,
-    (mut latest, now): (Nanos, Nanos),
+impl<'a> History<'a> {
+    /// The history within the words of a bucket that was last written at `updated_at`.
+    pub(super) fn new(bucket_words: &'a mut [u64], updated_at: Nanos) -> Self {
+        Self {
+            words: layout::history_mut(bucket_words),
+            updated_at,
+        }
+    }
+
+    /// Replaces a bucket's history with that of `source`, another node's copy of the bucket. The two clocks differ, so
+    /// each count is recorded anew, at the latest local time at which it can have been charged.
+    pub(super) fn copied_from(
+        source: SeriesRef<'_>,
+        bucket_words: &'a mut [u64],
+        window: Window,
+        now: Nanos,
+    ) -> Self {
+        let original = Recorded::decode(layout::history_of(source.words), source.updated_at);
+        let oldest_slice = original.cursor(source.updated_at).oldest_slice();
+        let newest_first: SmallVec<[SliceCharges; RING_LENGTH]> = original
+            .charges_since(oldest_slice, source.updated_at)
+            .collect();
+
+        let mut copy = Self::new(bucket_words, Nanos::ZERO);
+        copy.restart(
+            original.valid_span(),
+            source.local_time(original.since, now),
+        );
+        let last_write = source.local_updated_at(now);
+        for charges in newest_first.iter().rev() {
+            let charged_at = last_write.saturating_sub(charges.min_age);
+            copy.add(window, charged_at, charges.units);
+        }
+        copy
+    }
+
+    /// Whether the history reaches back exactly as far as a bucket with `params` needs.
+    pub(super) fn has_span_for(&self, params: &BucketParams) -> bool {
+        self.recorded().span == span_for(params)
+    }
+
+    /// Forgets all charges, and records `level` as one charge at `now`.
+    pub(super) fn restart_with_level(&mut self, params: &BucketParams, level: Parts, now: Nanos) {
+        self.restart(span_for(params), now);
+        self.add(params.window, now, level.ceil_units(params.window));
+    }
+
+    /// Adds `units` to the current slice, and returns that slice. If recording has not started, it starts with a span
+    /// of one `window`.
+    pub(super) fn add(&mut self, window: Window, now: Nanos, units: u64) -> u64 {
+        if self.recorded().span == Nanos::ZERO {
+            self.restart(window.span(), now);
+        }
+        let cursor = self.recorded().cursor(now);
+        cursor.charge(self.ring_mut(), units);
+        self.updated_at = cursor.clamped_now;
+        cursor.current_slice
+    }
+
+    /// Moves on to the current slice without adding anything.
+    pub(super) fn advance(&mut self, window: Window, now: Nanos) {
+        self.add(window, now, 0);
+    }
+
+    /// Removes a charge from the slice that its [`position`] names. Returns that slice, or `None` if it is uncertain.
+    pub(super) fn remove_by_position(
+        &mut self,
+        charge: Charge,
+        position: u64,
+        now: Nanos,
+    ) -> Option<u64> {
+        let recorded = self.recorded();
+        if recorded.may_slice_number_have_wrapped(charge.max_age) {
+            return None;
+        }
+        let cursor = recorded.cursor(now);
+        let slice = position::slice(position, cursor.current_slice)?;
+        cursor.take_from_slice(self.ring_mut(), slice, charge.cost.units());
+        Some(slice)
+    }
+
+    /// Removes a charge that is known only by its age. Returns the oldest slice in which it can have been made, or
+    /// `None` if the history does not reach back that far.
+    pub(super) fn remove_by_age(&mut self, charge: Charge, now: Nanos) -> Option<u64> {
+        let recorded = self.recorded();
+        let cursor = recorded.cursor(now);
+        let earliest = now.saturating_sub(charge.max_age);
+        let slice = cursor.grid.slice_at(earliest.max(recorded.since));
+        let predates_recording = earliest.saturating_add(MAX_AGE_ERROR) < recorded.since;
+        if predates_recording || slice < cursor.oldest_slice() {
+            return None;
+        }
+        // The charge is in this slice or a later one. Removing the oldest counts first keeps the invariant.
+        cursor.take_oldest_first(self.ring_mut(), slice, charge.cost.units());
+        Some(slice)
+    }
+
+    /// The level that the charges from `slice` onwards leave in a bucket that starts empty; `None` if `slice` expired.
+    ///
+    /// It is the largest `charged since t - drained since t` for any time `t` (Lindley, 1952). At 1 unit per second,
+    /// 9 charged 3 s ago and 2 now leave `max(2, 11 - 3) = 8`.
+    pub(super) fn level_from_charges_since(
+        &self,
+        slice: u64,
+        params: &BucketParams,
+        now: Nanos,
+    ) -> Option<Parts> {
+        let recorded = self.recorded();
+        if slice < recorded.cursor(now).oldest_slice() {
+            return None;
+        }
+        let (mut charged, mut level) = (Parts::ZERO, Parts::ZERO);
+        for SliceCharges { units, min_age } in recorded.charges_since(slice, now) {
+            charged = charged.saturating_add(params.to_parts(units));
+            level = level.max(charged.saturating_sub(params.drained_in(min_age)));
+        }
+        Some(level)
+    }
+
+    fn restart(&mut self, span: Nanos, now: Nanos) {
+        if let [stored_span, since, ring @ ..] = self.words {
+            (*stored_span, *since) = (span.as_nanos(), now.as_nanos());
+            ring.fill(0);
+        }
+    }
+
+    fn recorded(&self) -> Recorded<'_> {
+        Recorded::decode(self.words, self.updated_at)
+    }
+
+    fn ring_mut(&mut self) -> &mut [u64] {
+        self.words.get_mut(RING_START..).unwrap_or_default()
+    }
+}
+
+/// A history, decoded for reading.
+#[derive(Clone, Copy)]
+struct Recorded<'a> {
+    /// How far back the ring reaches. Zero until recording starts.
+    span: Nanos,
+    /// When recording started. Earlier charges are not in the ring.
+    since: Nanos,
+    ring: &'a [u64],
+    updated_at: Nanos,
+}
+
+impl<'a> Recorded<'a> {
+    fn decode(words: &'a [u64], updated_at: Nanos) -> Self {
+        let ([span, since], ring) = words.split_first_chunk().unwrap_or((&[0; RING_START], &[]));
+        Self {
+            span: Nanos::new(*span),
+            since: Nanos::new(*since),
+            ring,
+            updated_at,
+        }
+    }
+
+    /// The stored span may be zero, a long window, or anything that a peer has sent.
+    fn valid_span(self) -> Nanos {
+        self.span.clamp(Window::MIN, MAX_SPAN)
+    }
+
+    fn cursor(self, now: Nanos) -> Cursor {
+        Grid::new(self.valid_span(), SLICES_PER_SPAN).cursor(self.updated_at, now)
+    }
+
+    /// A [`position`] keeps only the low bits of its slice number, which repeat after a number of spans.
+    fn may_slice_number_have_wrapped(self, age: Nanos) -> bool {
+        let spans_per_period = position::SLICE_PERIOD.div_euclid(SLICES_PER_SPAN.into());
+        let age_in_spans = age.as_nanos().div_euclid(self.valid_span().as_nanos());
+        age_in_spans >= spans_per_period.saturating_sub(1)
+    }
+
+    /// The charges from `first_slice` onwards, newest first.
+    fn charges_since(self, first_slice: u64, now: Nanos) -> impl Iterator<Item = SliceCharges> {
+        let cursor = self.cursor(now);
+        let newest_first = (first_slice..=cursor.last_charged_slice).rev();
+        newest_first.map(move |slice| {
+            let slice_end = cursor.grid.start_of(slice.saturating_add(1));
+            SliceCharges {
+                units: units_at(self.ring, slice),
+                min_age: now.saturating_sub(slice_end.min(self.updated_at)),
+            }
+        })
+    }
+}
+
+/// The charges in one slice.
+#[derive(Clone, Copy, Debug)]
+struct SliceCharges {
     units: u64,
-) -> u64 {
-    if word(words, SPAN) == 0 {
-        restart(words, window.span(), now);
-    }
-    sliding_window::charge(&slicing(words), counts_mut(words), &mut latest, now, units)
-}
-
-/// Removes a charge that is at most `age` old; its `position`, from the receipt, names its slice.
-/// Returns the floor in *parts* (fractions of a unit), or `None` if the history is too short.
-pub(super) fn remove_by_position(
-    words: &mut [u64],
-    usage: &BucketUsage,
-    now: Nanos,
-    (position, age, cost): (u64, Nanos, Cost),
-) -> Option<u128> {
-    let (slicing, latest) = (slicing(words), usage.latest);
-    if age.as_nanos() / AMBIGUOUS_AFTER_SPANS >= slicing.window.span().as_nanos() {
-        return None;
-    }
-    let slice = position::slice(position, sliding_window::slice_at(&slicing, latest, now))?;
-    sliding_window::refund_at(&slicing, counts_mut(words), latest, now, (slice, cost));
-    let later = sliding_window::since(&slicing, counts(words), (latest, now), slice)?;
-    Some(floor(&usage.params, later))
-}
-
-/// Like [`remove_by_position`], for a charge known only by its maximum `age`.
-pub(super) fn remove_by_age(
-    words: &mut [u64],
-    usage: &BucketUsage,
-    now: Nanos,
-    (cost, age): (Cost, Nanos),
-) -> Option<u128> {
-    let (slicing, times) = (slicing(words), (usage.latest, now));
-    let started_at = Nanos::new(word(words, STARTED_AT));
-    let earliest = now.saturating_sub(age);
-    let slice = slice_containing(&slicing, earliest.max(started_at));
-    let predates_history = earliest.saturating_add(MAX_AGE_ERROR) < started_at;
-    let has_expired = sliding_window::since(&slicing, counts(words), times, slice).is_none();
-    if predates_history || has_expired {
-        return None;
-    }
-    // The charge is in this slice or a later one. Removing the oldest counts first keeps the invariant.
-    sliding_window::refund_since(&slicing, counts_mut(words), times, (slice, cost));
-    let later = sliding_window::since(&slicing, counts(words), times, slice)?;
-    Some(floor(&usage.params, later))
-}
-
-/// The level that these charges leave in a bucket that starts empty: the largest `charged since t - drained since t`
-/// for any time `t` (Lindley, 1952). At 1 unit per second, 9 charged 3 s ago and 2 now leave `max(2, 11 - 3) = 8`.
-fn floor(params: &BucketParams, newest_first: impl Iterator<Item = Slice>) -> u128 {
-    let (mut charged, mut highest) = (0_u128, 0_u128);
-    for Slice { units, ago } in newest_first {
-        charged = charged.saturating_add(params.units_to_parts(units));
-        highest = highest.max(charged.saturating_sub(params.drained(ago)));
-    }
-    highest
-}
-
-/// Replaces the history with that of `source`, another node's copy of the bucket. The two clocks differ, so each count
-/// is recorded anew, at the latest local time at which it can have been charged. Returns the time of the last record.
-pub(super) fn copy_from(
-    words: &mut [u64],
-    window: Window,
-    source: SeriesRef<'_>,
-    now: Nanos,
-) -> Nanos {
-    let slicing = slicing(source.words);
-    let started_at = source.local_time(word(source.words, STARTED_AT), now);
-    restart(words, slicing.window.span(), Nanos::new(started_at));
-    let newest = slice_containing(&slicing, source.updated_at);
-    let oldest = newest.saturating_sub(u64::from(SLICES_PER_SPAN));
-    let at_last_charge = (source.updated_at, source.updated_at);
-    let slices = sliding_window::since(&slicing, counts(source.words), at_last_charge, oldest);
-    let newest_first: SmallVec<[Slice; COUNTS]> = slices.into_iter().flatten().collect();
-    let (last_charge, mut latest) = (source.local_updated_at(now), Nanos::ZERO);
-    for slice in newest_first.iter().rev() {
-        let at = last_charge.saturating_sub(slice.ago).max(latest);
-        record(words, window, (latest, at), slice.units);
-        latest = at;
-    }
-    latest
+    min_age: Nanos,
 }
 
 /// The span that a bucket needs: the time to drain its ceiling (the largest capacity of any rule that shares it), at
@@ -147,37 +238,7 @@ pub(super) fn copy_from(
 fn span_for(params: &BucketParams) -> Nanos {
     let mut span = params.window.span();
     if params.limit > 0 && params.ceiling > params.limit {
-        span = span.max(params.time_to_drain(params.units_to_parts(params.ceiling)));
+        span = span.max(params.time_to_drain(params.to_parts(params.ceiling)));
     }
     span.min(MAX_SPAN)
-}
-
-fn restart(words: &mut [u64], span: Nanos, now: Nanos) {
-    if let Some([stored_span, started_at, counts @ ..]) = words.get_mut(SPAN..END) {
-        (*stored_span, *started_at) = (span.as_nanos(), now.as_nanos());
-        counts.fill(0);
-    }
-}
-
-/// How the history cuts time into slices, as a rule for the `sliding_window` functions. Its limit is unused.
-fn slicing(words: &[u64]) -> SlidingWindow {
-    let span = Nanos::new(word(words, SPAN)).min(MAX_SPAN);
-    SlidingWindow {
-        limit: 0,
-        window: Window::new(span).unwrap_or(Window::SHORTEST),
-        slices: SLICES_PER_SPAN,
-        oldest: OldestSlice::Full,
-    }
-}
-
-fn slice_containing(slicing: &SlidingWindow, time: Nanos) -> u64 {
-    sliding_window::slice_at(slicing, time, time)
-}
-
-fn counts(words: &[u64]) -> &[u64] {
-    words.get(FIRST_COUNT..END).unwrap_or_default()
-}
-
-fn counts_mut(words: &mut [u64]) -> &mut [u64] {
-    words.get_mut(FIRST_COUNT..END).unwrap_or_default()
 }

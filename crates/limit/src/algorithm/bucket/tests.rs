@@ -2,9 +2,12 @@
 
 use proptest::prelude::*;
 
-use super::{BucketParams, BucketUsage, WORDS, charge, refund, refund_at};
+use super::{
+    BucketParams, BucketUsage, WORDS, charge,
+    refund::{self, Charge},
+};
 use crate::{
-    algorithm::admission::Usage as _,
+    algorithm::{CounterMut, CounterRef, admission::Usage as _},
     units::{Cost, MAX_UNITS, Nanos, Window},
 };
 
@@ -28,7 +31,7 @@ struct Bucket {
     params: BucketParams,
     words: [u64; WORDS],
     stored_ceiling: u64,
-    latest: u64,
+    updated_at: Nanos,
 }
 
 impl Bucket {
@@ -37,44 +40,47 @@ impl Bucket {
             params,
             words: [0; WORDS],
             stored_ceiling: params.capacity,
-            latest: 0,
+            updated_at: Nanos::ZERO,
         }
     }
 
     fn read(&self, now: u64) -> BucketUsage {
-        let before = (self.stored_ceiling, Nanos::new(self.latest));
-        BucketUsage::at(self.params, &self.words, before, Nanos::new(now))
+        let counter = CounterRef {
+            recorded_capacity: self.stored_ceiling,
+            updated_at: self.updated_at,
+            words: &self.words,
+        };
+        BucketUsage::at(self.params, counter, Nanos::new(now))
     }
 
     fn used(&self, now: u64) -> u64 {
         self.read(now).used()
     }
 
-    fn note(&mut self, now: u64) {
-        self.stored_ceiling = self.params.ceiling;
-        self.latest = self.latest.max(now);
+    fn counter(&mut self) -> CounterMut<'_> {
+        CounterMut {
+            recorded_capacity: self.stored_ceiling,
+            updated_at: &mut self.updated_at,
+            words: &mut self.words,
+        }
     }
 
     fn charge(&mut self, now: u64, units: u64) -> u64 {
-        let usage = self.read(now);
-        let at = Nanos::new(self.latest.max(now));
-        let position = charge(&mut self.words, &usage, at, units);
-        self.note(now);
+        let position = charge(self.params, self.counter(), Nanos::new(now), units);
+        self.stored_ceiling = self.params.ceiling;
         position
     }
 
     /// Refunds a charge that may be as old as the bucket.
     fn refund_at(&mut self, now: u64, position: u64, units: u64) -> bool {
-        let age = Nanos::new(now);
-        let usage = self.read(now);
-        let wrote = refund_at(
-            &mut self.words,
-            &usage,
-            Nanos::new(now),
-            (position, age, cost(units)),
-        );
+        let now = Nanos::new(now);
+        let charge = Charge {
+            cost: cost(units),
+            max_age: now,
+        };
+        let wrote = refund::by_position(self.params, self.counter(), now, charge, position);
         if wrote {
-            self.note(now);
+            self.stored_ceiling = self.params.ceiling;
         }
         wrote
     }
@@ -133,29 +139,31 @@ fn a_lowered_capacity_clamps_the_level_and_a_debt_stays() {
 #[test]
 fn a_refund_excludes_what_has_drained() {
     let mut bucket = Bucket::new(params(60, 60, 100));
-    let instant = bucket.charge(5 * SECOND, 20);
+    let position = bucket.charge(5 * SECOND, 20);
     let mut late = bucket.clone();
-    assert!(bucket.refund_at(5 * SECOND, instant, 20));
+    assert!(bucket.refund_at(5 * SECOND, position, 20));
     assert_eq!(bucket.used(5 * SECOND), 0);
     assert!(
-        !bucket.refund_at(5 * SECOND, instant, 20),
+        !bucket.refund_at(5 * SECOND, position, 20),
         "there is nothing"
     );
     late.charge(10 * SECOND, 10);
     assert_eq!(late.used(10 * SECOND), 25);
     assert!(
-        late.refund_at(10 * SECOND, instant, 20),
+        late.refund_at(10 * SECOND, position, 20),
         "15 of it are left"
     );
     assert_eq!(late.used(10 * SECOND), 10);
-    assert!(!late.refund_at(30 * SECOND, instant, 20), "all has drained");
-    let usage = late.read(10 * SECOND);
-    assert!(refund(
-        &mut late.words,
-        &usage,
-        Nanos::new(10 * SECOND),
-        (cost(4), Nanos::ZERO)
-    ));
+    assert!(
+        !late.refund_at(30 * SECOND, position, 20),
+        "all has drained"
+    );
+    let charge = Charge {
+        cost: cost(4),
+        max_age: Nanos::ZERO,
+    };
+    let now = Nanos::new(10 * SECOND);
+    assert!(refund::by_age(late.params, late.counter(), now, charge));
     assert_eq!(late.used(10 * SECOND), 6);
 }
 
@@ -189,7 +197,7 @@ fn a_clock_that_goes_back_stands_still() {
     let wait = bucket.read(3 * SECOND).wait_until_within(3);
     assert_eq!(wait, Nanos::new(8 * SECOND), "until 11 s");
     bucket.charge(3 * SECOND, 1);
-    assert_eq!(bucket.latest, 10 * SECOND);
+    assert_eq!(bucket.updated_at, Nanos::new(10 * SECOND));
     assert_eq!(bucket.used(11 * SECOND), 4);
 }
 
@@ -273,16 +281,16 @@ proptest! {
         let mut given = None;
         for (at, (step, units)) in charges.into_iter().enumerate() {
             now += step * SECOND / 2;
-            let instant = with.charge(now, units);
+            let position = with.charge(now, units);
             if at == which {
-                given = Some((instant, units));
+                given = Some((position, units));
             } else {
                 without.charge(now, units);
             }
         }
-        let (instant, units) = given.expect("one of them");
+        let (position, units) = given.expect("one of them");
         let before = with.used(now);
-        with.refund_at(now, instant, units);
+        with.refund_at(now, position, units);
         prop_assert!(with.used(now) >= without.used(now));
         prop_assert!(before - with.used(now) <= units);
     }

@@ -1,108 +1,98 @@
 //! Merges the replicas of a fixed window by adding the counts of the newest window.
 //!
-//! A *series* is the counts of one writer (a node), and is *foreign* if that is another node. The *total*, on which
-//! checks are decided, is the sum of all series.
+//! A *series* is one node's [`WindowCount`], and is *foreign* if that is another node. The *total*, on which checks are
+//! decided, is the sum of all series. The local series is not stored, but recovered by subtraction.
 //!
-//! Windows are in wall time, so all writers share their boundaries. A series is three words: start, end and count.
-//! Earlier windows are ignored: they have ended, or their writer's clock is behind. A count is signed, because a writer
-//! that refunds another writer's charge goes below zero.
-//!
-//! A total is passed as `(words, latest)`: its three words, and the time of its last charge.
+//! Windows are in wall time, so all nodes share their boundaries. Earlier windows are ignored: they have ended, or
+//! their node's clock is behind. A count is signed, because a node that refunds another node's charge goes below zero.
 
+use super::WindowCount;
 use crate::{
+    algorithm::{CounterMut, units_in},
     calendar::{CalendarUnit, epoch_window_at},
     rule::{Alignment, FixedWindow},
-    series::{SeriesRef, SeriesWords},
+    series::{SeriesRef, SeriesUpdate, SeriesWords, last_update},
     units::Nanos,
 };
 
 /// An upper bound on how much daylight saving, or another change of a zone's offset, can lengthen a calendar window.
 const CLOCK_CHANGE: Nanos = CalendarUnit::Day.nominal().span();
 
-/// The start and end of the newest window in `series`, and the sum of its counts.
-fn sum<'a>(series: impl Iterator<Item = SeriesRef<'a>>) -> (u64, u64, i64) {
-    let (mut window, mut sum) = ((0, 0), 0_i64);
-    for source in series {
-        let [start, end, used] = *source.words else {
-            continue;
-        };
-        if (start, end) > window {
-            window = (start, end);
-            sum = 0;
-        }
-        if (start, end) == window {
-            sum = sum.saturating_add(used.cast_signed());
-        }
-    }
-    (window.0, window.1, sum)
-}
-
 /// Builds a total from all `series` of a counter. No charge is dated later than `now`.
-pub(crate) fn combine<'a>(
-    (words, latest): (&mut [u64], &mut Nanos),
+pub(crate) fn build_total<'a>(
+    total: CounterMut<'_>,
     now: Nanos,
     series: impl Iterator<Item = SeriesRef<'a>> + Clone,
 ) {
-    let last = series
-        .clone()
-        .map(|source| source.local_updated_at(now))
-        .max();
-    *latest = last.unwrap_or(*latest);
-    if let [start, end, used] = words {
-        let counted;
-        (*start, *end, counted) = sum(series);
-        *used = counted.cast_unsigned();
+    if let Some(updated_at) = last_update(series.clone(), now) {
+        *total.updated_at = updated_at;
     }
+    sum_newest_window(series).write_to(total.words);
 }
 
-/// The local writer's series: the total minus the `foreign` series of the same window.
+fn sum_newest_window<'a>(series: impl Iterator<Item = SeriesRef<'a>>) -> WindowCount {
+    let mut newest = WindowCount::default();
+    for window in series.filter_map(|it| WindowCount::decode(it.words)) {
+        if window.bounds() > newest.bounds() {
+            newest = window;
+        } else if window.bounds() == newest.bounds() {
+            newest.count = newest.count.saturating_add(window.count);
+        }
+    }
+    newest
+}
+
+/// The local series: the total minus the `foreign` series of the same window.
 pub(crate) fn local_series<'a>(
-    words: &[u64],
+    total_words: &[u64],
     foreign: impl Iterator<Item = SeriesRef<'a>>,
 ) -> SeriesWords {
-    let [start, end, used] = *words else {
-        return SeriesWords::from_slice(words);
+    let Some(total) = WindowCount::decode(total_words) else {
+        return SeriesWords::from_slice(total_words);
     };
-    let same_window = foreign.filter(|source| source.words.get(..2) == Some(&[start, end]));
-    let (_, _, others) = sum(same_window);
-    let own = used.cast_signed().saturating_sub(others);
-    SeriesWords::from_slice(&[start, end, own.cast_unsigned()])
+    let foreign_count = foreign
+        .filter_map(|it| WindowCount::decode(it.words))
+        .filter(|window| window.bounds() == total.bounds())
+        .fold(0_i64, |sum, window| sum.saturating_add(window.count));
+    let local = WindowCount {
+        count: total.count.saturating_sub(foreign_count),
+        ..total
+    };
+    SeriesWords::from_slice(&local.encode())
 }
 
-/// Updates a total when one writer's series changes from `old` to `new`.
-pub(crate) fn replace(
-    (words, latest): (&mut [u64], &mut Nanos),
-    now: Nanos,
-    others: &[SeriesRef<'_>],
-    (old, new): (Option<SeriesRef<'_>>, Option<SeriesRef<'_>>),
-) {
-    let local = local_series(words, others.iter().copied().chain(old));
-    let local = SeriesRef::from_total(*latest, &local);
-    let after = others.iter().copied().chain(new).chain([local]);
+/// Updates a total when one foreign series changes.
+pub(crate) fn update_total(total: CounterMut<'_>, now: Nanos, update: SeriesUpdate<'_>) {
+    let local_words = local_series(total.words, update.before());
+    let local = SeriesRef::from_total(*total.updated_at, &local_words);
     // If the clock went back, the total's last charge must keep its time.
-    combine((words, latest), now.max(local.updated_at), after);
+    let now = now.max(*total.updated_at);
+    build_total(total, now, update.after().chain([local]));
+}
+
+/// The units in the series' window, even if that has ended.
+pub(crate) fn charged_units(series: SeriesRef<'_>) -> u64 {
+    WindowCount::decode(series.words).map_or(0, |window| units_in(window.count))
 }
 
 /// The end of the series' window on the local monotonic clock.
 pub(crate) fn expires_at(unix_origin: Nanos, words: &[u64]) -> Nanos {
-    match words.get(1) {
-        // The last representable window never ends.
-        Some(&u64::MAX) => Nanos::MAX,
-        Some(end) => Nanos::new(*end).saturating_sub(unix_origin),
+    match WindowCount::decode(words) {
+        Some(window) if window.is_endless() => Nanos::MAX,
+        Some(window) => window.end.saturating_sub(unix_origin),
         None => Nanos::ZERO,
     }
 }
 
-/// Whether a series describes a window of `rule`, or is empty.
-pub(crate) fn is_valid(rule: &FixedWindow, words: &[u64]) -> bool {
-    let [start, end, _] = *words else {
+/// Whether a series describes a window of `params`, or was never charged.
+pub(crate) fn is_valid(params: &FixedWindow, words: &[u64]) -> bool {
+    let Some(WindowCount { start, end, .. }) = WindowCount::decode(words) else {
         return false;
     };
-    if (start, end) == (0, 0) {
+    if start == Nanos::ZERO && end == Nanos::ZERO {
         return true;
     }
-    let (start, end) = (Nanos::new(start), Nanos::new(end));
-    match rule.alignment {
+    match params.alignment {
         Alignment::Epoch(window) => epoch_window_at(window, start) == (start, end),
         // Only the length is checked, because builds may have different time zone data.
         Alignment::Calendar(unit, _) => {

@@ -1,10 +1,12 @@
 //! Tests of the log: worked examples, and random calls compared with a plain list.
 
+use std::num::NonZeroU64;
+
 use proptest::prelude::*;
 
-use super::{Locator, LogUsage, MIN_WORDS, charge, copy_to, refund, refund_at, words_for};
+use super::{Locator, LogUsage, MIN_WORDS, charge, copy_to, refund_at, refund_oldest, words_for};
 use crate::{
-    algorithm::admission::Usage as _,
+    algorithm::{CounterMut, admission::Usage as _},
     units::{Cost, Nanos, Window},
 };
 
@@ -22,7 +24,7 @@ fn cost(units: u64) -> Cost {
 #[derive(Clone, Debug)]
 struct Log {
     words: Vec<u64>,
-    latest: Nanos,
+    updated_at: Nanos,
     most_words: usize,
 }
 
@@ -30,13 +32,13 @@ impl Log {
     fn new(most_words: usize) -> Self {
         Self {
             words: vec![0; MIN_WORDS],
-            latest: Nanos::ZERO,
+            updated_at: Nanos::ZERO,
             most_words,
         }
     }
 
     fn read(&self, now: u64) -> LogUsage<'_> {
-        LogUsage::at(&self.words, window(), self.latest, Nanos::new(now))
+        LogUsage::at(&self.words, window(), self.updated_at, Nanos::new(now))
     }
 
     fn used(&self, now: u64) -> u64 {
@@ -45,14 +47,22 @@ impl Log {
 
     fn charge(&mut self, now: u64, units: u64, number: u64) -> u64 {
         let usage = self.read(now);
-        let longer = words_for(usage.live() * 2);
+        let longer = words_for(usage.live_count() * 2);
         if usage.is_full() && longer <= self.most_words {
             let mut words = vec![7; longer];
             copy_to(&self.words, &mut words);
             self.words = words;
         }
-        let at = (Nanos::new(now), units);
-        charge(&mut self.words, window(), &mut self.latest, at, number).as_nanos()
+        let permit_id = NonZeroU64::new(number);
+        charge(window(), self.counter(), Nanos::new(now), units, permit_id).as_nanos()
+    }
+
+    fn counter(&mut self) -> CounterMut<'_> {
+        CounterMut {
+            recorded_capacity: 0,
+            updated_at: &mut self.updated_at,
+            words: &mut self.words,
+        }
     }
 
     fn refund_at(&mut self, locator: Locator, units: u64) -> bool {
@@ -60,8 +70,7 @@ impl Log {
     }
 
     fn refund(&mut self, now: u64, units: u64) -> bool {
-        let at = (self.latest, Nanos::new(now));
-        refund(&mut self.words, window(), at, cost(units))
+        refund_oldest(window(), self.counter(), Nanos::new(now), cost(units))
     }
 }
 
@@ -91,11 +100,11 @@ fn charges_of_one_instant_are_one_entry_unless_they_are_numbered() {
     assert_eq!((log.words.len(), log.used(5)), (MIN_WORDS, 100));
     log.charge(5, 1, 8);
     log.charge(5, 1, 9);
-    assert_eq!(log.read(5).live(), 3);
-    assert!(log.refund_at(Locator::Number(8), 1));
-    assert!(!log.refund_at(Locator::Number(8), 1), "once");
+    assert_eq!(log.read(5).live_count(), 3);
+    assert!(log.refund_at(Locator::Permit(8), 1));
+    assert!(!log.refund_at(Locator::Permit(8), 1), "once");
     assert!(
-        !log.refund_at(Locator::Number(0), 1),
+        !log.refund_at(Locator::Permit(0), 1),
         "no number is no name"
     );
     assert_eq!(log.used(5), 101);
@@ -107,8 +116,8 @@ fn a_refunded_entry_frees_its_space() {
     log.charge(1, 1, 1);
     for number in 2..10_000 {
         log.charge(number, 1, number);
-        assert!(log.refund_at(Locator::Number(number), 1));
-        assert_eq!((log.used(number), log.read(number).live()), (1, 1));
+        assert!(log.refund_at(Locator::Permit(number), 1));
+        assert_eq!((log.used(number), log.read(number).live_count()), (1, 1));
     }
     assert_eq!(log.words.len(), MIN_WORDS, "the ring never grew");
     let empty = log.read(10_000).wait_until_empty();
@@ -133,8 +142,8 @@ fn a_ring_that_cannot_grow_merges_the_two_oldest() {
         (5, 2),
         "later, never earlier"
     );
-    assert!(!log.refund_at(Locator::Number(2), 1), "its name is lost");
-    assert!(log.refund_at(Locator::Number(3), 1));
+    assert!(!log.refund_at(Locator::Permit(2), 1), "its name is lost");
+    assert!(log.refund_at(Locator::Permit(3), 1));
     assert_eq!(log.used(5), 4);
     assert!(log.refund(5, 3));
     assert_eq!(log.used(5), 1);
@@ -162,21 +171,22 @@ fn without_words_nothing_is_used() {
     let window = window();
     let usage = LogUsage::at(&[], window, Nanos::ZERO, Nanos::new(5));
     assert_eq!((usage.used(), usage.wait_until_empty()), (0, Nanos::ZERO));
-    assert!(!refund_at(&mut [], Locator::Number(1), Cost::ONE));
-    let mut latest = Nanos::ZERO;
-    charge(&mut [], window, &mut latest, (Nanos::new(5), 1), 1);
+    assert!(!refund_at(&mut [], Locator::Permit(1), Cost::ONE));
+    let mut log = Log::new(0);
+    log.words.clear();
+    charge(window, log.counter(), Nanos::new(5), 1, NonZeroU64::new(1));
 }
 
 /// Every charge, with its number and remaining cost.
 #[derive(Default)]
 struct Model {
     entries: Vec<(u64, u64, u64)>,
-    latest: u64,
+    updated_at: u64,
 }
 
 impl Model {
     fn live(&self, now: u64) -> impl Iterator<Item = &(u64, u64, u64)> {
-        let now = now.max(self.latest);
+        let now = now.max(self.updated_at);
         let live = move |entry: &&(u64, u64, u64)| entry.0 + WINDOW > now;
         self.entries.iter().filter(live)
     }
@@ -186,8 +196,8 @@ impl Model {
     }
 
     fn charge(&mut self, now: u64, units: u64, number: u64) {
-        self.latest = self.latest.max(now);
-        self.entries.push((self.latest, units, number));
+        self.updated_at = self.updated_at.max(now);
+        self.entries.push((self.updated_at, units, number));
     }
 
     /// Refunds from the matching entries, oldest first.
@@ -235,7 +245,7 @@ proptest! {
                     let number = if numbered { number } else { 0 };
                     let instant = log.charge(now, units, number);
                     model.charge(now, units, number);
-                    prop_assert_eq!(instant, model.latest);
+                    prop_assert_eq!(instant, model.updated_at);
                 }
                 Call::GiveBack { back, units } => {
                     let known = model.entries.len().checked_sub(back);
@@ -245,7 +255,7 @@ proptest! {
                     // Unnumbered charges of one instant share an entry.
                     let is_alone = model.entries.iter().filter(|entry| entry.0 == instant).count() == 1;
                     if number > 0 {
-                        log.refund_at(Locator::Number(number), units);
+                        log.refund_at(Locator::Permit(number), units);
                         model.take(units, |entry| entry.2 == number);
                     } else if is_alone {
                         log.refund_at(Locator::Instant(instant), units);
@@ -254,8 +264,8 @@ proptest! {
                 }
                 Call::Refund { units } => {
                     let before = model.used(now);
-                    let (latest, end) = (model.latest, WINDOW);
-                    let live = |entry: &(u64, u64, u64)| entry.0 + end > now.max(latest);
+                    let (updated_at, end) = (model.updated_at, WINDOW);
+                    let live = |entry: &(u64, u64, u64)| entry.0 + end > now.max(updated_at);
                     model.take(units, live);
                     prop_assert_eq!(log.refund(now, units), model.used(now) < before);
                 }
@@ -269,7 +279,7 @@ proptest! {
                 prop_assert!(model.used(now + wait - 1) > room);
             }
             let live = model.live(now).filter(|entry| entry.1 > 0).count();
-            prop_assert!(log.read(now).live() <= live, "a refunded entry frees its space");
+            prop_assert!(log.read(now).live_count() <= live, "a refunded entry frees its space");
         }
     }
 

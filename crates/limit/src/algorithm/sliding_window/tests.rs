@@ -26,7 +26,7 @@ fn rule(limit: u64, window_ns: u64, slices: u8, oldest: OldestSlice) -> SlidingW
 struct Counter {
     rule: SlidingWindow,
     words: Vec<u64>,
-    latest: Nanos,
+    updated_at: Nanos,
 }
 
 impl Counter {
@@ -34,7 +34,7 @@ impl Counter {
         Self {
             rule,
             words: vec![0; usize::from(rule.slices) + 1],
-            latest: Nanos::ZERO,
+            updated_at: Nanos::ZERO,
         }
     }
 
@@ -45,7 +45,7 @@ impl Counter {
         decide(
             (&self.rule, &admission),
             &mut self.words,
-            &mut self.latest,
+            &mut self.updated_at,
             now,
             (cost, mode),
         )
@@ -60,7 +60,7 @@ impl Counter {
     }
 
     fn used(&self, now: u64) -> u64 {
-        WindowUsage::at(&self.rule, &self.words, self.latest, Nanos::new(now)).used()
+        WindowUsage::at(&self.rule, &self.words, self.updated_at, Nanos::new(now)).used()
     }
 
     /// How many single units are admitted now.
@@ -209,9 +209,9 @@ fn a_refund_affects_only_its_slice() {
         let Counter {
             rule,
             words,
-            latest,
+            updated_at,
         } = counter;
-        refund_at(rule, words, *latest, Nanos::new(now), (slice, cost))
+        refund_at(rule, words, *updated_at, Nanos::new(now), (slice, cost))
     };
     assert!(back(&mut counter, 3 * SECOND, 1, 2));
     assert_eq!(counter.used(3 * SECOND), 4);
@@ -238,7 +238,7 @@ fn a_charge_clears_skipped_slices() {
         charge(
             &counter.rule,
             &mut counter.words,
-            &mut counter.latest,
+            &mut counter.updated_at,
             Nanos::new(now),
             5,
         );

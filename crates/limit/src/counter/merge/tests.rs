@@ -96,7 +96,7 @@ fn summed() -> [Rule; 5] {
 struct Sent {
     writer: usize,
     version: u64,
-    latest: Nanos,
+    updated_at: Nanos,
     clock: u64,
     words: SeriesWords,
 }
@@ -106,7 +106,7 @@ struct Sent {
 struct Foreign {
     writer: usize,
     version: u64,
-    latest: Nanos,
+    updated_at: Nanos,
     offset: u64,
     words: SeriesWords,
 }
@@ -115,7 +115,7 @@ impl Foreign {
     fn as_series(&self) -> SeriesRef<'_> {
         SeriesRef {
             writer: self.writer as u64,
-            updated_at: self.latest,
+            updated_at: self.updated_at,
             clock_offset: self.offset,
             words: &self.words,
         }
@@ -161,10 +161,10 @@ impl Node {
     fn write<T>(&mut self, now: u64, change: impl FnOnce(CounterMut<'_>, ClockReading) -> T) -> T {
         let at = self.at(now);
         self.version += 1;
-        let (mut latest, mut words) = self.current_total(now);
+        let (mut updated_at, mut words) = self.current_total(now);
         let counter = CounterRef {
             recorded_capacity: self.rule.recorded_capacity(),
-            updated_at: latest,
+            updated_at,
             words: &words,
         };
         if let Some(length) = CounterUsage::at(&self.rule, counter, at).words_to_grow() {
@@ -174,11 +174,11 @@ impl Node {
         }
         let counter = CounterMut {
             recorded_capacity: self.rule.recorded_capacity(),
-            updated_at: &mut latest,
+            updated_at: &mut updated_at,
             words: &mut words,
         };
         let result = change(counter, at);
-        self.total = Some((latest, words));
+        self.total = Some((updated_at, words));
         result
     }
 
@@ -188,14 +188,14 @@ impl Node {
         self.total.clone().unwrap_or_else(|| {
             let series: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
             let mut words = vec![0; words_needed(&self.rule, None, &series)];
-            let mut latest = at.now;
+            let mut updated_at = at.now;
             let total = CounterMut {
                 recorded_capacity: self.rule.recorded_capacity(),
-                updated_at: &mut latest,
+                updated_at: &mut updated_at,
                 words: &mut words,
             };
             build_total(&self.rule, total, at, &series, &[]);
-            (latest, words)
+            (updated_at, words)
         })
     }
 
@@ -225,10 +225,10 @@ impl Node {
     }
 
     fn own(&self, now: u64) -> SeriesWords {
-        let (latest, words) = self.current_total(now);
+        let (updated_at, words) = self.current_total(now);
         let counter = CounterRef {
             recorded_capacity: self.rule.recorded_capacity(),
-            updated_at: latest,
+            updated_at,
             words: &words,
         };
         let foreign: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
@@ -251,10 +251,10 @@ impl Node {
     }
 
     fn used(&self, now: u64) -> u64 {
-        let (latest, words) = self.current_total(now);
+        let (updated_at, words) = self.current_total(now);
         let counter = CounterRef {
             recorded_capacity: self.rule.recorded_capacity(),
-            updated_at: latest,
+            updated_at,
             words: &words,
         };
         CounterUsage::at(&self.rule, counter, self.at(now)).used()
@@ -269,16 +269,16 @@ impl Node {
             .map(|(writer, series)| Sent {
                 writer: *writer,
                 version: series.version,
-                latest: series.latest,
+                updated_at: series.updated_at,
                 clock: clock.wrapping_sub(series.offset),
                 words: series.words.clone(),
             })
             .collect();
-        if let Some((latest, _)) = &self.total {
+        if let Some((updated_at, _)) = &self.total {
             sent.push(Sent {
                 writer: self.number,
                 version: self.version,
-                latest: *latest,
+                updated_at: *updated_at,
                 clock,
                 words: self.own(now),
             });
@@ -288,7 +288,7 @@ impl Node {
 
     fn merge(&mut self, now: u64, sent: &Sent) {
         let at = self.at(now);
-        let offset = clock_offset(at.now, sent.clock, sent.latest);
+        let offset = clock_offset(at.now, sent.clock, sent.updated_at);
         self.merge_with_offset(now, sent, offset);
     }
 
@@ -302,13 +302,13 @@ impl Node {
         let new = Foreign {
             writer: sent.writer,
             version: sent.version,
-            latest: sent.latest,
+            updated_at: sent.updated_at,
             offset,
             words: sent.words.clone(),
         };
         let old = self.foreign.remove(&sent.writer);
         let writers = self.writers();
-        if let Some((latest, words)) = &mut self.total {
+        if let Some((updated_at, words)) = &mut self.total {
             let length = words_needed(&self.rule, Some(words), &[new.as_series()]);
             if length > words.len() {
                 let mut longer = vec![0; length];
@@ -318,7 +318,7 @@ impl Node {
             let others: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
             let total = CounterMut {
                 recorded_capacity: self.rule.recorded_capacity(),
-                updated_at: latest,
+                updated_at,
                 words,
             };
             let change = (old.as_ref().map(Foreign::as_series), Some(new.as_series()));

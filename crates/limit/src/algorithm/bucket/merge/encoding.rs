@@ -1,121 +1,112 @@
-//! Reads, validates and edits a bucket's *series*: the `u64` words that one *writer* (a node) replicates to the others.
+//! Reads and validates a bucket's *series*: the `u64` words that one *writer* (a node) replicates to the others.
 //!
-//! A series starts with the bucket's own [`WORDS`], whose layout `algorithm::bucket` describes. They hold the *level*
-//! (the used capacity) and the writer's running totals of charges and refunds. Up to [`MAX_OTHER_WRITERS`] records
-//! follow, with the running totals of the other writers whose charges the level includes.
+//! A series starts with the bucket's own [`WORDS`], which [`layout`] describes. They hold the level (the used capacity)
+//! and the writer's [`Progress`]: how much it has charged and refunded. Up to [`MAX_OTHER_WRITERS`] records follow,
+//! with the progress of the other writers whose charges the level includes.
 
-use super::totals::WriterTotals;
+use super::progress::WriterProgress;
 use crate::{
-    algorithm::bucket::{CHARGED, REFUNDED, WORDS, level_of, parts_to_units},
+    algorithm::bucket::{
+        layout::{self, HEADER_WORDS, Progress, WORDS},
+        params::{Parts, Tier},
+    },
     series::SeriesRef,
     units::{MAX_UNITS, Nanos, Window},
 };
 
 /// The most other writers that a series lists. An owner keeps at most this many series of a bucket.
 pub(crate) const MAX_OTHER_WRITERS: usize = 8;
+/// A record holds a writer's id, and its progress: start time, charged and refunded.
+const RECORD_WORDS: usize = 4;
 
 /// The fields of a bucket that merging needs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BucketState {
-    /// In *parts*: fractions of a unit, sized so that exactly `limit` parts drain per nanosecond.
-    pub(super) level: u128,
-    pub(super) limit: u64,
-    pub(super) capacity: u64,
-    /// The writer's running totals; see [`WriterTotals`].
-    pub(super) charged: u64,
-    pub(super) started_at: u64,
-    pub(super) refunded: u64,
+    /// At the last write.
+    pub(super) level: Parts,
+    pub(super) tier: Tier,
+    pub(super) progress: Progress,
 }
 
 impl BucketState {
+    /// Words that are too short read as an empty bucket.
     pub(super) fn decode(words: &[u64]) -> Self {
-        let Some(&[_, _, limit, capacity, _, charged, started_at, refunded]) = words.first_chunk()
-        else {
+        if words.len() < HEADER_WORDS {
             return Self::default();
-        };
+        }
         Self {
-            level: level_of(words),
-            limit,
-            capacity,
-            charged,
-            started_at,
-            refunded,
+            level: layout::level_of(words),
+            tier: layout::tier_of(words),
+            progress: layout::progress_of(words),
         }
     }
 
-    /// Whether the limit or capacity is set. Both are zero if the bucket was never charged, but created by a refund.
-    pub(super) const fn has_params(self) -> bool {
-        self.limit > 0 || self.capacity > 0
-    }
-
     /// The level that remains after draining for `elapsed` at `limit` units per window.
-    pub(super) fn level_after(self, elapsed: Nanos, limit: u64) -> u128 {
-        let drained = u128::from(limit).saturating_mul(u128::from(elapsed.as_nanos()));
-        self.level.saturating_sub(drained)
+    pub(super) fn level_after(self, elapsed: Nanos, limit: u64) -> Parts {
+        self.level.saturating_sub(Parts::drained_in(elapsed, limit))
     }
 
-    pub(super) const fn totals_of(self, writer: u64) -> WriterTotals {
-        WriterTotals::decode([writer, self.started_at, self.charged, self.refunded])
-    }
-}
-
-pub(super) fn other_writers(series: &[u64]) -> impl Iterator<Item = WriterTotals> {
-    let (records, _) = series.get(WORDS..).unwrap_or_default().as_chunks();
-    records.iter().copied().map(WriterTotals::decode)
-}
-
-pub(super) fn encode_others(all: impl Iterator<Item = WriterTotals>) -> impl Iterator<Item = u64> {
-    all.take(MAX_OTHER_WRITERS).flat_map(WriterTotals::encode)
-}
-
-pub(super) fn set_totals(words: &mut [u64], charged: u64, started_at: u64, refunded: u64) {
-    if let Some(totals) = words.get_mut(CHARGED..=REFUNDED) {
-        totals.copy_from_slice(&[charged, started_at, refunded]);
+    /// The bucket's limit, or `cap` if that is lower.
+    pub(super) fn capped_limit(self, cap: Option<u64>) -> u64 {
+        cap.map_or(self.tier.limit, |cap| cap.min(self.tier.limit))
     }
 }
 
-/// Zeroes the writer's running totals, so that no part of the level is attributed to it.
-pub(crate) fn clear_local_charges(words: &mut [u64]) {
-    set_totals(words, 0, 0, 0);
+pub(super) const fn lists_other_writers(series: &[u64]) -> bool {
+    series.len() > WORDS
 }
 
-/// Prepares the series that a writer sends when it hands a bucket over, `elapsed` after its last charge.
-///
-/// A receiver that has never seen this writer takes all its charges for new, and ignores its refunds. So only what is
-/// left counts as charged: 3 units, if 90 of 100 have drained and 7 were refunded.
-pub(crate) fn finalize(window: Window, words: &mut [u64], elapsed: Nanos) {
-    // If the series lists other writers, the level includes their charges, so this writer's share is unknown.
-    if words.len() == WORDS {
-        let bucket = BucketState::decode(words);
-        let undrained = parts_to_units(bucket.level_after(elapsed, bucket.limit), window);
-        set_totals(words, undrained, bucket.started_at, 0);
-    }
+pub(super) fn decode_other_writers(series: &[u64]) -> impl Iterator<Item = WriterProgress> {
+    let after_bucket = series.get(WORDS..).unwrap_or_default();
+    let (records, _padding) = after_bucket.as_chunks();
+    records.iter().copied().map(decode_record)
 }
 
-/// A series expires one window after it has drained. Until then a merge needs its totals to tell new charges from old.
-pub(crate) fn expires_at(window: Window, source: SeriesRef<'_>) -> Nanos {
-    let bucket = BucketState::decode(source.words);
-    let time_to_drain = match (bucket.level, bucket.limit) {
-        (0, _) => 0,
-        (_, 0) => u64::MAX,
-        (level, limit) => u64::try_from(level.div_ceil(limit.into())).unwrap_or(u64::MAX),
+/// The words to append to a bucket. Writers beyond [`MAX_OTHER_WRITERS`] are left out.
+pub(super) fn encode_other_writers(
+    writers: impl Iterator<Item = WriterProgress>,
+) -> impl Iterator<Item = u64> {
+    writers.take(MAX_OTHER_WRITERS).flat_map(encode_record)
+}
+
+const fn decode_record(record: [u64; RECORD_WORDS]) -> WriterProgress {
+    let [writer, started_at, charged, refunded] = record;
+    let progress = Progress {
+        started_at: Nanos::new(started_at),
+        charged,
+        refunded,
     };
-    let no_upper_bound = Nanos::MAX;
-    let last_charge = source.local_updated_at(no_upper_bound);
-    let drained_at = last_charge.saturating_add(Nanos::new(time_to_drain));
+    WriterProgress::new(writer, progress)
+}
+
+const fn encode_record(WriterProgress { writer, progress }: WriterProgress) -> [u64; RECORD_WORDS] {
+    let started_at = progress.started_at.as_nanos();
+    [writer, started_at, progress.charged, progress.refunded]
+}
+
+/// The units that the writer of a series has ever charged.
+pub(crate) fn charged_units(series: SeriesRef<'_>) -> u64 {
+    BucketState::decode(series.words).progress.charged
+}
+
+/// A series expires one window after it has drained. Until then a merge needs it to tell new charges from old.
+pub(crate) fn expires_at(window: Window, series: SeriesRef<'_>) -> Nanos {
+    let bucket = BucketState::decode(series.words);
+    let last_write = series.to_local_clock(series.updated_at);
+    let drained_at = last_write.saturating_add(bucket.level.time_to_drain(bucket.tier.limit));
     drained_at.saturating_add(window.span())
 }
 
 /// The length of a series that is stored in `allocated` words. The store pads it by less than one record.
 pub(crate) const fn words_in_use(allocated: usize) -> usize {
-    let padding = allocated.saturating_sub(WORDS) % WriterTotals::WORDS;
+    let padding = allocated.saturating_sub(WORDS) % RECORD_WORDS;
     allocated.saturating_sub(padding)
 }
 
 pub(crate) fn is_valid(words: &[u64]) -> bool {
-    let bucket = BucketState::decode(words);
+    let Tier { limit, capacity } = layout::tier_of(words);
     let has_valid_length = words.len() >= WORDS
         && words_in_use(words.len()) == words.len()
-        && other_writers(words).count() <= MAX_OTHER_WRITERS;
-    has_valid_length && bucket.limit <= MAX_UNITS && bucket.capacity <= MAX_UNITS
+        && decode_other_writers(words).count() <= MAX_OTHER_WRITERS;
+    has_valid_length && limit <= MAX_UNITS && capacity <= MAX_UNITS
 }

@@ -1,19 +1,22 @@
-//! Adds up log entries from several nodes, and cancels refunds against their charges.
+//! Adds and subtracts the log entries of several nodes, and cancels refunds against their charges.
 //!
-//! An entry is a charge of a sliding log, or a permit of a concurrency limit. If one node refunds another node's
-//! entry, it records a negative entry, which must cancel the original when the two meet:
+//! An entry is a charge of a sliding log, or a permit of a concurrency limit. A *series* is the entries of one node,
+//! dated by its clock. If a node refunds another node's entry, it records a negative entry, which must cancel the
+//! original when the two meet:
 //!
-//! - Permits have unique numbers, so they match exactly.
+//! - Permits have unique ids, so they match exactly.
 //! - Charges have only their instant. An instant from another node is converted to the local clock, with an error that
-//!   depends on the network delay. So +5 at 1,000 ms may meet its refund as -5 at 1,003 ms. A refund without an exact
-//!   match lowers the nearest older charges, then the nearest newer ones, within [`REFUND_TOLERANCE`].
+//!   depends on the network delay. So +5 at 1,000 ms may meet its refund as -5 at 1,003 ms. Such an *approximate*
+//!   refund lowers the nearest older charges, then the nearest newer ones, within [`REFUND_TOLERANCE`].
 //!
 //! Invariant: an unmatched refund is kept, and counts as zero, until its charge arrives.
+
+use std::num::NonZeroU64;
 
 use smallvec::SmallVec;
 
 use crate::{
-    algorithm::log::entries_of,
+    algorithm::log::ring::{Entry, Ring},
     series::SeriesRef,
     units::{Nanos, Window},
 };
@@ -36,111 +39,241 @@ impl EntryKind {
         window.span()
     }
 
-    pub(super) const fn matches_by_instant(self) -> bool {
+    const fn matches_by_instant(self) -> bool {
         matches!(self, Self::Charges(_))
     }
 }
 
-/// An entry on the local clock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LocalEntry {
-    pub(super) instant: u64,
-    /// The permit's number, or zero for a charge.
-    pub(super) number: u64,
-    /// Negative for the refund of a charge or the release of a permit.
-    pub(super) cost: i64,
-    /// Whether a clock conversion may have shifted the instant, so that a refund may cancel nearby charges.
-    pub(super) is_approximate: bool,
-}
-
-pub(super) type Entries = SmallVec<[LocalEntry; 4]>;
-
-/// The entries of one node's log on the local clock, none dated later than `now`.
-pub(super) fn to_local(
+/// Entries of any nodes, all on the local clock. Adding or subtracting leaves them sorted by time.
+#[derive(Debug)]
+pub(super) struct Entries {
     kind: EntryKind,
-    source: SeriesRef<'_>,
-    now: Nanos,
-) -> impl Iterator<Item = LocalEntry> {
-    entries_of(source.words).map(move |entry| LocalEntry {
-        instant: source.local_time(entry.instant, now),
-        number: match kind {
-            EntryKind::Charges(_) => 0,
-            EntryKind::Permits(_) => entry.number,
-        },
-        cost: entry.cost.cast_signed(),
-        is_approximate: source.clock_offset != 0,
-    })
+    list: SmallVec<[MergeEntry; 4]>,
 }
 
-/// Cancels exact matches, then nearby ones. The result is sorted by time.
-pub(super) fn net(kind: EntryKind, entries: Entries) -> Entries {
-    let mut entries = net_exact(entries);
-    if kind.matches_by_instant() {
-        cancel_nearby(&mut entries);
+impl Entries {
+    /// The entries of all `series`, none dated later than `now`. Nothing is cancelled yet.
+    pub(super) fn read<'a>(
+        kind: EntryKind,
+        series: impl Iterator<Item = SeriesRef<'a>>,
+        now: Nanos,
+    ) -> Self {
+        let mut list = SmallVec::new();
+        for source in series {
+            list.extend(Ring::new(source.words).entries().map(|entry| MergeEntry {
+                instant: source.local_time(entry.instant, now),
+                permit_id: match kind {
+                    EntryKind::Charges(_) => None,
+                    EntryKind::Permits(_) => entry.permit_id,
+                },
+                cost: entry.cost,
+                is_approximate: !source.is_on_local_clock(),
+            }));
+        }
+        Self { kind, list }
     }
-    entries
-}
 
-/// Adds up the entries of the same permit or instant, drops those that cancel out, and sorts the rest by time.
-pub(super) fn net_exact(mut entries: Entries) -> Entries {
-    entries.sort_unstable_by_key(|entry| (entry.number, entry.instant));
-    entries.dedup_by(|entry, sum| {
-        let is_permit = entry.number != 0;
-        if entry.number != sum.number || (!is_permit && entry.instant != sum.instant) {
-            return false;
-        }
-        // The sum takes the later instant, except that a release must not extend its permit's life.
-        let releases_permit = entry.cost <= 0 && sum.cost >= 0;
-        if !releases_permit {
-            sum.instant = entry.instant;
-        }
-        sum.cost = sum.cost.saturating_add(entry.cost);
-        sum.is_approximate |= entry.is_approximate;
-        true
-    });
-    entries.retain(|entry| entry.cost != 0);
-    entries.sort_unstable_by_key(|entry| (entry.instant, entry.number));
-    entries
-}
+    /// The sum of `series`. Expired entries are kept, because a refund may still match them.
+    pub(super) fn sum_of<'a>(
+        kind: EntryKind,
+        series: impl Iterator<Item = SeriesRef<'a>>,
+        now: Nanos,
+    ) -> Self {
+        let mut entries = Self::read(kind, series, now);
+        entries.cancel_refunds();
+        entries
+    }
 
-/// Cancels approximately dated refunds against nearby charges, oldest refund first.
-fn cancel_nearby(entries: &mut Entries) {
-    for at in 0..entries.len() {
-        let (older, [refund, newer @ ..]) = entries.split_at_mut(at) else {
-            break;
-        };
-        if refund.cost > 0 || !refund.is_approximate {
-            continue;
+    pub(super) fn len(&self) -> usize {
+        self.list.len()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Entry> {
+        self.list.iter().map(|entry| Entry {
+            instant: entry.instant,
+            cost: entry.cost,
+            permit_id: entry.permit_id,
+        })
+    }
+
+    pub(super) fn newest_instant(&self) -> Option<Nanos> {
+        self.list.last().map(|entry| entry.instant)
+    }
+
+    pub(super) fn add(&mut self, other: Self) {
+        self.list.extend(other.list);
+        self.cancel_refunds();
+    }
+
+    /// Subtracts entries that were added before. They have the same converted instants as then, so they match exactly.
+    pub(super) fn subtract(&mut self, other: Self) {
+        let negated = other.list.into_iter().map(|entry| MergeEntry {
+            cost: entry.cost.saturating_neg(),
+            is_approximate: false,
+            ..entry
+        });
+        self.list.extend(negated);
+        self.add_up_exact_matches();
+    }
+
+    pub(super) fn drop_expired(&mut self, now: Nanos) {
+        let lifetime = self.kind.lifetime();
+        self.list
+            .retain(|entry| now.saturating_sub(entry.instant) < lifetime);
+    }
+
+    pub(super) fn mark_refunds_approximate(&mut self) {
+        for refund in self.list.iter_mut().filter(|entry| entry.is_refund()) {
+            refund.is_approximate = true;
         }
-        let older = older.iter_mut().rev().take(MAX_SEARCH);
-        for charge in older.chain(newer.iter_mut().take(MAX_SEARCH)) {
-            let distance = Nanos::new(charge.instant.abs_diff(refund.instant));
-            if charge.cost > 0 && distance <= REFUND_TOLERANCE {
-                let cancelled = charge.cost.min(refund.cost.saturating_neg());
-                charge.cost = charge.cost.saturating_sub(cancelled);
-                refund.cost = refund.cost.saturating_add(cancelled);
+    }
+
+    /// Moves the refunds of charges in `old` to where those charges are in `new`, the next version of that series.
+    ///
+    /// Each delivery converts instants to the local clock anew, so a charge may be at 1,000 ms in `old` and at 1,400 ms
+    /// in `new`. If its refund stayed, it would count again. The moved refunds are appended, out of order.
+    pub(super) fn move_refunds_with_charges(
+        &mut self,
+        old: SeriesRef<'_>,
+        new: SeriesRef<'_>,
+        now: Nanos,
+    ) {
+        if !self.kind.matches_by_instant() || old.clock_offset == new.clock_offset {
+            return;
+        }
+        let mut new_charges: SmallVec<[Entry; 4]> = Ring::new(new.words).entries().collect();
+        new_charges.sort_unstable_by_key(|charge| charge.instant);
+        let mut moved: SmallVec<[MergeEntry; 4]> = SmallVec::new();
+        for old_charge in Ring::new(old.words).entries() {
+            // On the clock of the node that made it, the charge has the same instant in both versions.
+            let foreign_instant = old_charge.instant;
+            let Some(new_charge) = find_charge(&new_charges, foreign_instant) else {
+                continue;
+            };
+            let Some(refund) = self.entry_at(old.local_time(foreign_instant, now)) else {
+                continue;
+            };
+            let charged_in_both = old_charge.cost.min(new_charge.cost);
+            let units = charged_in_both.min(refund.cost.saturating_neg()).max(0);
+            refund.cost = refund.cost.saturating_add(units);
+            moved.push(MergeEntry {
+                instant: new.local_time(foreign_instant, now),
+                permit_id: None,
+                cost: units.saturating_neg(),
+                is_approximate: false,
+            });
+        }
+        self.list.extend(moved);
+    }
+
+    /// Cuts the list to `max_entries`: drops the oldest refunds, then merges the oldest charges into one. Dropping a
+    /// refund is an exception to the invariant, but it can only make the count too high.
+    pub(super) fn shrink_to(&mut self, max_entries: usize) {
+        let mut surplus = self.len().saturating_sub(max_entries);
+        self.list.retain(|entry| {
+            let is_dropped = surplus > 0 && entry.is_refund();
+            if is_dropped {
+                surplus = surplus.saturating_sub(1);
+            }
+            !is_dropped
+        });
+        let removed = self.list.drain(..surplus.min(self.len()));
+        let removed_cost = removed.fold(0_i64, |sum, entry| sum.saturating_add(entry.cost));
+        if let Some(oldest) = self.list.first_mut() {
+            oldest.cost = oldest.cost.saturating_add(removed_cost);
+        }
+    }
+
+    fn entry_at(&mut self, instant: Nanos) -> Option<&mut MergeEntry> {
+        let found = self.list.binary_search_by_key(&instant, |it| it.instant);
+        self.list.get_mut(found.ok()?)
+    }
+
+    fn cancel_refunds(&mut self) {
+        self.add_up_exact_matches();
+        if self.kind.matches_by_instant() {
+            self.cancel_nearby_charges();
+        }
+    }
+
+    /// Adds up the entries of the same permit or instant, drops those that cancel out, and sorts the rest by time.
+    fn add_up_exact_matches(&mut self) {
+        let list = &mut self.list;
+        list.sort_unstable_by_key(|entry| (entry.permit_id, entry.instant));
+        list.dedup_by(|next, kept| {
+            let is_match = kept.matches_exactly(next);
+            if is_match {
+                kept.absorb(next);
+            }
+            is_match
+        });
+        list.retain(|entry| entry.cost != 0);
+        list.sort_unstable_by_key(|entry| (entry.instant, entry.permit_id));
+    }
+
+    /// Cancels approximate refunds against nearby charges, oldest refund first.
+    fn cancel_nearby_charges(&mut self) {
+        for index in 0..self.len() {
+            let (older, [entry, newer @ ..]) = self.list.split_at_mut(index) else {
+                break;
+            };
+            if entry.is_refund() && entry.is_approximate {
+                let nearest_older = older.iter_mut().rev().take(MAX_SEARCH);
+                let nearest_newer = newer.iter_mut().take(MAX_SEARCH);
+                for neighbour in nearest_older.chain(nearest_newer) {
+                    cancel_if_near(entry, neighbour);
+                }
             }
         }
+        self.list.retain(|entry| entry.cost != 0);
     }
-    entries.retain(|entry| entry.cost != 0);
 }
 
-pub(super) fn drop_expired(kind: EntryKind, now: Nanos, entries: &mut Entries) {
-    entries.retain(|entry| now.saturating_sub(Nanos::new(entry.instant)) < kind.lifetime());
+/// An [`Entry`] of any node, converted to the local clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct MergeEntry {
+    instant: Nanos,
+    permit_id: Option<NonZeroU64>,
+    /// Negative for the refund of a charge or the release of a permit.
+    cost: i64,
+    /// Whether a clock conversion may have shifted the instant, so that a refund may cancel nearby charges.
+    is_approximate: bool,
 }
 
-/// Cuts the list to `max_entries`: drops the oldest refunds, then merges the oldest charges into one. Dropping a refund
-/// is an exception to the invariant, but it can only make the count too high.
-pub(super) fn truncate(entries: &mut Entries, max_entries: usize) {
-    let mut surplus = entries.len().saturating_sub(max_entries);
-    entries.retain(|entry| {
-        let is_dropped = surplus > 0 && entry.cost < 0;
-        surplus = surplus.saturating_sub(usize::from(is_dropped));
-        !is_dropped
-    });
-    let removed = entries.drain(..surplus.min(entries.len()));
-    let removed_cost = removed.fold(0_i64, |sum, entry| sum.saturating_add(entry.cost));
-    if let Some(oldest) = entries.first_mut() {
-        oldest.cost = oldest.cost.saturating_add(removed_cost);
+impl MergeEntry {
+    const fn is_charge(&self) -> bool {
+        self.cost > 0
     }
+
+    const fn is_refund(&self) -> bool {
+        self.cost < 0
+    }
+
+    fn matches_exactly(&self, other: &Self) -> bool {
+        let is_permit = self.permit_id.is_some();
+        self.permit_id == other.permit_id && (is_permit || self.instant == other.instant)
+    }
+
+    /// Adds a matching entry and takes its instant, except that a release must not extend its permit's life.
+    const fn absorb(&mut self, later: &Self) {
+        if later.is_charge() || self.is_refund() {
+            self.instant = later.instant;
+        }
+        self.cost = self.cost.saturating_add(later.cost);
+        self.is_approximate |= later.is_approximate;
+    }
+}
+
+fn cancel_if_near(refund: &mut MergeEntry, neighbour: &mut MergeEntry) {
+    let distance = u64::abs_diff(neighbour.instant.as_nanos(), refund.instant.as_nanos());
+    if neighbour.is_charge() && Nanos::new(distance) <= REFUND_TOLERANCE {
+        let cancelled = neighbour.cost.min(refund.cost.saturating_neg());
+        neighbour.cost = neighbour.cost.saturating_sub(cancelled);
+        refund.cost = refund.cost.saturating_add(cancelled);
+    }
+}
+
+fn find_charge(sorted: &[Entry], instant: Nanos) -> Option<&Entry> {
+    let found = sorted.binary_search_by_key(&instant, |it| it.instant);
+    sorted.get(found.ok()?)
 }

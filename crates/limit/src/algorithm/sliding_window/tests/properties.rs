@@ -14,13 +14,13 @@ use crate::{
 #[derive(Default)]
 struct Model {
     charges: Vec<(u64, u64)>,
-    latest: u64,
+    updated_at: u64,
 }
 
 impl Model {
     fn used(&self, rule: &SlidingWindow, now: u64) -> u128 {
         let width = u128::from(width_of(rule));
-        let now = u128::from(now.max(self.latest));
+        let now = u128::from(now.max(self.updated_at));
         let slices = u128::from(rule.slices);
         let (mut whole, mut oldest) = (0_u128, 0_u128);
         for &(instant, cost) in &self.charges {
@@ -43,8 +43,8 @@ impl Model {
     }
 
     fn charge(&mut self, now: u64, cost: u64) {
-        self.latest = self.latest.max(now);
-        self.charges.push((self.latest, cost));
+        self.updated_at = self.updated_at.max(now);
+        self.charges.push((self.updated_at, cost));
     }
 }
 
@@ -273,9 +273,9 @@ proptest! {
             counter.consume(now, arrival.cost);
         }
         let mut straight = counter.clone();
-        let latest = counter.latest.as_nanos();
-        let expected = straight.consume(latest, cost);
-        let verdict = counter.consume(latest - back.min(latest), cost);
+        let updated_at = counter.updated_at.as_nanos();
+        let expected = straight.consume(updated_at, cost);
+        let verdict = counter.consume(updated_at - back.min(updated_at), cost);
         prop_assert_eq!(verdict.outcome, expected.outcome);
         prop_assert_eq!(verdict.used, expected.used);
         prop_assert_eq!(verdict.remaining, expected.remaining);
@@ -355,8 +355,8 @@ proptest! {
             let cost = Cost::new(cost).expect("a valid cost");
             counter.rule.limit = limit_later;
             let slice = verdict.charged_slice;
-            let Counter { rule, words, latest } = &mut counter;
-            refund_at(rule, words, *latest, Nanos::new(now), (slice, cost));
+            let Counter { rule, words, updated_at } = &mut counter;
+            refund_at(rule, words, *updated_at, Nanos::new(now), (slice, cost));
         }
     }
 }

@@ -140,12 +140,12 @@ fn compaction_keeps_the_level() {
     let both = [1, 2].map(|number| owner.foreign.remove(&number).expect("it was merged"));
     let writers = merge::BucketWriters::new(7, &[]);
     let at = owner.at(START);
-    let (latest, words) =
+    let (updated_at, words) =
         merge::compact(&rule, at, both.each_ref().map(Foreign::as_series), writers);
     let compacted = Foreign {
         writer: 7,
         version: 1,
-        latest,
+        updated_at,
         offset: 0,
         words,
     };

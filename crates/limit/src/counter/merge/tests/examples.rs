@@ -253,7 +253,7 @@ fn a_charge_dated_in_the_future_is_dated_now() {
     let source = Foreign {
         writer: 1,
         version: 0,
-        latest: Nanos::new(START),
+        updated_at: Nanos::new(START),
         offset: clock_offset(Nanos::new(3), START + 9, Nanos::new(START)),
         words: words.to_vec().into(),
     };

@@ -252,7 +252,7 @@ proptest! {
             let foreign: Vec<_> = forged
                 .iter()
                 .enumerate()
-                .map(|(index, (words, latest, offset))| {
+                .map(|(index, (words, updated_at, offset))| {
                     let mut words = SeriesWords::from_slice(words);
                     if small {
                         words.iter_mut().for_each(|word| *word %= 5);
@@ -262,19 +262,19 @@ proptest! {
                     let _ = merge::is_valid(&rule, &words);
                     if matches!(rule.algorithm, Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_)) {
                         // Add totals of other writers, some of which have a series here.
-                        words.extend([index as u64 + 1, *latest, *offset, now, 1, now, *offset, *latest]);
+                        words.extend([index as u64 + 1, *updated_at, *offset, now, 1, now, *offset, *updated_at]);
                     }
-                    Foreign { writer: index, version: 0, latest: Nanos::new(*latest), offset: *offset, words }
+                    Foreign { writer: index, version: 0, updated_at: Nanos::new(*updated_at), offset: *offset, words }
                 })
                 .collect();
             let series: Vec<SeriesRef<'_>> = foreign.iter().map(Foreign::as_series).collect();
             let mut words = vec![0; merge::words_needed(&rule, None, &series)];
-            let (recorded_capacity, mut latest) = (rule.recorded_capacity(), at.now);
-            let counter = CounterMut { recorded_capacity, updated_at: &mut latest, words: &mut words };
+            let (recorded_capacity, mut updated_at) = (rule.recorded_capacity(), at.now);
+            let counter = CounterMut { recorded_capacity, updated_at: &mut updated_at, words: &mut words };
             let writers = merge::BucketWriters::new(1, &[2]);
             merge::build_total(&rule, counter, at, &series, writers.deleted);
             for change in [(None, Some(series[0])), (Some(series[0]), None), (None, None)] {
-                let counter = CounterMut { recorded_capacity, updated_at: &mut latest, words: &mut words };
+                let counter = CounterMut { recorded_capacity, updated_at: &mut updated_at, words: &mut words };
                 merge::update_total(&rule, counter, at, &series[1..], change, writers);
             }
             let two = [series[0], series[series.len() - 1]];
@@ -284,8 +284,8 @@ proptest! {
             prop_assert!(!are_valid || merge::is_valid(&rule, &compacted), "{:?}", compacted);
             let _ = merge::expires_at(&rule, at, series[0]);
             let _ = merge::words_in_use(&rule, series[0].words);
-            prop_assert!(latest <= at.now);
-            let counter = CounterRef { recorded_capacity, updated_at: latest, words: &words };
+            prop_assert!(updated_at <= at.now);
+            let counter = CounterRef { recorded_capacity, updated_at, words: &words };
             prop_assert!(merge::local_series(&rule, counter, at, &series, writers).len() <= 2 + 3 * 10_000);
             let _ = crate::counter::CounterUsage::at(&rule, counter, at).used();
         }

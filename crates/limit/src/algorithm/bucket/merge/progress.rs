@@ -1,0 +1,110 @@
+//! A version vector that tracks which charges and refunds a bucket's *level* (its used capacity) includes.
+//!
+//! Each *writer* (a node that charges the bucket) counts its own charges and refunds. These counts, its *progress*,
+//! only grow. A level comes with the progress of every writer that contributed to it. If a level includes writer B up
+//! to 7 charged units, and B now reports 10, then 3 units are new. Once those are merged, a second report of 10 adds
+//! nothing.
+
+use std::cmp::Ordering;
+
+use smallvec::SmallVec;
+
+use crate::algorithm::bucket::layout::Progress;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct WriterProgress {
+    pub(super) writer: u64,
+    pub(super) progress: Progress,
+}
+
+impl WriterProgress {
+    pub(super) const fn new(writer: u64, progress: Progress) -> Self {
+        Self { writer, progress }
+    }
+}
+
+/// The charges and refunds that a merge has added to a [`VersionVector`], in the units of [`Progress`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Growth {
+    pub(super) charged: u64,
+    pub(super) refunded: u64,
+}
+
+impl Growth {
+    const NONE: Self = Self {
+        charged: 0,
+        refunded: 0,
+    };
+
+    /// Of progress that is entirely new, only the charges count. Subtracting the refunds could under-count, because the
+    /// charges that they cancel may have drained already.
+    const fn from_nothing(new: Progress) -> Self {
+        Self {
+            charged: new.charged,
+            refunded: 0,
+        }
+    }
+
+    fn between(old: Progress, new: Progress) -> Self {
+        Self {
+            charged: wrapping_increase(old.charged, new.charged),
+            refunded: wrapping_increase(old.refunded, new.refunded),
+        }
+    }
+}
+
+/// The newest known progress of each writer, in order of first appearance.
+#[derive(Clone, Debug, Default)]
+pub(super) struct VersionVector(SmallVec<[WriterProgress; 4]>);
+
+impl VersionVector {
+    pub(super) fn iter(&self) -> impl Iterator<Item = WriterProgress> {
+        self.0.iter().copied()
+    }
+
+    /// Keeps each of the `reports` that is newer than what is known of its writer.
+    pub(super) fn merge(&mut self, reports: impl Iterator<Item = WriterProgress>) {
+        self.merge_and_measure(reports);
+    }
+
+    /// Like [`Self::merge`], and returns how much was new.
+    pub(super) fn merge_and_measure(
+        &mut self,
+        reports: impl Iterator<Item = WriterProgress>,
+    ) -> Growth {
+        let mut sum = Growth::NONE;
+        for report in reports {
+            let growth = self.merge_one(report);
+            sum.charged = sum.charged.saturating_add(growth.charged);
+            sum.refunded = sum.refunded.saturating_add(growth.refunded);
+        }
+        sum
+    }
+
+    fn merge_one(&mut self, report: WriterProgress) -> Growth {
+        let Some(known) = self.0.iter_mut().find(|it| it.writer == report.writer) else {
+            self.0.push(report);
+            return Growth::from_nothing(report.progress);
+        };
+        // A writer's progress starts again if it drops its counter and later recreates it.
+        match report.progress.started_at.cmp(&known.progress.started_at) {
+            Ordering::Less => Growth::NONE,
+            Ordering::Equal => {
+                let growth = Growth::between(known.progress, report.progress);
+                if growth != Growth::NONE {
+                    *known = report;
+                }
+                growth
+            }
+            Ordering::Greater => {
+                *known = report;
+                Growth::from_nothing(report.progress)
+            }
+        }
+    }
+}
+
+/// How much a wrapping count has grown; zero if `new` is in fact the older value.
+fn wrapping_increase(old: u64, new: u64) -> u64 {
+    new.wrapping_sub(old).cast_signed().max(0).unsigned_abs()
+}

@@ -1,0 +1,147 @@
+//! Refunds a charge from a bucket, whose *level* (used capacity) may have drained since.
+//!
+//! Only what the charge still adds to the level may be refunded. That amount is not stored, but there are three lower
+//! bounds on it. The largest is refunded, and never more than the charge's cost:
+//!
+//! 1. The cost, minus all that can have drained since the charge.
+//! 2. The level, minus all later charges, because older charges drain first.
+//! 3. The level, minus the level that the unrefunded later charges alone would have left. The [`History`] knows that.
+//!
+//! Say 1 unit drains per second, and the bucket is charged 10 at 0 s and 5 at 2 s. At 12 s its level is 3, and the 10
+//! are refunded. The first two bounds are 0. The 5 alone would have drained by now, so the third bound is 3.
+//!
+//! Invariant: a refund leaves the level where it would be without the charge, or higher if that cannot be determined.
+//! It never removes a later charge, so unrefunded admissions stay within the limit.
+
+use super::{BucketParams, WriteBase, history::History, layout, params::Parts, position};
+use crate::{
+    algorithm::CounterMut,
+    units::{Cost, Nanos},
+};
+
+/// The charge to refund.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Charge {
+    pub(crate) cost: Cost,
+    /// The charge is no older than this.
+    pub(crate) max_age: Nanos,
+}
+
+/// Refunds the charge that was given this [`position`]. Returns whether the level fell.
+pub(crate) fn by_position(
+    params: BucketParams,
+    counter: CounterMut<'_>,
+    now: Nanos,
+    charge: Charge,
+    position: u64,
+) -> bool {
+    let mut refund = Refund::new(params, counter, now, charge);
+    let words = &*refund.counter.words;
+    // An invalid position, beyond the sum of all charges, wraps to a huge difference, so the second bound is zero.
+    let charged_later = position::charged_after(position, layout::charge_sum_of(words));
+    // A charge from before this counter's first write was made to an earlier counter of the same key.
+    let is_from_this_counter =
+        layout::charged_since_first_write(words).is_some_and(|all| charged_later <= all);
+
+    let mut refundable = refund.level_minus(charged_later);
+    if is_from_this_counter {
+        refundable = refundable.max(refund.cost_minus_drain());
+        let now = refund.base.recorded_at;
+        if let Some(slice) = refund.history().remove_by_position(charge, position, now) {
+            refundable = refundable.max(refund.level_minus_history_since(slice));
+        }
+    }
+    if charged_later == 0 && refundable >= refund.cost() {
+        // Undo the newest charge completely, so that it does not count as a later charge for older ones.
+        layout::subtract_from_charge_sum(refund.counter.words, charge.cost.units());
+    }
+    refund.lower_level(refundable)
+}
+
+/// Refunds a charge that is known only by its age, so without the second bound. Returns whether the level fell.
+pub(crate) fn by_age(
+    params: BucketParams,
+    counter: CounterMut<'_>,
+    now: Nanos,
+    charge: Charge,
+) -> bool {
+    let mut refund = Refund::new(params, counter, now, charge);
+    let now = refund.base.recorded_at;
+    let mut refundable = refund.cost_minus_drain();
+    if refundable < refund.cost()
+        && let Some(slice) = refund.history().remove_by_age(charge, now)
+    {
+        refundable = refundable.max(refund.level_minus_history_since(slice));
+    }
+    refund.lower_level(refundable)
+}
+
+/// A refund in progress.
+struct Refund<'a> {
+    counter: CounterMut<'a>,
+    /// The bucket's level and parameters before the refund.
+    base: WriteBase,
+    charge: Charge,
+}
+
+impl<'a> Refund<'a> {
+    fn new(params: BucketParams, counter: CounterMut<'a>, now: Nanos, charge: Charge) -> Self {
+        Self {
+            base: WriteBase::for_adjustment(params, counter.view(), now, 0),
+            counter,
+            charge,
+        }
+    }
+
+    fn cost(&self) -> Parts {
+        self.base.params.to_parts(self.charge.cost.units())
+    }
+
+    fn history(&mut self) -> History<'_> {
+        History::new(self.counter.words, *self.counter.updated_at)
+    }
+
+    /// The first bound.
+    fn cost_minus_drain(&self) -> Parts {
+        let drained = self.base.params.drained_in(self.charge.max_age);
+        self.cost().saturating_sub(drained)
+    }
+
+    /// The second bound.
+    fn level_minus(&self, charged_later: u64) -> Parts {
+        let charged_later = self.base.params.to_parts(charged_later);
+        self.base.level.saturating_sub(charged_later)
+    }
+
+    /// The third bound, once the charge has been removed from `slice` of the history. Zero if that slice has expired.
+    fn level_minus_history_since(&mut self, slice: u64) -> Parts {
+        let (params, now) = (self.base.params, self.base.recorded_at);
+        match self.history().level_from_charges_since(slice, &params, now) {
+            Some(from_later_charges) => self.base.level.saturating_sub(from_later_charges),
+            None => Parts::ZERO,
+        }
+    }
+
+    /// Lowers the level by `refundable`, or by the cost if that is less. Returns whether the level fell.
+    fn lower_level(mut self, refundable: Parts) -> bool {
+        let WriteBase {
+            params,
+            level,
+            recorded_at,
+        } = self.base;
+        let refunded = refundable.min(self.cost()).min(level);
+        if refunded == Parts::ZERO {
+            return false;
+        }
+        // The history's slices must keep up with `updated_at`.
+        let updated_at = recorded_at.max(*self.counter.updated_at);
+        self.history().advance(params.window, updated_at);
+        *self.counter.updated_at = updated_at;
+
+        let words = self.counter.words;
+        layout::set_level(words, level.saturating_sub(refunded));
+        layout::set_tier(words, params.tier());
+        layout::record_own_refund(words, recorded_at, refunded, params.window);
+        true
+    }
+}
