@@ -4,40 +4,55 @@
 //! outside that lock, so an eviction or a transfer to another node cannot lose an update (guarantee P1). A check of
 //! several limits locks all their shards, tests every limit, and then charges all of them or none (guarantee P4).
 //!
-//! Stores replicate their counters. A store *writes* its own charges to a counter as a *series*: versioned counts under
-//! a writer id. The series that it receives from other stores are *foreign*. Say that A counts 7 and then hands the key
-//! off to B. A *retires* its series, which makes A's copy read-only. B *continues* the series: it writes 8 under the
-//! same id. So a series should have one writer at a time.
+//! # One counter, through a failover and a handoff
 //!
-//! A *tombstone* records that a series was deleted. A *cell* stores one counter, foreign series or tombstone.
+//! Each store replicates its own counts of a key as a *series*: the counts, a *writer id* and a version. Every store
+//! keeps the highest version under each id. A store decides checks on its *total*, which is its own counts plus the
+//! *foreign series*, those that it has received. Below, `a: 7` is a series of 7 units under the writer id `a`.
 //!
-//! Each module imports only from the rows below it:
+//! | Event | Sent | A then stores | B then stores |
+//! | --- | --- | --- | --- |
+//! | The owner A admits 7 units | `a: 7` | total 7 | foreign `a: 7` |
+//! | The link fails; B admits 2 as the standby | nothing | total 7 | total 9, foreign `a: 7` |
+//! | The link returns | `b: 2` | total 9, foreign `b: 2` | total 9, foreign `a: 7` |
+//! | B *retires* its series: it stops writing | `b: 2`, final | total 9, foreign `b: 2` | foreign `a: 7`, `b: 2` |
+//! | A *absorbs* `b` into its own series | `a: 9`, tombstone `b` | total 9 | foreign `a: 9` |
+//! | A retires and hands the key off; B admits 1 | `a: 10` | foreign `a: 10` | total 10 |
+//!
+//! Both stores keep the *tombstone* for a while, to reject late copies of `b`. In the last row, B *continues* A's
+//! series instead of starting one of its own. So a writer id names a series, and not a node.
+//!
+//! # Modules
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `decide` | Checks and adjustments on one shard |
-//! | `restore` | Loading saved series into a store, and taking over its tables |
-//! | `replication` | Exporting, merging, compacting and deleting series; which slots this store decides |
-//! | `shard` | The state behind one lock: insertion within the budget, writer ids and versions |
+//! | `handoff`, `restore` | The store's methods for moving slots between nodes, and for loading saved counters |
+//! | `decide`, `adjust`, `write` | Checks and adjustments on one shard, and the steps that they share |
+//! | `replication` | Exporting, merging, combining and deleting series |
+//! | `shard` | The state behind one lock, and insertion within the budget |
 //! | `budget` | The memory that all shards share, and which of them evicts next |
 //! | `eviction`, `wall_clock` | Which counters to drop; fixed windows after a clock correction |
 //! | `ban` | The length and escalation of bans |
-//! | `table` | Finding, adding and removing cells |
-//! | `cell`, `index`, `arena` | The layout of a counter; the hash index; memory for cells |
-//! | `replication::outbox`, `replication::tenure` | When a changed counter is sent; when a series may be continued |
+//! | `table`, `index`, `arena` | A shard's hash table, its index and its memory |
+//! | `cell` | The stored form of a total, a foreign series or a tombstone |
 
+mod adjust;
 mod arena;
+mod ask;
 mod ban;
 mod budget;
 mod cell;
 mod decide;
 mod eviction;
+mod handoff;
 mod index;
 mod replication;
 mod restore;
 mod shard;
+mod slot_mask;
 mod table;
 mod wall_clock;
+mod write;
 
 use std::sync::{
     Arc,
@@ -47,20 +62,23 @@ use std::sync::{
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
-pub use self::replication::{
-    outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER},
-    tenure::ClusterState,
-};
 use self::{
-    budget::Budget,
-    cell::{Identity, Part},
-    replication::signals::Signals,
-    shard::{ALL_SLOTS, Shard},
+    adjust::NO_PERMIT,
+    ask::pending_before,
+    budget::{Budget, ReclaimOutcome},
+    replication::{continuation, outbox::Outbox, retirement, signals::Signals},
+    shard::{Shard, room},
+    slot_mask::SlotMask,
+};
+pub use self::{
+    ask::{Ask, Change},
+    replication::outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER},
+    shard::slots::ClusterState,
 };
 use crate::{
     key::{KeyHash, SLOT_COUNT},
     rule::{Algorithm, Rule},
-    units::{Cost, MAX_UNITS, Nanos},
+    units::Nanos,
     verdict::{Mode, Verdict},
 };
 
@@ -103,64 +121,6 @@ impl Default for StoreConfig {
     }
 }
 
-/// A request to charge one counter. A check has one ask for each limit that applies to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ask {
-    /// The counter's key.
-    pub key: KeyHash,
-    /// The algorithm and its parameters.
-    pub rule: Rule,
-    /// The units to charge. A check of [`Cost::ZERO`] is admitted and not counted.
-    pub cost: Cost,
-}
-
-impl Ask {
-    fn shares_counter_with(&self, other: &Self) -> bool {
-        let identity = |ask: &Self| Identity::of(&ask.rule.algorithm, Part::Charges);
-        self.key == other.key && identity(self) == identity(other)
-    }
-}
-
-/// An *adjustment*: a change to a counter other than a check. [`Store::adjust`] applies it.
-///
-/// A refund should return only what its charge still adds to the counter. Say that a charge of 10 goes into an empty
-/// bucket that drains 1 unit per second. After 4 s only 6 are left, and refunding 10 could erase later charges. The
-/// three refunds differ in how much the caller knows about the charge:
-///
-/// | Variant | The caller knows |
-/// | --- | --- |
-/// | `GiveBack` | That this store made the charge, where in the counter it went, and how long ago |
-/// | `RefundOf` | Only how long ago the charge was made |
-/// | `Refund` | Nothing, so the whole cost is subtracted |
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// Rolls back one charge of this store, down to zero, or releases a permit. Does nothing once the charge expired.
-    ///
-    /// A bucket refunds only the part of the charge that has not drained; older charges drain first. Where it cannot
-    /// tell that part exactly, it refunds less, but at least the cost minus what can drain in `age`.
-    GiveBack {
-        /// Where in the counter the charge went, such as a window's time slice: its [`Verdict::charged_slice`].
-        slice: u64,
-        /// An upper bound on the time since the charge.
-        age: Nanos,
-    },
-    /// Refunds the cost from the oldest counts, down to zero. Releases no permit.
-    Refund,
-    /// Like `Refund`, for a charge that another store made, whose [`Verdict::charged_slice`] means nothing here.
-    ///
-    /// A bucket refunds the cost minus what can drain in `age`: possibly too little, never too much.
-    RefundOf {
-        /// The time since the charge.
-        age: Nanos,
-    },
-    /// Charges the cost even if that exceeds the limit.
-    Charge,
-    /// Counts the cost as failures. If the rule has a ban, reaching the limit bans the key.
-    Failure,
-    /// Deletes all counts of the key, and its ban.
-    Reset,
-}
-
 /// Gauges and totals of a store. The shards are read one after another, not atomically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
@@ -188,6 +148,23 @@ pub struct StoreStats {
     pub refused: u64,
 }
 
+impl StoreStats {
+    fn add(&mut self, shard: &Shard) {
+        let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
+        let to_u64 = |count: usize| u64::try_from(count).unwrap_or(0);
+        add(&mut self.keys, to_u64(shard.table.total_count()));
+        add(&mut self.foreign, to_u64(shard.table.foreign_count()));
+        add(&mut self.voids, to_u64(shard.table.tombstone_count()));
+        add(&mut self.due, to_u64(shard.outbox.len()));
+        add(&mut self.folded, shard.compactions);
+        add(&mut self.refused, shard.refused_series);
+        add(&mut self.bytes, to_u64(shard.bytes()));
+        add(&mut self.expired, shard.dropped.expired);
+        add(&mut self.evicted, shard.dropped.evicted);
+        add(&mut self.evicted_at_limit, shard.dropped.evicted_at_limit);
+    }
+}
+
 /// All counters of a node. Threads share it by reference.
 #[derive(Debug)]
 pub struct Store {
@@ -197,13 +174,13 @@ pub struct Store {
     unix_origin: AtomicU64,
     next_permit: AtomicU64,
     /// The shard at which the next `sweep` starts.
-    next_sweep: AtomicUsize,
+    sweep_cursor: AtomicUsize,
     /// The shard at which the next `compact` starts.
-    next_compact: AtomicUsize,
+    compact_cursor: AtomicUsize,
     /// How often this store and another turned out to be writing the same series, which loses the charges of one.
     conflicts: AtomicU64,
     /// The shard at which the next `take_due` starts.
-    next_due: AtomicUsize,
+    send_cursor: AtomicUsize,
     /// Whether [`Store::load`], which fills the store from disk, may allocate ahead. False once memory runs short.
     may_reserve: bool,
     /// Tells the replication task which shards have changed counters to send.
@@ -225,8 +202,13 @@ impl Store {
         let budget = Arc::new(budget);
         let signals = Arc::new(Signals::default());
         let shards = (0..SHARD_COUNT).map(|number| {
-            let shard = Shard::sharing(Arc::clone(&budget), config.unix_origin);
-            let shard = shard.in_store(Arc::clone(&signals), number, config.writer);
+            let outbox = Outbox::new(Arc::clone(&signals), number);
+            let shard = Shard::new(
+                Arc::clone(&budget),
+                outbox,
+                config.unix_origin,
+                config.writer,
+            );
             PaddedShard(Mutex::new(shard))
         });
         Self {
@@ -235,10 +217,10 @@ impl Store {
             budget,
             unix_origin: AtomicU64::new(config.unix_origin.as_nanos()),
             next_permit: AtomicU64::new(config.first_permit),
-            next_sweep: AtomicUsize::new(0),
-            next_compact: AtomicUsize::new(0),
+            sweep_cursor: AtomicUsize::new(0),
+            compact_cursor: AtomicUsize::new(0),
             conflicts: AtomicU64::new(0),
-            next_due: AtomicUsize::new(0),
+            send_cursor: AtomicUsize::new(0),
             may_reserve: true,
             signals,
         }
@@ -246,7 +228,7 @@ impl Store {
 
     /// Decides one limit. A refusal or a peek charges nothing, and reports the current usage.
     pub fn decide(&self, now: Nanos, ask: &Ask, mode: Mode) -> Verdict {
-        let permit = self.permit_for(&ask.rule);
+        let permit = self.issue_permit(&ask.rule);
         let mut shard = self.lock_to_write(now, ask.key);
         shard.decide(now, ask, mode, permit)
     }
@@ -262,7 +244,7 @@ impl Store {
             return;
         }
         let mut locked = LockedShards::new(self, now, asks);
-        self.decide_locked(&mut locked, now, (asks, mode), out);
+        self.decide_locked(&mut locked, now, asks, mode, out);
     }
 
     /// Two passes: the first tests whether every enforced limit admits, and the second charges them or only previews.
@@ -270,25 +252,26 @@ impl Store {
         &self,
         locked: &mut LockedShards<'_>,
         now: Nanos,
-        (asks, mode): (&[Ask], Mode),
+        asks: &[Ask],
+        mode: Mode,
         out: &mut impl Extend<Verdict>,
     ) {
-        let admits = |(at, ask): (usize, &Ask)| {
-            let pending = pending_before(asks, at);
+        let admits = |(index, ask): (usize, &Ask)| {
+            let pending = pending_before(asks, index);
             let shard = locked.shard(ask.key);
             !ask.rule.is_enforced()
                 || shard.is_some_and(|shard| shard.would_admit(now, ask, pending))
         };
-        let charges = mode == Mode::Consume && asks.iter().enumerate().all(admits);
-        for (at, ask) in asks.iter().enumerate() {
-            let permit = self.permit_for(&ask.rule);
+        let should_charge = mode == Mode::Consume && asks.iter().enumerate().all(admits);
+        for (index, ask) in asks.iter().enumerate() {
+            let permit = self.issue_permit(&ask.rule);
             let Some(shard) = locked.shard_mut(ask.key) else {
                 continue;
             };
-            let verdict = if charges {
+            let verdict = if should_charge {
                 shard.decide(now, ask, mode, permit)
             } else {
-                shard.preview(now, ask, pending_before(asks, at))
+                shard.preview(now, ask, pending_before(asks, index))
             };
             out.extend([verdict]);
         }
@@ -296,26 +279,27 @@ impl Store {
 
     /// Applies an adjustment of `ask.cost` units. Returns false if a refund found nothing to subtract.
     pub fn adjust(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
-        let permit = self.permit_for(&ask.rule);
-        self.lock_to_write(now, ask.key)
-            .adjust(now, ask, change, permit)
+        let permit = self.issue_permit(&ask.rule);
+        let mut shard = self.lock_to_write(now, ask.key);
+        adjust::apply(&mut shard, now, ask, change, permit)
     }
 
-    /// A new number that identifies a permit (one holder of a concurrency limit), or 0 for any other algorithm.
-    fn permit_for(&self, rule: &Rule) -> u64 {
+    /// A new number that identifies a permit, if the rule is a concurrency limit.
+    fn issue_permit(&self, rule: &Rule) -> u64 {
         match rule.algorithm {
             Algorithm::Concurrency(_) => self.next_permit.fetch_add(1, Ordering::Relaxed).max(1),
             Algorithm::SlidingWindow(_)
             | Algorithm::SlidingLog(_)
             | Algorithm::FixedWindow(_)
             | Algorithm::TokenBucket(_)
-            | Algorithm::LeakyBucket(_) => 0,
+            | Algorithm::LeakyBucket(_) => NO_PERMIT,
         }
     }
 
     /// Starts a new counter at `used` units that another store has counted. They apply here but are never exported.
     pub fn set_baseline(&self, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
-        self.lock_to_write(now, key).seed(now, key, rule, used);
+        let mut shard = self.lock_to_write(now, key);
+        adjust::set_baseline(&mut shard, now, key, rule, used);
     }
 
     /// The verdict of a peek for one unit, or `None` if the key has no usage and no ban.
@@ -327,11 +311,11 @@ impl Store {
     /// Drops the empty counters of the next `shards` shards, visiting each at most once. Returns the number dropped.
     pub fn sweep(&self, now: Nanos, shards: usize) -> usize {
         let shards = shards.min(SHARD_COUNT);
-        let first = self.next_sweep.fetch_add(shards, Ordering::Relaxed);
+        let first = self.sweep_cursor.fetch_add(shards, Ordering::Relaxed);
         let mut dropped = 0_usize;
         for step in 0..shards {
             let mut shard = self.lock(first.wrapping_add(step) % SHARD_COUNT);
-            dropped = dropped.saturating_add(shard.expire(now));
+            dropped = dropped.saturating_add(shard.remove_expired(now));
         }
         dropped
     }
@@ -350,7 +334,7 @@ impl Store {
             let mut shard = shard.0.lock();
             // After a handoff, a shard puts off retiring its series until its next write. The correction is a write,
             // and must not change a series that the new owner continues.
-            shard.retire_if_pending(now, ALL_SLOTS);
+            retirement::run_if_pending(&mut shard, now, SlotMask::ALL);
             shard.set_unix_origin(now, origin);
         }
     }
@@ -374,21 +358,8 @@ impl Store {
             max_bytes: self.max_bytes,
             ..StoreStats::default()
         };
-        let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
-        let wide = |count: usize| u64::try_from(count).unwrap_or(0);
         for shard in &self.shards {
-            let shard = shard.0.lock();
-            // A "total" is a counter that this store writes, so `total_count` leaves out the next two kinds of cell.
-            add(&mut stats.keys, wide(shard.table.total_count()));
-            add(&mut stats.foreign, wide(shard.table.foreign_count()));
-            add(&mut stats.voids, wide(shard.table.tombstone_count()));
-            add(&mut stats.due, wide(shard.outbox.len()));
-            add(&mut stats.folded, shard.compactions);
-            add(&mut stats.refused, shard.refused_series);
-            add(&mut stats.bytes, wide(shard.bytes()));
-            add(&mut stats.expired, shard.dropped.expired);
-            add(&mut stats.evicted, shard.dropped.evicted);
-            add(&mut stats.evicted_at_limit, shard.dropped.evicted_at_limit);
+            stats.add(&shard.0.lock());
         }
         stats
     }
@@ -398,8 +369,8 @@ impl Store {
     pub fn owned_keys(&self) -> u64 {
         let counts = self.shards.iter().map(|shard| {
             let mut shard = shard.0.lock();
-            let open_slots = shard.open_slots;
-            shard.table.counters_in(open_slots)
+            let open_slots = shard.slots.open_slots();
+            shard.table.track_counters_in(open_slots)
         });
         u64::try_from(counts.fold(0, usize::saturating_add)).unwrap_or(u64::MAX)
     }
@@ -417,17 +388,16 @@ impl Store {
         self.lock(shard_of(key))
     }
 
-    /// Compacts or evicts counters if the budget is nearly used. The caller must not hold a shard's lock.
+    /// Combines series or evicts counters if the budget is nearly used. The caller must not hold a shard's lock.
     #[inline]
     fn reclaim(&self, now: Nanos) {
         if self.budget.needs_reclaim() {
-            self.budget.reclaim(|shard, victims| {
-                let mut shard = self.lock(shard);
-                if replication::continuation::compact_for_room(&mut shard, now) {
-                    // Memory was freed without looking for counters to evict.
-                    return budget::Found::Nothing;
+            self.budget.reclaim(|number, victims| {
+                let mut shard = self.lock(number);
+                if continuation::continue_to_free_memory(&mut shard, now) {
+                    return ReclaimOutcome::Inconclusive;
                 }
-                shard.reclaim(now, victims)
+                room::reclaim(&mut shard, now, victims)
             });
         }
     }
@@ -466,8 +436,8 @@ impl<'a> LockedShards<'a> {
     }
 
     fn shard_mut(&mut self, key: KeyHash) -> Option<&mut Shard> {
-        let at = self.position(key)?;
-        let (_, guard) = self.guards.get_mut(at)?;
+        let position = self.position(key)?;
+        let (_, guard) = self.guards.get_mut(position)?;
         Some(guard)
     }
 
@@ -480,17 +450,6 @@ impl<'a> LockedShards<'a> {
 /// The shard of a key: the top ten bits of its slot.
 fn shard_of(key: KeyHash) -> usize {
     key.slot().index() / SLOTS_PER_SHARD
-}
-
-/// The units that the asks before `asks[at]` will charge to the same counter.
-fn pending_before(asks: &[Ask], at: usize) -> Cost {
-    let Some((before, [ask, ..])) = asks.split_at_checked(at) else {
-        return Cost::ZERO;
-    };
-    let same = before.iter().filter(|other| other.shares_counter_with(ask));
-    let units = same.fold(0_u64, |sum, other| sum.saturating_add(other.cost.units()));
-    // No limit exceeds `MAX_UNITS`, so clamping cannot change the outcome.
-    Cost::new(units.min(MAX_UNITS)).unwrap_or(Cost::ZERO)
 }
 
 #[cfg(test)]

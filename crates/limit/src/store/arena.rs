@@ -10,7 +10,7 @@
 //! Invariants: every chunk but the last is full, and the last has at most two steps of spare capacity, unless
 //! [`Arena::reserve_chunk`] was called since the last trim.
 
-use std::num::NonZeroUsize;
+use std::{num::NonZeroUsize, ops::Range};
 
 use smallvec::SmallVec;
 
@@ -24,7 +24,7 @@ const SMALL_STEP_BYTES: usize = 1024;
 /// A larger chunk is never allocated in one piece.
 const MAX_RESERVED_BYTES: usize = 64 << 10;
 const WORD_BYTES: usize = 8;
-const LIST_ENTRY_BYTES: usize = size_of::<Vec<u64>>();
+const CHUNK_LIST_ENTRY_BYTES: usize = size_of::<Vec<u64>>();
 
 /// A cell's location: its arena's number (6 bits) and its index there (20 bits). A removal may invalidate it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,12 +63,18 @@ impl Handle {
 #[derive(Debug)]
 pub(super) struct Arena {
     chunks: SmallVec<[Vec<u64>; INLINE_CHUNKS]>,
-    /// The words in each cell.
-    length: usize,
-    chunk_cells: NonZeroUsize,
+    words_per_cell: usize,
+    cells_per_chunk: NonZeroUsize,
     /// The cells in use.
-    cells: usize,
+    len: usize,
+    /// The capacity of all chunks.
     chunk_bytes: usize,
+}
+
+/// Where a cell is: its chunk, and its words in that chunk.
+struct Position {
+    chunk: usize,
+    words: Range<usize>,
 }
 
 impl Arena {
@@ -76,28 +82,28 @@ impl Arena {
     pub(super) fn new(length: usize) -> Self {
         // With `rounded` the largest power of two <= `length`, a chunk has at most 256 * `rounded` words.
         let rounded = length.saturating_add(1).next_power_of_two() / 2;
-        let chunk_cells = rounded.saturating_mul(MAX_CHUNK_CELLS).checked_div(length);
+        let cells_per_chunk = rounded.saturating_mul(MAX_CHUNK_CELLS).checked_div(length);
         Self {
             chunks: SmallVec::new(),
-            chunk_cells: chunk_cells
+            cells_per_chunk: cells_per_chunk
                 .and_then(NonZeroUsize::new)
                 .unwrap_or(NonZeroUsize::MIN),
-            length,
-            cells: 0,
+            words_per_cell: length,
+            len: 0,
             chunk_bytes: 0,
         }
     }
 
     pub(super) const fn cell_length(&self) -> usize {
-        self.length
+        self.words_per_cell
     }
 
     pub(super) const fn len(&self) -> usize {
-        self.cells
+        self.len
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.chunk_bytes.saturating_add(self.list_bytes())
+        self.chunk_bytes.saturating_add(self.chunk_list_bytes())
     }
 
     /// The fewest bytes that the next `push` must allocate.
@@ -105,43 +111,51 @@ impl Arena {
         if self.has_room() {
             return 0;
         }
-        self.cell_bytes().saturating_add(self.bytes_for_list())
+        self.cell_bytes()
+            .saturating_add(self.chunk_list_growth_bytes())
     }
 
     #[inline]
     pub(super) fn cell(&self, index: usize) -> Option<&[u64]> {
-        let start = (index % self.chunk_cells).saturating_mul(self.length);
-        let chunk = self.chunks.get(index / self.chunk_cells)?;
-        chunk.get(start..start.saturating_add(self.length))
+        let Position { chunk, words } = self.locate(index);
+        self.chunks.get(chunk)?.get(words)
     }
 
     #[inline]
     pub(super) fn cell_mut(&mut self, index: usize) -> Option<&mut [u64]> {
-        let start = (index % self.chunk_cells).saturating_mul(self.length);
-        let chunk = self.chunks.get_mut(index / self.chunk_cells)?;
-        chunk.get_mut(start..start.saturating_add(self.length))
+        let Position { chunk, words } = self.locate(index);
+        self.chunks.get_mut(chunk)?.get_mut(words)
+    }
+
+    #[inline]
+    fn locate(&self, index: usize) -> Position {
+        let start = (index % self.cells_per_chunk).saturating_mul(self.words_per_cell);
+        Position {
+            chunk: index / self.cells_per_chunk,
+            words: start..start.saturating_add(self.words_per_cell),
+        }
     }
 
     /// Appends a zeroed cell and returns its index. Allocates at most `spare_bytes`, or one cell if that is more.
     pub(super) fn push(&mut self, spare_bytes: usize) -> usize {
         if !self.has_room() {
-            let spare_bytes = spare_bytes.saturating_sub(self.bytes_for_list());
+            let spare_bytes = spare_bytes.saturating_sub(self.chunk_list_growth_bytes());
             let most = spare_bytes.checked_div(self.cell_bytes()).unwrap_or(0);
-            self.grow(self.step().min(most));
+            self.grow(self.step_cells().min(most));
         }
         if let Some(chunk) = self.chunks.last_mut() {
-            chunk.resize(chunk.len().saturating_add(self.length), 0);
+            chunk.resize(chunk.len().saturating_add(self.words_per_cell), 0);
         }
-        let index = self.cells;
-        self.cells = self.cells.saturating_add(1);
+        let index = self.len;
+        self.len = self.len.saturating_add(1);
         index
     }
 
     /// Once the last chunk needs to grow, allocates all the rest of it, which saves the copy at each step.
     pub(super) fn reserve_chunk(&mut self) {
-        let cells = self.chunk_cells.get();
+        let cells = self.cells_per_chunk.get();
         if !self.has_room()
-            && !self.cells.is_multiple_of(cells)
+            && !self.len.is_multiple_of(cells)
             && cells.saturating_mul(self.cell_bytes()) <= MAX_RESERVED_BYTES
         {
             self.grow(cells);
@@ -150,21 +164,21 @@ impl Arena {
 
     /// Removes a cell by moving the last one into its place. Returns the former index of the moved cell, if one moved.
     pub(super) fn swap_remove(&mut self, index: usize) -> Option<usize> {
-        let last = self.cells.checked_sub(1)?;
+        let last = self.len.checked_sub(1)?;
         if index > last {
             return None;
         }
         if index < last {
             self.copy(last, index);
         }
-        self.cells = last;
-        let step = self.step().saturating_mul(self.length);
-        let start = (last % self.chunk_cells).saturating_mul(self.length);
+        self.len = last;
+        let step_words = self.step_cells().saturating_mul(self.words_per_cell);
+        let start = self.locate(last).words.start;
         if let Some(chunk) = self.chunks.last_mut() {
             chunk.truncate(start);
             // Shrink to one spare step only once two are spare, so that alternating calls do not reallocate.
-            let wanted = start.saturating_add(step);
-            if chunk.capacity() >= wanted.saturating_add(step) {
+            let wanted = start.saturating_add(step_words);
+            if chunk.capacity() >= wanted.saturating_add(step_words) {
                 self.shrink_last_to(wanted);
             }
         }
@@ -181,34 +195,30 @@ impl Arena {
     }
 
     fn copy(&mut self, from: usize, to: usize) {
-        let words = self.length;
-        let start = |index: usize| (index % self.chunk_cells).saturating_mul(words);
-        let source = start(from)..start(from).saturating_add(words);
-        let (from_chunk, to_chunk) = (from / self.chunk_cells, to / self.chunk_cells);
-        if from_chunk == to_chunk {
-            if let Some(chunk) = self.chunks.get_mut(to_chunk) {
-                chunk.copy_within(source, start(to));
+        let (from, to) = (self.locate(from), self.locate(to));
+        if from.chunk == to.chunk {
+            if let Some(chunk) = self.chunks.get_mut(to.chunk) {
+                chunk.copy_within(from.words, to.words.start);
             }
             return;
         }
-        let Ok([target, origin]) = self.chunks.get_disjoint_mut([to_chunk, from_chunk]) else {
+        let Ok([target, origin]) = self.chunks.get_disjoint_mut([to.chunk, from.chunk]) else {
             return;
         };
-        let target = target.get_mut(start(to)..start(to).saturating_add(words));
-        if let (Some(target), Some(origin)) = (target, origin.get(source)) {
+        if let (Some(target), Some(origin)) = (target.get_mut(to.words), origin.get(from.words)) {
             target.copy_from_slice(origin);
         }
     }
 
     /// Reserves `cells`, in a new chunk if the last is full: at least one, and at most up to the end of the chunk.
     fn grow(&mut self, cells: usize) {
-        let within = self.cells % self.chunk_cells;
+        let within = self.len % self.cells_per_chunk;
         if within == 0 {
             self.chunks.reserve_exact(1);
             self.chunks.push(Vec::new());
         }
-        let left = self.chunk_cells.get().saturating_sub(within);
-        let words = cells.min(left).max(1).saturating_mul(self.length);
+        let left = self.cells_per_chunk.get().saturating_sub(within);
+        let words = cells.min(left).max(1).saturating_mul(self.words_per_cell);
         if let Some(chunk) = self.chunks.last_mut() {
             let before = chunk.capacity();
             chunk.reserve_exact(words);
@@ -229,30 +239,34 @@ impl Arena {
     }
 
     const fn cell_bytes(&self) -> usize {
-        self.length.saturating_mul(WORD_BYTES)
+        self.words_per_cell.saturating_mul(WORD_BYTES)
     }
 
-    fn list_bytes(&self) -> usize {
+    fn chunk_list_bytes(&self) -> usize {
         if self.chunks.spilled() {
-            self.chunks.capacity().saturating_mul(LIST_ENTRY_BYTES)
+            self.chunks
+                .capacity()
+                .saturating_mul(CHUNK_LIST_ENTRY_BYTES)
         } else {
             0
         }
     }
 
     /// The bytes that one more cell would add to the list of chunks.
-    fn bytes_for_list(&self) -> usize {
-        let length = self.chunks.len();
-        if self.cells.is_multiple_of(self.chunk_cells.get()) && length == self.chunks.capacity() {
-            let longer = length.saturating_add(1).saturating_mul(LIST_ENTRY_BYTES);
-            longer.saturating_sub(self.list_bytes())
+    fn chunk_list_growth_bytes(&self) -> usize {
+        let chunks = self.chunks.len();
+        if self.len.is_multiple_of(self.cells_per_chunk.get()) && chunks == self.chunks.capacity() {
+            let longer = chunks
+                .saturating_add(1)
+                .saturating_mul(CHUNK_LIST_ENTRY_BYTES);
+            longer.saturating_sub(self.chunk_list_bytes())
         } else {
             0
         }
     }
 
     fn has_room(&self) -> bool {
-        !self.cells.is_multiple_of(self.chunk_cells.get())
+        !self.len.is_multiple_of(self.cells_per_chunk.get())
             && self
                 .chunks
                 .last()
@@ -260,17 +274,10 @@ impl Arena {
     }
 
     /// The number of cells by which the last chunk grows.
-    fn step(&self) -> usize {
-        let proportional = (self.cells % self.chunk_cells) / STEP_DIVISOR;
-        let least = match SMALL_STEP_BYTES.checked_div(self.cell_bytes()) {
-            Some(least) if least > 2 => least,
-            Some(_) | None => 2,
-        };
-        if proportional > least {
-            proportional
-        } else {
-            least
-        }
+    fn step_cells(&self) -> usize {
+        let proportional = (self.len % self.cells_per_chunk) / STEP_DIVISOR;
+        let small_step = SMALL_STEP_BYTES.checked_div(self.cell_bytes()).unwrap_or(0);
+        proportional.max(small_step).max(2)
     }
 
     #[cfg(test)]
@@ -278,13 +285,13 @@ impl Arena {
         let capacity: usize = self.chunks.iter().map(Vec::capacity).sum();
         assert_eq!(self.chunk_bytes, capacity * 8);
         let words: usize = self.chunks.iter().map(Vec::len).sum();
-        assert_eq!(words, self.cells * self.length);
+        assert_eq!(words, self.len * self.words_per_cell);
         assert_eq!(
             self.chunks.len(),
-            self.cells.div_ceil(self.chunk_cells.get())
+            self.len.div_ceil(self.cells_per_chunk.get())
         );
-        let spare = (capacity - words) / self.length;
-        assert!(spare <= 2 * self.step(), "{spare} cells are spare");
+        let spare = (capacity - words) / self.words_per_cell;
+        assert!(spare <= 2 * self.step_cells(), "{spare} cells are spare");
     }
 }
 

@@ -4,11 +4,11 @@
 //! raises the level by one, and each period of `longest` without one lowers it. With a length of 1 hour, an escalation
 //! of 2 and a `longest` of 24 hours, successive bans last 1, 2 and 4 hours. Two quiet days later, the next lasts 2.
 //!
-//! The state is three `u64` words: `until` (the ban's end on the monotonic clock), the level of the next ban, and
-//! `longest`. When several *writers* (stores) have banned a key, the latest end and the highest level apply.
+//! A ban is stored and replicated as three `u64` words, which [`BanState`] names. When several stores have banned a
+//! key, the latest end and the highest level apply.
 
 use super::{
-    cell::{self, CounterId, Role},
+    cell::{self, CounterId, Role, foreign, total},
     table::Table,
 };
 use crate::{
@@ -24,6 +24,51 @@ pub(super) const MAX_LEVEL: u64 = 64;
 /// [`Ban::escalation`] is in thousandths.
 const THOUSAND: u128 = 1000;
 
+/// The words of a ban.
+#[derive(Clone, Copy, Debug)]
+struct BanState {
+    /// When the latest ban ends or ended, on the monotonic clock.
+    end: Nanos,
+    /// The level of a ban that would start at `end`.
+    level_at_end: u64,
+    /// The rule's `longest`: the longest ban, and the time in which the level falls by one.
+    longest: Nanos,
+}
+
+impl BanState {
+    const fn from_words(words: &[u64]) -> Option<Self> {
+        let [end, level_at_end, longest] = *words else {
+            return None;
+        };
+        Some(Self {
+            end: Nanos::new(end),
+            level_at_end,
+            longest: Nanos::new(longest),
+        })
+    }
+
+    const fn write_to(self, words: &mut [u64]) {
+        if let Some(words) = words.first_chunk_mut::<WORDS>() {
+            *words = [
+                self.end.as_nanos(),
+                self.level_at_end,
+                self.longest.as_nanos(),
+            ];
+        }
+    }
+
+    fn level_at(self, now: Nanos) -> u64 {
+        let since_end = now.saturating_sub(self.end).as_nanos();
+        let fallen = since_end.checked_div(self.longest.as_nanos()).unwrap_or(0);
+        self.level_at_end.saturating_sub(fallen)
+    }
+
+    /// `end` on the local clock, for the ban of a store whose clock is `clock_offset` behind.
+    fn local_end(self, clock_offset: u64) -> Nanos {
+        Nanos::new(add_clock_offset(self.end.as_nanos(), clock_offset))
+    }
+}
+
 /// When the latest ban ends or ended.
 pub(super) fn end(words: &[u64]) -> Nanos {
     Nanos::new(words.first().copied().unwrap_or(0))
@@ -34,28 +79,37 @@ pub(super) fn remaining(words: &[u64], now: Nanos) -> Nanos {
     end(words).saturating_sub(now)
 }
 
-/// Starts a ban at the current level, and raises the level.
-pub(super) fn begin(words: &mut [u64], ban: &Ban, now: Nanos) {
-    let level = level(words, now);
-    if let [until, next_level, longest] = words {
-        let end = now.saturating_add(length_at(ban, level));
-        *until = (*until).max(end.as_nanos());
-        *next_level = level.saturating_add(1).min(MAX_LEVEL);
-        *longest = ban.longest.as_nanos();
-    }
+/// Like [`remaining`], for the bans of a key in all stores.
+pub(super) fn remaining_for_key(table: &Table, now: Nanos, key: KeyHash) -> Nanos {
+    of_key(table, now, key).map_or(Nanos::ZERO, |words| remaining(&words, now))
 }
 
-/// The three words of a key's ban, combined over all writers, or `None` if no writer has a record of one.
+/// Starts a ban at the current level, and raises the level.
+pub(super) fn begin(words: &mut [u64], ban: &Ban, now: Nanos) {
+    let Some(earlier) = BanState::from_words(words) else {
+        return;
+    };
+    let level = earlier.level_at(now);
+    let begun = BanState {
+        end: earlier.end.max(now.saturating_add(length_at(ban, level))),
+        level_at_end: level.saturating_add(1).min(MAX_LEVEL),
+        longest: ban.longest,
+    };
+    begun.write_to(words);
+}
+
+/// The three words of a key's ban, or `None` if it has none. Combines this store's ban (a total) with those received
+/// from other stores (foreign series).
 #[inline]
 pub(super) fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WORDS]> {
     let mut combined = None;
     table.visit_counter(CounterId::ban(key), |_, cell| match cell::role(cell) {
         Role::Total => {
-            let local = cell::read(cell).map_or(&[][..], |state| state.words);
+            let local = total::read(cell).map_or(&[][..], |state| state.words);
             merge(combined.get_or_insert([0; WORDS]), now, local, 0);
         }
         Role::Foreign => {
-            if let Some(series) = cell::foreign_series(cell) {
+            if let Some(series) = foreign::read(cell) {
                 let words = combined.get_or_insert([0; WORDS]);
                 merge(words, now, series.words, series.clock_offset);
             }
@@ -65,54 +119,55 @@ pub(super) fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WO
     combined
 }
 
-/// Merges another writer's ban into `words`. Adding `offset` converts that writer's times to the local clock.
+/// Merges another store's ban into `words`. Adding `clock_offset` converts that store's times to the local clock.
 ///
-/// Merging is idempotent. Its order affects only the level: decay restarts at the later end, which
-/// discards a partly elapsed period, so some orders leave the level higher.
-pub(super) fn merge(words: &mut [u64], now: Nanos, other: &[u64], offset: u64) {
-    let [other_until, other_level, other_longest] = *other else {
+/// Merging is idempotent. Its order affects only the level: decay restarts at the later end, which discards a partly
+/// elapsed period, so some orders leave the level higher.
+pub(super) fn merge(words: &mut [u64], now: Nanos, other: &[u64], clock_offset: u64) {
+    let (Some(ours), Some(received)) = (BanState::from_words(words), BanState::from_words(other))
+    else {
         return;
     };
-    if (other_until, other_level) == (0, 0) {
+    let was_never_banned = received.end == Nanos::ZERO && received.level_at_end == 0;
+    if was_never_banned {
         return;
     }
-    // Even if the writer's clock is wrong, a ban lasts no longer than `longest`.
-    let latest_end = now.as_nanos().saturating_add(other_longest);
-    let other_until = add_clock_offset(other_until, offset).min(latest_end);
-    let other = [other_until, other_level.min(MAX_LEVEL), other_longest];
+    // Even if the other clock is wrong, a ban lasts no longer than `longest`.
+    let latest_possible_end = now.saturating_add(received.longest);
+    let theirs = BanState {
+        end: received.local_end(clock_offset).min(latest_possible_end),
+        level_at_end: received.level_at_end.min(MAX_LEVEL),
+        longest: received.longest,
+    };
     // Levels decay, so both are compared at the same instant: the later end.
-    let later_end = end(words).max(Nanos::new(other_until));
-    let level = level(words, later_end).max(level(&other, later_end));
-    if let [until, next_level, longest] = words {
-        *until = later_end.as_nanos();
-        *next_level = level;
-        *longest = (*longest).max(other_longest);
-    }
+    let end = ours.end.max(theirs.end);
+    let merged = BanState {
+        end,
+        level_at_end: ours.level_at(end).max(theirs.level_at(end)),
+        longest: ours.longest.max(theirs.longest),
+    };
+    merged.write_to(words);
 }
 
-/// When the level reaches zero: `end + level * longest`. Adding `offset` converts `end` to the local clock.
-pub(super) fn level_zero_at(words: &[u64], offset: u64) -> Nanos {
-    let [until, level, longest] = *words else {
+/// When the level reaches zero, on the local clock. `clock_offset` is as in [`merge`].
+pub(super) fn level_zero_at(words: &[u64], clock_offset: u64) -> Nanos {
+    let Some(ban) = BanState::from_words(words) else {
         return Nanos::ZERO;
     };
-    let decay_time = level.saturating_mul(longest);
-    Nanos::new(add_clock_offset(until, offset).saturating_add(decay_time))
+    let decay_time = Nanos::new(ban.level_at_end.saturating_mul(ban.longest.as_nanos()));
+    ban.local_end(clock_offset).saturating_add(decay_time)
 }
 
 /// Whether words from a peer are a well-formed ban.
 pub(super) fn is_valid(words: &[u64]) -> bool {
-    let longest_of_all = Window::MAX.as_nanos();
-    matches!(*words, [_, level, longest] if level <= MAX_LEVEL && longest <= longest_of_all)
+    BanState::from_words(words).is_some_and(|ban| {
+        ban.level_at_end <= MAX_LEVEL && ban.longest.as_nanos() <= Window::MAX.as_nanos()
+    })
 }
 
-/// The level of the next ban.
+/// The level of a ban that would start now.
 pub(super) fn level(words: &[u64], now: Nanos) -> u64 {
-    let [until, level, longest] = words else {
-        return 0;
-    };
-    let since_end = now.as_nanos().saturating_sub(*until);
-    let fallen = since_end.checked_div(*longest).unwrap_or(0);
-    level.saturating_sub(fallen)
+    BanState::from_words(words).map_or(0, |ban| ban.level_at(now))
 }
 
 fn length_at(ban: &Ban, level: u64) -> Nanos {
@@ -132,7 +187,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::{MAX_LEVEL, WORDS, begin, is_valid, level_zero_at, merge, remaining};
-    use crate::{rule::Ban, store::eviction::usage::CellUsage, units::Nanos};
+    use crate::{rule::Ban, store::eviction::class::EvictionClass, units::Nanos};
 
     const HOUR: u64 = 3_600_000;
 
@@ -162,14 +217,17 @@ mod tests {
         let end = now.saturating_add(hours(2));
         let forgotten = end.saturating_add(hours(48));
         assert!(matches!(
-            CellUsage::of_ban(&words, now),
-            CellUsage::AtLimit { .. }
+            EvictionClass::of_ban(&words, now),
+            EvictionClass::Protected { .. }
         ));
         assert!(matches!(
-            CellUsage::of_ban(&words, end),
-            CellUsage::BelowLimit { .. }
+            EvictionClass::of_ban(&words, end),
+            EvictionClass::BelowLimit { .. }
         ));
-        assert_eq!(CellUsage::of_ban(&words, forgotten), CellUsage::Empty);
+        assert_eq!(
+            EvictionClass::of_ban(&words, forgotten),
+            EvictionClass::Empty
+        );
     }
 
     #[test]
@@ -208,8 +266,8 @@ mod tests {
         assert_eq!(local, known);
         assert_eq!(level_zero_at(&local, 0), hours(11 + 3 * 24));
         assert_eq!(
-            CellUsage::of_ban(&local, level_zero_at(&local, 0)),
-            CellUsage::Empty
+            EvictionClass::of_ban(&local, level_zero_at(&local, 0)),
+            EvictionClass::Empty
         );
         // An endless ban comes from a wrong clock and is capped.
         merge(
@@ -251,7 +309,7 @@ mod tests {
             let before = remaining(&words, now);
             merge(&mut words, now, &other, offset);
             prop_assert!(remaining(&words, now) >= before);
-            let _ = (level_zero_at(&words, offset), CellUsage::of_ban(&words, now), is_valid(&other));
+            let _ = (level_zero_at(&words, offset), EvictionClass::of_ban(&words, now), is_valid(&other));
         }
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct Budget {
     used: AtomicUsize,
     next_shard: AtomicUsize,
     /// How many of the latest visits in a row found only counters at their limit.
-    exhausted_visits: AtomicUsize,
+    all_at_limit_streak: AtomicUsize,
 }
 
 /// Which counters an eviction may take.
@@ -34,13 +34,23 @@ pub(super) enum Victims {
     Any,
 }
 
-/// What a visit found in a shard.
+/// What a visit to a shard says about saturation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
-    /// The shard was empty, or freed memory without evicting. That says nothing about saturation.
-    Nothing,
-    BelowLimit,
-    OnlyAtLimit,
+pub(super) enum ReclaimOutcome {
+    /// The shard was empty, or freed memory without evicting.
+    Inconclusive,
+    EvictedBelowLimit,
+    /// The shard had only counters at their limit.
+    AllAtLimit,
+}
+
+/// How much a write matters when memory is short.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Priority {
+    Required,
+    /// The store can do without the write, such as a tombstone. It gets no headroom in a saturated store, where only
+    /// the eviction of counters at their limit could free the headroom again.
+    Optional,
 }
 
 impl Budget {
@@ -50,7 +60,7 @@ impl Budget {
             reclaim_above: max.saturating_sub(max / HEADROOM_DIVISOR),
             used: AtomicUsize::new(0),
             next_shard: AtomicUsize::new(0),
-            exhausted_visits: AtomicUsize::new(0),
+            all_at_limit_streak: AtomicUsize::new(0),
         }
     }
 
@@ -59,13 +69,10 @@ impl Budget {
     }
 
     /// The size to which a shard may grow, given the size that it last recorded.
-    ///
-    /// A write that the store can do without, such as a tombstone, passes [`Victims::BelowLimit`]. It gets no headroom
-    /// in a saturated store, where only the eviction of counters at their limit could free the headroom again.
-    pub(super) fn available_to(&self, recorded: usize, victims: Victims) -> usize {
-        let max = match victims {
-            Victims::BelowLimit if self.is_saturated() => self.reclaim_above,
-            Victims::BelowLimit | Victims::Any => self.max,
+    pub(super) fn available_to(&self, recorded: usize, priority: Priority) -> usize {
+        let max = match priority {
+            Priority::Optional if self.is_saturated() => self.reclaim_above,
+            Priority::Optional | Priority::Required => self.max,
         };
         max.saturating_sub(self.used().saturating_sub(recorded))
     }
@@ -75,11 +82,11 @@ impl Budget {
         if before == after {
             return;
         }
+        // Adding the wrapped difference subtracts if the shard has shrunk.
         let used = self.used.fetch_add(after.wrapping_sub(before), Relaxed);
         // With twice the headroom free, the store is no longer saturated.
-        let headroom = self.max / HEADROOM_DIVISOR;
-        if self.is_saturated() && used.saturating_add(headroom) < self.reclaim_above {
-            self.exhausted_visits.store(0, Relaxed);
+        if self.is_saturated() && used.saturating_add(self.headroom()) < self.reclaim_above {
+            self.reset_saturation();
         }
     }
 
@@ -95,30 +102,38 @@ impl Budget {
 
     /// Whether less than twice the headroom is free.
     pub(super) fn is_nearly_full(&self) -> bool {
-        self.used().saturating_add(self.max / HEADROOM_DIVISOR) > self.reclaim_above
+        self.used().saturating_add(self.headroom()) > self.reclaim_above
     }
 
     /// Calls `evict` with the next shards until the headroom is free, for at most one rotation.
     #[cold]
-    pub(super) fn reclaim(&self, mut evict: impl FnMut(usize, Victims) -> Found) {
+    pub(super) fn reclaim(&self, mut evict: impl FnMut(usize, Victims) -> ReclaimOutcome) {
         for _ in (0..SHARD_COUNT).take_while(|_| self.needs_reclaim()) {
             let shard = self.next_shard.fetch_add(1, Relaxed) % SHARD_COUNT;
             if self.is_saturated() {
-                if evict(shard, Victims::Any) == Found::BelowLimit {
-                    self.exhausted_visits.store(0, Relaxed);
+                if evict(shard, Victims::Any) == ReclaimOutcome::EvictedBelowLimit {
+                    self.reset_saturation();
                 }
                 continue;
             }
             match evict(shard, Victims::BelowLimit) {
-                Found::Nothing => {}
-                Found::BelowLimit => self.exhausted_visits.store(0, Relaxed),
-                Found::OnlyAtLimit => _ = self.exhausted_visits.fetch_add(1, Relaxed),
+                ReclaimOutcome::Inconclusive => {}
+                ReclaimOutcome::EvictedBelowLimit => self.reset_saturation(),
+                ReclaimOutcome::AllAtLimit => _ = self.all_at_limit_streak.fetch_add(1, Relaxed),
             }
         }
     }
 
+    const fn headroom(&self) -> usize {
+        self.max / HEADROOM_DIVISOR
+    }
+
+    fn reset_saturation(&self) {
+        self.all_at_limit_streak.store(0, Relaxed);
+    }
+
     fn is_saturated(&self) -> bool {
-        self.exhausted_visits.load(Relaxed) >= SATURATED_AFTER
+        self.all_at_limit_streak.load(Relaxed) >= SATURATED_AFTER
     }
 }
 

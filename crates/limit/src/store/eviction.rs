@@ -3,13 +3,13 @@
 //! Evicting a counter lets its key start again from zero. A client at its limit must not get a fresh start by flooding
 //! the store with new keys (P7 in `docs/guarantees.md`). So the counters that lose the least go first:
 //!
-//! 1. Empty counters, and *tombstones* (records of deleted counts) unless [`CellUsage::of`] ranks them in class 3.
+//! 1. Empty counters, and *tombstones* (records of deleted counts) unless [`EvictionClass`] protects them.
 //! 2. Counters below their limit, by the smallest fraction used and then the oldest last charge.
 //! 3. Counters at their limit, only when no others are left. They go one at a time, starting with the first to
 //!    *recover*: to have room for one more unit.
 //!
-//! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of class 1, then class 2 until the batch is
-//! 1/16 of the shard. Class 3 would need a scan for each victim, so a [`VictimCache`] keeps its ranking. A key written
+//! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of group 1, then group 2 until the batch is
+//! 1/16 of the shard. Group 3 would need a scan for each victim, so a [`VictimCache`] keeps its ranking. A key written
 //! after the scan is *dirty*: it may be new or refunded, and so below its limit. The evictor tries the dirty keys
 //! first.
 //!
@@ -17,18 +17,18 @@
 //! units and node B 5, one cell holds the *total* of 9, and another holds B's 5, a *foreign series*. A total is evicted
 //! together with its foreign series.
 
-pub(super) mod usage;
+pub(super) mod class;
 pub(super) mod victims;
 
 use std::cmp::Ordering;
 
 use self::{
-    usage::CellUsage,
+    class::EvictionClass,
     victims::{KeyState, VictimCache},
 };
 use super::{
     arena::Handle,
-    cell::{self, CounterId, Role},
+    cell::{self, CounterId, Role, total},
     table::Table,
 };
 use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
@@ -50,11 +50,10 @@ pub(super) struct DropCounts {
 pub(super) struct Evictor<'a> {
     pub(super) at: ClockReading,
     pub(super) table: &'a mut Table,
-    /// The ranking of class 3. Without it, the next eviction scans.
+    /// The ranking of group 3. Without it, the next eviction scans.
     ///
-    /// A method invalidates the cache by taking it out and not putting it back. That happens when the cache is *stale*
-    /// (it is empty, or one of its keys has recovered), or has too many dirty keys.
-    pub(super) victims: &'a mut Option<Box<VictimCache>>,
+    /// A method takes the cache out to use it, and puts it back only if it is still valid.
+    pub(super) cache: &'a mut Option<Box<VictimCache>>,
     pub(super) dropped: &'a mut DropCounts,
 }
 
@@ -64,34 +63,31 @@ impl Evictor<'_> {
         if self.evict_cached() {
             return;
         }
-        let (removed, cache) = self.evict_batch();
+        let BatchOutcome { removed, cache } = self.evict_batch();
         let Some(cache) = cache else { return };
         if removed == 0 {
             // The scan found only cells at their limit.
             self.evict_at_limit(cache);
         } else {
-            *self.victims = Some(cache);
+            *self.cache = Some(cache);
         }
     }
 
     /// Evicts only cells that are empty or below their limit. Returns false if there are none.
     pub(super) fn evict_below_limit(&mut self) -> bool {
-        if let Some(mut cache) = self.victims.take()
-            && !cache.is_stale(self.at.now)
-        {
-            self.refresh(&mut cache);
+        if let Some(cache) = self.take_current_cache() {
             let removed = self.evict_dirty(&cache);
-            *self.victims = Some(cache);
+            *self.cache = Some(cache);
             return removed;
         }
-        let (removed, cache) = self.evict_batch();
-        *self.victims = cache;
+        let BatchOutcome { removed, cache } = self.evict_batch();
+        *self.cache = cache;
         removed > 0
     }
 
     pub(super) fn remove_empty(&mut self) -> usize {
         let empty = self.table.cells().filter_map(|(handle, cell)| {
-            CellUsage::is_empty(self.table, cell, self.at).then_some(handle)
+            EvictionClass::is_empty(self.table, cell, self.at).then_some(handle)
         });
         let empty: Vec<_> = empty.collect();
         let removed = empty.len();
@@ -101,8 +97,8 @@ impl Evictor<'_> {
     }
 
     /// Marks a key as dirty in the victim cache, because a write may have taken it below its limit.
-    pub(super) fn note_write(&mut self, key: KeyHash) {
-        let Some(mut cache) = self.victims.take() else {
+    pub(super) fn mark_dirty(&mut self, key: KeyHash) {
+        let Some(mut cache) = self.cache.take() else {
             return;
         };
         if cache.is_dirty_list_full() {
@@ -112,20 +108,19 @@ impl Evictor<'_> {
         // full, a whole batch is evictable, so drop the cache to force a scan.
         if !cache.is_dirty_list_full() {
             cache.mark_dirty(key);
-            *self.victims = Some(cache);
+            *self.cache = Some(cache);
         }
     }
 
-    /// Scans the table, removes all empty cells and tombstones, and fills the batch with the least
-    /// used counters. Returns the number removed, and a cache if only cells at their limit remain.
-    fn evict_batch(&mut self) -> (usize, Option<Box<VictimCache>>) {
+    /// Scans the table, removes all empty cells and tombstones, and fills the batch with the least used counters.
+    fn evict_batch(&mut self) -> BatchOutcome {
         let Scan {
             disposable,
             mut below_limit,
             at_limit,
         } = self.scan();
         let batch = (self.table.len() / BATCH_DIVISOR).max(1);
-        let spared = keep_least_used(&mut below_limit, batch.saturating_sub(disposable.len()));
+        let spared = select_victims(&mut below_limit, batch.saturating_sub(disposable.len()));
         let evicted = below_limit.len();
         let removed = disposable.len().saturating_add(evicted);
         add(&mut self.dropped.expired, disposable.len());
@@ -141,26 +136,22 @@ impl Evictor<'_> {
         }
         let only_at_limit = spared == 0 && !at_limit.is_empty();
         let cache = only_at_limit.then(|| Box::new(VictimCache::new(at_limit, batch)));
-        (removed, cache)
+        BatchOutcome { removed, cache }
     }
 
     fn scan(&self) -> Scan {
         let mut scan = Scan::default();
         for (handle, cell) in self.table.cells() {
-            // A foreign series that is evicted with its total has no usage of its own.
-            let Some(usage) = CellUsage::of(self.table, cell, self.at) else {
+            // A foreign series that is evicted with its total has no class of its own.
+            let Some(class) = EvictionClass::of(self.table, cell, self.at) else {
                 continue;
             };
-            match usage {
-                CellUsage::Empty => scan.disposable.push(handle),
-                // A tombstone has no limit. `BelowLimit` only means that it is kept until memory is full, as it now is.
-                CellUsage::BelowLimit { .. } if cell::role(cell) == Role::Tombstone => {
-                    scan.disposable.push(handle);
+            match class {
+                EvictionClass::Empty | EvictionClass::Tombstone => scan.disposable.push(handle),
+                EvictionClass::BelowLimit { .. } => {
+                    scan.below_limit.extend(Candidate::new(handle, class));
                 }
-                CellUsage::BelowLimit { .. } => {
-                    scan.below_limit.extend(Candidate::new(handle, usage));
-                }
-                CellUsage::AtLimit { recovers_after } => {
+                EvictionClass::Protected { recovers_after } => {
                     let recovers_at = self.at.now.saturating_add(recovers_after);
                     let key = cell::key_of(cell);
                     scan.at_limit.extend(key.map(|key| (recovers_at, key)));
@@ -170,19 +161,26 @@ impl Evictor<'_> {
         scan
     }
 
-    /// Evicts one cell without a scan. Returns false if the cache is missing, stale or exhausted.
-    fn evict_cached(&mut self) -> bool {
-        let Some(mut cache) = self.victims.take() else {
-            return false;
-        };
+    /// Takes the cache out and brings it up to date. Drops it instead if it is *stale*: it is empty, or one of its keys
+    /// has recovered.
+    fn take_current_cache(&mut self) -> Option<Box<VictimCache>> {
+        let mut cache = self.cache.take()?;
         if cache.is_stale(self.at.now) {
-            return false;
+            return None;
         }
         self.refresh(&mut cache);
+        Some(cache)
+    }
+
+    /// Evicts one cell without a scan. Returns false if the cache is missing, stale or exhausted.
+    fn evict_cached(&mut self) -> bool {
+        let Some(cache) = self.take_current_cache() else {
+            return false;
+        };
         if !self.evict_dirty(&cache) {
             return self.evict_at_limit(cache);
         }
-        *self.victims = Some(cache);
+        *self.cache = Some(cache);
         true
     }
 
@@ -208,10 +206,10 @@ impl Evictor<'_> {
         };
         add(&mut self.dropped.evicted_at_limit, 1);
         self.remove_with_foreign(victim);
-        *self.victims = Some(cache);
+        *self.cache = Some(cache);
         // The cache may have listed only this one of the key's cells, so the rest need ranking.
         if self.table.any_handle_of_key(key).is_some() {
-            self.note_write(key);
+            self.mark_dirty(key);
         }
         true
     }
@@ -220,8 +218,8 @@ impl Evictor<'_> {
     fn first_to_recover(&self, cache: &mut VictimCache) -> Option<(Handle, KeyHash)> {
         while let Some((recovers_at, key)) = cache.pop() {
             let mut found = None;
-            self.visit_usage(key, |handle, usage| {
-                if let CellUsage::AtLimit { recovers_after } = usage
+            self.visit_classes(key, |handle, class| {
+                if let EvictionClass::Protected { recovers_after } = class
                     && self.at.now.saturating_add(recovers_after) == recovers_at
                 {
                     found = Some(handle);
@@ -242,8 +240,8 @@ impl Evictor<'_> {
     /// A key is below its limit if any of its cells is. Otherwise its earliest recovery counts.
     fn key_state(&self, key: KeyHash) -> KeyState {
         let mut state = KeyState::Removed;
-        self.visit_usage(key, |_, usage| {
-            let CellUsage::AtLimit { recovers_after } = usage else {
+        self.visit_classes(key, |_, class| {
+            let EvictionClass::Protected { recovers_after } = class else {
                 state = KeyState::BelowLimit;
                 return;
             };
@@ -259,8 +257,8 @@ impl Evictor<'_> {
 
     fn least_used_cell(&self, key: KeyHash) -> Option<Candidate> {
         let mut least: Option<Candidate> = None;
-        self.visit_usage(key, |handle, usage| {
-            if let Some(candidate) = Candidate::new(handle, usage)
+        self.visit_classes(key, |handle, class| {
+            if let Some(candidate) = Candidate::new(handle, class)
                 && least.is_none_or(|least| candidate.rank(&least).is_lt())
             {
                 least = Some(candidate);
@@ -270,10 +268,10 @@ impl Evictor<'_> {
     }
 
     /// Visits each cell of a key that can be evicted on its own.
-    fn visit_usage(&self, key: KeyHash, mut visit: impl FnMut(Handle, CellUsage)) {
+    fn visit_classes(&self, key: KeyHash, mut visit: impl FnMut(Handle, EvictionClass)) {
         self.table.visit_key(key, |handle, cell| {
-            if let Some(usage) = CellUsage::of(self.table, cell, self.at) {
-                visit(handle, usage);
+            if let Some(class) = EvictionClass::of(self.table, cell, self.at) {
+                visit(handle, class);
             }
         });
     }
@@ -289,12 +287,19 @@ impl Evictor<'_> {
     /// The cell's counter, if the cell is a total that includes foreign series.
     fn id_if_has_foreign(&self, handle: Handle) -> Option<CounterId> {
         let cell = self.table.cell(handle)?;
-        let has_foreign = cell::role(cell) == Role::Total && cell::includes_foreign(cell);
+        let has_foreign = cell::role(cell) == Role::Total && total::includes_foreign(cell);
         CounterId::of_cell(cell).filter(|_| has_foreign)
     }
 }
 
-/// A table's cells in the three classes of the eviction order.
+struct BatchOutcome {
+    /// The number of cells removed.
+    removed: usize,
+    /// The ranking of the remaining cells, if all of them are at their limit.
+    cache: Option<Box<VictimCache>>,
+}
+
+/// A table's cells in the three groups of the eviction order.
 #[derive(Default)]
 struct Scan {
     disposable: Vec<Handle>,
@@ -309,25 +314,25 @@ struct Candidate {
     handle: Handle,
     used: u64,
     limit: u64,
-    latest: Nanos,
+    updated_at: Nanos,
 }
 
 impl Candidate {
-    fn new(handle: Handle, usage: CellUsage) -> Option<Self> {
-        let (used, limit, latest) = match usage {
-            CellUsage::Empty => (0, 1, Nanos::ZERO),
-            CellUsage::BelowLimit {
+    fn new(handle: Handle, class: EvictionClass) -> Option<Self> {
+        let (used, limit, updated_at) = match class {
+            EvictionClass::Empty | EvictionClass::Tombstone => (0, 1, Nanos::ZERO),
+            EvictionClass::BelowLimit {
                 used,
                 limit,
-                latest,
-            } => (used, limit, latest),
-            CellUsage::AtLimit { .. } => return None,
+                updated_at,
+            } => (used, limit, updated_at),
+            EvictionClass::Protected { .. } => return None,
         };
         Some(Self {
             handle,
             used,
             limit,
-            latest,
+            updated_at,
         })
     }
 
@@ -336,12 +341,13 @@ impl Candidate {
         // Cross-multiplying compares the two fractions exactly.
         let ours = u128::from(self.used).saturating_mul(u128::from(other.limit));
         let theirs = u128::from(other.used).saturating_mul(u128::from(self.limit));
-        ours.cmp(&theirs).then(self.latest.cmp(&other.latest))
+        ours.cmp(&theirs)
+            .then(self.updated_at.cmp(&other.updated_at))
     }
 }
 
 /// Cuts `candidates` down to the `wanted` least used ones. Returns how many were cut, and so are spared.
-fn keep_least_used(candidates: &mut Vec<Candidate>, wanted: usize) -> usize {
+fn select_victims(candidates: &mut Vec<Candidate>, wanted: usize) -> usize {
     let spared = candidates.len().saturating_sub(wanted);
     if wanted > 0 && spared > 0 {
         candidates.select_nth_unstable_by(wanted.saturating_sub(1), Candidate::rank);

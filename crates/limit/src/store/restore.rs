@@ -13,16 +13,17 @@
 
 use super::{
     Store,
-    cell::{self, Role},
-    replication::merge,
-    shard::{Shard, slot_bit},
+    cell::{self, Role, foreign},
+    replication::{
+        incoming::{Incoming, Payload},
+        merge::merge_series,
+    },
+    shard::{Shard, insert, room},
     shard_of,
+    slot_mask::SlotMask,
     table::Table,
 };
 use crate::{key::KeyHash, series::Series, slot_set::SlotSet, units::Nanos};
-
-/// The mask of all 64 slots of a shard.
-const ALL_SLOTS: u64 = u64::MAX;
 
 impl Store {
     /// Fills the saved store. Like [`merge`](Self::merge) for each series, but faster for new keys in slots whose
@@ -38,18 +39,30 @@ impl Store {
             }
         }
         for series in batch {
-            if self.may_reserve && self.used_bytes() > (self.max_bytes / 4).saturating_mul(3) {
-                self.may_reserve = false;
-                self.shards.iter_mut().for_each(|it| it.0.get_mut().trim());
-            }
+            self.stop_reserving_if_short();
             // Evict if memory is nearly full.
             self.reclaim(now);
             let Some(shard) = self.shards.get_mut(shard_of(series.key)) else {
                 continue;
             };
             let shard = shard.0.get_mut();
-            if !merge::insert_if_new(shard, now, series, self.may_reserve) {
-                merge::merge(shard, now, series, &self.conflicts);
+            if let Some(new) = NewKey::of(shard, now, series) {
+                if self.may_reserve {
+                    shard.table.reserve_chunk(new.cell_len);
+                }
+                new.insert(shard, now);
+            } else {
+                merge_series(shard, now, series, &self.conflicts);
+            }
+        }
+    }
+
+    fn stop_reserving_if_short(&mut self) {
+        let three_quarters = (self.max_bytes / 4).saturating_mul(3);
+        if self.may_reserve && self.used_bytes() > three_quarters {
+            self.may_reserve = false;
+            for shard in &mut self.shards {
+                shard.0.get_mut().trim();
             }
         }
     }
@@ -63,26 +76,70 @@ impl Store {
     /// The caller must [`merge`](Self::merge) what remains in `saved`: keys that this store knows or that have several
     /// series, and shards that exceed the memory limit or have counters outside `slots`.
     pub fn restore_from(&self, saved: &Self, ahead: Nanos, slots: &SlotSet) -> usize {
-        let moved = slots.shards().map(|number| {
+        let mut moved = 0_usize;
+        for (number, mask) in SlotMask::per_shard(slots) {
             let (mut saved, mut live) = (saved.lock(number), self.lock(number));
-            let mask = slots.shard_bits(number);
-            let is_in_slots =
-                |cell: &[u64]| cell::key_of(cell).is_some_and(|key| mask & slot_bit(key) != 0);
             saved.trim();
-            if live.can_grow_by(saved.table.bytes())
-                && (mask == ALL_SLOTS || saved.table.cells().all(|(_, cell)| is_in_slots(cell)))
-            {
-                take_table(&mut live, &mut saved, ahead)
-            } else {
-                0
+            if room::can_grow_by(&live, saved.table.bytes()) && is_within(&saved.table, mask) {
+                moved = moved.saturating_add(take_table(&mut live, &mut saved, ahead));
             }
-        });
-        moved.fold(0, usize::saturating_add)
+        }
+        moved
     }
 }
 
+/// A saved series that can be inserted without a merge, which takes fewer lookups.
+struct NewKey<'a> {
+    series: Incoming<'a>,
+    counts: &'a [u64],
+    cell_len: usize,
+}
+
+impl<'a> NewKey<'a> {
+    /// Returns `None` unless these are another process's valid counts of an unknown key, in a slot where this store
+    /// does not write.
+    fn of(shard: &Shard, now: Nanos, series: &'a Series) -> Option<Self> {
+        let key = series.key;
+        if !shard.slots.is_fully_closed(key)
+            || shard.writer_ids.is_local(key, series.writer.number())
+            || shard.table.any_handle_of_key(key).is_some()
+        {
+            return None;
+        }
+        let series = Incoming::validate(now, series)?;
+        let Payload::Counts(counts) = series.payload else {
+            return None;
+        };
+        let cell_len = foreign::cell_len(
+            series.id,
+            &series.header,
+            series.rule.as_ref(),
+            counts.len(),
+        );
+        Some(Self {
+            series,
+            counts,
+            cell_len,
+        })
+    }
+
+    fn insert(&self, shard: &mut Shard, now: Nanos) {
+        let id = self.series.id;
+        insert::cell_with(shard, now, id.key, self.cell_len, |cell| {
+            foreign::init(cell, id, &self.series.header, self.counts);
+        });
+        shard.mark_dirty(now, id.key);
+    }
+}
+
+/// Whether all keys of a table are in `slots`.
+fn is_within(table: &Table, slots: SlotMask) -> bool {
+    let is_in_slots = |cell: &[u64]| cell::key_of(cell).is_some_and(|key| slots.contains(key));
+    slots == SlotMask::ALL || table.cells().all(|(_, cell)| is_in_slots(cell))
+}
+
 /// Makes the saved table the live shard's table. Returns the number of saved cells that have moved.
-fn take_table(live: &mut Shard, saved: &mut Shard, ahead: Nanos) -> usize {
+fn take_table(live: &mut Shard, saved: &mut Shard, saved_clock_lead: Nanos) -> usize {
     let mut table = std::mem::take(&mut saved.table);
     // Leave behind in `saved` the keys that need a real merge.
     let known = live.table.cells().filter_map(|(_, it)| cell::key_of(it));
@@ -94,7 +151,7 @@ fn take_table(live: &mut Shard, saved: &mut Shard, ahead: Nanos) -> usize {
     }
     let moved = table.len();
     // Convert the remaining cells to the live clock, and add the live cells.
-    table.for_each_mut(|cell| cell::set_local_clock_back(cell, ahead));
+    table.for_each_mut(|cell| foreign::rebase_clock(cell, saved_clock_lead));
     for (_, cell) in live.table.cells() {
         copy(cell, &mut table);
     }
@@ -109,7 +166,7 @@ fn take_table(live: &mut Shard, saved: &mut Shard, ahead: Nanos) -> usize {
 fn keys_to_merge(table: &mut Table) -> Vec<KeyHash> {
     let cells = table.len();
     // The usual case needs no search: all cells are foreign series, and there are as many counters as cells.
-    if table.foreign_count() == cells && table.counters_in(ALL_SLOTS) == cells {
+    if table.foreign_count() == cells && table.track_counters_in(SlotMask::ALL) == cells {
         return Vec::new();
     }
     let needs_merge = |cell: &[u64]| {

@@ -1,19 +1,21 @@
 //! The hash table of one shard: an [`Index`] from keys to handles (locations), and the [`Arena`]s that hold the cells.
 //!
-//! A *cell* stores one piece of a counter: its *total* (the sum on which checks are decided), a *foreign series* (the
-//! versioned counts of another *writer*, that is, store), or a *tombstone* (a record that a series was deleted). All
-//! cells of a key have the same hash, so one probe sequence finds them all. The table counts its bytes, and the shard
-//! enforces the budget.
+//! A *cell* is a slice of words that stores one piece of a counter, in one of three [`Role`]s. If this store has
+//! charged 4 units and store B has sent 5, the counter has a *total* of 9 and a *foreign series* with B's 5. If B's
+//! counts are deleted, a *tombstone* takes the place of that series. Both of these carry B's *writer* id.
+//!
+//! All cells of a key have the same hash, so one probe sequence finds them all. The table counts its bytes, and the
+//! shard enforces the budget.
 //!
 //! Invariant: every cell has exactly one handle in the index, and every handle leads to a cell.
 
 use smallvec::SmallVec;
 
 use super::{
-    SLOTS_PER_SHARD,
     arena::{Arena, Handle},
-    cell::{self, CounterId, Role},
+    cell::{self, CounterId, Role, foreign},
     index::Index,
+    slot_mask::SlotMask,
 };
 use crate::{key::KeyHash, series::SeriesRef};
 
@@ -31,10 +33,24 @@ pub(super) struct Table {
     tombstone_count: usize,
     /// An upper bound on the versions of all removed totals, kept so that this store never reuses a version.
     version_floor: u64,
-    /// The shard's slots (key partitions) that the last `counters_in` did not ask for, as a mask.
-    uncounted_slots: u64,
-    /// The result of `counters_in`, kept current: counters with a total or a foreign series.
-    counters: usize,
+    tracked: TrackedCounters,
+}
+
+/// The number of counters in some of the shard's slots (ranges of keys), which each insertion and removal updates.
+/// A counter that has only tombstones does not count.
+#[derive(Debug)]
+struct TrackedCounters {
+    slots: SlotMask,
+    count: usize,
+}
+
+impl Default for TrackedCounters {
+    fn default() -> Self {
+        Self {
+            slots: SlotMask::ALL,
+            count: 0,
+        }
+    }
 }
 
 /// The result of looking up a counter.
@@ -53,6 +69,7 @@ impl Table {
         self.index.len()
     }
 
+    /// The number of cells in the role of a total.
     pub(super) const fn total_count(&self) -> usize {
         let others = self.foreign_count.saturating_add(self.tombstone_count);
         self.len().saturating_sub(others)
@@ -66,38 +83,38 @@ impl Table {
         self.tombstone_count
     }
 
-    /// The number of counters in the slots of a mask. Scans the table only if the mask differs from the last call's.
-    pub(super) fn counters_in(&mut self, slots: u64) -> usize {
-        if self.uncounted_slots != !slots {
-            self.uncounted_slots = !slots;
-            let cells = self.cells();
-            let is_first = |(handle, cell): &(Handle, &[u64])| {
-                self.is_counted(cell) && self.first_series(cell) == Some(*handle)
-            };
-            self.counters = cells.filter(is_first).count();
+    /// Returns the number of counters in `slots`, and keeps it current from now on. Scans the table only if the slots
+    /// differ from the last call's.
+    pub(super) fn track_counters_in(&mut self, slots: SlotMask) -> usize {
+        if self.tracked.slots != slots {
+            self.tracked.slots = slots;
+            let one_cell_per_counter = self.cells().filter(|(handle, cell)| {
+                self.is_tracked(cell) && self.first_live_sibling(cell) == Some(*handle)
+            });
+            self.tracked.count = one_cell_per_counter.count();
         }
-        self.counters
+        self.tracked.count
     }
 
-    fn is_counted(&self, cell: &[u64]) -> bool {
-        cell::role(cell) != Role::Tombstone
-            && cell::key_of(cell).is_some_and(|key| slot_bit(key) & self.uncounted_slots == 0)
+    fn is_tracked(&self, cell: &[u64]) -> bool {
+        is_live(cell) && cell::key_of(cell).is_some_and(|key| self.tracked.slots.contains(key))
     }
 
-    /// The first total or foreign series of a cell's counter in the index.
-    fn first_series(&self, cell: &[u64]) -> Option<Handle> {
+    /// The first live cell in the index that belongs to the same counter as `cell`. That may be `cell` itself.
+    fn first_live_sibling(&self, cell: &[u64]) -> Option<Handle> {
         let id = CounterId::of_cell(cell)?;
         self.index.find(id.key.low(), |handle| {
             self.cell(handle)
-                .is_some_and(|it| cell::belongs_to(it, id) && cell::role(it) != Role::Tombstone)
+                .is_some_and(|other| cell::belongs_to(other, id) && is_live(other))
         })
     }
 
-    /// Whether adding or removing this cell changes `counters`. The cell must not be in the index.
-    fn is_only_series(&self, handle: Handle) -> bool {
+    /// Whether a cell is the only live one of a tracked counter. The cell must not be in the index.
+    fn is_sole_tracked_cell(&self, handle: Handle) -> bool {
         self.cell(handle).is_some_and(|cell| {
             // A counter has one total, so a table without foreign series needs no lookup.
-            self.is_counted(cell) && (self.foreign_count == 0 || self.first_series(cell).is_none())
+            self.is_tracked(cell)
+                && (self.foreign_count == 0 || self.first_live_sibling(cell).is_none())
         })
     }
 
@@ -199,7 +216,26 @@ impl Table {
     pub(super) fn foreign_series(&self, id: CounterId) -> SmallVec<[SeriesRef<'_>; INLINE_CELLS]> {
         let handles = self.handles_of(id);
         let cells = handles.iter().filter_map(|handle| self.cell(*handle));
-        cells.filter_map(cell::foreign_series).collect()
+        cells.filter_map(foreign::read).collect()
+    }
+
+    /// The number of a counter's series. The total counts as one, since it holds this store's own.
+    pub(super) fn series_count(&self, id: CounterId) -> usize {
+        let mut count = 0_usize;
+        self.visit_counter(id, |_, cell| {
+            count = count.saturating_add(usize::from(is_live(cell)));
+        });
+        count
+    }
+
+    /// The counters in `slots` that have a cell of this role.
+    pub(super) fn counters_with(&self, role: Role, slots: SlotMask) -> Vec<CounterId> {
+        let cells = self.cells().filter(|(_, cell)| cell::role(cell) == role);
+        let ids = cells.filter_map(|(_, cell)| CounterId::of_cell(cell));
+        let mut ids: Vec<_> = ids.filter(|id| slots.contains(id.key)).collect();
+        ids.sort_unstable();
+        ids.dedup();
+        ids
     }
 
     /// The writers that have a tombstone in a counter.
@@ -213,8 +249,8 @@ impl Table {
         writers
     }
 
-    /// Whether a foreign series or a tombstone of a counter is waiting to be passed on.
-    pub(super) fn has_unsent_foreign(&self, id: CounterId) -> bool {
+    /// Whether a foreign series or a tombstone of a counter is unsent, in which case the counter is already queued.
+    pub(super) fn has_unsent_copy(&self, id: CounterId) -> bool {
         let mut found = false;
         self.visit_counter(id, |_, cell| {
             found |= cell::role(cell) != Role::Total && cell::is_unsent(cell);
@@ -233,20 +269,28 @@ impl Table {
 
     /// Visits all cells of all counters of a key.
     pub(super) fn visit_key(&self, key: KeyHash, mut visit: impl FnMut(Handle, &[u64])) {
-        let arenas = &self.arenas;
-        self.index.find(key.low(), |handle| {
-            if let Some(cell) = cell_at(arenas, handle).filter(|cell| cell::has_key(cell, key)) {
+        self.visit_probe_sequence(key.low(), |handle, cell| {
+            if cell::has_key(cell, key) {
                 visit(handle, cell);
             }
-            false
         });
     }
 
     /// Visits the cells of all keys whose low half is `hash`.
     pub(super) fn visit_hash(&self, hash: u64, mut visit: impl FnMut(&[u64])) {
-        self.index.find(hash, |handle| {
-            if let Some(cell) = self.cell(handle).filter(|cell| cell::hash_of(cell) == hash) {
+        self.visit_probe_sequence(hash, |_, cell| {
+            if cell::hash_of(cell) == hash {
                 visit(cell);
+            }
+        });
+    }
+
+    /// Visits every cell that may have this hash, by a search that never matches.
+    #[inline]
+    fn visit_probe_sequence(&self, hash: u64, mut visit: impl FnMut(Handle, &[u64])) {
+        self.index.find(hash, |handle| {
+            if let Some(cell) = self.cell(handle) {
+                visit(handle, cell);
             }
             false
         });
@@ -254,9 +298,9 @@ impl Table {
 
     /// All cells, each arena from its end. Removing cells in this order never moves one that is still to come.
     pub(super) fn cells(&self) -> impl Iterator<Item = (Handle, &[u64])> {
-        self.arenas.iter().enumerate().flat_map(|(at, arena)| {
+        self.arenas.iter().enumerate().flat_map(|(number, arena)| {
             let indexes = (0..arena.len()).rev();
-            indexes.filter_map(move |index| Some((Handle::new(at, index), arena.cell(index)?)))
+            indexes.filter_map(move |index| Some((Handle::new(number, index), arena.cell(index)?)))
         })
     }
 
@@ -280,13 +324,13 @@ impl Table {
         max_bytes: usize,
         init: impl FnOnce(&mut [u64]),
     ) -> Handle {
-        let at = self.arena_position(length).unwrap_or_else(|| {
+        let number = self.arena_number(length).unwrap_or_else(|| {
             self.arenas.push(Arena::new(length));
             self.arenas.len().saturating_sub(1)
         });
         let bytes = self.bytes().saturating_add(self.index.bytes_for_one_more());
-        let Some(arena) = self.arenas.get_mut(at) else {
-            return Handle::new(at, 0);
+        let Some(arena) = self.arenas.get_mut(number) else {
+            return Handle::new(number, 0);
         };
         let index = arena.push(max_bytes.saturating_sub(bytes));
         if let Some(cell) = arena.cell_mut(index) {
@@ -297,9 +341,9 @@ impl Table {
                 Role::Tombstone => self.tombstone_count = self.tombstone_count.saturating_add(1),
             }
         }
-        let handle = Handle::new(at, index);
-        if self.is_only_series(handle) {
-            self.counters = self.counters.saturating_add(1);
+        let handle = Handle::new(number, index);
+        if self.is_sole_tracked_cell(handle) {
+            self.tracked.count = self.tracked.count.saturating_add(1);
         }
         let arenas = &self.arenas;
         self.index
@@ -316,8 +360,8 @@ impl Table {
         let arenas = &self.arenas;
         self.index
             .remove(hash, handle, |other| hash_at(arenas, other));
-        if self.is_only_series(handle) {
-            self.counters = self.counters.saturating_sub(1);
+        if self.is_sole_tracked_cell(handle) {
+            self.tracked.count = self.tracked.count.saturating_sub(1);
         }
         match role {
             Role::Total => self.raise_version_floor(version),
@@ -391,7 +435,10 @@ impl Table {
     pub(super) fn clear(&mut self) {
         *self = Self {
             version_floor: self.version_floor,
-            uncounted_slots: self.uncounted_slots,
+            tracked: TrackedCounters {
+                slots: self.tracked.slots,
+                count: 0,
+            },
             ..Self::default()
         };
     }
@@ -423,8 +470,8 @@ impl Table {
 
     /// The additional bytes that inserting a cell of `length` words needs.
     pub(super) fn bytes_for_one_more(&self, length: usize) -> usize {
-        let arena = self.arena_position(length);
-        let cell = match arena.and_then(|at| self.arenas.get(at)) {
+        let arena = self.arena_number(length);
+        let cell = match arena.and_then(|number| self.arenas.get(number)) {
             Some(arena) => arena.bytes_for_one_more(),
             None => self.bytes_for_new_arena(length),
         };
@@ -458,7 +505,7 @@ impl Table {
         }
     }
 
-    fn arena_position(&self, length: usize) -> Option<usize> {
+    fn arena_number(&self, length: usize) -> Option<usize> {
         let mut arenas = self.arenas.iter();
         arenas.position(|arena| arena.cell_length() == length)
     }
@@ -479,18 +526,16 @@ impl Table {
         }
         assert!(self.index.iter().all(|handle| self.cell(handle).is_some()));
         self.arenas.iter().for_each(Arena::assert_invariants);
-        let counted = self.cells().filter(|(_, cell)| self.is_counted(cell));
+        let counted = self.cells().filter(|(_, cell)| self.is_tracked(cell));
         let ids = counted.map(|(_, cell)| CounterId::of_cell(cell));
         let ids: std::collections::BTreeSet<_> = ids.collect();
-        assert_eq!(self.counters, ids.len());
+        assert_eq!(self.tracked.count, ids.len());
     }
 }
 
-/// The bit of a key's slot in a mask of its shard's 64 slots.
-#[inline]
-pub(super) fn slot_bit(key: KeyHash) -> u64 {
-    let at = key.slot().index() % SLOTS_PER_SHARD;
-    1_u64.unbounded_shl(u32::try_from(at).unwrap_or(0))
+/// Whether a cell holds counts, as a total or a foreign series does.
+fn is_live(cell: &[u64]) -> bool {
+    cell::role(cell) != Role::Tombstone
 }
 
 fn cell_at(arenas: &[Arena], handle: Handle) -> Option<&[u64]> {

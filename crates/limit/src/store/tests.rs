@@ -275,7 +275,7 @@ fn a_refund_applies_only_to_the_charged_slice() {
 }
 
 #[test]
-fn a_seed_sets_an_unknown_key_only() {
+fn a_baseline_sets_an_unknown_key_only() {
     let store = store(16 * MEBIBYTE);
     let ask = ask(key(1), per_minute(5), 1);
     store.set_baseline(NOW, ask.key, &ask.rule, 4);

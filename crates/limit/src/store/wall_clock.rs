@@ -8,7 +8,10 @@
 //!   into the current window instead, and move back if a later correction undoes the step.
 
 use super::{
-    cell::{self, Role, Written},
+    cell::{
+        self, Role,
+        total::{self, Written},
+    },
     replication::outbox::Urgency,
     table::Table,
 };
@@ -22,7 +25,7 @@ use crate::{
 /// What a shard (one lock's part of the store) remembers of clock corrections, in Unix time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Corrections {
-    /// The earliest time at which the shard may have counted.
+    /// The earliest time at which the shard may have counted, or `Nanos::MAX` if it had not at any correction.
     counting_since: Nanos,
     /// The time just before the latest step back, or zero if there was none.
     rewound_from: Nanos,
@@ -37,15 +40,15 @@ impl Corrections {
         rewound_to: Nanos::ZERO,
     };
 
-    /// Records that the clock's origin has changed from `old_origin` to `at.unix_origin`. `first_total_at` is the
+    /// Records that the clock's origin has changed from `old_origin` to `at.unix_origin`. `first_counted_at` is the
     /// monotonic time at which the shard created its first counter.
     pub(super) fn record(
         &mut self,
         at: ClockReading,
         old_origin: Nanos,
-        first_total_at: Option<Nanos>,
+        first_counted_at: Option<Nanos>,
     ) {
-        if let Some(first) = first_total_at {
+        if let Some(first) = first_counted_at {
             self.counting_since = self.counting_since.min(old_origin.saturating_add(first));
         }
         if at.unix_origin < old_origin {
@@ -76,11 +79,7 @@ impl Corrections {
         (are_adjacent && may_have_used_earlier).then_some((later_start, later_end))
     }
 
-    /// Moves counts into the current window after a correction, and returns the keys to replicate. For a minute window:
-    ///
-    /// - A step from 12:05 back to 12:00 leaves a count more than one window ahead. The count moves to 12:00.
-    /// - A step forward to 12:05 undoes that (`undoes_rewind`) and skips the rest of the 12:00 window
-    ///   (`was_cut_short`), so the count would expire early. It moves to 12:05.
+    /// Moves stranded counts into the current window after a correction, and returns the keys to replicate.
     pub(super) fn carry_counts(
         &self,
         table: &mut Table,
@@ -91,40 +90,55 @@ impl Corrections {
         if self.rewound_from == Nanos::ZERO {
             return changed;
         }
-        let old_unix = old_origin.saturating_add(at.now);
-        let unix = at.unix_origin.saturating_add(at.now);
+        let step = Step {
+            from: old_origin.saturating_add(at.now),
+            to: at.unix_origin.saturating_add(at.now),
+        };
         let handles: Vec<_> = table.cells().map(|(handle, _)| handle).collect();
         for handle in handles {
-            let Some(cell) = table.cell_mut(handle) else {
-                continue;
-            };
-            let Some(rule) = cell::rule_of(cell) else {
-                continue;
-            };
-            let Algorithm::FixedWindow(fixed) = &rule.algorithm else {
-                continue;
-            };
-            let (current_start, current_end) = fixed.window_at(unix);
-            // A fixed window's words are its start, its end and its count.
-            let [start, end, _] = cell::counter_words(cell) else {
-                continue;
-            };
-            let is_too_far_ahead = Nanos::new(*start) > current_end;
-            let undoes_rewind = (current_start..current_end).contains(&self.rewound_from);
-            let was_cut_short = old_unix < Nanos::new(*end) && Nanos::new(*end) <= current_start;
-            let must_move = is_too_far_ahead || (undoes_rewind && was_cut_short);
-            if !must_move {
-                continue;
-            }
-            (*start, *end) = (current_start.as_nanos(), current_end.as_nanos());
-            // Record a write, which raises the version, so that replicas accept the moved window. It
-            // changes no count, but claims one unsent unit so that the counter is sent.
-            if cell::role(cell) == Role::Total {
-                let written = cell::write(cell, &rule, |_| ((), Written::Adjustment(1)));
+            if let Some(cell) = table.cell_mut(handle)
+                && let Some(rule) = cell::rule_of(cell)
+                && self.move_window(cell, &rule, step)
+                && cell::role(cell) == Role::Total
+            {
+                // This store writes the counter. Record a write, which raises the version, so that replicas accept the
+                // moved window. It changes no count, but claims one unsent unit so that the counter is sent.
+                let written = total::write(cell, &rule, |_| ((), Written::Adjustment(1)));
                 let urgency = written.map(|((), urgency)| urgency);
                 changed.extend(cell::key_of(cell).zip(urgency));
             }
         }
         changed
     }
+
+    /// Moves a stored fixed window to the current one, if `step` has stranded its count. Returns whether it did.
+    fn move_window(&self, cell: &mut [u64], rule: &Rule, step: Step) -> bool {
+        let Algorithm::FixedWindow(fixed) = &rule.algorithm else {
+            return false;
+        };
+        let [start, end, _count] = cell::body_mut(cell) else {
+            return false;
+        };
+        let (stored_start, stored_end) = (Nanos::new(*start), Nanos::new(*end));
+        let (current_start, current_end) = fixed.window_at(step.to);
+
+        // For a minute window, a step from 12:05 back to 12:00 leaves a count more than one window ahead.
+        let is_too_far_ahead = stored_start > current_end;
+        // A step forward to 12:05 undoes that and skips the rest of the 12:00 window, so the count would expire early.
+        let undoes_rewind = (current_start..current_end).contains(&self.rewound_from);
+        let was_cut_short = step.from < stored_end && stored_end <= current_start;
+
+        let must_move = is_too_far_ahead || (undoes_rewind && was_cut_short);
+        if must_move {
+            (*start, *end) = (current_start.as_nanos(), current_end.as_nanos());
+        }
+        must_move
+    }
+}
+
+/// The Unix times just before and just after a correction.
+#[derive(Clone, Copy, Debug)]
+struct Step {
+    from: Nanos,
+    to: Nanos,
 }

@@ -8,7 +8,7 @@
 
 use super::{
     FAILURES_FLAG, FULL_SLICE_FLAG, IDENTITY_MASK, KIND_MASK, KIND_SHIFT, SLICES_MASK,
-    SLIDING_WINDOW_KIND, body, key_of, packed, recorded_capacity,
+    SLIDING_WINDOW_KIND, body_range, key_of, packed, recorded_capacity,
 };
 use crate::{
     algorithm::bucket,
@@ -22,7 +22,7 @@ use crate::{
     units::{Nanos, Window},
 };
 
-/// One counter in a shard.
+/// One counter in a shard: a key, and which of that key's counters it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) struct CounterId {
     pub(in crate::store) key: KeyHash,
@@ -62,7 +62,9 @@ pub(in crate::store) enum Part {
 /// Distinguishes the counters of one key, in the encoding of the cell header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) struct Identity {
+    /// See [`window_word`]. Zero for a ban.
     pub(super) window: u64,
+    /// The part, the kind of algorithm and the slice count.
     pub(super) meta: u64,
 }
 
@@ -78,8 +80,8 @@ impl Identity {
     }
 
     pub(in crate::store) const fn part(self) -> Part {
-        match Kind::of(self.meta) {
-            Some(Kind::Ban) => Part::Ban,
+        match StoredKind::of(self.meta) {
+            Some(StoredKind::Ban) => Part::Ban,
             _ if self.meta & FAILURES_FLAG == 0 => Part::Charges,
             _ => Part::Failures,
         }
@@ -87,8 +89,8 @@ impl Identity {
 
     pub(in crate::store) const fn is_bucket(self) -> bool {
         matches!(
-            Kind::of(self.meta),
-            Some(Kind::TokenBucket | Kind::LeakyBucket)
+            StoredKind::of(self.meta),
+            Some(StoredKind::TokenBucket | StoredKind::LeakyBucket)
         )
     }
 
@@ -97,10 +99,16 @@ impl Identity {
         outbox::is_replicated(self.window)
     }
 
+    /// Whether a key's new owner may add up the counts of earlier owners and go on writing them. Bans are not sums, and
+    /// counters that are not replicated expire within seconds.
+    pub(in crate::store) const fn is_continuable(self) -> bool {
+        !matches!(self.part(), Part::Ban) && self.is_replicated()
+    }
+
     /// A key has one ban, whatever the algorithm and window of its rule.
     pub(in crate::store) const BAN: Self = Self {
         window: 0,
-        meta: Kind::Ban.bits(),
+        meta: StoredKind::Ban.bits(),
     };
 
     pub(in crate::store) fn of(algorithm: &Algorithm, part: Part) -> Self {
@@ -110,12 +118,12 @@ impl Identity {
             Part::Ban => return Self::BAN,
         };
         let (kind, slices) = match algorithm {
-            Algorithm::SlidingWindow(rule) => (Kind::SlidingWindow, rule.slices),
-            Algorithm::SlidingLog(_) => (Kind::SlidingLog, 0),
-            Algorithm::FixedWindow(_) => (Kind::FixedWindow, 0),
-            Algorithm::TokenBucket(_) => (Kind::TokenBucket, 0),
-            Algorithm::LeakyBucket(_) => (Kind::LeakyBucket, 0),
-            Algorithm::Concurrency(_) => (Kind::Concurrency, 0),
+            Algorithm::SlidingWindow(rule) => (StoredKind::SlidingWindow, rule.slices),
+            Algorithm::SlidingLog(_) => (StoredKind::SlidingLog, 0),
+            Algorithm::FixedWindow(_) => (StoredKind::FixedWindow, 0),
+            Algorithm::TokenBucket(_) => (StoredKind::TokenBucket, 0),
+            Algorithm::LeakyBucket(_) => (StoredKind::LeakyBucket, 0),
+            Algorithm::Concurrency(_) => (StoredKind::Concurrency, 0),
         };
         Self {
             window: window_word(algorithm),
@@ -124,9 +132,9 @@ impl Identity {
     }
 }
 
-/// The kind field of the `meta` word.
+/// The algorithm of a counter, without its parameters, as stored in the `meta` word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum StoredKind {
     SlidingWindow,
     SlidingLog,
     FixedWindow,
@@ -136,7 +144,7 @@ enum Kind {
     Ban,
 }
 
-impl Kind {
+impl StoredKind {
     const fn bits(self) -> u64 {
         let number: u64 = match self {
             Self::SlidingWindow => SLIDING_WINDOW_KIND,
@@ -195,11 +203,11 @@ pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
     let [_, _, meta, window, _, _, _, ..] = cell else {
         return None;
     };
-    let words = cell.get(body(cell)).unwrap_or_default();
+    let words = cell.get(body_range(cell)).unwrap_or_default();
     let (window, recorded) = (packed::window(*window), recorded_capacity(cell));
     let span = Window::new(Nanos::new(window));
-    let algorithm = match Kind::of(*meta)? {
-        Kind::SlidingWindow => Algorithm::SlidingWindow(SlidingWindow {
+    let algorithm = match StoredKind::of(*meta)? {
+        StoredKind::SlidingWindow => Algorithm::SlidingWindow(SlidingWindow {
             limit: recorded,
             window: span?,
             slices: u8::try_from(meta & SLICES_MASK).ok()?,
@@ -209,30 +217,30 @@ pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
                 OldestSlice::Full
             },
         }),
-        Kind::SlidingLog => Algorithm::SlidingLog(SlidingLog {
+        StoredKind::SlidingLog => Algorithm::SlidingLog(SlidingLog {
             limit: recorded,
             window: span?,
         }),
-        Kind::FixedWindow => Algorithm::FixedWindow(FixedWindow {
+        StoredKind::FixedWindow => Algorithm::FixedWindow(FixedWindow {
             limit: recorded,
             alignment: alignment_of(window)?,
         }),
-        Kind::TokenBucket => Algorithm::TokenBucket(TokenBucket {
+        StoredKind::TokenBucket => Algorithm::TokenBucket(TokenBucket {
             limit: bucket::limit_of(words),
             window: span?,
             burst: bucket::capacity_of(words),
         }),
-        Kind::LeakyBucket => Algorithm::LeakyBucket(LeakyBucket {
+        StoredKind::LeakyBucket => Algorithm::LeakyBucket(LeakyBucket {
             limit: bucket::limit_of(words),
             window: span?,
             // The capacity is the queue plus the unit being served.
             queue: bucket::capacity_of(words).saturating_sub(1),
         }),
-        Kind::Concurrency => Algorithm::Concurrency(Concurrency {
+        StoredKind::Concurrency => Algorithm::Concurrency(Concurrency {
             limit: recorded,
             ttl: span?,
         }),
-        Kind::Ban => return None,
+        StoredKind::Ban => return None,
     };
     Some(Rule {
         ceiling: recorded,

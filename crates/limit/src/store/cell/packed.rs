@@ -21,7 +21,7 @@ const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// seconds up to 388 days. Returns `None` for anything else.
 pub(super) const fn pack(window: u64, capacity: u64) -> Option<u64> {
     let seconds = window / NANOS_PER_SECOND;
-    let window = if window <= MAX_WINDOW {
+    let window_bits = if window <= MAX_WINDOW {
         window
     } else if window.is_multiple_of(NANOS_PER_SECOND) && seconds <= MAX_WINDOW {
         SECONDS_FLAG | seconds
@@ -31,7 +31,7 @@ pub(super) const fn pack(window: u64, capacity: u64) -> Option<u64> {
     if capacity > MAX_CAPACITY {
         return None;
     }
-    Some(PACKED_FLAG | capacity << CAPACITY_SHIFT | window)
+    Some(PACKED_FLAG | capacity << CAPACITY_SHIFT | window_bits)
 }
 
 #[inline]

@@ -6,13 +6,14 @@ use std::collections::HashMap;
 
 use proptest::prelude::*;
 
-use super::usage::CellUsage;
+use super::class::EvictionClass;
 use crate::{
     key::KeyHash,
     rule::{OldestSlice, Rule},
     store::{
         Store,
-        shard::Shard,
+        budget::Priority,
+        shard::{Shard, room},
         tests::{
             BUDGET, MEBIBYTE, NOW, SECOND, ask, key, key_in_shard, one, per_minute, rule, store,
         },
@@ -47,14 +48,14 @@ fn charge() -> impl Strategy<Value = Charge> {
     (0_u64..4000, step).prop_map(|(number, step_ms)| Charge { number, step_ms })
 }
 
-fn usages(shard: &Shard, now: Nanos) -> HashMap<KeyHash, CellUsage> {
+fn usages(shard: &Shard, now: Nanos) -> HashMap<KeyHash, EvictionClass> {
     let key_of = |cell: &[u64]| KeyHash::from_halves(cell[0], cell[1]);
     let cells = shard.table.cells();
     cells
         .filter_map(|(_, cell)| {
             Some((
                 key_of(cell),
-                CellUsage::of(&shard.table, cell, shard.moment(now))?,
+                EvictionClass::of(&shard.table, cell, shard.clock(now))?,
             ))
         })
         .collect()
@@ -62,24 +63,24 @@ fn usages(shard: &Shard, now: Nanos) -> HashMap<KeyHash, CellUsage> {
 
 /// Checks the eviction order, given the usage of all keys before and after an insert.
 fn check_order(
-    before: &HashMap<KeyHash, CellUsage>,
-    after: &HashMap<KeyHash, CellUsage>,
+    before: &HashMap<KeyHash, EvictionClass>,
+    after: &HashMap<KeyHash, EvictionClass>,
 ) -> Result<(), TestCaseError> {
-    let evicted = |kind: fn(&CellUsage) -> bool| {
+    let evicted = |kind: fn(&EvictionClass) -> bool| {
         let lost = before
             .iter()
             .filter(|(key, usage)| kind(usage) && !after.contains_key(*key));
         lost.map(|(_, usage)| *usage).collect::<Vec<_>>()
     };
-    let kept = |kind: fn(&CellUsage) -> bool| {
+    let kept = |kind: fn(&EvictionClass) -> bool| {
         let stayed = before
             .iter()
             .filter(|(key, usage)| kind(usage) && after.contains_key(*key));
         stayed.map(|(_, usage)| *usage).collect::<Vec<_>>()
     };
-    let empty = |usage: &CellUsage| matches!(usage, CellUsage::Empty);
-    let below = |usage: &CellUsage| matches!(usage, CellUsage::BelowLimit { .. });
-    let full = |usage: &CellUsage| matches!(usage, CellUsage::AtLimit { .. });
+    let empty = |usage: &EvictionClass| matches!(usage, EvictionClass::Empty);
+    let below = |usage: &EvictionClass| matches!(usage, EvictionClass::BelowLimit { .. });
+    let full = |usage: &EvictionClass| matches!(usage, EvictionClass::Protected { .. });
     if !evicted(below).is_empty() {
         prop_assert!(kept(empty).is_empty(), "empty cells are evicted first");
     }
@@ -104,27 +105,31 @@ fn check_order(
 }
 
 /// The fraction used, in sixtieths because the limits are 1 to 5, and the last charge.
-fn rank(usage: CellUsage) -> (u64, Nanos) {
+fn rank(usage: EvictionClass) -> (u64, Nanos) {
     match usage {
-        CellUsage::BelowLimit {
+        EvictionClass::BelowLimit {
             used,
             limit,
-            latest,
-        } => (used * 60 / limit, latest),
-        CellUsage::Empty | CellUsage::AtLimit { .. } => panic!("not below its limit"),
+            updated_at,
+        } => (used * 60 / limit, updated_at),
+        EvictionClass::Empty | EvictionClass::Tombstone | EvictionClass::Protected { .. } => {
+            panic!("not below its limit")
+        }
     }
 }
 
-fn recovery(usage: CellUsage) -> Nanos {
+fn recovery(usage: EvictionClass) -> Nanos {
     match usage {
-        CellUsage::AtLimit { recovers_after } => recovers_after,
-        CellUsage::Empty | CellUsage::BelowLimit { .. } => panic!("not at its limit"),
+        EvictionClass::Protected { recovers_after } => recovers_after,
+        EvictionClass::Empty | EvictionClass::Tombstone | EvictionClass::BelowLimit { .. } => {
+            panic!("not at its limit")
+        }
     }
 }
 
 /// Charges keys in turn, checking the eviction order and the invariants after each.
 fn run(charges: Vec<Charge>, shape: fn(u64) -> Rule) -> Result<(), TestCaseError> {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+    let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     let mut now = NOW;
     for Charge { number, step_ms } in charges {
         now = now.saturating_add(Nanos::from_millis(step_ms));
@@ -173,14 +178,14 @@ proptest! {
 
 #[test]
 fn no_live_counter_is_evicted_while_enough_are_empty() {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+    let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     let mut full = 0;
     for number in 0..1000 {
         let seconds = if number % 2 == 0 { 10 } else { 3600 };
         let rule = rule(20, seconds, 10, OldestSlice::Full);
         let key = key_in_shard(0, number);
         let later = NOW.saturating_add(Nanos::new(60 * SECOND));
-        if !shard.has_room(18) {
+        if !room::fits(&shard, 18, Priority::Required) {
             shard.decide(later, &one(key, rule), Mode::Consume, 0);
             break;
         }
@@ -193,7 +198,7 @@ fn no_live_counter_is_evicted_while_enough_are_empty() {
 
 #[test]
 fn a_raised_limit_moves_its_key_ahead_of_the_cached_victims() {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+    let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     let mut charge = |number: u64, limit: u64| {
         let now = NOW.saturating_add(Nanos::new(number));
         let rule = rule(limit, 3600, 10, OldestSlice::Full);
@@ -211,7 +216,7 @@ fn a_raised_limit_moves_its_key_ahead_of_the_cached_victims() {
 
 #[test]
 fn cells_of_one_length_make_room_for_another() {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+    let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     for (first, slices) in [(0, 1), (10_000, 60), (20_000, 10), (30_000, 1)] {
         for number in first..first + 500 {
             let rule = rule(20, 60, slices, OldestSlice::Full);

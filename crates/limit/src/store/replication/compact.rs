@@ -15,16 +15,21 @@
 //!
 //! Invariants: compaction adds no count that was not in its inputs. Replicas never compact.
 
-use super::tombstone;
+use super::deletion;
 use crate::{
     algorithm::bucket,
     counter::{ClockReading, merge},
-    series::{BASELINE_WRITER, BucketWriters, FINAL_VERSION, SeriesWords},
+    rule::Rule,
+    series::{BASELINE_WRITER, BucketWriters, FINAL_VERSION, SeriesRef, SeriesWords},
     store::{
         ban,
-        cell::{self, CounterId, Role, SeriesHeader, Snapshot, Tombstone},
-        eviction::usage::CellUsage,
-        shard::Shard,
+        cell::{
+            self, CounterId,
+            foreign::{self, OwnedSeries, SeriesHeader},
+            tombstone::{Tombstone, TombstoneKind},
+        },
+        eviction::class::EvictionClass,
+        shard::{Shard, insert},
         table::Table,
     },
     units::Nanos,
@@ -48,46 +53,43 @@ const IDLE_AFTER: Nanos = Nanos::from_millis(3_600_000);
 
 /// Makes room for one more series in a counter. Returns false if that is impossible.
 pub(super) fn make_room_for_series(shard: &mut Shard, at: ClockReading, id: CounterId) -> bool {
-    let is_owner = shard.is_open(id.key);
-    let (threshold, max) = match (is_owner, id.identity.is_bucket()) {
-        (true, true) => (COMPACT_THRESHOLD, COMPACT_THRESHOLD),
-        (true, false) => (COMPACT_THRESHOLD, MAX_OWNER_SERIES),
-        (false, _) => (MAX_REPLICA_SERIES, MAX_REPLICA_SERIES),
+    let is_replica = !shard.slots.is_open(id.key);
+    let count = shard.table.series_count(id);
+    let threshold = if is_replica {
+        MAX_REPLICA_SERIES
+    } else {
+        COMPACT_THRESHOLD
     };
-    let count = series_count(&shard.table, id);
     if count < threshold {
         return true;
     }
-    let (mut candidates, expired) = classify(&shard.table, at, id);
-    if !expired.is_empty() {
-        for writer in expired {
+    let ForeignSeries {
+        mut candidates,
+        expired_writers,
+    } = ForeignSeries::of(&shard.table, at, id);
+    if !expired_writers.is_empty() {
+        for writer in expired_writers {
             shard.table.remove_writer(id, writer);
         }
         return true;
     }
-    if !is_owner {
+    if is_replica {
         return false;
     }
-    candidates.sort_unstable();
-    let has_room = count < max;
-    let [first, second, ..] = *candidates.as_slice() else {
-        return has_room;
-    };
-    // Wait while there is room: concurrent owners may know different recent series and pick different pairs.
-    let is_either_recent = first.is_recent || second.is_recent;
-    if is_either_recent && has_room {
-        return true;
-    }
-    compact(shard, at, id, [first.writer, second.writer])
-}
 
-/// The number of a counter's series. The total (the sum of all) counts as one, since it holds the local series.
-fn series_count(table: &Table, id: CounterId) -> usize {
-    let mut count = 0_usize;
-    table.visit_counter(id, |_, cell| {
-        count = count.saturating_add(usize::from(cell::role(cell) != Role::Tombstone));
-    });
-    count
+    let max = if id.identity.is_bucket() {
+        COMPACT_THRESHOLD
+    } else {
+        MAX_OWNER_SERIES
+    };
+    let has_room = count < max;
+    candidates.sort_unstable();
+    match *candidates.as_slice() {
+        // Wait while there is room: concurrent owners may know different recent series and pick different pairs.
+        [first, second, ..] if has_room && (first.is_recent || second.is_recent) => true,
+        [first, second, ..] => compact(shard, at, id, [first.writer, second.writer]),
+        [] | [_] => has_room,
+    }
 }
 
 /// A foreign series that can be compacted. The field order is the preference: idle, then final, then oldest.
@@ -97,32 +99,41 @@ struct Candidate {
     /// The writer may still be charging. A newer version would override the tombstone and count in
     /// addition to the compacted series.
     may_grow: bool,
-    latest: Nanos,
+    updated_at: Nanos,
     writer: u64,
 }
 
-/// Splits a counter's foreign series into candidates and the writers of those that have expired. A seed (usage that the
-/// counter started with) is no candidate, because it must never be sent.
-fn classify(table: &Table, at: ClockReading, id: CounterId) -> (Vec<Candidate>, Vec<u64>) {
-    let (mut candidates, mut expired) = (Vec::new(), Vec::new());
-    table.visit_counter(id, |_, cell| {
-        let Some(series) = cell::foreign_series(cell) else {
-            return;
-        };
-        if CellUsage::of_foreign(cell, at) == CellUsage::Empty {
-            expired.push(series.writer);
-        } else if series.writer != BASELINE_WRITER {
-            let latest = series.local_updated_at(at.now);
-            let is_recent = latest.saturating_add(IDLE_AFTER) > at.now;
-            candidates.push(Candidate {
-                is_recent,
-                may_grow: is_recent && cell::version(cell) < FINAL_VERSION,
-                latest,
-                writer: series.writer,
-            });
-        }
-    });
-    (candidates, expired)
+/// A counter's foreign series, by what can be done with them.
+#[derive(Default)]
+struct ForeignSeries {
+    candidates: Vec<Candidate>,
+    expired_writers: Vec<u64>,
+}
+
+impl ForeignSeries {
+    fn of(table: &Table, at: ClockReading, id: CounterId) -> Self {
+        let mut found = Self::default();
+        table.visit_counter(id, |_, cell| {
+            let Some(series) = foreign::read(cell) else {
+                return;
+            };
+            // A baseline (usage that the counter started with) must never be sent, not even as part of a sum.
+            let is_baseline = series.writer == BASELINE_WRITER;
+            if EvictionClass::of_foreign(cell, at) == EvictionClass::Empty {
+                found.expired_writers.push(series.writer);
+            } else if !is_baseline {
+                let updated_at = series.local_updated_at(at.now);
+                let is_recent = updated_at.saturating_add(IDLE_AFTER) > at.now;
+                found.candidates.push(Candidate {
+                    is_recent,
+                    may_grow: is_recent && cell::version(cell) < FINAL_VERSION,
+                    updated_at,
+                    writer: series.writer,
+                });
+            }
+        });
+        found
+    }
 }
 
 /// Replaces two writers' series with their sum, under the second's rule. Returns false if either is missing.
@@ -131,50 +142,66 @@ fn compact(shard: &mut Shard, at: ClockReading, id: CounterId, pair: [u64; 2]) -
         return false;
     };
     let (rule, recorded_capacity) = (cell::rule_of(second), cell::recorded_capacity(second));
-    let inputs = [first, second].map(Snapshot::of);
-    let [Some(first), Some(second)] = inputs.each_ref().map(Snapshot::series) else {
+    let [Some(first), Some(second)] = [first, second].map(OwnedSeries::of) else {
         return false;
     };
-    let writer = compacted_writer(pair);
-    let (latest, words) = if let Some(rule) = &rule {
-        let deleted = shard.table.deleted_writers(id);
-        let writers = BucketWriters::new(writer, &deleted);
-        merge::compact(rule, at, [first, second], writers)
-    } else {
-        // Only a ban has no rule.
-        let mut words = SeriesWords::from_elem(0, ban::WORDS);
-        for series in [first, second] {
-            ban::merge(&mut words, at.now, series.words, series.clock_offset);
-        }
-        let latest = first
-            .local_updated_at(at.now)
-            .max(second.local_updated_at(at.now));
-        (latest, words)
-    };
-    for input in &inputs {
+    let inputs = [first.borrowed(), second.borrowed()];
+    let sum = sum_pair(&shard.table, at, id, rule.as_ref(), inputs);
+    for input in [&first, &second] {
         let tombstone = Tombstone {
             writer: input.writer,
             version: input.version,
             recorded_capacity,
-            expiry: tombstone::expiry(at, rule.as_ref(), input.series()),
-            is_brief: false,
+            expiry: deletion::lasting_expiry(at, rule.as_ref(), Some(input.borrowed())),
+            kind: TombstoneKind::Lasting,
         };
-        tombstone::insert(shard, at.now, id, &tombstone);
+        deletion::delete_series(shard, at.now, id, &tombstone);
     }
     let header = SeriesHeader {
-        writer,
-        version: FINAL_VERSION,
+        writer: sum.writer,
+        version: sum.version,
         recorded_capacity,
         has_full_oldest_slice: rule.is_some_and(|it| cell::has_full_oldest_slice(&it.algorithm)),
-        latest,
-        offset: 0,
+        updated_at: sum.updated_at,
+        clock_offset: sum.clock_offset,
     };
-    shard.insert_series(at.now, id, &header, &words);
+    insert::immutable_series(shard, at.now, id, &header, &sum.words);
     shard.compactions = shard.compactions.saturating_add(1);
     true
 }
 
-/// The writer id of a compacted series: a hash of its inputs' ids, independent of their order and never [`BASELINE_WRITER`].
+/// The series that replaces two others, on the local clock. `rule` is `None` for a ban.
+fn sum_pair(
+    table: &Table,
+    at: ClockReading,
+    id: CounterId,
+    rule: Option<&Rule>,
+    inputs: [SeriesRef<'_>; 2],
+) -> OwnedSeries {
+    let writer = compacted_writer(inputs.map(|series| series.writer));
+    let (updated_at, words) = if let Some(rule) = rule {
+        let deleted = table.deleted_writers(id);
+        merge::compact(rule, at, inputs, BucketWriters::new(writer, &deleted))
+    } else {
+        let mut words = SeriesWords::from_elem(0, ban::WORDS);
+        let mut updated_at = Nanos::ZERO;
+        for series in inputs {
+            ban::merge(&mut words, at.now, series.words, series.clock_offset);
+            updated_at = updated_at.max(series.local_updated_at(at.now));
+        }
+        (updated_at, words)
+    };
+    OwnedSeries {
+        writer,
+        version: FINAL_VERSION,
+        updated_at,
+        clock_offset: 0,
+        words,
+    }
+}
+
+/// The writer id of a compacted series: a hash of its inputs' ids, independent of their order and never
+/// [`BASELINE_WRITER`].
 fn compacted_writer([first, second]: [u64; 2]) -> u64 {
     let combined = split_mix(first.min(second)).wrapping_add(first.max(second));
     split_mix(combined).min(BASELINE_WRITER.saturating_sub(1))

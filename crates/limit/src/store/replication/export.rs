@@ -1,20 +1,18 @@
-//! Selects the counters to send to other stores, by slot or from the queue of changes, and turns them into *series*:
-//! the versioned counts of one store (*writer*) each.
+//! Turns stored counters into *series*, the form in which they are sent: the versioned counts under one writer id.
 //!
-//! A counter is stored as *cells*: its *total*, *foreign series*, and *tombstones* for deleted series. A foreign series
-//! is a read-only copy. It was either received, or *retired*: written by this store before it gave up the key. The
-//! series that this store is writing, the *local series*, is not stored. It is computed here, as the total minus the
-//! foreign series, so the exported series always add up to the total.
+//! Say a counter has a *total* of 9, a *foreign series* of 5 units received from B, and a *tombstone* for C's deleted
+//! series. It is exported as three series: this store's 4 units, B's 5, and the tombstone. The 4, the *local series*,
+//! is not stored. It is computed as the total minus the foreign series, so the exported series add up to the total.
 //!
 //! A series is sent with times on its own clock, and with that clock's current reading, from which the receiver derives
-//! their age. Each series has an `offset`: `store's clock = series' clock + offset`.
+//! their age.
 //!
 //! Invariant: a counter is exported in the order local series, foreign series, tombstones. A receiver thus gets a
 //! compacted series (the sum of two old ones) before the tombstones of its inputs, and never under-counts in between.
 
 use smallvec::SmallVec;
 
-use super::{outbox::Work, tombstone};
+use super::outbox::Work;
 use crate::{
     counter::merge,
     key::KeyHash,
@@ -23,8 +21,14 @@ use crate::{
     },
     store::{
         arena::Handle,
-        cell::{self, CounterId, Identity, Part, Role, Snapshot},
-        shard::{ALL_SLOTS, Shard, slot_bit},
+        cell::{
+            self, CounterId, Identity, Part, Role,
+            foreign::{self, OwnedSeries},
+            tombstone::Tombstone,
+            total,
+        },
+        shard::Shard,
+        slot_mask::SlotMask,
         table::{INLINE_CELLS, Table},
     },
     units::Nanos,
@@ -34,56 +38,70 @@ use crate::{
 /// asked for fewer.
 const MIN_SCAN_BATCH: usize = 256;
 
+/// Which counters to export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Counters {
+pub(in crate::store) enum CounterFilter {
     All,
     /// Those with unsent changes.
     Unsent,
     /// Those with unsent changes and a window that is long enough to be replicated.
-    Due,
+    UnsentReplicated,
     /// Those that must be sent at once.
     Urgent,
 }
 
+/// Which series of a counter to export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(in crate::store) enum Scope {
     AllWriters,
-    /// The local series and the retired ones.
+    /// The local series, and those that this store wrote before it gave up the key.
     LocalWriter,
 }
 
-/// Exports the counters of some of the shard's 64 slots (ranges of keys), one per bit of `mask`. They stay unsent.
-pub(super) fn export_slots(
+/// Exports the counters of some of the shard's slots (ranges of keys). They stay unsent.
+pub(in crate::store) fn export_slots(
     shard: &Shard,
     now: Nanos,
-    mask: u64,
-    (counters, scope): (Counters, Scope),
+    slots: SlotMask,
+    filter: CounterFilter,
+    scope: Scope,
     out: &mut Vec<Series>,
 ) {
-    for id in scan(&shard.table, mask, counters, usize::MAX) {
+    for id in scan(&shard.table, slots, filter, usize::MAX) {
         let handles = shard.table.handles_of(id);
-        out.extend(local_to_send(shard, now, id.key, &handles));
-        export_foreign(shard, now, (id.key, &handles), scope, out);
+        StoredCounter::new(shard, id, &handles).export(now, scope, out);
     }
 }
 
 /// Exports about `most` counters that the outbox has ready to send, and marks them as sent. Returns their number.
-pub(super) fn take_due(shard: &mut Shard, now: Nanos, most: usize, out: &mut Vec<Series>) -> usize {
+pub(super) fn export_queued(
+    shard: &mut Shard,
+    now: Nanos,
+    most: usize,
+    out: &mut Vec<Series>,
+) -> usize {
     let mut sent = 0_usize;
     while sent < most
         && let Some(work) = shard.outbox.pop(now)
     {
         let batch = most.saturating_sub(sent).max(MIN_SCAN_BATCH);
         let ids = match work {
-            Work::Key { hash } => due_with_hash(&shard.table, hash),
-            Work::ScanUrgent => scan(&shard.table, ALL_SLOTS, Counters::Urgent, batch).into(),
-            Work::ScanDue => scan(&shard.table, ALL_SLOTS, Counters::Due, batch).into(),
+            Work::Key { hash } => unsent_with_hash(&shard.table, hash),
+            Work::ScanUrgent => {
+                scan(&shard.table, SlotMask::ALL, CounterFilter::Urgent, batch).into()
+            }
+            Work::ScanDue => scan(
+                &shard.table,
+                SlotMask::ALL,
+                CounterFilter::UnsentReplicated,
+                batch,
+            )
+            .into(),
         };
         sent = sent.saturating_add(ids.len());
         for id in &ids {
             let handles = shard.table.handles_of(*id);
-            out.extend(local_to_send(shard, now, id.key, &handles));
-            export_foreign(shard, now, (id.key, &handles), Scope::AllWriters, out);
+            StoredCounter::new(shard, *id, &handles).export(now, Scope::AllWriters, out);
             for &handle in &handles {
                 if let Some(cell) = shard.table.cell_mut(handle) {
                     cell::mark_sent(cell);
@@ -99,11 +117,11 @@ pub(super) fn take_due(shard: &mut Shard, now: Nanos, most: usize, out: &mut Vec
     sent
 }
 
-/// The due counters of the keys whose low half is `hash`.
-fn due_with_hash(table: &Table, hash: u64) -> SmallVec<[CounterId; 1]> {
+/// The unsent, replicated counters of the keys whose low half is `hash`.
+fn unsent_with_hash(table: &Table, hash: u64) -> SmallVec<[CounterId; 1]> {
     let mut ids = SmallVec::new();
     table.visit_hash(hash, |cell| {
-        if is_selected(cell, Counters::Due)
+        if is_selected(cell, CounterFilter::UnsentReplicated)
             && let Some(id) = CounterId::of_cell(cell)
             && !ids.contains(&id)
         {
@@ -113,12 +131,12 @@ fn due_with_hash(table: &Table, hash: u64) -> SmallVec<[CounterId; 1]> {
     ids
 }
 
-/// The distinct counters of the first `most` selected cells in the slots of `mask`.
-fn scan(table: &Table, mask: u64, counters: Counters, most: usize) -> Vec<CounterId> {
-    let in_slots = |cell: &[u64]| cell::key_of(cell).is_some_and(|key| mask & slot_bit(key) != 0);
+/// The distinct counters of the first `most` selected cells in `slots`.
+fn scan(table: &Table, slots: SlotMask, filter: CounterFilter, most: usize) -> Vec<CounterId> {
+    let in_slots = |cell: &[u64]| cell::key_of(cell).is_some_and(|key| slots.contains(key));
     let selected = table
         .cells()
-        .filter(|(_, cell)| in_slots(cell) && is_selected(cell, counters));
+        .filter(|(_, cell)| in_slots(cell) && is_selected(cell, filter));
     let ids = selected.filter_map(|(_, cell)| CounterId::of_cell(cell));
     let mut ids: Vec<_> = ids.take(most).collect();
     ids.sort_unstable();
@@ -126,135 +144,152 @@ fn scan(table: &Table, mask: u64, counters: Counters, most: usize) -> Vec<Counte
     ids
 }
 
-fn is_selected(cell: &[u64], counters: Counters) -> bool {
-    let is_due =
+fn is_selected(cell: &[u64], filter: CounterFilter) -> bool {
+    let must_replicate =
         || cell::is_unsent(cell) && Identity::of_cell(cell).is_some_and(Identity::is_replicated);
-    match counters {
-        Counters::All => true,
-        Counters::Unsent => cell::is_unsent(cell),
-        Counters::Due => is_due(),
-        Counters::Urgent => match cell::role(cell) {
-            Role::Total => cell::is_urgent(cell),
+    match filter {
+        CounterFilter::All => true,
+        CounterFilter::Unsent => cell::is_unsent(cell),
+        CounterFilter::UnsentReplicated => must_replicate(),
+        CounterFilter::Urgent => match cell::role(cell) {
+            Role::Total => total::is_urgent(cell),
             // A reset must reach the replicas at once. A foreign series is only passed on, which can wait.
-            Role::Tombstone => is_due(),
+            Role::Tombstone => must_replicate(),
             Role::Foreign => false,
         },
     }
 }
 
-/// The local series of the counter whose cells are `handles`, or `None` if it has no total.
-fn local_to_send(shard: &Shard, now: Nanos, key: KeyHash, handles: &[Handle]) -> Option<Series> {
-    let (total, local) = total_and_local_series(shard, now, key, handles)?;
-    Some(Series {
-        key,
-        counter: counter_of(total)?,
-        writer: WriterId::new(local.writer),
-        version: local.version,
-        clock: now.as_nanos().wrapping_sub(local.offset),
-        body: Body::Counts {
-            seen: cell::recorded_capacity(total),
-            latest: local.latest,
-            words: local.words,
-        },
-    })
+/// The series that this store writes in a counter, or `None` if the counter has no total.
+pub(super) fn local_series(shard: &Shard, now: Nanos, id: CounterId) -> Option<OwnedSeries> {
+    let handles = shard.table.handles_of(id);
+    let counter = StoredCounter::new(shard, id, &handles);
+    counter.local_series(now, counter.total()?)
 }
 
-/// The local series of a counter, in the form of a foreign one, or `None` if the counter has no total.
-pub(super) fn local_snapshot(shard: &Shard, now: Nanos, id: CounterId) -> Option<Snapshot> {
-    let (_, local) = total_and_local_series(shard, now, id.key, &shard.table.handles_of(id))?;
-    Some(local)
-}
-
-/// Finds the total among `handles`, and subtracts the foreign series from it.
-fn total_and_local_series<'a>(
+/// The cells (stored pieces) of one counter.
+struct StoredCounter<'a> {
     shard: &'a Shard,
-    now: Nanos,
     key: KeyHash,
-    handles: &[Handle],
-) -> Option<(&'a [u64], Snapshot)> {
-    let cells = || handles.iter().filter_map(|it| shard.table.cell(*it));
-    let total = cells().find(|cell| cell::role(cell) == Role::Total)?;
-    let state = cell::read(total)?;
-    // A total's clock runs `phase` ahead of the store's, to keep the slices of a sliding window that it has taken over.
-    let (writer, phase) = (shard.writer_of(key, total), cell::phase(total));
-    let words = match cell::rule_of(total) {
-        Some(rule) => {
-            let foreign = cells().filter_map(cell::foreign_series);
-            let foreign: SmallVec<[SeriesRef<'_>; INLINE_CELLS]> =
-                foreign.map(|series| series.ahead_by(phase)).collect();
-            // A bucket's series lists the other writers' charges, and must leave out those of deleted writers.
-            let tombstones = cells().filter(|cell| cell::role(cell) == Role::Tombstone);
-            let deleted: SmallVec<[u64; 2]> = tombstones.map(cell::writer).collect();
-            let at = shard.moment(now).ahead_by(phase);
-            merge::local_series(
-                &rule,
-                state,
-                at,
-                &foreign,
-                BucketWriters::new(writer, &deleted),
-            )
-        }
-        // Foreign series are never added to the total of a ban, so there is nothing to subtract.
-        None => SeriesWords::from_slice(state.words),
-    };
-    let local = Snapshot {
-        role: Role::Foreign,
-        writer,
-        version: cell::version(total),
-        latest: state.updated_at,
-        offset: phase.wrapping_neg(),
-        words,
-    };
-    Some((total, local))
+    handles: &'a [Handle],
 }
 
-fn export_foreign(
-    shard: &Shard,
-    now: Nanos,
-    (key, handles): (KeyHash, &[Handle]),
-    scope: Scope,
-    out: &mut Vec<Series>,
-) {
-    if shard.table.foreign_count() == 0 && shard.table.tombstone_count() == 0 {
-        return;
-    }
-    let cells = || handles.iter().filter_map(|it| shard.table.cell(*it));
-    let total = cells().find(|cell| cell::role(cell) == Role::Total);
-    let local = total.map(|total| shard.writer_of(key, total));
-    let is_in_scope = |cell: &[u64]| scope == Scope::AllWriters || cell::is_retired(cell);
-    for role in [Role::Foreign, Role::Tombstone] {
-        for cell in cells().filter(|cell| cell::role(cell) == role && is_in_scope(cell)) {
-            let writer = cell::writer(cell);
-            // Skip a seed: the owner's last known usage, with which a node starts a counter when the owner is
-            // unreachable. The owner already counts it. Skip a tombstone of the local writer too, since the total is
-            // newer.
-            if writer == BASELINE_WRITER || Some(writer) == local {
-                continue;
-            }
-            let Some(counter) = counter_of(cell) else {
-                continue;
-            };
-            let (clock, body) = match cell::foreign_series(cell) {
-                Some(series) => (
-                    now.as_nanos().wrapping_sub(series.clock_offset),
-                    Body::Counts {
-                        seen: cell::recorded_capacity(cell),
-                        latest: series.updated_at,
-                        words: without_padding(cell, series.words),
-                    },
-                ),
-                None => (tombstone::encode_clock(cell, now), Body::Void),
-            };
-            out.push(Series {
-                key,
-                counter,
-                writer: WriterId::new(writer),
-                version: cell::version(cell),
-                clock,
-                body,
-            });
+impl<'a> StoredCounter<'a> {
+    const fn new(shard: &'a Shard, id: CounterId, handles: &'a [Handle]) -> Self {
+        let key = id.key;
+        Self {
+            shard,
+            key,
+            handles,
         }
     }
+
+    fn cells(&self, role: Role) -> impl Iterator<Item = &'a [u64]> {
+        let cells = self
+            .handles
+            .iter()
+            .filter_map(|handle| self.shard.table.cell(*handle));
+        cells.filter(move |cell| cell::role(cell) == role)
+    }
+
+    fn total(&self) -> Option<&'a [u64]> {
+        self.cells(Role::Total).next()
+    }
+
+    fn export(&self, now: Nanos, scope: Scope, out: &mut Vec<Series>) {
+        let total = self.total();
+        out.extend(total.and_then(|total| self.total_to_series(now, total)));
+
+        let table = &self.shard.table;
+        if table.foreign_count() == 0 && table.tombstone_count() == 0 {
+            return;
+        }
+        let local_writer = total.map(|total| self.shard.writer_ids.of_total(self.key, total));
+        for cell in self.cells(Role::Foreign).chain(self.cells(Role::Tombstone)) {
+            let is_in_scope = scope == Scope::AllWriters || foreign::is_retired(cell);
+            // A baseline is usage that the key's owner has reported to this store, and so already counts.
+            let is_baseline = cell::writer(cell) == BASELINE_WRITER;
+            // The total is newer than any tombstone of its writer.
+            let is_superseded = Some(cell::writer(cell)) == local_writer;
+            if is_in_scope && !is_baseline && !is_superseded {
+                out.extend(self.copy_to_series(now, cell));
+            }
+        }
+    }
+
+    /// Subtracts the foreign series from the counter's total.
+    fn local_series(&self, now: Nanos, total: &[u64]) -> Option<OwnedSeries> {
+        let state = total::read(total)?;
+        let writer = self.shard.writer_ids.of_total(self.key, total);
+        // A total that has taken over another store's sliding window keeps its slices, by a clock that runs ahead.
+        let lead = total::clock_lead(total);
+        let words = match cell::rule_of(total) {
+            Some(rule) => {
+                let foreign = self.cells(Role::Foreign).filter_map(foreign::read);
+                let foreign: SmallVec<[SeriesRef<'_>; INLINE_CELLS]> =
+                    foreign.map(|series| series.ahead_by(lead)).collect();
+                // A bucket's series lists the other writers' charges, and must leave out those of deleted writers.
+                let deleted: SmallVec<[u64; 2]> =
+                    self.cells(Role::Tombstone).map(cell::writer).collect();
+                let writers = BucketWriters::new(writer, &deleted);
+                let at = self.shard.clock(now).ahead_by(lead);
+                merge::local_series(&rule, state, at, &foreign, writers)
+            }
+            // Foreign series are never added to the total of a ban, so there is nothing to subtract.
+            None => SeriesWords::from_slice(state.words),
+        };
+        Some(OwnedSeries {
+            writer,
+            version: cell::version(total),
+            updated_at: state.updated_at,
+            clock_offset: lead.wrapping_neg(),
+            words,
+        })
+    }
+
+    fn total_to_series(&self, now: Nanos, total: &[u64]) -> Option<Series> {
+        let local = self.local_series(now, total)?;
+        Some(Series {
+            key: self.key,
+            counter: counter_of(total)?,
+            writer: WriterId::new(local.writer),
+            version: local.version,
+            clock: writer_clock(now, local.clock_offset),
+            body: Body::Counts {
+                seen: cell::recorded_capacity(total),
+                latest: local.updated_at,
+                words: local.words,
+            },
+        })
+    }
+
+    /// Converts a foreign series or a tombstone.
+    fn copy_to_series(&self, now: Nanos, cell: &[u64]) -> Option<Series> {
+        let (clock, body) = match foreign::read(cell) {
+            Some(series) => {
+                let counts = Body::Counts {
+                    seen: cell::recorded_capacity(cell),
+                    latest: series.updated_at,
+                    words: without_padding(cell, series.words),
+                };
+                (writer_clock(now, series.clock_offset), counts)
+            }
+            None => (Tombstone::read(cell)?.encode_clock(now), Body::Void),
+        };
+        Some(Series {
+            key: self.key,
+            counter: counter_of(cell)?,
+            writer: WriterId::new(cell::writer(cell)),
+            version: cell::version(cell),
+            clock,
+            body,
+        })
+    }
+}
+
+/// The reading of a series' clock. `clock_offset` is the store's clock minus that one, in two's complement.
+const fn writer_clock(now: Nanos, clock_offset: u64) -> u64 {
+    now.as_nanos().wrapping_sub(clock_offset)
 }
 
 fn without_padding(cell: &[u64], words: &[u64]) -> SeriesWords {

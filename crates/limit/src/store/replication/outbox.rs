@@ -38,7 +38,9 @@ const GROWTH_DIVISOR: usize = 4;
 pub(in crate::store) enum Urgency {
     /// Neither: it is already queued, or it is not replicated.
     None,
+    /// To be sent within [`SEND_AFTER`].
     Due,
+    /// To be sent at once.
     Urgent,
 }
 
@@ -53,11 +55,10 @@ impl Urgency {
         after: u64,
     ) -> Self {
         let threshold = urgent_threshold(limit);
-        // An earlier write has queued the counter, and this one does not cross the threshold.
-        if before > 0 && (before >= threshold || after < threshold) {
-            return Self::None;
-        }
-        if !is_replicated(window_word) {
+        let is_first_write = before == 0;
+        let crosses_threshold = before < threshold && after >= threshold;
+        let must_queue = is_first_write || crosses_threshold;
+        if !must_queue || !is_replicated(window_word) {
             return Self::None;
         }
         if after >= threshold {

@@ -1,94 +1,103 @@
-//! Stops this store from writing its series in a *slot* (range of keys) that it has *closed*, that is, no longer
-//! decides.
+//! Stops this store from writing its counts in a *slot* (range of keys) that another store takes over.
 //!
-//! A *series* is a counter's versioned counts under one *writer* id. The slot's next owner goes on writing the same
-//! series, and all stores keep only its highest version. Say A hands off version 10, and B charges, which makes version
-//! 11. If A then charged the same series, one of the two charges would be lost.
+//! The counts of a key are replicated as a *series*, with a writer id and a version. The slot's next owner goes on
+//! writing the same series, and all stores keep only its highest version. Say A hands off version 10, and B charges,
+//! which makes version 11. If A then charged the same series, one of the two charges would be lost.
 //!
-//! So A *retires* the series first. It replaces its *total* (the cell that it writes) with a read-only copy, as if it
-//! had received that series from another store, and takes a new writer id for the slot. Closing only marks the slot in
-//! `Tenure::closing`. The retirement runs before the next write or in the background, so that it does not delay a
-//! handoff.
+//! So A *retires* the series first. It replaces its *total* (the stored counter that it writes) with a read-only copy,
+//! as if it had received the series from another store, and takes a new writer id for the slot. A handoff only marks
+//! the retirement as pending, so that it is not delayed. The work runs before the next write, or in the background.
 //!
-//! A standby that charges a key of a closed slot does so in a *failover series*. Retiring that series also *finalizes*
-//! it: the version becomes [`FINAL_VERSION`], which tells the owner that it can add the series to its own.
-use super::{continuation, export, outbox::Urgency, tenure};
+//! A standby that has charged keys in their owner's place retires its series too. It also gives them the
+//! [`FINAL_VERSION`], which tells the owner that it can add them to its own.
+
+use super::{export, outbox::Urgency};
 use crate::{
     series::FINAL_VERSION,
     store::{
-        cell::{self, CounterId, Role},
-        shard::{ALL_SLOTS, Shard, slot_bit},
+        cell::{self, CounterId, Role, foreign, total},
+        shard::{Shard, insert, room, writer_ids::is_holder_series},
+        slot_mask::SlotMask,
     },
     units::Nanos,
 };
 
-impl Shard {
-    /// Runs the pending retirements if one of them is in the mask `slots`. Call it before every write.
-    #[inline]
-    pub(in crate::store) fn retire_if_pending(&mut self, now: Nanos, slots: u64) {
-        if self.tenure.closing & slots != 0 {
-            retire(self, now);
-        }
+/// Runs all pending retirements if one of them is in `slots`. Call it before every write.
+#[inline]
+pub(in crate::store) fn run_if_pending(shard: &mut Shard, now: Nanos, slots: SlotMask) {
+    if shard.slots.pending_retirement.overlaps(slots) {
+        run_pending(shard, now);
     }
 }
 
-/// Retires the totals of all marked slots, and gives those slots new writer ids.
+/// Retires the totals of all slots whose retirement is pending, and gives those slots new writer ids.
 #[cold]
-pub(super) fn retire(shard: &mut Shard, now: Nanos) {
-    let slots = std::mem::take(&mut shard.tenure.closing);
-    let ids = shard.counters_with(Role::Total, slots);
+pub(super) fn run_pending(shard: &mut Shard, now: Nanos) {
+    let slots = std::mem::take(&mut shard.slots.pending_retirement);
+    let ids = shard.table.counters_with(Role::Total, slots);
     for id in &ids {
         retire_total(shard, now, *id);
     }
-    shard.advance_epochs(slots);
+    shard.writer_ids.advance(slots);
     if !ids.is_empty() {
         shard.trim();
     }
 }
 
 fn retire_total(shard: &mut Shard, now: Nanos, id: CounterId) {
-    let (Some(series), Some(total)) = (
-        export::local_snapshot(shard, now, id),
-        shard.table.total(id),
-    ) else {
+    let Some(mut series) = export::local_series(shard, now, id) else {
         return;
     };
-    let (mut header, mut is_unsent) = (series.header(total), cell::is_unsent(total));
-    // The owner must learn that a failover series has ended, so its finalized version is sent.
-    let is_failover_series = !tenure::is_holder_series(series.writer, series.version);
-    if is_failover_series && continuation::is_continuable(id) {
-        (header.version, is_unsent) = (FINAL_VERSION, true);
+    let Some(total) = shard.table.total(id) else {
+        return;
+    };
+    let is_of_standby = !is_holder_series(series.writer, series.version);
+    let must_finalize = is_of_standby && id.identity.is_continuable();
+    if must_finalize {
+        series.version = FINAL_VERSION;
     }
+    let must_send = must_finalize || cell::is_unsent(total);
+    let header = series.header(total);
     let rule = cell::rule_of(total);
-    let length = cell::series_length(id, &header, rule.as_ref(), series.words.len());
+    let cell_len = foreign::cell_len(id, &header, rule.as_ref(), series.words.len());
+
     shard.table.remove_total(id);
     // The writer may also have a tombstone, from a reset before this total.
     shard.table.remove_writer(id, series.writer);
-    shard.trim_unless_room(length);
-    shard.insert_cell(now, id.key, length, |cell| {
-        cell::init_foreign(cell, id, &header, &series.words);
-        cell::mark_retired(cell);
-        if is_unsent {
+    room::reuse_removed(shard, cell_len);
+    insert::cell_with(shard, now, id.key, cell_len, |cell| {
+        foreign::init(cell, id, &header, &series.words);
+        foreign::mark_retired(cell);
+        if must_send {
             cell::mark_unsent(cell);
         }
     });
-    if is_unsent {
+    if must_send {
         shard.schedule_if_replicated(now, id, Urgency::Due);
     }
-    shard.tenure.record_moved_charges(now, slot_bit(id.key));
+    shard.slots.moved_charges.record(now, id.key);
 }
 
-/// Retires each closed slot in which some failover series has not been charged since `idle_since`.
+/// Retires each slot in which this store has counted as a standby, if one of those counters has not been charged after
+/// `idle_since`.
 pub(super) fn end_failovers(shard: &mut Shard, now: Nanos, idle_since: Nanos) {
-    if shard.open_slots == ALL_SLOTS || shard.table.total_count() == 0 {
+    let open_slots = shard.slots.open_slots();
+    if open_slots == SlotMask::ALL || shard.table.total_count() == 0 {
         return;
     }
-    let cells = shard.table.cells().map(|(_, cell)| cell);
-    let totals = cells.filter(|cell| cell::role(cell) == Role::Total);
-    let idle = totals.filter(|cell| cell::read(cell).is_some_and(|it| it.updated_at <= idle_since));
-    let slots = idle
-        .filter_map(cell::key_of)
-        .fold(0, |slots, key| slots | slot_bit(key));
-    shard.tenure.closing |= slots & !shard.open_slots;
-    shard.retire_if_pending(now, ALL_SLOTS);
+    let mut idle_slots = SlotMask::NONE;
+    for (_, cell) in shard.table.cells() {
+        if cell::role(cell) == Role::Total
+            && total::read(cell).is_some_and(|counter| counter.updated_at <= idle_since)
+            && let Some(key) = cell::key_of(cell)
+        {
+            idle_slots.insert(SlotMask::of(key));
+        }
+    }
+    // In an open slot, this store counts as the owner.
+    shard
+        .slots
+        .pending_retirement
+        .insert(idle_slots.without(open_slots));
+    run_if_pending(shard, now, SlotMask::ALL);
 }

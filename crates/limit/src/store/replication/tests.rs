@@ -119,7 +119,7 @@ fn a_newer_series_replaces_the_older_one() {
 }
 
 #[test]
-fn a_seed_is_not_exported() {
+fn a_baseline_is_not_exported() {
     let (fallback, owner) = (store_of(1), store_of(2));
     let ask = ask(key(1), per_minute(20), 1);
     let slots = slot_of(&ask);
@@ -136,7 +136,7 @@ fn a_seed_is_not_exported() {
     fallback.set_baseline(NOW, ask.key, &ask.rule, 12);
     fallback.decide(NOW, &ask, Mode::Consume);
     let all = exported(&fallback, NOW, &slots);
-    assert_eq!(all.len(), 1, "the seed is not exported");
+    assert_eq!(all.len(), 1, "the baseline is not exported");
     assert_ne!(
         all[0].writer, own[0].writer,
         "a series never restarts at zero"

@@ -1,12 +1,13 @@
 //! How the rings of sliding logs and permits grow within the budget, and what happens if they cannot.
 
-use super::Shard;
+use super::{Shard, room};
 use crate::{
     key::KeyHash,
     rule::{Algorithm, Concurrency, OldestSlice, Rule, SlidingLog},
     store::{
-        Change,
-        cell::{self, CounterId, Part},
+        Change, adjust,
+        budget::Priority,
+        cell::{CounterId, Part, total},
         tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, window},
     },
     units::Nanos,
@@ -27,7 +28,7 @@ fn permits(limit: u64) -> Rule {
 fn room(shard: &Shard, key: KeyHash, rule: &Rule) -> usize {
     let id = CounterId::new(key, rule, Part::Charges);
     let cell = shard.table.total(id).expect("it was charged");
-    (cell::read(cell).expect("a counter").words.len() - 2) / 3
+    (total::read(cell).expect("a counter").words.len() - 2) / 3
 }
 
 fn after(nanos: u64) -> Nanos {
@@ -37,7 +38,7 @@ fn after(nanos: u64) -> Nanos {
 #[test]
 fn a_full_ring_doubles_only_for_an_admitted_check() {
     for rule in [log(100), permits(100)] {
-        let mut shard = Shard::new(1024 * 1024, Nanos::ZERO);
+        let mut shard = Shard::standalone(1024 * 1024, Nanos::ZERO);
         let key = key_in_shard(0, 1);
         let mut rooms = Vec::new();
         for number in 1..=100 {
@@ -53,7 +54,7 @@ fn a_full_ring_doubles_only_for_an_admitted_check() {
         assert_eq!(steps, expected, "{rooms:?}");
     }
     for rule in [log(3), permits(6)] {
-        let mut shard = Shard::new(1024 * 1024, Nanos::ZERO);
+        let mut shard = Shard::standalone(1024 * 1024, Nanos::ZERO);
         let key = key_in_shard(0, 1);
         for number in 1..=100 {
             shard.decide(after(number), &one(key, rule), Mode::Consume, number);
@@ -67,7 +68,7 @@ fn a_full_ring_doubles_only_for_an_admitted_check() {
 #[test]
 fn a_ring_that_cannot_grow_loses_no_count() {
     for rule in [log(10_000), permits(10_000)] {
-        let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+        let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
         let key = key_in_shard(0, 1);
         for number in 1..=5000 {
             let now = after(number * 1_000_000);
@@ -94,7 +95,7 @@ fn a_ring_that_cannot_grow_loses_no_count() {
 
 #[test]
 fn the_longest_ring_fits_the_largest_limit() {
-    let mut shard = Shard::new(256 * 1024, Nanos::ZERO);
+    let mut shard = Shard::standalone(256 * 1024, Nanos::ZERO);
     let (key, rule) = (key_in_shard(0, 1), log(10_000));
     for number in 1..=10_000 {
         shard.decide(after(number), &one(key, rule), Mode::Consume, 0);
@@ -107,7 +108,13 @@ fn the_longest_ring_fits_the_largest_limit() {
     let refused = shard.decide(after(10_001), &one(key, rule), Mode::Consume, 0);
     assert_eq!((refused.is_allowed(), refused.used), (false, 10_000));
     // The ring cannot grow for a debt, so its two oldest entries are merged.
-    shard.adjust(after(10_002), &one(key, rule), Change::Charge, 0);
+    adjust::apply(
+        &mut shard,
+        after(10_002),
+        &one(key, rule),
+        Change::Charge,
+        0,
+    );
     let window = 60_000_000_000;
     let used = |now| {
         shard
@@ -123,14 +130,14 @@ fn the_longest_ring_fits_the_largest_limit() {
 
 #[test]
 fn released_permits_make_room_for_others() {
-    let mut shard = Shard::new(1024 * 1024, Nanos::ZERO);
+    let mut shard = Shard::standalone(1024 * 1024, Nanos::ZERO);
     let (key, rule) = (key_in_shard(0, 1), permits(5));
     let ask = one(key, rule);
     for number in 1..=10_000 {
         let verdict = shard.decide(after(number), &ask, Mode::Consume, number);
         assert!(verdict.is_allowed());
         if let Some(slice) = number.checked_sub(4).filter(|slice| *slice > 0) {
-            shard.adjust(after(number), &ask, refund_at(slice), 0);
+            adjust::apply(&mut shard, after(number), &ask, refund_at(slice), 0);
         }
     }
     assert_eq!(room(&shard, key, &rule), 6);
@@ -139,7 +146,7 @@ fn released_permits_make_room_for_others() {
 /// `INV-BUDGET`: the list of arenas, which never shrinks, leaves less room for a ring.
 #[test]
 fn a_ring_in_a_shard_of_many_lengths_keeps_the_budget() {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+    let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     for slices in 1..=60 {
         let key = key_in_shard(0, u64::from(slices));
         let ask = one(key, rule(20, 3600, slices, OldestSlice::Weighted));
@@ -158,13 +165,13 @@ fn a_ring_in_a_shard_of_many_lengths_keeps_the_budget() {
 /// P7: a growing ring ranks victims at the current time, not at the time of its last charge.
 #[test]
 fn a_growing_ring_evicts_expired_counters_first() {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+    let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     let (growing, log) = (key_in_shard(0, 1), log(10_000));
     for number in 0..3 {
         shard.decide(after(number), &one(growing, log), Mode::Consume, 0);
     }
     let mut number = 2;
-    while shard.has_room(27) {
+    while room::fits(&shard, 27, Priority::Required) {
         // Every second counter is empty after ten seconds. Until then it ranks above the others.
         let (limit, seconds) = if number % 2 == 0 { (2, 5) } else { (20, 3600) };
         let rule = rule(limit, seconds, 10, OldestSlice::Full);
@@ -181,7 +188,7 @@ fn a_growing_ring_evicts_expired_counters_first() {
 /// P7: a growing ring evicts no counter at its limit, and loses none of its own counts.
 #[test]
 fn two_long_logs_in_a_shard_lift_no_limit() {
-    let mut shard = Shard::new(256 * 1024, Nanos::ZERO);
+    let mut shard = Shard::standalone(256 * 1024, Nanos::ZERO);
     let log = Rule::new(Algorithm::SlidingLog(SlidingLog {
         limit: 10_000,
         window: window(3_600_000),

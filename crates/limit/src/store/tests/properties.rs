@@ -243,7 +243,7 @@ enum Call {
         slices_ago: u64,
         cost: u64,
     },
-    Seed {
+    SetBaseline {
         key: u64,
         used: u64,
     },
@@ -266,7 +266,7 @@ fn call() -> impl Strategy<Value = Call> {
             .prop_map(|(keys, cost)| Call::DecideAll { keys, cost }),
         2 => (key.clone(), 0_u64..4, 1_u64..8)
             .prop_map(|(key, slices_ago, cost)| Call::GiveBack { key, slices_ago, cost }),
-        1 => (key.clone(), 0_u64..12).prop_map(|(key, used)| Call::Seed { key, used }),
+        1 => (key.clone(), 0_u64..12).prop_map(|(key, used)| Call::SetBaseline { key, used }),
         3 => key.prop_map(|key| Call::Remove { key }),
         1 => Just(Call::Sweep),
         2 => (0_u64..20_000).prop_map(|milliseconds| Call::Wait { milliseconds }),
@@ -360,7 +360,7 @@ fn apply(store: &Store, model: &mut Model, now: &mut Nanos, call: Call) {
             let (words, latest) = model.counter(key, sliding(&ask.rule));
             sliding_window::refund_at(sliding(&ask.rule), words, *latest, *now, (slice, ask.cost));
         }
-        Call::Seed { key, used } => {
+        Call::SetBaseline { key, used } => {
             let ask = ask_of(key, 1);
             if store.read(*now, ask.key, &ask.rule).is_none() {
                 store.remove(ask.key);

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     rule::{Ban, Enforcement},
-    store::{eviction::usage::CellUsage, shard::Shard},
+    store::{eviction::class::EvictionClass, shard::Shard},
 };
 
 /// Two of ten units are set aside, so other callers can use eight.
@@ -318,15 +318,15 @@ fn a_lowered_ceiling_clamps() {
 #[test]
 fn an_exhausted_smaller_tier_is_at_its_limit() {
     for free in tiers(60, 6000) {
-        let mut shard = Shard::new(64 * 1024, Nanos::ZERO);
+        let mut shard = Shard::standalone(64 * 1024, Nanos::ZERO);
         shard.decide(NOW, &ask(key(1), free, 60), Mode::Consume, 0);
-        let at = shard.moment(NOW);
+        let at = shard.clock(NOW);
         let usages: Vec<_> = shard
             .table
             .cells()
-            .map(|(_, cell)| CellUsage::of_total(cell, at))
+            .map(|(_, cell)| EvictionClass::of_total(cell, at))
             .collect();
         let recovers_after = Nanos::new(SECOND);
-        assert_eq!(usages, [CellUsage::AtLimit { recovers_after }]);
+        assert_eq!(usages, [EvictionClass::Protected { recovers_after }]);
     }
 }

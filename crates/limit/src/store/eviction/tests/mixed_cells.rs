@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use proptest::prelude::*;
 
-use super::{CellUsage, recovery};
+use super::{EvictionClass, recovery};
 use crate::{
     key::KeyHash,
     rule::{
@@ -12,7 +12,7 @@ use crate::{
         SlidingLog, TokenBucket,
     },
     store::{
-        Ask, Change,
+        Ask, Change, adjust,
         cell::{self, Role},
         shard::Shard,
         tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, window},
@@ -24,13 +24,13 @@ use crate::{
 /// A key, and the `meta` and window words that distinguish its cells.
 type CellId = (KeyHash, u64, u64);
 
-fn usages(shard: &Shard, now: Nanos) -> HashMap<CellId, CellUsage> {
-    let at = shard.moment(now);
+fn usages(shard: &Shard, now: Nanos) -> HashMap<CellId, EvictionClass> {
+    let at = shard.clock(now);
     let usages = shard.table.cells().filter_map(|(_, cell)| {
         let key = KeyHash::from_halves(cell[0], cell[1]);
         // Ignore the full-slice flag, the mark and the version.
         let id = (key, cell[2] & 0x7eff, cell[3]);
-        Some((id, CellUsage::of(&shard.table, cell, at)?))
+        Some((id, EvictionClass::of(&shard.table, cell, at)?))
     });
     usages.collect()
 }
@@ -102,20 +102,20 @@ fn act(shard: &mut Shard, now: Nanos, ask: &Ask, operation: u8) {
             return;
         }
     };
-    shard.adjust(now, ask, change, 1);
+    adjust::apply(shard, now, ask, change, 1);
 }
 
 /// Checks the eviction order. The written key is skipped, because the operation itself adds and
 /// removes its cells.
 fn check_order(
-    before: &HashMap<CellId, CellUsage>,
-    after: &HashMap<CellId, CellUsage>,
+    before: &HashMap<CellId, EvictionClass>,
+    after: &HashMap<CellId, EvictionClass>,
     written: KeyHash,
 ) -> Result<(), TestCaseError> {
     let others = before.iter().filter(|((key, _, _), _)| *key != written);
     let (kept, evicted): (Vec<_>, Vec<_>) = others.partition(|(id, _)| after.contains_key(*id));
-    let is_full = |usage: &CellUsage| matches!(usage, CellUsage::AtLimit { .. });
-    let is_empty = |usage: &CellUsage| *usage == CellUsage::Empty;
+    let is_full = |usage: &EvictionClass| matches!(usage, EvictionClass::Protected { .. });
+    let is_empty = |usage: &EvictionClass| *usage == EvictionClass::Empty;
     for (_, lost) in &evicted {
         for (_, stayed) in &kept {
             prop_assert!(
@@ -132,7 +132,7 @@ fn check_order(
 }
 
 fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+    let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     let mut now = NOW;
     for Step {
         number,
@@ -170,7 +170,7 @@ proptest! {
 /// Whatever the rules, there are fewer than the 64 cell lengths that a handle can address.
 #[test]
 fn every_kind_and_length_has_an_arena() {
-    let mut shard = Shard::new(64 * 1024 * 1024, Nanos::ZERO);
+    let mut shard = Shard::standalone(64 * 1024 * 1024, Nanos::ZERO);
     let mut number = 0;
     let mut charge = |shard: &mut Shard, rule: Rule, times: u64| {
         number += 1;
@@ -182,7 +182,7 @@ fn every_kind_and_length_has_an_arena() {
         }
         if rule.ban.is_some() {
             for _ in 0..rule.capacity() {
-                shard.adjust(NOW, &ask, Change::Failure, 0);
+                adjust::apply(shard, NOW, &ask, Change::Failure, 0);
             }
             let banned = shard.decide(NOW, &ask, Mode::Peek, 0);
             assert_eq!(banned.outcome, Outcome::Refuse(Reason::Banned));
@@ -207,7 +207,7 @@ fn every_kind_and_length_has_an_arena() {
 /// Eviction finds a victim even if every cell of every key is at its limit.
 #[test]
 fn keys_with_all_their_cells_at_their_limit_make_room() {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+    let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     let failures = Rule {
         ban: Some(ban(3_600_000)),
         ..rule(2, 3600, 10, OldestSlice::Full)
@@ -217,10 +217,10 @@ fn keys_with_all_their_cells_at_their_limit_make_room() {
         let ask = one(key_in_shard(0, number), failures);
         // The ban clears the counts, so the charges come after it.
         for _ in 0..2 {
-            shard.adjust(now, &ask, Change::Failure, 0);
+            adjust::apply(&mut shard, now, &ask, Change::Failure, 0);
         }
         for _ in 0..2 {
-            shard.adjust(now, &ask, Change::Charge, 0);
+            adjust::apply(&mut shard, now, &ask, Change::Charge, 0);
         }
         shard.table.assert_invariants();
         assert!(shard.bytes() <= BUDGET);
@@ -232,7 +232,7 @@ fn keys_with_all_their_cells_at_their_limit_make_room() {
 /// When a key has two cells at their limit, evicting the first keeps the second in the ranking.
 #[test]
 fn the_second_cell_of_a_key_is_evicted_in_its_turn() {
-    let mut shard = Shard::new(BUDGET, Nanos::ZERO);
+    let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
     let full = rule(1, 3600, 10, OldestSlice::Full);
     let mut number = 0;
     let mut add_key = |shard: &mut Shard| {
@@ -248,7 +248,7 @@ fn the_second_cell_of_a_key_is_evicted_in_its_turn() {
             ..full
         };
         let ask = one(key_in_shard(0, banned), failures);
-        shard.adjust(NOW, &ask, Change::Failure, 0);
+        adjust::apply(&mut shard, NOW, &ask, Change::Failure, 0);
     }
     while shard.dropped.evicted_at_limit == 0 {
         add_key(&mut shard);
@@ -272,8 +272,8 @@ fn the_second_cell_of_a_key_is_evicted_in_its_turn() {
             "room in both arenas"
         );
     }
-    shard.adjust(now, &ask, Change::Failure, 0);
-    shard.adjust(now, &ask, Change::Charge, 0);
+    adjust::apply(&mut shard, now, &ask, Change::Failure, 0);
+    adjust::apply(&mut shard, now, &ask, Change::Charge, 0);
     let cells = |shard: &Shard| {
         let mut cells = 0;
         shard.table.visit_key(ask.key, |_, cell| {

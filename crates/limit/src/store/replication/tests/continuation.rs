@@ -388,20 +388,20 @@ fn a_full_store_that_is_cut_off_continues_nothing() {
 #[test]
 fn an_evicted_series_is_not_sent_on_as_the_stores_own() {
     let (old, limit) = (store_of(2), per_minute(100));
-    let mut shard = Shard::new(16 * 1024, Nanos::ZERO);
-    let own = WriterId::new(shard.local_writer(key_in_shard(0, 0)));
+    let mut shard = Shard::standalone(16 * 1024, Nanos::ZERO);
+    let own = WriterId::new(shard.writer_ids.as_holder(key_in_shard(0, 0)));
     for number in 0..400 {
         // Received counters are the least used, so they are evicted first.
         let received = ask(key_in_shard(0, number), limit, 1);
         charge(&old, NOW, &received);
         for series in exported(&old, NOW, &slot_of(&received)) {
             if series.key == received.key {
-                merge::merge(&mut shard, NOW, &series, &AtomicU64::new(0));
+                merge::merge_series(&mut shard, NOW, &series, &AtomicU64::new(0));
             }
         }
         shard.decide(NOW, &ask(received.key, limit, 10), Mode::Consume, 0);
         let id = CounterId::new(received.key, &limit, Part::Charges);
-        let sent = export::local_snapshot(&shard, NOW, id).unwrap();
+        let sent = export::local_series(&shard, NOW, id).unwrap();
         assert_eq!(
             (WriterId::new(sent.writer), sent.words.iter().sum()),
             (own, 10_u64)

@@ -133,7 +133,7 @@ fn another_store_does_not_refund_what_has_drained() {
 /// A fallback counter starts from the owner's last reported usage, and exports only its own
 /// charges.
 #[test]
-fn the_seed_of_a_bucket_is_not_counted_again() {
+fn the_baseline_of_a_bucket_is_not_counted_again() {
     for algorithm in buckets() {
         let (fallback, owner) = (store_of(1), store_of(2));
         let ask = |cost| ask(key(1), algorithm.into(), cost);
@@ -148,7 +148,7 @@ fn the_seed_of_a_bucket_is_not_counted_again() {
     }
 }
 
-/// The owner never sees a charge that the fallback refunded, and the seed drains first.
+/// The owner never sees a charge that the fallback refunded, and the baseline drains first.
 #[test]
 fn a_fallback_bucket_exports_only_its_remaining_charges() {
     for algorithm in every_algorithm(10, 1_000).into_iter().filter(is_bucket) {
@@ -296,7 +296,7 @@ fn failures_count_against_the_current_limit() {
 }
 
 #[test]
-fn a_fallback_exports_its_charges_whatever_limit_it_was_seeded_under() {
+fn a_fallback_exports_its_charges_whatever_limit_its_baseline_had() {
     let (slow, fast) = (token(60, 100), token(6000, 100));
     for (old, new) in [(slow, fast), (fast, slow), (slow, slow)] {
         let (fallback, owner) = (store_of(1), store_of(2));

@@ -21,15 +21,19 @@ use crate::{
     rule::Rule,
     series::SeriesRef,
     store::{
-        cell::{self, CounterId, Part},
-        shard::Shard,
+        budget::Priority,
+        cell::{
+            self, CounterId, Part, length,
+            total::{self, NewTotal},
+        },
+        shard::{Shard, insert, room},
         table::{Lookup, Table},
     },
     units::Nanos,
 };
 
-/// Calls `read` with the key's total, or `None` if it has no counts, and with `at` converted to
-/// that total's clock. Stores nothing.
+/// Calls `read` with the key's total, or `None` if it has no counts. `read` also gets the time on that total's clock,
+/// which may run ahead of the store's. Stores nothing.
 #[inline]
 pub(in crate::store) fn with_total<T>(
     table: &Table,
@@ -42,7 +46,7 @@ pub(in crate::store) fn with_total<T>(
     match table.look_up(id) {
         Lookup::Total(handle) => {
             let total = table.cell(handle).unwrap_or_default();
-            read(cell::read(total), cell::on_clock_of(total, at))
+            read(total::read(total), total::clock(total, at))
         }
         Lookup::Missing => read(None, at),
         Lookup::ForeignOnly => {
@@ -67,23 +71,36 @@ pub(in crate::store) fn materialize(
     }
     // A standby counts under a separate writer id.
     let writer = shard.failover_writer(id.key);
-    let sum = loop {
-        let sum = Sum::of(&shard.table, at, id, rule, &shard.table.foreign_series(id));
-        let length = sum.cell_length(id, writer);
-        if shard.has_room(length) {
-            break sum;
-        }
-        // Sum again after evicting: the total must contain exactly the stored foreign series.
-        shard.make_room(at.now, length);
-        if shard.table.look_up(id) != Lookup::ForeignOnly {
-            return;
-        }
+    let Some(sum) = sum_with_room(shard, at, id, rule, writer) else {
+        return;
     };
-    sum.store(shard, at.now, id, rule, writer);
-    shard.tenure.may_compact = true;
+    sum.insert_as_total(shard, at.now, id, rule, writer);
+    shard.slots.may_have_multiple_series = true;
     // The number of series in a counter is bounded, and this store's own counts are now one more.
     if shard.table.foreign_series(id).len() >= COMPACT_THRESHOLD {
         compact::make_room_for_series(shard, at, id);
+    }
+}
+
+/// Sums a counter's foreign series, and evicts until their total fits. Returns `None` if that evicts all of them.
+fn sum_with_room(
+    shard: &mut Shard,
+    at: ClockReading,
+    id: CounterId,
+    rule: &Rule,
+    writer: Option<u64>,
+) -> Option<Sum> {
+    // Sum again after each eviction: the total must contain exactly the stored foreign series.
+    loop {
+        let sum = Sum::of(&shard.table, at, id, rule, &shard.table.foreign_series(id));
+        let cell_len = sum.new_total(id, writer).cell_len();
+        if room::fits(shard, cell_len, Priority::Required) {
+            return Some(sum);
+        }
+        room::make(shard, at.now, cell_len);
+        if shard.table.look_up(id) != Lookup::ForeignOnly {
+            return None;
+        }
     }
 }
 
@@ -92,7 +109,7 @@ pub(super) struct Sum {
     /// The capacity under which the counts were charged. A check compares it with its own, to detect a lowered limit.
     recorded_capacity: u64,
     /// The time of the last charge.
-    latest: Nanos,
+    updated_at: Nanos,
     /// The counts, in the layout of the rule's algorithm.
     pub(super) words: Vec<u64>,
 }
@@ -105,16 +122,16 @@ impl Sum {
         rule: &Rule,
         series: &[SeriesRef<'_>],
     ) -> Self {
-        let length = if cell::uses_ring(rule) {
-            cell::round_up_ring(merge::words_needed(rule, None, series))
+        let body_len = if length::uses_ring(rule) {
+            length::round_up_ring(merge::words_needed(rule, None, series))
         } else {
             counter::word_count(&rule.algorithm)
         };
-        let (mut latest, mut words) = (Nanos::ZERO, vec![0; length]);
+        let (mut updated_at, mut words) = (Nanos::ZERO, vec![0; body_len]);
         let mut recorded_capacity = rule.recorded_capacity();
         let total = CounterMut {
             recorded_capacity,
-            updated_at: &mut latest,
+            updated_at: &mut updated_at,
             words: &mut words,
         };
         merge::build_total(rule, total, at, series, &table.deleted_writers(id));
@@ -127,18 +144,24 @@ impl Sum {
         }
         Self {
             recorded_capacity,
-            latest,
+            updated_at,
             words,
         }
     }
 
-    /// The length of the cell that [`store`](Self::store) adds.
-    pub(super) const fn cell_length(&self, id: CounterId, writer: Option<u64>) -> usize {
-        cell::total_length(id, self.recorded_capacity, self.words.len(), writer)
+    /// Describes the total that would hold the sum. `writer` is `None` for this store's current writer id.
+    pub(super) const fn new_total(&self, id: CounterId, writer: Option<u64>) -> NewTotal {
+        NewTotal {
+            id,
+            recorded_capacity: self.recorded_capacity,
+            updated_at: self.updated_at,
+            body_len: self.words.len(),
+            explicit_writer: writer,
+        }
     }
 
-    /// Adds the sum as the counter's total, for `writer` or else the local writer.
-    pub(super) fn store<'a>(
+    /// Stores the sum as the counter's total, and returns that.
+    pub(super) fn insert_as_total<'a>(
         &self,
         shard: &'a mut Shard,
         now: Nanos,
@@ -146,24 +169,23 @@ impl Sum {
         rule: &Rule,
         writer: Option<u64>,
     ) -> &'a mut [u64] {
-        let header = (self.recorded_capacity, self.latest);
-        let total = shard.insert_total_as(now, id, header, self.words.len(), writer);
+        let total = insert::empty_total(shard, now, self.new_total(id, writer));
         // The store may allocate more words than requested. A log is a ring buffer, whose layout depends on its length.
-        let allocated = cell::counter_words(total);
-        if cell::uses_ring(rule) {
+        let allocated = cell::body_mut(total);
+        if length::uses_ring(rule) {
             log::copy_to(&self.words, allocated);
         } else if let Some(words) = allocated.get_mut(..self.words.len()) {
             words.copy_from_slice(&self.words);
         }
-        cell::set_includes_foreign(total);
-        cell::record_oldest_slice(total, rule);
+        total::set_includes_foreign(total);
+        total::record_oldest_slice(total, rule);
         total
     }
 
     fn as_counter(&self) -> CounterRef<'_> {
         CounterRef {
             recorded_capacity: self.recorded_capacity,
-            updated_at: self.latest,
+            updated_at: self.updated_at,
             words: &self.words,
         }
     }

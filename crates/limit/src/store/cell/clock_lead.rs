@@ -1,9 +1,9 @@
-//! Stores the *phase* of a sliding window in 32 bits: how far the clock of its total is ahead of the store's.
+//! Stores a *clock lead* in 32 bits: how far the clock of one sliding window runs ahead of the store's.
 //!
-//! Each store cuts time into slices by its own clock. A total that continues another store's series uses a phase to keep
-//! that store's slice boundaries. Otherwise, each change of writer would delay its counts by up to a slice.
+//! Each store cuts time into slices by its own clock. A store that takes over another's counts uses a lead to keep that
+//! store's slice boundaries. Otherwise, each change of owner would delay the counts by up to a slice.
 //!
-//! Invariant: a phase is rounded down, so counts never expire early. They expire less than 1 ms late, or less than a
+//! Invariant: a lead is rounded down, so counts never expire early. They expire less than 1 ms late, or less than a
 //! hundred-millionth of a slice if that is more.
 
 /// The upper two bits select a unit, in nanoseconds. The last reaches 34 years, which exceeds any window.
@@ -12,11 +12,11 @@ const COUNT_BITS: u32 = 30;
 const MAX_COUNT: u64 = (1 << COUNT_BITS) - 1;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::store) struct Phase {
+pub(in crate::store) struct ClockLead {
     pub(super) bits: u64,
 }
 
-impl Phase {
+impl ClockLead {
     /// Rounds `nanos` down to the finest unit in which it fits.
     pub(in crate::store) fn at_most(nanos: u64) -> Self {
         let bits = (0_u64..).zip(UNITS).find_map(|(selector, unit)| {

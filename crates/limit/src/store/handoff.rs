@@ -1,0 +1,169 @@
+//! The store's interface for *handoff*: the transfer of slots (ranges of keys) to a new owner.
+//!
+//! A slot is *open* while this store decides its checks, and otherwise *closed*. The `_if_open` calls do nothing in a
+//! closed slot. A standby uses the plain calls, which also charge a closed slot.
+//!
+//! To save memory, the new owner goes on writing the old owner's counts, instead of keeping its own beside them. That
+//! is safe in an *exclusive* slot, where all earlier owners are known to have stopped writing. A handoff from A to B
+//! therefore passes on both the counts and the exclusivity:
+//!
+//! 1. A calls `close`, and then `seal`, which exports the *final delta*: the counters that B still lacks.
+//! 2. A calls `release_exclusive`, and tells B which of the slots were exclusive.
+//! 3. B calls `merge` for each series of the delta, then `accept_exclusive`, and then `open`.
+//!
+//! Invariants: an export after `close` contains every charge that an `_if_open` call has made. Calls on a set of slots
+//! lock one shard at a time.
+
+use super::{
+    Ask, Change, LockedShards, Store, adjust,
+    replication::export::{self, CounterFilter, Scope},
+    slot_mask::SlotMask,
+};
+use crate::{
+    counter::merge::finalize,
+    series::Series,
+    slot_set::SlotSet,
+    units::Nanos,
+    verdict::{Mode, Verdict},
+};
+
+impl Store {
+    /// Like [`decide`](Self::decide), but does nothing and returns `None` if the slot is closed.
+    pub fn decide_if_open(&self, now: Nanos, ask: &Ask, mode: Mode) -> Option<Verdict> {
+        let permit = self.issue_permit(&ask.rule);
+        let mut shard = self.lock_to_write(now, ask.key);
+        let is_open = shard.slots.is_open(ask.key);
+        is_open.then(|| shard.decide(now, ask, mode, permit))
+    }
+
+    /// Like [`decide_all`](Self::decide_all), but does nothing and returns false if the slot of any ask is closed.
+    pub fn decide_all_if_open(
+        &self,
+        now: Nanos,
+        asks: &[Ask],
+        mode: Mode,
+        out: &mut impl Extend<Verdict>,
+    ) -> bool {
+        let mut locked = LockedShards::new(self, now, asks);
+        let is_open = |ask: &Ask| {
+            let shard = locked.shard(ask.key);
+            shard.is_some_and(|shard| shard.slots.is_open(ask.key))
+        };
+        let are_open = asks.iter().all(is_open);
+        if are_open {
+            self.decide_locked(&mut locked, now, asks, mode, out);
+        }
+        are_open
+    }
+
+    /// Like [`adjust`](Self::adjust), but does nothing if the slot is closed. Returns whether it was open.
+    pub fn adjust_if_open(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
+        let permit = self.issue_permit(&ask.rule);
+        let mut shard = self.lock_to_write(now, ask.key);
+        let is_open = shard.slots.is_open(ask.key);
+        if is_open {
+            adjust::apply(&mut shard, now, ask, change, permit);
+        }
+        is_open
+    }
+
+    /// Opens slots for the `_if_open` calls. All slots of a new store are open.
+    pub fn open(&self, slots: &SlotSet) {
+        for (number, mask) in SlotMask::per_shard(slots) {
+            self.lock(number).slots.open(mask);
+        }
+    }
+
+    /// The subset of `slots` that is open.
+    #[must_use]
+    pub fn open_subset(&self, slots: &SlotSet) -> SlotSet {
+        let mut subset = SlotSet::new();
+        for (number, mask) in SlotMask::per_shard(slots) {
+            let open = self.lock(number).slots.open_slots();
+            subset.set_shard(number, mask.intersection(open).bits());
+        }
+        subset
+    }
+
+    /// Closes slots. When this returns, no `_if_open` call on them is still running, and this store has stopped writing
+    /// its series there.
+    pub fn close(&self, slots: &SlotSet) {
+        for (number, mask) in SlotMask::per_shard(slots) {
+            self.lock(number).close(mask);
+        }
+    }
+
+    /// Exports the final delta of a handoff: the unsent counters of the closed slots in `slots`, or all their counters
+    /// if `all` is set. Returns those slots. A slot that has been reopened is skipped, because it is no longer being
+    /// handed off.
+    ///
+    /// The counters stay queued for replication, since the export goes to one node and other followers need them too.
+    pub fn seal(&self, now: Nanos, slots: &SlotSet, all: bool, out: &mut Vec<Series>) -> SlotSet {
+        let filter = if all {
+            CounterFilter::All
+        } else {
+            CounterFilter::Unsent
+        };
+        let mut exported = SlotSet::new();
+        for (number, mask) in SlotMask::per_shard(slots) {
+            let shard = self.lock(number);
+            let closed = mask.without(shard.slots.open_slots());
+            export::export_slots(&shard, now, closed, filter, Scope::AllWriters, out);
+            exported.set_shard(number, closed.bits());
+        }
+        exported
+    }
+
+    /// Gives up the exclusivity of the closed slots in `slots`, and returns those that had it. A slot is *exclusive* if
+    /// no earlier holder still writes in it. Send the result to the new owner after the output of [`seal`](Self::seal).
+    pub fn release_exclusive(&self, slots: &SlotSet) -> SlotSet {
+        let mut released = SlotSet::new();
+        for (number, mask) in SlotMask::per_shard(slots) {
+            let mut shard = self.lock(number);
+            released.set_shard(number, shard.slots.release_exclusive(mask).bits());
+        }
+        released
+    }
+
+    /// Records that the final delta of `slots` has been merged, and that its sender has
+    /// [released](Self::release_exclusive) `exclusive`. Call it before opening the slots.
+    ///
+    /// A slot that is already open is skipped: either two nodes held it at once, or the delta is a duplicate.
+    pub fn accept_exclusive(&self, slots: &SlotSet, exclusive: &SlotSet) {
+        for (number, mask) in SlotMask::per_shard(slots) {
+            let released = SlotMask::in_set(exclusive, number);
+            self.lock(number).slots.accept_exclusive(mask, released);
+        }
+    }
+
+    /// Removes all counters in `slots`; later charges to them get a new writer id. Returns the number of counters,
+    /// series and tombstones removed.
+    pub fn forget(&self, slots: &SlotSet) -> usize {
+        let mut removed = 0_usize;
+        for (number, mask) in SlotMask::per_shard(slots) {
+            let mut shard = self.lock(number);
+            shard.slots.clear_exclusive(mask);
+            removed = removed.saturating_add(shard.forget(mask));
+        }
+        removed
+    }
+
+    /// Exports this store's own series in `slots`, marked as ended, and forgets the slots, atomically per shard.
+    pub fn drain_local_series(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
+        for (number, mask) in SlotMask::per_shard(slots) {
+            let mut shard = self.lock(number);
+            let first = out.len();
+            export::export_slots(
+                &shard,
+                now,
+                mask,
+                CounterFilter::All,
+                Scope::LocalWriter,
+                out,
+            );
+            shard.forget(mask);
+            drop(shard);
+            out.iter_mut().skip(first).for_each(finalize);
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Keeps a shard within the store's memory budget: tests whether a new *cell* (a stored slice of words) fits, and
+//! evicts if it does not. The `eviction` module chooses the victims.
+//!
+//! When memory is short, the store calls [`reclaim`] on its shards in rotation before a write. If a new cell still does
+//! not fit, the writing shard evicts its own cells, as far as the cell's [`Priority`] allows:
+//!
+//! | Priority | Examples | Function | Evicts counters at their limit |
+//! | --- | --- | --- | --- |
+//! | `Required` | A new counter, received counts | [`make`] | If there are no others |
+//! | `Optional` | A tombstone, a longer sliding log | [`make_for_optional`] | Never |
+//!
+//! Removing a cell does not free its memory at once. [`Shard::trim`] does that.
+//!
+//! `INV-BUDGET`: allocated memory stays within the budget, except while an index is resized, or by one cell for each
+//! shard that inserts or widens one at the same moment.
+
+use super::{MAX_SHARD_BYTES, Shard, slots::MemoryPressure};
+use crate::{
+    store::budget::{Priority, ReclaimOutcome, Victims},
+    units::Nanos,
+};
+
+/// Whether one more cell fits without eviction.
+pub(in crate::store) fn fits(shard: &Shard, cell_len: usize, priority: Priority) -> bool {
+    let more = shard.table.bytes_for_one_more(cell_len);
+    shard.bytes().saturating_add(more) <= shard.max_bytes(priority)
+}
+
+/// Whether an optional cell would fit if all others were evicted.
+pub(super) fn fits_alone(shard: &Shard, cell_len: usize) -> bool {
+    let table = shard.table.bytes_if_alone(cell_len);
+    table.saturating_add(size_of::<Shard>()) <= shard.max_bytes(Priority::Optional)
+}
+
+/// Whether the shard can take this many more bytes without causing an eviction, now or at the next write.
+pub(in crate::store) fn can_grow_by(shard: &Shard, bytes: usize) -> bool {
+    shard.budget.has_free(bytes) && shard.bytes().saturating_add(bytes) <= MAX_SHARD_BYTES
+}
+
+pub(in crate::store) fn pressure(shard: &Shard) -> MemoryPressure {
+    if shard.budget.is_nearly_full() {
+        MemoryPressure::NearlyFull
+    } else {
+        MemoryPressure::Normal
+    }
+}
+
+/// Evicts until a required cell fits.
+pub(in crate::store) fn make(shard: &mut Shard, now: Nanos, cell_len: usize) {
+    while !fits(shard, cell_len, Priority::Required) && shard.table.len() > 0 {
+        let cells_before = shard.table.len();
+        shard.evictor(now).evict();
+        debug_assert!(shard.table.len() < cells_before, "an eviction frees a cell");
+        if shard.table.len() == 0 {
+            shard.victim_cache = None;
+        }
+        if !fits(shard, cell_len, Priority::Required) {
+            shard.trim();
+        }
+    }
+}
+
+/// Evicts counters below their limit until an optional cell fits. Returns whether it does.
+pub(in crate::store) fn make_for_optional(shard: &mut Shard, now: Nanos, cell_len: usize) -> bool {
+    while !fits(shard, cell_len, Priority::Optional) {
+        if !shard.evictor(now).evict_below_limit() {
+            shard.trim();
+            return fits(shard, cell_len, Priority::Optional);
+        }
+        if !fits(shard, cell_len, Priority::Optional) {
+            shard.trim();
+        }
+    }
+    true
+}
+
+/// Call this after removing cells, and before inserting one in their place. If the new cell does not fit, this frees
+/// the removed cells' memory now, so that the insertion need not evict.
+pub(in crate::store) fn reuse_removed(shard: &mut Shard, cell_len: usize) {
+    shard.needs_trim = true;
+    if !fits(shard, cell_len, Priority::Required) {
+        shard.trim();
+    }
+}
+
+/// Evicts one batch of counters and returns their memory to the budget. If all counters are at their limit, they are
+/// evicted only under [`Victims::Any`].
+pub(in crate::store) fn reclaim(shard: &mut Shard, now: Nanos, victims: Victims) -> ReclaimOutcome {
+    if shard.table.len() == 0 {
+        shard.victim_cache = None;
+        shard.trim();
+        return ReclaimOutcome::Inconclusive;
+    }
+    let bytes_before = shard.bytes();
+    let has_evicted = shard.evictor(now).evict_below_limit();
+    shard.trim();
+    if has_evicted {
+        return ReclaimOutcome::EvictedBelowLimit;
+    }
+    // The scan may have allocated a cache of victims, for which the evictions must also make up.
+    while victims == Victims::Any && shard.table.len() > 0 && shard.bytes() >= bytes_before {
+        shard.evictor(now).evict();
+        shard.trim();
+    }
+    ReclaimOutcome::AllAtLimit
+}
