@@ -14,11 +14,11 @@ mod matching;
 mod networks;
 pub(crate) mod overrides;
 mod pattern;
+mod per_check;
 mod route;
 pub(crate) mod spec;
 mod tally;
 mod tiers;
-mod variable;
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 

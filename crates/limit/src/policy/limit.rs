@@ -28,7 +28,7 @@ use crate::{
         matching::{Condition, Mismatch, Selector},
         spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
         tiers::{TierRules, Tiers},
-        variable::PerCheckRule,
+        per_check::PerCheckRule,
     },
     request::{AttributeRules, Attributes, address, chain, credentials::Mask},
     rule::{Algorithm, Alignment, Rule},
