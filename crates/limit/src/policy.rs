@@ -8,6 +8,7 @@
 
 mod attribute_comparison;
 mod compile;
+mod condition;
 pub(crate) mod cost;
 mod limit;
 mod matching;
@@ -34,7 +35,7 @@ pub use self::{
 };
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
-    policy::spec::SpecError,
+    policy::{cost::MissingCost, spec::SpecError},
     request::{AttributeError, AttributeRules, Attributes},
     rule::Rule,
     store::Ask,
@@ -71,6 +72,16 @@ pub struct AppliedLimit {
 }
 
 impl AppliedLimit {
+    const fn new(limit: Arc<Limit>, selection: CounterSelection) -> Self {
+        let CounterSelection { key, rule, cost } = selection;
+        Self {
+            limit,
+            key,
+            rule,
+            cost,
+        }
+    }
+
     /// The request to send to the key's owner, the node that holds its counter.
     #[must_use]
     pub const fn ask(&self) -> Ask {
@@ -90,7 +101,7 @@ pub type AppliedLimits = SmallVec<[AppliedLimit; 2]>;
 pub struct Policy {
     limits: Vec<Arc<Limit>>,
     attributes: Vec<String>,
-    rules: Arc<AttributeRules>,
+    attribute_rules: Arc<AttributeRules>,
 }
 
 impl Policy {
@@ -109,7 +120,7 @@ impl Policy {
     /// The settings by which the policy derives, compares and displays attributes.
     #[must_use]
     pub fn attribute_rules(&self) -> &AttributeRules {
-        &self.rules
+        &self.attribute_rules
     }
 
     /// The route templates that its limits match, possibly repeated.
@@ -128,7 +139,7 @@ impl Policy {
     where
         I: IntoIterator<Item = Cow<'a, str>>,
     {
-        self.rules.extract(&self.attributes, field)
+        self.attribute_rules.extract(&self.attributes, field)
     }
 
     /// The limits that apply to a check, in the order of the file; none if an exemption matches. A limit that
@@ -159,8 +170,7 @@ impl Policy {
         call: CallKind,
         applied: &mut AppliedLimits,
     ) -> Result<(), CheckError> {
-        let apply = |limit: &Limit| limit.apply(attributes, cost);
-        self.select_by(attributes, call, apply, applied)
+        self.select_with(attributes, cost, call, MissingCost::SkipLimit, applied)
     }
 
     /// As [`select`](Self::select), for a check whose costs are estimates. A limit whose cost attribute is missing
@@ -173,19 +183,24 @@ impl Policy {
         attributes: &Attributes<'_>,
         cost: Cost,
     ) -> Result<AppliedLimits, CheckError> {
-        let apply =
-            |limit: &Limit| limit.apply_with_default_cost(attributes, cost, Some(Cost::ZERO));
         let mut applied = AppliedLimits::new();
-        self.select_by(attributes, CallKind::Check, apply, &mut applied)?;
+        self.select_with(
+            attributes,
+            cost,
+            CallKind::Check,
+            MissingCost::ChargeZero,
+            &mut applied,
+        )?;
         Ok(applied)
     }
 
     #[inline]
-    fn select_by(
+    fn select_with(
         &self,
         attributes: &Attributes<'_>,
+        cost: Cost,
         call: CallKind,
-        apply: impl Fn(&Limit) -> Result<Option<CounterSelection>, CheckError>,
+        missing_cost: MissingCost,
         applied: &mut AppliedLimits,
     ) -> Result<(), CheckError> {
         // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
@@ -198,22 +213,20 @@ impl Policy {
                 skipped_concurrency = true;
                 continue;
             }
-            if let Some(CounterSelection { key, rule, cost }) = apply(limit)? {
-                applied.push(AppliedLimit {
-                    limit: Arc::clone(limit),
-                    key,
-                    rule,
-                    cost,
-                });
+            if let Some(selection) = limit.apply_with(attributes, cost, missing_cost)? {
+                applied.push(AppliedLimit::new(Arc::clone(limit), selection));
             }
         }
-        // A proxy cannot choose its requests, so for a proxy this is an error only if the policy has no rate limit.
-        let has_rate_limits = || self.limits.iter().any(|limit| !limit.is_concurrency());
-        let is_caller_error = !attributes.are_proxied() || !has_rate_limits();
-        if skipped_concurrency && applied.is_empty() && is_caller_error {
+        if skipped_concurrency && applied.is_empty() && self.rejects_concurrency_only(attributes) {
             return Err(CheckError::OnlyConcurrency);
         }
         Ok(())
+    }
+
+    /// Whether it is an error that only concurrency limits match a plain check. A proxy cannot choose its requests, so
+    /// for a proxy it is an error only if the policy has no other limits.
+    fn rejects_concurrency_only(&self, attributes: &Attributes<'_>) -> bool {
+        !attributes.are_proxied() || self.limits.iter().all(|limit| limit.is_concurrency())
     }
 
     /// The limit that exempts these attributes from the whole policy, if any.
@@ -254,7 +267,7 @@ impl Policies {
         let Policy {
             limits,
             attributes,
-            rules,
+            attribute_rules,
         } = policy;
         if limits.iter().any(|known| known.name() == limit.name()) {
             return Err(PolicyError::NameTwice);
@@ -268,7 +281,7 @@ impl Policies {
             }
         }
         // All limits of a policy have the same attribute rules.
-        *rules = Arc::clone(limit.attribute_rules());
+        *attribute_rules = Arc::clone(limit.attribute_rules());
         limits.push(Arc::new(limit));
         Ok(())
     }
@@ -283,7 +296,7 @@ impl Policies {
                 if let Some(known) = previous.limit(limit.name())
                     && let Some(limit) = Arc::get_mut(limit)
                 {
-                    limit.inherit(known);
+                    limit.share_tally_of(known);
                 }
             }
         }
@@ -314,7 +327,7 @@ impl Policies {
         self.iter().next().is_none()
     }
 
-    /// All policies with their names, in arbitrary order.
+    /// All policies with their names, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Policy)> {
         self.policies
             .iter()

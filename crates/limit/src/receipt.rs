@@ -162,7 +162,7 @@ impl ActualCosts {
     /// # Errors
     /// [`ActionError::Nothing`] if only a part of a sum is given. A receipt does not record the other estimates.
     pub fn cost_of(&self, source: &CostSource) -> Result<Option<Cost>, ActionError> {
-        let settled = source.settled(self.cost, &self.attributes);
+        let settled = source.actual_cost(self.cost, &self.attributes);
         settled.map_err(|_partial| ActionError::Nothing {
             action: "settle unless every attribute of a summed cost is given",
         })
@@ -171,7 +171,7 @@ impl ActualCosts {
     /// The attribute for whose absence [`cost_of`](Self::cost_of) fails.
     #[must_use]
     pub fn missing_term(&self, source: &CostSource) -> Option<String> {
-        let settled = source.settled(self.cost, &self.attributes);
+        let settled = source.actual_cost(self.cost, &self.attributes);
         settled.err().map(|missing| missing.0)
     }
 }

@@ -4,7 +4,7 @@
 //! attributes that its policy uses. Of repeated values, the first counts by default.
 //!
 //! The proxy endpoint (forward-auth), the log readers and the tower layer all call [`AttributeRules::extract`]. Its
-//! output is canonical: extracting it again changes nothing. Settings such as `ignore_case` are applied later, when a
+//! output is normalised: extracting it again changes nothing. Settings such as `ignore_case` are applied later, when a
 //! limit reads an attribute, so that they also cover attributes that a caller passes directly.
 
 pub(crate) mod address;
@@ -84,49 +84,58 @@ impl AttributeRules {
         let target = path::Target::split(raw_target.as_deref().unwrap_or_default());
         // The values come from a client's request, so a bad one is not the fault of this function's caller.
         let mut attributes = Attributes::proxied();
-        let mut add = |name: &'a str, value: Option<Cow<'a, str>>| {
-            if let Some(value) = value {
-                attributes.insert_proxied(name, value);
-            }
-        };
-        add("ip", first("ip"));
-        add(
-            "method",
-            first("method").map(|it| chain(it, headers::method)),
-        );
-        add(
-            "path",
-            raw_target.clone().map(|it| chain(it, |it| self.path(it))),
-        );
-        let host = first("host").or_else(|| Some(target.authority?.to_owned().into()));
-        add("host", host.map(|it| chain(it, headers::host)));
-        if !self.raw_path {
-            add(
-                AMBIGUOUS_PATH,
-                path::alternative(target.path).map(Cow::Owned),
-            );
+        if let Some(ip) = first("ip") {
+            attributes.insert_proxied("ip", ip);
+        }
+        if let Some(method) = first("method") {
+            attributes.insert_proxied("method", map_cow(method, headers::method));
+        }
+        if let Some(raw_target) = raw_target.clone() {
+            attributes.insert_proxied("path", map_cow(raw_target, |it| self.path_of_target(it)));
+        }
+        let host_in_target = || target.authority.map(|it| Cow::Owned(it.to_owned()));
+        if let Some(host) = first("host").or_else(host_in_target) {
+            attributes.insert_proxied("host", map_cow(host, headers::host));
+        }
+        if !self.raw_path
+            && let Some(alternative) = path::alternative(target.path)
+        {
+            attributes.insert_proxied(AMBIGUOUS_PATH, Cow::Owned(alternative));
         }
         for name in wanted.iter().filter(|it| !STANDARD.contains(&it.as_str())) {
-            let value = if name.starts_with(HEADER) {
-                let name = ascii_lowercase(name);
-                headers::value(&name, field(&name), self.repeated)
-            } else if let Some(given) = first(name) {
-                // A log may have the attribute as a field of its own.
-                Some(given)
-            } else if let Some(name) = name.strip_prefix("query.") {
-                // A log may also keep the query apart from the path.
-                let logged = first("query");
-                let logged = logged.as_deref().map(|it| it.trim_start_matches('?'));
-                let query = target.query.or(logged);
-                query.and_then(|query| self.parameter(query, name))
-            } else if let Some(name) = name.strip_prefix("cookie.") {
-                headers::cookie(name, field("header.cookie"), self.repeated)
-            } else {
-                None
-            };
-            add(name, value);
+            if let Some(value) = self.extract_wanted(name, target.query, &field) {
+                attributes.insert_proxied(name.as_str(), value);
+            }
         }
         attributes
+    }
+
+    /// The value of an attribute other than the [standard](STANDARD) ones. `query` is that of the request target.
+    fn extract_wanted<'a, I>(
+        &self,
+        name: &str,
+        query: Option<&str>,
+        field: impl Fn(&str) -> I,
+    ) -> Option<Cow<'a, str>>
+    where
+        I: IntoIterator<Item = Cow<'a, str>>,
+    {
+        if name.starts_with(HEADER) {
+            let header = ascii_lowercase(name);
+            return headers::value(&header, field(&header), self.repeated);
+        }
+        // A log may have the attribute as a field of its own.
+        if let Some(logged) = Repeated::First.choose(field(name)) {
+            return Some(logged);
+        }
+        if let Some(parameter) = name.strip_prefix("query.") {
+            // A log may also keep the query apart from the path.
+            let logged = Repeated::First.choose(field("query"));
+            let logged_query = logged.as_deref().map(|it| it.trim_start_matches('?'));
+            return self.query_parameter(query.or(logged_query)?, parameter);
+        }
+        let cookie = name.strip_prefix("cookie.")?;
+        headers::cookie(cookie, field("header.cookie"), self.repeated)
     }
 
     /// The raw fields that the `wanted` attributes are derived from, each once.
@@ -173,15 +182,14 @@ impl AttributeRules {
             && is_in(&self.trim) == is_in(&other.trim)
     }
 
-    pub(crate) fn path<'t>(&self, target: &'t str) -> Cow<'t, str> {
-        let path = path::Target::split(target).path;
+    fn path_of_target<'t>(&self, target: &'t str) -> Cow<'t, str> {
         if self.raw_path {
-            return Cow::Borrowed(path);
+            return Cow::Borrowed(path::Target::split(target).path);
         }
-        path::normalize(path::before(path, '#'))
+        path::normalize_target(target)
     }
 
-    fn parameter(&self, query: &str, name: &str) -> Option<Cow<'static, str>> {
+    fn query_parameter(&self, query: &str, name: &str) -> Option<Cow<'static, str>> {
         let pairs = form_urlencoded::parse(query.as_bytes());
         let values = pairs.filter_map(|(key, value)| (key == name).then_some(value));
         Some(self.repeated.choose(values)?.into_owned().into())
@@ -217,7 +225,7 @@ pub(crate) fn is_derived_from_requests(attribute: &str) -> bool {
 }
 
 /// Applies a normalisation step to `value`. Allocates only if `value` is owned or the step has to.
-pub(crate) fn chain<'a>(
+pub(crate) fn map_cow<'a>(
     value: Cow<'a, str>,
     step: impl FnOnce(&str) -> Cow<'_, str>,
 ) -> Cow<'a, str> {

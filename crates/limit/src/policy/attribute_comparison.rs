@@ -1,217 +1,264 @@
-//! Decides which values of an attribute are equal, when a limit matches on it or counts by it.
+//! Reads an attribute of a check in *canonical* form, so that a client cannot escape a limit by spelling a value
+//! differently. A value becomes canonical in two steps:
 //!
-//! A client must not escape a limit by spelling a value differently. A [`Field`] therefore rewrites values in two
-//! stages:
-//! 1. *Normalising* gives a value the form that it has when extracted from HTTP. For example, a host becomes lower
-//!    case.
-//! 2. *Folding* applies the policy's [`AttributeRules`], in this order: trim, drop path parameters, drop a trailing
-//!    slash, lower the case.
+//! 1. It is *normalised* to the form that it has when extracted from an HTTP request: the host `Example.org:8080`
+//!    becomes `example.org`. Extracted values are normal already, so this step runs only if the policy sets
+//!    `normalize_checks` for callers that pass attributes themselves.
+//! 2. It is *folded* by settings such as `ignore_case` and `trim`.
 //!
-//! | A value from | Is normalised | Is folded |
-//! | --- | --- | --- |
-//! | An HTTP request | Already, when it was extracted | Yes |
-//! | A caller of the check API | Only if the policy sets `normalize_checks` | Yes |
-//! | The policy file (a *pattern*) | Yes, but it also matches as written | Yes |
-//!
-//! A path is *ambiguous* if servers disagree about its meaning. Some read `/a%2F..%2Fb` as one segment, and others as
-//! `/b`, which is its *alternative*. Limits match either reading, but exemptions (`unlimited = true`) never match such
-//! a path.
+//! Paths need more care. A path is *ambiguous* if servers disagree about its meaning: some read `/a%2F..%2Fb` as one
+//! segment, and others as `/b`, which is its *alternative*.
 
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
 
 use crate::request::{
-    AMBIGUOUS_PATH, AttributeRules, Attributes, ascii_lowercase, chain, headers, path, same_name,
+    AMBIGUOUS_PATH, AttributeRules, Attributes, ascii_lowercase, headers, map_cow, path, same_name,
 };
 
-type Step = fn(&str) -> Cow<'_, str>;
-
-/// How to normalise one kind of attribute.
-#[derive(Clone, Copy)]
-struct Normalizers {
-    pattern: Step,
-    value: Step,
-}
-
-impl Normalizers {
-    /// `None` if the attribute has no normal form.
-    fn of(name: &str, rules: &AttributeRules) -> Option<Self> {
-        let same = |step: Step| Self {
-            pattern: step,
-            value: step,
-        };
-        Some(match name {
-            // A value loses its query. Dropping the query of a pattern would extend it to other requests.
-            "path" if !rules.raw_path => Self {
-                pattern: path::normalize,
-                value: |it| AttributeRules::default().path(it),
-            },
-            // A value loses its port. Dropping the port of a pattern would extend it to every port.
-            "host" => Self {
-                pattern: |it| ascii_lowercase(it.trim_end_matches('.')),
-                value: headers::host,
-            },
-            "method" => same(headers::method),
-            _ if headers::is_authorization(name) => same(headers::authorization),
-            // A value has been decoded already, and decoding it twice would change it.
-            _ if name.starts_with("query.") || name.starts_with("cookie.") => Self {
-                pattern: |it| percent_decode_str(it).decode_utf8_lossy(),
-                value: |it| it.into(),
-            },
-            _ => return None,
-        })
-    }
-}
-
-/// A reference to an attribute, and the steps that make equivalent values equal.
+/// Reads one attribute from checks, as a policy's [`AttributeRules`] prescribe.
 #[derive(Clone, Debug)]
-pub(super) struct Field {
+pub(super) struct AttributeReader {
     pub(super) name: String,
-    pub(super) syntax: Syntax,
-    /// Normalises a pattern.
-    pattern_step: Option<Step>,
-    /// Normalises a check's value. `None` without `normalize_checks`.
-    value_step: Option<Step>,
-    folds: Vec<Step>,
+    pub(super) kind: ValueKind,
+    /// `None` if the attribute has no normal form.
+    normal_form: Option<NormalForm>,
+    /// Whether a check's values are normalised. Values in the policy file always are.
+    normalizes_checks: bool,
+    /// In the order in which they apply.
+    folds: Vec<Fold>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Syntax {
+pub(super) enum ValueKind {
     Address,
     Path,
     Text,
 }
 
-impl Field {
+/// The two forms in which a value from the policy file matches. Both are folded.
+pub(super) struct Spellings {
+    /// As in the file, which is how a caller of the check API may pass it.
+    pub(super) written: String,
+    /// As in the attributes of an HTTP request.
+    pub(super) normalized: String,
+}
+
+impl AttributeReader {
     pub(super) fn new(name: &str, rules: &AttributeRules) -> Self {
-        let syntax = match name {
-            "path" => Syntax::Path,
-            _ if rules.is_address(name) => Syntax::Address,
-            _ => Syntax::Text,
+        let kind = match name {
+            "path" => ValueKind::Path,
+            _ if rules.is_address(name) => ValueKind::Address,
+            _ => ValueKind::Text,
         };
-        let normalizers = Normalizers::of(name, rules);
-        let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, name));
-        let is_path = syntax == Syntax::Path;
-        let folds: [(bool, Step); 4] = [
-            (is_in(&rules.trim), |it| it.trim().into()),
-            (
-                is_path && rules.ignore_path_parameters,
-                path::without_parameters,
-            ),
-            (
-                is_path && rules.ignore_trailing_slash,
-                path::without_trailing_slash,
-            ),
-            (is_in(&rules.ignore_case), |it| it.to_lowercase().into()),
-        ];
-        let folds = folds
-            .into_iter()
-            .filter_map(|(is_on, step)| is_on.then_some(step));
+        let normal_form = NormalForm::of(name, rules);
         Self {
             name: name.to_owned(),
-            syntax,
-            pattern_step: normalizers.map(|it| it.pattern),
-            value_step: normalizers
-                .filter(|_| rules.normalize_checks)
-                .map(|it| it.value),
-            folds: folds.collect(),
+            kind,
+            normal_form,
+            normalizes_checks: rules.normalize_checks && normal_form.is_some(),
+            folds: Fold::all_for(name, kind, rules),
         }
     }
 
-    const fn normalizes_values(&self) -> bool {
-        self.value_step.is_some()
+    /// The check's value in canonical form; `None` if the attribute is absent.
+    pub(super) fn canonical_value<'a>(
+        &self,
+        attributes: &'a Attributes<'_>,
+    ) -> Option<Cow<'a, str>> {
+        Some(self.canonicalize(attributes.value(&self.name)?))
     }
 
-    /// The value to compare; `None` if the attribute is absent.
-    pub(super) fn read<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
-        attributes.value(&self.name).map(|value| self.fold(value))
-    }
-
-    /// Runs both stages on a check's value: normalises it if the policy asks for that, and then folds it.
+    /// Normalises a check's value if the policy asks for that, and then folds it.
     #[inline]
-    pub(super) fn fold<'a>(&self, value: &'a str) -> Cow<'a, str> {
-        let steps = self.value_step.iter().chain(&self.folds);
-        steps.fold(Cow::Borrowed(value), chain)
-    }
-
-    /// The two folded forms of a pattern: as written, which a caller of the check API may pass, and normalised.
-    pub(super) fn spellings(&self, written: &str) -> [String; 2] {
-        let normalized = match self.pattern_step {
-            // Decoding a literal star would turn it into a wildcard.
-            Some(step) if step(written).matches('*').count() <= written.matches('*').count() => {
-                step(written)
-            }
-            Some(_) | None => written.into(),
+    pub(super) fn canonicalize<'a>(&self, value: &'a str) -> Cow<'a, str> {
+        let normalized = match self.normal_form {
+            Some(form) if self.normalizes_checks => form.normalize_check_value(value),
+            Some(_) | None => Cow::Borrowed(value),
         };
-        [written.into(), normalized].map(|it| self.folds.iter().fold(it, chain).into_owned())
+        self.apply_folds(normalized)
     }
 
-    /// The alternative of an ambiguous path. An HTTP request brings it along in the attribute [`AMBIGUOUS_PATH`]. For a
-    /// path from the check API, it is computed here if such paths are normalised.
-    pub(super) fn alternative<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
-        if self.syntax != Syntax::Path {
+    #[inline]
+    fn apply_folds<'a>(&self, mut value: Cow<'a, str>) -> Cow<'a, str> {
+        for fold in &self.folds {
+            value = map_cow(value, |text| fold.apply(text));
+        }
+        value
+    }
+
+    /// The forms in which a value from the policy file matches. The value may have `*` wildcards.
+    pub(super) fn spellings(&self, written: &str) -> Spellings {
+        let mut normalized = match self.normal_form {
+            Some(form) => form.normalize_policy_value(written),
+            None => Cow::Borrowed(written),
+        };
+        // Decoding `%2A` would turn a literal star into a wildcard.
+        if normalized.matches('*').count() > written.matches('*').count() {
+            normalized = Cow::Borrowed(written);
+        }
+        Spellings {
+            written: self.apply_folds(written.into()).into_owned(),
+            normalized: self.apply_folds(normalized).into_owned(),
+        }
+    }
+
+    /// The canonical alternative of an ambiguous path; `None` for any other path or attribute.
+    pub(super) fn alternative_path<'a>(
+        &self,
+        attributes: &'a Attributes<'_>,
+    ) -> Option<Cow<'a, str>> {
+        if self.kind != ValueKind::Path {
             return None;
         }
-        let alternative = attributes
-            .value(AMBIGUOUS_PATH)
-            .map(Cow::Borrowed)
-            .or_else(|| {
-                if !self.normalizes_values() {
-                    return None;
-                }
-                let given = attributes.value(&self.name)?;
-                path::alternative(path::Target::split(given).path).map(Cow::Owned)
-            });
-        alternative.map(|it| chain(it, |it| self.fold(it)))
+        // Extraction from an HTTP request has stored the alternative in an attribute of its own.
+        if let Some(extracted) = attributes.value(AMBIGUOUS_PATH) {
+            return Some(self.canonicalize(extracted));
+        }
+        if !self.normalizes_checks {
+            return None;
+        }
+        let target = path::Target::split(attributes.value(&self.name)?);
+        let alternative = path::alternative(target.path)?;
+        Some(self.canonicalize(&alternative).into_owned().into())
     }
 
     /// Whether the attribute is an ambiguous path. An unnormalised path that may leave its directory counts as one.
-    pub(super) fn is_ambiguous(&self, attributes: &Attributes<'_>) -> bool {
-        let Some(given) = attributes
-            .value(&self.name)
-            .filter(|_| self.syntax == Syntax::Path)
-        else {
+    pub(super) fn is_ambiguous_path(&self, attributes: &Attributes<'_>) -> bool {
+        if self.kind != ValueKind::Path {
+            return false;
+        }
+        let Some(given) = attributes.value(&self.name) else {
             return false;
         };
-        self.alternative(attributes).is_some()
-            || (!self.normalizes_values() && path::may_escape_directory(given))
+        self.alternative_path(attributes).is_some()
+            || (!self.normalizes_checks && path::may_escape_directory(given))
     }
 
-    /// The value to count by, before [`fold`](Self::fold).
-    ///
-    /// A client could get endless fresh counters by hiding dot segments or empty segments in a path. Such a path
-    /// therefore counts as the path that it resolves to: `/a%2F..%2Fb` counts as `/b`. `/a%2Fb` keeps its own counter.
+    /// The value that selects the check's counter, not yet canonical. It is the check's own value, except for an
+    /// ambiguous path with [hidden segments](resolve_hidden_segments).
     #[inline]
-    pub(super) fn key<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
+    pub(super) fn raw_key_value<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
         let value = attributes.value(&self.name)?;
-        if self.syntax == Syntax::Path && self.alternative(attributes).is_some() {
-            let normalized = AttributeRules::default().path(value);
-            let resolved = path::resolve_leniently(&normalized);
-            let hides_segments = resolved != normalized.replace("%2F", "/");
-            if hides_segments {
-                return Some(resolved.into());
-            }
+        if self.kind == ValueKind::Path
+            && self.alternative_path(attributes).is_some()
+            && let Some(resolved) = resolve_hidden_segments(value)
+        {
+            return Some(resolved.into());
         }
         Some(value.into())
     }
 }
 
-/// The form that an operator's value has in the attributes of an HTTP request. For example, the route parameter `josé`
-/// becomes `jos%C3%A9`, and the host `Example.org:8080` becomes `example.org`.
-pub(super) fn as_in_http(name: &str, written: &str, rules: &AttributeRules) -> String {
+/// The path that `target` resolves to if it hides dot segments or empty segments, with which a client could get endless
+/// fresh counters. `/a%2F..%2Fb` resolves to `/b`. `/a%2Fb` hides none, and yields `None`.
+fn resolve_hidden_segments(target: &str) -> Option<String> {
+    let normalized = path::normalize_target(target);
+    let resolved = path::resolve_leniently(&normalized);
+    let hides_segments = resolved != normalized.replace("%2F", "/");
+    hides_segments.then_some(resolved)
+}
+
+/// The attributes that extraction from HTTP rewrites, each in its own way.
+#[derive(Clone, Copy, Debug)]
+enum NormalForm {
+    Path,
+    Host,
+    Method,
+    Authorization,
+    /// Query parameters and cookies.
+    PercentDecoded,
+}
+
+impl NormalForm {
+    fn of(name: &str, rules: &AttributeRules) -> Option<Self> {
+        match name {
+            "path" if !rules.raw_path => Some(Self::Path),
+            "host" => Some(Self::Host),
+            "method" => Some(Self::Method),
+            _ if headers::is_authorization(name) => Some(Self::Authorization),
+            _ if name.starts_with("query.") || name.starts_with("cookie.") => {
+                Some(Self::PercentDecoded)
+            }
+            _ => None,
+        }
+    }
+
+    fn normalize_check_value(self, value: &str) -> Cow<'_, str> {
+        match self {
+            Self::Path => path::normalize_target(value),
+            Self::Host => headers::host(value),
+            Self::Method => headers::method(value),
+            Self::Authorization => headers::authorization(value),
+            // The value has been decoded already, and decoding it twice would change it.
+            Self::PercentDecoded => value.into(),
+        }
+    }
+
+    /// Unlike a check's value, a path keeps its query and a host its port. Without them, it would match more requests.
+    fn normalize_policy_value(self, value: &str) -> Cow<'_, str> {
+        match self {
+            Self::Path => path::normalize(value),
+            Self::Host => ascii_lowercase(value.trim_end_matches('.')),
+            Self::Method => headers::method(value),
+            Self::Authorization => headers::authorization(value),
+            Self::PercentDecoded => percent_decode_str(value).decode_utf8_lossy(),
+        }
+    }
+}
+
+/// A setting by which a policy ignores a difference between values.
+#[derive(Clone, Copy, Debug)]
+enum Fold {
+    Trim,
+    DropPathParameters,
+    DropTrailingSlash,
+    Lowercase,
+}
+
+impl Fold {
+    fn all_for(name: &str, kind: ValueKind, rules: &AttributeRules) -> Vec<Self> {
+        let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, name));
+        let mut folds = Vec::new();
+        if is_in(&rules.trim) {
+            folds.push(Self::Trim);
+        }
+        if kind == ValueKind::Path && rules.ignore_path_parameters {
+            folds.push(Self::DropPathParameters);
+        }
+        if kind == ValueKind::Path && rules.ignore_trailing_slash {
+            folds.push(Self::DropTrailingSlash);
+        }
+        if is_in(&rules.ignore_case) {
+            folds.push(Self::Lowercase);
+        }
+        folds
+    }
+
+    fn apply(self, value: &str) -> Cow<'_, str> {
+        match self {
+            Self::Trim => value.trim().into(),
+            Self::DropPathParameters => path::without_parameters(value),
+            Self::DropTrailingSlash => path::without_trailing_slash(value),
+            Self::Lowercase => value.to_lowercase().into(),
+        }
+    }
+}
+
+/// The form that a value typed by an operator has in the attributes of an HTTP request. For example, the route
+/// parameter `josé` becomes `jos%C3%A9`, and the host `Example.org:8080` becomes `example.org`.
+pub(super) fn normalize_as_http(name: &str, written: &str, rules: &AttributeRules) -> String {
     match name.split_once('.') {
         // Dropping the query would extend the value to other requests.
         None if name == "path" && !rules.raw_path => path::normalize(written).into_owned(),
         None if name == "host" => headers::host(written).into_owned(),
         None if name == "method" => headers::method(written).into_owned(),
+        // A route parameter is cut out of the canonical path.
         Some(("route", _)) => {
-            let path = as_in_http("path", &format!("/{written}"), rules);
-            let path = Field::new("path", rules)
-                .folds
-                .iter()
-                .fold(path.into(), chain);
-            path.strip_prefix('/').unwrap_or(&path).to_owned()
+            let normalized = normalize_as_http("path", &format!("/{written}"), rules);
+            let folded = AttributeReader::new("path", rules).apply_folds(normalized.into());
+            folded.strip_prefix('/').unwrap_or(&folded).to_owned()
         }
         Some(("header", _)) if headers::is_authorization(name) => {
             headers::authorization(written).into_owned()

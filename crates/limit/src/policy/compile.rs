@@ -1,16 +1,16 @@
-//! Validates a [`LimitSpec`], fills in its defaults and compiles it into rules. Every bound on a spec is checked here.
+//! Validates a [`LimitSpec`], fills in its defaults and compiles it into rules: one [`TierRules`] for each *tier*, which
+//! is a number that an attribute selects, such as 60 for `plan = free`.
 //!
-//! Each *tier* (a number that an attribute selects, such as 60 for `plan = free`) gets two rules. `set_aside` reserves
-//! a share of the capacity for listed callers. Their *privileged* rule has the full capacity, and the rule for all
-//! other callers lacks that share. The first error is returned, and names the field as it is written in a policy file.
+//! A `compile_*` function returns the validated form of a setting, and a `validate_*` function only checks it. The
+//! first error is returned, and names the field as it is written in a policy file.
 
 use std::collections::HashSet;
 
-use super::tiers::{MILLION, TierRules, Tiers};
+use super::tiers::{ReservedShare, Tier, TierRules, Tiers};
 use crate::{
     calendar::Zone,
     policy::{
-        attribute_comparison::Field,
+        attribute_comparison::AttributeReader,
         spec::{
             AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitOptions, LimitSpec,
             SetAsideSpec, SpecError, TierNumber,
@@ -29,18 +29,22 @@ pub(super) const MAX_KEY_ATTRIBUTES: usize = 16;
 const MAX_VALUES: usize = 1024;
 const DEFAULT_LONGEST_BAN: Nanos = Nanos::from_millis(24 * 3600 * 1000);
 
-pub(super) fn tiers_of(spec: &LimitSpec, options: &LimitOptions) -> Result<Tiers, SpecError> {
+pub(super) fn compile_tiers(spec: &LimitSpec, options: &LimitOptions) -> Result<Tiers, SpecError> {
     let compiler = TierCompiler {
         algorithm: &spec.algorithm,
-        ban: spec.ban.as_ref().map(ban_of).transpose()?,
-        share: spec.set_aside.as_ref().map(share_of).transpose()?,
+        ban: spec.ban.as_ref().map(compile_ban).transpose()?,
+        reserved: spec
+            .set_aside
+            .as_ref()
+            .map(compile_reserved_share)
+            .transpose()?,
         enforcement: if spec.shadow {
             Enforcement::Shadow
         } else {
             Enforcement::Enforced
         },
     };
-    check_options(spec, options)?;
+    validate_options(spec, options)?;
     match &spec.limit {
         LimitNumber::One(limit) => Ok(Tiers::One(compiler.rules(*limit, "limit")?)),
         LimitNumber::Unlimited => {
@@ -53,14 +57,14 @@ pub(super) fn tiers_of(spec: &LimitSpec, options: &LimitOptions) -> Result<Tiers
             values,
             default,
         } => {
-            check_tiers("limit", attribute, values)?;
+            validate_tiers("limit", attribute, values)?;
             let mut tiers = Vec::with_capacity(values.len());
             for (value, number) in values {
-                let rules = compiler.tier(*number, &format!("limit.values.{value}"))?;
-                tiers.push((value.clone(), rules));
+                let tier = compiler.tier(*number, &format!("limit.values.{value}"))?;
+                tiers.push((value.clone(), tier));
             }
-            Ok(Tiers::by(
-                Field::new(attribute, &options.rules),
+            Ok(Tiers::by_attribute(
+                AttributeReader::new(attribute, &options.rules),
                 tiers,
                 compiler.tier(*default, "limit.default")?,
             ))
@@ -68,13 +72,13 @@ pub(super) fn tiers_of(spec: &LimitSpec, options: &LimitOptions) -> Result<Tiers
     }
 }
 
-pub(super) fn check_tiers(
+pub(super) fn validate_tiers(
     field: &str,
     attribute: &str,
     values: &[(String, TierNumber)],
 ) -> Result<(), SpecError> {
     if attribute.is_empty() {
-        return Err(error(
+        return Err(SpecError::new(
             &format!("{field}.by"),
             "is empty",
             "the name of an attribute",
@@ -82,11 +86,11 @@ pub(super) fn check_tiers(
     }
     let field = format!("{field}.values");
     if values.len() > MAX_VALUES {
-        return Err(error(&field, "too many values", "at most 1024"));
+        return Err(SpecError::new(&field, "too many values", "at most 1024"));
     }
     let mut known = HashSet::new();
     match values.iter().find(|(value, _)| !known.insert(value)) {
-        Some((duplicate, _)) => Err(error(
+        Some((duplicate, _)) => Err(SpecError::new(
             &field,
             format!("{duplicate:?} appears twice"),
             "each value once",
@@ -100,23 +104,23 @@ pub(super) fn check_tiers(
 /// With `ban.after = 10`, the result is a sliding log of 10. Each refusal is recorded in it like a failure that a
 /// client reports, and filling it starts the ban. A ban belongs to the key and not to a rule, so the limit itself then
 /// refuses.
-pub(super) fn refusal_rule(
+pub(super) fn compile_refusal_ban(
     tiers: &Tiers,
     options: &LimitOptions,
 ) -> Result<Option<Rule>, SpecError> {
     // Any tier will do, because only the window and the ban are used.
-    let rule = tiers.representative().map(|rules| rules.privileged);
-    let Some((after, rule)) = options.ban_after.zip(rule) else {
+    let (Some(after), Some(tier)) = (options.ban_after, tiers.representative()) else {
         return Ok(None);
     };
+    let rule = tier.full;
     if !(1..=MAX_LOG_LIMIT).contains(&after) {
-        return Err(error(
+        return Err(SpecError::new(
             "ban.after",
             format!("{after} is out of range"),
             "from 1 to 10000",
         ));
     }
-    let within = window_of(
+    let within = compile_window(
         "ban.within",
         options.ban_within.unwrap_or_else(|| rule.window().span()),
     )?;
@@ -137,134 +141,89 @@ pub(super) fn refusal_rule(
 struct TierCompiler<'a> {
     algorithm: &'a AlgorithmSpec,
     ban: Option<Ban>,
-    share: Option<u64>,
+    reserved: Option<ReservedShare>,
     enforcement: Enforcement,
 }
 
 impl TierCompiler<'_> {
-    fn tier(&self, number: TierNumber, field: &str) -> Result<Option<TierRules>, SpecError> {
+    fn tier(&self, number: TierNumber, field: &str) -> Result<Tier, SpecError> {
         match number {
-            TierNumber::Units(limit) => self.rules(limit, field).map(Some),
-            TierNumber::Unlimited => Ok(None),
+            TierNumber::Units(limit) => self.rules(limit, field).map(Tier::Limited),
+            TierNumber::Unlimited => Ok(Tier::Unlimited),
         }
     }
 
     fn rules(&self, limit: u64, field: &str) -> Result<TierRules, SpecError> {
-        let algorithm = algorithm_of(self.algorithm, limit, field)?;
+        let algorithm = compile_algorithm(self.algorithm, limit, field)?;
         let rule = Rule {
             algorithm,
             set_aside: 0,
             enforcement: self.enforcement,
             ban: self.ban,
-            // `Tiers::by` raises this to the largest capacity of all tiers.
+            // `Tiers::by_attribute` raises this to the largest capacity of all tiers.
             ceiling: algorithm.capacity(),
         };
-        Ok(TierRules::new(rule, self.share))
+        Ok(TierRules::new(rule, self.reserved))
     }
 }
 
-/// A rule with an override's number as its limit, and nothing set aside. A burst or queue of the default size follows
-/// the limit. One of another size is kept, except that a limit of 0 has no burst.
-/// `ceiling`, the most that a bucket may hold, never falls, so the bucket keeps its level.
-pub(super) fn renumbered(rule: &Rule, limit: u64) -> Result<Rule, SpecError> {
-    const FIELD: &str = "value";
-    check_units(FIELD, limit)?;
-    let mut algorithm = rule.algorithm;
-    match &mut algorithm {
-        Algorithm::SlidingWindow(it) => it.limit = limit,
-        Algorithm::FixedWindow(it) => it.limit = limit,
-        Algorithm::SlidingLog(it) => {
-            it.limit =
-                check_log_limit(FIELD, limit, "a sliding log keeps an entry for each check")?;
-        }
-        Algorithm::Concurrency(it) => {
-            it.limit = check_log_limit(FIELD, limit, "each permit is kept")?;
-        }
-        Algorithm::TokenBucket(it) => {
-            if it.burst == it.limit || limit == 0 {
-                it.burst = limit;
-            }
-            it.limit = limit;
-        }
-        Algorithm::LeakyBucket(it) => {
-            if it.queue == it.limit.saturating_sub(1) {
-                it.queue = limit.saturating_sub(1);
-            }
-            it.limit = limit;
-        }
-    }
-    Ok(Rule {
-        algorithm,
-        set_aside: 0,
-        ceiling: rule.ceiling.max(algorithm.capacity()),
-        ..*rule
-    })
-}
-
-pub(super) fn algorithm_of(
+/// `field` names the setting that `limit` comes from.
+pub(super) fn compile_algorithm(
     spec: &AlgorithmSpec,
     limit: u64,
     field: &str,
 ) -> Result<Algorithm, SpecError> {
-    check_units(field, limit)?;
+    validate_units(field, limit)?;
     Ok(match spec {
         AlgorithmSpec::SlidingWindow {
             window,
             slices,
             hard,
-        } => sliding_window(limit, *window, *slices, *hard)?,
-        AlgorithmSpec::SlidingLog { window } => Algorithm::SlidingLog(SlidingLog {
-            limit: check_log_limit(field, limit, "a sliding log keeps an entry for each check")?,
-            window: window_of("window", *window)?,
-        }),
+        } => compile_sliding_window(limit, *window, *slices, *hard)?,
+        AlgorithmSpec::SlidingLog { window } => {
+            validate_log_limit(field, limit)?;
+            let window = compile_window("window", *window)?;
+            Algorithm::SlidingLog(SlidingLog { limit, window })
+        }
         AlgorithmSpec::FixedWindow { window } => Algorithm::FixedWindow(FixedWindow {
             limit,
-            alignment: Alignment::Epoch(window_of("window", *window)?),
+            alignment: Alignment::Epoch(compile_window("window", *window)?),
         }),
         AlgorithmSpec::CalendarWindow { unit, time_zone } => Algorithm::FixedWindow(FixedWindow {
             limit,
-            alignment: Alignment::Calendar(*unit, zone_of(time_zone.as_deref())?),
+            alignment: Alignment::Calendar(*unit, compile_zone(time_zone.as_deref())?),
         }),
-        AlgorithmSpec::TokenBucket { window, burst } => token_bucket(limit, *window, *burst)?,
-        AlgorithmSpec::LeakyBucket { window, queue } => {
-            let queue = queue.unwrap_or(limit.saturating_sub(1));
-            if queue >= MAX_UNITS {
-                return Err(error(
-                    "queue",
-                    format!("{queue} is too large"),
-                    "below 2^53",
-                ));
-            }
-            Algorithm::LeakyBucket(LeakyBucket {
-                limit,
-                window: window_of("window", *window)?,
-                queue,
-            })
+        AlgorithmSpec::TokenBucket { window, burst } => {
+            compile_token_bucket(limit, *window, *burst)?
         }
-        AlgorithmSpec::Concurrency { ttl } => Algorithm::Concurrency(Concurrency {
-            limit: check_log_limit(field, limit, "each permit is kept")?,
-            ttl: window_of("ttl", *ttl)?,
-        }),
+        AlgorithmSpec::LeakyBucket { window, queue } => {
+            compile_leaky_bucket(limit, *window, *queue)?
+        }
+        AlgorithmSpec::Concurrency { ttl } => {
+            validate_permit_limit(field, limit)?;
+            let ttl = compile_window("ttl", *ttl)?;
+            Algorithm::Concurrency(Concurrency { limit, ttl })
+        }
     })
 }
 
-fn sliding_window(
+fn compile_sliding_window(
     limit: u64,
     window: Nanos,
     slices: u64,
     hard: bool,
 ) -> Result<Algorithm, SpecError> {
-    let window = window_of("window", window)?;
+    let window = compile_window("window", window)?;
     let slices = u8::try_from(slices)
         .ok()
         .filter(|slices| (1..=MAX_SLICES).contains(slices));
     let Some(slices) = slices else {
-        let right = "a whole number from 1 to 60";
-        return Err(error("slices", "out of range", right));
+        let expected = "a whole number from 1 to 60";
+        return Err(SpecError::new("slices", "out of range", expected));
     };
     if hard && slices < 2 {
-        let wrong = "needs at least two slices";
-        return Err(error("hard", wrong, "set slices = 2 or more"));
+        let problem = "needs at least two slices";
+        return Err(SpecError::new("hard", problem, "set slices = 2 or more"));
     }
     let oldest = if hard {
         OldestSlice::Full
@@ -279,35 +238,66 @@ fn sliding_window(
     }))
 }
 
-fn token_bucket(limit: u64, window: Nanos, burst: Option<u64>) -> Result<Algorithm, SpecError> {
+pub(super) fn compile_token_bucket(
+    limit: u64,
+    window: Nanos,
+    burst: Option<u64>,
+) -> Result<Algorithm, SpecError> {
     let burst = match (limit, burst) {
         // A limit of 0 blocks every check, so it allows no burst either.
         (0, _) => 0,
         (_, None) => limit,
-        (_, Some(0)) => return Err(error("burst", "is 0", "at least 1; to block set limit = 0")),
+        (_, Some(0)) => {
+            return Err(SpecError::new(
+                "burst",
+                "is 0",
+                "at least 1; to block set limit = 0",
+            ));
+        }
         (_, Some(burst)) => burst,
     };
-    check_units("burst", burst)?;
+    validate_units("burst", burst)?;
     Ok(Algorithm::TokenBucket(TokenBucket {
         limit,
-        window: window_of("window", window)?,
+        window: compile_window("window", window)?,
         burst,
     }))
 }
 
-pub(super) fn zone_of(name: Option<&str>) -> Result<Zone, SpecError> {
+fn compile_leaky_bucket(
+    limit: u64,
+    window: Nanos,
+    queue: Option<u64>,
+) -> Result<Algorithm, SpecError> {
+    let queue = queue.unwrap_or_else(|| limit.saturating_sub(1));
+    if queue >= MAX_UNITS {
+        return Err(SpecError::new(
+            "queue",
+            format!("{queue} is too large"),
+            "below 2^53",
+        ));
+    }
+    let window = compile_window("window", window)?;
+    Ok(Algorithm::LeakyBucket(LeakyBucket {
+        limit,
+        window,
+        queue,
+    }))
+}
+
+pub(super) fn compile_zone(name: Option<&str>) -> Result<Zone, SpecError> {
     let Some(name) = name else {
         return Ok(Zone::utc());
     };
     Zone::named(name).ok_or_else(|| {
-        let wrong = format!("{name:?} is not a time zone");
-        error("time_zone", wrong, "a name such as \"Europe/Berlin\"")
+        let problem = format!("{name:?} is not a time zone");
+        SpecError::new("time_zone", problem, "a name such as \"Europe/Berlin\"")
     })
 }
 
-pub(super) fn check_units(field: &str, units: u64) -> Result<(), SpecError> {
+pub(super) fn validate_units(field: &str, units: u64) -> Result<(), SpecError> {
     if units > MAX_UNITS {
-        return Err(error(
+        return Err(SpecError::new(
             field,
             format!("{units} is too large"),
             "at most 2^53",
@@ -316,37 +306,35 @@ pub(super) fn check_units(field: &str, units: u64) -> Result<(), SpecError> {
     Ok(())
 }
 
-fn check_log_limit(field: &str, limit: u64, why: &str) -> Result<u64, SpecError> {
-    if limit > MAX_LOG_LIMIT {
-        let wrong = format!("{limit} is too large: {why}");
-        return Err(error(field, wrong, "at most 10000"));
-    }
-    Ok(limit)
+pub(super) fn validate_log_limit(field: &str, limit: u64) -> Result<(), SpecError> {
+    validate_entry_count(field, limit, "a sliding log keeps an entry for each check")
 }
 
-fn window_of(field: &str, window: Nanos) -> Result<Window, SpecError> {
+pub(super) fn validate_permit_limit(field: &str, limit: u64) -> Result<(), SpecError> {
+    validate_entry_count(field, limit, "each permit is kept")
+}
+
+/// Bounds the limit of an algorithm that stores each charge separately.
+fn validate_entry_count(field: &str, limit: u64, why: &str) -> Result<(), SpecError> {
+    if limit > MAX_LOG_LIMIT {
+        let problem = format!("{limit} is too large: {why}");
+        return Err(SpecError::new(field, problem, "at most 10000"));
+    }
+    Ok(())
+}
+
+fn compile_window(field: &str, window: Nanos) -> Result<Window, SpecError> {
     Window::new(window).ok_or_else(|| {
-        let wrong = format!("{} ns is out of range", window.as_nanos());
-        error(field, wrong, "from 1ms to 3660d")
+        let problem = format!("{} ns is out of range", window.as_nanos());
+        SpecError::new(field, problem, "from 1ms to 3660d")
     })
 }
 
 /// Validates the settings that do not depend on the tier, and their combinations.
-fn check_options(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
-    match (&spec.ban, options.ban_after) {
-        (Some(_), None) if spec.count == Counted::Requests => {
-            let right =
-                "set count = \"failures\", or add after = 10 to ban after that many refusals";
-            return Err(error("ban", "requires a limit that counts failures", right));
-        }
-        (_, None) if options.ban_within.is_some() => {
-            return Err(error("ban.within", "requires `after`", "add after = 10"));
-        }
-        (None, Some(_)) => return Err(error("ban.for", "is missing", "write for = \"1h\"")),
-        (Some(_), _) | (None, None) => {}
-    }
+fn validate_options(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
+    validate_ban_trigger(spec, options)?;
     if let Some(prefix) = options.ipv4_prefix.filter(|it| !(1..=32).contains(it)) {
-        return Err(error(
+        return Err(SpecError::new(
             "ipv4_prefix",
             format!("{prefix} is out of range"),
             "from 1 to 32",
@@ -354,21 +342,56 @@ fn check_options(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecErr
     }
     let is_concurrency = matches!(spec.algorithm, AlgorithmSpec::Concurrency { .. });
     if is_concurrency && spec.count == Counted::Failures {
-        let right = "another algorithm, or count = \"requests\"";
-        return Err(error(
+        let expected = "another algorithm, or count = \"requests\"";
+        return Err(SpecError::new(
             "count",
             "a concurrency limit cannot count failures",
-            right,
+            expected,
         ));
     }
     if let CostSource::Attribute(name) = &spec.cost
         && name.is_empty()
     {
-        return Err(error("cost", "is empty", "the name of an attribute"));
+        return Err(SpecError::new(
+            "cost",
+            "is empty",
+            "the name of an attribute",
+        ));
     }
     if !(1..=128).contains(&spec.ipv6_prefix) {
-        let wrong = format!("{} is out of range", spec.ipv6_prefix);
-        return Err(error("ipv6_prefix", wrong, "from 1 to 128"));
+        let problem = format!("{} is out of range", spec.ipv6_prefix);
+        return Err(SpecError::new("ipv6_prefix", problem, "from 1 to 128"));
+    }
+    Ok(())
+}
+
+/// A ban needs something to start it: reported failures, or a number of refusals (`ban.after`).
+fn validate_ban_trigger(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
+    match (&spec.ban, options.ban_after) {
+        (Some(_), None) if spec.count == Counted::Requests => {
+            let expected =
+                "set count = \"failures\", or add after = 10 to ban after that many refusals";
+            return Err(SpecError::new(
+                "ban",
+                "requires a limit that counts failures",
+                expected,
+            ));
+        }
+        (_, None) if options.ban_within.is_some() => {
+            return Err(SpecError::new(
+                "ban.within",
+                "requires `after`",
+                "add after = 10",
+            ));
+        }
+        (None, Some(_)) => {
+            return Err(SpecError::new(
+                "ban.for",
+                "is missing",
+                "write for = \"1h\"",
+            ));
+        }
+        (Some(_), _) | (None, None) => {}
     }
     Ok(())
 }
@@ -380,22 +403,22 @@ fn check_options(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecErr
     clippy::float_arithmetic,
     reason = "converts a factor between 1 and 1000 to thousandths"
 )]
-fn ban_of(spec: &BanSpec) -> Result<Ban, SpecError> {
-    window_of("ban.for", spec.length)?;
+fn compile_ban(spec: &BanSpec) -> Result<Ban, SpecError> {
+    compile_window("ban.for", spec.length)?;
     let longest = spec
         .longest
         .unwrap_or_else(|| DEFAULT_LONGEST_BAN.max(spec.length));
-    window_of("ban.max", longest)?;
+    compile_window("ban.max", longest)?;
     if longest < spec.length {
-        return Err(error(
+        return Err(SpecError::new(
             "ban.max",
             "is shorter than `for`",
             "at least as long as `for`",
         ));
     }
     if !(1.0..=1000.0).contains(&spec.escalate) {
-        let wrong = format!("{} is out of range", spec.escalate);
-        return Err(error("ban.escalate", wrong, "from 1 to 1000"));
+        let problem = format!("{} is out of range", spec.escalate);
+        return Err(SpecError::new("ban.escalate", problem, "from 1 to 1000"));
     }
     let escalation = (spec.escalate * 1000.0).round() as u32;
     Ok(Ban {
@@ -413,67 +436,67 @@ fn ban_of(spec: &BanSpec) -> Result<Ban, SpecError> {
     clippy::float_arithmetic,
     reason = "converts a share between 0 and 1 to millionths"
 )]
-pub(super) fn share_of(spec: &SetAsideSpec) -> Result<u64, SpecError> {
+pub(super) fn compile_reserved_share(spec: &SetAsideSpec) -> Result<ReservedShare, SpecError> {
     if spec.attribute.is_empty() {
-        return Err(error(
+        return Err(SpecError::new(
             "set_aside.by",
             "is empty",
             "the name of an attribute",
         ));
     }
     if spec.values.is_empty() || spec.values.len() > MAX_VALUES {
-        return Err(error(
+        return Err(SpecError::new(
             "set_aside.values",
             "is empty or too long",
             "from 1 to 1024 values",
         ));
     }
     if !(spec.share > 0.0 && spec.share <= 1.0) {
-        let wrong = format!("{} is out of range", spec.share);
-        return Err(error("set_aside.share", wrong, "above 0 and at most 1"));
+        let problem = format!("{} is out of range", spec.share);
+        return Err(SpecError::new(
+            "set_aside.share",
+            problem,
+            "above 0 and at most 1",
+        ));
     }
-    let parts = (spec.share * MILLION as f64).round() as u64;
-    Ok(parts.clamp(1, MILLION))
+    let millionths = (spec.share * ReservedShare::MILLION as f64).round() as u64;
+    Ok(ReservedShare {
+        millionths: millionths.clamp(1, ReservedShare::MILLION),
+    })
 }
 
-pub(super) fn check_name(field: &str, name: &str) -> Result<(), SpecError> {
+pub(super) fn validate_name(field: &str, name: &str) -> Result<(), SpecError> {
     let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     if (1..=64).contains(&name.len()) && name.bytes().all(legal) {
         return Ok(());
     }
-    let right = "1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'";
-    Err(error(field, format!("{name:?} is not a name"), right))
+    let expected = "1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'";
+    Err(SpecError::new(
+        field,
+        format!("{name:?} is not a name"),
+        expected,
+    ))
 }
 
-pub(super) fn check_key(key: &[String]) -> Result<(), SpecError> {
+pub(super) fn validate_key(key: &[String]) -> Result<(), SpecError> {
     if key.len() > MAX_KEY_ATTRIBUTES {
-        return Err(error("key", "too many attributes", "at most 16"));
+        return Err(SpecError::new("key", "too many attributes", "at most 16"));
     }
     if key.iter().any(String::is_empty) {
-        return Err(error(
+        return Err(SpecError::new(
             "key",
             "an attribute has no name",
             "names of attributes",
         ));
     }
-    let duplicate = key
-        .iter()
-        .enumerate()
-        .find(|(at, name)| key.iter().take(*at).any(|k| k == *name));
-    match duplicate {
-        Some((_, name)) => Err(error(
-            "key",
-            format!("{name:?} appears twice"),
-            "each name once",
-        )),
-        None => Ok(()),
+    for (position, name) in key.iter().enumerate() {
+        if key.iter().take(position).any(|earlier| earlier == name) {
+            return Err(SpecError::new(
+                "key",
+                format!("{name:?} appears twice"),
+                "each name once",
+            ));
+        }
     }
-}
-
-pub(super) fn error(field: &str, wrong: impl Into<String>, right: &str) -> SpecError {
-    SpecError {
-        field: field.to_owned(),
-        wrong: wrong.into(),
-        right: right.to_owned(),
-    }
+    Ok(())
 }

@@ -8,27 +8,68 @@ use crate::{
     units::{Cost, MAX_UNITS},
 };
 
+/// The parsed terms of a cost.
 #[derive(Clone, Debug)]
 pub(super) struct CostTerms {
     /// The sum of the numbers.
     fixed: u64,
     pub(super) attributes: Vec<String>,
-    /// The text of a sum. An attribute of exactly this name replaces the sum, as `+` is legal in a name.
-    whole_name: Option<String>,
+    /// The whole text, if it is a sum. `+` is legal in a name, so an attribute of exactly this name replaces the sum.
+    sum_as_name: Option<String>,
 }
 
-/// What a check's attributes say about its cost.
+/// The sum of those terms that have a value.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Stated<'a> {
-    /// The sum of the terms that are present; `None` if no term is.
+pub(super) struct PartialSum<'a> {
+    /// `None` if no term has a value.
     pub(super) cost: Option<Cost>,
-    /// The first attribute that is absent.
-    pub(super) missing: Option<&'a str>,
+    /// The first attribute that has none.
+    pub(super) first_missing: Option<&'a str>,
+}
+
+/// An attribute whose value is not a whole number from 0 to [`MAX_UNITS`].
+#[derive(Debug)]
+pub(super) struct InvalidTerm<'a> {
+    pub(super) attribute: &'a str,
+}
+
+/// What happens to a check that has none of a limit's cost attributes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum MissingCost {
+    SkipLimit,
+    /// The limit applies at no cost, so that the caller can report the actual cost later.
+    ChargeZero,
+}
+
+/// The value of one attribute in a sum.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Term {
+    Absent,
+    Invalid,
+    Units(u64),
+}
+
+impl Term {
+    fn parse(value: Option<&str>) -> Self {
+        match value.map(str::parse) {
+            None => Self::Absent,
+            Some(Ok(units @ ..=MAX_UNITS)) => Self::Units(units),
+            Some(Ok(_) | Err(_)) => Self::Invalid,
+        }
+    }
 }
 
 impl CostTerms {
+    /// `None` if the limit charges the check's own cost.
+    pub(super) fn of(source: &CostSource) -> Option<Self> {
+        match source {
+            CostSource::Request => None,
+            CostSource::Attribute(text) => Some(Self::parse(text)),
+        }
+    }
+
     /// Any text is valid. One with an empty term, such as `c++`, is the name of an attribute.
-    pub(super) fn parse(text: &str) -> Self {
+    fn parse(text: &str) -> Self {
         let is_sum = text.contains('+') && text.split('+').all(|it| !it.trim().is_empty());
         let terms: Vec<_> = match is_sum {
             true => text.split('+').map(str::trim).collect(),
@@ -41,33 +82,38 @@ impl CostTerms {
         Self {
             fixed: numbers.fold(0, u64::saturating_add),
             attributes: attributes.into_iter().map(str::to_owned).collect(),
-            whole_name: is_sum.then(|| text.to_owned()),
+            sum_as_name: is_sum.then(|| text.to_owned()),
         }
     }
 
-    /// Adds up the terms. The error is the attribute whose value is not a cost.
-    pub(super) fn read(&self, attributes: &Attributes<'_>) -> Result<Stated<'_>, &str> {
-        self.sum(|name| Some(attributes.value(name)?.parse().unwrap_or(u64::MAX)))
+    /// Adds up the terms, with the values of a check's attributes.
+    pub(super) fn read(
+        &self,
+        attributes: &Attributes<'_>,
+    ) -> Result<PartialSum<'_>, InvalidTerm<'_>> {
+        self.sum(|name| Term::parse(attributes.value(name)))
     }
 
-    /// `term` returns an attribute's units, which are invalid above [`MAX_UNITS`].
-    fn sum(&self, term: impl Fn(&str) -> Option<u64>) -> Result<Stated<'_>, &str> {
-        let (fixed, names) = match &self.whole_name {
-            Some(name) if term(name).is_some() => (0, std::slice::from_ref(name)),
+    fn sum(&self, term_of: impl Fn(&str) -> Term) -> Result<PartialSum<'_>, InvalidTerm<'_>> {
+        let (fixed, names) = match &self.sum_as_name {
+            Some(name) if term_of(name) != Term::Absent => (0, std::slice::from_ref(name)),
             Some(_) | None => (self.fixed, self.attributes.as_slice()),
         };
         let has_fixed_term = fixed > 0 || names.is_empty();
-        let mut units = has_fixed_term.then_some(fixed);
-        let mut missing = None;
+        let mut total = has_fixed_term.then_some(fixed);
+        let mut first_missing = None;
         for name in names {
-            match term(name) {
-                Some(more @ ..=MAX_UNITS) => units = Some(units.unwrap_or(0).saturating_add(more)),
-                Some(_) => return Err(name),
-                None => missing = missing.or(Some(name.as_str())),
+            match term_of(name) {
+                Term::Units(units) => total = Some(total.unwrap_or(0).saturating_add(units)),
+                Term::Invalid => return Err(InvalidTerm { attribute: name }),
+                Term::Absent => first_missing = first_missing.or(Some(name.as_str())),
             }
         }
-        let cost = units.and_then(|units| Cost::new(units.min(MAX_UNITS)).ok());
-        Ok(Stated { cost, missing })
+        let cost = total.and_then(|units| Cost::new(units.min(MAX_UNITS)).ok());
+        Ok(PartialSum {
+            cost,
+            first_missing,
+        })
     }
 }
 
@@ -75,42 +121,33 @@ impl CostSource {
     /// The attributes that the cost is made of. A fixed cost and the check's cost have none.
     #[must_use]
     pub fn attributes(&self) -> Vec<String> {
-        match self {
-            Self::Request => Vec::new(),
-            Self::Attribute(text) => CostTerms::parse(text).attributes,
-        }
+        CostTerms::of(self).map_or_else(Vec::new, |terms| terms.attributes)
     }
 
-    /// The corrected cost that a client reports after its request has run. The client gives one for the whole check
-    /// (`of_check`), or one for each of some `attributes`. `None` if it gave none for this source, or the cost is
-    /// fixed.
-    pub(crate) fn settled(
+    /// The actual cost, which a client reports after its request has run: either for the whole check, or for some of
+    /// its attributes. `None` if the client reported none for this source, or the cost is fixed.
+    pub(crate) fn actual_cost(
         &self,
-        of_check: Option<Cost>,
-        attributes: &[(String, Cost)],
+        check_cost: Option<Cost>,
+        attribute_costs: &[(String, Cost)],
     ) -> Result<Option<Cost>, MissingTerm> {
-        let Self::Attribute(text) = self else {
-            return Ok(of_check);
+        let Some(terms) = CostTerms::of(self) else {
+            return Ok(check_cost);
         };
-        let terms = CostTerms::parse(text);
-        let given = |name: &str| {
-            let found = attributes.iter().find(|(it, _)| it == name);
-            found.map(|(_, cost)| cost.units())
+        let reported = |name: &str| {
+            let found = attribute_costs.iter().find(|(it, _)| it == name);
+            found.map_or(Term::Absent, |(_, cost)| Term::Units(cost.units()))
         };
-        let mut names = terms.attributes.iter().chain(&terms.whole_name);
-        if names.all(|name| given(name).is_none()) {
+        let mut names = terms.attributes.iter().chain(&terms.sum_as_name);
+        if names.all(|name| reported(name) == Term::Absent) {
             return Ok(None);
         }
-        match terms.sum(given) {
-            Ok(Stated {
-                cost,
-                missing: None,
-            }) => Ok(cost),
-            Ok(Stated {
-                missing: Some(name),
-                ..
-            })
-            | Err(name) => Err(MissingTerm(name.to_owned())),
+        let sum = terms
+            .sum(reported)
+            .map_err(|invalid| MissingTerm(invalid.attribute.to_owned()))?;
+        match sum.first_missing {
+            Some(name) => Err(MissingTerm(name.to_owned())),
+            None => Ok(sum.cost),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Overrides: an operator's run-time changes to the policies.
 //!
 //! An override either gives a limit another number, for one key or for all, or is a *block*, which refuses every check
-//! with certain attributes. This file turns an operator's [`OverrideSpec`] into an [`Override`], `mistakes` finds
-//! values that would not match, and `index` and `blocks` apply overrides to checks.
+//! with certain attributes. This file defines the types. `compile` turns an operator's [`OverrideSpec`] into an
+//! [`Override`], `validation` and `mistakes` test it against the policies, and an [`OverrideIndex`] applies it to checks.
 //!
 //! Invariants:
 //! - An override's id depends only on its *target*: its policy, limit and attributes. A second override of the same
@@ -10,11 +10,13 @@
 //! - An override never holds a credential, only its *mask*: a short suffix and a keyed hash.
 
 mod blocks;
+mod compile;
 mod index;
 mod mistakes;
 mod table;
 #[cfg(test)]
 mod tests;
+mod validation;
 
 use std::{fmt, sync::Arc};
 
@@ -22,26 +24,16 @@ use thiserror::Error;
 
 pub use self::index::OverrideIndex;
 use crate::{
-    key::{HashKey, KeyHasher},
     policy::{
-        AppliedLimit, DEFAULT_POLICY, Limit, Policies, Policy,
-        attribute_comparison::{Field, as_in_http},
-        parse_network,
+        AppliedLimit, Limit, Policies, Policy,
         spec::{SpecError, TierNumber},
     },
-    request::{AttributeRules, Attributes, credentials::Mask, same_name},
-    rule::Rule,
     units::Nanos,
-    verdict::{Outcome, Verdict},
+    verdict::Verdict,
 };
 
 /// The most overrides, including blocks, that a cluster accepts.
 pub const MAX_OVERRIDES: usize = 200_000;
-/// The longest note, in bytes.
-const MAX_NOTE_BYTES: usize = 500;
-/// The most bytes in the names and values of one override's attributes.
-const MAX_ATTRIBUTE_BYTES: usize = 2_048;
-const MAX_LIFETIME_MS: u64 = 3_660 * 86_400_000;
 
 /// The id of an override, written as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -98,6 +90,89 @@ pub struct Override {
     pub expires_at_ms: Option<u64>,
     /// The operator's note.
     pub note: String,
+}
+
+impl Override {
+    /// A permanent override with no attributes, which is a block until it gets a `limit`.
+    #[must_use]
+    pub const fn new(id: OverrideId) -> Self {
+        Self {
+            id,
+            policy: None,
+            limit: None,
+            value: TierNumber::Units(0),
+            attributes: Vec::new(),
+            set_at_ms: 0,
+            expires_at_ms: None,
+            note: String::new(),
+        }
+    }
+
+    /// Whether it is a block.
+    #[must_use]
+    pub const fn is_block(&self) -> bool {
+        self.limit.is_none()
+    }
+
+    /// Whether it has expired at this Unix time.
+    #[must_use]
+    pub fn has_expired(&self, unix_ms: u64) -> bool {
+        self.expires_at_ms.is_some_and(|at| at <= unix_ms)
+    }
+
+    /// Whether it applies in the policy of this name.
+    fn covers(&self, policy: &str) -> bool {
+        self.policy.as_deref().is_none_or(|it| it == policy)
+    }
+
+    /// Its policy, or all policies. Of policies with equal attribute rules, only the first is returned.
+    fn distinct_policies<'p>(&self, policies: &'p Policies) -> Result<Vec<&'p Policy>, SpecError> {
+        if let Some(name) = &self.policy {
+            let policy = policies.policy(name).ok_or_else(|| {
+                let problem = format!("policy `{name:.64}` is not configured");
+                SpecError::new(
+                    "policy",
+                    problem,
+                    one_of(policies.iter().map(|(name, _)| name)),
+                )
+            })?;
+            return Ok(vec![policy]);
+        }
+        let mut distinct: Vec<&Policy> = Vec::new();
+        for (_, policy) in policies.iter() {
+            let rules = policy.attribute_rules();
+            if !distinct.iter().any(|it| it.attribute_rules() == rules) {
+                distinct.push(policy);
+            }
+        }
+        if distinct.is_empty() {
+            return Err(SpecError::new(
+                "policy",
+                "no policy is configured",
+                "a node with a policy file",
+            ));
+        }
+        Ok(distinct)
+    }
+
+    /// The limit that it changes.
+    fn find_limit<'p>(&self, policies: &'p Policies) -> Result<&'p Arc<Limit>, SpecError> {
+        let name = self.limit.as_deref().unwrap_or_default();
+        let policies = self.distinct_policies(policies)?;
+        let limits = || policies.iter().copied().flat_map(Policy::limits);
+        limits().find(|it| it.name() == name).ok_or_else(|| {
+            let problem = format!("the policy has no limit `{name:.64}`");
+            SpecError::new("limit", problem, one_of(limits().map(|it| it.name())))
+        })
+    }
+
+    fn attribute(&self, name: &str) -> Option<&OverrideAttribute> {
+        self.attributes.iter().find(|it| it.name == name)
+    }
+
+    fn attribute_names(&self) -> impl Iterator<Item = &String> {
+        self.attributes.iter().map(|it| &it.name)
+    }
 }
 
 /// An attribute that an override selects checks by.
@@ -228,270 +303,11 @@ pub enum OverrideError {
     NotSaved(String),
 }
 
-impl Override {
-    /// A permanent override with no attributes, which is a block until it gets a `limit`.
-    #[must_use]
-    pub const fn new(id: OverrideId) -> Self {
-        Self {
-            id,
-            policy: None,
-            limit: None,
-            value: TierNumber::Units(0),
-            attributes: Vec::new(),
-            set_at_ms: 0,
-            expires_at_ms: None,
-            note: String::new(),
-        }
-    }
-
-    /// Whether it is a block.
-    #[must_use]
-    pub const fn is_block(&self) -> bool {
-        self.limit.is_none()
-    }
-
-    /// Whether it has expired at this Unix time.
-    #[must_use]
-    pub fn has_expired(&self, unix_ms: u64) -> bool {
-        self.expires_at_ms.is_some_and(|at| at <= unix_ms)
-    }
-
-    /// Normalises a spec's attributes, masks its credentials and derives its id.
-    fn from_spec(
-        spec: OverrideSpec,
-        policies: &Policies,
-        hash_key: &HashKey,
-        unix_ms: u64,
-    ) -> Result<Self, SpecError> {
-        let given = checked_attributes(spec.attributes.as_deref().unwrap_or_default())?;
-        let mut new = Self {
-            expires_at_ms: expiry_of(&spec, unix_ms)?,
-            policy: spec.policy,
-            limit: spec.limit,
-            value: spec.value,
-            set_at_ms: unix_ms,
-            note: checked_note(spec.note)?,
-            ..Self::new(OverrideId(0))
-        };
-        if new.is_block() {
-            let scope = new.scope(policies)?;
-            new.attributes = block_attributes(&given, &scope, hash_key)?;
-        } else {
-            new.policy.get_or_insert_with(|| DEFAULT_POLICY.to_owned());
-            if spec.attributes.is_some() {
-                new.attributes = key_attributes(&given, new.target(policies)?, hash_key)?;
-            }
-        }
-        let mut hasher = KeyHasher::new(hash_key);
-        hasher.part(b"override");
-        for name in [&new.policy, &new.limit] {
-            hasher.part(name.as_deref().unwrap_or_default().as_bytes());
-        }
-        new.attributes.sort_by(|a, b| a.name.cmp(&b.name));
-        for attribute in &new.attributes {
-            hasher.part(attribute.name.as_bytes());
-            hasher.part(attribute.value.as_bytes());
-        }
-        new.id = OverrideId(hasher.finish().high().max(OverrideId::FIRST));
-        Ok(new)
-    }
-
-    /// Whether it applies in the policy of this name.
-    fn covers(&self, policy: &str) -> bool {
-        self.policy.as_deref().is_none_or(|it| it == policy)
-    }
-
-    /// Its policy, or all policies. Of policies with equal attribute rules, only one is returned.
-    fn scope<'p>(&self, policies: &'p Policies) -> Result<Vec<&'p Policy>, SpecError> {
-        let Some(name) = &self.policy else {
-            let mut distinct: Vec<&Policy> = Vec::new();
-            for (_, policy) in policies.iter() {
-                if distinct
-                    .iter()
-                    .all(|it| it.attribute_rules() != policy.attribute_rules())
-                {
-                    distinct.push(policy);
-                }
-            }
-            if distinct.is_empty() {
-                let right = "a node with a policy file";
-                return Err(error("policy", "no policy is configured", right));
-            }
-            return Ok(distinct);
-        };
-        let policy = policies.policy(name).ok_or_else(|| {
-            let wrong = format!("policy `{name:.64}` is not configured");
-            error("policy", wrong, one_of(policies.iter().map(|it| it.0)))
-        })?;
-        Ok(vec![policy])
-    }
-
-    /// The limit that it changes.
-    fn target<'p>(&self, policies: &'p Policies) -> Result<&'p Arc<Limit>, SpecError> {
-        let name = self.limit.as_deref().unwrap_or_default();
-        let scope = self.scope(policies)?;
-        let limits = || scope.iter().copied().flat_map(Policy::limits);
-        limits().find(|it| it.name() == name).ok_or_else(|| {
-            let wrong = format!("the policy has no limit `{name:.64}`");
-            error("limit", wrong, one_of(limits().map(|it| it.name())))
-        })
-    }
-}
-
-fn checked_attributes(pairs: &[(String, String)]) -> Result<Attributes<'_>, SpecError> {
-    let mut attributes = Attributes::new();
-    for (name, value) in pairs {
-        let inserted = attributes.insert(name.as_str(), value.as_str());
-        inserted.map_err(|it| error("attributes", it.to_string(), "names and their values"))?;
-        if value.is_empty() {
-            return Err(attribute_error(name, "is empty", "a non-empty value"));
-        }
-    }
-    let texts = pairs.iter().flat_map(|(name, value)| [name, value]);
-    if texts.map(String::len).sum::<usize>() > MAX_ATTRIBUTE_BYTES {
-        let right = format!("at most {MAX_ATTRIBUTE_BYTES} bytes of names and values");
-        return Err(error("attributes", "too long", right));
-    }
-    Ok(attributes)
-}
-
-fn checked_note(note: String) -> Result<String, SpecError> {
-    if note.len() > MAX_NOTE_BYTES || note.contains(char::is_control) {
-        let right = format!("one line of at most {MAX_NOTE_BYTES} bytes");
-        return Err(error("note", "too long, or has a control character", right));
-    }
-    Ok(note)
-}
-
-fn expiry_of(spec: &OverrideSpec, unix_ms: u64) -> Result<Option<u64>, SpecError> {
-    let (field, expiry, right) = match (spec.lifetime, spec.expires_at_ms) {
-        (Some(span), _) => (
-            "for",
-            unix_ms.saturating_add(span.ceil_millis()),
-            "a duration from 1ms to 3660d",
-        ),
-        (None, Some(at)) => ("expires_at_ms", at, "a time within the next 3660 days"),
-        (None, None) => return Ok(None),
-    };
-    if !(1..=MAX_LIFETIME_MS).contains(&expiry.saturating_sub(unix_ms)) {
-        return Err(error(field, "out of range", right));
-    }
-    Ok(Some(expiry))
-}
-
-/// The attributes of one key of a limit. They must be exactly its key attributes.
-fn key_attributes(
-    given: &Attributes<'_>,
-    limit: &Limit,
-    hash_key: &HashKey,
-) -> Result<Vec<OverrideAttribute>, SpecError> {
-    let right = match limit.key() {
-        [] => "no attributes, because the limit has one counter".to_owned(),
-        key => format!("the limit's key attributes: {}", key.join(", ")),
-    };
-    let mut attributes = Vec::new();
-    for name in limit.key() {
-        let missing = || attribute_error(name, "key attribute is missing", &right);
-        let value = given.value(name).ok_or_else(missing)?;
-        let rules = limit.attribute_rules();
-        mistakes::check_value(name, value, rules)?;
-        let counted = |value: &str| limit.counted_value(name, value).into_owned();
-        attributes.push(match rules.is_masked(name) {
-            true => masked(name, value, rules, counted, hash_key),
-            false => OverrideAttribute::new(name.clone(), counted(value), false),
-        });
-    }
-    let is_key = |name: &str| limit.key().iter().any(|it| same_name(it, name));
-    match given.iter().find(|(name, _)| !is_key(name)) {
-        Some((name, _)) => Err(attribute_error(name, "is not a key attribute", &right)),
-        None => Ok(attributes),
-    }
-}
-
-fn block_attributes(
-    given: &Attributes<'_>,
-    scope: &[&Policy],
-    hash_key: &HashKey,
-) -> Result<Vec<OverrideAttribute>, SpecError> {
-    let attribute = |(name, value): (&str, &str)| {
-        for policy in scope {
-            mistakes::check_value(name, value, policy.attribute_rules())?;
-        }
-        let mut forms = scope
-            .iter()
-            .map(|policy| block_attribute(name, value, policy.attribute_rules(), hash_key));
-        let first = forms.next();
-        // A mask cannot be normalised again for each policy.
-        let wrong = "the policies compare or mask this attribute differently";
-        let agreed = first.filter(|first| forms.all(|other| other == *first));
-        agreed.ok_or_else(|| attribute_error(name, wrong, "one block for each policy"))
-    };
-    given.iter().map(attribute).collect()
-}
-
-fn block_attribute(
-    name: &str,
-    value: &str,
-    rules: &AttributeRules,
-    hash_key: &HashKey,
-) -> OverrideAttribute {
-    let network = parse_network(value).filter(|_| rules.is_address(name));
-    let plain = match network {
-        Some(it) if it.prefix_len() < it.max_prefix_len() => it.to_string(),
-        Some(it) => it.addr().to_string(),
-        None if rules.is_masked(name) => {
-            let folded = |value: &str| Field::new(name, rules).fold(value).into_owned();
-            return masked(name, value, rules, folded, hash_key);
-        }
-        None => value.to_owned(),
-    };
-    OverrideAttribute::new(name.to_owned(), plain, false)
-}
-
-/// Masks a credential, unless the `given` text is a mask already. A mask stands for only one spelling, so the
-/// credential is first normalised as in an HTTP request, and then by `compared_form`.
-fn masked(
-    name: &str,
-    given: &str,
-    rules: &AttributeRules,
-    compared_form: impl Fn(&str) -> String,
-    hash_key: &HashKey,
-) -> OverrideAttribute {
-    let credential = compared_form(&as_in_http(name, given, rules));
-    let mask = Mask::parse(given).unwrap_or_else(|| Mask::of(&credential, hash_key));
-    OverrideAttribute::new(name.to_owned(), mask.to_string(), true)
-}
-
+/// Lists valid names for an error message.
 fn one_of<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let mut names: Vec<_> = names.collect();
     names.sort_unstable();
     names.dedup();
     names.truncate(super::MAX_LIMITS_PER_POLICY);
     format!("one of: {}", names.join(", "))
-}
-
-fn attribute_error(name: &str, wrong: &str, right: &str) -> SpecError {
-    error(&format!("attributes.{name}"), wrong, right)
-}
-
-fn error(field: &str, wrong: impl Into<String>, right: impl Into<String>) -> SpecError {
-    SpecError {
-        field: field.to_owned(),
-        wrong: wrong.into(),
-        right: right.into(),
-    }
-}
-
-/// The verdict of a limit that admits without counting.
-const fn admitted(rule: &Rule) -> Verdict {
-    Verdict {
-        outcome: Outcome::Allow,
-        used: 0,
-        remaining: rule.open_capacity(),
-        retry_after: Some(Nanos::ZERO),
-        more_after: Nanos::ZERO,
-        reset_after: Nanos::ZERO,
-        delay: Nanos::ZERO,
-        charged_slice: 0,
-    }
 }

@@ -5,34 +5,50 @@
 //!
 //! A limit can also count by a template: by `route`, the template that matched, or by a parameter, as in `route.id`.
 
-use std::borrow::Cow;
-
-use super::attribute_comparison::Field;
+use super::attribute_comparison::AttributeReader;
 use crate::request::{AttributeRules, Attributes};
 
 /// The attribute whose values are templates.
 pub(super) const ROUTE: &str = "route";
 
+/// An attribute that a template derives from a path.
+#[derive(Clone, Copy)]
+enum RouteAttribute<'a> {
+    /// `route`: the template itself.
+    Template,
+    /// `route.NAME`: the value of this parameter.
+    Parameter(&'a str),
+}
+
+impl<'a> RouteAttribute<'a> {
+    fn parse(attribute: &'a str) -> Option<Self> {
+        match attribute {
+            ROUTE => Some(Self::Template),
+            _ => attribute.strip_prefix("route.").map(Self::Parameter),
+        }
+    }
+}
+
 /// The templates of one condition.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Routes {
     /// Reads a check's path in the form in which the policy compares paths.
-    pub(super) path: Field,
+    pub(super) path: AttributeReader,
     templates: Vec<Template>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Template {
     /// As the policy spells it.
     text: String,
     segments: Vec<Segment>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Segment {
     Literal(String),
     /// A parameter, or a `*` if it has no name.
-    Variable {
+    Parameter {
         prefix: String,
         name: Option<String>,
         suffix: String,
@@ -48,17 +64,18 @@ impl Routes {
         if attribute != ROUTE {
             return None;
         }
-        let path = Field::new("path", rules);
+        let path = AttributeReader::new("path", rules);
         let mut templates = Vec::new();
         for text in values {
-            let Ok((starred, names)) = split_variables(text) else {
+            let Ok(starred) = StarredTemplate::parse(text) else {
                 continue;
             };
-            // `/café/{id}` must match as written and as HTTP encodes it, `/caf%C3%A9/7`. Encoding would
-            // also change the braces, so the parameters are stars in this step.
-            let mut spellings = Vec::from(path.spellings(&starred));
-            spellings.dedup();
-            templates.extend(spellings.iter().map(|it| Template::new(text, it, &names)));
+            // `/café/{id}` must match as written and as HTTP encodes it, `/caf%C3%A9/7`.
+            let spellings = path.spellings(&starred.text);
+            templates.push(Template::new(text, &spellings.written, &starred.names));
+            if spellings.normalized != spellings.written {
+                templates.push(Template::new(text, &spellings.normalized, &starred.names));
+            }
         }
         (!templates.is_empty()).then_some(Self { path, templates })
     }
@@ -72,7 +89,7 @@ impl Routes {
         self.templates.iter().any(|it| it.matches(path))
     }
 
-    /// The value that a limit counts by: that of the `parameter`, or if that is `None`, the first matching template.
+    /// Derives `route` or `route.NAME` from a check's path, by the first template that matches and supplies it.
     ///
     /// Servers disagree about some paths, so three forms are tried in order. For the template `/users/{id}`:
     ///
@@ -80,29 +97,25 @@ impl Routes {
     ///    client could otherwise get a fresh counter for every `x`.
     /// 2. The path as given: `/users/a%2F..` resolves to a path that does not match, so its id is `a%2F..`.
     /// 3. The path as a lenient server reads it: `/users%2F7` matches only as `/users/7`.
-    pub(super) fn value(
-        &self,
-        parameter: Option<&str>,
-        attributes: &Attributes<'_>,
-    ) -> Option<String> {
-        let value_in = |path: Cow<'_, str>| {
-            let mut matching = self.templates.iter().filter(|it| it.matches(&path));
-            matching.find_map(|it| match parameter {
-                Some(name) => it.capture(&path, name).map(str::to_owned),
-                None => Some(it.text.clone()),
-            })
-        };
-        let resolved = self.path.key(attributes)?;
-        let as_given = || self.path.read(attributes);
-        let lenient = || self.path.alternative(attributes);
-        value_in(self.path.fold(&resolved))
-            .or_else(|| value_in(as_given()?))
-            .or_else(|| value_in(lenient()?))
+    pub(super) fn derive(&self, attribute: &str, attributes: &Attributes<'_>) -> Option<String> {
+        let wanted = RouteAttribute::parse(attribute)?;
+        let resolved = self.path.raw_key_value(attributes)?;
+        self.derive_from_path(wanted, &self.path.canonicalize(&resolved))
+            .or_else(|| self.derive_from_path(wanted, &self.path.canonical_value(attributes)?))
+            .or_else(|| self.derive_from_path(wanted, &self.path.alternative_path(attributes)?))
+    }
+
+    fn derive_from_path(&self, wanted: RouteAttribute<'_>, path: &str) -> Option<String> {
+        let mut matching = self.templates.iter().filter(|it| it.matches(path));
+        matching.find_map(|template| match wanted {
+            RouteAttribute::Template => Some(template.text.clone()),
+            RouteAttribute::Parameter(name) => template.capture(path, name).map(str::to_owned),
+        })
     }
 }
 
 impl Template {
-    /// `names` has an entry for each `*` in `starred`.
+    /// `starred` is one spelling of the [`StarredTemplate`] of `text`, and `names` are its names.
     fn new(text: &str, starred: &str, names: &[Option<&str>]) -> Self {
         let mut names = names.iter();
         let mut parts = starred.split('/').peekable();
@@ -114,7 +127,7 @@ impl Template {
             };
             segments.push(match names.next().copied().flatten() {
                 None if part == "*" && parts.peek().is_none() => Segment::Rest,
-                name => Segment::Variable {
+                name => Segment::Parameter {
                     prefix: prefix.to_owned(),
                     name: name.map(str::to_owned),
                     suffix: suffix.to_owned(),
@@ -130,7 +143,7 @@ impl Template {
         let all_match = self.segments.iter().all(|segment| {
             parts.next().is_some_and(|part| match segment {
                 Segment::Literal(text) => text == part,
-                Segment::Variable { .. } => segment.value_in(part).is_some(),
+                Segment::Parameter { .. } => segment.value_in(part).is_some(),
                 Segment::Rest => true,
             })
         });
@@ -138,16 +151,22 @@ impl Template {
     }
 
     fn capture<'p>(&self, path: &'p str, wanted: &str) -> Option<&'p str> {
-        let (segment, part) = self.segments.iter().zip(path.split('/')).find(
-            |(it, _)| matches!(it, Segment::Variable { name: Some(name), .. } if name == wanted),
-        )?;
+        let mut pairs = self.segments.iter().zip(path.split('/'));
+        let (segment, part) = pairs.find(|(segment, _)| segment.name() == Some(wanted))?;
         segment.value_in(part)
     }
 }
 
 impl Segment {
+    fn name(&self) -> Option<&str> {
+        match self {
+            Self::Parameter { name, .. } => name.as_deref(),
+            Self::Literal(_) | Self::Rest => None,
+        }
+    }
+
     fn value_in<'p>(&self, part: &'p str) -> Option<&'p str> {
-        let Self::Variable { prefix, suffix, .. } = self else {
+        let Self::Parameter { prefix, suffix, .. } = self else {
             return None;
         };
         let value = part.strip_prefix(prefix.as_str())?;
@@ -162,51 +181,74 @@ impl Segment {
 /// # Errors
 /// What keeps the text from being a template, as the rest of a sentence about it.
 pub fn route_parameters(template: &str) -> Result<Vec<&str>, &'static str> {
-    let (_, names) = split_variables(template)?;
+    let names = StarredTemplate::parse(template)?.names;
     Ok(names.into_iter().flatten().collect())
 }
 
 /// Whether an attribute is `route` or `route.NAME`.
 pub(super) fn is_route_attribute(attribute: &str) -> bool {
-    attribute == ROUTE || attribute.starts_with("route.")
+    RouteAttribute::parse(attribute).is_some()
 }
 
 /// Whether a path that matches a template has this attribute: `route`, or `route.NAME` for one of its parameters.
 pub(super) fn supplies(template: &str, attribute: &str) -> bool {
-    match attribute.strip_prefix("route.") {
-        Some(name) => route_parameters(template).is_ok_and(|names| names.contains(&name)),
-        None => attribute == ROUTE,
+    match RouteAttribute::parse(attribute) {
+        Some(RouteAttribute::Template) => true,
+        Some(RouteAttribute::Parameter(name)) => {
+            route_parameters(template).is_ok_and(|names| names.contains(&name))
+        }
+        None => false,
     }
 }
 
-/// The template with a `*` for each parameter, and the name of each `*` that has one.
-fn split_variables(template: &str) -> Result<(String, Vec<Option<&str>>), &'static str> {
-    let relative = template.strip_prefix('/').ok_or("does not start with /")?;
-    let (mut starred, mut names) = (String::new(), Vec::new());
-    for segment in relative.split('/') {
-        starred.push('/');
-        let Some(at) = segment.find(['{', '}', '*']) else {
-            starred.push_str(segment);
-            continue;
+/// A template with a `*` in place of each parameter. It can be normalised like a path, which would encode braces.
+#[derive(Default)]
+struct StarredTemplate<'a> {
+    /// `/users/*/*` for `/users/{id}/*`.
+    text: String,
+    /// The name of each `*`: `[Some("id"), None]` in that example.
+    names: Vec<Option<&'a str>>,
+}
+
+impl<'a> StarredTemplate<'a> {
+    fn parse(template: &'a str) -> Result<Self, &'static str> {
+        let relative = template.strip_prefix('/').ok_or("does not start with /")?;
+        let mut starred = Self::default();
+        for segment in relative.split('/') {
+            starred.text.push('/');
+            starred.push_segment(segment)?;
+        }
+        Ok(starred)
+    }
+
+    fn push_segment(&mut self, segment: &'a str) -> Result<(), &'static str> {
+        let Some(start) = segment.find(['{', '}', '*']) else {
+            self.text.push_str(segment);
+            return Ok(());
         };
-        let (prefix, variable) = segment.split_at(at);
-        let parameter = variable.strip_prefix('{').and_then(|it| it.split_once('}'));
-        let is_legal = |it: char| it.is_ascii_alphanumeric() || matches!(it, '_' | '-');
-        let (name, suffix) = match (parameter, variable.strip_prefix('*')) {
-            (Some((name, _)), _) if names.contains(&Some(name)) => {
-                return Err("names a parameter twice");
-            }
-            (Some((name, suffix)), _) if !name.is_empty() && name.chars().all(is_legal) => {
-                (Some(name), suffix)
-            }
-            (None, Some(suffix)) => (None, suffix),
-            _ => return Err("has a parameter that is not a plain name in braces"),
+        let (prefix, rest) = segment.split_at(start);
+        let (name, suffix) = if let Some(suffix) = rest.strip_prefix('*') {
+            (None, suffix)
+        } else {
+            let (name, suffix) = split_braced_name(rest)
+                .ok_or("has a parameter that is not a plain name in braces")?;
+            (Some(name), suffix)
         };
+        if name.is_some() && self.names.contains(&name) {
+            return Err("names a parameter twice");
+        }
         if suffix.contains(['{', '}', '*']) {
             return Err("has more than one parameter or * in a segment");
         }
-        starred.extend([prefix, "*", suffix]);
-        names.push(name);
+        self.text.extend([prefix, "*", suffix]);
+        self.names.push(name);
+        Ok(())
     }
-    Ok((starred, names))
+}
+
+/// Splits `{id}.json` into `id` and `.json`.
+fn split_braced_name(text: &str) -> Option<(&str, &str)> {
+    let (name, suffix) = text.strip_prefix('{')?.split_once('}')?;
+    let is_legal = |it: char| it.is_ascii_alphanumeric() || matches!(it, '_' | '-');
+    (!name.is_empty() && name.chars().all(is_legal)).then_some((name, suffix))
 }

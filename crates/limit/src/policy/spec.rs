@@ -304,3 +304,22 @@ pub struct SpecError {
     /// What is expected instead.
     pub right: String,
 }
+
+impl SpecError {
+    pub(super) fn new(
+        field: &str,
+        problem: impl Into<String>,
+        expected: impl Into<String>,
+    ) -> Self {
+        Self {
+            field: field.to_owned(),
+            wrong: problem.into(),
+            right: expected.into(),
+        }
+    }
+
+    /// An error in the value of an attribute.
+    pub(super) fn in_attribute(name: &str, problem: impl Into<String>, expected: &str) -> Self {
+        Self::new(&format!("attributes.{name}"), problem, expected)
+    }
+}

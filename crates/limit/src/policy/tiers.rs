@@ -1,7 +1,7 @@
 //! Tiers: selects a limit's rule by the value of an attribute, such as 60 for `plan = free` and 600 for `plan = pro`.
 //!
 //! An address selects the tier of the longest network prefix that contains it, and any other value the tier with an
-//! equal value, as [`Field`] compares them. A missing or unlisted value gets the default tier.
+//! equal value. A missing or unlisted value gets the default tier.
 //!
 //! The tier is not part of the key. Checks of different tiers may share a counter, and each is decided by its own rule.
 
@@ -11,7 +11,7 @@ use ipnet::IpNet;
 
 use crate::{
     policy::{
-        attribute_comparison::{Field, Syntax},
+        attribute_comparison::{AttributeReader, ValueKind},
         parse_network,
     },
     request::{Attributes, parse_address},
@@ -19,115 +19,35 @@ use crate::{
     units::MAX_UNITS,
 };
 
-/// The rules of one tier. They differ only if `set_aside` reserves a share of the capacity for privileged checks.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct TierRules {
-    /// For the checks that may use the reserved share, and for all checks if there is none.
-    pub(super) privileged: Rule,
-    /// For all other checks.
-    pub(super) others: Rule,
-}
-
-impl TierRules {
-    /// The rules if `share` millionths of the capacity are set aside, rounded up to whole units.
-    pub(super) fn new(rule: Rule, share: Option<u64>) -> Self {
-        let capacity = rule.capacity();
-        let product = u128::from(capacity).saturating_mul(share.unwrap_or(0).into());
-        let units = u64::try_from(product.div_ceil(MILLION.into())).unwrap_or(u64::MAX);
-        Self {
-            privileged: rule,
-            others: Rule {
-                set_aside: units.min(capacity),
-                ..rule
-            },
-        }
-    }
-}
-
-/// The [`Rule::ceiling`] of a bucket whose tiers have this capacity at different rates. The extra unit lets the bucket
-/// tell a switch of tiers from an edited limit.
-pub(super) fn ceiling_of_shared(capacity: u64) -> u64 {
-    capacity.saturating_add(1).min(MAX_UNITS)
-}
-
-/// Shares are stored in millionths.
-pub(super) const MILLION: u64 = 1_000_000;
-
+/// All tiers of a limit.
 #[derive(Debug)]
 pub(super) enum Tiers {
     /// One tier for all checks.
     One(TierRules),
     /// Tiers selected by an attribute.
-    By {
-        field: Field,
-        /// `None` is unlimited.
-        values: HashMap<String, Option<TierRules>>,
-        /// The values that are networks, longest prefix first.
-        networks: Vec<NetworkTiers>,
-        default: Option<TierRules>,
+    ByAttribute {
+        listed: TierMap<Tier>,
+        default: Tier,
     },
     /// No rules: a matching check is exempt from the whole policy.
     Exempt,
 }
 
-/// The tiers of all networks with one prefix length.
-#[derive(Debug)]
-pub(super) struct NetworkTiers {
-    length: u8,
-    tiers: HashMap<IpNet, Option<TierRules>>,
-}
-
 impl Tiers {
-    /// Builds tiers selected by `field`. Tiers may share a bucket, so all rules get the largest capacity as their
-    /// [`Rule::ceiling`]. A small tier then does not cut off the usage of a large one.
-    pub(super) fn by(
-        field: Field,
-        values: Vec<(String, Option<TierRules>)>,
-        default: Option<TierRules>,
+    /// Builds tiers selected by an attribute, and gives all their rules one [ceiling](common_ceiling).
+    pub(super) fn by_attribute(
+        reader: AttributeReader,
+        mut listed: Vec<(String, Tier)>,
+        mut default: Tier,
     ) -> Self {
-        let all = values.iter().map(|(_, rules)| rules).chain([&default]);
-        let all = all.flatten().map(|rules| rules.privileged.algorithm);
-        let largest = all.clone().map(|it| it.capacity()).max().unwrap_or(0);
-        let with_largest = all.filter(|it| it.capacity() == largest);
-        let rates = with_largest.map(|it| it.units_per_window());
-        let ceiling = match rates.clone().min() == rates.max() {
-            true => largest,
-            false => ceiling_of_shared(largest),
-        };
-        let with_ceiling = |rules: TierRules| TierRules {
-            privileged: Rule {
-                ceiling,
-                ..rules.privileged
-            },
-            others: Rule {
-                ceiling,
-                ..rules.others
-            },
-        };
-        let default = default.map(with_ceiling);
-        let mut by_value = HashMap::new();
-        let mut by_length: BTreeMap<u8, HashMap<_, _>> = BTreeMap::new();
-        for (value, rules) in values {
-            let rules = rules.map(with_ceiling);
-            if let Some(network) = parse_network(&value).filter(|_| field.syntax == Syntax::Address)
-            {
-                by_length
-                    .entry(network.prefix_len())
-                    .or_default()
-                    .insert(network, rules);
-            }
-            // The tier `Example.org` of a host matches both that spelling and `example.org`.
-            let [written, canonical] = field.spellings(&value);
-            by_value.insert(written, rules);
-            by_value.entry(canonical).or_insert(rules);
+        let tiers = listed.iter().map(|(_, tier)| tier).chain([&default]);
+        let ceiling = common_ceiling(tiers.filter_map(Tier::rules).map(|rules| &rules.full));
+        default.set_ceiling(ceiling);
+        for (_, tier) in &mut listed {
+            tier.set_ceiling(ceiling);
         }
-        let networks = by_length.into_iter().rev();
-        Self::By {
-            field,
-            values: by_value,
-            networks: networks
-                .map(|(length, tiers)| NetworkTiers { length, tiers })
-                .collect(),
+        Self::ByAttribute {
+            listed: TierMap::new(reader, listed),
             default,
         }
     }
@@ -136,53 +56,178 @@ impl Tiers {
     pub(super) fn rules(&self, attributes: &Attributes<'_>) -> Option<&TierRules> {
         match self {
             Self::One(rules) => Some(rules),
-            Self::By {
-                field,
-                values,
-                networks,
-                default,
-            } => {
-                let Some(value) = field.read(attributes) else {
-                    return default.as_ref();
-                };
-                let address = networks.first().and_then(|_| parse_address(value.trim()));
-                let tier = match address {
-                    Some(address) => networks
-                        .iter()
-                        .find_map(|it| it.tiers.get(&IpNet::new(address, it.length).ok()?.trunc())),
-                    None => values
-                        .get(&*value)
-                        .or_else(|| values.get(&*field.alternative(attributes)?)),
-                };
-                // Servers disagree about a path such as `/a%2F..%2Fb`. It selects a tier by either reading (its
-                // `alternative` is `/b`), but never an unlimited one.
-                let tier = tier.filter(|rules| {
-                    let is_limited = rules.is_some();
-                    is_limited || !field.is_ambiguous(attributes)
-                });
-                tier.unwrap_or(default).as_ref()
-            }
+            Self::ByAttribute { listed, default } => match listed.find(attributes) {
+                Some(Tier::Limited(rules)) => Some(rules),
+                // Servers disagree about a path such as `/a%2F..%2Fb`, so it never selects an unlimited tier.
+                Some(Tier::Unlimited) if !listed.reader.is_ambiguous_path(attributes) => None,
+                Some(Tier::Unlimited) | None => default.rules(),
+            },
             Self::Exempt => None,
         }
     }
 
+    /// The attribute that selects the tier.
     pub(super) fn attribute(&self) -> Option<&str> {
         match self {
-            Self::By { field, .. } => Some(&field.name),
+            Self::ByAttribute { listed, .. } => Some(listed.attribute()),
             Self::One(_) | Self::Exempt => None,
         }
     }
 
-    /// The rules that describe the limit outside a check: those of the default tier, or else of any tier.
+    /// The rules that describe the limit outside a check: those of the default tier, or else of any limited tier.
     pub(super) fn representative(&self) -> Option<&TierRules> {
         match self {
             Self::One(rules) => Some(rules),
-            Self::By {
-                values, default, ..
-            } => default
-                .as_ref()
-                .or_else(|| values.values().flatten().next()),
+            Self::ByAttribute { listed, default } => default
+                .rules()
+                .or_else(|| listed.by_value.values().find_map(Tier::rules)),
             Self::Exempt => None,
         }
+    }
+}
+
+/// The [`Rule::ceiling`], or most that a bucket may hold, for rules that can charge the same bucket. It is their largest
+/// capacity, so that a small tier does not cut off the usage of a large one.
+fn common_ceiling<'a>(rules: impl Iterator<Item = &'a Rule> + Clone) -> u64 {
+    let largest = rules.clone().map(Rule::capacity).max().unwrap_or(0);
+    let largest_rules = rules.filter(|rule| rule.capacity() == largest);
+    let rates = largest_rules.map(|rule| rule.algorithm.units_per_window());
+    let has_one_rate = rates.clone().min() == rates.max();
+    if has_one_rate {
+        largest
+    } else {
+        ceiling_for_several_rates(largest)
+    }
+}
+
+/// The [`Rule::ceiling`] of a bucket whose tiers have this capacity at different rates. The extra unit lets the bucket
+/// tell a switch of tiers from an edited limit.
+pub(super) fn ceiling_for_several_rates(capacity: u64) -> u64 {
+    capacity.saturating_add(1).min(MAX_UNITS)
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Tier {
+    Limited(TierRules),
+    Unlimited,
+}
+
+impl Tier {
+    const fn rules(&self) -> Option<&TierRules> {
+        match self {
+            Self::Limited(rules) => Some(rules),
+            Self::Unlimited => None,
+        }
+    }
+
+    const fn set_ceiling(&mut self, ceiling: u64) {
+        if let Self::Limited(rules) = self {
+            rules.full.ceiling = ceiling;
+            rules.without_reserve.ceiling = ceiling;
+        }
+    }
+}
+
+/// The rules of one tier. They differ only if the limit has a [`ReservedShare`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TierRules {
+    /// For the checks that may use the whole capacity.
+    pub(super) full: Rule,
+    /// For the checks that may not use the reserved share.
+    pub(super) without_reserve: Rule,
+}
+
+impl TierRules {
+    pub(super) fn new(full: Rule, reserved: Option<ReservedShare>) -> Self {
+        let set_aside = reserved.map_or(0, |share| share.units_of(full.capacity()));
+        Self {
+            full,
+            without_reserve: Rule { set_aside, ..full },
+        }
+    }
+}
+
+/// The share of a limit's capacity that its `set_aside` setting reserves for listed callers.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReservedShare {
+    pub(super) millionths: u64,
+}
+
+impl ReservedShare {
+    pub(super) const MILLION: u64 = 1_000_000;
+
+    /// Rounds up to whole units.
+    fn units_of(self, capacity: u64) -> u64 {
+        let product = u128::from(capacity).saturating_mul(self.millionths.into());
+        let units = u64::try_from(product.div_ceil(Self::MILLION.into())).unwrap_or(u64::MAX);
+        units.min(capacity)
+    }
+}
+
+/// Maps the listed values of one attribute to a `T` each, such as a tier's rules or its burst.
+#[derive(Debug)]
+pub(super) struct TierMap<T> {
+    reader: AttributeReader,
+    by_value: HashMap<String, T>,
+    /// The values that are networks, longest prefix first.
+    by_network: Vec<NetworksOfLength<T>>,
+}
+
+#[derive(Debug)]
+struct NetworksOfLength<T> {
+    prefix_length: u8,
+    tiers: HashMap<IpNet, T>,
+}
+
+impl<T: Copy> TierMap<T> {
+    pub(super) fn new(reader: AttributeReader, listed: Vec<(String, T)>) -> Self {
+        let mut by_value = HashMap::new();
+        let mut by_length: BTreeMap<u8, HashMap<IpNet, T>> = BTreeMap::new();
+        for (value, tier) in listed {
+            if reader.kind == ValueKind::Address
+                && let Some(network) = parse_network(&value)
+            {
+                by_length
+                    .entry(network.prefix_len())
+                    .or_default()
+                    .insert(network, tier);
+            }
+            // The tier `Example.org` of a host matches both that spelling and `example.org`.
+            let spellings = reader.spellings(&value);
+            by_value.insert(spellings.written, tier);
+            by_value.entry(spellings.normalized).or_insert(tier);
+        }
+        let longest_first = by_length.into_iter().rev();
+        let by_network = longest_first.map(|(prefix_length, tiers)| NetworksOfLength {
+            prefix_length,
+            tiers,
+        });
+        Self {
+            reader,
+            by_value,
+            by_network: by_network.collect(),
+        }
+    }
+
+    pub(super) fn attribute(&self) -> &str {
+        &self.reader.name
+    }
+
+    /// `None` if the check's value is missing or not listed. A path that servers read in two ways matches by either.
+    #[inline]
+    pub(super) fn find(&self, attributes: &Attributes<'_>) -> Option<&T> {
+        let value = self.reader.canonical_value(attributes)?;
+        if !self.by_network.is_empty()
+            && let Some(address) = parse_address(value.trim())
+        {
+            return self.by_network.iter().find_map(|networks| {
+                let network = IpNet::new(address, networks.prefix_length).ok()?.trunc();
+                networks.tiers.get(&network)
+            });
+        }
+        self.by_value.get(&*value).or_else(|| {
+            let alternative = self.reader.alternative_path(attributes)?;
+            self.by_value.get(&*alternative)
+        })
     }
 }

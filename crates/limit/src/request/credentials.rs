@@ -4,7 +4,9 @@ use std::fmt;
 
 use crate::key::{HashKey, KeyHasher};
 
-/// A masked value shows its last four characters only if it has at least this many.
+/// A mask shows this many of a credential's last characters, or none.
+const SUFFIX_CHARS: usize = 4;
+/// A mask has a suffix only if the credential has at least this many characters.
 const MIN_LENGTH_FOR_SUFFIX: usize = 20;
 /// Parts of a name that indicate a credential wherever they appear.
 const FRAGMENTS: [&str; 13] = [
@@ -47,60 +49,80 @@ pub fn is_mask(value: &str) -> bool {
 pub(crate) struct Mask<'a> {
     suffix: &'a str,
     hash: u64,
-    /// The hash's length in hexadecimal digits.
-    digits: usize,
+    length: MaskLength,
+}
+
+/// How much of its hash a mask has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MaskLength {
+    /// The upper 32 bits, which reports show.
+    Short,
+    /// All 64 bits, which an override stores.
+    Full,
+}
+
+impl MaskLength {
+    const fn hex_digits(self) -> usize {
+        match self {
+            Self::Short => 8,
+            Self::Full => 16,
+        }
+    }
 }
 
 impl<'a> Mask<'a> {
-    /// The digits that reports show.
-    pub(crate) const SHORT: usize = 8;
-    /// The digits that an override stores.
-    const FULL: usize = 16;
-
     /// The mask of a credential, with the full hash.
     pub(crate) fn of(secret: &'a str, hash_key: &HashKey) -> Self {
         // The end of Basic credentials is the end of a password.
         let has_suffix =
             secret.chars().count() >= MIN_LENGTH_FOR_SUFFIX && !secret.starts_with("Basic ");
-        let start = secret.char_indices().nth_back(3).filter(|_| has_suffix);
+        let suffix = match secret.char_indices().nth_back(SUFFIX_CHARS - 1) {
+            Some((start, _)) if has_suffix => secret.get(start..).unwrap_or(""),
+            Some(_) | None => "",
+        };
         let mut hasher = KeyHasher::new(hash_key);
         hasher.part(b"mask");
         hasher.part(secret.as_bytes());
         Self {
-            suffix: start.and_then(|(at, _)| secret.get(at..)).unwrap_or(""),
+            suffix,
             hash: hasher.finish().high(),
-            digits: Self::FULL,
+            length: MaskLength::Full,
         }
     }
 
     /// Parses a mask of either length.
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
-        let (suffix, hash) = text.strip_prefix("***")?.rsplit_once('#')?;
-        let is_valid = [0, 4].contains(&suffix.chars().count())
-            && [Self::SHORT, Self::FULL].contains(&hash.len())
-            && hash.bytes().all(|it| it.is_ascii_hexdigit());
-        Some(Self {
+        let (suffix, digits) = text.strip_prefix("***")?.rsplit_once('#')?;
+        let mut lengths = [MaskLength::Short, MaskLength::Full].into_iter();
+        let length = lengths.find(|it| it.hex_digits() == digits.len())?;
+        let is_valid = matches!(suffix.chars().count(), 0 | SUFFIX_CHARS)
+            && digits.bytes().all(|it| it.is_ascii_hexdigit());
+        let hash = u64::from_str_radix(digits, 16).ok()?;
+        is_valid.then_some(Self {
             suffix,
-            hash: u64::from_str_radix(hash, 16).ok().filter(|_| is_valid)?,
-            digits: hash.len(),
+            hash,
+            length,
         })
     }
 
-    /// Keeps the first `digits` of the hash, which must be one of the two lengths.
-    pub(crate) const fn shortened(mut self, digits: usize) -> Self {
-        if digits < self.digits {
-            self.hash >>= 32;
-            self.digits = Self::SHORT;
+    /// The form that reports show.
+    pub(crate) const fn short(self) -> Self {
+        match self.length {
+            MaskLength::Short => self,
+            MaskLength::Full => Self {
+                hash: self.hash >> 32,
+                length: MaskLength::Short,
+                ..self
+            },
         }
-        self
     }
 
-    pub(crate) const fn digits(self) -> usize {
-        self.digits
+    pub(crate) const fn length(self) -> MaskLength {
+        self.length
     }
 
     /// Adds the mask to a hash of several values.
-    pub(crate) fn hash(self, hasher: &mut KeyHasher) {
+    pub(crate) fn write_to(self, hasher: &mut KeyHasher) {
         hasher.part(self.suffix.as_bytes());
         hasher.part(&self.hash.to_le_bytes());
     }
@@ -108,7 +130,7 @@ impl<'a> Mask<'a> {
 
 impl fmt::Display for Mask<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let digits = self.digits;
+        let digits = self.length.hex_digits();
         write!(f, "***{}#{:0digits$x}", self.suffix, self.hash)
     }
 }

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
 
-use super::{HEADER, Repeated, ascii_lowercase, chain, is_credential, path::before};
+use super::{HEADER, Repeated, ascii_lowercase, is_credential, map_cow, path::before};
 
 /// Request headers that are defined as lists, so that all of their lines belong to one value.
 const LISTS: [&str; 11] = [
@@ -88,11 +88,11 @@ pub(super) fn value<'a>(
     repeated: Repeated,
 ) -> Option<Cow<'a, str>> {
     let lines = lines.into_iter();
-    let lines = lines.map(|line| chain(line, |line| line.trim().into()));
+    let lines = lines.map(|line| map_cow(line, |line| line.trim().into()));
     if LISTS.contains(&attribute.strip_prefix(HEADER)?) {
         return Repeated::Join.choose(lines);
     }
-    repeated.choose(lines.map(|line| chain(line, |line| split_joined(attribute, line, repeated))))
+    repeated.choose(lines.map(|line| map_cow(line, |line| split_joined(attribute, line, repeated))))
 }
 
 /// Chooses one value from a line that a proxy may have joined from several. Commas may also be part of a value, so the

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
-use super::chain;
+use super::map_cow;
 
 /// The printable bytes that stay percent-encoded inside a segment.
 const RESERVED: &[u8] = b" \"#%/<>?\\`{}";
@@ -54,7 +54,12 @@ impl<'a> Target<'a> {
 
 /// Normalises percent-encoding, merges repeated slashes and resolves dot segments.
 pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
-    chain(encode(path), |path| resolve(path, Slashes::Merge))
+    map_cow(encode(path), |path| resolve(path, Slashes::Merge))
+}
+
+/// The normalised path of a request target, which may be an absolute URL and have a query or a fragment.
+pub(crate) fn normalize_target(target: &str) -> Cow<'_, str> {
+    normalize(before(Target::split(target).path, '#'))
 }
 
 /// The other way in which some servers read a path, normalised; `None` if servers agree.
@@ -67,7 +72,7 @@ pub(crate) fn alternative(path: &str) -> Option<String> {
         return None;
     }
     // In RFC 3986, `..` removes an empty segment. nginx merges slashes first. So `/a//../b` is `/a/b` or `/b`.
-    let strict = chain(resolve(&encoded, Slashes::Keep), normalize);
+    let strict = map_cow(resolve(&encoded, Slashes::Keep), normalize);
     (strict != normalize(&encoded)).then(|| strict.into_owned())
 }
 
@@ -89,7 +94,7 @@ pub(crate) fn without_parameters(path: &str) -> Cow<'_, str> {
         return Cow::Borrowed(path);
     }
     let segments: Vec<_> = path.split('/').map(|it| before(it, ';')).collect();
-    chain(segments.join("/").into(), |it| resolve(it, Slashes::Merge))
+    map_cow(segments.join("/").into(), |it| resolve(it, Slashes::Merge))
 }
 
 pub(crate) fn without_trailing_slash(path: &str) -> Cow<'_, str> {

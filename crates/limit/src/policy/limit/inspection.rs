@@ -31,7 +31,7 @@ pub struct LimitDescription {
 impl LimitDescription {
     pub(super) fn new(spec: &LimitSpec, options: &LimitOptions, hash_key: &HashKey) -> Self {
         let shown = |name: &str, value: &str| match options.rules.is_masked(name) {
-            true => Mask::of(value, hash_key).shortened(Mask::SHORT).to_string(),
+            true => Mask::of(value, hash_key).short().to_string(),
             false => value.to_owned(),
         };
         let condition = |(name, values): &(String, Vec<String>)| {
@@ -73,42 +73,27 @@ impl Limit {
     /// The attribute that varies its rule: `plan` in `by = "plan"`, or else `quota` in `from = "quota"`.
     #[must_use]
     pub fn tier_attribute(&self) -> Option<&str> {
-        let mut settings = self.from_attributes.iter().flat_map(|it| it.attributes());
-        self.tiers.attribute().or_else(|| settings.next())
+        let mut settings = self.rules.per_check.iter().flat_map(|it| it.attributes());
+        self.rules.tiers.attribute().or_else(|| settings.next())
     }
 
     /// Whether reports mask this attribute's values.
     #[must_use]
     pub fn masks(&self, attribute: &str) -> bool {
-        self.shared.attribute_rules.is_masked(attribute)
+        self.attribute_rules().is_masked(attribute)
     }
 
     /// The first key attribute that an operator gave as a mask. See [`Attributes::accept_masks`].
     #[must_use]
     pub fn masked_attribute(&self, attributes: &Attributes<'_>) -> Option<&str> {
-        let mut names = self.shared.key.iter().map(String::as_str);
+        let mut names = self.key().iter().map(String::as_str);
         names.find(|name| self.masks(name) && attributes.is_mask(name))
     }
 
     /// The alias of the counter for these attributes; `None` if its key has no credential.
     #[must_use]
     pub fn alias_of(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
-        if self.shared.masked_key.is_empty() {
-            return None;
-        }
-        let mut hasher = self.shared.prefix.clone();
-        for (name, value) in self.counted_key(attributes) {
-            hasher.part(name.as_bytes());
-            if self.masks(name) {
-                let mask = attributes.mask(name);
-                let mask = mask.unwrap_or_else(|| Mask::of(&value, &self.shared.hash_key));
-                // Reports show the short form, so that is all that a query may have.
-                mask.shortened(Mask::SHORT).hash(&mut hasher);
-            } else {
-                hasher.part(value.as_bytes());
-            }
-        }
-        Some(hasher.finish())
+        self.shared.key.alias(attributes)
     }
 }
 

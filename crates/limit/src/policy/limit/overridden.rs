@@ -13,13 +13,11 @@
 
 use std::sync::Arc;
 
-use super::Limit;
+use super::{Limit, rule_selector::RuleSelector};
 use crate::{
     policy::{
-        compile,
         overrides::{Override, OverrideId},
         spec::TierNumber,
-        tiers::{TierRules, Tiers},
     },
     request::Attributes,
     rule::Rule,
@@ -31,7 +29,7 @@ use crate::{
 pub(super) struct Overridden {
     id: OverrideId,
     /// Set for a block and for an `unlimited` override, which no counter decides.
-    verdict: Option<Verdict>,
+    fixed_verdict: Option<Verdict>,
 }
 
 impl Limit {
@@ -51,75 +49,69 @@ impl Limit {
     #[must_use]
     #[inline]
     pub fn fixed_verdict(&self) -> Option<&Verdict> {
-        self.overridden.as_ref()?.verdict.as_ref()
+        self.overridden.as_ref()?.fixed_verdict.as_ref()
     }
 
-    /// This limit under an override, for a check with these attributes. `rule` is what the check
-    /// would get without the override. The copy's [`representative_rule`](Self::usual_rule) is `rule` with
-    /// the override's number. `None` if the override is `unlimited` or its number is invalid.
+    /// A copy of this limit for a check to which an override applies. `rule` is what the check would get without the
+    /// override. `None` if the override is `unlimited` or its number is invalid.
     #[must_use]
     pub fn with_override(
         &self,
-        by: &Override,
+        entry: &Override,
         rule: &Rule,
         attributes: &Attributes<'_>,
     ) -> Option<Self> {
-        let rule = self.overridden_rule(by.value, rule, attributes)?;
-        Some(self.copy(by.id, rule))
+        let TierNumber::Units(number) = entry.value else {
+            return None;
+        };
+        let rule = self.overridden_rule(rule, number, attributes)?;
+        Some(self.with_rule(entry.id, rule))
     }
 
-    /// `rule` with an override's number. A limit that reserves a share for privileged checks reserves it of that number.
+    /// `rule` with an override's number; `None` if the algorithm cannot take that number.
     #[inline]
     pub(in crate::policy) fn overridden_rule(
         &self,
-        number: TierNumber,
         rule: &Rule,
+        number: u64,
         attributes: &Attributes<'_>,
     ) -> Option<Rule> {
-        let TierNumber::Units(units) = number else {
-            return None;
-        };
-        let rule = compile::renumbered(rule, units).ok()?;
-        Some(match self.shared.set_aside_share {
-            None => rule,
-            share @ Some(_) => self.rule_by_privilege(&TierRules::new(rule, share), attributes),
-        })
+        self.rules.overridden_rule(rule, number, attributes)
     }
 
-    /// The rule of some limited tier. A check whose own tier is unlimited has no rule for an override to start from.
+    /// The rule that an override starts from if the check has none, because its *tier* (such as its plan) is unlimited.
     pub(in crate::policy) fn rule_of_any_tier(&self, attributes: &Attributes<'_>) -> Option<Rule> {
-        self.rule_in_tier(self.tiers.representative()?, attributes)
-            .ok()
+        let tier = self.rules.tiers.representative()?;
+        self.rules.rule_in_tier(tier, attributes).ok()
     }
 
     /// A copy with a fixed verdict. It names the check's `policy`, because one block may cover all policies.
-    pub(in crate::policy) fn copy_with_verdict(
+    pub(in crate::policy) fn with_fixed_verdict(
         &self,
         policy: &str,
         id: OverrideId,
         rule: Rule,
         verdict: Verdict,
     ) -> Self {
-        let verdict = Some(verdict);
         Self {
             policy: policy.into(),
-            overridden: Some(Overridden { id, verdict }),
-            ..self.copy(id, rule)
+            overridden: Some(Overridden {
+                id,
+                fixed_verdict: Some(verdict),
+            }),
+            ..self.with_rule(id, rule)
         }
     }
 
-    /// A copy whose only rule is `rule`. That rule already reflects the check's attributes, so
-    /// the copy drops the settings that choose one.
+    /// A copy whose only rule is `rule`, which already reflects the check's attributes.
     #[inline]
-    pub(in crate::policy) fn copy(&self, id: OverrideId, rule: Rule) -> Self {
+    pub(in crate::policy) fn with_rule(&self, id: OverrideId, rule: Rule) -> Self {
         Self {
-            overridden: Some(Overridden { id, verdict: None }),
-            tiers: Tiers::One(TierRules {
-                privileged: rule,
-                others: rule,
+            overridden: Some(Overridden {
+                id,
+                fixed_verdict: None,
             }),
-            from_attributes: None,
-            privileged: None,
+            rules: RuleSelector::always(rule),
             shared: Arc::clone(&self.shared),
             policy: Arc::clone(&self.policy),
             cost: self.cost.clone(),

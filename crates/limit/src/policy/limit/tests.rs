@@ -128,12 +128,12 @@ fn all_tiers_share_the_largest_capacity_as_ceiling() {
         ],
         default: number(60),
     };
-    let tiers =
-        super::compile::tiers_of(&spec, &crate::LimitOptions::default()).expect("a valid spec");
+    let tiers = crate::policy::compile::compile_tiers(&spec, &crate::LimitOptions::default())
+        .expect("a valid spec");
     for (plan, capacity) in [("pro", 6000), ("none", 0), ("free", 60)] {
         let rules = tiers.rules(&attributes(&[("plan", plan)]));
         let rules = rules.expect("a limited tier");
-        for rule in [rules.privileged, rules.others] {
+        for rule in [rules.full, rules.without_reserve] {
             assert_eq!((rule.capacity(), rule.ceiling), (capacity, 6000), "{plan}");
         }
     }

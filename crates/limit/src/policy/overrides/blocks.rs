@@ -1,33 +1,27 @@
 //! Finds the *block* that refuses a check. A block is an operator's order to refuse all checks with certain attributes.
 //!
-//! Blocks with the same policy and attribute names share a hash [`Table`]. Those on `ip` are in one
-//! table and those on `user` and `method` in another, so a check does two lookups however many there are.
-//! If several blocks match, the one that lasts longest applies.
+//! Blocks with the same attribute names and [`Scope`] share a hash table. Those on `ip` are in one table and those on
+//! `user` and `method` in another, so a check does two lookups however many blocks there are. If several blocks match,
+//! the one that lasts longest applies.
 //!
-//! A block belongs to no limit, but responses and metrics report refusals by limit. So each table
-//! has a *placeholder*: a limit of 0 called `blocked`, whose key is the table's attribute names.
-//!
-//! One block can be in several tables:
-//!
-//! - A block of all policies is in one table for each way of comparing values, because one policy may
-//!   ignore the case of `user` while another does not.
-//! - A check rarely states `route.id` itself. A route template such as `/users/{id}` derives it from the
-//!   path. A block on such an attribute is also in one table for each template that supplies it.
+//! A block belongs to no limit, but responses and metrics report refusals by limit. So each table has a *placeholder*:
+//! a limit of 0 called `blocked`, whose key is the table's attribute names.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    FixedVerdict, Override, admitted, attribute_error, error,
-    table::{Column, Row, Table},
+    FixedVerdict, Override,
+    table::{Column, OverrideTable, Row},
 };
 use crate::{
     key::HashKey,
     policy::{
-        AppliedLimit, Limit, Policies, Policy, compile, parse_network,
+        AppliedLimit, Limit, Policies, Policy,
         route::{self, ROUTE},
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError},
     },
-    request::Attributes,
+    request::{AttributeRules, Attributes},
+    rule::Rule,
     units::{Cost, Nanos},
     verdict::{Outcome, Reason, Verdict},
 };
@@ -36,8 +30,8 @@ use crate::{
 const BLOCKED: &str = "blocked";
 /// The policy of that limit in metrics. No configured policy can have this name.
 const METRICS_POLICY: &str = "(overrides)";
-/// The most tables of blocks that a change may lead to, apart from those for route templates. A check looks up each
-/// one that applies to its policy.
+/// The most tables that a change may lead to, apart from those for route templates. A check looks up each one that
+/// applies to its policy.
 const MAX_BLOCK_TABLES: usize = 256;
 
 /// All blocks of a node.
@@ -53,166 +47,224 @@ pub(super) struct Blocks {
 
 #[derive(Debug)]
 struct BlockTable {
-    /// `None` for all policies that compare values as the table's placeholder does.
-    policy: Option<String>,
-    /// The route template by which the table reads a check's path.
-    template: Option<String>,
-    table: Table,
-}
-
-/// The checks that one table of blocks is for.
-struct BlockScope<'p> {
-    /// `None` for all policies that have the attribute rules of `policy`.
-    policy_name: Option<&'p str>,
-    policy: &'p Policy,
-    template: Option<&'p str>,
+    scope: Scope,
+    table: OverrideTable,
 }
 
 impl Blocks {
     pub(super) fn new(hash_key: HashKey) -> Result<Self, SpecError> {
-        let metrics_limit = Limit::internal(METRICS_POLICY, placeholder(Vec::new()), &hash_key)?;
-        Ok(Self {
-            hash_key,
-            metrics_limit: Arc::new(metrics_limit),
-            tables: Vec::new(),
-            attributes: Arc::default(),
-        })
+        let metrics_limit = Limit::internal(METRICS_POLICY, placeholder_spec(), &hash_key)?;
+        Ok(Self::empty(hash_key, Arc::new(metrics_limit)))
     }
 
-    /// No blocks, but the same metrics.
-    pub(super) fn emptied(&self) -> Self {
+    pub(super) fn empty_with_same_metrics(&self) -> Self {
+        Self::empty(self.hash_key, Arc::clone(&self.metrics_limit))
+    }
+
+    fn empty(hash_key: HashKey, metrics_limit: Arc<Limit>) -> Self {
         Self {
-            hash_key: self.hash_key,
-            metrics_limit: Arc::clone(&self.metrics_limit),
+            hash_key,
+            metrics_limit,
             tables: Vec::new(),
             attributes: Arc::default(),
         }
     }
 
-    pub(super) fn tables(&self) -> impl Iterator<Item = &Table> {
+    pub(super) fn tables(&self) -> impl Iterator<Item = &OverrideTable> {
         self.tables.iter().map(|it| &it.table)
     }
 
-    /// Refuses a block that would need a table beyond [`MAX_BLOCK_TABLES`]. `new_tables` has the policy
-    /// and attribute names of each table that earlier blocks of the same request will add.
-    pub(super) fn reserve_table(
-        &self,
-        new: &Override,
-        new_tables: &mut Vec<(Option<String>, Vec<String>)>,
-    ) -> Result<(), SpecError> {
-        let counted = || self.tables.iter().filter(|it| it.template.is_none());
-        if !new.is_block() || counted().any(|it| it.policy == new.policy && it.has_names_of(new)) {
-            return Ok(());
-        }
-        let names = new.attributes.iter().map(|it| it.name.clone()).collect();
-        let table = (new.policy.clone(), names);
-        if !new_tables.contains(&table) {
-            new_tables.push(table);
-        }
-        if counted().count().saturating_add(new_tables.len()) > MAX_BLOCK_TABLES {
-            let right = format!("at most {MAX_BLOCK_TABLES} among all blocks");
-            let wrong = "too many combinations of policy and attribute names";
-            return Err(error("attributes", wrong, right));
-        }
-        Ok(())
-    }
-
-    /// Applies `change` to each table that a block belongs in. Creates missing tables, and drops empty ones.
-    pub(super) fn edit(
-        &mut self,
-        block: &Override,
-        policies: &Policies,
-        change: impl Fn(&mut Table),
-    ) -> Result<(), SpecError> {
-        for scope in block_scopes(block, policies)? {
-            let columns = block_columns(block, scope.policy);
-            let is_it = |it: &BlockTable| {
-                it.policy.as_deref() == scope.policy_name
-                    && it.template.as_deref() == scope.template
-                    && it.has_names_of(block)
-                    && it.table.columns == columns
-                    && *it.table.limit.attribute_rules() == scope.policy.rules
-            };
-            let before = self.tables.len();
-            if !self.tables.iter().any(is_it) {
-                self.tables.push(self.new_table(block, &scope)?);
-            }
-            for found in self.tables.iter_mut().filter(|it| is_it(it)) {
-                change(&mut found.table);
-            }
-            self.tables.retain(|it| !it.table.is_empty());
-            if self.tables.len() != before {
-                let names: BTreeSet<_> = self.tables().flat_map(|it| it.limit.key()).collect();
-                self.attributes = names.into_iter().cloned().collect();
-            }
-        }
-        Ok(())
-    }
-
-    fn new_table(&self, block: &Override, scope: &BlockScope<'_>) -> Result<BlockTable, SpecError> {
-        let mut spec = placeholder(block.attributes.iter().map(|it| it.name.clone()).collect());
-        let template = scope.template.map(str::to_owned);
-        // A limit that matches a template can read its parameters from a check's path.
-        let condition = template.clone().map(|it| (ROUTE.to_owned(), vec![it]));
-        spec.matches.extend(condition);
-        let options = LimitOptions {
-            rules: Arc::clone(&scope.policy.rules),
-            ..LimitOptions::default()
-        };
-        let mut limit = Limit::with_options("", spec, options, &self.hash_key)?;
-        limit.inherit(&self.metrics_limit);
-        let columns = block_columns(block, scope.policy);
-        Ok(BlockTable {
-            policy: scope.policy_name.map(str::to_owned),
-            template,
-            table: Table::new(Arc::new(limit), columns, self.hash_key),
-        })
-    }
-
-    /// The refusal of a check of the policy called `name`, if a block matches it.
+    /// The refusal of a check, if a block matches it.
     #[inline]
     pub(super) fn find(
         &self,
-        (name, policy): (&str, &Policy),
+        policy_name: &str,
+        policy: &Policy,
         attributes: &Attributes<'_>,
         unix_ms: u64,
     ) -> Option<FixedVerdict> {
-        let mut longest: Option<(&Row, &Limit)> = None;
-        let rank = |it: &Row| (it.expires_at_ms, it.id);
-        for BlockTable {
-            policy: of, table, ..
-        } in &self.tables
-        {
-            let applies = match of {
-                Some(of) => of == name,
-                None => *table.limit.attribute_rules() == policy.rules,
-            };
-            if applies {
-                table.find(attributes, None, unix_ms, |row| {
-                    if longest.is_none_or(|(known, _)| rank(row) > rank(known)) {
-                        longest = Some((row, &table.limit));
-                    }
+        let mut longest: Option<Match<'_>> = None;
+        for BlockTable { scope, table } in &self.tables {
+            if !scope.includes(policy_name, policy) {
+                continue;
+            }
+            table.for_each_match(attributes, None, unix_ms, |row| {
+                let found = Match {
+                    row,
+                    placeholder: &table.limit,
+                };
+                if longest.is_none_or(|longest| found.outlasts(longest)) {
+                    longest = Some(found);
+                }
+            });
+        }
+        longest?.refusal(policy_name, attributes, unix_ms)
+    }
+
+    /// Applies `change` to each table that a block belongs in. Creates missing tables, and drops empty ones.
+    pub(super) fn edit_tables_of(
+        &mut self,
+        block: &Override,
+        policies: &Policies,
+        change: impl Fn(&mut OverrideTable),
+    ) -> Result<(), SpecError> {
+        for scope in Scope::all_of(block, policies)? {
+            let count_before = self.tables.len();
+            if let Some(existing) = self.tables.iter_mut().find(|it| it.is_for(block, &scope)) {
+                change(&mut existing.table);
+            } else {
+                let mut table = self.new_table(block, &scope)?;
+                change(&mut table);
+                self.tables.push(BlockTable { scope, table });
+            }
+            self.tables.retain(|it| !it.table.is_empty());
+            if self.tables.len() != count_before {
+                self.refresh_attributes();
+            }
+        }
+        Ok(())
+    }
+
+    fn refresh_attributes(&mut self) {
+        let names: BTreeSet<_> = self.tables().flat_map(|it| it.limit.key()).collect();
+        self.attributes = names.into_iter().cloned().collect();
+    }
+
+    fn new_table(&self, block: &Override, scope: &Scope) -> Result<OverrideTable, SpecError> {
+        let mut spec = placeholder_spec();
+        spec.key = block.attribute_names().cloned().collect();
+        if let Some(template) = &scope.template {
+            // A limit that matches a template can read its parameters from a check's path.
+            spec.matches
+                .push((ROUTE.to_owned(), vec![template.clone()]));
+        }
+        let options = LimitOptions {
+            rules: Arc::clone(&scope.attribute_rules),
+            ..LimitOptions::default()
+        };
+        let mut placeholder = Limit::with_options("", spec, options, &self.hash_key)?;
+        placeholder.share_tally_of(&self.metrics_limit);
+        Ok(OverrideTable::new(
+            Arc::new(placeholder),
+            scope.columns_of(block),
+            self.hash_key,
+        ))
+    }
+}
+
+impl BlockTable {
+    fn is_for(&self, block: &Override, scope: &Scope) -> bool {
+        self.has_names_of(block)
+            && self.scope == *scope
+            && self.table.columns == scope.columns_of(block)
+    }
+
+    fn has_names_of(&self, block: &Override) -> bool {
+        self.table.limit.key().iter().eq(block.attribute_names())
+    }
+}
+
+fn placeholder_spec() -> LimitSpec {
+    let window = Nanos::from_millis(1_000);
+    LimitSpec::new(
+        BLOCKED,
+        LimitNumber::One(0),
+        AlgorithmSpec::FixedWindow { window },
+    )
+}
+
+/// Which checks a table is for, and how it reads their attributes.
+#[derive(Debug, PartialEq, Eq)]
+struct Scope {
+    /// The policy's name, or `None` for all policies that have these attribute rules.
+    policy: Option<String>,
+    /// How values are compared. One policy may ignore the case of `user` while another does not.
+    attribute_rules: Arc<AttributeRules>,
+    /// A route template such as `/users/{id}`, by which the table derives `route.id` from a check's path.
+    template: Option<String>,
+}
+
+impl Scope {
+    /// The scopes of the tables that a block belongs in: one for each distinct set of attribute rules among its
+    /// policies, and one for each route template that supplies its attributes.
+    fn all_of(block: &Override, policies: &Policies) -> Result<Vec<Self>, SpecError> {
+        let mut scopes = Vec::new();
+        for policy in block.distinct_policies(policies)? {
+            scopes.push(Self {
+                policy: block.policy.clone(),
+                attribute_rules: Arc::clone(&policy.attribute_rules),
+                template: None,
+            });
+        }
+        for (name, policy) in policies.iter().filter(|(name, _)| block.covers(name)) {
+            for template in templates_for(block, policy) {
+                scopes.push(Self {
+                    policy: Some(name.to_owned()),
+                    attribute_rules: Arc::clone(&policy.attribute_rules),
+                    template: Some(template.to_owned()),
                 });
             }
         }
-        let (block, limit) = longest?;
-        let rule = *limit.representative_rule()?;
-        // A permanent block has no time left to report.
-        let left = block
-            .source
-            .expires_at_ms
-            .map(|at| at.saturating_sub(unix_ms));
-        let left = left.map(Nanos::from_millis);
-        let verdict = Verdict {
-            outcome: Outcome::Refuse(Reason::Banned),
-            retry_after: left,
-            more_after: left.unwrap_or_default(),
-            reset_after: left.unwrap_or_default(),
-            ..admitted(&rule)
-        };
+        Ok(scopes)
+    }
+
+    #[inline]
+    fn includes(&self, policy_name: &str, policy: &Policy) -> bool {
+        match &self.policy {
+            Some(name) => name == policy_name,
+            None => self.attribute_rules == policy.attribute_rules,
+        }
+    }
+
+    fn columns_of(&self, block: &Override) -> Vec<Column> {
+        let attributes = block.attributes.iter();
+        attributes
+            .map(|it| Column::for_block(it, &self.attribute_rules))
+            .collect()
+    }
+}
+
+/// The policy's templates that supply all of a block's route attributes; none if the block has no such attribute.
+fn templates_for<'p>(block: &Override, policy: &'p Policy) -> BTreeSet<&'p str> {
+    let needed: Vec<_> = block
+        .attribute_names()
+        .filter(|name| route::is_route_attribute(name))
+        .collect();
+    if needed.is_empty() {
+        return BTreeSet::new();
+    }
+    let supplies_all = |template: &&str| needed.iter().all(|name| route::supplies(template, name));
+    policy.route_templates().filter(supplies_all).collect()
+}
+
+/// A block that matches a check, and the placeholder of its table.
+#[derive(Clone, Copy)]
+struct Match<'a> {
+    row: &'a Row,
+    placeholder: &'a Limit,
+}
+
+impl Match<'_> {
+    /// The id breaks a tie, so that all nodes choose the same block.
+    fn outlasts(self, other: Self) -> bool {
+        (self.row.expires_at_ms, self.row.id) > (other.row.expires_at_ms, other.row.id)
+    }
+
+    fn refusal(
+        self,
+        policy_name: &str,
+        attributes: &Attributes<'_>,
+        unix_ms: u64,
+    ) -> Option<FixedVerdict> {
+        let Self { row, placeholder } = self;
+        let rule = *placeholder.representative_rule()?;
+        let key = placeholder.key_of(attributes).ok().flatten()?;
+        let ms_left = row.entry.expires_at_ms.map(|at| at.saturating_sub(unix_ms));
+        let verdict = blocked_verdict(&rule, ms_left.map(Nanos::from_millis));
+        let limit = Arc::new(placeholder.with_fixed_verdict(policy_name, row.id, rule, verdict));
         let applied = AppliedLimit {
-            key: limit.key_of(attributes).ok()??,
-            limit: Arc::new(limit.copy_with_verdict(name, block.id, rule, verdict)),
+            limit,
+            key,
             rule,
             cost: Cost::ONE,
         };
@@ -220,85 +272,66 @@ impl Blocks {
     }
 }
 
-impl BlockTable {
-    fn has_names_of(&self, block: &Override) -> bool {
-        let names = block.attributes.iter().map(|it| &it.name);
-        self.table.limit.key().iter().eq(names)
+/// `time_left` is `None` for a permanent block.
+fn blocked_verdict(rule: &Rule, time_left: Option<Nanos>) -> Verdict {
+    Verdict {
+        outcome: Outcome::Refuse(Reason::Banned),
+        used: 0,
+        remaining: rule.open_capacity(),
+        retry_after: time_left,
+        more_after: time_left.unwrap_or_default(),
+        reset_after: time_left.unwrap_or_default(),
+        delay: Nanos::ZERO,
+        charged_slice: 0,
     }
 }
 
-/// The tables that a block belongs in: one for each set of attribute rules, and one for each template of a policy that
-/// supplies the block's route attributes.
-fn block_scopes<'p>(
-    block: &'p Override,
-    policies: &'p Policies,
-) -> Result<Vec<BlockScope<'p>>, SpecError> {
-    let without_template = |policy| BlockScope {
-        policy_name: block.policy.as_deref(),
-        policy,
-        template: None,
-    };
-    let scopes = block.scope(policies)?.into_iter().map(without_template);
-    let mut scopes: Vec<_> = scopes.collect();
-    let names = block.attributes.iter().map(|it| it.name.as_str());
-    let route_attributes: Vec<_> = names.filter(|it| route::is_route_attribute(it)).collect();
-    if route_attributes.is_empty() {
-        return Ok(scopes);
+/// Keeps a batch of new blocks within [`MAX_BLOCK_TABLES`], before any of them is inserted.
+pub(super) struct TableBudget<'a> {
+    existing: &'a Blocks,
+    /// The tables that the admitted blocks will add.
+    planned: Vec<PlannedTable>,
+}
+
+#[derive(PartialEq, Eq)]
+struct PlannedTable {
+    policy: Option<String>,
+    attribute_names: Vec<String>,
+}
+
+impl<'a> TableBudget<'a> {
+    pub(super) const fn new(existing: &'a Blocks) -> Self {
+        Self {
+            existing,
+            planned: Vec::new(),
+        }
     }
-    let supplies_all = |template: &&str| {
-        route_attributes
+
+    /// Refuses a block that would need one table too many.
+    pub(super) fn admit(&mut self, block: &Override) -> Result<(), SpecError> {
+        let existing = self
+            .existing
+            .tables
             .iter()
-            .all(|it| route::supplies(template, it))
-    };
-    for (name, policy) in policies.iter().filter(|(name, _)| block.covers(name)) {
-        let templates: BTreeSet<_> = policy.route_templates().filter(supplies_all).collect();
-        scopes.extend(templates.into_iter().map(|template| BlockScope {
-            policy_name: Some(name),
-            policy,
-            template: Some(template),
-        }));
-    }
-    Ok(scopes)
-}
-
-pub(super) fn validate_block(block: &Override, policy: &Policy) -> Result<(), SpecError> {
-    if !(1..=compile::MAX_KEY_ATTRIBUTES).contains(&block.attributes.len()) {
-        let right = "from 1 to 16 attributes of the checks to refuse";
-        return Err(error("attributes", "missing, or too many", right));
-    }
-    let columns = block_columns(block, policy);
-    let mut networks = (block.attributes.iter().zip(columns)).filter(|it| it.1 == Column::Network);
-    if let Some((attribute, _)) = networks.next()
-        && parse_network(&attribute.value).is_none()
-    {
-        let right = "an address, or a network such as 203.0.113.0/24";
-        return Err(attribute_error(&attribute.name, "invalid address", right));
-    }
-    match networks.next() {
-        Some((second, _)) => Err(attribute_error(
-            &second.name,
-            "a second address",
-            "only one",
-        )),
-        None => Ok(()),
-    }
-}
-
-/// How a policy compares each of a block's attributes: as text, as a mask or as a network.
-fn block_columns(block: &Override, policy: &Policy) -> Vec<Column> {
-    let columns = block.attributes.iter().map(|it| match Column::of(it) {
-        Column::Text if policy.attribute_rules().is_address(&it.name) => Column::Network,
-        column @ (Column::Text | Column::Mask(_) | Column::Network) => column,
-    });
-    columns.collect()
-}
-
-/// A placeholder limit of 0, by which a block is reported like any other refusal.
-fn placeholder(key: Vec<String>) -> LimitSpec {
-    let window = Nanos::from_millis(1_000);
-    let algorithm = AlgorithmSpec::FixedWindow { window };
-    LimitSpec {
-        key,
-        ..LimitSpec::new(BLOCKED, LimitNumber::One(0), algorithm)
+            .filter(|it| it.scope.template.is_none());
+        let has_table = existing
+            .clone()
+            .any(|it| it.scope.policy == block.policy && it.has_names_of(block));
+        if has_table {
+            return Ok(());
+        }
+        let table = PlannedTable {
+            policy: block.policy.clone(),
+            attribute_names: block.attribute_names().cloned().collect(),
+        };
+        if !self.planned.contains(&table) {
+            self.planned.push(table);
+        }
+        if existing.count().saturating_add(self.planned.len()) > MAX_BLOCK_TABLES {
+            let problem = "too many combinations of policy and attribute names";
+            let expected = format!("at most {MAX_BLOCK_TABLES} among all blocks");
+            return Err(SpecError::new("attributes", problem, expected));
+        }
+        Ok(())
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! Say the limit `per-user` allows 100 a minute, and the operator gives `user = alice` 500. A check by
 //! alice first selects its limits from the policy. [`OverrideIndex::apply`] then finds the override, and
-//! replaces `per-user` with a copy that allows 500. An override may also *lift* a limit: make it unlimited.
+//! replaces `per-user` with a copy that allows 500. An override may also make a limit unlimited.
 //!
-//! The overrides of one limit share a hash [`Table`], so a check does one lookup for each overridden
+//! The overrides of one limit share a hash table, so a check does one lookup for each overridden
 //! limit. A key's own override wins over one for all keys, and otherwise the one that was set later.
 //! *Blocks*, which refuse checks outright, are in [`Blocks`].
 //!
@@ -13,21 +13,23 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
-    FixedVerdict, Override, OverrideError, OverrideId, OverrideSpec, admitted, attribute_error,
-    blocks::{Blocks, validate_block},
-    error, mistakes,
-    table::{Column, Row, Table},
+    FixedVerdict, Override, OverrideError, OverrideId, OverrideSpec,
+    blocks::{Blocks, TableBudget},
+    compile::compile_override,
+    mistakes,
+    table::{Column, OverrideTable, Row},
+    validation,
 };
 use crate::{
     key::{HashKey, KeyHash},
     policy::{
-        AppliedLimit, AppliedLimits, CallKind, CheckError, CounterSelection, Limit, Policies,
-        Policy, compile, parse_network,
+        AppliedLimit, AppliedLimits, CallKind, CheckError, Limit, Policies, Policy,
         spec::{SpecError, TierNumber},
     },
     request::Attributes,
     rule::{Enforcement, Rule},
-    units::Cost,
+    units::{Cost, Nanos},
+    verdict::{Outcome, Verdict},
 };
 
 /// The overrides of a node, arranged for lookup by a check's attributes.
@@ -37,8 +39,8 @@ pub struct OverrideIndex {
     hash_key: HashKey,
     blocks: Blocks,
     /// The tables of overridden limits, by policy name.
-    limits: BTreeMap<String, Vec<Table>>,
-    inactive: usize,
+    limit_tables: BTreeMap<String, Vec<OverrideTable>>,
+    inactive_count: usize,
     /// The overrides with a [stale mask](Self::stale_mask_count), each with the last policies that fitted its mask.
     stale_masks: BTreeMap<OverrideId, Arc<Policies>>,
 }
@@ -55,7 +57,11 @@ impl OverrideIndex {
     /// An empty index for new policies. It keeps this one's metrics.
     #[must_use]
     pub fn for_policies(&self, policies: Arc<Policies>) -> Self {
-        Self::empty(policies, self.hash_key, self.blocks.emptied())
+        Self::empty(
+            policies,
+            self.hash_key,
+            self.blocks.empty_with_same_metrics(),
+        )
     }
 
     const fn empty(policies: Arc<Policies>, hash_key: HashKey, blocks: Blocks) -> Self {
@@ -63,8 +69,8 @@ impl OverrideIndex {
             policies,
             hash_key,
             blocks,
-            limits: BTreeMap::new(),
-            inactive: 0,
+            limit_tables: BTreeMap::new(),
+            inactive_count: 0,
             stale_masks: BTreeMap::new(),
         }
     }
@@ -84,10 +90,11 @@ impl OverrideIndex {
     /// The number of overrides that do not fit the policies. See [`validate`](Self::validate).
     #[must_use]
     pub const fn inactive_count(&self) -> usize {
-        self.inactive
+        self.inactive_count
     }
 
-    /// The overrides whose credential is compared differently since a reload, so that their mask may no longer match.
+    /// The number of overrides whose credential is compared differently since a reload. An override stores only a
+    /// *mask* (a hash) of the credential, which may then no longer match.
     #[must_use]
     pub fn stale_mask_count(&self) -> usize {
         self.stale_masks.len()
@@ -114,20 +121,32 @@ impl OverrideIndex {
         specs: Vec<OverrideSpec>,
         unix_ms: u64,
     ) -> Result<Vec<Override>, OverrideError> {
-        let mut new_tables = Vec::new();
-        let mut compile_one = |spec| {
-            let new = Override::from_spec(spec, &self.policies, &self.hash_key, unix_ms)?;
-            self.validate(&new)?;
-            self.blocks.reserve_table(&new, &mut new_tables)?;
-            Ok(new)
-        };
-        let compiled = specs.into_iter().enumerate().map(|(index, spec)| {
-            compile_one(spec).map_err(|error: SpecError| match error.field.as_str() {
-                "policy" | "limit" => OverrideError::UnknownTarget { index, error },
-                _ => OverrideError::Invalid { index, error },
-            })
-        });
-        compiled.collect()
+        let mut budget = TableBudget::new(&self.blocks);
+        let mut compiled = Vec::new();
+        for (index, spec) in specs.into_iter().enumerate() {
+            match self.compile_one(spec, unix_ms, &mut budget) {
+                Ok(entry) => compiled.push(entry),
+                Err(error) if matches!(error.field.as_str(), "policy" | "limit") => {
+                    return Err(OverrideError::UnknownTarget { index, error });
+                }
+                Err(error) => return Err(OverrideError::Invalid { index, error }),
+            }
+        }
+        Ok(compiled)
+    }
+
+    fn compile_one(
+        &self,
+        spec: OverrideSpec,
+        unix_ms: u64,
+        budget: &mut TableBudget<'_>,
+    ) -> Result<Override, SpecError> {
+        let entry = compile_override(spec, &self.policies, &self.hash_key, unix_ms)?;
+        self.validate(&entry)?;
+        if entry.is_block() {
+            budget.admit(&entry)?;
+        }
+        Ok(entry)
     }
 
     /// Whether an override can apply under these policies. One that cannot is *inactive* until they change.
@@ -135,50 +154,16 @@ impl OverrideIndex {
     /// # Errors
     /// [`SpecError`] says why it cannot.
     pub fn validate(&self, entry: &Override) -> Result<(), SpecError> {
-        if entry.is_block() {
-            let scope = entry.scope(&self.policies)?;
-            return scope.iter().try_for_each(|it| validate_block(entry, it));
-        }
-        let limit = entry.target(&self.policies)?;
-        let Some(rule) = limit.representative_rule() else {
-            let wrong = format!(
-                "limit `{}` is an exemption and counts nothing",
-                limit.name()
-            );
-            return Err(error("value", wrong, "another limit, or a block"));
-        };
-        if let TierNumber::Units(units) = entry.value {
-            // This fails if the algorithm cannot take that number.
-            compile::renumbered(rule, units)?;
-        }
-        let is_key = entry.attributes.len() == limit.key().len()
-            && entry
-                .attributes
-                .iter()
-                .all(|it| limit.key().contains(&it.name));
-        if !entry.attributes.is_empty() && !is_key {
-            let right = format!("the limit's key attributes: {}", limit.key().join(", "));
-            return Err(error("attributes", "the limit's key has changed", right));
-        }
-        for attribute in &entry.attributes {
-            let (name, text) = (&attribute.name, &attribute.value);
-            // A network is a valid key only if the limit groups addresses by exactly that prefix.
-            if limit.attribute_rules().is_address(name)
-                && let Some(network) = parse_network(text)
-                && limit.counted_value(name, &network.addr().to_string()) != *text
-            {
-                let wrong = "the limit does not count by this network";
-                let right = "one address; only a block takes networks";
-                return Err(attribute_error(name, wrong, right));
-            }
-        }
-        Ok(())
+        validation::validate(entry, &self.policies)
     }
 
     /// Adds an override. It must not be in the index yet.
     pub fn insert(&mut self, entry: &Arc<Override>) {
-        if self.edit(entry, |table| table.insert(entry)).is_err() {
-            self.inactive = self.inactive.saturating_add(1);
+        if self
+            .edit_tables_of(entry, |table| table.insert(entry))
+            .is_err()
+        {
+            self.inactive_count = self.inactive_count.saturating_add(1);
         }
     }
 
@@ -195,29 +180,41 @@ impl OverrideIndex {
     /// Removes an override that was added.
     pub fn remove(&mut self, entry: &Override) {
         self.stale_masks.remove(&entry.id);
-        if self.edit(entry, |table| table.remove(entry)).is_err() {
-            self.inactive = self.inactive.saturating_sub(1);
+        if self
+            .edit_tables_of(entry, |table| table.remove(entry))
+            .is_err()
+        {
+            self.inactive_count = self.inactive_count.saturating_sub(1);
         }
     }
 
     /// Changes the tables of an override. Creates those that are missing, and drops those that become empty.
-    fn edit(&mut self, entry: &Override, change: impl Fn(&mut Table)) -> Result<(), SpecError> {
+    fn edit_tables_of(
+        &mut self,
+        entry: &Override,
+        change: impl Fn(&mut OverrideTable),
+    ) -> Result<(), SpecError> {
         self.validate(entry)?;
-        let policies = Arc::clone(&self.policies);
         if entry.is_block() {
-            return self.blocks.edit(entry, &policies, change);
+            return self.blocks.edit_tables_of(entry, &self.policies, change);
         }
-        let limit = entry.target(&policies)?;
-        let column = |name: &String| entry.attributes.iter().find(|it| it.name == *name);
-        let columns = limit.key().iter().filter_map(column);
-        let columns: Vec<_> = columns.map(Column::of).collect();
-        let tables = self.limits.entry(limit.policy().to_owned()).or_default();
-        let is_it = |table: &Table| Arc::ptr_eq(&table.limit, limit) && table.columns == columns;
-        if !tables.iter().any(is_it) {
-            let table = Table::new(Arc::clone(limit), columns.clone(), self.hash_key);
+        let limit = entry.find_limit(&self.policies)?;
+        let key_attributes = limit.key().iter().filter_map(|name| entry.attribute(name));
+        let columns: Vec<_> = key_attributes.map(Column::for_key).collect();
+        let tables = self
+            .limit_tables
+            .entry(limit.policy().to_owned())
+            .or_default();
+        let existing = tables
+            .iter_mut()
+            .find(|it| Arc::ptr_eq(&it.limit, limit) && it.columns == columns);
+        if let Some(table) = existing {
+            change(table);
+        } else {
+            let mut table = OverrideTable::new(Arc::clone(limit), columns, self.hash_key);
+            change(&mut table);
             tables.push(table);
         }
-        tables.iter_mut().filter(|it| is_it(it)).for_each(change);
         tables.retain(|table| !table.is_empty());
         Ok(())
     }
@@ -230,7 +227,7 @@ impl OverrideIndex {
         attributes: &Attributes<'_>,
         unix_ms: u64,
     ) -> Option<FixedVerdict> {
-        self.blocks.find((name, policy), attributes, unix_ms)
+        self.blocks.find(name, policy, attributes, unix_ms)
     }
 
     /// The override that sets a limit's number for these attributes, if any.
@@ -241,21 +238,25 @@ impl OverrideIndex {
         attributes: &Attributes<'_>,
         unix_ms: u64,
     ) -> Option<&Arc<Override>> {
-        let tables = self.limits.get(limit.policy())?;
-        find_in(tables, limit, attributes, None, unix_ms).map(|row| &row.source)
+        let tables = self.limit_tables.get(limit.policy())?;
+        find_winner(tables, limit, attributes, None, unix_ms).map(|row| &row.entry)
     }
 
     /// Reports show a credential as a *mask* with 8 hexadecimal digits of its hash, and overrides store
     /// 16. Given the short mask, this returns the long one that some override has. It reads all overrides.
     #[must_use]
     pub fn full_mask(&self, mask: &str) -> Option<&str> {
-        let tables = self.blocks.tables().chain(self.limits.values().flatten());
-        let mut masks = tables.flat_map(Table::masks);
+        let tables = self
+            .blocks
+            .tables()
+            .chain(self.limit_tables.values().flatten());
+        let mut masks = tables.flat_map(OverrideTable::masks);
         masks.find(|it| it.len() > mask.len() && it.starts_with(mask))
     }
 
     /// Changes the limits that [`Policy::select`] returned for a check. An override with a number
-    /// replaces its limit, or adds it if the check's tier was unlimited. A lifted limit is removed and returned.
+    /// replaces its limit, or adds it if the check's tier was unlimited. A limit that is overridden to
+    /// `unlimited` is removed, and returned with its fixed verdict.
     ///
     /// # Errors
     /// Those of [`Limit::apply`], for a limit whose tier is unlimited but which an override gives a number.
@@ -267,36 +268,36 @@ impl OverrideIndex {
         unix_ms: u64,
         applied: &mut AppliedLimits,
     ) -> Result<Vec<FixedVerdict>, CheckError> {
-        let mut lifted = Vec::new();
-        let Some(tables) = self.limits.get(name) else {
-            return Ok(lifted);
+        let mut unlimited = Vec::new();
+        let Some(tables) = self.limit_tables.get(name) else {
+            return Ok(unlimited);
         };
         for limit in policy.limits() {
             let selected = applied.iter_mut().find(|it| Arc::ptr_eq(&it.limit, limit));
-            let key = selected.as_ref().map(|it| it.key);
-            let Some(row) = find_in(tables, limit, attributes, key, unix_ms) else {
+            let known_key = selected.as_ref().map(|it| it.key);
+            let Some(row) = find_winner(tables, limit, attributes, known_key, unix_ms) else {
                 continue;
             };
-            match (selected, row.number) {
-                (Some(selected), TierNumber::Units(_)) => {
-                    if let Some(rule) =
-                        limit.overridden_rule(row.number, &selected.rule, attributes)
-                    {
+            let Some(selected) = selected else {
+                if is_only_unlimited_by_tier(policy, limit, attributes, call) {
+                    applied.extend(limit_unlimited_tier(limit, &row.entry, attributes, cost)?);
+                }
+                continue;
+            };
+            match row.number {
+                TierNumber::Units(number) => {
+                    if let Some(rule) = limit.overridden_rule(&selected.rule, number, attributes) {
                         selected.rule = rule;
-                        selected.limit = Arc::new(limit.copy(row.id, rule));
+                        selected.limit = Arc::new(limit.with_rule(row.id, rule));
                     }
                 }
-                (Some(selected), TierNumber::Unlimited) => {
-                    lifted.push(lift(limit, row.id, selected.key, selected.rule));
+                TierNumber::Unlimited => {
+                    unlimited.push(make_unlimited(selected, row.id));
                     applied.retain(|it| !Arc::ptr_eq(&it.limit, limit));
                 }
-                (None, _) if is_only_unlimited_by_tier(policy, limit, attributes, call) => {
-                    applied.extend(impose(limit, &row.source, attributes, cost)?);
-                }
-                (None, _) => {}
             }
         }
-        Ok(lifted)
+        Ok(unlimited)
     }
 }
 
@@ -315,61 +316,73 @@ fn is_only_unlimited_by_tier(
 }
 
 /// Applies an override's number to a check whose tier is unlimited.
-fn impose(
+fn limit_unlimited_tier(
     limit: &Limit,
-    by: &Override,
+    entry: &Override,
     attributes: &Attributes<'_>,
     cost: Cost,
 ) -> Result<Option<AppliedLimit>, CheckError> {
     let rule = limit.rule_of_any_tier(attributes);
-    let Some(copy) = rule.and_then(|rule| limit.with_override(by, &rule, attributes)) else {
+    let Some(copy) = rule.and_then(|rule| limit.with_override(entry, &rule, attributes)) else {
         return Ok(None);
     };
-    let application = copy.apply(attributes, cost)?;
-    Ok(
-        application.map(|CounterSelection { key, rule, cost }| AppliedLimit {
-            limit: Arc::new(copy),
-            key,
-            rule,
-            cost,
-        }),
-    )
+    let selection = copy.apply(attributes, cost)?;
+    Ok(selection.map(|it| AppliedLimit::new(Arc::new(copy), it)))
 }
 
-/// The override that wins among those of a limit. `key` is the check's key under that limit, if it is known.
+/// The override that wins among those of a limit. `known_key` is the check's key under that limit, if the caller has it.
 #[inline]
-fn find_in<'t>(
-    tables: &'t [Table],
+fn find_winner<'t>(
+    tables: &'t [OverrideTable],
     limit: &Limit,
     attributes: &Attributes<'_>,
-    key: Option<KeyHash>,
+    known_key: Option<KeyHash>,
     unix_ms: u64,
 ) -> Option<&'t Row> {
-    let mut best: Option<&Row> = None;
-    let rank = |it: &Row| (!it.source.attributes.is_empty(), it.source.set_at_ms, it.id);
+    let mut winner: Option<&Row> = None;
     for table in tables.iter().filter(|it| it.limit.name() == limit.name()) {
-        table.find(attributes, key, unix_ms, |row| {
-            if best.is_none_or(|known| rank(row) > rank(known)) {
-                best = Some(row);
+        table.for_each_match(attributes, known_key, unix_ms, |row| {
+            if winner.is_none_or(|winner| precedence(row) > precedence(winner)) {
+                winner = Some(row);
             }
         });
     }
-    best
+    winner
 }
 
-/// A lifted limit is reported as not enforced, so that it appears in no rate limit header.
-fn lift(limit: &Limit, by: OverrideId, key: KeyHash, rule: Rule) -> FixedVerdict {
+/// An override of one key beats one of all keys, and then the later one wins. The id breaks a tie.
+fn precedence(row: &Row) -> (bool, u64, OverrideId) {
+    let is_for_one_key = !row.entry.attributes.is_empty();
+    (is_for_one_key, row.entry.set_at_ms, row.id)
+}
+
+/// Admits a check on a selected limit. The limit is reported as not enforced, so that it is in no rate limit header.
+fn make_unlimited(selected: &AppliedLimit, id: OverrideId) -> FixedVerdict {
     let rule = Rule {
         enforcement: Enforcement::Shadow,
-        ..rule
+        ..selected.rule
     };
-    FixedVerdict {
-        applied: AppliedLimit {
-            limit: Arc::new(limit.copy_with_verdict(limit.policy(), by, rule, admitted(&rule))),
-            key,
-            rule,
-            cost: Cost::ONE,
-        },
-        verdict: admitted(&rule),
+    let verdict = admit_uncounted(&rule);
+    let original = &selected.limit;
+    let applied = AppliedLimit {
+        limit: Arc::new(original.with_fixed_verdict(original.policy(), id, rule, verdict)),
+        key: selected.key,
+        rule,
+        cost: Cost::ONE,
+    };
+    FixedVerdict { applied, verdict }
+}
+
+/// The verdict of a limit that admits without counting.
+const fn admit_uncounted(rule: &Rule) -> Verdict {
+    Verdict {
+        outcome: Outcome::Allow,
+        used: 0,
+        remaining: rule.open_capacity(),
+        retry_after: Some(Nanos::ZERO),
+        more_after: Nanos::ZERO,
+        reset_after: Nanos::ZERO,
+        delay: Nanos::ZERO,
+        charged_slice: 0,
     }
 }

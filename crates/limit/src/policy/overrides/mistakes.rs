@@ -3,11 +3,11 @@
 //! A value that is surely a mistake, such as half of a masked credential, is refused. A value that some caller of the
 //! check API could really send is accepted with a warning. No message quotes a value, which may be a credential.
 
-use super::{Override, OverrideAttribute, OverrideSpec, attribute_error, one_of};
+use super::{Override, OverrideAttribute, OverrideSpec, one_of};
 use crate::{
     policy::{
         DEFAULT_POLICY, Policies, Policy,
-        attribute_comparison::{Field, as_in_http},
+        attribute_comparison::{AttributeReader, normalize_as_http},
         parse_network,
         route::{self, ROUTE},
         spec::SpecError,
@@ -26,7 +26,7 @@ pub(super) fn check_value(
     rules: &AttributeRules,
 ) -> Result<(), SpecError> {
     let is_cut = value.ends_with('…') && value.chars().count() == REPORTED_CHARS + 1;
-    let (wrong, right) = match name {
+    let (problem, expected) = match name {
         _ if rules.is_masked(name) && is_mask(value) => return Ok(()),
         _ if rules.is_masked(name) && value.starts_with("***") => (
             "is an incomplete mask",
@@ -50,19 +50,19 @@ pub(super) fn check_value(
         ),
         _ => return Ok(()),
     };
-    Err(attribute_error(name, wrong, right))
+    Err(SpecError::in_attribute(name, problem, expected))
 }
 
 /// Why an accepted override may not select the intended checks.
-pub(super) fn warnings(value: &Override, policies: &Policies) -> Vec<String> {
-    let covered = policies.iter().filter(|(name, _)| value.covers(name));
+pub(super) fn warnings(entry: &Override, policies: &Policies) -> Vec<String> {
+    let covered = policies.iter().filter(|(name, _)| entry.covers(name));
     let covered: Vec<_> = covered.map(|(_, policy)| policy).collect();
     let warning = |attribute: &OverrideAttribute| {
         let text = doubtful_name(&attribute.name, &covered)
             .or_else(|| doubtful_value(attribute, &covered).map(str::to_owned))?;
         Some(format!("`{}`: {text}", attribute.name))
     };
-    value.attributes.iter().filter_map(warning).collect()
+    entry.attributes.iter().filter_map(warning).collect()
 }
 
 fn doubtful_name(name: &str, policies: &[&Policy]) -> Option<String> {
@@ -137,12 +137,14 @@ fn doubtful_credential(name: &str, value: &str, rules: &AttributeRules) -> Optio
     if !rules.is_masked(name) || is_mask(value) {
         return None;
     }
-    let field = Field::new(name, rules);
+    let reader = AttributeReader::new(name, rules);
     if value.contains('*') {
         Some(NO_WILDCARDS)
     } else if is_mask(&format!("***{value}")) {
         Some("this looks like a mask without its leading ***, but was taken as the credential")
-    } else if field.fold(value) != field.fold(&as_in_http(name, value, rules)) {
+    } else if reader.canonicalize(value)
+        != reader.canonicalize(&normalize_as_http(name, value, rules))
+    {
         Some(
             "the credential was normalised as in a proxied request, for example `bearer x` to `Bearer x`; \
              if a caller passes your spelling to /v1/check, give the mask that `tollgate top` shows",
@@ -156,13 +158,13 @@ fn doubtful_credential(name: &str, value: &str, rules: &AttributeRules) -> Optio
 ///
 /// For example, a block stores the mask of `K2`. After `ignore_case` is added, a check with `K2` yields the mask of `k2`.
 /// The stored mask cannot be converted, because the credential is gone.
-pub(super) fn has_stale_mask(value: &Override, earlier: &Policies, now: &Policies) -> bool {
+pub(super) fn has_stale_mask(entry: &Override, earlier: &Policies, now: &Policies) -> bool {
     let is_stale = |attribute: &OverrideAttribute| {
-        let mut covered = now.iter().filter(|(name, _)| value.covers(name));
+        let mut covered = now.iter().filter(|(name, _)| entry.covers(name));
         covered.any(|(name, policy)| {
             // A new policy is compared with the policies that the override covered.
             let namesake = earlier.policy(name).map(|it| vec![it]);
-            let before = namesake.or_else(|| value.scope(earlier).ok());
+            let before = namesake.or_else(|| entry.distinct_policies(earlier).ok());
             let differs = |it: &&Policy| {
                 !it.attribute_rules()
                     .folds_alike(policy.attribute_rules(), &attribute.name)
@@ -170,6 +172,6 @@ pub(super) fn has_stale_mask(value: &Override, earlier: &Policies, now: &Policie
             before.is_some_and(|before| before.iter().all(differs))
         })
     };
-    let mut credentials = value.attributes.iter().filter(|it| it.is_masked);
+    let mut credentials = entry.attributes.iter().filter(|it| it.is_masked);
     credentials.any(is_stale)
 }

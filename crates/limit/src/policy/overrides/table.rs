@@ -1,13 +1,12 @@
 //! A hash table of an operator's overrides that have the same attribute names, such as all blocks on `user` and `ip`.
 //!
-//! Each attribute is a *column*, and each override a row, stored under a *fingerprint*: a hash of its
-//! values. A check hashes its own values in the same way and looks the result up.
+//! Each attribute is a *column*. Each override is a row, stored under a hash of its values, and a check hashes its own
+//! values in the same way to find the rows that match. The hash has two parts:
 //!
-//! - Text is hashed exactly as for a counter's key. A check that already has its key for this limit
-//!   therefore need not hash again.
-//! - A credential is hashed as its *mask*, the redacted form that overrides store.
-//! - A network is mixed in last. The address `10.1.2.3` does not say whether to look for `10.0.0.0/8`
-//!   or `10.1.2.0/24`, so a check probes once for each prefix length that the table contains.
+//! 1. The *value hash* covers all columns except a network. It is computed like the key of a counter, so a check that
+//!    already has its key need not hash again.
+//! 2. A network is mixed into that. The address `10.1.2.3` does not say whether to look for `10.0.0.0/8` or
+//!    `10.1.2.0/24`, so a check does one lookup for each prefix length that the table contains.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -16,36 +15,27 @@ use std::{
 
 use hashbrown::HashTable;
 use ipnet::IpNet;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use super::{Override, OverrideAttribute, OverrideId};
 use crate::{
-    key::{HashKey, KeyHash, KeyHasher},
-    policy::{Limit, attribute_comparison::as_in_http, parse_network, spec::TierNumber},
-    request::{Attributes, credentials::Mask, parse_address},
+    key::{HashKey, KeyHash},
+    policy::{Limit, attribute_comparison::normalize_as_http, parse_network, spec::TierNumber},
+    request::{
+        AttributeRules, Attributes,
+        credentials::{Mask, MaskLength},
+        parse_address,
+    },
 };
 
-/// How a table compares one attribute.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Column {
-    Text,
-    /// By this many hexadecimal digits of a credential's hash.
-    Mask(usize),
-    /// At most one column of a table holds networks.
-    Network,
-}
-
-impl Column {
-    pub(super) fn of(attribute: &OverrideAttribute) -> Self {
-        let mask = Mask::parse(&attribute.value).filter(|_| attribute.is_masked);
-        mask.map_or(Self::Text, |mask| Self::Mask(mask.digits()))
-    }
-}
+/// The value hash in a table that has no column, or only a network. A constant spares each check a SipHash.
+const NO_VALUES: u64 = 0;
+/// The expiry of a permanent override.
+const NEVER: u64 = u64::MAX;
 
 #[derive(Debug)]
-pub(super) struct Table {
-    /// The overridden limit or, for blocks, a placeholder. Its key attributes are the columns, and
-    /// it normalises a check's values.
+pub(super) struct OverrideTable {
+    /// The limit whose key attributes name the columns, and which brings values into their canonical form.
     pub(super) limit: Arc<Limit>,
     /// Empty for an override without attributes, which applies to every key.
     pub(super) columns: Vec<Column>,
@@ -55,24 +45,61 @@ pub(super) struct Table {
     rows: HashTable<Row>,
 }
 
+/// How a table compares one attribute.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Column {
+    Text,
+    /// A credential is compared by its *mask*, the redacted form that overrides store.
+    Mask(MaskLength),
+    /// An address matches a network that contains it. A table has at most one such column.
+    Network,
+}
+
+impl Column {
+    /// The column for an attribute of a limit's key.
+    pub(super) fn for_key(attribute: &OverrideAttribute) -> Self {
+        match Mask::parse(&attribute.value) {
+            Some(mask) if attribute.is_masked => Self::Mask(mask.length()),
+            Some(_) | None => Self::Text,
+        }
+    }
+
+    /// The column for an attribute of a block, which can also be a network.
+    pub(super) fn for_block(attribute: &OverrideAttribute, rules: &AttributeRules) -> Self {
+        match Self::for_key(attribute) {
+            Self::Text if rules.is_address(&attribute.name) => Self::Network,
+            column @ (Self::Text | Self::Mask(_) | Self::Network) => column,
+        }
+    }
+}
+
+/// An override in a table. The row repeats the fields that every matching check reads, which saves a cache miss.
+#[derive(Debug)]
+pub(super) struct Row {
+    hash: u64,
+    pub(super) id: OverrideId,
+    pub(super) number: TierNumber,
+    /// In Unix milliseconds, or [`NEVER`].
+    pub(super) expires_at_ms: u64,
+    pub(super) entry: Arc<Override>,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PrefixLength {
     is_ipv4: bool,
     bits: u8,
 }
 
-/// An override in a table. The row repeats the fields that every matching check reads, which saves a cache miss.
-#[derive(Debug)]
-pub(super) struct Row {
-    fingerprint: u64,
-    pub(super) id: OverrideId,
-    pub(super) number: TierNumber,
-    /// In Unix milliseconds, and `u64::MAX` if it never expires.
-    pub(super) expires_at_ms: u64,
-    pub(super) source: Arc<Override>,
+/// The two ways in which a check may spell an override's value.
+#[derive(Clone, Copy)]
+enum Spelling {
+    /// As the operator wrote it, such as `Example.com`. A caller of the check API may pass that.
+    Written,
+    /// As it is extracted from an HTTP request, such as `example.com`.
+    Http,
 }
 
-impl Table {
+impl OverrideTable {
     pub(super) const fn new(limit: Arc<Limit>, columns: Vec<Column>, hash_key: HashKey) -> Self {
         Self {
             limit,
@@ -89,145 +116,166 @@ impl Table {
 
     /// The masks that its overrides store.
     pub(super) fn masks(&self) -> impl Iterator<Item = &str> {
-        let attributes = self.rows.iter().flat_map(|row| &row.source.attributes);
+        let attributes = self.rows.iter().flat_map(|row| &row.entry.attributes);
         let masked = attributes.filter(|it| it.is_masked);
         masked.map(|it| it.value.as_str())
     }
 
-    pub(super) fn insert(&mut self, source: &Arc<Override>) {
-        if let Some(length) = self.network_of(source).map(PrefixLength::of)
-            && !self.prefix_lengths.contains(&length)
-        {
-            self.prefix_lengths.push(length);
-        }
-        for fingerprint in self.fingerprints(source) {
-            let row = Row {
-                fingerprint,
-                id: source.id,
-                number: source.value,
-                expires_at_ms: source.expires_at_ms.unwrap_or(u64::MAX),
-                source: Arc::clone(source),
+    pub(super) fn insert(&mut self, entry: &Arc<Override>) {
+        if let Some(network) = self.network_of(entry) {
+            let length = PrefixLength {
+                is_ipv4: network.addr().is_ipv4(),
+                bits: network.prefix_len(),
             };
-            self.rows
-                .insert_unique(fingerprint, row, |it| it.fingerprint);
+            if !self.prefix_lengths.contains(&length) {
+                self.prefix_lengths.push(length);
+            }
+        }
+        for hash in self.row_hashes(entry) {
+            let row = Row {
+                hash,
+                id: entry.id,
+                number: entry.value,
+                expires_at_ms: entry.expires_at_ms.unwrap_or(NEVER),
+                entry: Arc::clone(entry),
+            };
+            self.rows.insert_unique(hash, row, |row| row.hash);
         }
     }
 
-    pub(super) fn remove(&mut self, source: &Override) {
-        for fingerprint in self.fingerprints(source) {
-            let is_it = |row: &Row| row.fingerprint == fingerprint && row.id == source.id;
-            if let Ok(row) = self.rows.find_entry(fingerprint, is_it) {
+    pub(super) fn remove(&mut self, entry: &Override) {
+        for hash in self.row_hashes(entry) {
+            if let Ok(row) = self
+                .rows
+                .find_entry(hash, |row| row.hash == hash && row.id == entry.id)
+            {
                 row.remove();
             }
         }
     }
 
-    /// An override has two fingerprints if a value has two spellings. A caller of the check API may
-    /// pass `Example.com` as the operator wrote it, while an HTTP request yields `example.com`.
-    fn fingerprints(&self, source: &Override) -> SmallVec<[u64; 2]> {
-        let (mut as_written, mut from_http) = (self.limit.key_prefix(), self.limit.key_prefix());
-        for (position, (name, column)) in self.limit.key().iter().zip(&self.columns).enumerate() {
-            let text = value_of(source, name);
-            let spellings = [text, &as_in_http(name, text, self.limit.attribute_rules())];
-            for (hasher, spelling) in [&mut as_written, &mut from_http].into_iter().zip(spellings) {
-                match column {
-                    Column::Text => {
-                        let normalised = self.limit.counted_value(name, spelling);
-                        begin_column(hasher, position, name).part(normalised.as_bytes());
-                    }
-                    Column::Mask(_) => {
-                        if let Some(mask) = Mask::parse(text) {
-                            mask.hash(begin_column(hasher, position, name));
-                        }
-                    }
-                    Column::Network => {}
-                }
-            }
-        }
-        let network = self.network_of(source);
-        let fingerprint = |hasher: &KeyHasher| {
-            let values = match self.has_hashed_columns() {
-                true => hasher.finish().low(),
-                false => NO_VALUES,
-            };
-            network.map_or(values, |it| mix_network(values, it.addr(), it.prefix_len()))
-        };
-        let mut both = SmallVec::from_buf([fingerprint(&as_written), fingerprint(&from_http)]);
-        both.dedup();
-        both
-    }
-
-    /// Visits the overrides that match a check's attributes and have not expired. `key` is the
-    /// check's key under the table's limit, if it is known.
+    /// Visits the overrides that match a check's attributes and have not expired. `known_key` is the key of the check's
+    /// counter under the table's limit, if the caller has it.
     #[inline]
-    pub(super) fn find<'t>(
+    pub(super) fn for_each_match<'t>(
         &'t self,
         attributes: &Attributes<'_>,
-        key: Option<KeyHash>,
+        known_key: Option<KeyHash>,
         unix_ms: u64,
         mut visit: impl FnMut(&'t Row),
     ) {
-        let Some(values) = self.hash_values(attributes, key) else {
+        let Some(value_hash) = self.value_hash_of_check(attributes, known_key) else {
             return;
         };
-        let rows = |fingerprint| {
-            let rows = self.rows.iter_hash(fingerprint);
-            rows.filter(move |row| row.fingerprint == fingerprint && row.expires_at_ms > unix_ms)
-        };
-        let Some(name) = self.network_attribute() else {
-            return rows(values).for_each(visit);
-        };
-        let value = attributes.value(name);
-        let Some(address) = value.and_then(|it| parse_address(it.trim_ascii())) else {
+        let Some(network_attribute) = self.network_attribute() else {
+            self.unexpired_rows(value_hash, unix_ms).for_each(visit);
             return;
         };
-        for length in &self.prefix_lengths {
-            if length.is_ipv4 == address.is_ipv4() {
-                for row in rows(mix_network(values, address, length.bits)) {
-                    // The mix is cheap and can collide.
-                    if self
-                        .network_of(&row.source)
-                        .is_some_and(|it| it.contains(&address))
-                    {
-                        visit(row);
-                    }
+        let text = attributes.value(network_attribute);
+        let Some(address) = text.and_then(|it| parse_address(it.trim_ascii())) else {
+            return;
+        };
+        let lengths = self.prefix_lengths.iter();
+        for length in lengths.filter(|it| it.is_ipv4 == address.is_ipv4()) {
+            let hash = mix_network(value_hash, address, length.bits);
+            for row in self.unexpired_rows(hash, unix_ms) {
+                // The mix is cheap and can collide.
+                let network = self.network_of(&row.entry);
+                if network.is_some_and(|it| it.contains(&address)) {
+                    visit(row);
                 }
             }
         }
     }
 
-    /// Hashes a check's values of all columns but the network. `None` if the check lacks one.
     #[inline]
-    fn hash_values(&self, attributes: &Attributes<'_>, key: Option<KeyHash>) -> Option<u64> {
-        if !self.has_hashed_columns() {
+    fn unexpired_rows(&self, hash: u64, unix_ms: u64) -> impl Iterator<Item = &Row> {
+        let candidates = self.rows.iter_hash(hash);
+        candidates.filter(move |row| row.hash == hash && row.expires_at_ms > unix_ms)
+    }
+
+    /// The hashes under which an override is stored: one for each distinct [`Spelling`].
+    fn row_hashes(&self, entry: &Override) -> SmallVec<[u64; 2]> {
+        let row_hash = |spelling| {
+            let value_hash = self.value_hash_of_override(entry, spelling);
+            match self.network_of(entry) {
+                Some(network) => mix_network(value_hash, network.addr(), network.prefix_len()),
+                None => value_hash,
+            }
+        };
+        let mut hashes: SmallVec<_> =
+            smallvec![row_hash(Spelling::Written), row_hash(Spelling::Http)];
+        hashes.dedup();
+        hashes
+    }
+
+    fn value_hash_of_override(&self, entry: &Override, spelling: Spelling) -> u64 {
+        if !self.has_value_columns() {
+            return NO_VALUES;
+        }
+        let mut key = self.limit.key_builder().start();
+        for (name, column) in self.limit.key().iter().zip(&self.columns) {
+            let written = entry.attribute(name).map_or("", |it| &it.value);
+            match column {
+                Column::Text => {
+                    let value = match spelling {
+                        Spelling::Written => written,
+                        Spelling::Http => {
+                            &normalize_as_http(name, written, self.limit.attribute_rules())
+                        }
+                    };
+                    key.add_value(name, &self.limit.counted_value(name, value));
+                }
+                Column::Mask(_) => match Mask::parse(written) {
+                    Some(mask) => key.add_mask(name, mask),
+                    None => key.skip_attribute(),
+                },
+                Column::Network => key.skip_attribute(),
+            }
+        }
+        key.finish().low()
+    }
+
+    /// `None` if the check lacks the attribute of a column.
+    #[inline]
+    fn value_hash_of_check(
+        &self,
+        attributes: &Attributes<'_>,
+        known_key: Option<KeyHash>,
+    ) -> Option<u64> {
+        if !self.has_value_columns() {
             return Some(NO_VALUES);
         }
-        match key.filter(|_| self.columns.iter().all(|it| *it == Column::Text)) {
-            Some(key) => Some(key.low()),
-            None => self.hash_values_afresh(attributes),
+        match known_key {
+            Some(key) if self.columns.iter().all(|it| *it == Column::Text) => Some(key.low()),
+            Some(_) | None => self.hash_attributes(attributes),
         }
     }
 
-    fn hash_values_afresh(&self, attributes: &Attributes<'_>) -> Option<u64> {
-        let mut hasher = self.limit.key_prefix();
-        let normalised = self.limit.counted_key(attributes);
-        for (position, ((name, value), column)) in normalised.zip(&self.columns).enumerate() {
+    fn hash_attributes(&self, attributes: &Attributes<'_>) -> Option<u64> {
+        let mut key = self.limit.key_builder().start();
+        for ((name, value), column) in self.limit.counted_key(attributes).zip(&self.columns) {
+            if value.is_empty() {
+                return None;
+            }
             match column {
-                _ if value.is_empty() => return None,
-                Column::Text => begin_column(&mut hasher, position, name).part(value.as_bytes()),
-                Column::Mask(digits) => {
-                    let mask = attributes.mask(name);
-                    let mask = mask.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
-                    mask.shortened(*digits)
-                        .hash(begin_column(&mut hasher, position, name));
+                Column::Text => key.add_value(name, &value),
+                Column::Mask(length) => {
+                    // An operator's query may have the mask in place of the credential.
+                    let given = attributes.mask(name);
+                    let mask = given.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
+                    match length {
+                        MaskLength::Short => key.add_mask(name, mask.short()),
+                        MaskLength::Full => key.add_mask(name, mask),
+                    }
                 }
-                Column::Network => {}
+                Column::Network => key.skip_attribute(),
             }
         }
-        Some(hasher.finish().low())
+        Some(key.finish().low())
     }
 
-    fn has_hashed_columns(&self) -> bool {
+    fn has_value_columns(&self) -> bool {
         !matches!(self.columns.as_slice(), [] | [Column::Network])
     }
 
@@ -236,51 +284,33 @@ impl Table {
         self.limit.key().get(position).map(String::as_str)
     }
 
-    fn network_of(&self, source: &Override) -> Option<IpNet> {
-        parse_network(value_of(source, self.network_attribute()?))
+    fn network_of(&self, entry: &Override) -> Option<IpNet> {
+        parse_network(&entry.attribute(self.network_attribute()?)?.value)
     }
 }
 
-impl PrefixLength {
-    fn of(network: IpNet) -> Self {
-        Self {
-            is_ipv4: network.addr().is_ipv4(),
-            bits: network.prefix_len(),
-        }
-    }
-}
-
-fn value_of<'a>(source: &'a Override, name: &str) -> &'a str {
-    let attribute = source.attributes.iter().find(|it| it.name == name);
-    attribute.map_or("", |it| it.value.as_str())
-}
-
-/// Hashes a column's name, as [`Limit::key_of`] does. The key prefix already ends with the first column's name.
-fn begin_column<'h>(hasher: &'h mut KeyHasher, position: usize, name: &str) -> &'h mut KeyHasher {
-    if position > 0 {
-        hasher.part(name.as_bytes());
-    }
-    hasher
-}
-
-/// Mixes the first `length` bits of an address into a hash.
+/// Mixes the network of this length around `address` into a hash, by Fibonacci hashing.
 #[inline]
 fn mix_network(hash: u64, address: IpAddr, length: u8) -> u64 {
-    let half = |bits: u128| u64::try_from(bits & u128::from(u64::MAX)).unwrap_or(0);
-    let prefix = match address {
-        IpAddr::V4(it) => {
-            let host_bits = Ipv4Addr::BITS.saturating_sub(length.into());
-            u64::from(it.to_bits()).unbounded_shr(host_bits)
-        }
-        IpAddr::V6(it) => {
-            let host_bits = Ipv6Addr::BITS.saturating_sub(length.into());
-            let prefix = it.to_bits().unbounded_shr(host_bits);
-            half(prefix >> 64).swap_bytes() ^ half(prefix)
-        }
-    };
-    let mixed = (prefix ^ u64::from(length).rotate_right(8)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+    let length_in_top_byte = u64::from(length).rotate_right(8);
+    let mixed = (network_bits(address, length) ^ length_in_top_byte).wrapping_mul(GOLDEN_RATIO);
     hash ^ mixed ^ (mixed >> 32)
 }
 
-/// The hash of the values in a table that has no text or mask column. A constant spares each check a SipHash.
-const NO_VALUES: u64 = 0;
+/// The first `length` bits of an address. More than 64 are folded together.
+#[inline]
+fn network_bits(address: IpAddr, length: u8) -> u64 {
+    match address {
+        IpAddr::V4(address) => {
+            let host_bits = Ipv4Addr::BITS.saturating_sub(length.into());
+            u64::from(address.to_bits()).unbounded_shr(host_bits)
+        }
+        IpAddr::V6(address) => {
+            let host_bits = Ipv6Addr::BITS.saturating_sub(length.into());
+            let bits = address.to_bits().unbounded_shr(host_bits);
+            let low_half = |bits: u128| u64::try_from(bits & u128::from(u64::MAX)).unwrap_or(0);
+            low_half(bits >> 64).swap_bytes() ^ low_half(bits)
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Chooses the rule (the algorithm and its numbers) by which a limit decides one check, in three steps:
+//!
+//! 1. An attribute selects a *tier*, such as 600 a minute for `plan = pro`.
+//! 2. The check may state numbers itself, as with `limit = { from = "quota" }`.
+//! 3. If the limit reserves a share of its capacity for listed callers, every other caller loses that share.
+//!
+//! An operator's override then replaces the limit in the chosen rule.
+
+use crate::{
+    policy::{
+        compile::{
+            compile_reserved_share, compile_tiers, validate_log_limit, validate_permit_limit,
+            validate_units,
+        },
+        condition::Condition,
+        per_check::{InvalidValue, PerCheckRule, set_limit},
+        spec::{LimitOptions, LimitSpec, SpecError},
+        tiers::{ReservedShare, TierRules, Tiers},
+    },
+    request::Attributes,
+    rule::{Algorithm, Rule},
+};
+
+#[derive(Debug)]
+pub(super) struct RuleSelector {
+    pub(super) tiers: Tiers,
+    pub(super) per_check: Option<Box<PerCheckRule>>,
+    reserve: Option<Box<Reserve>>,
+}
+
+/// The compiled `set_aside` setting.
+#[derive(Debug)]
+struct Reserve {
+    share: ReservedShare,
+    /// Selects the checks that may use the share.
+    callers: Condition,
+}
+
+impl RuleSelector {
+    pub(super) fn compile(spec: &LimitSpec, options: &LimitOptions) -> Result<Self, SpecError> {
+        let tiers = compile_tiers(spec, options)?;
+        let per_check = PerCheckRule::compile(spec, options)?;
+        let reserve = match &spec.set_aside {
+            Some(set_aside) => Some(Box::new(Reserve {
+                share: compile_reserved_share(set_aside)?,
+                callers: Condition::literal(
+                    &set_aside.attribute,
+                    &set_aside.values,
+                    &options.rules,
+                ),
+            })),
+            None => None,
+        };
+        Ok(Self {
+            tiers,
+            per_check,
+            reserve,
+        })
+    }
+
+    /// Chooses `rule` for every check.
+    #[inline]
+    pub(super) const fn always(rule: Rule) -> Self {
+        Self {
+            tiers: Tiers::One(TierRules {
+                full: rule,
+                without_reserve: rule,
+            }),
+            per_check: None,
+            reserve: None,
+        }
+    }
+
+    /// The attributes that the choice depends on.
+    pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {
+        let of_tiers = self.tiers.attribute().into_iter();
+        let of_reserve = self.reserve.iter().map(|it| it.callers.attribute());
+        let of_per_check = self.per_check.iter().flat_map(|it| it.attributes());
+        of_tiers.chain(of_reserve).chain(of_per_check)
+    }
+
+    /// The rule of a check in this tier: steps 2 and 3.
+    #[inline]
+    pub(super) fn rule_in_tier(
+        &self,
+        tier: &TierRules,
+        attributes: &Attributes<'_>,
+    ) -> Result<Rule, InvalidValue<'_>> {
+        let Some(per_check) = &self.per_check else {
+            return Ok(self.rule_for_caller(tier, attributes));
+        };
+        let rule = per_check.resolve(&tier.full, attributes)?;
+        Ok(self.apply_reserve(rule, attributes))
+    }
+
+    /// Step 3 for a tier's configured rules.
+    #[inline]
+    pub(super) fn rule_for_caller(&self, tier: &TierRules, attributes: &Attributes<'_>) -> Rule {
+        match &self.reserve {
+            Some(reserve) if !reserve.callers.certainly_holds(attributes) => tier.without_reserve,
+            Some(_) | None => tier.full,
+        }
+    }
+
+    /// Step 3 for a rule whose numbers were not known when the limit was compiled.
+    #[inline]
+    fn apply_reserve(&self, rule: Rule, attributes: &Attributes<'_>) -> Rule {
+        match &self.reserve {
+            Some(reserve) => {
+                self.rule_for_caller(&TierRules::new(rule, Some(reserve.share)), attributes)
+            }
+            None => rule,
+        }
+    }
+
+    /// `rule` with an override's limit, of which the same share is reserved. `None` if the algorithm cannot take it.
+    #[inline]
+    pub(super) fn overridden_rule(
+        &self,
+        rule: &Rule,
+        limit: u64,
+        attributes: &Attributes<'_>,
+    ) -> Option<Rule> {
+        let overridden = rule_with_limit(rule, limit).ok()?;
+        Some(self.apply_reserve(overridden, attributes))
+    }
+}
+
+/// `rule` with an override's limit, and nothing reserved. A burst or queue of the default size follows the limit. One of
+/// another size is kept, except that a limit of 0 has no burst.
+pub(in crate::policy) fn rule_with_limit(rule: &Rule, limit: u64) -> Result<Rule, SpecError> {
+    const FIELD: &str = "value";
+    validate_units(FIELD, limit)?;
+    let mut algorithm = rule.algorithm;
+    match &mut algorithm {
+        Algorithm::SlidingWindow(_) | Algorithm::FixedWindow(_) => {}
+        Algorithm::SlidingLog(_) => validate_log_limit(FIELD, limit)?,
+        Algorithm::Concurrency(_) => validate_permit_limit(FIELD, limit)?,
+        Algorithm::TokenBucket(bucket) => {
+            if bucket.burst == bucket.limit || limit == 0 {
+                bucket.burst = limit;
+            }
+        }
+        Algorithm::LeakyBucket(bucket) => {
+            if bucket.queue == bucket.limit.saturating_sub(1) {
+                bucket.queue = limit.saturating_sub(1);
+            }
+        }
+    }
+    set_limit(&mut algorithm, limit);
+    Ok(Rule {
+        algorithm,
+        set_aside: 0,
+        // The most that the bucket may hold never falls, so the bucket keeps its level.
+        ceiling: rule.ceiling.max(algorithm.capacity()),
+        ..*rule
+    })
+}
