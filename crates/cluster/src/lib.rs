@@ -80,7 +80,7 @@ pub use self::{
         },
         quorum::{MINORITY_TIMEOUT, Quorum},
     },
-    operator_state::{MAX_TOMBSTONES, StateChange, StateMap},
+    operator_state::{Author, MAX_TOMBSTONES, StateChange, StateMap},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication::{
         receiver::{MergeCounts, merge_series},

@@ -11,8 +11,7 @@
 //! not expired wins over such a tombstone, so a node whose clock is ahead cannot expire it for the others.
 //!
 //! The ids are divided into *buckets*. A bucket's *digest* is the XOR of the hashes of its entries, so two nodes can
-//! find the buckets in which they differ. Each entry also records the digest that its bucket had just before the entry
-//! was stored. A peer with that digest lacks only this entry and later ones, so it does not need the whole bucket.
+//! find the buckets in which they differ.
 //!
 //! INV-STATE-CONVERGES: two maps that have merged the same entries at the same time are equal, whatever the order,
 //! unless tombstones were dropped.
@@ -20,7 +19,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::Hasher as _,
-    ops::Bound,
+    ops::{Bound, RangeInclusive},
     sync::Arc,
 };
 
@@ -33,26 +32,69 @@ pub const MAX_TOMBSTONES: usize = 200_000;
 /// One node's copy of the operator state.
 #[derive(Debug)]
 pub struct StateMap {
-    slots: BTreeMap<u64, Slot>,
+    entries: BTreeMap<u64, StoredEntry>,
     bucket_digests: Vec<u64>,
     /// The XOR of all buckets' digests.
     digest: u64,
     sequence: u64,
     override_count: usize,
-    /// The expiry and id of each override that has one.
-    expiries: BTreeSet<(u64, u64)>,
-    /// The version's time and the id of each tombstone.
-    tombstones: BTreeSet<(u64, u64)>,
+    /// The overrides that expire, by the time of their expiry.
+    expiries: BTreeSet<TimedId>,
+    /// The tombstones, by the time of their version.
+    tombstones: BTreeSet<TimedId>,
     max_tombstones: usize,
 }
 
+/// An entry's id, ordered by a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TimedId {
+    unix_ms: u64,
+    id: u64,
+}
+
+impl TimedId {
+    /// `None` unless the entry is an override that expires.
+    fn of_expiry(entry: &StateEntry) -> Option<Self> {
+        let unix_ms = entry.as_override()?.expires_at_ms?;
+        Some(Self {
+            unix_ms,
+            id: entry.id,
+        })
+    }
+
+    /// `None` unless the entry is a tombstone.
+    fn of_tombstone(entry: &StateEntry) -> Option<Self> {
+        let is_tombstone = entry.value == StateValue::Tombstone;
+        is_tombstone.then_some(Self {
+            unix_ms: entry.version.millis,
+            id: entry.id,
+        })
+    }
+}
+
 #[derive(Debug)]
-struct Slot {
+struct StoredEntry {
     entry: Arc<StateEntry>,
     /// The number of the change that stored it.
     sequence: u64,
     /// Its bucket's digest before that change.
     digest_before: u64,
+}
+
+/// The node that writes an entry. It orders writes that have the same time.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Author<'a> {
+    node: &'a str,
+    boot: u64,
+}
+
+impl<'a> Author<'a> {
+    /// The node of this name, in the run of its process that `boot` identifies.
+    #[must_use]
+    pub const fn new(node: &'a str, boot: u64) -> Self {
+        Self { node, boot }
+    }
 }
 
 /// An entry has replaced another, or is new.
@@ -68,7 +110,7 @@ pub struct StateChange {
 impl Default for StateMap {
     fn default() -> Self {
         Self {
-            slots: BTreeMap::new(),
+            entries: BTreeMap::new(),
             bucket_digests: vec![0; StateMessage::BUCKETS],
             digest: 0,
             sequence: 0,
@@ -85,12 +127,13 @@ impl StateMap {
     pub fn write(
         &mut self,
         unix_ms: u64,
-        (node, boot): (&str, u64),
+        author: Author<'_>,
         id: u64,
         value: StateValue,
     ) -> Option<StateChange> {
-        let next = self.entry(id).map(|it| it.version.millis.saturating_add(1));
-        let version = StateVersion::new(next.unwrap_or(1).max(unix_ms), node.to_owned(), boot);
+        let replaced_ms = self.entry(id).map_or(0, |it| it.version.millis);
+        let millis = unix_ms.max(replaced_ms.saturating_add(1));
+        let version = StateVersion::new(millis, author.node.to_owned(), author.boot);
         self.merge(unix_ms, Arc::new(StateEntry::new(id, version, value)))
     }
 
@@ -103,72 +146,76 @@ impl StateMap {
             entry = tombstone_of(&entry);
         }
         let is_newer = match self.entry(entry.id) {
-            Some(held) => (&entry.version, rank(&entry)) > (&held.version, rank(held)),
-            None => !self.would_drop(&entry),
+            Some(stored) => {
+                (&entry.version, tie_break(&entry)) > (&stored.version, tie_break(stored))
+            }
+            None => !self.is_too_old_to_keep(&entry),
         };
         is_newer.then(|| self.store(entry))
     }
 
     /// Replaces one override that has expired at this Unix time with its tombstone. Call it until it returns `None`.
     pub fn poll_expired(&mut self, unix_ms: u64) -> Option<StateChange> {
-        let (_, id) = self.expiries.first().filter(|(at, _)| *at <= unix_ms)?;
-        let tombstone = tombstone_of(self.entry(*id)?);
+        let expired = self.expiries.first().filter(|it| it.unix_ms <= unix_ms)?;
+        let tombstone = tombstone_of(self.entry(expired.id)?);
         Some(self.store(tombstone))
     }
 
-    fn would_drop(&self, entry: &StateEntry) -> bool {
-        entry.value == StateValue::Tombstone
-            && self.tombstones.len() >= self.max_tombstones
-            && self.tombstones.first() > Some(&(entry.version.millis, entry.id))
+    /// Whether the entry is a tombstone that would be dropped as soon as it was stored.
+    fn is_too_old_to_keep(&self, entry: &StateEntry) -> bool {
+        let (Some(tombstone), Some(oldest)) =
+            (TimedId::of_tombstone(entry), self.tombstones.first())
+        else {
+            return false;
+        };
+        self.tombstones.len() >= self.max_tombstones && tombstone < *oldest
     }
 
     fn store(&mut self, entry: Arc<StateEntry>) -> StateChange {
-        let digest_before = self
-            .bucket_digests
-            .get(bucket_of(entry.id))
-            .copied()
-            .unwrap_or(0);
-        let old = self.take(entry.id);
-        self.toggle(&entry);
-        if let Some(value) = entry.as_override() {
+        let bucket_digest = self.bucket_digests.get(bucket_of(entry.id));
+        let digest_before = bucket_digest.copied().unwrap_or(0);
+        let old = self.remove(entry.id);
+        self.xor_into_digests(&entry);
+        if entry.as_override().is_some() {
             self.override_count = self.override_count.saturating_add(1);
-            self.expiries
-                .extend(value.expires_at_ms.map(|at| (at, entry.id)));
-        } else if entry.value == StateValue::Tombstone {
-            self.tombstones.insert((entry.version.millis, entry.id));
         }
+        self.expiries.extend(TimedId::of_expiry(&entry));
+        self.tombstones.extend(TimedId::of_tombstone(&entry));
         self.sequence = self.sequence.saturating_add(1);
-        let slot = Slot {
+        let stored = StoredEntry {
             entry: Arc::clone(&entry),
             sequence: self.sequence,
             digest_before,
         };
-        self.slots.insert(entry.id, slot);
+        self.entries.insert(entry.id, stored);
         if self.tombstones.len() > self.max_tombstones
-            && let Some(&(_, oldest)) = self.tombstones.first()
+            && let Some(&oldest) = self.tombstones.first()
         {
-            self.take(oldest);
+            self.remove(oldest.id);
         }
         StateChange { old, new: entry }
     }
 
-    fn take(&mut self, id: u64) -> Option<Arc<StateEntry>> {
-        let entry = self.slots.remove(&id)?.entry;
-        self.toggle(&entry);
-        if let Some(value) = entry.as_override() {
+    fn remove(&mut self, id: u64) -> Option<Arc<StateEntry>> {
+        let entry = self.entries.remove(&id)?.entry;
+        self.xor_into_digests(&entry);
+        if entry.as_override().is_some() {
             self.override_count = self.override_count.saturating_sub(1);
-            self.expiries
-                .remove(&(value.expires_at_ms.unwrap_or(0), id));
         }
-        self.tombstones.remove(&(entry.version.millis, id));
+        if let Some(expiry) = TimedId::of_expiry(&entry) {
+            self.expiries.remove(&expiry);
+        }
+        if let Some(tombstone) = TimedId::of_tombstone(&entry) {
+            self.tombstones.remove(&tombstone);
+        }
         Some(entry)
     }
 
-    /// Adds an entry to the digests, or removes it.
-    fn toggle(&mut self, entry: &StateEntry) {
+    /// Adds an entry to the digests, or removes it if it is in them.
+    fn xor_into_digests(&mut self, entry: &StateEntry) {
         let StateVersion { millis, boot, .. } = entry.version;
         let mut hasher = SipHasher13::new();
-        for number in [entry.id, millis, boot, rank(entry)] {
+        for number in [entry.id, millis, boot, tie_break(entry)] {
             hasher.write(&number.to_le_bytes());
         }
         hasher.write(entry.version.node.as_bytes());
@@ -181,20 +228,20 @@ impl StateMap {
     /// The entry with this id.
     #[must_use]
     pub fn entry(&self, id: u64) -> Option<&Arc<StateEntry>> {
-        self.slots.get(&id).map(|slot| &slot.entry)
+        self.entries.get(&id).map(|stored| &stored.entry)
     }
 
     /// The entries in the order of their ids, starting after `id`.
     pub fn entries_after(&self, id: Option<u64>) -> impl Iterator<Item = &Arc<StateEntry>> {
         let start = id.map_or(Bound::Unbounded, Bound::Excluded);
-        let slots = self.slots.range((start, Bound::Unbounded));
-        slots.map(|(_, slot)| &slot.entry)
+        let entries = self.entries.range((start, Bound::Unbounded));
+        entries.map(|(_, stored)| &stored.entry)
     }
 
     /// The entries that were stored after the change with this [`sequence`](Self::sequence) number.
     pub fn changed_since(&self, sequence: u64) -> impl Iterator<Item = &Arc<StateEntry>> {
-        let slots = self.slots.values();
-        slots.filter_map(move |slot| (slot.sequence > sequence).then_some(&slot.entry))
+        let entries = self.entries.values();
+        entries.filter_map(move |stored| (stored.sequence > sequence).then_some(&stored.entry))
     }
 
     /// The entries of a bucket that a peer may lack, given the peer's digest of it.
@@ -203,15 +250,18 @@ impl StateMap {
         if self.bucket_digests.get(usize::from(bucket)) == Some(&digest) {
             return Vec::new();
         }
-        // An id's top byte is its bucket.
-        let first_id = u64::from(bucket) << 56;
-        let last_id = first_id | (u64::MAX >> 8);
-        let slots = self.slots.range(first_id..=last_id).map(|(_, slot)| slot);
-        // The peer's bucket is as this node's was just before it stored such an entry.
-        let first_missing = slots.clone().filter(|slot| slot.digest_before == digest);
-        let since = first_missing.map(|slot| slot.sequence).max().unwrap_or(0);
-        let missing = slots.filter(|slot| slot.sequence >= since);
-        missing.map(|slot| Arc::clone(&slot.entry)).collect()
+        let in_bucket = self.entries.range(ids_of(bucket)).map(|(_, stored)| stored);
+        // If the bucket had the peer's digest just before some entry was stored, the peer lacks only that entry and
+        // later ones. Otherwise it gets the whole bucket.
+        let first_missing = in_bucket
+            .clone()
+            .filter(|stored| stored.digest_before == digest);
+        let since = first_missing
+            .map(|stored| stored.sequence)
+            .max()
+            .unwrap_or(0);
+        let missing = in_bucket.filter(|stored| stored.sequence >= since);
+        missing.map(|stored| Arc::clone(&stored.entry)).collect()
     }
 
     /// The digest of all entries; 0 if there are none.
@@ -247,7 +297,7 @@ impl StateMap {
 
 /// Orders entries of equal version: an override beats its tombstone, and a switch that is on beats
 /// one that is off (a restarted node may reuse a switch's version).
-fn rank(entry: &StateEntry) -> u64 {
+fn tie_break(entry: &StateEntry) -> u64 {
     u64::from(entry.as_override().is_some() || entry.value == StateValue::Switch(true))
 }
 
@@ -256,9 +306,16 @@ fn tombstone_of(entry: &StateEntry) -> Arc<StateEntry> {
     Arc::new(StateEntry::new(entry.id, version, StateValue::Tombstone))
 }
 
+/// An id's top byte is its bucket.
 fn bucket_of(id: u64) -> usize {
     let [top, ..] = id.to_be_bytes();
     top.into()
+}
+
+fn ids_of(bucket: u8) -> RangeInclusive<u64> {
+    let first = u64::from_be_bytes([bucket, 0, 0, 0, 0, 0, 0, 0]);
+    let last = u64::from_be_bytes([bucket, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]);
+    first..=last
 }
 
 #[cfg(test)]

@@ -1,16 +1,18 @@
 //! This node's copy of the *operator state*: the overrides, blocks and switches of the whole cluster.
 //!
-//! The replicated map is the truth. Each change to it is applied, under the map's lock, to what checks read: the index
-//! of overrides and the switch board. `disk` saves the map, and `sync` replicates it: a node *announces* a hash of its
-//! map, and a peer with another hash *pulls* the entries that it lacks. A node has *caught up* once it has received
+//! The replicated map is the truth. Each change to it is *published*, under the map's lock, to what checks read: the
+//! index of overrides and the switch board. `disk` saves the map, and `sync` replicates it: a node *announces* a hash of
+//! its map, and a peer with another hash pulls the entries that it lacks. A node has *caught up* once it has received
 //! the cluster's map since it started. Until then it neither lists nor changes overrides.
 //!
 //! Invariant: a change is acknowledged only once it is on this node's disk, if the node has persistence.
 
 mod disk;
+mod pulls;
 mod sync;
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -20,10 +22,10 @@ use std::{
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::{sync::watch, time::timeout};
-use tollgate_cluster::{StateChange, StateMap, Switch, SwitchBoard};
+use tollgate_cluster::{Author, StateChange, StateMap, Switch, SwitchBoard};
 use tollgate_limit::{
     MAX_OVERRIDES, NodeId, Override, OverrideError, OverrideId, OverrideIndex, OverrideSpec,
-    Policies,
+    Policies, TierNumber,
 };
 use tollgate_wire::{
     identity::BootId,
@@ -31,7 +33,7 @@ use tollgate_wire::{
 };
 use tracing::{info, warn};
 
-use self::{disk::Progress, sync::Peers};
+use self::{disk::DiskStatus, sync::PullQueue};
 use crate::{
     clock::{Clock as _, TokioClock},
     routes::RouteTable,
@@ -39,11 +41,14 @@ use crate::{
     view::View,
 };
 
+/// The ids of the switches' entries in the map.
 const KILL_ID: u64 = 0;
 const SHADOW_ID: u64 = 1;
-/// The longest that an acknowledgement waits for a peer to have the change, and for the disk.
+/// The boot id in the version of every switch. Older releases drop the boot id, and a version must be the same after
+/// passing through them.
+const SWITCH_BOOT: u64 = 0;
+/// The longest that an acknowledgement waits for a peer to have the change.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most overrides that expire in one call, to keep it short. Checks ignore the others meanwhile.
 const MAX_EXPIRED_AT_ONCE: usize = 2_000;
 
@@ -55,12 +60,12 @@ pub(crate) struct OperatorState {
     has_overrides: AtomicBool,
     pub(crate) switches: Arc<SwitchBoard>,
     /// The map's sequence number, which counts its changes.
-    changed: watch::Sender<u64>,
+    sequence: watch::Sender<u64>,
     /// The latest sequence number whose changes some peer is known to have.
     replicated_up_to: watch::Sender<u64>,
     /// Set if the node has persistence.
-    saved: OnceLock<watch::Receiver<Progress>>,
-    peers: Peers,
+    disk: OnceLock<DiskStatus>,
+    pulls: PullQueue,
     context: Context,
 }
 
@@ -98,10 +103,10 @@ impl OperatorState {
             index: RwLock::new(index),
             has_overrides: AtomicBool::new(false),
             switches: Arc::default(),
-            changed: watch::Sender::new(0),
+            sequence: watch::Sender::new(0),
             replicated_up_to: watch::Sender::new(0),
-            saved: OnceLock::new(),
-            peers: Peers::default(),
+            disk: OnceLock::new(),
+            pulls: PullQueue::default(),
             context,
         }
     }
@@ -122,7 +127,7 @@ impl OperatorState {
     }
 
     /// Sets all of these overrides or none.
-    pub(crate) fn set(
+    pub(crate) fn set_overrides(
         &self,
         specs: Vec<OverrideSpec>,
     ) -> Result<Vec<Arc<Override>>, OverrideError> {
@@ -136,17 +141,14 @@ impl OperatorState {
         self.require_caught_up()?;
         let compiled: Vec<_> = compiled.into_iter().map(Arc::new).collect();
         let mut map = self.map.lock();
-        let mut added: Vec<_> = compiled.iter().map(|it| it.id.number()).collect();
-        added.retain(|id| map.entry(*id).and_then(|it| it.as_override()).is_none());
-        added.sort_unstable();
-        added.dedup();
-        if !added.is_empty() && map.override_count() + added.len() > MAX_OVERRIDES {
+        let added = count_new_ids(&map, &compiled);
+        if added > 0 && map.override_count() + added > MAX_OVERRIDES {
             return Err(OverrideError::Full);
         }
         for new in &compiled {
             let value = StateValue::Override(Arc::clone(new));
-            let change = map.write(unix_ms, self.writer(), new.id.number(), value);
-            self.apply(&map, change);
+            let change = map.write(unix_ms, self.author(), new.id.number(), value);
+            self.publish(&map, change);
         }
         drop(map);
         self.announce();
@@ -154,29 +156,32 @@ impl OperatorState {
         Ok(compiled)
     }
 
-    /// Removes an override. Unlike [`set`](Self::set), it works while the cluster has older members.
-    pub(crate) fn remove(&self, id: OverrideId) -> Result<(), OverrideError> {
+    /// Removes an override. Unlike setting one, it works while the cluster has older members.
+    pub(crate) fn remove_override(&self, id: OverrideId) -> Result<(), OverrideError> {
         self.require_caught_up()?;
-        let (unix_ms, mut map) = (self.unix_ms(), self.map.lock());
-        let held = map.entry(id.number()).and_then(|it| it.as_override());
-        let held = held.filter(|it| !it.has_expired(unix_ms)).cloned();
-        let held = held.ok_or(OverrideError::UnknownId)?;
-        let change = map.write(unix_ms, self.writer(), id.number(), StateValue::Tombstone);
-        self.apply(&map, change);
+        let unix_ms = self.unix_ms();
+        let mut map = self.map.lock();
+        let removed = match stored_override(&map, id) {
+            Some(stored) if !stored.has_expired(unix_ms) => Arc::clone(stored),
+            Some(_) | None => return Err(OverrideError::UnknownId),
+        };
+        let change = map.write(unix_ms, self.author(), id.number(), StateValue::Tombstone);
+        self.publish(&map, change);
         drop(map);
         self.announce();
-        log(&held, "override removed");
+        log(&removed, "override removed");
         Ok(())
     }
 
     /// At most `count` overrides in the order of their ids, starting after `after`.
-    pub(crate) fn list(
+    pub(crate) fn list_overrides(
         &self,
         after: Option<OverrideId>,
         count: usize,
     ) -> Result<Vec<Arc<Override>>, OverrideError> {
         self.require_caught_up()?;
-        let (unix_ms, map) = (self.unix_ms(), self.map.lock());
+        let unix_ms = self.unix_ms();
+        let map = self.map.lock();
         let entries = map.entries_after(after.map(OverrideId::number));
         let overrides = entries.filter_map(|it| it.as_override());
         let live = overrides.filter(|it| !it.has_expired(unix_ms));
@@ -188,27 +193,25 @@ impl OperatorState {
             Switch::Kill => KILL_ID,
             Switch::Shadow => SHADOW_ID,
         };
-        // Older releases version a switch without a boot id. With 0, a version is the same after passing through them.
-        let (writer, mut map) = ((self.context.node.as_str(), 0), self.map.lock());
-        let change = map.write(self.unix_ms(), writer, id, StateValue::Switch(on));
-        self.apply(&map, change);
+        let author = Author::new(self.context.node.as_str(), SWITCH_BOOT);
+        let mut map = self.map.lock();
+        let change = map.write(self.unix_ms(), author, id, StateValue::Switch(on));
+        self.publish(&map, change);
     }
 
     /// Merges the switches of a peer whose release has no operator state.
     pub(crate) fn merge_switches(&self, switches: Switches) {
-        let registers = [(KILL_ID, switches.kill), (SHADOW_ID, switches.shadow)];
-        let written = registers.into_iter().filter(|(_, it)| it.counter > 0);
-        self.merge(written.map(|(id, it)| {
-            let version = StateVersion::new(it.counter, it.node, 0);
-            Arc::new(StateEntry::new(id, version, StateValue::Switch(it.on)))
-        }));
+        let kill = entry_of_register(KILL_ID, switches.kill);
+        let shadow = entry_of_register(SHADOW_ID, switches.shadow);
+        self.merge(kill.into_iter().chain(shadow));
     }
 
     fn merge(&self, entries: impl IntoIterator<Item = Arc<StateEntry>>) {
-        let (unix_ms, mut map) = (self.unix_ms(), self.map.lock());
+        let unix_ms = self.unix_ms();
+        let mut map = self.map.lock();
         for entry in entries {
             let change = map.merge(unix_ms, entry);
-            self.apply(&map, change);
+            self.publish(&map, change);
         }
     }
 
@@ -218,11 +221,12 @@ impl OperatorState {
         let Some(mut map) = self.map.try_lock() else {
             return;
         };
-        let (unix_ms, mut count) = (self.unix_ms(), 0);
+        let unix_ms = self.unix_ms();
+        let mut count = 0;
         while count < MAX_EXPIRED_AT_ONCE
             && let Some(change) = map.poll_expired(unix_ms)
         {
-            self.apply(&map, Some(change));
+            self.publish(&map, Some(change));
             count += 1;
         }
         if count > 0 {
@@ -240,7 +244,9 @@ impl OperatorState {
         drop(replaced);
         let (inactive, stale_masks) = (index.inactive_count(), index.stale_mask_count());
         let old = std::mem::replace(&mut *self.index.write(), index);
-        drop((map, old));
+        // Freeing a large index takes long, so it happens after both locks are released.
+        drop(map);
+        drop(old);
         if inactive > 0 {
             warn!(
                 count = inactive,
@@ -255,42 +261,37 @@ impl OperatorState {
         }
     }
 
-    /// Publishes a change of the map. The caller holds its lock, which keeps changes in order.
-    fn apply(&self, map: &StateMap, change: Option<StateChange>) {
-        let Some(StateChange { old, new, .. }) = change else {
+    /// Publishes a change of the map, if there was one. The caller holds the map's lock, which keeps changes in order.
+    fn publish(&self, map: &StateMap, change: Option<StateChange>) {
+        let Some(change) = change else {
             return;
         };
-        let mut index = self.index.write();
-        if let Some(old) = old.as_ref().and_then(|it| it.as_override()) {
-            index.remove(old);
-        }
-        if let Some(new) = new.as_override() {
-            index.insert(new);
-        }
-        drop(index);
+        self.update_index(&change);
         self.has_overrides
             .store(map.override_count() > 0, Ordering::Relaxed);
         self.context.statuses.set_state_digest(map.digest());
-        self.changed.send_replace(map.sequence());
-        if let StateValue::Switch(on) = new.value {
-            // The switch board keeps the format of older releases, whose `counter` orders the writes.
-            let register = Register {
-                counter: new.version.millis,
-                node: new.version.node.clone(),
-                on,
-            };
-            let mut switches = Switches::default();
-            match new.id {
-                KILL_ID => switches.kill = register,
-                SHADOW_ID => switches.shadow = register,
-                _ => return,
-            }
-            self.switches.merge(&switches);
-            let (kill, shadow) = (self.switches.is_killed(), self.switches.is_shadow());
-            warn!(kill, shadow, "the switches of the cluster were set");
-            // Every node passes a switch on, because older members cannot pull it.
-            self.announce();
+        self.sequence.send_replace(map.sequence());
+        if let Some(switches) = switches_of_entry(&change.new) {
+            self.publish_switches(&switches);
         }
+    }
+
+    fn update_index(&self, change: &StateChange) {
+        let mut index = self.index.write();
+        if let Some(old) = change.old.as_ref().and_then(|it| it.as_override()) {
+            index.remove(old);
+        }
+        if let Some(new) = change.new.as_override() {
+            index.insert(new);
+        }
+    }
+
+    fn publish_switches(&self, switches: &Switches) {
+        self.switches.merge(switches);
+        let (kill, shadow) = (self.switches.is_killed(), self.switches.is_shadow());
+        warn!(kill, shadow, "the switches of the cluster were set");
+        // Every node passes a switch on, because older members cannot pull it.
+        self.announce();
     }
 
     /// Sends the map's digest to every peer, or the switches themselves to one of an older release.
@@ -302,11 +303,12 @@ impl OperatorState {
 
     /// Waits until the changes so far are on this node's disk, and until a peer has them if one is reachable.
     pub(crate) async fn commit(&self) -> Result<(), OverrideError> {
-        let sequence = *self.changed.borrow();
+        let sequence = self.current_sequence();
         let routes = self.context.routes.load_full();
-        let can_pull = |version| version >= StateMessage::VERSION;
         let mut peers = routes.peers();
-        if peers.any(|(it, link)| can_pull(it.newest_version) && link.is_usable()) {
+        if peers
+            .any(|(peer, link)| replicates_operator_state(peer.newest_version) && link.is_usable())
+        {
             let mut replicated = self.replicated_up_to.subscribe();
             let is_replicated = replicated.wait_for(|it| *it >= sequence);
             drop(timeout(PEER_TIMEOUT, is_replicated).await);
@@ -316,24 +318,19 @@ impl OperatorState {
 
     /// Waits until the changes so far are on this node's disk.
     pub(crate) async fn flush(&self) -> Result<(), OverrideError> {
-        let sequence = *self.changed.borrow();
+        let sequence = self.current_sequence();
         self.await_saved(sequence).await
     }
 
     async fn await_saved(&self, sequence: u64) -> Result<(), OverrideError> {
-        let Some(mut saved) = self.saved.get().cloned() else {
-            return Ok(());
-        };
-        let has_ended = saved.wait_for(|it| it.sequence >= sequence || it.error.is_some());
-        drop(timeout(DISK_TIMEOUT, has_ended).await);
-        let progress = saved.borrow().clone();
-        if progress.sequence >= sequence {
-            return Ok(());
+        match self.disk.get() {
+            Some(disk) => disk.wait_until_saved(sequence).await,
+            None => Ok(()),
         }
-        let stalled = || "the disk is not responding".to_owned();
-        Err(OverrideError::NotSaved(
-            progress.error.unwrap_or_else(stalled),
-        ))
+    }
+
+    fn current_sequence(&self) -> u64 {
+        *self.sequence.borrow()
     }
 
     pub(crate) fn report(&self) -> OverridesReport {
@@ -344,37 +341,90 @@ impl OperatorState {
             inactive: index.inactive_count(),
             stale_masks: index.stale_mask_count(),
             tombstones: map.tombstone_count(),
-            save_error: self.saved.get().and_then(|it| it.borrow().error.clone()),
+            save_error: self.disk.get().and_then(DiskStatus::error),
             older_members: older_members(&self.context.routes.load().view),
         }
     }
 
     fn require_caught_up(&self) -> Result<(), OverrideError> {
-        let is_caught_up = self.update_caught_up().then_some(());
-        is_caught_up.ok_or(OverrideError::CatchingUp)
+        if self.update_caught_up() {
+            Ok(())
+        } else {
+            Err(OverrideError::CatchingUp)
+        }
     }
 
-    fn writer(&self) -> (&str, u64) {
-        (self.context.node.as_str(), self.context.boot.0)
+    fn author(&self) -> Author<'_> {
+        Author::new(self.context.node.as_str(), self.context.boot.0)
     }
+}
+
+fn stored_override(map: &StateMap, id: OverrideId) -> Option<&Arc<Override>> {
+    map.entry(id.number())?.as_override()
+}
+
+/// How many overrides the map would gain. The others replace a stored one, or each other.
+fn count_new_ids(map: &StateMap, overrides: &[Arc<Override>]) -> usize {
+    let ids = overrides.iter().map(|it| it.id);
+    let new_ids: BTreeSet<_> = ids
+        .filter(|id| stored_override(map, *id).is_none())
+        .collect();
+    new_ids.len()
+}
+
+/// Converts a switch from the format of older releases. `None` if it was never set.
+fn entry_of_register(id: u64, register: Register) -> Option<Arc<StateEntry>> {
+    if register.counter == 0 {
+        return None;
+    }
+    let version = StateVersion::new(register.counter, register.node, SWITCH_BOOT);
+    Some(Arc::new(StateEntry::new(
+        id,
+        version,
+        StateValue::Switch(register.on),
+    )))
+}
+
+/// Converts a switch to the format of older releases, which the switch board also uses. `None` for any other entry.
+fn switches_of_entry(entry: &StateEntry) -> Option<Switches> {
+    let StateValue::Switch(on) = entry.value else {
+        return None;
+    };
+    let register = Register {
+        counter: entry.version.millis,
+        node: entry.version.node.clone(),
+        on,
+    };
+    let mut switches = Switches::default();
+    match entry.id {
+        KILL_ID => switches.kill = register,
+        SHADOW_ID => switches.shadow = register,
+        _ => return None,
+    }
+    Some(switches)
+}
+
+/// Whether a peer whose newest protocol version is this one holds the map. Older releases know only the switches.
+const fn replicates_operator_state(newest_version: u8) -> bool {
+    newest_version >= StateMessage::VERSION
 }
 
 fn older_members(view: &View) -> Vec<NodeId> {
     let members = view.members.iter();
-    let older = members.filter(|it| it.newest_version < StateMessage::VERSION);
+    let older = members.filter(|it| !replicates_operator_state(it.newest_version));
     older.map(|it| it.node.clone()).collect()
 }
 
-fn log(value: &Override, message: &str) {
-    let attributes = value.attributes.iter();
+fn log(entry: &Override, message: &str) {
+    let attributes = entry.attributes.iter();
     let attributes: Vec<_> = attributes
         .map(|it| format!("{}={}", it.name, it.value))
         .collect();
-    let number = match value.value {
-        _ if value.is_block() => "block".to_owned(),
-        tollgate_limit::TierNumber::Units(units) => units.to_string(),
-        tollgate_limit::TierNumber::Unlimited => "unlimited".to_owned(),
+    let number = match entry.value {
+        _ if entry.is_block() => "block".to_owned(),
+        TierNumber::Units(units) => units.to_string(),
+        TierNumber::Unlimited => "unlimited".to_owned(),
     };
-    info!(id = %value.id, policy = value.policy, limit = value.limit, attributes = attributes.join(", "),
-        value = number, expires_at_ms = value.expires_at_ms, note = value.note, "{message}");
+    info!(id = %entry.id, policy = entry.policy, limit = entry.limit, attributes = attributes.join(", "),
+        value = number, expires_at_ms = entry.expires_at_ms, note = entry.note, "{message}");
 }

@@ -6,7 +6,7 @@ use proptest::{prelude::*, test_runner::RngSeed};
 use tollgate_limit::{Override, OverrideId};
 use tollgate_wire::peer::{StateEntry, StateValue};
 
-use super::StateMap;
+use super::{Author, StateMap};
 
 fn block(id: u64, expires_at_ms: Option<u64>) -> StateValue {
     let mut value = Override::new(OverrideId::new(id));
@@ -33,11 +33,11 @@ fn entries(map: &StateMap) -> Vec<Arc<StateEntry>> {
 fn a_peer_that_is_behind_receives_only_the_later_changes() {
     let (mut one, mut other) = (StateMap::default(), StateMap::default());
     for id in 1_000..2_000 {
-        one.write(5, ("a", 1), id, block(id, None));
+        one.write(5, Author::new("a", 1), id, block(id, None));
     }
     assert_eq!(pull(&mut other, &one, 5), 1_000);
-    one.write(6, ("a", 1), 1_500, StateValue::Tombstone);
-    one.write(6, ("a", 1), 3_000, block(3_000, None));
+    one.write(6, Author::new("a", 1), 1_500, StateValue::Tombstone);
+    one.write(6, Author::new("a", 1), 3_000, block(3_000, None));
     assert_eq!(pull(&mut other, &one, 6), 2);
     assert_eq!(pull(&mut other, &one, 6), 0);
     assert_eq!(
@@ -50,9 +50,9 @@ fn a_peer_that_is_behind_receives_only_the_later_changes() {
 #[test]
 fn a_write_replaces_one_from_a_clock_that_is_ahead() {
     let (mut ahead, mut other) = (StateMap::default(), StateMap::default());
-    ahead.write(9_000, ("z", 1), 300, block(300, None));
+    ahead.write(9_000, Author::new("z", 1), 300, block(300, None));
     pull(&mut other, &ahead, 5);
-    other.write(5, ("a", 2), 300, StateValue::Tombstone);
+    other.write(5, Author::new("a", 2), 300, StateValue::Tombstone);
     pull(&mut ahead, &other, 9_000);
     assert_eq!((ahead.override_count(), other.override_count()), (0, 0));
 }
@@ -60,7 +60,7 @@ fn a_write_replaces_one_from_a_clock_that_is_ahead() {
 #[test]
 fn a_clock_that_is_ahead_expires_an_override_only_on_its_own_node() {
     let (mut right, mut ahead) = (StateMap::default(), StateMap::default());
-    right.write(5, ("a", 1), 300, block(300, Some(100)));
+    right.write(5, Author::new("a", 1), 300, block(300, Some(100)));
     pull(&mut ahead, &right, 9_000);
     pull(&mut right, &ahead, 6);
     assert_eq!((right.override_count(), ahead.override_count()), (1, 0));
@@ -71,9 +71,9 @@ fn a_clock_that_is_ahead_expires_an_override_only_on_its_own_node() {
 #[test]
 fn an_expired_override_keeps_its_permanent_predecessor_away() {
     let (mut live, mut old) = (StateMap::default(), StateMap::default());
-    live.write(5, ("a", 1), 300, block(300, None));
+    live.write(5, Author::new("a", 1), 300, block(300, None));
     pull(&mut old, &live, 5);
-    live.write(6, ("a", 1), 300, block(300, Some(100)));
+    live.write(6, Author::new("a", 1), 300, block(300, Some(100)));
     assert!(live.poll_expired(99).is_none());
     assert!(live.poll_expired(100).is_some() && live.poll_expired(100).is_none());
     pull(&mut live, &old, u64::MAX);
@@ -90,7 +90,7 @@ fn nodes_keep_the_same_newest_tombstones() {
     let (mut one, mut other) = (small(), small());
     for id in 300..310 {
         let map = if id % 2 == 0 { &mut one } else { &mut other };
-        map.write(id, ("a", 1), id, StateValue::Tombstone);
+        map.write(id, Author::new("a", 1), id, StateValue::Tombstone);
     }
     pull(&mut one, &other, 0);
     pull(&mut other, &one, 0);
@@ -126,7 +126,7 @@ proptest! {
                     continue;
                 }
             };
-            let change = maps[node].write(now, ("n", u64::try_from(node).unwrap()), id, value.clone()).unwrap();
+            let change = maps[node].write(now, Author::new("n", u64::try_from(node).unwrap()), id, value.clone()).unwrap();
             prop_assert_eq!(&change.new.value, &value, "a write applies at once");
             all.merge(100, change.new);
         }

@@ -21,7 +21,7 @@ impl Node {
         &self,
         specs: Vec<OverrideSpec>,
     ) -> Result<Vec<Arc<Override>>, OverrideError> {
-        let set = self.operator_state.set(specs)?;
+        let set = self.operator_state.set_overrides(specs)?;
         self.operator_state.commit().await.map(|()| set)
     }
 
@@ -30,7 +30,7 @@ impl Node {
     /// # Errors
     /// [`OverrideError`].
     pub async fn remove_override(&self, id: OverrideId) -> Result<(), OverrideError> {
-        self.operator_state.remove(id)?;
+        self.operator_state.remove_override(id)?;
         self.operator_state.commit().await
     }
 
@@ -52,7 +52,7 @@ impl Node {
         after: Option<OverrideId>,
         count: usize,
     ) -> Result<Vec<Arc<Override>>, OverrideError> {
-        self.operator_state.list(after, count)
+        self.operator_state.list_overrides(after, count)
     }
 
     /// Why an override does not apply under this node's policies; `None` if it does.

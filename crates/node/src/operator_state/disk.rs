@@ -10,7 +10,12 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tollgate_cluster::StateMap;
+use tollgate_limit::OverrideError;
 use tollgate_wire::peer::StateEntry;
 use tracing::{error, info};
 
@@ -21,25 +26,10 @@ use crate::{
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest that an acknowledgement waits for the disk.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A log with fewer entries is not compacted.
 const MIN_LOG_ENTRIES: usize = 4_096;
-
-/// How far the disk has followed the map.
-#[derive(Clone, Debug)]
-pub(super) struct Progress {
-    /// The last change that is saved.
-    pub(super) sequence: u64,
-    /// Why the last write failed.
-    pub(super) error: Option<String>,
-}
-
-struct Writer {
-    state: Weak<OperatorState>,
-    storage: Box<dyn Storage>,
-    progress: watch::Sender<Progress>,
-    /// The number of entries in the log; `None` if the next write must be a snapshot.
-    logged: Option<usize>,
-}
 
 impl OperatorState {
     /// Merges the saved entries, and saves every later change.
@@ -49,27 +39,89 @@ impl OperatorState {
         host: ControlHost,
     ) -> io::Result<()> {
         self.merge(saved.entries);
-        let changes = self.changed.subscribe();
+        let changes = self.sequence.subscribe();
         let progress = watch::Sender::new(Progress {
             sequence: *changes.borrow(),
             error: None,
         });
-        self.saved.get_or_init(|| progress.subscribe());
-        let writer = Writer {
+        self.disk.get_or_init(|| DiskStatus(progress.subscribe()));
+        let saver = Saver {
             state: Arc::downgrade(self),
             storage: saved.storage,
             progress,
-            logged: None,
+            log: Log::NeedsSnapshot,
         };
-        spawn_writer(host, writer.run(changes))
+        spawn_writer(host, saver.run(changes))
     }
 }
 
-impl Writer {
+/// How far the disk has followed the map.
+#[derive(Clone, Debug)]
+struct Progress {
+    /// The sequence number of the last change that is saved.
+    sequence: u64,
+    /// Why the last write failed.
+    error: Option<String>,
+}
+
+/// Observes the task that saves.
+#[derive(Debug)]
+pub(super) struct DiskStatus(watch::Receiver<Progress>);
+
+impl DiskStatus {
+    /// Why the last write failed.
+    pub(super) fn error(&self) -> Option<String> {
+        self.0.borrow().error.clone()
+    }
+
+    /// Waits until the changes up to this sequence number are saved, a write fails, or the time is up.
+    pub(super) async fn wait_until_saved(&self, sequence: u64) -> Result<(), OverrideError> {
+        let mut updates = self.0.clone();
+        let saved_or_failed = updates.wait_for(|it| it.sequence >= sequence || it.error.is_some());
+        drop(timeout(SAVE_TIMEOUT, saved_or_failed).await);
+        let progress = updates.borrow().clone();
+        if progress.sequence >= sequence {
+            return Ok(());
+        }
+        let stalled = || "the disk is not responding".to_owned();
+        Err(OverrideError::NotSaved(
+            progress.error.unwrap_or_else(stalled),
+        ))
+    }
+}
+
+/// The task that saves.
+struct Saver {
+    state: Weak<OperatorState>,
+    storage: Box<dyn Storage>,
+    progress: watch::Sender<Progress>,
+    log: Log,
+}
+
+#[derive(Clone, Copy)]
+enum Log {
+    NeedsSnapshot,
+    Appendable { entry_count: usize },
+}
+
+/// The entries of one write, copied out of the map so that its lock is not held during I/O.
+struct PendingWrite {
+    kind: WriteKind,
+    entries: Vec<Arc<StateEntry>>,
+    /// The map's sequence number when they were copied.
+    sequence: u64,
+}
+
+enum WriteKind {
+    Snapshot,
+    Append { entries_in_log: usize },
+}
+
+impl Saver {
     async fn run(mut self, mut changes: watch::Receiver<u64>) {
         while changes.changed().await.is_ok() {
             while let Err(error) = self.save().await {
-                self.logged = None;
+                self.log = Log::NeedsSnapshot;
                 let error = error.to_string();
                 self.progress.send_modify(|progress| {
                     if progress.error.as_ref() != Some(&error) {
@@ -86,36 +138,58 @@ impl Writer {
         let Some(state) = self.state.upgrade() else {
             return Ok(());
         };
-        let (sequence, is_snapshot, entries) = {
-            let map = state.map.lock();
-            let most = (2 * (map.override_count() + map.tombstone_count())).max(MIN_LOG_ENTRIES);
-            let is_snapshot = self.logged.is_none_or(|logged| logged > most);
-            let since = if is_snapshot {
-                0
-            } else {
-                self.progress.borrow().sequence
-            };
-            let entries: Vec<_> = map.changed_since(since).cloned().collect();
-            (map.sequence(), is_snapshot, entries)
-        };
+        let PendingWrite {
+            kind,
+            entries,
+            sequence,
+        } = self.next_write(&state.map.lock());
         drop(state);
-        let blocks = entries.chunks(StateEntry::MAX_BATCH);
-        let blocks: Result<Vec<_>, _> = blocks.map(StateEntry::to_block).collect();
-        let blocks = blocks.map_err(io::Error::other)?;
-        if is_snapshot {
-            self.storage.rotate();
-            self.storage.append(blocks).await?;
-            self.storage.trim()?;
-            self.logged = Some(entries.len());
-        } else if !blocks.is_empty() {
-            self.storage.append(blocks).await?;
-            self.logged = self.logged.map(|logged| logged + entries.len());
-        }
-        let error = None;
-        let before = self.progress.send_replace(Progress { sequence, error });
+        let batches = entries.chunks(StateEntry::MAX_BATCH);
+        let encoded: Result<Vec<_>, _> = batches.map(StateEntry::to_block).collect();
+        let encoded = encoded.map_err(io::Error::other)?;
+        let entry_count = match kind {
+            WriteKind::Snapshot => {
+                self.storage.rotate();
+                self.storage.append(encoded).await?;
+                self.storage.trim()?;
+                entries.len()
+            }
+            WriteKind::Append { entries_in_log } => {
+                if !encoded.is_empty() {
+                    self.storage.append(encoded).await?;
+                }
+                entries_in_log + entries.len()
+            }
+        };
+        self.log = Log::Appendable { entry_count };
+        let before = self.progress.send_replace(Progress {
+            sequence,
+            error: None,
+        });
         if before.error.is_some() {
             info!("saving overrides and switches again");
         }
         Ok(())
+    }
+
+    fn next_write(&self, map: &StateMap) -> PendingWrite {
+        let entries_in_map = map.override_count() + map.tombstone_count();
+        let compact_above = (2 * entries_in_map).max(MIN_LOG_ENTRIES);
+        let kind = match self.log {
+            Log::Appendable { entry_count } if entry_count <= compact_above => WriteKind::Append {
+                entries_in_log: entry_count,
+            },
+            Log::Appendable { .. } | Log::NeedsSnapshot => WriteKind::Snapshot,
+        };
+        let since = match kind {
+            WriteKind::Snapshot => 0,
+            WriteKind::Append { .. } => self.progress.borrow().sequence,
+        };
+        let entries = map.changed_since(since).cloned().collect();
+        PendingWrite {
+            kind,
+            entries,
+            sequence: map.sequence(),
+        }
     }
 }
