@@ -3,7 +3,7 @@
 //! A check is admitted if no enforced limit refuses it, and its delay is the longest of theirs. A *shadow* limit is
 //! reported but not enforced. A *boot* is a number that identifies one run of a node's process.
 
-use std::{fmt, sync::Arc};
+use std::{cmp::Reverse, fmt, sync::Arc};
 
 use crate::{
     key::KeyHash,
@@ -76,13 +76,9 @@ impl LimitDecision {
     /// client checks with a cost of 0, and reports the tokens that the request used once it has finished.
     #[must_use]
     pub fn awaits_cost(&self) -> bool {
-        self.charged == Cost::ZERO && self.verdict.charged_slice == AWAITS_COST
+        self.charged == Cost::ZERO && self.verdict.is_cost_pending()
     }
 }
-
-/// The `charged_slice` of a limit that [awaits its cost](LimitDecision::awaits_cost). That field
-/// normally locates the charge, so it is unused when nothing was charged.
-const AWAITS_COST: u64 = u64::MAX;
 
 /// The id of a check: the boot of the node that received it (the *entry node*), and a sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -118,11 +114,13 @@ impl Decision {
     /// If the check was admitted, marks the rate limits on which it cost nothing, so that the
     /// caller can settle their actual cost later. Do not call it for a check that only reads.
     pub fn mark_costs_pending(&mut self) {
-        let is_allowed = self.is_allowed();
-        for limit in self.limits.iter_mut().filter(|_| is_allowed) {
+        if !self.is_allowed() {
+            return;
+        }
+        for limit in &mut self.limits {
             let cost_nothing = limit.charged == Cost::ZERO && limit.verdict.is_allowed();
             if cost_nothing && !limit.limit.is_concurrency() {
-                limit.verdict.charged_slice = AWAITS_COST;
+                limit.verdict.mark_cost_pending();
             }
         }
     }
@@ -130,8 +128,7 @@ impl Decision {
     /// How long the caller should delay the request: the longest delay of the enforced limits.
     #[must_use]
     pub fn delay(&self) -> Nanos {
-        let enforced = self.limits.iter().filter(|limit| limit.rule.is_enforced());
-        let delays = enforced.map(|limit| limit.verdict.delay);
+        let delays = self.enforced().map(|limit| limit.verdict.delay);
         delays.max().unwrap_or(Nanos::ZERO)
     }
 
@@ -141,29 +138,24 @@ impl Decision {
     /// check, it is the limit with the least remaining, and among equals the one that resets last.
     #[must_use]
     pub fn headline(&self) -> Option<&LimitDecision> {
-        let enforced = || self.limits.iter().filter(|limit| limit.rule.is_enforced());
-        let refusing = enforced().filter(|limit| limit.refuses());
-        let longest = refusing.reduce(|best, limit| {
-            let (best_wait, wait) = (best.verdict.retry_after, limit.verdict.retry_after);
-            let longer = match (best_wait, wait) {
-                (None, _) => false,
-                (Some(_), None) => true,
-                (Some(best_wait), Some(wait)) => wait > best_wait,
-            };
-            if longer { limit } else { best }
-        });
-        longest.or_else(|| {
-            enforced().reduce(|best, limit| {
-                let tighter = limit.verdict.remaining < best.verdict.remaining;
-                let equal = limit.verdict.remaining == best.verdict.remaining;
-                let later = limit.verdict.reset_after > best.verdict.reset_after;
-                if tighter || (equal && later) {
-                    limit
-                } else {
-                    best
-                }
-            })
-        })
+        self.longest_refusal().or_else(|| self.tightest_limit())
+    }
+
+    /// Of equal limits, the first wins.
+    fn longest_refusal(&self) -> Option<&LimitDecision> {
+        let refusing = self.limits.iter().filter(|limit| limit.refuses());
+        // `None`, which means never, sorts first. The waits follow in descending order.
+        refusing.min_by_key(|limit| limit.verdict.retry_after.map(Reverse))
+    }
+
+    /// Of equal limits, the first wins.
+    fn tightest_limit(&self) -> Option<&LimitDecision> {
+        self.enforced()
+            .min_by_key(|limit| (limit.verdict.remaining, Reverse(limit.verdict.reset_after)))
+    }
+
+    fn enforced(&self) -> impl Iterator<Item = &LimitDecision> {
+        self.limits.iter().filter(|limit| limit.rule.is_enforced())
     }
 
     /// Whether any limit was decided with counts possibly missing.

@@ -27,10 +27,21 @@ const CREDENTIAL_BYTES: usize = 20;
 /// A counter and its current parameters. The window is part of its identity; the other parameters are not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirectCounter<'a> {
-    space: KeySpace,
-    name: &'a [u8],
-    entries: &'a [(&'a [u8], &'a [u8])],
+    name: CounterName<'a>,
     rule: Rule,
+}
+
+/// The bytes by which a client addresses a counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CounterName<'a> {
+    Envoy {
+        domain: &'a [u8],
+        /// The keys and values of the descriptor.
+        entries: &'a [(&'a [u8], &'a [u8])],
+    },
+    Redis {
+        key: &'a [u8],
+    },
 }
 
 impl<'a> DirectCounter<'a> {
@@ -43,9 +54,7 @@ impl<'a> DirectCounter<'a> {
         window: Window,
     ) -> Self {
         Self {
-            space: KeySpace::Envoy,
-            name: domain,
-            entries,
+            name: CounterName::Envoy { domain, entries },
             rule: Rule::with_overdraft(limit, window),
         }
     }
@@ -54,9 +63,7 @@ impl<'a> DirectCounter<'a> {
     #[must_use]
     pub fn redis(key: &'a [u8], capacity: u64, count: u64, period: Window) -> Self {
         Self {
-            space: KeySpace::Redis,
-            name: key,
-            entries: &[],
+            name: CounterName::Redis { key },
             rule: Rule::new(Algorithm::TokenBucket(TokenBucket {
                 limit: count.clamp(1, MAX_UNITS),
                 window: period,
@@ -87,7 +94,10 @@ impl<'a> DirectCounter<'a> {
     /// The protocol that the counter belongs to.
     #[must_use]
     pub const fn space(&self) -> KeySpace {
-        self.space
+        match self.name {
+            CounterName::Envoy { .. } => KeySpace::Envoy,
+            CounterName::Redis { .. } => KeySpace::Redis,
+        }
     }
 
     /// The rule that decides it.
@@ -100,51 +110,67 @@ impl<'a> DirectCounter<'a> {
     #[must_use]
     pub fn key(&self, hash_key: &HashKey) -> KeyHash {
         let mut hasher = KeyHasher::new(hash_key);
-        hasher.part(self.space.name().as_bytes());
+        hasher.part(self.space().name().as_bytes());
         hasher.part(&self.rule.window().span().as_nanos().to_le_bytes());
-        hasher.part(self.name);
-        for (key, value) in self.entries {
-            hasher.part(key);
-            hasher.part(value);
+        match self.name {
+            CounterName::Envoy { domain, entries } => {
+                hasher.part(domain);
+                for (key, value) in entries {
+                    hasher.part(key);
+                    hasher.part(value);
+                }
+            }
+            CounterName::Redis { key } => hasher.part(key),
         }
         hasher.finish()
     }
 
-    /// A short, printable name for reports. Text that looks like a credential is masked with the hash key of `limit`,
-    /// the placeholder that [`KeySpace::limit`] returns.
+    /// A short, printable name for reports. `limit` is the protocol's [placeholder](KeySpace::limit), which masks text
+    /// that looks like a credential.
     #[must_use]
     pub fn describe(&self, limit: &Limit) -> String {
-        if self.space == KeySpace::Redis {
-            return format!("key={}", printable(mask_key(self.name, limit).as_bytes()));
+        let mask = |secret: &str| limit.mask(secret);
+        match self.name {
+            CounterName::Envoy { domain, entries } => describe_descriptor(domain, entries, mask),
+            CounterName::Redis { key } => describe_redis_key(key, mask),
         }
-        let mut parts = vec![format!("domain={}", printable(self.name))];
-        for (key, value) in self.entries.iter().take(SHOWN_ENTRIES) {
-            let key = printable(key);
-            // `generic_key` is Envoy's name for a constant.
-            let value = if is_credential(&key) && key != "generic_key" {
-                printable(limit.mask(&String::from_utf8_lossy(value)).as_bytes())
-            } else {
-                printable(value)
-            };
-            parts.push(format!("{key}={value}"));
-        }
-        if self.entries.len() > SHOWN_ENTRIES {
-            parts.push("…".to_owned());
-        }
-        parts.join(", ")
     }
 }
 
+/// Masks the value of each entry that is named like a credential.
+fn describe_descriptor(
+    domain: &[u8],
+    entries: &[(&[u8], &[u8])],
+    mask: impl Fn(&str) -> String,
+) -> String {
+    let mut parts = vec![format!("domain={}", printable(domain))];
+    for (key, value) in entries.iter().take(SHOWN_ENTRIES) {
+        let key = printable(key);
+        // `generic_key` is Envoy's name for a constant.
+        let value = if is_credential(&key) && key != "generic_key" {
+            printable(mask(&String::from_utf8_lossy(value)).as_bytes())
+        } else {
+            printable(value)
+        };
+        parts.push(format!("{key}={value}"));
+    }
+    if entries.len() > SHOWN_ENTRIES {
+        parts.push("…".to_owned());
+    }
+    parts.join(", ")
+}
+
 /// Masks a Redis key from its first `:`-separated part that is long or named like a credential.
-fn mask_key(key: &[u8], limit: &Limit) -> String {
+fn describe_redis_key(key: &[u8], mask: impl Fn(&str) -> String) -> String {
     let key = String::from_utf8_lossy(key);
     let is_public =
         |part: &&str| part.trim_end_matches(':').len() < CREDENTIAL_BYTES && !is_credential(part);
-    let public = key.split_inclusive(':').take_while(is_public);
-    match key.split_at(public.map(str::len).sum()) {
+    let public_parts = key.split_inclusive(':').take_while(is_public);
+    let shown = match key.split_at(public_parts.map(str::len).sum()) {
         (public, "") => public.to_owned(),
-        (public, secret) => format!("{public}{}", limit.mask(secret)),
-    }
+        (public, secret) => format!("{public}{}", mask(secret)),
+    };
+    format!("key={}", printable(shown.as_bytes()))
 }
 
 fn printable(bytes: &[u8]) -> String {
@@ -232,10 +258,11 @@ pub struct CounterState {
 }
 
 impl CounterState {
-    /// The state that `verdict`, the response of the key's owner to `ask`, describes at Unix time `unix`.
+    /// The state at Unix time `unix`, from the `verdict` that the counter's owner gave on the request `ask`. If another
+    /// node decided, the caller must correct `decided_by` and `degraded`.
     #[must_use]
     pub fn new(ask: &Ask, verdict: &Verdict, unix: Nanos) -> Self {
-        // The owner counts an overdraft rule's excess without refusing it, so apply the limit here.
+        // The store counts an Envoy request beyond the limit (an *overdraft*) without refusing it, so refuse it here.
         let verdict = ask.rule.enforce_overdraft(ask.cost, *verdict);
         let is_over = !verdict.is_allowed();
         let reset_after = match verdict.reset_after {

@@ -36,6 +36,7 @@ mod key;
 mod policy;
 mod question;
 mod receipt;
+mod receipt_action;
 mod request;
 mod rule;
 mod series;
@@ -67,10 +68,8 @@ pub use self::{
         },
     },
     question::{CheckOptions, Question, Subject, TraceContext},
-    receipt::{
-        Action, ActionError, ActualCosts, AmendedLimit, Charge, ChargedAt, Ending, Receipt,
-        ReceiptItem, ReceiptItems,
-    },
+    receipt::{Charge, ChargedAt, Receipt, ReceiptItem, ReceiptItems},
+    receipt_action::{Action, ActionError, ActualCosts, AmendedLimit, Ending},
     request::{
         AMBIGUOUS_PATH, AttributeError, AttributeRules, Attributes, MAX_ATTRIBUTES,
         MAX_NAME_LENGTH, MAX_VALUE_LENGTH, Repeated, client_address, header_text, is_credential,

@@ -1,21 +1,18 @@
-//! Receipts, which record what a check charged, and the actions that use them: refund, settle, report and release.
+//! Receipts, which record what a check charged, so that the client can refund or correct the charges later.
 //!
 //! A receipt is sealed with the cluster's key and returned as the check's id, so any node can act on it without having
 //! remembered the check. It is valid while a charge may still count, for at most one hour. The *entry node* is the node
 //! that received the check, and a *boot* is a number that identifies one run of a node's process.
 
-use std::sync::Arc;
-
 use smallvec::SmallVec;
-use thiserror::Error;
 
 use crate::{
-    decision::{CheckId, Decision, NodeId},
+    decision::{CheckId, Decision, LimitDecision},
     key::KeyHash,
     policy::spec::{CostSource, Counted},
     rule::{Algorithm, Rule},
     units::{Cost, Nanos},
-    verdict::{DecidedBy, Verdict},
+    verdict::DecidedBy,
 };
 
 const MAX_LIFETIME: Nanos = Nanos::from_millis(3_600_000);
@@ -30,7 +27,7 @@ pub struct Charge {
     /// What was charged.
     pub cost: Cost,
     /// The time slice or other position that locates the charge on the node that made it; see
-    /// [`Verdict::charged_slice`].
+    /// [`Verdict::charged_slice`](crate::Verdict::charged_slice).
     pub slice: u64,
     /// The boot of the node that made the charge. Only this boot's counters hold it.
     pub boot: u64,
@@ -47,6 +44,20 @@ pub enum ChargedAt {
     Local,
 }
 
+impl ChargedAt {
+    /// `None` if no counter was involved.
+    fn of(decision: &LimitDecision) -> Option<Self> {
+        match decision.decided_by {
+            DecidedBy::Owner => Some(Self::Owner),
+            // Nothing is charged yet: the client will settle the cost later, and that goes to the owner.
+            DecidedBy::Standby | DecidedBy::Fallback if decision.awaits_cost() => Some(Self::Owner),
+            DecidedBy::Standby => Some(Self::Standby),
+            DecidedBy::Fallback => Some(Self::Local),
+            DecidedBy::Cached | DecidedBy::Switch => None,
+        }
+    }
+}
+
 /// The charge to one limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceiptItem {
@@ -54,7 +65,7 @@ pub struct ReceiptItem {
     pub limit: String,
     /// Where its cost came from.
     pub cost_source: CostSource,
-    /// What it counts.
+    /// Whether the limit counts all requests, or only those that fail.
     pub counted: Counted,
     /// Where the charge is.
     pub at: ChargedAt,
@@ -63,6 +74,27 @@ pub struct ReceiptItem {
 }
 
 impl ReceiptItem {
+    /// `None` if the limit has charged nothing, and expects no cost later.
+    fn of(decision: &LimitDecision) -> Option<Self> {
+        if decision.charged == Cost::ZERO && !decision.awaits_cost() {
+            return None;
+        }
+        let at = ChargedAt::of(decision)?;
+        Some(Self {
+            limit: decision.limit.name().to_owned(),
+            cost_source: decision.limit.cost_source().clone(),
+            counted: decision.limit.counted(),
+            at,
+            charge: Charge {
+                key: decision.key,
+                rule: decision.rule,
+                cost: decision.charged,
+                slice: decision.verdict.charged_slice,
+                boot: decision.boot,
+            },
+        })
+    }
+
     /// Whether the charge is a concurrency limit's permit.
     #[must_use]
     pub const fn is_permit(&self) -> bool {
@@ -88,33 +120,7 @@ impl Receipt {
     /// The receipt for a decision made at Unix second `made`.
     #[must_use]
     pub fn of(decision: &Decision, made: u64) -> Self {
-        let charged = decision
-            .limits
-            .iter()
-            .filter(|limit| limit.charged > Cost::ZERO || limit.awaits_cost());
-        let items = charged.filter_map(|limit| {
-            let at = match limit.decided_by {
-                DecidedBy::Owner => ChargedAt::Owner,
-                // Nothing is charged yet: the client will settle the cost later, and that goes to the owner.
-                DecidedBy::Standby | DecidedBy::Fallback if limit.awaits_cost() => ChargedAt::Owner,
-                DecidedBy::Standby => ChargedAt::Standby,
-                DecidedBy::Fallback => ChargedAt::Local,
-                DecidedBy::Cached | DecidedBy::Switch => return None,
-            };
-            Some(ReceiptItem {
-                limit: limit.limit.name().to_owned(),
-                cost_source: limit.limit.cost_source().clone(),
-                counted: limit.limit.counted(),
-                at,
-                charge: Charge {
-                    key: limit.key,
-                    rule: limit.rule,
-                    cost: limit.charged,
-                    slice: limit.verdict.charged_slice,
-                    boot: limit.boot,
-                },
-            })
-        });
+        let items = decision.limits.iter().filter_map(ReceiptItem::of);
         Self {
             id: decision.id,
             made,
@@ -132,91 +138,6 @@ impl Receipt {
         });
         lifetimes.max().unwrap_or(Nanos::ZERO).min(MAX_LIFETIME)
     }
-}
-
-/// An action on a receipt. Each receipt allows one action, once. Releases may be repeated and then have no effect.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Refunds all charges except permits.
-    Refund,
-    /// Replaces the estimated cost with the actual one.
-    Settle(ActualCosts),
-    /// Reports the request's result to the limits that count failures.
-    Report(Ending),
-    /// Releases the permits.
-    Release,
-}
-
-/// The argument of [`Action::Settle`]: the actual costs, which replace those that the check estimated.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ActualCosts {
-    /// For the limits that took the cost of the request.
-    pub cost: Option<Cost>,
-    /// For the limits that took the cost from an attribute of that name.
-    pub attributes: Vec<(String, Cost)>,
-}
-
-impl ActualCosts {
-    /// The actual cost of a limit; `None` if none is given for its source, or its cost is fixed.
-    ///
-    /// # Errors
-    /// [`ActionError::Nothing`] if only a part of a sum is given. A receipt does not record the other estimates.
-    pub fn cost_of(&self, source: &CostSource) -> Result<Option<Cost>, ActionError> {
-        let settled = source.actual_cost(self.cost, &self.attributes);
-        settled.map_err(|_partial| ActionError::Nothing {
-            action: "settle unless every attribute of a summed cost is given",
-        })
-    }
-
-    /// The attribute for whose absence [`cost_of`](Self::cost_of) fails.
-    #[must_use]
-    pub fn missing_term(&self, source: &CostSource) -> Option<String> {
-        let settled = source.actual_cost(self.cost, &self.attributes);
-        settled.err().map(|missing| missing.0)
-    }
-}
-
-/// The result of the request that a check admitted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Ending {
-    /// The request succeeded, so the charge that the check made in case of a failure is refunded.
-    Success,
-    /// The request failed and is counted as a failure.
-    Failure,
-}
-
-/// A limit's state after an action.
-#[derive(Clone, Debug, PartialEq)]
-pub struct AmendedLimit {
-    /// Its name.
-    pub limit: Arc<str>,
-    /// Its rule.
-    pub rule: Rule,
-    /// The verdict that a check of one unit would get now; `None` if the owner did not respond in time. The action is
-    /// still delivered once the owner is reachable.
-    pub now: Option<Verdict>,
-    /// The counter's owner, if known.
-    pub node: Option<NodeId>,
-}
-
-/// A rejected action. Nothing was changed.
-#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum ActionError {
-    /// The receipt has already been used. The caller's fault.
-    #[error("the id has already been used")]
-    Used,
-    /// The receipt has expired, or the node that held its counters has restarted.
-    #[error("the id is unknown, or older than one hour or the window of its limits")]
-    Unknown,
-    /// The queue for unreachable owners is full. The receipt is still valid; retry later.
-    #[error("too many adjustments are queued for unreachable nodes; retry later")]
-    Unreachable,
-    /// The receipt does not hold what the action needs. The caller's fault.
-    #[error("the id has nothing to {action}")]
-    Nothing {
-        /// The action.
-        action: &'static str,
-    },
 }
 
 #[cfg(test)]

@@ -85,17 +85,30 @@ pub struct Verdict {
     pub reset_after: Nanos,
     /// How long the caller should delay the request; zero except for `leaky-bucket`.
     pub delay: Nanos,
-    /// The charge's position, which [`Store::amend`](crate::Store::adjust) needs for a refund: a sliding
+    /// The charge's position, which [`Store::adjust`](crate::Store::adjust) needs for a refund: a sliding
     /// window's slice, a fixed window's start, a log entry's instant, a bucket's cumulative charges or a
     /// permit's number. Meaningless if nothing was charged.
     pub charged_slice: u64,
 }
 
 impl Verdict {
+    /// The `charged_slice` of a verdict that has charged nothing so far, but whose cost the client will report.
+    const COST_PENDING: u64 = u64::MAX;
+
     /// Whether the check is admitted.
     #[must_use]
     pub const fn is_allowed(&self) -> bool {
         matches!(self.outcome, Outcome::Allow)
+    }
+
+    /// Only for a verdict that has charged nothing.
+    pub(crate) const fn mark_cost_pending(&mut self) {
+        self.charged_slice = Self::COST_PENDING;
+    }
+
+    /// Meaningful only for a verdict that has charged nothing.
+    pub(crate) const fn is_cost_pending(&self) -> bool {
+        self.charged_slice == Self::COST_PENDING
     }
 }
 
