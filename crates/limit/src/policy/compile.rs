@@ -1,5 +1,5 @@
-//! Validates a [`LimitSpec`], fills in its defaults and compiles it into rules: one [`TierRules`] for each *tier*, which
-//! is a number that an attribute selects, such as 60 for `plan = free`.
+//! Validates a [`LimitSpec`], fills in its defaults and compiles it into rules: one [`TierRules`] for each *tier*,
+//! which is a number that an attribute selects, such as 60 for `plan = free`.
 //!
 //! A `compile_*` function returns the validated form of a setting, and a `validate_*` function only checks it. The
 //! first error is returned, and names the field as it is written in a policy file.

@@ -1,7 +1,7 @@
 //! A condition on one attribute of a check, such as `path = ["/login", "/api/*"]` or `ip = "10.0.0.0/8"`.
 //!
 //! Servers disagree about some paths: `/a%2F..%2Fb` is one segment to some, while others serve `/b`. For such an
-//! *ambiguous* path, a condition [may hold](Condition::may_hold) but never [certainly holds](Condition::certainly_holds).
+//! *ambiguous* path, a condition may hold, but it never certainly holds.
 //!
 //! A condition on `route` lists *templates* such as `/users/{id}`. If the check has a `route` attribute, the condition
 //! compares that attribute like any other. Otherwise it matches the check's path against the templates.

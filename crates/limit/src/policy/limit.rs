@@ -78,7 +78,7 @@ enum OnMissing {
     Skip,
     /// The check is invalid, because the policy file marks the limit as `required`.
     RejectAsRequired,
-    /// The check is invalid, because it has defined the limit itself.
+    /// The check is invalid, because the limit is inline or internal.
     RejectAsEmptyKey,
 }
 
@@ -326,7 +326,7 @@ impl Limit {
         &self.tally
     }
 
-    /// A hash of the settings that select a check's counter. A limit that replaces one with the same id keeps its counts.
+    /// A hash of the settings that select a check's counter. A new limit with the same id keeps the counts.
     #[must_use]
     pub fn counters_id(&self) -> u64 {
         self.shared.key.counters_id()
@@ -518,8 +518,8 @@ impl Limit {
         }
     }
 
-    /// Fails the check, which makes a reverse proxy refuse the end user's request. An optional limit in shadow mode only
-    /// observes traffic, so it tallies a proxy's check as skipped instead.
+    /// Fails the check, which makes a reverse proxy refuse the end user's request. An optional limit in shadow mode
+    /// only observes traffic, so it tallies a proxy's check as skipped instead.
     fn on_invalid_value(
         &self,
         error: CheckError,

@@ -2,7 +2,8 @@
 //!
 //! An override either gives a limit another number, for one key or for all, or is a *block*, which refuses every check
 //! with certain attributes. This file defines the types. `compile` turns an operator's [`OverrideSpec`] into an
-//! [`Override`], `validation` and `mistakes` test it against the policies, and an [`OverrideIndex`] applies it to checks.
+//! [`Override`], `validation` and `mistakes` test it against the policies, and an [`OverrideIndex`] applies it to
+//! checks.
 //!
 //! Invariants:
 //! - An override's id depends only on its *target*: its policy, limit and attributes. A second override of the same

@@ -86,8 +86,8 @@ impl Tiers {
     }
 }
 
-/// The [`Rule::ceiling`], or most that a bucket may hold, for rules that can charge the same bucket. It is their largest
-/// capacity, so that a small tier does not cut off the usage of a large one.
+/// The [`Rule::ceiling`], or most that a bucket may hold, for rules that can charge the same bucket. It is their
+/// largest capacity, so that a small tier does not cut off the usage of a large one.
 fn common_ceiling<'a>(rules: impl Iterator<Item = &'a Rule> + Clone) -> u64 {
     let largest = rules.clone().map(Rule::capacity).max().unwrap_or(0);
     let largest_rules = rules.filter(|rule| rule.capacity() == largest);

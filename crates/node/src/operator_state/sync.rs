@@ -1,5 +1,6 @@
 //! Replicates the *operator state*, the cluster's map of overrides (such as a higher limit for one key) and switches
-//! (such as the kill switch). Nodes compare *digests*: hashes of the whole map, and of each *bucket* (range of entry ids).
+//! (such as the kill switch). Nodes compare *digests*: hashes of the whole map, and of each *bucket* (range of entry
+//! ids).
 //!
 //! 1. Node A *announces* its digest to node B when it connects, with every ping, and at once after a change of its own.
 //! 2. If B's digest differs, B *pulls*: it opens a stream and sends the digests of its buckets.
@@ -63,7 +64,7 @@ impl OperatorState {
         }
     }
 
-    /// Re-evaluates and returns whether this node has joined and received the cluster's state. Once true, it stays true.
+    /// Re-evaluates and returns whether this node has joined and has the cluster's state. Once true, it stays true.
     pub(crate) fn update_caught_up(&self) -> bool {
         let mut scheduler = self.pulls.scheduler.lock();
         if scheduler.is_caught_up() {

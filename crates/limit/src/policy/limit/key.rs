@@ -121,7 +121,7 @@ impl KeyBuilder {
         })
     }
 
-    /// The form in which a value enters the key, which is the same for all its spellings. An address becomes its network.
+    /// The form in which a value enters the key, whatever its spelling. An address becomes its network.
     pub(super) fn canonicalize<'v>(&self, name: &str, value: &'v str) -> Cow<'v, str> {
         self.canonicalize_with(&AttributeReader::new(name, &self.attribute_rules), value)
     }

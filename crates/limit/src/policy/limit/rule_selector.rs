@@ -126,8 +126,8 @@ impl RuleSelector {
     }
 }
 
-/// `rule` with an override's limit, and nothing reserved. A burst or queue of the default size follows the limit. One of
-/// another size is kept, except that a limit of 0 has no burst.
+/// `rule` with an override's limit, and nothing reserved. A burst or queue of the default size follows the limit. One
+/// of another size is kept, except that a limit of 0 has no burst.
 pub(in crate::policy) fn rule_with_limit(rule: &Rule, limit: u64) -> Result<Rule, SpecError> {
     const FIELD: &str = "value";
     validate_units(FIELD, limit)?;

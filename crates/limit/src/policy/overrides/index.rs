@@ -330,7 +330,7 @@ fn limit_unlimited_tier(
     Ok(selection.map(|it| AppliedLimit::new(Arc::new(copy), it)))
 }
 
-/// The override that wins among those of a limit. `known_key` is the check's key under that limit, if the caller has it.
+/// The override that wins among those of a limit. `known_key` is the check's key under that limit, if known.
 #[inline]
 fn find_winner<'t>(
     tables: &'t [OverrideTable],

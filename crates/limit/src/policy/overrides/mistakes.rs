@@ -156,8 +156,8 @@ fn doubtful_credential(name: &str, value: &str, rules: &AttributeRules) -> Optio
 
 /// Whether a policy compares one of an override's credentials differently `now` than `earlier`.
 ///
-/// For example, a block stores the mask of `K2`. After `ignore_case` is added, a check with `K2` yields the mask of `k2`.
-/// The stored mask cannot be converted, because the credential is gone.
+/// For example, a block stores the mask of `K2`. After `ignore_case` is added, a check with `K2` yields the mask of
+/// `k2`. The stored mask cannot be converted, because the credential is gone.
 pub(super) fn has_stale_mask(entry: &Override, earlier: &Policies, now: &Policies) -> bool {
     let is_stale = |attribute: &OverrideAttribute| {
         let mut covered = now.iter().filter(|(name, _)| entry.covers(name));
