@@ -133,7 +133,7 @@ impl Adjuster {
                 true => Delivery::Applied,
                 false => Delivery::Undelivered(room),
             },
-            Target::Peer(link) => match link.adjust(now, envelope, room) {
+            Target::Peer(link) => match link.queue_adjustment(now, envelope, room) {
                 Ok(sequence) => Delivery::Sent { link, sequence },
                 Err(AdjustmentRejected(room)) => Delivery::Undelivered(room),
             },

@@ -163,7 +163,7 @@ impl Checker {
 
     /// The counters that this node charges while a key's owner is unreachable.
     pub(crate) fn fallback_counters(&self) -> &FallbackCounters {
-        &self.pipeline.shares
+        &self.pipeline.fallback_counters
     }
 
     /// Decides a client's check of the limits that [`select`](Self::select) found.

@@ -34,7 +34,7 @@ pub(crate) struct Degradation {
 impl Degradation {
     /// Whether a decision on the key and rule of `ask` is degraded.
     #[inline]
-    pub(crate) fn applies(&self, now: Nanos, ask: &Ask) -> bool {
+    pub(crate) fn is_degraded(&self, now: Nanos, ask: &Ask) -> bool {
         if self.is_recovery_incomplete() && self.is_affected_by_recovery(&ask.rule) {
             return true;
         }
@@ -81,7 +81,7 @@ impl Degradation {
             return false;
         };
         // Bans are always saved.
-        persistence.journal.selection.includes(&rule.algorithm) || rule.ban.is_some()
+        persistence.journal.filter.includes(&rule.algorithm) || rule.ban.is_some()
     }
 
     /// Whether the key's slot recently lost all copies. That counts for one window, but for at most five minutes.
@@ -121,7 +121,7 @@ impl Degradation {
     ///
     /// For example, peers fail over while this process pauses repeatedly. And if its seed nodes refuse to let it join,
     /// they serve the same keys as a separate cluster.
-    pub(crate) fn set_contested(&self, until: Nanos) {
+    pub(crate) fn extend_contested(&self, until: Nanos) {
         self.contested_until
             .fetch_max(until.as_nanos(), Ordering::Relaxed);
     }

@@ -304,7 +304,7 @@ impl Link {
     ///
     /// # Errors
     /// [`AdjustmentRejected`]: nothing is sent.
-    pub(crate) fn adjust(
+    pub(crate) fn queue_adjustment(
         &self,
         now: Nanos,
         envelope: AdjustmentEnvelope,

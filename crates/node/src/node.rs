@@ -357,7 +357,7 @@ impl Node {
     /// Marks this node's decisions `degraded` for a while, because other nodes may count the same keys.
     pub fn mark_degraded(&self, duration: Duration) {
         let until = self.local.clock.now().saturating_add(duration.into());
-        self.local.degradation.set_contested(until);
+        self.local.degradation.extend_contested(until);
     }
 
     /// The outcomes of checks with inline limits, which come with the request instead of from a policy.

@@ -222,7 +222,7 @@ impl LocalNode {
     /// Whether a decision as owner of these keys is degraded, that is, possibly inexact.
     pub(crate) fn is_degraded(&self, now: Nanos, asks: &[Ask]) -> bool {
         asks.iter().any(|ask| {
-            !self.slot_states.holds(ask.key.slot()) || self.degradation.applies(now, ask)
+            !self.slot_states.holds(ask.key.slot()) || self.degradation.is_degraded(now, ask)
         })
     }
 
@@ -293,7 +293,7 @@ impl LocalNode {
         let now = self.clock.now();
         asks.iter().all(|ask| {
             ask.rule.window().span() >= MIN_REPLICATED_WINDOW
-                && !self.degradation.applies(now, ask)
+                && !self.degradation.is_degraded(now, ask)
                 && self.has_all_of_owners_counts(now, routes, ask.key.slot())
         })
     }

@@ -59,14 +59,14 @@ pub(crate) struct PeerServer {
     pub(crate) policies_fingerprint: AtomicU64,
     pub(crate) view: Arc<ArcSwap<View>>,
     pub(crate) routes: Arc<RouteTable>,
-    pub(crate) state: Arc<OperatorState>,
+    pub(crate) operator_state: Arc<OperatorState>,
     pub(crate) statuses: Arc<StatusBoard>,
     pub(crate) introductions: Introductions,
     pub(crate) callers: Callers,
     pub(crate) spans: Arc<Spans>,
     pub(crate) traffic: Arc<Traffic>,
     /// The single-threaded runtime, for work whose order matters across tasks.
-    pub(crate) main: Handle,
+    pub(crate) main_runtime: Handle,
 }
 
 impl PeerServer {
@@ -88,7 +88,7 @@ impl PeerServer {
                 self.introductions.send(identity.clone());
             }
         }
-        self.statuses.record(now, status, &view);
+        self.statuses.handle_peer_status(now, status, &view);
         // A joining node waits for the status of every member.
         self.local.handoff.wake_timer();
         self.local.activity.wake();
@@ -159,13 +159,13 @@ async fn serve_stream(
         match kind {
             StreamKind::Requests => {}
             StreamKind::Pull(digests) => {
-                return server.state.serve_pull(digests, send, frames).await;
+                return server.operator_state.serve_pull(digests, send, frames).await;
             }
             StreamKind::Replication => {
                 let (local, peer, boot) =
                     (Arc::clone(&server.local), peer.clone(), stream.caller.boot);
                 // Replication runs on one thread, so that its events are ordered with the sending of updates.
-                let serving = server.main.spawn(async move {
+                let serving = server.main_runtime.spawn(async move {
                     replication::serve_follower(&local, send, frames, &peer, boot, protocol).await
                 });
                 return serving.await.unwrap_or(Err(StreamError::Ended));

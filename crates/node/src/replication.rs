@@ -40,7 +40,7 @@ const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
 #[derive(Debug)]
 pub(crate) struct ReplicationDriver {
     pub(crate) local: Arc<LocalNode>,
-    pub(crate) shares: Arc<FallbackCounters>,
+    pub(crate) fallback_counters: Arc<FallbackCounters>,
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) statuses: Arc<StatusBoard>,
     pub(crate) control: Control,
@@ -51,7 +51,7 @@ impl ReplicationDriver {
     pub(crate) fn send(&self, buffer: &mut Vec<Series>) -> bool {
         let has_more = self.publish_changes(buffer);
         let (routes, now) = (self.routes.load(), self.local.clock.now());
-        reports::send_due(&self.local, &self.shares, &routes, now);
+        reports::send_due(&self.local, &self.fallback_counters, &routes, now);
         has_more
     }
 

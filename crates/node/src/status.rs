@@ -109,7 +109,7 @@ impl StatusBoard {
     }
 
     /// Stores a peer's status, and adopts the losses, the absences and the forgotten voters that it lists.
-    pub(crate) fn record(&self, now: Nanos, mut status: MemberStatus, view: &View) {
+    pub(crate) fn handle_peer_status(&self, now: Nanos, mut status: MemberStatus, view: &View) {
         self.losses
             .merge(now, std::mem::take(&mut status.losses), view);
         self.absences

@@ -40,7 +40,7 @@ pub(crate) struct Forwarder {
     /// The owners' recent refusals, which this node repeats without asking.
     pub(crate) cache: Arc<SharedNegativeCache>,
     /// The counters on which this node decides when neither owner nor standby responds.
-    pub(crate) shares: Arc<FallbackCounters>,
+    pub(crate) fallback_counters: Arc<FallbackCounters>,
 }
 
 /// A group and its current destination: `link` leads to the peer, and `route` addresses it as owner or as standby.
@@ -99,13 +99,13 @@ impl Forwarder {
             .min(check_deadline);
         // The link extends the wait if the owner says that it is working on the check. That must leave time to decide
         // on this node.
-        let last_moment = check_deadline.saturating_sub(timeouts::LOCAL_FAILOVER.into());
+        let last_moment = check_deadline.saturating_sub(timeouts::LOCAL_DECISION_RESERVE.into());
         let check = PeerCheck {
             group: forward.group(),
             deadline,
             extended_deadline: (forward.route == Route::Owner).then(|| last_moment.max(deadline)),
             route: forward.route,
-            repeats: resends,
+            retry_of: resends,
             trace: forward.params.trace,
         };
         forward.link.send(now, check)
@@ -171,11 +171,11 @@ impl Forwarder {
     fn remember(&self, now: Nanos, forward: &Forward, by: &Attribution<'_>, verdicts: &[Verdict]) {
         let (sent_at, asks) = (forward.params.now, forward.asks.as_slice());
         if by.role == DecidedBy::Owner && !by.is_degraded {
-            let refusals = &self.cache.denials;
+            let refusals = &self.cache.refusals;
             refusals.handle_answers(sent_at, now, (asks, verdicts), by.is_provisional);
         }
         for (ask, verdict) in asks.iter().zip(verdicts) {
-            self.shares.record_owner_usage(now, ask, verdict.used);
+            self.fallback_counters.record_owner_usage(now, ask, verdict.used);
         }
     }
 }

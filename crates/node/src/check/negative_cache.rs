@@ -17,14 +17,14 @@ const WAIT_LISTS: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct SharedNegativeCache {
-    pub(crate) denials: NegativeCache,
+    pub(crate) refusals: NegativeCache,
     waiters: [Notify; WAIT_LISTS],
 }
 
 impl Default for SharedNegativeCache {
     fn default() -> Self {
         Self {
-            denials: NegativeCache::new(),
+            refusals: NegativeCache::new(),
             waiters: std::array::from_fn(|_| Notify::new()),
         }
     }
@@ -33,7 +33,7 @@ impl Default for SharedNegativeCache {
 impl SharedNegativeCache {
     /// Invalidates a key after a refund or reset.
     pub(crate) fn forget(&self, key: KeyHash) {
-        self.denials.forget(key);
+        self.refusals.forget(key);
         self.waiters(key).notify_waiters();
     }
 
@@ -41,7 +41,7 @@ impl SharedNegativeCache {
     pub(super) async fn await_probe(&self, now: Nanos, key: KeyHash, until: Instant) {
         // Subscribe first, so that no wake-up is missed.
         let ended = self.waiters(key).notified();
-        if self.denials.is_probed(now, key) {
+        if self.refusals.is_probed(now, key) {
             drop(timeout_at(until, ended).await);
         }
     }
@@ -75,9 +75,9 @@ impl Probe {
 impl Drop for Probe {
     fn drop(&mut self) {
         if self.is_answered {
-            self.cache.denials.finish_probe(self.ticket);
+            self.cache.refusals.finish_probe(self.ticket);
         } else {
-            self.cache.denials.cancel_probe(self.ticket);
+            self.cache.refusals.cancel_probe(self.ticket);
         }
         self.cache.waiters(self.ticket.key).notify_waiters();
     }

@@ -40,7 +40,7 @@ pub(crate) struct Pipeline {
     pub(super) routes: Arc<RouteTable>,
     pub(crate) cache: Arc<SharedNegativeCache>,
     /// The counters that `fallback` charges.
-    pub(crate) shares: Arc<FallbackCounters>,
+    pub(crate) fallback_counters: Arc<FallbackCounters>,
     /// Decides the limits that no owner can decide.
     fallback: FallbackDecider,
     pub(super) dispatcher: Arc<Dispatcher>,
@@ -64,21 +64,21 @@ impl Pipeline {
         let fallback = FallbackDecider {
             local: Arc::clone(&forwarder.local),
             routes: Arc::clone(&forwarder.routes),
-            counters: Arc::clone(&forwarder.shares),
+            counters: Arc::clone(&forwarder.fallback_counters),
         };
         let finisher = Finisher {
             local: Arc::clone(&forwarder.local),
             routes: Arc::clone(&forwarder.routes),
             backlog,
             cache: Arc::clone(&forwarder.cache),
-            fallback_counters: Arc::clone(&forwarder.shares),
+            fallback_counters: Arc::clone(&forwarder.fallback_counters),
             traffic,
         };
         Self {
             local: Arc::clone(&forwarder.local),
             routes: Arc::clone(&forwarder.routes),
             cache: Arc::clone(&forwarder.cache),
-            shares: Arc::clone(&forwarder.shares),
+            fallback_counters: Arc::clone(&forwarder.fallback_counters),
             fallback: fallback.clone(),
             finisher: finisher.clone(),
             dispatcher: Arc::new(Dispatcher {
@@ -210,7 +210,7 @@ impl Pipeline {
         let may_wait = check.applied.len() == 1 && now < deadline && !check.params.is_ordered;
         for &limit in plan.remote().flat_map(|group| group.limits) {
             let ask = check.applied[limit].ask();
-            match self.cache.denials.lookup_or_probe(now, deadline, &ask) {
+            match self.cache.refusals.lookup_or_probe(now, deadline, &ask) {
                 CacheLookup::Denied(verdict) => {
                     let refusal = local::exact_verdict(&self.local, verdict, DecidedBy::Cached);
                     check.record_uncharged(limit, refusal);
@@ -220,7 +220,7 @@ impl Pipeline {
                     return Ok(Some(Probe::new(&self.cache, ticket)));
                 }
                 // Decline, so that the key's next check becomes the probe.
-                CacheLookup::Probe(ticket) => self.cache.denials.cancel_probe(ticket),
+                CacheLookup::Probe(ticket) => self.cache.refusals.cancel_probe(ticket),
                 CacheLookup::Wait(until) if may_wait => {
                     let key = ask.key;
                     return Err(Wait::Probe { key, until });

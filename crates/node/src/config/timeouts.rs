@@ -16,7 +16,7 @@ const RESPONSE_RESERVE: Duration = Duration::from_millis(2);
 /// What an adaptive timeout adds to the round trips, for timer granularity and processing at both ends.
 const MARGIN: Duration = Duration::from_millis(4);
 /// Adaptive timeouts stop growing this long before a check's time is up, so that this node can still decide it.
-pub(crate) const LOCAL_FAILOVER: Duration = Duration::from_millis(2);
+pub(crate) const LOCAL_DECISION_RESERVE: Duration = Duration::from_millis(2);
 /// How many round trips an adaptive timeout allows the owner.
 const OWNER_ROUND_TRIPS: u32 = 2;
 /// A standby needs twice as long, because it first tries to relay the check to the owner.
@@ -134,7 +134,7 @@ pub(crate) fn timeout(
     }
     // With 48 ms of budget, round trips of 1, 15 and 30 ms give the owner 20 (the floor), 34 and 46 ms (the ceiling).
     let wanted = Duration::from(round_trip) * round_trips + MARGIN;
-    let ceiling = budget.saturating_sub(LOCAL_FAILOVER);
+    let ceiling = budget.saturating_sub(LOCAL_DECISION_RESERVE);
     let floor = shrink_to_budget(floor, OWNER_FLOOR + STANDBY_FLOOR, budget);
     wanted.min(ceiling).max(floor).into()
 }

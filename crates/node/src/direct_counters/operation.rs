@@ -109,7 +109,7 @@ impl OperationRunner {
     /// These protocols must report that number. A refused cost of 1 shows that none remain, whereas a refused cost of 5
     /// leaves anything from 0 to 4.
     fn forget_inexact_refusal(&self, ask: &Ask) {
-        self.checker.negative_cache().denials.forget_inexact(ask);
+        self.checker.negative_cache().refusals.forget_inexact(ask);
     }
 
     async fn refund(&self, deadline: Nanos, check: DirectCheck) -> CounterState {
@@ -189,7 +189,7 @@ impl OperationRunner {
         let fallback_counters = self.checker.fallback_counters();
         fallback_counters.record_owner_usage(now, ask, verdict.used);
         let mut state = CounterState::new(ask, verdict, self.unix_time(now));
-        state.degraded = self.adjuster.local.degradation.applies(now, ask);
+        state.degraded = self.adjuster.local.degradation.is_degraded(now, ask);
         state
     }
 

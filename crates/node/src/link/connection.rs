@@ -41,14 +41,14 @@ pub(crate) trait Replicate: Debug + Send + Sync {
 /// The settings and services with which a link dials its peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialler {
-    pub(crate) replica: Arc<dyn Replicate>,
+    pub(crate) follower: Arc<dyn Replicate>,
     pub(crate) transport: Arc<Transport>,
     /// Limits how many links dial at once.
     pub(crate) pacer: Arc<Pacer>,
     /// The first message on each stream.
     pub(crate) hello: Hello,
     /// Seeds the random jitter of backoffs and connection ages.
-    pub(crate) seed: u64,
+    pub(crate) rng_seed: u64,
     /// How long a replaced connection stays open for outstanding replies.
     pub(crate) drain_timeout: Duration,
 }
@@ -95,7 +95,7 @@ impl Connector<'_> {
             requests::run_timeouts(Arc::clone(link)),
             &dialler.transport.workers,
         );
-        let mut backoff = Backoff::new(dialler.seed);
+        let mut backoff = Backoff::new(dialler.rng_seed);
         loop {
             let peer = self.identity_updates.borrow_and_update().clone();
             adjustments::set_peer_boot(link, peer.boot);
@@ -143,7 +143,7 @@ impl Connector<'_> {
     /// Serves the link on one connection and its replacements, until one fails or the peer moves or leaves.
     async fn serve(&mut self, connected: Connected, peer: &Identity) -> Redial {
         let (link, dialler) = (self.link, self.dialler);
-        let mut age_jitter = StdRng::seed_from_u64(dialler.seed ^ AGE_SALT ^ link.id());
+        let mut age_jitter = StdRng::seed_from_u64(dialler.rng_seed ^ AGE_SALT ^ link.id());
         let mut session = Session::start(link, dialler, connected, &self.identity_updates);
         let mut replacement = dial_replacement(dialler, &session, peer, &mut age_jitter);
         let mut draining = JoinSet::new();

@@ -48,7 +48,7 @@ pub(crate) struct PeerCheck<'a> {
     /// Whether the peer receives the check as owner, as standby, or from a relaying node.
     pub(crate) route: Route,
     /// The number of an earlier attempt, by which the peer deduplicates this one.
-    pub(crate) repeats: Option<u64>,
+    pub(crate) retry_of: Option<u64>,
     pub(crate) trace: Option<TraceContext>,
 }
 
@@ -126,7 +126,7 @@ pub(super) fn send_check(link: &Link, now: Nanos, check: PeerCheck<'_>) -> Optio
         Some(extended) if link.send_queue.peer_supports(PENDING_VERSION) => extended,
         Some(_) | None => deadline,
     };
-    let registered = Registered::new(link, now, deadline, extended_deadline, check.repeats)?;
+    let registered = Registered::new(link, now, deadline, extended_deadline, check.retry_of)?;
     let head = CheckHead {
         budget_micros: budget_micros(now, extended_deadline),
         mode: check.group.mode,

@@ -91,7 +91,7 @@ impl Session {
         let workers = &dialler.transport.workers;
         tasks.spawn_on(write_frames(Arc::clone(link), stream, send), workers);
         tasks.spawn_on(replies::run(Arc::clone(link), receive), workers);
-        let replication = tasks.spawn(Arc::clone(&dialler.replica).follow(
+        let replication = tasks.spawn(Arc::clone(&dialler.follower).follow(
             connection.clone(),
             dialler.hello.clone(),
             identity_updates.clone(),

@@ -23,7 +23,7 @@ use tollgate_cluster::{PING_INTERVAL, TimeoutSlack};
 use tollgate_limit::{Nanos, Series};
 
 use self::{housekeeping::Housekeeping, pauses::PauseTracker};
-use super::{Node, monitor::Monitor, settling::Settling};
+use super::{Node, monitor::Monitor, settling::ClusterStateTracker};
 use crate::{clock::Clock as _, owner::LocalNode};
 
 const MIN_SLEEP: Nanos = Nanos::from_millis(5);
@@ -56,7 +56,7 @@ struct Maintenance {
     pauses: PauseTracker,
     link_monitor: Monitor,
     /// Determines whether the cluster is stable enough for the store to compact counters.
-    settling: Settling,
+    settling: ClusterStateTracker,
     housekeeping: Housekeeping,
     next_report: Nanos,
     send_buffer: Vec<Series>,
@@ -69,7 +69,7 @@ impl Maintenance {
             slack: TimeoutSlack::default(),
             pauses: PauseTracker::default(),
             link_monitor: Monitor::new(rng_seed),
-            settling: Settling::default(),
+            settling: ClusterStateTracker::default(),
             housekeeping: Housekeeping::default(),
             next_report: Nanos::ZERO,
             send_buffer: Vec::new(),
@@ -108,7 +108,7 @@ impl Maintenance {
             persister.advance(now, &node.view());
             has_work_left = persister.is_sending_saved_counters();
         }
-        self.settling.review_if_alone(node, now);
+        self.settling.update_if_alone(node, now);
         has_work_left |= node.replication.send(&mut self.send_buffer);
 
         if has_counter_changed || !node.local.unreported.reports().is_all_acknowledged() {

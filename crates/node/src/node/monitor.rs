@@ -172,7 +172,7 @@ impl Monitor {
 fn degrade_if_refused(node: &Node, now: Nanos) {
     if node.control.discovery().is_alone_and_refused {
         let until = now.saturating_add(DEGRADED_AFTER_REFUSAL);
-        node.local.degradation.set_contested(until);
+        node.local.degradation.extend_contested(until);
     }
 }
 

@@ -260,7 +260,7 @@ impl Node {
             members: std::iter::once(this).chain(others).collect(),
             peers: routes.links().map(|link| self.peer_report(link)).collect(),
             replicas: self.local.replica_report(),
-            known_denials: self.checker.pipeline.cache.denials.len(),
+            known_denials: self.checker.pipeline.cache.refusals.len(),
             store: self.store_stats(),
             local_shares: self.fallback.keys(),
             decided_for_peers: metrics.decided_for_peers.value(),

@@ -74,7 +74,7 @@ impl Router {
         let (now, lost) = (local.clock.now(), &local.degradation.lost);
         // A slot of a vanished member is lost if this node awaited or replicated it, and has no complete copy.
         let awaited_from = |node: &NodeId| local.handoff.awaited_from(node);
-        let copied_from = |it: &Identity| local.handoff.copied_from(&it.node, it.boot);
+        let copied_from = |it: &Identity| local.handoff.complete_replicas_from(&it.node, it.boot);
         let losses = lost.detect(
             &last.view,
             view,

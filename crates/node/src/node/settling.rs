@@ -39,7 +39,7 @@ const LASTING_MINORITY: Nanos = Nanos::from_millis(240_000);
 
 /// Tracks the [`ClusterState`].
 #[derive(Debug, Default)]
-pub(super) struct Settling {
+pub(super) struct ClusterStateTracker {
     /// The membership at the last update. The `members` of a view exclude this node.
     view: Option<Arc<View>>,
     /// The last time at which the cluster was changing.
@@ -48,9 +48,9 @@ pub(super) struct Settling {
     state: ClusterState,
 }
 
-impl Settling {
+impl ClusterStateTracker {
     /// Lets a single node become `Alone` as soon as it has restored its counters, ahead of the next periodic update.
-    pub(super) fn review_if_alone(&mut self, node: &Node, now: Nanos) {
+    pub(super) fn update_if_alone(&mut self, node: &Node, now: Nanos) {
         if self.state == ClusterState::Unsettled && node.view().members.is_empty() {
             self.update(node, now);
         }

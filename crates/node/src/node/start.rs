@@ -313,11 +313,11 @@ impl SharedState {
             policies_fingerprint: AtomicU64::new(policies.fingerprint()),
             view: self.control.views(),
             routes: Arc::clone(&self.routes),
-            state: Arc::clone(&self.operator_state),
+            operator_state: Arc::clone(&self.operator_state),
             callers: Callers::new(config.timeouts.check_deadline.saturating_mul(2).into()),
             spans: Arc::clone(&self.spans),
             traffic: Arc::clone(&self.traffic),
-            main: Handle::current(),
+            main_runtime: Handle::current(),
         }
     }
 
@@ -333,7 +333,7 @@ impl SharedState {
     fn replication_driver(&self) -> ReplicationDriver {
         ReplicationDriver {
             local: Arc::clone(&self.local),
-            shares: Arc::clone(&self.fallback),
+            fallback_counters: Arc::clone(&self.fallback),
             statuses: Arc::clone(&self.statuses),
             routes: Arc::clone(&self.routes),
             control: self.control.clone(),
@@ -352,7 +352,7 @@ impl SharedState {
             control: self.control.clone(),
             timeouts: config.timeouts,
             cache: Arc::default(),
-            shares: Arc::clone(&self.fallback),
+            fallback_counters: Arc::clone(&self.fallback),
         };
         let backlog = Arc::clone(&adjuster.backlog);
         Checker::new(
@@ -391,11 +391,11 @@ fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreC
 /// Spawns the data plane's tasks. Each holds the node weakly or ends with its input, so dropping the node stops them.
 fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnection>) {
     let dialler = Dialler {
-        replica: node.local.clone(),
+        follower: node.local.clone(),
         transport: Arc::clone(&node.transport),
         pacer: Arc::new(Pacer::new(Arc::clone(&node.local.activity))),
         hello: node.hello(),
-        seed: rng_seed,
+        rng_seed: rng_seed,
         drain_timeout: node.config.timeouts.check_deadline,
     };
     // This task fetches the overrides, blocks and switches that peers have and this node lacks.

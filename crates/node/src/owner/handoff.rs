@@ -162,7 +162,7 @@ impl HandoffDriver {
     }
 
     /// The slots that this node has replicated from `boot`, one run of the process of `source`.
-    pub(crate) fn copied_from(&self, source: &NodeId, boot: BootId) -> SlotSet {
+    pub(crate) fn complete_replicas_from(&self, source: &NodeId, boot: BootId) -> SlotSet {
         self.state
             .lock()
             .machine

@@ -214,7 +214,7 @@ impl CheckHandler {
         }
         // `main` is a single-threaded runtime, so tasks start in the order of their checks.
         let task = deferred.respond(Arc::clone(outbox), ticket, frame_id);
-        server.main.spawn(task);
+        server.main_runtime.spawn(task);
         Ok(())
     }
 }

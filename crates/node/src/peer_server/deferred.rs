@@ -299,7 +299,7 @@ impl DeferredCheck {
             deadline: until,
             extended_deadline: None,
             route,
-            repeats: None,
+            retry_of: None,
             trace: self.span.map(|span| span.context),
         };
         link.send(now, check)

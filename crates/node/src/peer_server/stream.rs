@@ -175,7 +175,7 @@ impl Stream {
             }
             Request::Ping => write_reply(out, id, &pong(server))?,
             Request::Switches(switches) => {
-                server.state.merge_switches(switches);
+                server.operator_state.merge_switches(switches);
                 write_reply(out, id, &Reply::Done)?;
             }
             Request::Trace(trace) => self.checks.trace_next(id, trace),
@@ -209,7 +209,7 @@ impl Stream {
         }
         match StateMessage::read(body)? {
             Some(StateMessage::Digest(digest)) => {
-                server.state.handle_digest(now, self.checks.peer(), digest);
+                server.operator_state.handle_digest(now, self.checks.peer(), digest);
                 Ok(Some(StreamKind::Requests))
             }
             Some(StateMessage::Pull(digests)) => Ok(Some(StreamKind::Pull(digests))),

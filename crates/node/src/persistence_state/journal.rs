@@ -28,7 +28,7 @@ const MAX_BYTES: usize = 32 << 20;
 /// A buffer of records, filled by replication and drained by the writer.
 #[derive(Debug)]
 pub(crate) struct Journal {
-    pub(crate) selection: SaveFilter,
+    pub(crate) filter: SaveFilter,
     /// Wakes the writer, the task that saves the records to the log on disk.
     pub(crate) wake: Notify,
     clock: TokioClock,
@@ -64,7 +64,7 @@ impl SaveFilter {
 impl Journal {
     pub(crate) fn new(selection: SaveFilter, clock: TokioClock) -> Self {
         Self {
-            selection,
+            filter: selection,
             wake: Notify::new(),
             clock,
             offset: AtomicU64::new(0),
@@ -105,7 +105,7 @@ impl Journal {
     /// a snapshot and the last write before a shutdown must be complete.
     pub(crate) fn push_series(&self, now: Nanos, series: &[Series]) {
         let is_selected = |series: &Series| match &series.counter {
-            CounterKind::Charges(it) | CounterKind::Failures(it) => self.selection.includes(it),
+            CounterKind::Charges(it) | CounterKind::Failures(it) => self.filter.includes(it),
             CounterKind::Ban => true,
         };
         for chunk in series.chunks(SERIES_PER_RECORD) {

@@ -6,7 +6,7 @@ use tracing::warn;
 
 use super::IDLE_FULL_RUN_INTERVAL;
 use crate::{
-    node::{Node, settling::Settling},
+    node::{Node, settling::ClusterStateTracker},
     telemetry::memory::CLEAR_BELOW_PERCENT,
 };
 
@@ -22,7 +22,7 @@ pub(super) struct Housekeeping {
 
 impl Housekeeping {
     /// `elapsed` is the time since the previous run.
-    pub(super) fn run(&mut self, node: &Node, now: Nanos, elapsed: Nanos, settling: &mut Settling) {
+    pub(super) fn run(&mut self, node: &Node, now: Nanos, elapsed: Nanos, settling: &mut ClusterStateTracker) {
         follow_wall_clock(node);
         node.traffic.sample(now);
         node.operator_state.expire();
@@ -83,7 +83,7 @@ fn retract_losses(node: &Node, now: Nanos) {
 ///
 /// A counter has one part for each node that has charged it, and compaction merges those parts. That is safe only once
 /// the other nodes have stopped writing, which `settling` determines.
-fn sweep_counters(node: &Node, now: Nanos, elapsed: Nanos, settling: &mut Settling) {
+fn sweep_counters(node: &Node, now: Nanos, elapsed: Nanos, settling: &mut ClusterStateTracker) {
     let elapsed_ms = elapsed.min(IDLE_FULL_RUN_INTERVAL).ceil_millis();
     let shards = usize::try_from(elapsed_ms / SWEEP_MS_PER_SHARD).unwrap_or(1);
     node.local.store.sweep(now, shards);
@@ -109,5 +109,5 @@ fn update_memory_warning(node: &Node, now: Nanos) {
 fn sweep_caches(node: &Node, now: Nanos) {
     node.server.callers.sweep(now);
     node.fallback.sweep_answers(now);
-    node.checker.pipeline.cache.denials.sweep(now);
+    node.checker.pipeline.cache.refusals.sweep(now);
 }

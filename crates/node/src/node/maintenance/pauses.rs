@@ -30,7 +30,7 @@ impl PauseTracker {
             pause_began_at.saturating_sub(self.last_pause_ended_at) < STARVATION_WINDOW;
         if is_starved && !node.view().members.is_empty() {
             let until = now.saturating_add(STARVATION_WINDOW);
-            node.local.degradation.set_contested(until);
+            node.local.degradation.extend_contested(until);
         }
         self.last_pause_ended_at = now;
     }

@@ -238,7 +238,7 @@ async fn receipt_claims_are_not_tallied_or_cached() {
     let limit = policies.policy("default").unwrap().limit("user").unwrap();
     assert_eq!(limit.tally().allowed(DecidedBy::Owner), 30);
     assert_eq!(
-        entry.checker.pipeline.shares.last_answers(),
+        entry.checker.pipeline.fallback_counters.last_answers(),
         1,
         "that of the user"
     );
@@ -272,7 +272,7 @@ async fn an_adjustment_sent_to_the_wrong_node_reaches_the_owner_once() {
             expires: Nanos::MAX,
             boot: None,
         };
-        link.adjust(entry.now(), change, None).unwrap()
+        link.queue_adjustment(entry.now(), change, None).unwrap()
     };
     let mut sent = Vec::new();
     for _ in 0..50 {
