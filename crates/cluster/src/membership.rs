@@ -154,7 +154,7 @@ impl Membership {
     /// Only gossip may call this. A member list copied from a peer goes through gossip first, which
     /// remembers the members that are down.
     pub fn handle_up(&mut self, _now: Nanos, identity: Identity) {
-        if identity.node == self.own.node || identity.peer == self.own.peer {
+        if identity.node == self.own.node || identity.address() == self.own.address() {
             return;
         }
         if let Some(known) = self.peers.get(&identity.node)
@@ -316,10 +316,10 @@ impl Membership {
     }
 
     fn other_peer_at_address_of(&self, newcomer: &Identity) -> Option<&Peer> {
-        let address = newcomer.peer;
+        let address = newcomer.address();
         self.peers
             .values()
-            .find(|it| it.identity.peer == address && it.identity.node != newcomer.node)
+            .find(|it| it.identity.address() == address && it.identity.node != newcomer.node)
     }
 
     fn emit(&mut self, change: Change) {

@@ -207,7 +207,7 @@ impl Entry {
     /// The member, possibly this node, that has the absent node's id or address.
     fn returned_or_replaced_by<'a>(&self, node: &NodeId, view: &'a View) -> Option<&'a Identity> {
         let mut members = view.members.iter().chain([&view.identity]);
-        members.find(|member| member.node == *node || Some(member.peer) == self.address)
+        members.find(|member| member.node == *node || Some(member.address()) == self.address)
     }
 
     /// Adds `news` of the same node. The more recent disappearance wins.

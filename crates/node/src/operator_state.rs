@@ -317,7 +317,7 @@ impl OperatorState {
     }
 
     /// Waits until the changes so far are on this node's disk.
-    pub(crate) async fn flush(&self) -> Result<(), OverrideError> {
+    pub(crate) async fn wait_until_saved(&self) -> Result<(), OverrideError> {
         let sequence = self.current_sequence();
         self.await_saved(sequence).await
     }

@@ -159,7 +159,10 @@ async fn serve_stream(
         match kind {
             StreamKind::Requests => {}
             StreamKind::Pull(digests) => {
-                return server.operator_state.serve_pull(digests, send, frames).await;
+                return server
+                    .operator_state
+                    .serve_pull(digests, send, frames)
+                    .await;
             }
             StreamKind::Replication => {
                 let (local, peer, boot) =

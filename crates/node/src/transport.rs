@@ -192,7 +192,7 @@ impl Transport {
             self.tls.client_configs().peer.clone(),
             self.activity.slack().into(),
         );
-        let address = peer.peer;
+        let address = peer.address();
         let dialled = self.dial(config, address).await?;
         let verified = self.verify_node(dialled, Some(&peer.node)).await?;
         Ok(verified.connection)

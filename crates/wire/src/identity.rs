@@ -66,6 +66,12 @@ pub struct Identity {
 }
 
 impl Identity {
+    /// The address at which peers reach the member, which is the field [`peer`](Self::peer).
+    #[must_use]
+    pub const fn address(&self) -> SocketAddr {
+        self.peer
+    }
+
     /// The hash of the member's zone, if it has one.
     #[must_use]
     pub fn zone(&self) -> Option<ZoneId> {

@@ -175,7 +175,8 @@ impl Forwarder {
             refusals.handle_answers(sent_at, now, (asks, verdicts), by.is_provisional);
         }
         for (ask, verdict) in asks.iter().zip(verdicts) {
-            self.fallback_counters.record_owner_usage(now, ask, verdict.used);
+            self.fallback_counters
+                .record_owner_usage(now, ask, verdict.used);
         }
     }
 }

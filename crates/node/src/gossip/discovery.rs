@@ -218,6 +218,6 @@ impl KnownMembers {
     }
 
     fn member_addresses(&self) -> BTreeSet<SocketAddr> {
-        self.members().map(|member| member.peer).collect()
+        self.members().map(|member| member.address()).collect()
     }
 }

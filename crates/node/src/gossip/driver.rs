@@ -122,7 +122,7 @@ impl Driver {
             node_id = %own.node,
             generation = own.generation,
             phase = own.phase.as_str(),
-            peer = %own.peer,
+            peer = %own.address(),
             "control has started"
         );
         let mut now = self.clock.now();

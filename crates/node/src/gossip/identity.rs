@@ -45,7 +45,7 @@ pub(super) fn generation_after(last: u64, clock: &TokioClock) -> u64 {
 
 /// Whether two identities exclude each other: an id belongs to one member, and so does an address.
 pub(super) fn shares_id_or_address(one: &Identity, other: &Identity) -> bool {
-    one.node == other.node || one.peer == other.peer
+    one.node == other.node || one.address() == other.address()
 }
 
 /// An [`Identity`] that implements foca's identity trait.
@@ -72,7 +72,7 @@ impl foca::Identity for Gossiped {
     }
 
     fn addr(&self) -> SocketAddr {
-        self.0.peer
+        self.0.address()
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {

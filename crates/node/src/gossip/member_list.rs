@@ -44,7 +44,7 @@ pub(super) struct MemberList {
 impl MemberList {
     /// Whether it lists a running member at `address`.
     pub(super) fn knows(&self, address: SocketAddr) -> bool {
-        self.running().any(|it| it.peer == address)
+        self.running().any(|it| it.address() == address)
     }
 
     pub(super) fn running(&self) -> impl Iterator<Item = &Identity> {

@@ -110,7 +110,7 @@ fn view_of(membership: &Membership) -> View {
 fn log_change(change: &Change) {
     match change {
         Change::MemberUp(is) => {
-            tracing::info!(node_id = %is.node, phase = is.phase.as_str(), peer = %is.peer, "a member is up");
+            tracing::info!(node_id = %is.node, phase = is.phase.as_str(), peer = %is.address(), "a member is up");
         }
         Change::MemberChanged { was, is } => tracing::info!(
             node_id = %is.node,

@@ -191,7 +191,7 @@ impl Connector<'_> {
     fn handle_new_identity(&mut self, dialled: &Identity) -> Option<Disconnect> {
         let newest = self.identity_updates.borrow_and_update();
         adjustments::set_peer_boot(self.link, newest.boot);
-        let (address, dialled_address) = (newest.peer, dialled.peer);
+        let (address, dialled_address) = (newest.address(), dialled.address());
         (address != dialled_address).then_some(Disconnect::NewAddress)
     }
 

@@ -51,7 +51,8 @@ impl Node {
         if let Some(persister) = &self.persister {
             // The writer logs its own failures.
             let counters = persister.close(&self.fallback);
-            let (_flushed, ()) = tokio::join!(biased; self.operator_state.flush(), counters);
+            let (_flushed, ()) =
+                tokio::join!(biased; self.operator_state.wait_until_saved(), counters);
         }
     }
 

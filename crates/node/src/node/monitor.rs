@@ -84,7 +84,7 @@ impl<'a> Peer<'a> {
             link,
             health,
             lateness: health.silence(now).saturating_sub(expected_delay),
-            has_detour: socket.detour_via(member.peer).is_some(),
+            has_detour: socket.detour_via(member.address()).is_some(),
         }
     }
 
@@ -160,7 +160,7 @@ impl Monitor {
                 .filter(|it| it.link.is_usable() && !it.is_overdue() && !it.has_detour);
             let relay = relays.choose(&mut self.random);
             if let Some(tunnel) = relay.and_then(|relay| relay.link.tunnel()) {
-                socket.start_detour(now, peer.member.peer, tunnel);
+                socket.start_detour(now, peer.member.address(), tunnel);
                 self.next_detours = now.saturating_add(OVERDUE_AFTER);
             }
         }

@@ -55,8 +55,10 @@ impl Relay {
             // This node's own path to that member is relayed too.
             Hop::To(address) if self.socket.detour_via(address).is_some() => return None,
             Hop::To(address) => {
-                let (_, link) = routes.peers().find(|(member, _)| member.peer == address)?;
-                let hop = Hop::From(source.peer);
+                let (_, link) = routes
+                    .peers()
+                    .find(|(member, _)| member.address() == address)?;
+                let hop = Hop::From(source.address());
                 link.tunnel()?.send(Relayed { hop, ..relayed });
             }
         }

@@ -153,7 +153,7 @@ impl Node {
         let routes = self.routes.load();
         let peers = routes.peers().map(|(member, link)| {
             let health = link.health();
-            let relay = self.transport.socket.detour_via(member.peer);
+            let relay = self.transport.socket.detour_via(member.address());
             PeerPath {
                 id: member.node.clone(),
                 round_trip: health.round_trip().map(Duration::from),

@@ -146,7 +146,7 @@ struct Conditions {
 fn gone_without_leaving(before: &View, after: &View) -> impl Iterator<Item = Absence> {
     let is_absent = |it: &&Identity| after.peer(&it.node).is_none() && it.phase != Phase::Leaving;
     before.members.iter().filter(is_absent).map(|member| {
-        let mut absence = Absence::new(member.node.clone(), Some(member.peer), Nanos::ZERO);
+        let mut absence = Absence::new(member.node.clone(), Some(member.address()), Nanos::ZERO);
         absence.boot = Some(member.boot);
         absence
     })

@@ -395,7 +395,7 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
         transport: Arc::clone(&node.transport),
         pacer: Arc::new(Pacer::new(Arc::clone(&node.local.activity))),
         hello: node.hello(),
-        rng_seed: rng_seed,
+        rng_seed,
         drain_timeout: node.config.timeouts.check_deadline,
     };
     // This task fetches the overrides, blocks and switches that peers have and this node lacks.

@@ -113,7 +113,7 @@ impl Voters {
         } = reachability;
         self.quorum
             .handle_member(now, &member.node, member.phase, is_reachable);
-        let address = member.peer;
+        let address = member.address();
         if self.addresses.get(&member.node) != Some(&address) {
             self.addresses.insert(member.node.clone(), address);
         }
@@ -161,7 +161,7 @@ impl Voters {
 
 /// Whether a node is down and a member has taken its address, which proves that it has stopped.
 fn is_address_reused(view: &View, id: &NodeId, address: SocketAddr) -> bool {
-    view.member(id).is_none() && view.members.iter().any(|it| it.peer == address)
+    view.member(id).is_none() && view.members.iter().any(|it| it.address() == address)
 }
 
 /// Tells the check path which side this node is on, and logs any change.

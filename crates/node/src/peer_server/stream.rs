@@ -209,7 +209,9 @@ impl Stream {
         }
         match StateMessage::read(body)? {
             Some(StateMessage::Digest(digest)) => {
-                server.operator_state.handle_digest(now, self.checks.peer(), digest);
+                server
+                    .operator_state
+                    .handle_digest(now, self.checks.peer(), digest);
                 Ok(Some(StreamKind::Requests))
             }
             Some(StateMessage::Pull(digests)) => Ok(Some(StreamKind::Pull(digests))),

@@ -74,7 +74,7 @@ impl DnsWait {
         } else {
             // This node has met other starting nodes, so weaker evidence will do. An answer that lists this node is at
             // least as recent as its start, unless its address was reused.
-            let own_address = known.own.peer;
+            let own_address = known.own.address();
             is_fresh || listed.contains(&own_address)
         }
     }

@@ -28,8 +28,6 @@ const ENOUGH_LISTS: usize = 4;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most duplicate ids that are probed for one member list.
 const MAX_PROBES: usize = 4;
-/// Closes a connection that is no longer needed. With any other code, the peer would back off or mark this node down.
-const HARMLESS_CLOSE: CloseCode = CloseCode::Replaced;
 
 /// What the tasks of a round need.
 #[derive(Clone, Debug)]
@@ -113,7 +111,7 @@ impl RoundIo {
         let connection = self.transport.connect_gossip(address, None).await?;
         let list = member_list::fetch(connection, self.fingerprint).await?;
         if let Some(error) = self.find_duplicate_id(&list, known).await {
-            HARMLESS_CLOSE.close(&list.from.connection);
+            CloseCode::NORMAL.close(&list.from.connection);
             return Err(error);
         }
         Ok(list)
@@ -133,7 +131,7 @@ impl RoundIo {
             {
                 return Some(FetchError::DuplicateId {
                     node: conflict.listed.node.clone(),
-                    address: conflict.listed.peer,
+                    address: conflict.listed.address(),
                     is_own,
                 });
             }
@@ -145,11 +143,11 @@ impl RoundIo {
     /// node's own id fails with `SameName`, which therefore counts as a response.
     async fn responds(&self, member: &Identity) -> bool {
         let transport = &self.transport;
-        let dial = transport.connect_gossip(member.peer, Some(&member.node));
+        let dial = transport.connect_gossip(member.address(), Some(&member.node));
         let dial = transport.activity.timeout_with_slack(PROBE_TIMEOUT, dial);
         match dial.await {
             Ok(Ok(dialled)) => {
-                HARMLESS_CLOSE.close(&dialled.connection);
+                CloseCode::NORMAL.close(&dialled.connection);
                 true
             }
             Ok(Err(error)) => error == DialError::SameName,
@@ -168,7 +166,7 @@ impl RoundIo {
 fn id_conflicts<'a>(list: &'a MemberList, members: &'a KnownMembers) -> Vec<IdConflict<'a>> {
     let conflicts = list.running().filter_map(|listed| {
         let known = members.member(&listed.node)?;
-        let is_other_process = known.boot != listed.boot && known.peer != listed.peer;
+        let is_other_process = known.boot != listed.boot && known.address() != listed.address();
         is_other_process.then_some(IdConflict { known, listed })
     });
     conflicts.take(MAX_PROBES).collect()

@@ -181,7 +181,7 @@ impl Rounds {
         addresses.extend(&known.addresses_ever_known);
         addresses.extend(join.unreached_former_peers());
         addresses.extend(join.duplicate());
-        addresses.remove(&known.own.peer);
+        addresses.remove(&known.own.address());
         addresses
     }
 

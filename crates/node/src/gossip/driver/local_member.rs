@@ -102,7 +102,7 @@ impl LocalMember {
     pub(super) fn known_addresses(&self) -> BTreeSet<SocketAddr> {
         let known = self.swim.known_peers().chain(self.peers());
         let others = known.filter(|it| it.node != self.identity().node);
-        others.map(|identity| identity.peer).collect()
+        others.map(|identity| identity.address()).collect()
     }
 
     /// The time to add to timeouts while the control task or the data plane runs late, so that overload evicts no peer.
@@ -158,12 +158,12 @@ impl LocalMember {
     fn handle_peer_up(&mut self, now: Nanos, identity: Identity) {
         if self.is_duplicate(&identity) {
             self.log_duplicate(now, &identity);
-            self.yield_to_duplicate(now, identity.peer);
+            self.yield_to_duplicate(now, identity.address());
             return;
         }
         let known = self.membership.member(&identity.node);
-        if known.is_none_or(|known| known.identity.peer != identity.peer) {
-            self.discovery.handle_new_address(now, identity.peer);
+        if known.is_none_or(|known| known.identity.address() != identity.address()) {
+            self.discovery.handle_new_address(now, identity.address());
         }
         if identity.phase == Phase::Active {
             self.discovery.handle_active_member(now);
@@ -258,7 +258,7 @@ impl LocalMember {
             "this node comes back under a new identity"
         );
         let known_addresses = self.known_addresses();
-        let up_addresses = self.swim.up_peers().map(|it| it.peer).collect();
+        let up_addresses = self.swim.up_peers().map(|it| it.address()).collect();
         self.discovery.rejoin(now, &known_addresses, up_addresses);
         self.swim = Swim::new(now, own.clone(), self.data_plane.clone(), &mut self.random);
         self.set_identity(own);
@@ -277,10 +277,10 @@ impl LocalMember {
     /// Rejoins at another IP address. The API address follows if it had the same IP.
     pub(super) fn change_address(&mut self, now: Nanos, ip: IpAddr) {
         let mut own = self.identity().clone();
-        if own.api.ip() == own.peer.ip() {
+        if own.api.ip() == own.address().ip() {
             own.api.set_ip(ip);
         }
-        own.peer.set_ip(ip);
+        own.address().set_ip(ip);
         self.membership.handle_own(own);
         self.rejoin(now, "its address changed");
     }
@@ -315,7 +315,7 @@ impl LocalMember {
         let own = self.identity();
         other.node == own.node
             && other.boot != own.boot
-            && other.peer != own.peer
+            && other.address() != own.address()
             && other.generation > own.generation
     }
 
@@ -324,9 +324,9 @@ impl LocalMember {
             let own = self.identity();
             tracing::warn!(
                 node_id = %own.node,
-                own = %own.peer,
+                own = %own.address(),
                 own_boot = format_args!("{:016x}", own.boot.0),
-                other = %other.peer,
+                other = %other.address(),
                 other_boot = format_args!("{:016x}", other.boot.0),
                 "another process uses this node's id"
             );

@@ -130,7 +130,7 @@ async fn fetch_from(
         },
         None => {
             transport
-                .connect_gossip(peer.peer, Some(&peer.node))
+                .connect_gossip(peer.address(), Some(&peer.node))
                 .await?
         }
     };

@@ -252,7 +252,7 @@ impl Swim {
     ) -> SuspectVerdict {
         // If the suspect's id is now at another address, the data plane talks to another process.
         let member = membership.member(&suspect.node);
-        if member.is_some_and(|member| member.identity.peer != suspect.peer) {
+        if member.is_some_and(|member| member.identity.address() != suspect.address()) {
             return SuspectVerdict::Down;
         }
         let Some(silence) = self.data_plane.silence(&suspect.node) else {
@@ -318,7 +318,7 @@ impl Swim {
     ) -> Option<Packet> {
         let message = message_of(&bytes);
         // foca also contacts down members, which may include an earlier identity of this node.
-        let is_to_self = to.node == own.node || to.peer == own.peer;
+        let is_to_self = to.node == own.node || to.address() == own.address();
         // foca sends `TurnUndead` ("you are down") at the end of every suspicion, even one that was refuted.
         let is_false_notice = message == Some(Message::TurnUndead) && self.is_up(&to);
         if is_to_self || is_false_notice {

@@ -17,7 +17,7 @@ use crate::{
 
 /// Dials a peer, and reports the result.
 pub(super) async fn dial(transport: Arc<Transport>, to: Identity, events: mpsc::Sender<Event>) {
-    let result = transport.connect_gossip(to.peer, Some(&to.node)).await;
+    let result = transport.connect_gossip(to.address(), Some(&to.node)).await;
     let node = to.node;
     Event::Dialled { node, result }.send(&events).await;
 }

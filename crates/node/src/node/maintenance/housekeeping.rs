@@ -22,7 +22,13 @@ pub(super) struct Housekeeping {
 
 impl Housekeeping {
     /// `elapsed` is the time since the previous run.
-    pub(super) fn run(&mut self, node: &Node, now: Nanos, elapsed: Nanos, settling: &mut ClusterStateTracker) {
+    pub(super) fn run(
+        &mut self,
+        node: &Node,
+        now: Nanos,
+        elapsed: Nanos,
+        settling: &mut ClusterStateTracker,
+    ) {
         follow_wall_clock(node);
         node.traffic.sample(now);
         node.operator_state.expire();
