@@ -267,7 +267,7 @@ impl Limit {
         self.shared.refusal_ban_rule.is_some()
     }
 
-    /// The rule of the default tier, or of another tier if the default is unlimited. `None` if every tier is unlimited.
+    /// The rule of the default tier, or of the largest tier if the default is unlimited. `None` if every tier is unlimited.
     #[must_use]
     pub fn representative_rule(&self) -> Option<&Rule> {
         self.rules.tiers.representative().map(|tier| &tier.full)

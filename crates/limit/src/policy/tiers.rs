@@ -28,6 +28,8 @@ pub(super) enum Tiers {
     ByAttribute {
         listed: TierMap<Tier>,
         default: Tier,
+        /// The limited tier that admits most, among the listed ones.
+        largest: Option<Box<TierRules>>,
     },
     /// No rules: a matching check is exempt from the whole policy.
     Exempt,
@@ -46,9 +48,19 @@ impl Tiers {
         for (_, tier) in &mut listed {
             tier.set_ceiling(ceiling);
         }
+        let limited = listed.iter().filter_map(|(_, tier)| tier.rules());
+        let largest = limited
+            .max_by_key(|rules| {
+                (
+                    rules.full.algorithm.units_per_window(),
+                    rules.full.capacity(),
+                )
+            })
+            .map(|rules| Box::new(*rules));
         Self::ByAttribute {
             listed: TierMap::new(reader, listed),
             default,
+            largest,
         }
     }
 
@@ -56,7 +68,9 @@ impl Tiers {
     pub(super) fn rules(&self, attributes: &Attributes<'_>) -> Option<&TierRules> {
         match self {
             Self::One(rules) => Some(rules),
-            Self::ByAttribute { listed, default } => match listed.find(attributes) {
+            Self::ByAttribute {
+                listed, default, ..
+            } => match listed.find(attributes) {
                 Some(Tier::Limited(rules)) => Some(rules),
                 // Servers disagree about a path such as `/a%2F..%2Fb`, so it never selects an unlimited tier.
                 Some(Tier::Unlimited) if !listed.reader.is_ambiguous_path(attributes) => None,
@@ -74,13 +88,13 @@ impl Tiers {
         }
     }
 
-    /// The rules that describe the limit outside a check: those of the default tier, or else of any limited tier.
+    /// The rules that describe the limit outside a check: those of the default tier, or else of the largest tier.
     pub(super) fn representative(&self) -> Option<&TierRules> {
         match self {
             Self::One(rules) => Some(rules),
-            Self::ByAttribute { listed, default } => default
-                .rules()
-                .or_else(|| listed.by_value.values().find_map(Tier::rules)),
+            Self::ByAttribute {
+                default, largest, ..
+            } => default.rules().or(largest.as_deref()),
             Self::Exempt => None,
         }
     }

@@ -239,3 +239,20 @@ proptest! {
         }
     }
 }
+
+/// Each compilation orders its map of tiers differently, as each node does.
+#[test]
+fn the_largest_tier_represents_a_limit_whose_default_is_unlimited() {
+    for _ in 0..32 {
+        let mut spec = spec("tiers", &[]);
+        let tiers = [("free", 60), ("pro", 6000), ("team", 600)];
+        spec.limit = LimitNumber::By {
+            attribute: "plan".to_owned(),
+            values: Vec::from(tiers.map(|(plan, it)| (plan.to_owned(), TierNumber::Units(it)))),
+            default: TierNumber::Unlimited,
+        };
+        let compiled = Limit::new("api", spec, &HASH_KEY).expect("a valid spec");
+        let capacity = compiled.representative_rule().map(Rule::capacity);
+        assert_eq!(capacity, Some(6000));
+    }
+}
