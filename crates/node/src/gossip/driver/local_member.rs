@@ -280,7 +280,7 @@ impl LocalMember {
         if own.api.ip() == own.address().ip() {
             own.api.set_ip(ip);
         }
-        own.address().set_ip(ip);
+        own.peer.set_ip(ip);
         self.membership.handle_own(own);
         self.rejoin(now, "its address changed");
     }
