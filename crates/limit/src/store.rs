@@ -4,23 +4,14 @@
 //! outside that lock, so an eviction or a transfer to another node cannot lose an update (guarantee P1). A check of
 //! several limits locks all their shards, tests every limit, and then charges all of them or none (guarantee P4).
 //!
-//! # One counter, through a failover and a handoff
+//! Stores also send their counts to each other. Say this store has admitted 7 units for a key, and node B admitted 2
+//! while the link was down. The counts of one store are called a *series*, and a key can use three kinds of record:
 //!
-//! Each store replicates its own counts of a key as a *series*: the counts, a *writer id* and a version. Every store
-//! keeps the highest version under each id. A store decides checks on its *total*, which is its own counts plus the
-//! *foreign series*, those that it has received. Below, `a: 7` is a series of 7 units under the writer id `a`.
+//! - A *foreign series* is a read-only copy of another store's series, here B's 2 units.
+//! - The *total* is this store's own counts plus the foreign series, here 9. Checks are decided on the total.
+//! - A *tombstone* marks a series as deleted, so that a late copy of the series is rejected.
 //!
-//! | Event | Sent | A then stores | B then stores |
-//! | --- | --- | --- | --- |
-//! | The owner A admits 7 units | `a: 7` | total 7 | foreign `a: 7` |
-//! | The link fails; B admits 2 as the standby | nothing | total 7 | total 9, foreign `a: 7` |
-//! | The link returns | `b: 2` | total 9, foreign `b: 2` | total 9, foreign `a: 7` |
-//! | B *retires* its series: it stops writing | `b: 2`, final | total 9, foreign `b: 2` | foreign `a: 7`, `b: 2` |
-//! | A *absorbs* `b` into its own series | `a: 9`, tombstone `b` | total 9 | foreign `a: 9` |
-//! | A retires and hands the key off; B admits 1 | `a: 10` | foreign `a: 10` | total 10 |
-//!
-//! Both stores keep the *tombstone* for a while, to reject late copies of `b`. In the last row, B *continues* A's
-//! series instead of starting one of its own. So a writer id names a series, and not a node.
+//! This file has the methods that decide checks, adjust counters and report statistics.
 //!
 //! # Modules
 //!
@@ -121,7 +112,7 @@ impl Default for StoreConfig {
     }
 }
 
-/// Gauges and totals of a store. The shards are read one after another, not atomically.
+/// The statistics of a store. The shards are read one after another, not atomically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
     /// Counters that this store has decided on or adjusted, without those that it only holds a replica of.
@@ -136,15 +127,15 @@ pub struct StoreStats {
     pub evicted: u64,
     /// Counters evicted while at their limit. Each gave a key a new allowance.
     pub evicted_at_limit: u64,
-    /// Stored series of other writers.
+    /// Foreign series: the stored copies of other stores' counts.
     pub foreign: u64,
-    /// Stored tombstones (records of deleted series).
+    /// Stored tombstones. A tombstone *voids* a deleted series.
     pub voids: u64,
-    /// Counters in the outbox, the queue for replication, possibly with duplicates.
+    /// Counters that are *due* for replication, and wait in an outbox. One counter may be queued twice.
     pub due: u64,
-    /// Compactions: how often two series were replaced by their sum.
+    /// Compactions: how often two series of a counter were *folded* into one, to save memory.
     pub folded: u64,
-    /// Received series that were rejected as malformed or because their counter had too many.
+    /// Received series (not checks) that were refused, as malformed or because their counter had too many series.
     pub refused: u64,
 }
 
@@ -175,11 +166,11 @@ pub struct Store {
     next_permit: AtomicU64,
     /// The shard at which the next `sweep` starts.
     sweep_cursor: AtomicUsize,
-    /// The shard at which the next `compact` starts.
+    /// The shard at which the next [`Store::compact`] starts.
     compact_cursor: AtomicUsize,
     /// How often this store and another turned out to be writing the same series, which loses the charges of one.
     conflicts: AtomicU64,
-    /// The shard at which the next `take_due` starts.
+    /// The shard at which the next [`Store::take_due`] starts.
     send_cursor: AtomicUsize,
     /// Whether [`Store::load`], which fills the store from disk, may allocate ahead. False once memory runs short.
     may_reserve: bool,
@@ -257,6 +248,7 @@ impl Store {
         out: &mut impl Extend<Verdict>,
     ) {
         let admits = |(index, ask): (usize, &Ask)| {
+            // Earlier asks of this check may be for the same counter. This ask must fit on top of their cost.
             let pending = pending_before(asks, index);
             let shard = locked.shard(ask.key);
             !ask.rule.is_enforced()
@@ -332,8 +324,8 @@ impl Store {
         self.unix_origin.store(origin.as_nanos(), Ordering::Relaxed);
         for shard in &self.shards {
             let mut shard = shard.0.lock();
-            // After a handoff, a shard puts off retiring its series until its next write. The correction is a write,
-            // and must not change a series that the new owner continues.
+            // The correction may change counts. Counts that this store has handed off to another node must not change
+            // any more, so first finish making them read-only.
             retirement::run_if_pending(&mut shard, now, SlotMask::ALL);
             shard.set_unix_origin(now, origin);
         }
@@ -364,12 +356,14 @@ impl Store {
         stats
     }
 
-    /// The counters in the slots that this store decides, whether it has charged them or only received their counts.
+    /// The number of counters in the *open* slots, those whose checks this store decides. It includes counters that
+    /// this store has never charged, but has received from another store.
     #[must_use]
     pub fn owned_keys(&self) -> u64 {
         let counts = self.shards.iter().map(|shard| {
             let mut shard = shard.0.lock();
             let open_slots = shard.slots.open_slots();
+            // The table caches this number, and counts again only when the open slots have changed.
             shard.table.track_counters_in(open_slots)
         });
         u64::try_from(counts.fold(0, usize::saturating_add)).unwrap_or(u64::MAX)
@@ -388,13 +382,16 @@ impl Store {
         self.lock(shard_of(key))
     }
 
-    /// Combines series or evicts counters if the budget is nearly used. The caller must not hold a shard's lock.
+    /// Frees memory if the budget is nearly used. The caller must not hold a shard's lock.
     #[inline]
     fn reclaim(&self, now: Nanos) {
         if self.budget.needs_reclaim() {
             self.budget.reclaim(|number, victims| {
                 let mut shard = self.lock(number);
-                if continuation::continue_to_free_memory(&mut shard, now) {
+                // Adding up the series of a counter loses no counts, so try that before evicting.
+                if continuation::combine_series_to_free_memory(&mut shard, now) {
+                    // The outcome tells the budget whether a shard has only counters at their limit. No eviction was
+                    // tried, so that is still unknown.
                     return ReclaimOutcome::Inconclusive;
                 }
                 room::reclaim(&mut shard, now, victims)

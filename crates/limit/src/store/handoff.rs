@@ -1,13 +1,15 @@
 //! The store's interface for *handoff*: the transfer of slots (ranges of keys) to a new owner.
 //!
 //! A slot is *open* while this store decides its checks, and otherwise *closed*. The `_if_open` calls do nothing in a
-//! closed slot. A standby uses the plain calls, which also charge a closed slot.
+//! closed slot. A standby, which decides while the owner is unreachable, uses the plain calls. Those also charge a
+//! closed slot.
 //!
 //! To save memory, the new owner goes on writing the old owner's counts, instead of keeping its own beside them. That
 //! is safe in an *exclusive* slot, where all earlier owners are known to have stopped writing. A handoff from A to B
 //! therefore passes on both the counts and the exclusivity:
 //!
-//! 1. A calls `close`, and then `seal`, which exports the *final delta*: the counters that B still lacks.
+//! 1. A calls `close` to stop writing. It then calls `seal`, which only exports the *final delta*: the counters that B
+//!    still lacks.
 //! 2. A calls `release_exclusive`, and tells B which of the slots were exclusive.
 //! 3. B calls `merge` for each series of the delta, then `accept_exclusive`, and then `open`.
 //!
@@ -115,7 +117,7 @@ impl Store {
     }
 
     /// Gives up the exclusivity of the closed slots in `slots`, and returns those that had it. A slot is *exclusive* if
-    /// no earlier holder still writes in it. Send the result to the new owner after the output of [`seal`](Self::seal).
+    /// no earlier owner still writes in it. Send the result to the new owner after the output of [`seal`](Self::seal).
     pub fn release_exclusive(&self, slots: &SlotSet) -> SlotSet {
         let mut released = SlotSet::new();
         for (number, mask) in SlotMask::per_shard(slots) {
@@ -149,6 +151,9 @@ impl Store {
     }
 
     /// Exports this store's own series in `slots`, marked as ended, and forgets the slots, atomically per shard.
+    ///
+    /// This is not a step of a handoff. A node that has counted in a fallback store, while neither owner nor standby
+    /// responded, uses it to pass those counts on.
     pub fn drain_local_series(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         for (number, mask) in SlotMask::per_shard(slots) {
             let mut shard = self.lock(number);

@@ -1,21 +1,34 @@
 //! The store's interface for replication: sending changed counters, merging received ones, and keeping them small.
 //!
-//! A counter is a CRDT (`docs/decisions/0008-series.md`). Each store that charges it writes a *series*: versioned
-//! counts under a writer id. Stores exchange whole series, and the highest version under each id wins. A key's owner
-//! calls [`Store::take_due`] for the series of its changed counters, and each replica passes them to [`Store::merge`].
+//! A key's *owner* is the node that decides its checks. Its *standby* keeps a replica, and decides in the owner's place
+//! while the owner is unreachable. That is a *failover*. So several stores may charge one counter.
+//!
+//! Each of those stores writes its own *series*: counts, with a writer id and a version. Stores exchange whole series,
+//! and keep the highest version under each id (a CRDT; see `docs/decisions/0008-series.md`). The owner calls
+//! [`Store::take_due`] to get the series of its changed counters, and each replica passes them to [`Store::merge`].
+//!
+//! Every series costs memory, so background work brings a counter back to one series. Say the owner A has admitted 7
+//! units, and the standby B has admitted 2 during a failover:
+//!
+//! 1. B *retires* its series: it stops writing the series for good, and sends the last version to A.
+//! 2. A adds B's 2 units to its own series, which then has 9.
+//! 3. A replaces B's series with a *tombstone*, a marker that rejects late copies of that series.
+//!
+//! When the key moves to a new owner, A retires its series too. The new owner then *continues* that series: it writes
+//! the next versions under the same id, instead of starting a second series.
 //!
 //! | Job | Module | Responsibility |
 //! | --- | --- | --- |
 //! | Sending | `outbox`, `signals` | Queue a changed counter, and tell the sender which shards have some |
 //! | | `export` | Turns a stored counter into series |
-//! | | `baseline` | Keeps usage that another store has counted from being sent |
+//! | | `baseline` | Starts a counter from the owner's last reported usage, without sending that usage back |
 //! | Receiving | `incoming`, `merge` | Validate and store a series |
 //! | | `conflict` | Handles a series that has this store's own writer id |
 //! | | `sum` | Adds up the received series, so that checks can be decided |
-//! | Changing owners | `retirement` | The old owner stops writing its series |
-//! | | `continuation` | The new owner goes on writing them, so that a counter keeps one series |
-//! | | `compact` | Bounds the number of series where that is unsafe |
-//! | Deleting | `deletion` | Leaves tombstones, so that stale copies cannot return |
+//! | Saving memory | `retirement` | Stops writing a series |
+//! | | `continuation` | Continues a series whose writer has stopped, and adds other stopped series to it |
+//! | | `compact` | Caps the number of series in a counter, even if their writers may still be running |
+//! | Deleting | `deletion` | Leaves tombstones |
 
 pub(super) mod baseline;
 mod compact;
@@ -70,7 +83,7 @@ impl Store {
     /// Exports all series of about `most` changed counters that are ready to be sent, and marks them as sent. Returns
     /// whether more may be ready.
     pub fn take_due(&self, now: Nanos, most: usize, out: &mut Vec<Series>) -> bool {
-        let was_urgent = self.signals.take_urgent();
+        let was_urgent = self.signals.take_any_urgent();
         let first = self.send_cursor.load(Ordering::Relaxed);
         let mut remaining = most;
         for number in self.signals.pending(first) {
@@ -86,7 +99,7 @@ impl Store {
         }
         let may_have_more = remaining == 0;
         if may_have_more && was_urgent {
-            self.signals.set_urgent();
+            self.signals.set_any_urgent();
         }
         may_have_more
     }
@@ -118,17 +131,18 @@ impl Store {
         self.conflicts.swap(0, Ordering::Relaxed)
     }
 
-    // Maintenance. After a change of owner or a failover, a counter has the series of several stores. Once the other
-    // stores have stopped writing, the owner *continues* one series, and adds the rest to it.
+    // Background work.
 
-    /// Applies a new state of the cluster to all slots. Until the first call, the store continues no series.
+    /// Tells the store whether other nodes may still be writing its keys, which determines the series that it may
+    /// continue. Until the first call, the store continues no series.
     pub fn set_cluster_state(&self, now: Nanos, state: ClusterState) {
         for number in 0..SHARD_COUNT {
             self.lock(number).set_cluster_state(now, state);
         }
     }
 
-    /// Reduces the counters of the next `shards` shards to one series each, as far as the current `state` allows.
+    /// Does the background work of the next `shards` shards. That reduces each counter to one series, as far as the
+    /// cluster's `state` allows.
     pub fn compact(&self, now: Nanos, shards: usize, state: ClusterState) {
         let shards = shards.min(SHARD_COUNT);
         let first = self.compact_cursor.fetch_add(shards, Ordering::Relaxed);
@@ -138,20 +152,23 @@ impl Store {
         }
     }
 
-    /// Ends the series that this store has written as a standby, and queues them. Their keys' owners can then add them
-    /// to their own series. Call it before stopping.
+    /// Retires all series that this store has written as a standby, and queues them to be sent. The keys' owners can
+    /// then add them to their own series. Call it before the node stops.
+    ///
+    /// Does nothing while the cluster's state forbids continuing series.
     pub fn end_failovers(&self, now: Nanos) {
-        let however_recent = Nanos::MAX;
+        // No charge is later than this, so every counter counts as idle.
+        let idle_cutoff = Nanos::MAX;
         for number in 0..SHARD_COUNT {
             let mut shard = self.lock(number);
             if shard.slots.is_continuation_allowed() {
-                retirement::end_failovers(&mut shard, now, however_recent);
+                retirement::retire_standby_series(&mut shard, now, idle_cutoff);
             }
         }
     }
 
-    /// Whether a lack of memory has made this store continue a series that another store may still be writing, since
-    /// the last call.
+    /// Whether the store has *forced* a continuation since the last call. A nearly full store does that to avoid an
+    /// eviction: it continues a series although the previous owner may still be writing that series.
     pub fn take_forced_continuation(&self) -> bool {
         let mut was_forced = false;
         for number in 0..SHARD_COUNT {
@@ -164,12 +181,19 @@ impl Store {
 /// Does a shard's background work, as far as `state` allows.
 fn maintain_shard(shard: &mut Shard, now: Nanos, state: ClusterState) {
     shard.set_cluster_state(now, state);
+    // A handoff only schedules the retirement of its series. Carry out any that are still waiting.
     retirement::run_if_pending(shard, now, SlotMask::ALL);
     continuation::continue_all(shard, now, room::pressure(shard));
-    // An absent or restoring node may yet bring a reset of a standby's series, or a copy that a tombstone must reject.
-    if matches!(state, ClusterState::Settled | ClusterState::Alone) {
-        retirement::end_failovers(shard, now, now.saturating_sub(FAILOVER_ENDS_AFTER));
-        deletion::drop_expired_brief(shard, now);
+
+    // The next two steps are safe only when no missing node can come back with old data.
+    let is_no_node_missing = matches!(state, ClusterState::Settled | ClusterState::Alone);
+    if is_no_node_missing {
+        // A missing node might have reset the counter. Its reset could not delete a standby's series after retirement,
+        // which gives that series the highest version.
+        let idle_cutoff = now.saturating_sub(FAILOVER_ENDS_AFTER);
+        retirement::retire_standby_series(shard, now, idle_cutoff);
+        // These are the tombstones of step 3 in the module's example. A missing node might have a copy to reject.
+        deletion::drop_expired_brief_tombstones(shard, now);
     }
     if shard.needs_trim {
         shard.trim();

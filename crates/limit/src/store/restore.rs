@@ -26,8 +26,8 @@ use super::{
 use crate::{key::KeyHash, series::Series, slot_set::SlotSet, units::Nanos};
 
 impl Store {
-    /// Fills the saved store. Like [`merge`](Self::merge) for each series, but faster for new keys in slots whose
-    /// checks this store does not decide.
+    /// Fills the saved store. Like [`merge`](Self::merge) for each series, but faster for new keys in closed slots.
+    /// The saved store decides no checks, so [`close`](Self::close) all its slots first.
     ///
     /// It preallocates until three quarters of the memory limit are used. It then frees the spare capacity, so that it
     /// evicts no sooner than `merge`.
@@ -39,7 +39,7 @@ impl Store {
             }
         }
         for series in batch {
-            self.stop_reserving_if_short();
+            self.stop_reserving_if_memory_is_short();
             // Evict if memory is nearly full.
             self.reclaim(now);
             let Some(shard) = self.shards.get_mut(shard_of(series.key)) else {
@@ -57,7 +57,7 @@ impl Store {
         }
     }
 
-    fn stop_reserving_if_short(&mut self) {
+    fn stop_reserving_if_memory_is_short(&mut self) {
         let three_quarters = (self.max_bytes / 4).saturating_mul(3);
         if self.may_reserve && self.used_bytes() > three_quarters {
             self.may_reserve = false;
@@ -70,7 +70,7 @@ impl Store {
     /// Moves the series of `slots` from `saved` to this live store, and returns their number. They are not queued for
     /// replication.
     ///
-    /// The clock of `saved` is `ahead` of this store's, because the saved clock continues across restarts, while a
+    /// `ahead` is how far the clock of `saved` leads this store's. The saved clock continues across restarts, while a
     /// process's clock starts at zero.
     ///
     /// The caller must [`merge`](Self::merge) what remains in `saved`: keys that this store knows or that have several
@@ -138,8 +138,9 @@ fn is_within(table: &Table, slots: SlotMask) -> bool {
     slots == SlotMask::ALL || table.cells().all(|(_, cell)| is_in_slots(cell))
 }
 
-/// Makes the saved table the live shard's table. Returns the number of saved cells that have moved.
-fn take_table(live: &mut Shard, saved: &mut Shard, saved_clock_lead: Nanos) -> usize {
+/// Makes the saved table the live shard's table. Returns the number of saved cells that have moved. `ahead` is as in
+/// [`Store::restore_from`].
+fn take_table(live: &mut Shard, saved: &mut Shard, ahead: Nanos) -> usize {
     let mut table = std::mem::take(&mut saved.table);
     // Leave behind in `saved` the keys that need a real merge.
     let known = live.table.cells().filter_map(|(_, it)| cell::key_of(it));
@@ -151,7 +152,7 @@ fn take_table(live: &mut Shard, saved: &mut Shard, saved_clock_lead: Nanos) -> u
     }
     let moved = table.len();
     // Convert the remaining cells to the live clock, and add the live cells.
-    table.for_each_mut(|cell| foreign::rebase_clock(cell, saved_clock_lead));
+    table.for_each_mut(|cell| foreign::rebase_clock(cell, ahead));
     for (_, cell) in live.table.cells() {
         copy(cell, &mut table);
     }
@@ -163,6 +164,8 @@ fn take_table(live: &mut Shard, saved: &mut Shard, saved_clock_lead: Nanos) -> u
 }
 
 /// The keys that cannot simply move. A key can move if each of its counters is exactly one foreign series.
+///
+/// `table` is mutable only because it caches its number of counters.
 fn keys_to_merge(table: &mut Table) -> Vec<KeyHash> {
     let cells = table.len();
     // The usual case needs no search: all cells are foreign series, and there are as many counters as cells.

@@ -25,6 +25,7 @@ pub(in crate::store) fn mark_as_baseline(shard: &mut Shard, now: Nanos, id: Coun
         return;
     };
     cell::mark_sent(total);
+    // Record that part of the total now comes from a foreign series.
     total::set_includes_foreign(total);
     let Some(state) = total::read(total) else {
         return;
@@ -33,7 +34,7 @@ pub(in crate::store) fn mark_as_baseline(shard: &mut Shard, now: Nanos, id: Coun
         writer: BASELINE_WRITER,
         version: 1,
         recorded_capacity: state.recorded_capacity,
-        // Sliding windows only: the oldest time slice is weighted as usual, instead of counting in full.
+        // This sliding window option need not match the rule. Checks read the total, and the baseline is never sent.
         has_full_oldest_slice: false,
         updated_at: state.updated_at,
         // The difference between the writer's clock and this store's. The baseline uses this store's clock.
@@ -47,5 +48,6 @@ pub(in crate::store) fn mark_as_baseline(shard: &mut Shard, now: Nanos, id: Coun
             merge::clear_local_charges(&rule, state.words);
         });
     }
+    // Store the copy. No later version will replace it.
     insert::immutable_series(shard, now, id, &header, &words);
 }

@@ -10,8 +10,8 @@
 //! 4. It leaves a *tombstone* for each compacted input, so that a delayed copy is rejected.
 //!
 //! During a partition, two owners may compact the same pair. If each added the pair to its own series, the pair would
-//! later count twice. So the sum is a new, immutable series, whose writer id and contents depend only on the inputs.
-//! Both owners produce the same series, and it counts once.
+//! later count twice. So the sum is a new series that never changes, and its writer id is derived from the ids of the
+//! pair. Both owners produce the same id and version, so every store keeps only one of the two sums.
 //!
 //! Invariants: compaction adds no count that was not in its inputs. Replicas never compact.
 
@@ -85,14 +85,16 @@ pub(super) fn make_room_for_series(shard: &mut Shard, at: ClockReading, id: Coun
     let has_room = count < max;
     candidates.sort_unstable();
     match *candidates.as_slice() {
-        // Wait while there is room: concurrent owners may know different recent series and pick different pairs.
+        // There is room without compacting, so leave recent series alone. Concurrent owners may know different recent
+        // series, and would pick different pairs.
         [first, second, ..] if has_room && (first.is_recent || second.is_recent) => true,
         [first, second, ..] => compact(shard, at, id, [first.writer, second.writer]),
         [] | [_] => has_room,
     }
 }
 
-/// A foreign series that can be compacted. The field order is the preference: idle, then final, then oldest.
+/// A foreign series that can be compacted. The lowest candidates are compacted first, and `false` sorts before `true`.
+/// So idle series come first, then recent ones that cannot grow, and within each group the oldest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
     is_recent: bool,
@@ -138,11 +140,16 @@ impl ForeignSeries {
 
 /// Replaces two writers' series with their sum, under the second's rule. Returns false if either is missing.
 fn compact(shard: &mut Shard, at: ClockReading, id: CounterId, pair: [u64; 2]) -> bool {
-    let [Some(first), Some(second)] = pair.map(|writer| shard.table.writer_cell(id, writer)) else {
+    let [Some(first_cell), Some(second_cell)] =
+        pair.map(|writer| shard.table.writer_cell(id, writer))
+    else {
         return false;
     };
-    let (rule, recorded_capacity) = (cell::rule_of(second), cell::recorded_capacity(second));
-    let [Some(first), Some(second)] = [first, second].map(OwnedSeries::of) else {
+    let (rule, recorded_capacity) = (
+        cell::rule_of(second_cell),
+        cell::recorded_capacity(second_cell),
+    );
+    let [Some(first), Some(second)] = [first_cell, second_cell].map(OwnedSeries::of) else {
         return false;
     };
     let inputs = [first.borrowed(), second.borrowed()];
@@ -170,7 +177,7 @@ fn compact(shard: &mut Shard, at: ClockReading, id: CounterId, pair: [u64; 2]) -
     true
 }
 
-/// The series that replaces two others, on the local clock. `rule` is `None` for a ban.
+/// The series that replaces two others, on the local clock. `rule` is `None` if the counter records a key's ban.
 fn sum_pair(
     table: &Table,
     at: ClockReading,
@@ -193,6 +200,7 @@ fn sum_pair(
     };
     OwnedSeries {
         writer,
+        // The highest version, which marks a series that never changes.
         version: FINAL_VERSION,
         updated_at,
         clock_offset: 0,

@@ -1,19 +1,28 @@
-//! Keeps a counter at one *series* (versioned counts under one writer id), however often its key moves to another node.
+//! Keeps a counter at one series, however often its key moves to another node.
 //!
-//! Say A hands off a series of 7 units. B could start a second series for its own charges, but that costs memory. So B
-//! *continues* A's series: its first charge makes that 8 units, under the same id and at a higher version. Every store
-//! keeps only the highest version of a series, so this replaces A's copy everywhere, even on an old disk.
+//! A *series* is one store's counts for a counter, with a writer id and a version. Every store keeps only the highest
+//! version under each id. A key's *holder* is the store that currently decides its checks.
 //!
-//! A failure can leave several series. B then continues one, the *base*, and *absorbs* the others:
+//! Say A hands a key off to B, with a series of 7 units. B could start a second series for its own charges, but that
+//! costs memory. So B *continues* A's series: B's first charge makes it 8 units, under the same id and at a higher
+//! version. That version replaces A's copy everywhere. This is safe only if A has stopped writing the series.
+//! [`Slots::continuable`](crate::store::shard::slots::Slots::continuable) names the *slots* (ranges of keys) in which
+//! the store may assume that.
 //!
-//! | Series | Before | After |
+//! A failure can leave a counter with several series. Some come from a *standby*, a store that charged the key while
+//! the holder was unreachable. B then continues one series, the *base*. It *absorbs* the other stopped series: it adds
+//! their units to the base, and replaces each with a *tombstone*, which rejects late copies. For example:
+//!
+//! | Series | Units before | Afterwards |
 //! | --- | --- | --- |
-//! | A's, from before it crashed | 7 | The base: B's total writes it, with 7 + 2 + 1 units |
-//! | B's own | 2 | Absorbed, and deleted by a brief tombstone |
-//! | That of a standby which has stopped | 1 | Absorbed, and deleted by a brief tombstone |
-//! | That of a standby which is still charging | 3 | Kept as a *foreign series*, a read-only copy |
+//! | A's, from before it crashed | 7 | The base, which B now writes. It has 7 + 2 + 4 = 13 units. |
+//! | B's own | 2 | Absorbed |
+//! | That of a standby which has stopped | 4 | Absorbed |
+//! | That of a standby which is still charging | 5 | Kept as it is |
 //!
-//! B's *total*, the stored sum on which it decides checks, is 13 before and after.
+//! B does not store the series that it writes separately. It stores the *total* of all series, on which it decides
+//! checks, and a read-only copy of each *foreign* series, one that it does not write. The total also carries the id
+//! and version of B's series. So B continues the base by building a new total, here 18 again, with the base's id.
 //!
 //! Invariant: a continuation does not change a counter's usage, or make any of it expire earlier.
 
@@ -41,15 +50,15 @@ use crate::{
     units::Nanos,
 };
 
-/// A standby's series that has not been charged for this long has lost its writer.
+/// If a standby's series has not been charged for this long, the standby is assumed to have stopped writing it.
 const FAILOVER_IDLE: Nanos = Nanos::from_millis(3_600_000);
 
-/// More writes than a key's owner makes between two updates of its replicas.
+/// More writes than a key's holder makes between two updates of its replicas.
 pub(in crate::store) const VERSION_STEP: u64 = 1 << 20;
 
 type SeriesList = SmallVec<[OwnedSeries; 2]>;
 
-/// Continues one of a counter's series, if its slot allows that. Returns whether it did.
+/// Continues one of a counter's series, if the key's slot is continuable. Returns whether it did.
 pub(super) fn try_continue(
     shard: &mut Shard,
     at: ClockReading,
@@ -60,7 +69,7 @@ pub(super) fn try_continue(
     slots.contains(id.key) && continue_counter(shard, at, id, rule)
 }
 
-/// Continues every counter that has several series, where its slot allows that.
+/// Continues every counter in the continuable slots that has several series.
 pub(super) fn continue_all(shard: &mut Shard, now: Nanos, pressure: MemoryPressure) {
     let slots = shard.slots.continuable(pressure);
     if slots == SlotMask::NONE || shard.table.foreign_count() == 0 {
@@ -75,8 +84,9 @@ pub(super) fn continue_all(shard: &mut Shard, now: Nanos, pressure: MemoryPressu
     }
 }
 
-/// Continues the counters of a nearly full store, so that none has to be evicted. Returns whether that freed memory.
-pub(in crate::store) fn continue_to_free_memory(shard: &mut Shard, now: Nanos) -> bool {
+/// Combines the series of each counter in a nearly full store, so that no counter has to be evicted. Returns whether
+/// that freed memory.
+pub(in crate::store) fn combine_series_to_free_memory(shard: &mut Shard, now: Nanos) -> bool {
     if !shard.slots.is_continuation_allowed() || !shard.slots.may_have_multiple_series {
         return false;
     }
@@ -87,7 +97,8 @@ pub(in crate::store) fn continue_to_free_memory(shard: &mut Shard, now: Nanos) -
     shard.bytes() < bytes_before
 }
 
-/// The rule of a counter's total, or else that of its most recently charged series. `None` for a ban.
+/// The rule of a counter's total, or else that of its most recently charged series. Returns `None` if the counter
+/// records a ban, which has no rule.
 fn newest_rule(table: &Table, now: Nanos, id: CounterId) -> Option<Rule> {
     if let Some(total) = table.total(id) {
         return cell::rule_of(total);
@@ -104,8 +115,11 @@ fn newest_rule(table: &Table, now: Nanos, id: CounterId) -> Option<Rule> {
     rule
 }
 
-/// Replaces a counter's total and its stopped series with one total, which continues the base. Returns whether it did.
-/// If no series can be the base, the total gets this store's own writer id.
+/// Replaces a counter's total and its stopped series with a new total, which continues the base. Returns whether it
+/// did.
+///
+/// Only a holder's series can be the base. If all stopped series are from standbys, they are absorbed into a series
+/// under this store's own writer id.
 fn continue_counter(shard: &mut Shard, at: ClockReading, id: CounterId, rule: &Rule) -> bool {
     let Some(plan) = Plan::new(shard, at, id, rule) else {
         return false;
@@ -114,12 +128,14 @@ fn continue_counter(shard: &mut Shard, at: ClockReading, id: CounterId, rule: &R
     let writer = base.map_or_else(|| shard.writer_ids.as_holder(id.key), |base| base.writer);
     let (sum, clock_lead) = plan.sum(&shard.table, at, id, rule, base);
     let cell_len = sum.new_total(id, Some(writer)).cell_len();
-    // Making room could evict a kept series. Its counts would stay in the sum, and pass for this store's own.
+    // If the new total does not fit, inserting it could evict a kept series. The units of that series would stay in the
+    // total, and be mistaken for this store's own.
     if !plan.kept.is_empty() && !room::fits(shard, cell_len, Priority::Required) {
         return false;
     }
 
     shard.slots.record_continuation(id.key);
+    // Remove the old total and the combined series, and let the new total use their memory.
     shard.table.remove_total(id);
     for series in &plan.combined {
         shard.table.remove_writer(id, series.writer);
@@ -137,6 +153,7 @@ fn continue_counter(shard: &mut Shard, at: ClockReading, id: CounterId, rule: &R
         delete_absorbed(shard, at.now, id, rule, absorbed);
     }
     if plan.includes_local {
+        // This store's charges may now be in other time slices. A refund must not look for them in the old ones.
         shard.slots.moved_charges.record(at.now, id.key);
     }
     shard.mark_dirty(at.now, id.key);
@@ -145,7 +162,7 @@ fn continue_counter(shard: &mut Shard, at: ClockReading, id: CounterId, rule: &R
 
 /// What a continuation does with each series of a counter.
 struct Plan {
-    /// The base and the series to absorb.
+    /// The series that become one: the base and the series to absorb.
     combined: SeriesList,
     /// The series that stay foreign.
     kept: SeriesList,
@@ -164,6 +181,7 @@ impl Plan {
                 Some(series) => kept.push(series),
                 None => {}
             });
+        // Bans and counters with very short windows are never continued.
         if combined.is_empty() || !id.identity.is_continuable() {
             return None;
         }
@@ -171,10 +189,12 @@ impl Plan {
         let includes_local = local.is_some();
         combined.extend(local);
 
-        // A bucket's series also reports what the other writers have charged. If A absorbed B while C is kept, C would
-        // go on reporting B's charges, which would count twice. So such a bucket may continue, but absorbs nothing.
+        // In a token or leaky bucket, each series also lists what the other writers have charged. A kept series would
+        // go on listing the charges of an absorbed one. Those charges would count twice, because the base includes them
+        // too. So a bucket that keeps any series may continue the base, but must absorb nothing.
         if id.identity.is_bucket() && !kept.is_empty() {
             if includes_local {
+                // A total writes only one series. Continuing another would mean absorbing this store's own.
                 return None;
             }
             let base_writer = choose_base(rule, at, &combined)?.writer;
@@ -193,8 +213,12 @@ impl Plan {
         })
     }
 
-    /// Sums all series for the new total. Also returns how far that total's clock must run ahead of the store's, to
-    /// keep the base's slice boundaries in a sliding window. The lead is zero for other algorithms.
+    /// Sums all series for the new total. Also returns the total's *clock lead*, which is zero except in a sliding
+    /// window.
+    ///
+    /// A sliding window counts in time slices, and each store cuts slices by its own clock. Say the base's 10 s slices
+    /// begin at 7 s, 17 s and so on by this store's clock. The new total then uses a clock that is 3 s ahead, on which
+    /// they begin at 10 s and 20 s. The base's counts thus stay in their slices, and expire on time.
     fn sum(
         &self,
         table: &Table,
@@ -205,11 +229,13 @@ impl Plan {
     ) -> (Sum, ClockLead) {
         let base = base.map(OwnedSeries::borrowed);
         let exact_lead = base.map_or(0, |base| merge::grid_offset(rule, base));
+        // A total has only 32 bits for its lead, so the lead is rounded down.
         let stored_lead = ClockLead::at_most(exact_lead);
 
         let mut all: SmallVec<[SeriesRef<'_>; 2]> = SmallVec::new();
         for series in self.combined.iter().chain(&self.kept) {
-            // The stored lead is rounded. The base moves by the exact one, so that each of its slices fills one slice.
+            // With the rounded lead, each slice of the base would overlap two slices of the total. The exact lead lines
+            // them up. The other series have unrelated boundaries, and simply use the total's clock.
             let is_base = base.is_some_and(|base| base.writer == series.writer);
             let lead = if is_base {
                 exact_lead
@@ -228,24 +254,25 @@ impl Plan {
 
 /// Whether a foreign series may be continued or absorbed, which requires that its writer has stopped.
 fn can_combine(series: &OwnedSeries, now: Nanos) -> bool {
-    // A baseline is usage that another node already counts, so this store must never send it as its own.
+    // This reserved id holds the usage that another node reported when the counter was created. That node still counts
+    // the usage, so this store must never send it as its own.
     if series.writer == BASELINE_WRITER {
         return false;
     }
-    // In a slot that allows continuation, every earlier holder (a store that decided its checks) has stopped.
+    // The slot is continuable, so every earlier holder is taken to have stopped.
     if is_holder_series(series.writer, series.version) {
         return true;
     }
-    // A standby says that it has stopped by sending the final version.
+    // A standby announces that it has stopped by sending the final version. A standby that crashed just goes idle.
     let last_charge = series.borrowed().local_updated_at(now);
     series.version == FINAL_VERSION || last_charge.saturating_add(FAILOVER_IDLE) <= now
 }
 
-/// The holder's series that has been idle longest. One that has not expired is preferred.
+/// Chooses the base among the series of holders. It prefers an unexpired series, and then the one idle longest.
 ///
-/// An old copy of the base is harmless, because its version is lower. An old copy of an absorbed series counts twice if
-/// it arrives after its tombstone is gone. Such late copies come from a lost node or an old disk, which have old
-/// series.
+/// A late copy of the base is harmless, because its version is lower. A late copy of an absorbed series counts twice if
+/// it arrives after the tombstone is gone. Such late copies come from a lost node or an old disk, and so tend to be of
+/// the oldest series. That makes the oldest series the safest base.
 fn choose_base<'a>(
     rule: &Rule,
     at: ClockReading,
@@ -288,7 +315,8 @@ pub(super) fn resend(shard: &mut Shard, now: Nanos, id: CounterId) {
     shard.schedule_if_replicated(now, id, urgency);
 }
 
-/// Leaves a tombstone that deletes the copies of an absorbed series.
+/// Leaves a tombstone that deletes the copies of an absorbed series. The tombstone is *brief*: it is kept long enough
+/// to reach the other stores, and not until the counts expire.
 fn delete_absorbed(
     shard: &mut Shard,
     now: Nanos,
@@ -311,7 +339,9 @@ fn delete_absorbed(
         expiry: now.saturating_add(BRIEF_LIFETIME),
         kind: TombstoneKind::Brief,
     };
+    // The tombstone can use the memory of the absorbed series.
     room::reuse_removed(shard, Tombstone::CELL_LEN);
     deletion::delete_series(shard, now, id, &tombstone);
+    // The statistics count every series that is added to another as a compaction.
     shard.compactions = shard.compactions.saturating_add(1);
 }

@@ -5,15 +5,15 @@
 //!
 //! | Kind | Left by | Kept |
 //! | --- | --- | --- |
-//! | Lasting | A reset, the start of a ban, the compaction of two old series | Until no copy can count any more |
-//! | Brief | A key's new owner, when it adds a series to its own | 30 s, or while a node with a copy may be absent |
+//! | Lasting | A reset, the start of a ban, or replacing two old series by their sum | Until all copies have expired |
+//! | Brief | A key's owner, when it moves a series' counts into its own | 30 s, or while a node may be absent |
 //!
-//! Brief tombstones exist because a failure leaves one for every key, and month-long tombstones would multiply the
-//! memory of a monthly quota.
+//! Brief tombstones exist because the crash of a node can leave one for every key. Month-long tombstones would then
+//! multiply the memory of a monthly quota.
 //!
-//! Invariant: a counter has at most [`MAX_TOMBSTONES`]; a new one replaces the one that expires first. A tombstone is
-//! also dropped if storing it would evict a counter that is refusing checks. A delayed copy may then count again, which
-//! can only cause extra refusals.
+//! A tombstone can be lost early in two ways. A counter has at most [`MAX_TOMBSTONES`], and a new one replaces the one
+//! that expires first. A tombstone is also not stored if that would evict a counter that is refusing checks. In both
+//! cases a delayed copy may count again, which can only cause extra refusals.
 
 use smallvec::SmallVec;
 
@@ -66,11 +66,13 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: ClockReading, id: 
             // The next total must start above the tombstone.
             shard.table.raise_version_floor(tombstone.version);
         } else {
+            // `delete_series` would do this too, but is skipped for a baseline.
             shard.table.remove_writer(id, tombstone.writer);
         }
         // A baseline (usage that the counter started with) is never sent, so no copy of it can return.
         if tombstone.writer != BASELINE_WRITER {
             delete_series(shard, at.now, id, tombstone);
+            // `delete_series` at most queues the tombstone for the next regular send.
             shard.schedule_if_replicated(at.now, id, Urgency::Urgent);
         }
     }
@@ -115,6 +117,7 @@ pub(super) fn delete_series(shard: &mut Shard, now: Nanos, id: CounterId, tombst
     if !room::make_for_optional(shard, now, Tombstone::CELL_LEN) {
         return;
     }
+    // A slot (range of keys) is open if this store decides its checks.
     let must_pass_on = shard.slots.is_open(id.key);
     insert::cell_with(shard, now, id.key, Tombstone::CELL_LEN, |cell| {
         tombstone.write_to(cell, id);
@@ -145,7 +148,7 @@ fn drop_earliest_if_full(table: &mut Table, id: CounterId) {
 }
 
 /// Drops the expired brief tombstones. The caller knows that no node with a copy of their series is absent.
-pub(super) fn drop_expired_brief(shard: &mut Shard, now: Nanos) {
+pub(super) fn drop_expired_brief_tombstones(shard: &mut Shard, now: Nanos) {
     if shard.table.tombstone_count() == 0 {
         return;
     }
@@ -173,6 +176,7 @@ pub(super) fn lasting_expiry(
     let Some(rule) = rule else {
         let earliest = at.now.saturating_add(BAN_TOMBSTONE_LIFETIME);
         return deleted.map_or(earliest, |series| {
+            // Repeated bans raise a key's level, which lengthens its next ban. The level falls again with time.
             earliest.max(ban::level_zero_at(series.words, series.clock_offset))
         });
     };

@@ -1,14 +1,25 @@
-//! Turns stored counters into *series*, the form in which they are sent: the versioned counts under one writer id.
+//! Turns stored counters into *series*, the form in which they are sent to other stores or to disk.
 //!
-//! Say a counter has a *total* of 9, a *foreign series* of 5 units received from B, and a *tombstone* for C's deleted
-//! series. It is exported as three series: this store's 4 units, B's 5, and the tombstone. The 4, the *local series*,
-//! is not stored. It is computed as the total minus the foreign series, so the exported series add up to the total.
+//! A series is one store's counts for a counter, with a writer id and a version. A counter is stored differently, as
+//! records called *cells*. There are three kinds:
 //!
-//! A series is sent with times on its own clock, and with that clock's current reading, from which the receiver derives
-//! their age.
+//! | Cell | Content | Example |
+//! | --- | --- | --- |
+//! | *Total* | This store's own counts plus all foreign series | 9 units |
+//! | *Foreign series* | A read-only copy of a series, usually received from another store | B's 5 units |
+//! | *Tombstone* | A marker that a series is deleted | C's series |
 //!
-//! Invariant: a counter is exported in the order local series, foreign series, tombstones. A receiver thus gets a
-//! compacted series (the sum of two old ones) before the tombstones of its inputs, and never under-counts in between.
+//! The example is exported as three series: this store's 4 units, B's 5, and the tombstone. This store's own series,
+//! the *local series*, has no cell. It is computed as the total minus the foreign series.
+//!
+//! The counters to export are either those in given *slots* (ranges of keys), or those in the *outbox*, the queue of
+//! changed counters. Only an export from the outbox marks them as sent.
+//!
+//! Stores share no clock. A series is sent with the current reading of the clock that its times refer to, so that the
+//! receiver can work out their age.
+//!
+//! Invariant: a counter's tombstones are exported last. A deleted series may have been added to another series. The
+//! receiver then gets the sum before it deletes the part, and never counts too little in between.
 
 use smallvec::SmallVec;
 
@@ -58,7 +69,7 @@ pub(in crate::store) enum Scope {
     LocalWriter,
 }
 
-/// Exports the counters of some of the shard's slots (ranges of keys). They stay unsent.
+/// Exports the counters in some of the shard's slots, without marking them as sent.
 pub(in crate::store) fn export_slots(
     shard: &Shard,
     now: Nanos,
@@ -85,6 +96,7 @@ pub(super) fn export_queued(
         && let Some(work) = shard.outbox.pop(now)
     {
         let batch = most.saturating_sub(sent).max(MIN_SCAN_BATCH);
+        // The outbox names single keys. If it has overflowed, it asks for a scan of the shard instead.
         let ids = match work {
             Work::Key { hash } => unsent_with_hash(&shard.table, hash),
             Work::ScanUrgent => {
@@ -117,7 +129,8 @@ pub(super) fn export_queued(
     sent
 }
 
-/// The unsent, replicated counters of the keys whose low half is `hash`.
+/// The counters that must be replicated, among the keys with this table hash. The outbox stores only that 64-bit hash,
+/// and not the whole 128-bit key.
 fn unsent_with_hash(table: &Table, hash: u64) -> SmallVec<[CounterId; 1]> {
     let mut ids = SmallVec::new();
     table.visit_hash(hash, |cell| {
@@ -167,7 +180,7 @@ pub(super) fn local_series(shard: &Shard, now: Nanos, id: CounterId) -> Option<O
     counter.local_series(now, counter.total()?)
 }
 
-/// The cells (stored pieces) of one counter.
+/// The cells of one counter.
 struct StoredCounter<'a> {
     shard: &'a Shard,
     key: KeyHash,
@@ -206,29 +219,34 @@ impl<'a> StoredCounter<'a> {
         }
         let local_writer = total.map(|total| self.shard.writer_ids.of_total(self.key, total));
         for cell in self.cells(Role::Foreign).chain(self.cells(Role::Tombstone)) {
+            // When this store gives up a key, it *retires* its local series: it stores that series as a foreign one.
             let is_in_scope = scope == Scope::AllWriters || foreign::is_retired(cell);
-            // A baseline is usage that the key's owner has reported to this store, and so already counts.
+            // A baseline is the usage that the key's owner reported when this store created the counter. The owner
+            // still has that usage in its own series, so sending the baseline would count it twice.
             let is_baseline = cell::writer(cell) == BASELINE_WRITER;
-            // The total is newer than any tombstone of its writer.
+            // A tombstone under the local writer id is from an earlier reset. The local series above is newer.
             let is_superseded = Some(cell::writer(cell)) == local_writer;
             if is_in_scope && !is_baseline && !is_superseded {
-                out.extend(self.copy_to_series(now, cell));
+                out.extend(self.read_only_cell_to_series(now, cell));
             }
         }
     }
 
-    /// Subtracts the foreign series from the counter's total.
+    /// Computes the local series: the counter's total minus its foreign series.
     fn local_series(&self, now: Nanos, total: &[u64]) -> Option<OwnedSeries> {
         let state = total::read(total)?;
         let writer = self.shard.writer_ids.of_total(self.key, total);
-        // A total that has taken over another store's sliding window keeps its slices, by a clock that runs ahead.
+        // A total may have its own clock, which runs `lead` nanoseconds ahead of the store's. (That lets a sliding
+        // window keep its slice boundaries when it moves between stores.) The subtraction is done on the total's clock.
         let lead = total::clock_lead(total);
+        // Every counter has a rule, except one that records a ban.
         let words = match cell::rule_of(total) {
             Some(rule) => {
                 let foreign = self.cells(Role::Foreign).filter_map(foreign::read);
                 let foreign: SmallVec<[SeriesRef<'_>; INLINE_CELLS]> =
                     foreign.map(|series| series.ahead_by(lead)).collect();
-                // A bucket's series lists the other writers' charges, and must leave out those of deleted writers.
+                // Besides its own charges, the series of a token or leaky bucket notes how much it has seen of each
+                // other writer's. It must leave out the writers whose series are deleted.
                 let deleted: SmallVec<[u64; 2]> =
                     self.cells(Role::Tombstone).map(cell::writer).collect();
                 let writers = BucketWriters::new(writer, &deleted);
@@ -242,6 +260,7 @@ impl<'a> StoredCounter<'a> {
             writer,
             version: cell::version(total),
             updated_at: state.updated_at,
+            // The offset is the store's clock minus the series' clock, and the series' clock is ahead.
             clock_offset: lead.wrapping_neg(),
             words,
         })
@@ -256,6 +275,7 @@ impl<'a> StoredCounter<'a> {
             version: local.version,
             clock: writer_clock(now, local.clock_offset),
             body: Body::Counts {
+                // `seen` is the wire format's name for the capacity of the rule that last charged the counter.
                 seen: cell::recorded_capacity(total),
                 latest: local.updated_at,
                 words: local.words,
@@ -264,7 +284,7 @@ impl<'a> StoredCounter<'a> {
     }
 
     /// Converts a foreign series or a tombstone.
-    fn copy_to_series(&self, now: Nanos, cell: &[u64]) -> Option<Series> {
+    fn read_only_cell_to_series(&self, now: Nanos, cell: &[u64]) -> Option<Series> {
         let (clock, body) = match foreign::read(cell) {
             Some(series) => {
                 let counts = Body::Counts {
@@ -292,11 +312,13 @@ const fn writer_clock(now: Nanos, clock_offset: u64) -> u64 {
     now.as_nanos().wrapping_sub(clock_offset)
 }
 
+/// The counts of a foreign series, without the spare words that its cell has for growth.
 fn without_padding(cell: &[u64], words: &[u64]) -> SeriesWords {
     let in_use = cell::rule_of(cell).map_or(words.len(), |rule| merge::words_in_use(&rule, words));
     SeriesWords::from_slice(words.get(..in_use).unwrap_or(words))
 }
 
+/// Which of its key's counters a cell belongs to.
 fn counter_of(cell: &[u64]) -> Option<CounterKind> {
     Some(match Identity::of_cell(cell)?.part() {
         Part::Charges => CounterKind::Charges(cell::rule_of(cell)?.algorithm),

@@ -1,7 +1,14 @@
 //! Validates a [`Series`] from a peer or from disk, and converts it to the store's own types.
 //!
-//! A series carries either one writer's counts of a counter, or a *tombstone*, which deletes those counts up to a
-//! version. After validation, nothing in it can cause a panic.
+//! Each store that charges a counter is a *writer* of that counter. It sends its counts as a *series*, with a writer id
+//! and a version, and the highest version under each id wins. In place of counts, a series may carry a *tombstone*,
+//! which deletes that writer's counts up to the version.
+//!
+//! A key can have three kinds of counter: the charges of its checks, the failures that callers report (such as wrong
+//! passwords), and the ban that too many failures start. Every kind but the ban has a rule, with an algorithm.
+//!
+//! After validation, nothing in a series can cause a panic. This file also compares the series with the version that
+//! is stored, and builds the stored form of a tombstone.
 
 use super::deletion;
 use crate::{
@@ -34,9 +41,10 @@ pub(in crate::store) struct Incoming<'a> {
 pub(in crate::store) enum Payload<'a> {
     /// The writer's counts, in the layout of the algorithm.
     Counts(&'a [u64]),
-    /// The counts are deleted.
+    /// The counts are deleted, for example by a reset. The tombstone must last until every copy of them has expired.
     Tombstone,
-    /// The counts were added to another series. This tombstone is needed only for `lifetime`.
+    /// The node that decides the key has moved the counts into another series, to save memory. That can happen to every
+    /// key at once, so this tombstone is kept only for `lifetime`, long enough to reach the other stores.
     BriefTombstone { lifetime: Nanos },
 }
 
@@ -54,22 +62,27 @@ impl<'a> Incoming<'a> {
             return None;
         }
         let writer = series.writer.number();
-        // The id `BASELINE_WRITER` is reserved for the usage that a counter starts with, which no store sends.
+        // No store sends the id `BASELINE_WRITER`, which is reserved for local use. `FINAL_VERSION` is the highest
+        // version that a series can have.
         if writer == BASELINE_WRITER || series.version > FINAL_VERSION {
             return None;
         }
 
+        // `recorded_capacity` is the capacity of the rule that last charged the series, such as 100 for 100 per minute.
+        // The wire format calls it `seen`. A tombstone has neither a capacity nor a time of last charge.
         let (payload, recorded_capacity, updated_at) = match &series.body {
             Body::Counts {
-                seen: capacity,
+                seen,
                 latest,
                 words,
-            } => (Payload::Counts(words), *capacity, *latest),
+            } => (Payload::Counts(words), *seen, *latest),
+            // The wire format has no field for a lifetime, so a brief tombstone encodes its lifetime in `clock`.
             Body::Void => match Tombstone::decode_brief_lifetime(series.clock) {
                 Some(lifetime) => (Payload::BriefTombstone { lifetime }, 0, Nanos::ZERO),
                 None => (Payload::Tombstone, 0, Nanos::ZERO),
             },
         };
+        // Several rules can share one bucket. `ceiling` is their largest capacity, which is what a bucket records.
         let rule = algorithm.map(|algorithm| Rule {
             ceiling: recorded_capacity,
             ..Rule::new(algorithm)
@@ -90,8 +103,10 @@ impl<'a> Incoming<'a> {
                 writer,
                 version: series.version,
                 recorded_capacity,
+                // A sliding window's option to count its oldest time slice in full, instead of weighting it.
                 has_full_oldest_slice: algorithm.as_ref().is_some_and(cell::has_full_oldest_slice),
                 updated_at,
+                // Converts the times in the counts to the local clock. A tombstone has no such times, and ignores this.
                 clock_offset: clock_offset(now, series.clock, updated_at),
             },
             payload,
@@ -102,12 +117,15 @@ impl<'a> Incoming<'a> {
         !matches!(self.payload, Payload::Counts(_))
     }
 
-    /// Whether these are the counts of a *holder*: a store that decided the key as its owner, and not as a standby.
+    /// Whether these counts were written by a *holder*, a store that decided the key's checks.
+    ///
+    /// The other writers are stores that only stood in for an unreachable holder. Their series are recognised by a tag
+    /// in the writer id, or by the final version.
     pub(in crate::store) const fn is_from_holder(&self) -> bool {
         !self.is_tombstone() && is_holder_series(self.header.writer, self.header.version)
     }
 
-    /// Compares with the cell that is stored for the same writer.
+    /// Whether this series replaces `stored`, the store's record of the same writer's counts or tombstone.
     pub(in crate::store) fn is_newer_than(&self, stored: &[u64]) -> bool {
         if self.header.version == cell::version(stored) {
             // A tombstone deletes the counts of its own version too.
@@ -130,7 +148,7 @@ impl<'a> Incoming<'a> {
         })
     }
 
-    /// A tombstone for this series' writer and version. `deleted` is the counts that it replaces, if known.
+    /// The stored form of a received tombstone. `deleted` is the counts that it replaces, if this store has them.
     pub(in crate::store) fn to_tombstone(
         &self,
         at: ClockReading,
@@ -155,6 +173,7 @@ impl<'a> Incoming<'a> {
     }
 }
 
+/// Whether `words` fit into the store, and have the layout of the rule's algorithm, or of a ban if there is no rule.
 fn are_valid_counts(rule: Option<&Rule>, words: &[u64]) -> bool {
     words.len() <= length::MAX_RING_WORDS
         && match rule {

@@ -1,11 +1,18 @@
-//! Merges what another store has sent: a *series* (the versioned counts under one writer id) or a *tombstone* (the
-//! deletion of a series up to a version).
+//! Merges a series that another store has sent.
 //!
-//! The highest version from each writer wins, and is stored as a read-only *foreign series*. If this store has charged
-//! the counter, it also has a *total*: the sum of all series, on which checks are decided. Say the total is 9, of which
-//! 5 are B's, and B now sends 7. The foreign series becomes 7, and the total 9 - 5 + 7 = 11.
+//! Each store that charges a counter is a *writer* of that counter. It sends its counts as a *series*, with a writer id
+//! and a version. In place of counts, a series may carry a *tombstone*, which deletes that writer's counts.
 //!
-//! If this store decides the key's checks, it also passes the series on to its replicas.
+//! This store keeps the highest version from each other writer, as a read-only *foreign series*. If it has charged the
+//! counter itself, it also has a *total*: its own counts plus all foreign series. Checks are decided on the total. Each
+//! total, foreign series or tombstone is stored as one *cell*, a slice of words.
+//!
+//! Say the total is 9, of which 5 are B's, and B now sends 7. The merge takes three steps:
+//!
+//! 1. The total becomes 9 - 5 + 7 = 11.
+//! 2. B's foreign series becomes 7.
+//! 3. If this store is the key's *holder*, the store that decides its checks, it queues the series for its replicas.
+//!    The key's *slot* (range of keys) is then said to be *open* in this store.
 //!
 //! Invariant: merging is idempotent and commutative, so duplicated or reordered updates give the same state.
 
@@ -38,9 +45,6 @@ use crate::{
     units::Nanos,
 };
 
-/// For a merge of rings, which ignores this argument. Only a bucket's merge needs to know the writers.
-const NO_WRITERS: BucketWriters<'static> = BucketWriters::new(BASELINE_WRITER, &[]);
-
 /// Stores a received series if it is newer than the stored one of the same writer. If a peer turns out to have written
 /// this store's own series, that is counted in `conflicts`.
 pub(in crate::store) fn merge_series(
@@ -53,11 +57,13 @@ pub(in crate::store) fn merge_series(
         return refuse(shard);
     };
     let at = shard.clock(now);
-    // If this store has given up the key, its old series must become a foreign one, which the new owner's can replace.
+    // After a handoff, the new holder goes on writing this store's series, under the same id. This store turns its own
+    // copy into a foreign series lazily. Do that now, or the new holder's version would look like a conflict.
     retirement::run_if_pending(shard, now, SlotMask::of(series.key));
+    // A series under this store's own writer id needs special handling.
     match conflict::resolve(shard, at, &incoming, conflicts) {
-        Resolution::NotLocal => merge_foreign(shard, at, &incoming),
-        Resolution::Ignored => MergeOutcome::Own,
+        Resolution::Foreign => merge_foreign(shard, at, &incoming),
+        Resolution::Rejected => MergeOutcome::Own,
         Resolution::DeletedLocal => MergeOutcome::Taken,
     }
 }
@@ -67,6 +73,7 @@ const fn refuse(shard: &mut Shard) -> MergeOutcome {
     MergeOutcome::Refused
 }
 
+/// Merges the series of another writer.
 fn merge_foreign(shard: &mut Shard, at: ClockReading, incoming: &Incoming<'_>) -> MergeOutcome {
     let (now, id) = (at.now, incoming.id);
     let stored = shard.table.writer_cell(id, incoming.header.writer);
@@ -77,12 +84,15 @@ fn merge_foreign(shard: &mut Shard, at: ClockReading, incoming: &Incoming<'_>) -
     let old = old_copy.as_ref().map(OwnedSeries::borrowed);
 
     let adds_series = !incoming.is_tombstone() && old.is_none();
+    // The number of series in a counter is capped.
     if adds_series && !compact::make_room_for_series(shard, at, id) {
         return refuse(shard);
     }
     if incoming.is_from_holder() {
+        // That holder may still be writing, so this store must not take over its series for now.
         shard.slots.record_other_holder(now, id.key);
     }
+    // If memory runs short, this hint makes the store look for series that it can add up.
     shard.slots.may_have_multiple_series |= adds_series && shard.slots.is_open(id.key);
 
     update_total(shard, at, incoming, old);
@@ -109,6 +119,7 @@ fn store_counts(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &
     };
     let was_queued = shard.table.has_unsent_copy(id);
     let stored = shard.table.writer_handle(id, header.writer);
+    // Overwrite the writer's old cell if it has the right kind and length. Otherwise replace it.
     match stored.and_then(|handle| shard.table.cell_mut(handle)) {
         Some(cell) if cell::role(cell) == Role::Foreign && cell.len() == cell_len => init(cell),
         _ => {
@@ -121,7 +132,7 @@ fn store_counts(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &
     }
 }
 
-/// A change of one writer's share in a total. All series are on the total's clock.
+/// A change of one writer's share in a total.
 struct Replacement<'a> {
     /// `None` if the writer had no counts.
     old: Option<SeriesRef<'a>>,
@@ -139,7 +150,7 @@ fn update_total(
     old: Option<SeriesRef<'_>>,
 ) {
     let id = incoming.id;
-    // The series of a ban stay separate; `ban::of_key` combines them when the ban is read.
+    // Bans do not add up. Their series stay separate, and are combined only when the ban is read.
     if id.identity.part() == Part::Ban {
         return;
     }
@@ -151,7 +162,8 @@ fn update_total(
     };
     let local_writer = shard.writer_ids.of_total(id.key, cell);
 
-    // A total that has taken over another store's sliding window keeps its slices, by a clock that runs ahead.
+    // A total may have its own clock, which runs `lead` nanoseconds ahead of the store's. (That lets a sliding window
+    // keep its slice boundaries when it moves between stores.) Convert every series to the total's clock.
     let lead = total::clock_lead(cell);
     let others = series_except(&shard.table, id, incoming.header.writer);
     let replacement = Replacement {
@@ -162,6 +174,8 @@ fn update_total(
             .map(|it| it.borrowed().ahead_by(lead))
             .collect(),
     };
+
+    // The total may need a longer cell: for more log entries, or for a capacity too large for the usual header.
     if length::uses_ring(&rule) {
         let body_len = ring_words_needed(cell, &rule, at, &replacement);
         insert::grow_ring(shard, at.now, id, body_len);
@@ -169,7 +183,7 @@ fn update_total(
     let deleted = DeletedWriters::new(&shard.table, incoming, local_writer);
     insert::widen_for(shard, id, incoming.header.recorded_capacity);
 
-    // The total may have moved to a longer cell.
+    // Look the total up again, because it may have moved.
     let Some(cell) = shard.table.total_mut(id) else {
         return;
     };
@@ -179,7 +193,7 @@ fn update_total(
         deleted: &deleted.after,
         deleted_before: &deleted.before,
     };
-    // A bucket adopts the rate and capacity of a series that was charged more recently.
+    // The total's version is that of this store's own counts. Those do not change, so the write is unversioned.
     let has_adopted_rule = total::write_unversioned(cell, |state| {
         merge::update_total(
             &rule,
@@ -190,14 +204,15 @@ fn update_total(
             writers,
         )
     });
+    // A token or leaky bucket adopts the rate and capacity of a series that was charged more recently than the total.
     if has_adopted_rule {
         total::set_recorded_capacity(cell, incoming.header.recorded_capacity);
     }
     total::set_includes_foreign(cell);
 }
 
-/// The writers with a tombstone, before and after a merge. A bucket needs them, because each of its series has an
-/// entry for every other writer.
+/// The writers that have a tombstone, before and after a merge. Only a token or leaky bucket needs them. Each of its
+/// series also notes the charges of the other writers, and the notes on a deleted writer must not count.
 struct DeletedWriters {
     before: SmallVec<[u64; 2]>,
     after: SmallVec<[u64; 2]>,
@@ -217,6 +232,7 @@ impl DeletedWriters {
     }
 }
 
+/// Copies the foreign series of all writers but `writer`.
 fn series_except(table: &Table, id: CounterId, writer: u64) -> SmallVec<[OwnedSeries; 1]> {
     let mut others = SmallVec::new();
     table.visit_counter(id, |_, cell| {
@@ -227,8 +243,8 @@ fn series_except(table: &Table, id: CounterId, writer: u64) -> SmallVec<[OwnedSe
     others
 }
 
-/// The words that a total's *ring* (the entries of a sliding log or a concurrency limit) needs after a replacement.
-/// Returns an upper bound if that already fits.
+/// Enough words for a total's ring after a replacement. A *ring* is the buffer in which a sliding log or a concurrency
+/// limit keeps one entry for each charge.
 fn ring_words_needed(
     cell: &[u64],
     rule: &Rule,
@@ -238,15 +254,21 @@ fn ring_words_needed(
     let Some(state) = total::read(cell) else {
         return 0;
     };
-    let before: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(*old).collect();
-    let both: SmallVec<[SeriesRef<'_>; 4]> = before.iter().copied().chain(*new).collect();
-    let upper_bound = merge::words_needed(rule, Some(state.words), &both);
-    if upper_bound <= state.words.len() {
-        return upper_bound;
+    let old_foreign: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(*old).collect();
+
+    // First try a cheap overestimate: the entries of the total, plus those of every old and new foreign series. This
+    // counts the old foreign entries twice, because the total includes them. If even that fits, the ring need not grow.
+    let all_foreign: SmallVec<[SeriesRef<'_>; 4]> =
+        old_foreign.iter().copied().chain(*new).collect();
+    let overestimate = merge::words_needed(rule, Some(state.words), &all_foreign);
+    if overestimate <= state.words.len() {
+        return overestimate;
     }
-    // The bound counts foreign entries twice, as the total includes them. Count exactly, from the local series: one
-    // entry for each charge of this store, and one for each foreign charge that it has refunded.
-    let local = merge::local_series(rule, state, at, &before, NO_WRITERS);
-    let after: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(*new).collect();
-    length::round_up_ring(merge::words_needed(rule, Some(&local), &after))
+
+    // Otherwise count exactly: this store's own entries, plus those of the foreign series after the replacement.
+    // Only a bucket uses the writer ids, so any value will do here.
+    let unused_writers = BucketWriters::new(BASELINE_WRITER, &[]);
+    let local = merge::local_series(rule, state, at, &old_foreign, unused_writers);
+    let new_foreign: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(*new).collect();
+    length::round_up_ring(merge::words_needed(rule, Some(&local), &new_foreign))
 }

@@ -24,7 +24,8 @@ pub const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2000);
 
 /// A counter is urgent when its unsent units reach its limit divided by this.
 const URGENT_DIVISOR: u64 = 32;
-/// A cell counts this many unsent units at most, so they are urgent under any limit.
+/// The most unsent units that a cell can record. The threshold for urgency is capped at this value, so that a counter
+/// with a huge limit can still reach it.
 pub(in crate::store) const MAX_UNSENT: u64 = (1 << 32) - 1;
 /// Deadlines are rounded down to a multiple of this, so that many shards share one packet.
 const DEADLINE_STEP_NANOS: u64 = 25_000_000;
@@ -46,7 +47,7 @@ pub(in crate::store) enum Urgency {
 
 impl Urgency {
     /// The urgency of a write that raised a counter's unsent units from `before` to `after`. Only the first write and
-    /// the one that crosses [`urgent_threshold`] queue the counter. `window_word` is as in [`is_replicated`].
+    /// the one that crosses [`urgent_threshold`] queue the counter. `window_word` is the counter's encoded window.
     #[inline]
     pub(in crate::store) fn after_write(
         window_word: u64,
@@ -74,8 +75,10 @@ pub(in crate::store) fn urgent_threshold(limit: u64) -> u64 {
     (limit / URGENT_DIVISOR).clamp(1, MAX_UNSENT)
 }
 
-/// Whether a counter is replicated, given its cell's `window` header word: a length in nanoseconds or, below
-/// `Window::MIN`, the code of a ban or a calendar window. Those two are always replicated.
+/// Whether a counter is replicated, given its encoded window.
+///
+/// `window_word` is normally the window's length in nanoseconds. Values below `Window::MIN` are codes instead, for a
+/// ban or a calendar window. Those counters are always replicated.
 #[inline]
 pub(in crate::store) const fn is_replicated(window_word: u64) -> bool {
     window_word < Window::MIN.as_nanos() || window_word >= MIN_REPLICATED_WINDOW.as_nanos()
@@ -151,7 +154,7 @@ impl Outbox {
             let past_step = Nanos::new(now.as_nanos() % DEADLINE_STEP_NANOS);
             self.deadline = now.saturating_sub(past_step).saturating_add(SEND_AFTER);
             if let Some((signals, shard)) = &self.signals {
-                signals.raise_due(*shard, self.deadline);
+                signals.signal_due_at(*shard, self.deadline);
             }
         }
         self.due_overflowed |= !try_push(&mut self.due, hash, bounds);
@@ -162,11 +165,11 @@ impl Outbox {
         let was_empty = self.urgent.is_empty();
         self.urgent_overflowed |= !try_push(&mut self.urgent, hash, bounds);
         if was_empty && let Some((signals, shard)) = &self.signals {
-            signals.raise_urgent(*shard);
+            signals.signal_urgent(*shard);
         }
     }
 
-    /// Takes the next piece of work: urgent keys first, then due ones if the deadline has passed.
+    /// Takes the next piece of work. Urgent keys come first. The keys in the `due` queue wait for the deadline.
     pub(super) fn pop(&mut self, now: Nanos) -> Option<Work> {
         if std::mem::take(&mut self.urgent_overflowed) {
             self.urgent.clear();
@@ -200,10 +203,10 @@ impl Outbox {
             return;
         };
         if !self.urgent.is_empty() || self.urgent_overflowed {
-            signals.raise_urgent(*shard);
+            signals.signal_urgent(*shard);
         }
         if self.has_due() {
-            signals.keep_due(*shard);
+            signals.signal_due_again(*shard);
         }
     }
 

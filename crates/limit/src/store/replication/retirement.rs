@@ -1,15 +1,18 @@
-//! Stops this store from writing its counts in a *slot* (range of keys) that another store takes over.
+//! Makes this store stop writing its series for good, so that another store can take them over.
 //!
-//! The counts of a key are replicated as a *series*, with a writer id and a version. The slot's next owner goes on
-//! writing the same series, and all stores keep only its highest version. Say A hands off version 10, and B charges,
-//! which makes version 11. If A then charged the same series, one of the two charges would be lost.
+//! A *series* is one store's counts for a counter, with a writer id and a version. Every store keeps only the highest
+//! version under each id. Keys move between stores in ranges called *slots*. A slot's *holder* is the store that
+//! decides its checks, and a new holder goes on writing the series of the previous one.
 //!
-//! So A *retires* the series first. It replaces its *total* (the stored counter that it writes) with a read-only copy,
-//! as if it had received the series from another store, and takes a new writer id for the slot. A handoff only marks
-//! the retirement as pending, so that it is not delayed. The work runs before the next write, or in the background.
+//! Say A hands off a series at version 10, and B charges it, which makes version 11. If A then charged the same series,
+//! there would be two versions 11, and one charge would be lost. So A *retires* the series first. It turns the series
+//! into a read-only copy, as if another store had sent it, and takes a new writer id for any later charges in the slot.
 //!
-//! A standby that has charged keys in their owner's place retires its series too. It also gives them the
-//! [`FINAL_VERSION`], which tells the owner that it can add them to its own.
+//! Retiring visits every counter of the slot, which would delay a handoff. The handoff therefore only marks the slot's
+//! retirement as *pending*. The work runs before the next write to the slot, or in the background.
+//!
+//! A *standby* is a store that charges a key while the holder is unreachable. It retires its series too, once they are
+//! idle. The holder can then add them to its own series, which saves memory.
 
 use super::{export, outbox::Urgency};
 use crate::{
@@ -22,7 +25,7 @@ use crate::{
     units::Nanos,
 };
 
-/// Runs all pending retirements if one of them is in `slots`. Call it before every write.
+/// Runs all of the shard's pending retirements if one of them is in `slots`. Call it before every write.
 #[inline]
 pub(in crate::store) fn run_if_pending(shard: &mut Shard, now: Nanos, slots: SlotMask) {
     if shard.slots.pending_retirement.overlaps(slots) {
@@ -30,43 +33,55 @@ pub(in crate::store) fn run_if_pending(shard: &mut Shard, now: Nanos, slots: Slo
     }
 }
 
-/// Retires the totals of all slots whose retirement is pending, and gives those slots new writer ids.
+/// Retires this store's series in all slots whose retirement is pending, and gives those slots new writer ids.
 #[cold]
 pub(super) fn run_pending(shard: &mut Shard, now: Nanos) {
     let slots = std::mem::take(&mut shard.slots.pending_retirement);
     let ids = shard.table.counters_with(Role::Total, slots);
     for id in &ids {
-        retire_total(shard, now, *id);
+        retire_series(shard, now, *id);
     }
     shard.writer_ids.advance(slots);
     if !ids.is_empty() {
+        // Return the memory of the removed totals to the budget.
         shard.trim();
     }
 }
 
-fn retire_total(shard: &mut Shard, now: Nanos, id: CounterId) {
+/// Replaces a counter's total with a read-only copy of this store's series.
+///
+/// The *total* is the record that checks write to. It holds the sum of this store's series and all *foreign* series,
+/// the read-only copies from other stores. With a total of 9 and a foreign series of 5, this store's series is 4. The
+/// counter is then left with two foreign series, of 5 and 4.
+fn retire_series(shard: &mut Shard, now: Nanos, id: CounterId) {
     let Some(mut series) = export::local_series(shard, now, id) else {
         return;
     };
     let Some(total) = shard.table.total(id) else {
         return;
     };
+    // A standby gives its series the final version, which tells the holder that it may add the series to its own. Bans
+    // and counters with very short windows are not "continuable": the holder never adds those up.
     let is_of_standby = !is_holder_series(series.writer, series.version);
     let must_finalize = is_of_standby && id.identity.is_continuable();
     if must_finalize {
         series.version = FINAL_VERSION;
     }
+    // The copy must be replicated if other stores lack its new version or its last charges.
     let must_send = must_finalize || cell::is_unsent(total);
     let header = series.header(total);
     let rule = cell::rule_of(total);
     let cell_len = foreign::cell_len(id, &header, rule.as_ref(), series.words.len());
 
     shard.table.remove_total(id);
-    // The writer may also have a tombstone, from a reset before this total.
+    // If the counter was once reset, a tombstone (deletion marker) may remain under this writer id. A counter has only
+    // one read-only record for each id, and the copy is newer.
     shard.table.remove_writer(id, series.writer);
+    // Store the copy in a new cell (record), using the memory that was just freed.
     room::reuse_removed(shard, cell_len);
     insert::cell_with(shard, now, id.key, cell_len, |cell| {
         foreign::init(cell, id, &header, &series.words);
+        // Remember that this store wrote the series, for exports of only its own counts.
         foreign::mark_retired(cell);
         if must_send {
             cell::mark_unsent(cell);
@@ -75,12 +90,16 @@ fn retire_total(shard: &mut Shard, now: Nanos, id: CounterId) {
     if must_send {
         shard.schedule_if_replicated(now, id, Urgency::Due);
     }
+    // A later total may put these charges in other time slices. A refund must not look for them in the old ones.
     shard.slots.moved_charges.record(now, id.key);
 }
 
-/// Retires each slot in which this store has counted as a standby, if one of those counters has not been charged after
-/// `idle_since`.
-pub(super) fn end_failovers(shard: &mut Shard, now: Nanos, idle_since: Nanos) {
+/// Retires the series that this store has written as a standby and has not charged after `idle_cutoff`.
+///
+/// All keys of a slot share a writer id, so one idle counter retires its whole slot. A counter that is still in use
+/// loses nothing: its next charge starts a series under the new id.
+pub(super) fn retire_standby_series(shard: &mut Shard, now: Nanos, idle_cutoff: Nanos) {
+    // This store is the holder of its open slots, so it can have been a standby only in the others.
     let open_slots = shard.slots.open_slots();
     if open_slots == SlotMask::ALL || shard.table.total_count() == 0 {
         return;
@@ -88,16 +107,13 @@ pub(super) fn end_failovers(shard: &mut Shard, now: Nanos, idle_since: Nanos) {
     let mut idle_slots = SlotMask::NONE;
     for (_, cell) in shard.table.cells() {
         if cell::role(cell) == Role::Total
-            && total::read(cell).is_some_and(|counter| counter.updated_at <= idle_since)
+            && total::read(cell).is_some_and(|counter| counter.updated_at <= idle_cutoff)
             && let Some(key) = cell::key_of(cell)
         {
             idle_slots.insert(SlotMask::of(key));
         }
     }
-    // In an open slot, this store counts as the owner.
-    shard
-        .slots
-        .pending_retirement
-        .insert(idle_slots.without(open_slots));
+    let standby_slots = idle_slots.without(open_slots);
+    shard.slots.pending_retirement.insert(standby_slots);
     run_if_pending(shard, now, SlotMask::ALL);
 }

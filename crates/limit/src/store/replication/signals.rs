@@ -33,6 +33,8 @@ impl Default for Signals {
 
 impl Signals {
     /// If a shard is urgent or past its deadline, clears its signals and returns true. The caller must then visit it.
+    ///
+    /// `shard` must come from [`Self::pending`]. Any other shard has a stale deadline, and would seem ready.
     pub(super) fn take_if_ready(&self, now: Nanos, shard: usize) -> bool {
         let is_due = |at: &AtomicU64| at.load(Ordering::Relaxed) <= now.as_nanos();
         let is_ready = self.urgent.take(shard) || self.due_at.get(shard).is_some_and(is_due);
@@ -54,12 +56,13 @@ impl Signals {
         self.any_urgent.load(Ordering::Relaxed)
     }
 
-    /// Clears and returns the store-wide flag. The caller visits the shards afterwards, so it cannot miss a write.
-    pub(super) fn take_urgent(&self) -> bool {
+    /// Clears and returns the store-wide flag. Call it before visiting the shards, so that a write during the visits
+    /// sets the flag again. The flag only makes the sender come sooner: the shards' own bits record what to send.
+    pub(super) fn take_any_urgent(&self) -> bool {
         self.any_urgent.swap(false, Ordering::Relaxed)
     }
 
-    pub(super) fn set_urgent(&self) {
+    pub(super) fn set_any_urgent(&self) {
         self.any_urgent.store(true, Ordering::Relaxed);
     }
 
@@ -84,21 +87,22 @@ impl Signals {
         shards.skip_while(move |shard| *shard < first).chain(before)
     }
 
-    pub(super) fn raise_due(&self, shard: usize, at: Nanos) {
+    /// Signals a shard as due, with the deadline `at`.
+    pub(super) fn signal_due_at(&self, shard: usize, at: Nanos) {
         if let Some(due_at) = self.due_at.get(shard) {
             due_at.store(at.as_nanos(), Ordering::Relaxed);
         }
-        self.keep_due(shard);
+        self.signal_due_again(shard);
     }
 
     /// Signals a shard as due again, with its previous deadline.
-    pub(super) fn keep_due(&self, shard: usize) {
+    pub(super) fn signal_due_again(&self, shard: usize) {
         self.due.set(shard);
     }
 
-    pub(super) fn raise_urgent(&self, shard: usize) {
+    pub(super) fn signal_urgent(&self, shard: usize) {
         self.urgent.set(shard);
-        self.set_urgent();
+        self.set_any_urgent();
     }
 }
 

@@ -32,8 +32,10 @@ use crate::{
     units::Nanos,
 };
 
-/// Calls `read` with the key's total, or `None` if it has no counts. `read` also gets the time on that total's clock,
-/// which may run ahead of the store's. Stores nothing.
+/// Calls `read` with the key's total, or `None` if it has no counts. Stores nothing.
+///
+/// `read` also gets the time on that total's clock. A sliding window that came from another store uses a clock that
+/// runs ahead of this store's, to keep its slice boundaries.
 #[inline]
 pub(in crate::store) fn with_total<T>(
     table: &Table,
@@ -45,6 +47,7 @@ pub(in crate::store) fn with_total<T>(
     let id = CounterId::new(key, rule, Part::Charges);
     match table.look_up(id) {
         Lookup::Total(handle) => {
+            // The handle was just looked up, so the default is never used.
             let total = table.cell(handle).unwrap_or_default();
             read(total::read(total), total::clock(total, at))
         }
@@ -56,8 +59,10 @@ pub(in crate::store) fn with_total<T>(
     }
 }
 
-/// Stores a total for a counter that has only foreign series; does nothing for any other. If their writers are known to
-/// have stopped, the total goes on writing one of those series, which saves memory. Otherwise it starts a new series.
+/// Stores a total for a counter that has only foreign series; does nothing for any other.
+///
+/// If the writers of those series are known to have stopped, this store takes one series over and counts its own
+/// charges there, which saves memory. Otherwise it starts a new series.
 pub(in crate::store) fn materialize(
     shard: &mut Shard,
     at: ClockReading,
@@ -69,14 +74,15 @@ pub(in crate::store) fn materialize(
     {
         return;
     }
-    // A standby counts under a separate writer id.
+    // A store that only stands in for the key's owner counts under a separate writer id. `None` means its usual id.
     let writer = shard.failover_writer(id.key);
     let Some(sum) = sum_with_room(shard, at, id, rule, writer) else {
         return;
     };
     sum.insert_as_total(shard, at.now, id, rule, writer);
     shard.slots.may_have_multiple_series = true;
-    // The number of series in a counter is bounded, and this store's own counts are now one more.
+    // This store's own counts are one more series, and the number of series in a counter is bounded. Try to reduce the
+    // others. The check must be charged even if that fails.
     if shard.table.foreign_series(id).len() >= COMPACT_THRESHOLD {
         compact::make_room_for_series(shard, at, id);
     }

@@ -1,12 +1,12 @@
 //! Tracks what this store may write in each of a shard's 64 *slots* (ranges of keys).
 //!
-//! A slot is *open* while this store is its *holder*, which decides its checks. The holder counts each key in a
-//! *series*: versioned counts under a writer id. Each series costs memory, so a new holder *continues* the previous
-//! holder's series: it writes on under the same id. Stores keep only the highest version, so if both holders wrote the
-//! series, the charges of one would be lost.
+//! A slot's *holder* is the store that decides its checks. The slot is *open* in that store, and *closed* in others.
 //!
-//! A holder therefore continues series only in an *exclusive* slot, where all earlier holders are known to have
-//! stopped writing:
+//! The holder counts each key in a *series*: counts with a writer id and a version. Each series costs memory. So when a
+//! slot moves from A to B, B *continues* A's series: it writes the next versions under the same id. Stores keep only
+//! the highest version of a series. If A were still writing too, the charges of A or of B would be lost.
+//!
+//! B therefore tracks whether the slot is *exclusive*, which means that all earlier holders have stopped writing:
 //!
 //! | Event | Effect |
 //! | --- | --- |
@@ -14,6 +14,11 @@
 //! | B takes over because A is unreachable | The slot is not exclusive, as A may still be running. |
 //! | B receives a change to another holder's series | The slot is no longer exclusive. |
 //! | The cluster is [settled](ClusterState::Settled), and no such change came for 3 s | All open slots are exclusive. |
+//!
+//! B continues series in the slots that are open and exclusive. There is one exception: a nearly full store may also
+//! continue them in an open slot that is not exclusive. That is a *forced* continuation.
+//!
+//! For refunds, this file also remembers the slots in which charges have changed position; see [`MovedCharges`].
 
 use crate::{key::KeyHash, store::slot_mask::SlotMask, units::Nanos};
 
@@ -50,18 +55,20 @@ pub(in crate::store) enum MemoryPressure {
 #[repr(C)]
 pub(in crate::store) struct Slots {
     open: SlotMask,
-    /// The slots whose series this store must *retire* (turn into read-only copies) before its next write there.
+    /// The slots in which another store may now continue this store's series. Before its next write there, this store
+    /// must *retire* those series: make them read-only, and take a new writer id. The shard adds a slot here when it
+    /// closes the slot or becomes [`ClusterState::CutOff`], for example.
     pub(in crate::store) pending_retirement: SlotMask,
-    /// A closed slot stays exclusive until the handoff passes that on.
+    /// Closing a slot leaves it exclusive, so that the handoff can pass the exclusivity on to the next holder.
     exclusive: SlotMask,
     pub(in crate::store) moved_charges: MovedCharges,
-    /// Until then, counts of another holder may still be arriving.
+    /// The end of the [`QUIET_PERIOD`] after another holder's counts last arrived for an open slot.
     contested_until: Nanos,
-    /// Whether a lack of memory has made the shard continue a series in a slot that was not exclusive.
+    /// Whether a continuation was forced since [`Self::take_forced_continuation`] was last called.
     has_forced_continuation: bool,
     /// False while the cluster is [`ClusterState::MixedReleases`], or this store is [`ClusterState::CutOff`].
     is_continuation_allowed: bool,
-    /// Whether an open slot may have a counter with several series, so that combining them could free memory.
+    /// Whether a counter in an open slot may have several series. If so, adding them up could free memory.
     pub(in crate::store) may_have_multiple_series: bool,
 }
 
@@ -91,6 +98,7 @@ impl Slots {
 
     pub(in crate::store) const fn open(&mut self, slots: SlotMask) {
         self.open.insert(slots);
+        // While the slots were closed, their counters may have received series from several stores.
         self.may_have_multiple_series = true;
     }
 
@@ -135,6 +143,7 @@ impl Slots {
     pub(super) fn set_cluster_state(&mut self, now: Nanos, state: ClusterState) {
         self.is_continuation_allowed =
             !matches!(state, ClusterState::MixedReleases | ClusterState::CutOff);
+        // `Settled` and `Alone` also end the exclusivity of closed slots. No handoff is under way to pass it on.
         self.exclusive = match state {
             ClusterState::MixedReleases | ClusterState::CutOff => SlotMask::NONE,
             ClusterState::Settled if now >= self.contested_until => self.open,
@@ -149,11 +158,14 @@ impl Slots {
         self.is_continuation_allowed
     }
 
-    /// The slots in which this store may continue series: normally those that are open and exclusive.
+    /// The slots in which this store may continue series: normally those that are open and exclusive. A slot must also
+    /// have no retirement pending.
     ///
-    /// A nearly full store waives exclusivity, because an eviction would lose a whole count, while a *forced*
-    /// continuation loses at most an unreachable holder's last charges. The risk is small: only the majority of a
-    /// cluster may continue series, and a holder retires its series when it notices that it has lost the majority.
+    /// A nearly full store does not require exclusivity. Its alternative is to evict a counter, which loses the whole
+    /// count. A forced continuation loses at most the last charges of an unreachable holder.
+    ///
+    /// Such a loss is also unlikely. In a partition, the nodes on the minority side become [`ClusterState::CutOff`].
+    /// They then stop writing their old series and continue none, which leaves those series to the majority.
     pub(in crate::store) const fn continuable(&self, pressure: MemoryPressure) -> SlotMask {
         let permitted = match pressure {
             MemoryPressure::NearlyFull if self.is_continuation_allowed => SlotMask::ALL,
@@ -164,6 +176,7 @@ impl Slots {
             .without(self.pending_retirement)
     }
 
+    /// Records that a series of `key` is being continued. That is forced if the slot is not exclusive.
     pub(in crate::store) fn record_continuation(&mut self, key: KeyHash) {
         self.has_forced_continuation |= !self.is_exclusive(key);
     }
@@ -174,8 +187,11 @@ impl Slots {
     }
 }
 
-/// The slots in which series were retired or summed. That can move a charge to another position in its counter, such
-/// as another time slice, so a refund can no longer rely on the position that the check reported.
+/// The slots in which charges may have changed position within their counters.
+///
+/// A check reports where it put its charge, such as in which time slice, and a refund subtracts from there. When a
+/// series is retired or added to another series, its charges can end up in a different slice. A refund of an earlier
+/// charge can then no longer rely on the reported position.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::store) struct MovedCharges {
     slots: SlotMask,

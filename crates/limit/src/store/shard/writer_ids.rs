@@ -3,7 +3,8 @@
 //! A store sends its counts of a key as a *series*: a writer id, a version and the counts. Every store keeps only the
 //! highest version under each id, so two stores must never write one key under the same id at the same time.
 //!
-//! Each slot (range of keys) has its own id, which changes in two cases. Say that A has counted 50 under id 7:
+//! All slots (ranges of keys) start with the same id, but a slot's id can change on its own. There are two reasons for
+//! a change. Say that A has counted 50 under id 7:
 //!
 //! - A hands the slot off to B, which goes on writing under id 7. If A counts there again, it uses id 8.
 //! - A drops its counts. Starting from zero under id 7 would overwrite the 50 in other stores, so A uses id 8.
@@ -25,13 +26,14 @@ use crate::{
 /// treated as a failover series, which takes memory for longer but loses no counts.
 const FAILOVER_TAG: u64 = 0xfa11 << 48;
 const TAG_MASK: u64 = 0xffff << 48;
-/// A series above this version has been finalized (set to [`FINAL_VERSION`]), or has too few versions left for another
-/// store to go on writing it.
+/// The highest version at which another store may go on writing a series. The margin leaves that store 2^40 versions
+/// for its writes. It also excludes a series at [`FINAL_VERSION`], which has been ended for good.
 const MAX_CONTINUED_VERSION: u64 = FINAL_VERSION - (1 << 40);
 
 #[derive(Debug)]
 pub(in crate::store) struct WriterIds {
-    /// A slot's id is this plus the slot's epoch.
+    /// A slot's id is this plus the slot's epoch. Each run of a node starts from its own 64-bit boot id, so the ids of
+    /// two stores are very unlikely to meet.
     base: u64,
     /// How often each slot's id has changed. Allocated on first use.
     epochs: Option<Box<[u32; SLOTS_PER_SHARD]>>,
@@ -59,7 +61,8 @@ impl WriterIds {
         writer == self.as_holder(key) || writer == self.as_standby(key)
     }
 
-    /// The id of this store's counts in `total`, the stored counter of `key`.
+    /// The id of this store's counts in `total`, the stored counter of `key`. A counter records an explicit id if this
+    /// store writes it as a standby or has taken its series over. Otherwise the slot's id applies.
     pub(in crate::store) fn of_total(&self, key: KeyHash, total: &[u64]) -> u64 {
         total::explicit_writer(total).unwrap_or_else(|| self.as_holder(key))
     }
