@@ -14,7 +14,8 @@ use tokio::{
 };
 use tollgate_limit::Nanos;
 
-/// The slack allows for the network hops of an indirect probe: to the helper, to the target, and back.
+/// The slack allows for one delay on each hop of an indirect probe: from this node to a helper, on to the target, back
+/// to the helper, and back to this node.
 const INDIRECT_PROBE_HOPS: u64 = 4;
 
 #[derive(Debug, Default)]
@@ -66,7 +67,7 @@ impl Activity {
         }
     }
 
-    /// The recent delay of one network hop.
+    /// The part of the slack that is meant for one network hop.
     pub(crate) fn hop_delay(&self) -> Nanos {
         Nanos::new(self.slack().as_nanos() / INDIRECT_PROBE_HOPS)
     }

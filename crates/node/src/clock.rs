@@ -102,6 +102,8 @@ impl TokioClock {
             return;
         }
         let (before, unix, after) = (self.now(), since_epoch(), self.now());
+        // A stall between the readings would look like a change of the wall clock, so it must be well below the
+        // tolerance.
         let was_preempted = after.saturating_sub(before).ceil_millis() > TOLERANCE_MILLIS / 4;
         let origin = millis(unix.saturating_sub(after.into()));
         if !was_preempted && origin.abs_diff(self.unix_millis_at_origin()) > TOLERANCE_MILLIS {

@@ -1,4 +1,4 @@
-//! The former names of released items. Each one leads to the item under its current name.
+//! The names that public items had in earlier releases. Each one leads to the item under its current name.
 //!
 //! An enum is re-exported, because its variants cannot be imported through a type alias.
 

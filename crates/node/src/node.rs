@@ -94,7 +94,8 @@ pub struct Node {
     pub(crate) traffic: Arc<Traffic>,
     /// Limits the operator queries to all members that are in progress.
     inspection_permits: Semaphore,
-    /// The inline tally of `traffic`, which a `const` accessor cannot reach through the `Arc`.
+    /// Counts the outcomes of checks whose limits come with the request. `traffic` has the same reference, but a
+    /// `const` accessor cannot reach it through the `Arc`.
     inline_tally: &'static Tally,
 }
 
@@ -248,7 +249,7 @@ impl Node {
         &self.clock
     }
 
-    /// The first message of a stream to a peer, without the link's number.
+    /// The first message of a stream to a peer. The caller fills in `link`, which identifies its link to that peer.
     fn hello(&self) -> Hello {
         Hello {
             cluster: self.config.cluster.as_str().to_owned(),
@@ -329,7 +330,7 @@ impl Node {
     }
 
     /// Replaces one part of the fingerprint by which members compare their policies, which is the XOR of all parts. A
-    /// front end with limits of its own adds a part, with 0 as the first `old`.
+    /// front end with limits of its own can add a new part by passing 0 as `old`.
     pub fn replace_fingerprint_part(&self, old: u64, new: u64) {
         let fingerprint = &self.server.policies_fingerprint;
         fingerprint.fetch_xor(old ^ new, Ordering::Relaxed);

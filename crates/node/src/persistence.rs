@@ -45,8 +45,10 @@ pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Appends blocks durably. After a failure, the blocks from before the last `rotate` are still there. If `trim` has
-    /// deleted those, the blocks that were appended successfully since then are still there instead.
+    /// Appends blocks durably.
+    ///
+    /// A failure must leave a complete log behind. During a snapshot, that is the blocks from before `rotate`. Once
+    /// `trim` has deleted those, it is the blocks that were appended successfully after `rotate`.
     fn append(
         &mut self,
         blocks: Vec<Vec<u8>>,
@@ -55,8 +57,8 @@ pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
     /// Marks the start of a snapshot.
     fn rotate(&mut self);
 
-    /// Keeps a copy of the blocks from before the last rotation, because some of their counters did not fit in memory.
-    /// Returns where, or `None` if this storage cannot.
+    /// Backs up the blocks from before the last rotation. Called before `trim` if some of their counters did not fit in
+    /// memory, and so are missing from the snapshot. Returns the backup's path, or `None` if this storage makes none.
     ///
     /// # Errors
     /// The disk failed.
@@ -80,13 +82,13 @@ pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
 pub struct Persistence {
     /// Where the counters are saved.
     pub storage: Box<dyn Storage>,
-    /// The contents of the storage at the start.
+    /// The contents of the storage when the process started.
     pub replay: Replay,
     /// The longest that a change waits for its write to start; at least 300 ms.
     pub interval: Duration,
     /// Counters with shorter windows are not saved; at least 2 s.
     pub min_window: Duration,
-    /// Where the overrides and switches are saved, if they are.
+    /// Where operators' run-time changes (overrides of limits, and cluster-wide switches) are saved, if they are.
     pub operator_state: Option<SavedOperatorState>,
     /// Whether `replay` has yet to be read from the storage.
     is_deferred: bool,

@@ -25,7 +25,8 @@ pub(crate) struct PersistenceState {
 }
 
 impl PersistenceState {
-    /// Saves the list of the processes that the cluster has continued without. It replaces the previous list.
+    /// Saves the known *departures*, replacing the previous list. A departure records that the cluster kept running
+    /// after some node stopped. When that node restarts, the record tells it that its saved counters are stale.
     pub(crate) fn save_departures(&self, now: Nanos) {
         let record = Record::Departures(self.recovery.departures().into());
         self.journal.push(now, &record);

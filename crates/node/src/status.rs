@@ -38,7 +38,8 @@ pub(crate) struct StatusBoard {
     pub(crate) voters_to_forget: ForgetQueue,
     losses: Arc<LostSlots>,
     pub(crate) absences: Absences,
-    /// The digest of this node's overrides, blocks and switches. Links announce it along with the status.
+    /// A hash of the operators' run-time changes that this node holds: overrides, blocks and switches. It is sent to
+    /// the peers along with the status.
     state_digest: AtomicU64,
 }
 
@@ -70,7 +71,8 @@ impl StatusBoard {
         self.state_digest.store(digest, Ordering::Release);
     }
 
-    /// This node's status with `forgotten`, `losses` and `absences` left empty. A sender adds only the new entries.
+    /// This node's status with `forgotten`, `losses` and `absences` left empty. A caller that has news for one of those
+    /// lists fills it in before it sends the status.
     pub(crate) fn base_status(&self) -> MemberStatus {
         self.own.lock().clone()
     }
@@ -116,7 +118,7 @@ impl StatusBoard {
             .record(now, std::mem::take(&mut status.absences));
         self.voters_to_forget
             .push(std::mem::take(&mut status.forgotten));
-        // The caller has passed these to gossip, and storing them for every peer would only take memory.
+        // The caller has passed the joining members to gossip. Storing them for every peer would only take memory.
         status.joining = Vec::new();
         let mut peers = self.peers.lock();
         if peers.len() >= view.members.len() + MAX_NON_MEMBERS {
@@ -159,7 +161,8 @@ impl StatusBoard {
     }
 }
 
-/// Newly forgotten voters wait here until this node next checks whether it has a majority.
+/// Newly forgotten voters wait here until this node next checks whether it has a majority. The queue is bounded, and
+/// drops the excess.
 #[derive(Debug, Default)]
 pub(crate) struct ForgetQueue(Mutex<Vec<NodeId>>);
 

@@ -1,4 +1,5 @@
-//! Observability: metrics, traffic history, hot keys, memory warnings, trace spans and a throttle for repeated log lines.
+//! Observability: metrics, traffic history, hot keys and the aliases by which masked ones are looked up, memory
+//! warnings, trace spans, and a throttle for repeated log lines.
 
 mod aliases;
 mod history;

@@ -23,7 +23,8 @@ const OWNER_ROUND_TRIPS: u32 = 2;
 const STANDBY_ROUND_TRIPS: u32 = 2 * OWNER_ROUND_TRIPS;
 /// The least adaptive timeout for the owner.
 const OWNER_FLOOR: Duration = Duration::from_millis(20);
-/// The least adaptive timeout for the standby: the default 50 ms deadline, less the 2 ms reserve and the owner's 20 ms.
+/// The least adaptive timeout for the standby: the default 50 ms deadline, less [`RESPONSE_RESERVE`] and
+/// [`OWNER_FLOOR`].
 const STANDBY_FLOOR: Duration = Duration::from_millis(28);
 
 /// A node's timeouts.
@@ -125,6 +126,7 @@ pub(crate) fn timeout(
     budget: Nanos,
 ) -> Nanos {
     let (configured, floor, round_trips) = match route {
+        // A relayed check is one that another node passes on to the owner.
         Route::Owner | Route::Relayed { .. } => (timeouts.forward, OWNER_FLOOR, OWNER_ROUND_TRIPS),
         Route::Standby { .. } => (timeouts.standby, STANDBY_FLOOR, STANDBY_ROUND_TRIPS),
     };
@@ -136,6 +138,7 @@ pub(crate) fn timeout(
     let wanted = Duration::from(round_trip) * round_trips + MARGIN;
     let ceiling = budget.saturating_sub(LOCAL_DECISION_RESERVE);
     let floor = shrink_to_budget(floor, OWNER_FLOOR + STANDBY_FLOOR, budget);
+    // If the two bounds conflict, the floor wins.
     wanted.min(ceiling).max(floor).into()
 }
 

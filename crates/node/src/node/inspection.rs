@@ -1,8 +1,9 @@
 //! Sends an operator's query to every member and collects the responses. There are two queries:
 //!
 //! - What traffic has the member received?
-//! - Which counters do these *aliases* stand for? Reports show a credential only in a masked form. An alias is a hash
-//!   that both the credential and that form yield, so a member that has seen the credential can find its counter.
+//! - Which counters do these *aliases* stand for? Reports mask credentials such as API keys, so an operator may know
+//!   only the mask. An alias is a hash that can be computed from either the credential or its mask. A member that has
+//!   reported the credential remembers which counter belongs to the alias.
 //!
 //! Each query uses a stream of its own, so a large response never delays a check's frames. A member that does not
 //! respond is reported with the cause, and never as having no traffic.
@@ -51,8 +52,10 @@ pub enum InspectionError {
 }
 
 impl Node {
-    /// The traffic of every member, this node first. The history has steps of `step_ms`, and the last complete one
-    /// ended `lag_ms` ago, which aligns the steps of all members without comparing their clocks. Returns within 4 s.
+    /// The traffic of every member, this node first. Returns within 4 s.
+    ///
+    /// Each report counts the checks in steps of `step_ms`. The last complete step ended `lag_ms` ago. Because that
+    /// time is relative, the steps of all members line up even if their clocks differ.
     pub async fn cluster_traffic(
         &self,
         step_ms: u32,
@@ -71,8 +74,8 @@ impl Node {
             .collect()
     }
 
-    /// The counters of those [aliases](tollgate_limit::Limit::alias_of) that a member knows, among the first
-    /// [`Inspection::MAX_ALIASES`]. Returns within 4 s.
+    /// Maps each [alias](tollgate_limit::Limit::alias_of) that some member knows to the key of its counter. Looks up
+    /// only the first [`Inspection::MAX_ALIASES`]. Returns within 4 s.
     pub async fn resolve_aliases(&self, mut aliases: Vec<KeyHash>) -> BTreeMap<KeyHash, KeyHash> {
         aliases.truncate(Inspection::MAX_ALIASES);
         let known_here = self.traffic.hot.resolve(&aliases);

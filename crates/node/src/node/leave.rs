@@ -81,6 +81,7 @@ impl Node {
         let handoff_deadline = started + HANDOFF_TIMEOUT;
         loop {
             drop(timeout_at(newcomer_deadline, self.await_newcomer()).await);
+            // `members` excludes this node. Without peers, there is nothing to hand off or to relay.
             if self.view().members.is_empty() {
                 return;
             }

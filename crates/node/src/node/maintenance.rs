@@ -1,7 +1,7 @@
 //! The node's periodic task. All timed work on counters shares one task, because a wakeup costs more than the work.
 //!
-//! Each run detects pauses of this process and replicates the changes that are due. At most every 100 ms, a run is a
-//! *full run*, which also checks the links to the peers and removes expired state.
+//! Each run detects pauses of this process and replicates the changes that are due. A *full run* also checks the links
+//! to the peers and removes expired state. Full runs are at least 100 ms apart.
 //!
 //! The task then sleeps until the first of these times, but for at least 5 ms:
 //!
@@ -9,7 +9,7 @@
 //! | --- | --- |
 //! | At once | An event, such as a changed counter, wakes the task, or the last run left work over |
 //! | When a change is due for replication | Always |
-//! | After 50 ms | A counter has changed in the last 300 ms |
+//! | After 50 ms | In the last 300 ms, a counter changed or counts sent to an owner were unacknowledged |
 //! | 100 ms after the last full run | The node is not idle |
 //! | 500 ms after the last full run | The node is idle: no event woke that run, and no link is in trouble |
 
@@ -56,7 +56,7 @@ struct Maintenance {
     pauses: PauseTracker,
     link_monitor: Monitor,
     /// Determines whether the cluster is stable enough for the store to compact counters.
-    settling: ClusterStateTracker,
+    cluster_state: ClusterStateTracker,
     housekeeping: Housekeeping,
     next_report: Nanos,
     send_buffer: Vec<Series>,
@@ -69,7 +69,7 @@ impl Maintenance {
             slack: TimeoutSlack::default(),
             pauses: PauseTracker::default(),
             link_monitor: Monitor::new(rng_seed),
-            settling: ClusterStateTracker::default(),
+            cluster_state: ClusterStateTracker::default(),
             housekeeping: Housekeeping::default(),
             next_report: Nanos::ZERO,
             send_buffer: Vec::new(),
@@ -88,15 +88,17 @@ impl Maintenance {
             let has_link_work = self.check_links(node, now);
             let elapsed = now.saturating_sub(self.schedule.last_full_run);
             self.housekeeping
-                .run(node, now, elapsed, &mut self.settling);
+                .run(node, now, elapsed, &mut self.cluster_state);
             self.schedule.last_full_run = now;
             is_idle = !has_link_work && self.schedule.was_woken_by_timer(now);
         }
         self.schedule.next_window(now, next_send, is_idle)
     }
 
-    /// Sends changed counters to their replicas. Also sends to their owners the counters that this node counted in
-    /// their place or, after a restart, read from disk. Returns when there is more to send, if that is known.
+    /// Sends changed counters to their replicas. Returns the time of the next send, if that is known.
+    ///
+    /// This node may also have counts for keys that it does not own: it made them while the owner was unreachable, or
+    /// read them from disk after a restart. Those go to the owners.
     fn send_counters(&mut self, node: &Node, now: Nanos) -> Option<Nanos> {
         if now >= self.next_report {
             self.next_report = now.saturating_add(REPORT_INTERVAL);
@@ -108,7 +110,8 @@ impl Maintenance {
             persister.advance(now, &node.view());
             has_work_left = persister.is_sending_saved_counters();
         }
-        self.settling.update_if_alone(node, now);
+        // A node without peers is stable as soon as it has restored its counters, so do not wait for a full run.
+        self.cluster_state.update_if_alone(node, now);
         has_work_left |= node.replication.send(&mut self.send_buffer);
 
         if has_counter_changed || !node.local.unreported.reports().is_all_acknowledged() {

@@ -9,6 +9,7 @@
 //! Only a peer that was asked something can be late; [`pings`] chooses whom to ask.
 //!
 //! The monitor also logs peers whose secret or CA differs, and notices when the cluster refuses this node.
+//! [`LinkEvidence`] tells gossip what the links have heard from a peer.
 
 mod pings;
 
@@ -51,12 +52,13 @@ const DEGRADED_AFTER_REFUSAL: Nanos = Nanos::from_millis(1_500);
 pub(super) struct Monitor {
     /// A typical recent round trip. It rises when packets queue in this node's sockets, a sign of overload.
     pub(super) typical_round_trip: Nanos,
+    /// Determines whether this node can reach a majority of the cluster.
     voters: Voters,
     pinger: Pinger,
     /// The peers whose secret or CA differed at the last check, so that only a change is logged.
     ca_mismatches: Vec<NodeId>,
     random: StdRng,
-    next_detours: Nanos,
+    next_detour_at: Nanos,
 }
 
 /// One peer, as a call of [`Monitor::check_links`] finds it.
@@ -105,7 +107,7 @@ impl Monitor {
             pinger: Pinger::default(),
             ca_mismatches: Vec::new(),
             random: StdRng::seed_from_u64(rng_seed),
-            next_detours: Nanos::ZERO,
+            next_detour_at: Nanos::ZERO,
         }
     }
 
@@ -151,7 +153,7 @@ impl Monitor {
 
     /// Gives each overdue peer a detour through a random healthy peer, at most once per [`OVERDUE_AFTER`].
     fn start_detours(&mut self, socket: &DetourSocket, now: Nanos, peers: &[Peer<'_>]) {
-        if now < self.next_detours {
+        if now < self.next_detour_at {
             return;
         }
         for peer in peers.iter().filter(|peer| peer.is_overdue()) {
@@ -161,7 +163,7 @@ impl Monitor {
             let relay = relays.choose(&mut self.random);
             if let Some(tunnel) = relay.and_then(|relay| relay.link.tunnel()) {
                 socket.start_detour(now, peer.member.address(), tunnel);
-                self.next_detours = now.saturating_add(OVERDUE_AFTER);
+                self.next_detour_at = now.saturating_add(OVERDUE_AFTER);
             }
         }
     }

@@ -38,6 +38,7 @@ impl Relay {
         let mut frames = FrameReader::new(stream);
         while frames.fill().await? == Filled::More {
             while let Some(frame) = frames.next().map_err(FramesError::from)? {
+                // A dropped packet needs no handling, because QUIC treats it as lost.
                 self.route(Relayed::read(frame.body)?, peer);
             }
         }

@@ -196,11 +196,9 @@ impl Node {
                 list(mismatched.iter())
             ));
         }
-        let old = view.members.iter();
-        let old = list(
-            old.filter(|it| it.newest_version < MemberStatus::VERSION)
-                .map(|it| &it.node),
-        );
+        let peers = view.members.iter();
+        let old_peers = peers.filter(|it| it.newest_version < MemberStatus::VERSION);
+        let old = list(old_peers.map(|it| &it.node));
         if !old.is_empty() && view.identity.zone().is_some() {
             warnings.push(format!(
                 "zones have no effect yet; upgrade {old} to 0.3.0 or later"

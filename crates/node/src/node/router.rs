@@ -39,6 +39,7 @@ pub(super) struct Router {
 #[derive(Debug)]
 struct RunningLink {
     link: Arc<Link>,
+    /// Tells the task of changes to the peer's identity. The task stops when this sender is dropped.
     identity: watch::Sender<Identity>,
 }
 
@@ -53,7 +54,7 @@ impl Router {
             if std::mem::replace(&mut last_version, version) != version {
                 info!(version, "cluster protocol version changed");
             }
-            // Update the status and the owner before any check can use the new routes.
+            // Update the status and the local node before any check can use the new routes.
             self.update_status(&view);
             self.local.handle_view(&view);
             self.sync_links(&mut running, &view);
@@ -70,13 +71,14 @@ impl Router {
 
     /// Records the slots that have lost every copy in the new view, and sends those and any new identity to the peers.
     fn update_status(&self, view: &View) {
-        let (local, last) = (&*self.local, self.routes.load());
-        let (now, lost) = (local.clock.now(), &local.degradation.lost);
-        // A slot of a vanished member is lost if this node awaited or replicated it, and has no complete copy.
+        let (local, old_routes) = (&*self.local, self.routes.load());
+        let (now, lost_slots) = (local.clock.now(), &local.degradation.lost);
+        // A vanished member may have been handing a slot over to this node, or replicating the slot to it. Such a slot
+        // is lost unless this node has received a complete copy.
         let awaited_from = |node: &NodeId| local.handoff.awaited_from(node);
         let copied_from = |it: &Identity| local.handoff.complete_replicas_from(&it.node, it.boot);
-        let losses = lost.detect(
-            &last.view,
+        let losses = lost_slots.detect(
+            &old_routes.view,
             view,
             &local.slot_states,
             awaited_from,
@@ -85,12 +87,12 @@ impl Router {
         for loss in &losses {
             warn!(node_id = %loss.node, slots = loss.slots.len(), "slots have lost every copy: their keys are degraded");
         }
-        lost.merge(now, losses.clone(), view);
+        lost_slots.merge(now, losses.clone(), view);
         let has_new_identity = self.statuses.handle_view(view);
         if has_new_identity || !losses.is_empty() {
             let mut status = self.statuses.base_status();
             status.losses = losses;
-            last.announce_status(&status);
+            old_routes.announce_status(&status);
         }
     }
 

@@ -95,8 +95,8 @@ impl Node {
         )
     }
 
-    /// As [`start_with`](Self::start_with), with QUIC and the checks of peers on `workers`, which may
-    /// have many threads. Replication and handoff stay on the current runtime, which should have one.
+    /// As [`start_with`](Self::start_with), with QUIC and the checks of peers on `workers`, which may have many
+    /// threads. Replication and handoff stay on the current runtime, which should be single-threaded.
     ///
     /// # Errors
     /// [`StartError`]: the node is not running.

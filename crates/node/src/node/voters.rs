@@ -44,7 +44,7 @@ pub(super) struct Reachability<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {
     Majority,
-    /// A limit can be set to give each node of a minority an equal part, which needs the whole cluster's size.
+    /// A limit can be set so that each node of a minority admits only its share: the limit divided by `cluster_size`.
     Minority {
         cluster_size: usize,
     },
@@ -127,6 +127,7 @@ impl Voters {
                 discovery.delisted.contains(address) || is_address_reused(view, id, *address)
             })
         };
+        // Recount the voters. One that is down may stop counting if it has lost its address, in DNS or to a member.
         self.quorum.update_with_dns(now, has_lost_address);
         // With an expired certificate this node cannot connect, so silence does not show that a voter is gone.
         if !node.transport.is_expired(&node.clock) {

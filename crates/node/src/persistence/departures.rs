@@ -1,13 +1,23 @@
-//! Announces *departures*: records that the cluster has continued without some *boot* (one run of a node process).
+//! Tells a restarted node that the counters on its disk are stale.
 //!
-//! Say that A stops, and B takes over A's counters and resets one. If A restarted and restored that counter from its
-//! disk, it would undo the reset. So B announces a [`Departure`] for A's boot, and saves it. When A restarts, it
-//! receives the departure, and discards the saved counters of which B had a copy.
+//! Say that node A stops. Node B has a copy of one of A's counters, takes it over, and later resets it. If A restarted
+//! and restored that counter from its disk, it would undo the reset.
 //!
-//! A departure arises in two ways:
+//! To prevent that, B creates a [`Departure`]: a record that the cluster has continued without A's *boot* (one run of a
+//! node process). B saves the record and sends it to its peers. When A restarts, it receives the record too. A then
+//! assumes that the other members kept running, and discards each saved counter of which one of them had a copy.
 //!
-//! - A running node sees a peer vanish from the member list: [`DepartureTracker`].
-//! - A restarted node has finished its recovery, so the older logs are stale: [`announce_after_recovery`].
+//! Three fields limit what A discards:
+//!
+//! - `lost_with` lists the boots that crashed together with A. Their copies were lost too, so A does not rely on them.
+//! - `saved_before_ms` is a cutoff. A ignores the departure if it saved its member list at or after that time, because
+//!   A was then still part of the cluster.
+//! - `effective_at_ms` ends a grace period. A ignores the departure until then.
+//!
+//! A node creates departures on two occasions:
+//!
+//! - A peer has vanished from the member list: [`DepartureTracker`].
+//! - The node itself has restarted, and has finished restoring counters: [`announce_after_recovery`].
 
 use tollgate_limit::Nanos;
 use tollgate_wire::{
@@ -26,8 +36,9 @@ const EFFECTIVE_AT_ONCE: u64 = 0;
 
 /// Announces a departure for each peer that has been gone for [`CRASH_WINDOW`].
 ///
-/// It waits that long in order to list the peers that crashed at about the same time. A boot that vanishes at 30 s gets
-/// its departure at 40 s, which lists the crashes from 20 s to 40 s. So each boot is remembered for two windows.
+/// The delay lets the tracker see which other peers crash at about the same time. Say that a boot vanishes at 30 s. Its
+/// departure is announced at 40 s, and `lost_with` lists the crashes from 20 s to 40 s. The tracker therefore remembers
+/// each vanished boot for two windows.
 #[derive(Debug, Default)]
 pub(super) struct DepartureTracker {
     vanished: Vec<VanishedBoot>,
@@ -44,7 +55,7 @@ struct VanishedBoot {
 }
 
 impl DepartureTracker {
-    /// Notes the peers that have vanished since the `previous` view, and forgets those that are back.
+    /// Compares two successive member lists. Notes the peers that have vanished, and forgets those that are back.
     pub(super) fn handle_view_change(&mut self, now: Nanos, previous: &View, view: &View) {
         let is_gone = |boot| view.members.iter().all(|it| it.boot != boot);
         for peer in previous.members.iter().filter(|it| is_gone(it.boot)) {
@@ -67,16 +78,17 @@ impl DepartureTracker {
         persistence: &PersistenceState,
     ) {
         while let Some(due) = self.next_due(now) {
-            // A boot can vanish, rejoin and vanish again. Only a departure from after the latest time covers it.
+            // Another member may have announced this departure already. But a boot can vanish, rejoin and vanish again.
+            // A departure from the first time has an old cutoff, and must be replaced.
             let vanished_at_ms = local.clock.unix_millis(due.vanished_at);
             let known = persistence.recovery.departure_of(due.boot);
             let is_announced = known.is_some_and(|it| it.saved_before_ms > vanished_at_ms);
-            // A node that is inactive or in a minority cannot claim that the cluster has continued.
+            // A node that is joining, leaving or in the minority of a partition cannot speak for the cluster.
             let may_announce = view.phase() == Phase::Active && !local.degradation.is_minority();
             if may_announce && !is_announced {
                 let departure = Departure {
                     boot: due.boot,
-                    // It covers everything that the boot has saved until now.
+                    // Everything that the boot has saved until now is stale.
                     saved_before_ms: local.clock.unix_millis(now),
                     effective_at_ms: EFFECTIVE_AT_ONCE,
                     lost_with: self.crashed_boots_except(due.boot),
@@ -103,11 +115,17 @@ impl DepartureTracker {
     }
 }
 
-/// Announces a departure for this node's previous boot, and for each former member that recovery did without.
+/// Announces departures once this node has restarted, has restored its counters and has stopped waiting for others.
 ///
-/// Say that A, B and C stop together, and only A and B restart. If C returns a day later, its departure makes it
-/// discard the counters that A and B held. That departure takes effect only after [`MISSING_TIMEOUT`], so a C that is
-/// just slow can still restore them.
+/// Say that A, B and C stop together. No node is left running, so no [`DepartureTracker`] sees them vanish. Only A and
+/// B restart, and their counts move on. C is *missing*: it has not restored its counters. A announces:
+///
+/// - A departure for C's boot. If C returns a day later, it discards the counters of which A or B had a copy. This
+///   departure has a grace period of [`MISSING_TIMEOUT`], so a C that is just slow can still restore everything.
+/// - A departure for A's own previous boot. The cluster has the counters of that boot now, so they are stale if a later
+///   start reads them again.
+///
+/// `former` describes the cluster as it was when this node stopped.
 pub(super) fn announce_after_recovery(
     now: Nanos,
     former: &FormerCluster,
@@ -115,7 +133,8 @@ pub(super) fn announce_after_recovery(
     persistence: &PersistenceState,
 ) {
     let missing: Vec<BootId> = former.missing().map(|it| it.boot).collect();
-    // The other members may have stopped a little later than this node.
+    // The cutoff is the time at which the cluster stopped. This node knows only when it stopped itself, and the other
+    // members may have run a little longer.
     let saved_before_ms = former
         .stopped_at_ms
         .saturating_add(CRASH_WINDOW.ceil_millis());
@@ -123,7 +142,8 @@ pub(super) fn announce_after_recovery(
         boot,
         saved_before_ms,
         effective_at_ms,
-        // The missing members have passed on no counters, so they count as crashed together with each boot.
+        // The cluster never received the copies that the missing members held, so no restarted node may rely on them.
+        // A missing boot also appears in its own list. That is harmless, because a node looks up only its peers there.
         lost_with: missing.clone(),
     };
     let grace_ends_ms = local.clock.unix_millis(now.saturating_add(MISSING_TIMEOUT));

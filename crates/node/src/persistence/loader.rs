@@ -81,6 +81,7 @@ impl Loader {
     pub(super) fn install(&self, replay: Replay) {
         let now = self.clock.now();
         // Records are stamped with a clock that continues across restarts, and so is ahead of this process's clock.
+        // Advancing that clock by the downtime ages the counters, and yields the offset between the two clocks.
         let clock_offset = replay.age_by_downtime(self.started_at, self.clock.unix_origin());
         self.persistence.journal.resume(clock_offset);
 

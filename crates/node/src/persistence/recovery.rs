@@ -72,6 +72,7 @@ impl Recovery {
     /// Begins the recovery of the log that was read into `replay`.
     pub(super) fn new(now: Nanos, replay: &Replay, save_interval: Nanos) -> Self {
         let series_count = replay.series_count();
+        // An empty log has no last record, which gives a time of zero.
         let stopped_at_ms = replay.last_record_at.unwrap_or_default().unix.ceil_millis();
         let former = replay.rosters.latest.as_ref().map(|roster| {
             // A placement is slow to compute, and needed only for discarding counters.
@@ -131,6 +132,8 @@ impl Recovery {
             return;
         };
         let unix_ms = step.local.clock.unix_millis(step.now);
+        // If the cluster continued without this node, it has a record of that, which lists the members that crashed at
+        // the same time. All other members are survivors, even if they have stopped since.
         let departure = former.own_departure(unix_ms, &step.persistence.recovery);
         let has_new_survivor =
             former.classify_members(&step.view.members, &step.peer_statuses, departure.as_ref());
@@ -175,6 +178,7 @@ impl Recovery {
     }
 
     fn send_counters(&mut self, step: &Step<'_>) -> Stage {
+        // `staging` holds the saved counters, apart from the live store.
         self.queue.send_more(step.local, &step.persistence.staging);
         if !self.queue.is_finished() {
             return Stage::Sending;
@@ -252,7 +256,8 @@ impl Recovery {
         self.former.as_ref()
     }
 
-    /// The missing members, as absences: for all that this node knows, they are still running behind a partition.
+    /// The missing members, each as an [`Absence`]: a record of a member that disappeared without leaving. This node
+    /// cannot tell whether such a member has stopped, or is running behind a partition.
     pub(super) fn missing_members(&self) -> Vec<Absence> {
         let missing = self.former.iter().flat_map(FormerCluster::missing);
         let absences = missing.map(|member| {

@@ -39,7 +39,8 @@ impl Replay {
             max_bytes: max_bytes + headroom_bytes(max_bytes),
             ..StoreConfig::default()
         });
-        // Only owners may compact several nodes' counts into one. Closing the slots prevents that.
+        // A store merges several nodes' counts of a key into one, unless the key's slot (partition) is closed. Only the
+        // key's owner may do that, so close all slots.
         store.close(&SlotSet::all());
         Self {
             store,
@@ -76,6 +77,7 @@ impl Replay {
                     self.store.forget(&slots);
                     self.slots.subtract(&slots);
                 }
+                // A roster, the saved member list, is stored as one or two manifest records.
                 Record::Manifest(manifest) => self.rosters.read(manifest.into_owned()),
                 Record::Departures(departures) => self.departures = departures.into_owned(),
             }
@@ -96,7 +98,7 @@ impl Replay {
     }
 
     /// Ages the counters by the time since the last record. Returns how far log time is ahead of `now`, which is this
-    /// process's monotonic time.
+    /// process's monotonic time. `unix_origin` is the wall time at which `now` was zero.
     pub(super) fn age_by_downtime(&self, now: Nanos, unix_origin: Nanos) -> Nanos {
         let Some(stopped_at) = self.last_record_at else {
             return Nanos::ZERO;

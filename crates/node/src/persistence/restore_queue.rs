@@ -25,6 +25,7 @@ pub(super) struct RestoreQueue {
 impl RestoreQueue {
     /// A queue of `slots`, which together have `series_count` series.
     pub(super) fn new(slots: &SlotSet, series_count: usize) -> Self {
+        // An average slot has `series_count / slots.len()` series. Divide the budget of series by that.
         let max_slots_in_flight = slots.len() * SERIES_IN_FLIGHT / series_count.max(1);
         Self {
             unsent: match series_count {
@@ -58,6 +59,8 @@ impl RestoreQueue {
 
     /// Drops the slots that their owners have acknowledged, and releases more in their place.
     pub(super) fn send_more(&mut self, local: &LocalNode, staging: &Staging) {
+        // Replication sends the counters as *reports*, its messages from a non-owner to an owner. A slot counts as
+        // unreported until the owner acknowledges it.
         let unacknowledged = local.unreported.reports().unreported_slots();
         let still_in_flight = staging.drop_acknowledged(&unacknowledged);
         let batch = self.take_batch(self.max_slots_in_flight.saturating_sub(still_in_flight));
@@ -69,8 +72,8 @@ impl RestoreQueue {
     /// Removes and returns about `room` unsent slots.
     fn take_batch(&mut self, room: usize) -> SlotSet {
         let mut batch: SlotSet = self.unsent.iter().take(room).collect();
-        // The store scans a whole shard to export or drop any slot of it. So round up to whole shards, unless a shard
-        // is more than four times the limit on slots in flight.
+        // The store scans a whole shard to export or drop any slot of it. So round up to whole shards, provided that
+        // the limit on slots in flight is at least a quarter of a shard.
         if self.max_slots_in_flight >= SLOTS_PER_SHARD / 4 {
             for shard in batch.clone().shards() {
                 batch.set_shard(shard, self.unsent.shard_bits(shard));

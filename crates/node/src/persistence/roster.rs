@@ -17,7 +17,7 @@ use tollgate_wire::{
 
 use crate::{clock::Clock as _, owner::LocalNode, persistence_state::Journal, view::View};
 
-/// How long the membership must be unchanged before all replicas are assumed to have subscribed.
+/// How long the membership must be unchanged before every new replica is assumed to have asked for its counters.
 const STABLE_AFTER: Nanos = Nanos::from_millis(1_000);
 
 #[derive(Clone, Debug)]
@@ -41,6 +41,7 @@ impl Roster {
             });
         let manifest = Manifest {
             boot: local.boot,
+            // A time of `MARKER` is reserved for the record of the zones.
             saved_at_ms: local.clock.unix_millis(now).max(ZoneRecord::MARKER + 1),
             members: members.collect(),
         };
@@ -48,7 +49,7 @@ impl Roster {
         Self { manifest, zones }
     }
 
-    /// Queues the roster for writing to the log.
+    /// Puts the roster in the journal, the buffer of records that wait to be written to the log.
     pub(super) fn save(&self, now: Nanos, journal: &Journal) {
         if let Some(ZoneRecord(zones)) = &self.zones {
             journal.push(now, &Record::Manifest(Cow::Borrowed(zones)));
@@ -120,7 +121,8 @@ impl RosterReader {
     }
 }
 
-/// The members' zones, stored as an extra manifest whose `boot` fields hold the hashes of the zones.
+/// The members' zones, stored as an extra manifest. Each member's `boot` field, normally the id of its process, holds
+/// the hash of its zone instead. The manifest's own `boot` is real, and pairs it with the manifest that follows.
 ///
 /// The log format has no record for zones, and a new kind of record would prevent a downgrade. An older release keeps
 /// only the last manifest that it reads, which is the real one.

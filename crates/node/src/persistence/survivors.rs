@@ -1,11 +1,19 @@
 //! After a restart, works out what became of the members in the *manifest*, the member list that this node saved.
 //!
-//! That determines which saved counters are stale, and how long to wait for other nodes' saved counters. Say that A and
-//! B crash together while C keeps running, and this node is A:
+//! The answer determines which saved counters are stale, and how long to wait for other nodes' saved counters. Say that
+//! A and B crash together while C keeps running. This node is A, and has just restarted:
 //!
 //! - C is a *survivor*. Its counters are newer than A's saved ones, so A discards those of which C had a copy.
-//! - B is *missing*: the cluster may lack counters that only A and B saved, so A waits for B.
-//! - B becomes *restored* once it has restarted and sent its saved counters to their owners. The same holds for A.
+//! - B is *missing*. The cluster may lack counters that only A and B saved, so A waits for B.
+//! - B becomes *restored* once it has restarted and sent its saved counters to their owners. A is in its own manifest,
+//!   so A also counts as missing until it has sent its counters.
+//!
+//! A can recognise C as a survivor in two ways:
+//!
+//! 1. C still runs the *boot* (one run of a node process) that the manifest lists.
+//! 2. A peer sends a [`Departure`] for A's previous boot. That is a record which the members create when they continue
+//!    without a boot. Its `lost_with` lists the boots that crashed at about the same time, here B's. Every other member
+//!    counts as a survivor. This works even if C has since been restarted or replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +26,7 @@ use tollgate_wire::{
 
 use crate::persistence_state::{PeerRecovery, RecoveryStatuses};
 
-/// The longest wait for missing members.
+/// The longest wait for missing members: five minutes.
 pub(super) const MISSING_TIMEOUT: Nanos = MINORITY_TIMEOUT;
 /// The wait for a single missing member. It is short because only its unreplicated counts are lost.
 const ONE_MISSING_MEMBER_TIMEOUT: Nanos = Nanos::from_millis(15_000);
@@ -46,7 +54,7 @@ impl FormerCluster {
         }
     }
 
-    /// The id of this node's previous process.
+    /// This node's previous boot.
     pub(super) const fn own_boot(&self) -> BootId {
         self.manifest.boot
     }
@@ -55,13 +63,15 @@ impl FormerCluster {
         self.manifest.members.iter().any(|it| it.node != *node)
     }
 
-    /// The record that the cluster has continued without this node's previous process, if one applies at `unix_ms`.
+    /// The departure of this node's previous boot, if the cluster has one that applies at the time `unix_ms`.
     pub(super) fn own_departure(
         &self,
         unix_ms: u64,
-        statuses: &RecoveryStatuses,
+        recovery: &RecoveryStatuses,
     ) -> Option<Departure> {
-        let departure = statuses.departure_of(self.own_boot())?;
+        let departure = recovery.departure_of(self.own_boot())?;
+        // A departure says that the boot was gone by `saved_before_ms`. If the boot saved a manifest after that, it had
+        // only been cut off and has rejoined, so the departure is out of date.
         let has_rejoined_since = self.manifest.saved_at_ms >= departure.saved_before_ms;
         // If the whole cluster stopped and the others restarted first, they accept this node's counters for a while.
         let is_in_grace_period = unix_ms < departure.effective_at_ms;
@@ -70,24 +80,28 @@ impl FormerCluster {
 
     /// Looks for survivors and restored members. Returns whether it found a new survivor.
     ///
-    /// A member is a survivor if it still runs the process that the manifest lists, or if `own_departure` shows that it
-    /// did not crash together with this node.
+    /// `peer_statuses` has the latest message in which each peer named its boot and its progress in restoring.
     pub(super) fn classify_members(
         &mut self,
         current_peers: &[Identity],
-        statuses: &BTreeMap<NodeId, PeerRecovery>,
+        peer_statuses: &BTreeMap<NodeId, PeerRecovery>,
         own_departure: Option<&Departure>,
     ) -> bool {
         let own_boot = self.own_boot();
         let mut has_new_survivor = false;
         let members = self.manifest.members.iter();
         for SavedMember { node, boot, .. } in members.filter(|it| it.boot != own_boot) {
-            let status = statuses.get(node);
+            let status = peer_statuses.get(node);
+            // The member list can still show a boot that has just crashed. A status proves that the boot was running
+            // after this node restarted.
             let is_staying = |it: &Identity| it.boot == *boot && it.phase != Phase::Leaving;
             let is_still_running =
                 status.is_some_and(|it| it.boot == *boot) && current_peers.iter().any(is_staying);
-            let outlived_this_node = own_departure.is_some_and(|it| !it.lost_with.contains(boot));
-            if is_still_running || outlived_this_node {
+            // This also holds for a member that left gracefully, or that crashed well before this node. The rest of the
+            // cluster is assumed to have taken over that member's counters.
+            let is_survivor_per_departure =
+                own_departure.is_some_and(|it| !it.lost_with.contains(boot));
+            if is_still_running || is_survivor_per_departure {
                 has_new_survivor |= self.survivors.insert(node.clone());
             } else if status.is_some_and(|it| it.progress == Progress::Restored) {
                 self.restored.insert(node.clone());
@@ -100,8 +114,10 @@ impl FormerCluster {
         self.restored.insert(node.clone());
     }
 
-    /// Those of `slots` that a survivor held, as their owner or as a replica. The standby has a replica, and
-    /// with zones so does the successor, which is next in line to own the slot.
+    /// Those of `slots` of which a survivor had a copy.
+    ///
+    /// Up to three members have one: the slot's owner, its standby, and its successor, which is next in line to own the
+    /// slot. The last two are the same member unless the cluster has zones.
     pub(super) fn held_by_survivors(&self, slots: &SlotSet) -> SlotSet {
         let placement = &self.placement;
         let members = placement.members().iter();
@@ -124,26 +140,34 @@ impl FormerCluster {
         members.filter(|it| !self.survivors.contains(&it.node) && !self.restored.contains(&it.node))
     }
 
-    /// Whether the cluster can do without the members that are still missing.
+    /// Whether this node may stop waiting for missing members, after it has `waited` this long. The caller gives up
+    /// after [`MISSING_TIMEOUT`] in any case.
     ///
-    /// At least two nodes save each counter, so it can do without one member, but not without two.
+    /// At least two nodes save each counter. With two members missing, whole counters may be missing too, so the wait
+    /// goes on. With one member missing, only its latest changes are at stake, so the wait is usually short.
     pub(super) fn can_do_without_missing(
         &self,
         waited: Nanos,
-        statuses: &BTreeMap<NodeId, PeerRecovery>,
+        peer_statuses: &BTreeMap<NodeId, PeerRecovery>,
     ) -> bool {
         let missing: Vec<_> = self.missing().collect();
-        let [only] = missing.as_slice() else {
-            return missing.is_empty();
+        let only_missing = match missing.as_slice() {
+            [] => return true,
+            [member] => member,
+            [_, _, ..] => return false,
         };
-        match statuses.get(&only.node) {
-            // The member is back, so wait until it has sent what it has.
-            Some(status) => status.progress != Progress::Restoring,
-            // The cluster kept running, so it has already taken over the member's counters.
-            None if !self.survivors.is_empty() => true,
-            // Give the member some time to restart. A pair has no such timeout: the other node may have continued
-            // alone, and then has the only copy of its counts.
-            None => self.manifest.members.len() > 2 && waited >= ONE_MISSING_MEMBER_TIMEOUT,
+        if let Some(status) = peer_statuses.get(&only_missing.node) {
+            // The member is back. Stop waiting once it has nothing more to send.
+            return status.progress != Progress::Restoring;
         }
+        if !self.survivors.is_empty() {
+            // The cluster kept running, so it has already taken over the member's counters.
+            return true;
+        }
+        if self.manifest.members.len() <= 2 {
+            // The other node of a pair may have continued alone, and then has the only copy of its counts.
+            return false;
+        }
+        waited >= ONE_MISSING_MEMBER_TIMEOUT
     }
 }

@@ -1,13 +1,21 @@
 //! The task that keeps a node's counters in a *log* on disk, so that they survive a restart.
 //!
-//! Changed counters collect in a buffer, the *journal*, which the writer appends to the log once per save interval. To
-//! compact the log, the writer saves a *snapshot* of the whole store and then deletes the older records. It does so:
+//! Changed counters collect in a buffer in memory, the *journal*. The writer appends the journal to the log once per
+//! save interval. The node also puts a few records about the cluster's membership in the journal.
 //!
-//! - once after the start, to replace the log of the previous run;
-//! - when the log has a *gap*: changes that were lost to a full journal or a failed write;
-//! - when the log has grown too large, which [`LogSize`] decides.
+//! The log would grow forever, so the writer sometimes saves a *snapshot* of all counters, and then deletes the records
+//! from before the snapshot. A snapshot also repairs a *gap*: changes that never reached the log, because the journal
+//! overflowed or a write failed.
 //!
-//! Invariant: the writer deletes nothing while the previous run's log is [`OldLog::Needed`].
+//! After a restart, the disk still has the *old log*, that of the previous run. The node takes a while to restore the
+//! old log's counters, and a snapshot would lack them until then. So the old log has three states ([`OldLog`]):
+//!
+//! 1. `Needed`: the node is still restoring. The writer only appends, and deletes nothing. A gap has to wait.
+//! 2. `Obsolete`: the node sets this when it has finished. The writer at once replaces the old log with a snapshot.
+//! 3. `Deleted`: the normal state. The writer takes a snapshot after a gap, or when the log is too large ([`LogSize`]).
+//!
+//! At shutdown, the writer saves the node's last changes. It then repairs a gap in any of the three states, but it
+//! still never deletes an old log that is `Needed`.
 
 use std::{
     io,
@@ -31,9 +39,10 @@ use crate::{
     telemetry::memory::live_evictions,
 };
 
-/// How long a change takes to reach the journal: the replication delay plus one maintenance tick.
+/// How long a change takes to reach the journal. Replication feeds the journal: it sends a change after [`SEND_AFTER`],
+/// and looks for such changes every 50 ms.
 pub(crate) const JOURNAL_LAG: Nanos = SEND_AFTER.saturating_add(Nanos::from_millis(50));
-/// How often an idle node checks whether most of its log has expired.
+/// How often the writer wakes without changes to save. Counters expire meanwhile, so a snapshot may shrink the log.
 const IDLE_CHECK: Nanos = Nanos::from_millis(60_000);
 /// The pause after a failed write doubles from the first of these values to the second.
 const MIN_BACKOFF: Nanos = Nanos::from_millis(500);
@@ -47,11 +56,14 @@ pub(super) struct Writer {
     /// The node's instructions to this task, and this task's health.
     state: Arc<Mutex<WriterState>>,
     storage: Box<dyn Storage>,
+    /// Has the store with the live counters.
     local: Weak<LocalNode>,
+    /// Has the journal.
     persistence: Arc<PersistenceState>,
     clock: TokioClock,
     /// How long a record may wait in the journal: the save interval minus [`JOURNAL_LAG`].
     max_journal_wait: Nanos,
+    /// Set when a write fails or the journal has overflowed. Cleared when a snapshot starts.
     has_gap: bool,
     backoff: Nanos,
     retry_at: Nanos,
@@ -80,9 +92,10 @@ impl Writer {
         }
     }
 
-    /// Reads the previous run's log into `replay`, and then continues as [`run`](Self::run).
+    /// Reads the old log into the empty `replay`, and then continues as [`run`](Self::run).
     pub(super) async fn load_and_run(mut self, loader: Loader, replay: Replay) {
         if loader.load(&mut *self.storage, replay).await.is_err() {
+            // The node has stopped while the old log was still unreadable, so nothing from this run was saved.
             error!("stopping before the last counters were saved");
             return;
         }
@@ -97,7 +110,8 @@ impl Writer {
                 return;
             };
             if self.has_gap && self.is_snapshot_urgent() {
-                // Discard the journal's records: they may be far larger than the snapshot that replaces them.
+                // The next write is a snapshot, here or in `write_final`, and so is every retry until one succeeds. The
+                // snapshot makes the journal's records redundant, and they may be far larger than it is.
                 drop(self.persistence.journal.take());
             }
             let final_changes = self.state.lock().final_changes.take();
@@ -132,7 +146,7 @@ impl Writer {
         }
     }
 
-    /// Whether a snapshot is due at once, to replace the log of the previous run or to fill a gap.
+    /// Whether a snapshot is due at once, to replace the old log or to repair a gap.
     fn is_snapshot_urgent(&self) -> bool {
         match self.old_log() {
             OldLog::Needed => false,
@@ -159,7 +173,7 @@ impl Writer {
         self.old_log() != OldLog::Needed
     }
 
-    /// Saves the last changes at shutdown. No later write would fill a gap, so this one is retried.
+    /// Saves the last changes at shutdown. No later write could repair a gap, so this one is retried a few times.
     async fn write_final(&mut self, store: &Store, changes: &FinalChanges) {
         let FinalChanges { stopped_at, series } = changes;
         for retries_left in (0..=FINAL_WRITE_RETRIES).rev() {
@@ -167,13 +181,15 @@ impl Writer {
             // The next start needs the time of the shutdown, even if nothing has changed.
             self.persistence.save_timestamp(*stopped_at);
             self.begin_write();
-            // This is the last chance to fill a gap, so a gap forces a snapshot even while the old log is needed.
+            // This is the last chance to repair a gap, so take a snapshot even if the old log is still needed.
             let result = if self.has_gap || self.is_snapshot_urgent() {
                 self.write_snapshot(store).await
             } else {
                 self.append_journal().await
             };
             self.end_write(&result);
+            // `result` alone does not show success: a write can succeed after the journal has overflowed. Both that and
+            // a failed write leave a gap.
             if !self.has_gap {
                 if self.size.is_worth_compacting_at_stop() && self.may_delete_records() {
                     // Everything is saved, and a failed snapshot leaves the log in place.
@@ -188,6 +204,7 @@ impl Writer {
         error!("stopping before the last counters were saved");
     }
 
+    /// Publishes when the write began, so that the node can notice a disk that hangs.
     fn begin_write(&self) {
         let now = self.clock.now();
         self.state.lock().health.begin_write(now);
@@ -224,13 +241,15 @@ impl Writer {
 
     /// Writes the whole store, and then deletes the older records if it may.
     async fn write_snapshot(&mut self, store: &Store) -> io::Result<()> {
+        // `rotate` marks the current end of the log. `trim`, below, deletes everything before that mark.
         self.storage.rotate();
-        // Read this before exporting. If the old log becomes obsolete only later, counters that were restored meanwhile
-        // may be missing from this snapshot, and that log must stay.
+        // Read the state before exporting any counter. If the node finishes restoring during the export, the snapshot
+        // may lack some restored counters, so the old log must stay.
         let old_log = self.old_log();
         if old_log == OldLog::Obsolete {
             self.back_up_old_log_if_evicted(store)?;
         }
+        // The snapshot covers every change that was lost so far. A failure or an overflow from here on is a new gap.
         self.has_gap = false;
         self.size.log_bytes = 0;
         self.repeat_membership_records();
@@ -243,7 +262,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Journals the log's records other than counters, since a snapshot replaces those too.
+    /// Puts the records about membership in the journal again, because their earlier copies are about to be deleted.
+    /// They are the member list (`roster`), and the list of the processes that have left the cluster (departures).
     fn repeat_membership_records(&self) {
         let now = self.clock.now();
         if let Some(roster) = &self.state.lock().roster {
@@ -252,7 +272,8 @@ impl Writer {
         self.persistence.save_departures(now);
     }
 
-    /// The counters pass through the journal one shard of the store at a time, so concurrent changes are saved too.
+    /// Appends the whole store to the log, one shard at a time. The counters pass through the journal, so the changes
+    /// that arrive meanwhile are saved along with them.
     async fn append_all_counters(&mut self, store: &Store) -> io::Result<()> {
         let mut series = Vec::new();
         for shard in 0..SHARD_COUNT {
@@ -268,21 +289,25 @@ impl Writer {
         self.append_journal().await
     }
 
-    /// Keeps a copy of the previous run's log if its counters did not all fit in memory. A counter that was evicted
-    /// since the start is missing from the snapshot, so deleting that log could lose it.
+    /// Backs up the old log if its counters did not all fit in memory. An evicted counter is missing from the snapshot,
+    /// so deleting the old log could lose it.
     fn back_up_old_log_if_evicted(&mut self, store: &Store) -> io::Result<()> {
         let state = self.state.lock();
-        let (replayed, is_backed_up) = (state.replayed, state.evicted_during_restore > 0);
+        let replayed = state.replayed;
+        // This number is set only below, after a backup. If a snapshot then fails, its retry needs no second backup.
+        let is_backed_up = state.evicted_during_restore > 0;
         drop(state);
         if is_backed_up || !replayed.has_counters() {
             return Ok(());
         }
+        // The old log was read into a temporary store, and its counters then moved to the live store. Either store may
+        // have evicted counters that had not expired.
         let evicted = live_evictions(&replayed.stats) + live_evictions(&store.stats());
         if evicted > 0 {
-            let backup = self.storage.keep()?;
+            let backup_path = self.storage.keep()?;
             error!(
                 dropped = evicted,
-                kept_in = backup.as_ref().map(|path| display(path.display())),
+                kept_in = backup_path.as_ref().map(|path| display(path.display())),
                 "saved counters do not fit in max_memory_mb"
             );
             self.state.lock().evicted_during_restore = evicted;
@@ -297,6 +322,7 @@ struct LogSize {
     /// The last snapshot and everything appended since.
     log_bytes: usize,
     snapshot_bytes: usize,
+    /// The [`entry_count`] of the store at the last snapshot.
     snapshot_entries: usize,
     /// The most entries that the store has had since the last snapshot.
     peak_entries: usize,
@@ -341,10 +367,11 @@ impl LogSize {
     }
 }
 
-/// The store's counters, plus the parts of counters that other nodes wrote, plus tombstones.
+/// The number of items that a snapshot has to save.
 fn entry_count(store: &Store) -> usize {
     let stats = store.stats();
-    usize::try_from(stats.keys + stats.foreign + stats.voids).unwrap_or(0)
+    let (own_counts, counts_of_other_nodes, tombstones) = (stats.keys, stats.foreign, stats.voids);
+    usize::try_from(own_counts + counts_of_other_nodes + tombstones).unwrap_or(0)
 }
 
 fn slots_of_shard(shard: usize) -> SlotSet {

@@ -16,10 +16,12 @@ const STALLED_AFTER: Nanos = Nanos::from_millis(5_000);
 pub(super) struct WriterState {
     /// What the old log contained; all zero until it has been read.
     pub(super) replayed: ReplaySummary,
-    /// The writer puts this here once it has read the old log, and the node takes it and runs it.
+    /// The state machine that sends the old log's counters to their owners. The writer creates it after reading that
+    /// log. The node takes it from here and runs it.
     pub(super) new_recovery: Option<Recovery>,
     pub(super) old_log: OldLog,
-    /// How many of the old log's counters did not fit in memory. Set once a copy of that log has been kept.
+    /// How many of the old log's counters did not fit in memory. If any did not, the writer backs up the old log, and
+    /// sets this number afterwards.
     pub(super) evicted_during_restore: u64,
     /// The last saved member list, which the writer repeats in each snapshot.
     pub(super) roster: Option<Roster>,
@@ -85,7 +87,8 @@ impl WriterHealth {
         self.busy_since = Some(now);
     }
 
-    /// Records that part of a write has reached the disk. After an error, only a complete repair counts as a write.
+    /// Records that part of a write has reached the disk. After an error the log lacks some changes, so `last_write`
+    /// stands still until [`Self::record_repair`].
     pub(super) const fn record_progress(&mut self, now: Nanos) {
         self.busy_since = Some(now);
         if self.error.is_none() {

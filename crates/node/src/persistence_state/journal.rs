@@ -32,7 +32,8 @@ pub(crate) struct Journal {
     /// Wakes the writer, the task that saves the records to the log on disk.
     pub(crate) wake: Notify,
     clock: TokioClock,
-    /// Log time, which continues across restarts, minus this boot's time. Zero until [`Self::resume`].
+    /// Records are stamped with *log time*, a clock that continues across restarts. This is how far log time is ahead
+    /// of this process's clock. Zero until [`Self::resume`].
     offset: AtomicU64,
     pending: Mutex<Pending>,
 }
@@ -41,7 +42,8 @@ pub(crate) struct Journal {
 #[derive(Debug)]
 pub(crate) struct SaveFilter {
     pub(crate) min_window: Nanos,
-    /// The exact parameters of the counters that mark receipts (tokens for a refund or release) as used.
+    /// A receipt is a token for one refund or release, and a special counter marks it as used. These are the algorithms
+    /// of those counters, which are saved however short their window is.
     pub(crate) receipts: Vec<Algorithm>,
 }
 
@@ -62,9 +64,9 @@ impl SaveFilter {
 }
 
 impl Journal {
-    pub(crate) fn new(selection: SaveFilter, clock: TokioClock) -> Self {
+    pub(crate) fn new(filter: SaveFilter, clock: TokioClock) -> Self {
         Self {
-            filter: selection,
+            filter,
             wake: Notify::new(),
             clock,
             offset: AtomicU64::new(0),

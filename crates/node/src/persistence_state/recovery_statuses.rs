@@ -1,6 +1,7 @@
-//! What the members tell each other about their recovery from disk. A node's [`Status`] has two parts:
+//! What the members tell each other about their recovery from their logs on disk. A node's [`Status`] has:
 //!
 //! - Its progress in *restoring* its saved counters, that is, in sending them to their current owners.
+//! - Whether its recovery is *incomplete*: it still waits for its own saved counters, or for another node's.
 //! - The [`Departure`]s that it knows. A departure records that the cluster has continued without some *boot* (one run
 //!   of a node process). When that node restarts, the departure tells it that its saved counters are stale.
 //!
@@ -66,6 +67,7 @@ impl RecoveryStatuses {
         let mut has_changed = false;
         self.own.send_if_modified(|own| {
             has_changed = merge_departures(&mut own.departures, departures);
+            // Keep the change, but do not notify the streams.
             false
         });
         has_changed
@@ -77,9 +79,9 @@ impl RecoveryStatuses {
 
     /// Adds departures to this node's status, and sends it if any was new.
     pub(crate) fn announce_departures(&self, mut departures: Vec<Departure>) {
-        // `lost_with` lists the boots that crashed together with the departed one. A list that is too long to encode
-        // cannot be cut: the restarted node would assume that the omitted boots have its counters, and discard the only
-        // copy. Dropping the whole departure at worst brings old counts back.
+        // `lost_with` lists the boots that crashed together with the departed one. The restarted node assumes that all
+        // other members kept running, and discards the counters of which they had a copy. Cutting a list that is too
+        // long could therefore lose the only copy. Dropping the whole departure at worst brings old counts back.
         departures.retain(|it| it.lost_with.len() <= MAX_LOST_WITH);
         self.own
             .send_if_modified(|own| merge_departures(&mut own.departures, departures));

@@ -46,7 +46,7 @@ impl Staging {
     }
 
     /// Moves counters of the released slots among `slots` to `live`, and returns their number. Those that need a
-    /// merge stay here, for example because `live` already has the key.
+    /// merge stay here, for example because `live` already has the key. [`Self::export`] still returns those.
     pub(crate) fn move_to(&self, live: &Store, slots: &SlotSet) -> usize {
         let slots = slots.intersection(&self.released.lock());
         match &*self.saved.lock() {
@@ -73,7 +73,7 @@ impl Staging {
         self.released.lock().extend(slots);
     }
 
-    /// Drops the released slots that their owners have acknowledged. Returns how many remain.
+    /// Drops the released slots, except for those that are still `unacknowledged`. Returns how many remain.
     pub(crate) fn drop_acknowledged(&self, unacknowledged: &SlotSet) -> usize {
         let mut released = self.released.lock();
         if let Some(saved) = &*self.saved.lock() {

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use tollgate_limit::KeyHash;
 
 /// The number of most recently reported aliases that are certain to be known. At most twice as many are held.
-const GENERATION: usize = 16_384;
+const HALF_CAPACITY: usize = 16_384;
 
 /// Maps an alias to its counter's key. When the newer half is full, the older half is dropped.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) struct Aliases {
 
 impl Aliases {
     pub(super) fn insert(&mut self, alias: KeyHash, key: KeyHash) {
-        if self.newer.len() >= GENERATION {
+        if self.newer.len() >= HALF_CAPACITY {
             self.older = std::mem::take(&mut self.newer);
         }
         self.newer.insert(alias, key);
@@ -42,17 +42,19 @@ impl Aliases {
 mod tests {
     use tollgate_limit::KeyHash;
 
-    use super::{Aliases, GENERATION};
+    use super::{Aliases, HALF_CAPACITY};
 
     #[test]
     fn recent_aliases_are_known_and_memory_is_bounded() {
         let hash = |number: usize| KeyHash::from_halves(number.try_into().unwrap(), 0);
         let mut aliases = Aliases::default();
-        let count = 2 * GENERATION + 1;
+        let count = 2 * HALF_CAPACITY + 1;
         for number in 0..count {
             aliases.insert(hash(number), hash(number + 1));
         }
         assert_eq!(aliases.key(hash(0)), None);
-        assert!((count - GENERATION..count).all(|it| aliases.key(hash(it)) == Some(hash(it + 1))));
+        assert!(
+            (count - HALF_CAPACITY..count).all(|it| aliases.key(hash(it)) == Some(hash(it + 1)))
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! An hour of running totals, from which the checks between any two times can be read.
+//! An hour of running totals, from which the number of checks in any recent span can be read.
 
 use std::collections::VecDeque;
 
@@ -46,6 +46,7 @@ impl History {
         }
         self.samples.push_back(Sample { at, totals });
         let is_old = |it: &Sample| at.saturating_sub(it.at) > RETENTION;
+        // Keep one sample that is too old, because the longest span starts between it and the next sample.
         while self.samples.get(1).is_some_and(is_old) {
             self.samples.pop_front();
         }
@@ -57,15 +58,15 @@ impl History {
         let next = self.samples.partition_point(|it| it.at <= start);
         let after = self.samples.get(next).unwrap_or(&current);
         let before = next.checked_sub(1).and_then(|it| self.samples.get(it));
-        let earlier = before.map_or(after.totals, |before| {
-            let part = u128::from(start.saturating_sub(before.at).as_nanos());
-            let whole = u128::from(after.at.saturating_sub(before.at).as_nanos()).max(1);
+        let totals_at_start = before.map_or(after.totals, |before| {
+            let elapsed = u128::from(start.saturating_sub(before.at).as_nanos());
+            let interval = u128::from(after.at.saturating_sub(before.at).as_nanos()).max(1);
             before.totals.zip(after.totals, |from, to| {
-                let gained = u128::from(to.saturating_sub(from)) * part / whole;
+                let gained = u128::from(to.saturating_sub(from)) * elapsed / interval;
                 from.saturating_add(u64::try_from(gained).unwrap_or(u64::MAX))
             })
         });
-        difference(current.totals, earlier)
+        difference(current.totals, totals_at_start)
     }
 }
 

@@ -7,8 +7,9 @@
 //! count of 100,000, the stride is 100,000 / 4,096 = 24, rounded up to a power of two: 32. The load may also rise
 //! within a period, so the stride doubles after every [`SAMPLES_PER_PERIOD`] samples.
 //!
-//! A report covers the current and the previous period. It shows a credential only as a mask. An *alias* is a hash that
-//! both the credential and its mask yield, by which an operator's later query finds the counter of a masked key.
+//! A report covers the current and the previous period. It shows a credential, such as an API key, only as a *mask*
+//! that hides most of it. An operator may later ask for the counter of a masked key. So the node remembers each such
+//! counter under an *alias*: a hash that can be computed from either the credential or its mask.
 
 mod key_name;
 mod sketch;

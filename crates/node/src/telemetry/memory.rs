@@ -1,7 +1,7 @@
 //! Warns, in the log and in the node's status, when the counters' memory is nearly full and when live ones are evicted.
 //!
-//! It also warns if the memory would not suffice with one member gone. Each of three nodes keeps two thirds of the keys.
-//! While one of them restarts, the other two keep all keys, so a usage of 70% would become 105%.
+//! It also warns if the memory would not suffice with one member gone. Every key has two copies, so each of three nodes
+//! keeps two thirds of the keys. While one node restarts, the other two keep all keys: a usage of 70% becomes 105%.
 
 use tollgate_cluster::{MemberIndex, Placement};
 use tollgate_limit::{Nanos, StoreStats};
@@ -98,7 +98,8 @@ impl MemoryWatch {
     pub(crate) fn log_evictions(&mut self, stats: &StoreStats) {
         let (evicted, max_memory_mb) = (live_evictions(stats), stats.max_bytes >> 20);
         if evicted > self.logged {
-            let counters = evicted - std::mem::replace(&mut self.logged, evicted);
+            let counters = evicted - self.logged;
+            self.logged = evicted;
             warn!(counters, max_memory_mb, "evicted live counters");
         }
     }

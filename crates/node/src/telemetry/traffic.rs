@@ -128,6 +128,7 @@ impl Traffic {
 
     /// The response to an operator's question; `None` if the message is not a request.
     pub(crate) fn respond(&self, now: Nanos, request: &Inspection) -> Option<Inspection> {
+        // An alias stands for a key whose credential is masked in the report of the busiest keys.
         if let Inspection::ResolveAliases(aliases) = request {
             return Some(Inspection::Aliases(self.hot.resolve(aliases)));
         }
@@ -136,6 +137,7 @@ impl Traffic {
         };
         let steps = Steps {
             length_ms: step_ms.into(),
+            // The last complete step ended `lag_ms` ago, so the current step has lasted that long.
             current_ms: lag_ms.into(),
         };
         let report = self.report(now, steps);

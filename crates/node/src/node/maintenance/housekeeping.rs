@@ -27,16 +27,16 @@ impl Housekeeping {
         node: &Node,
         now: Nanos,
         elapsed: Nanos,
-        settling: &mut ClusterStateTracker,
+        cluster_state: &mut ClusterStateTracker,
     ) {
         follow_wall_clock(node);
         node.traffic.sample(now);
         node.operator_state.expire();
-        // Once the node has received the operators' changes from its peers, it stays caught up. Look regularly, so that
-        // the moment does not depend on when a client first asks.
+        // Record whether this node has received the operators' overrides from its peers. A yes is final. Without this
+        // call, it would be recorded only when a client happens to ask whether the node has caught up.
         node.operator_state.update_caught_up();
         retract_losses(node, now);
-        sweep_counters(node, now, elapsed, settling);
+        sweep_counters(node, now, elapsed, cluster_state);
 
         let is_cache_sweep_due = now >= self.next_cache_sweep;
         // The update locks every shard, so it is frequent only while usage is high enough for a warning to last.
@@ -80,21 +80,27 @@ fn retract_losses(node: &Node, now: Nanos) {
     });
     if !retractions.is_empty() {
         let mut status = node.statuses.base_status();
+        // A retraction travels in the same list as the loss that it withdraws.
         status.losses = retractions;
         routes.announce_status(&status);
     }
 }
 
-/// Removes expired counters from the next few shards of the store, and compacts the others.
+/// Removes expired counters from the next few shards of the store, and compacts counters that are still live.
 ///
 /// A counter has one part for each node that has charged it, and compaction merges those parts. That is safe only once
-/// the other nodes have stopped writing, which `settling` determines.
-fn sweep_counters(node: &Node, now: Nanos, elapsed: Nanos, settling: &mut ClusterStateTracker) {
+/// the other nodes have stopped writing, which `cluster_state` tracks.
+fn sweep_counters(
+    node: &Node,
+    now: Nanos,
+    elapsed: Nanos,
+    cluster_state: &mut ClusterStateTracker,
+) {
     let elapsed_ms = elapsed.min(IDLE_FULL_RUN_INTERVAL).ceil_millis();
     let shards = usize::try_from(elapsed_ms / SWEEP_MS_PER_SHARD).unwrap_or(1);
     node.local.store.sweep(now, shards);
-    let cluster_state = settling.update(node, now);
-    node.local.store.compact(now, shards, cluster_state);
+    let state = cluster_state.update(node, now);
+    node.local.store.compact(now, shards, state);
     node.fallback.sweep(now, shards);
 }
 

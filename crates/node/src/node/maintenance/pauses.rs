@@ -28,6 +28,7 @@ impl PauseTracker {
         let pause_began_at = now.saturating_sub(pause.length);
         let is_starved =
             pause_began_at.saturating_sub(self.last_pause_ended_at) < STARVATION_WINDOW;
+        // `members` excludes this node. Without peers, no other node can decide its keys.
         if is_starved && !node.view().members.is_empty() {
             let until = now.saturating_add(STARVATION_WINDOW);
             node.local.degradation.extend_contested(until);

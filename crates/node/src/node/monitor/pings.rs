@@ -21,7 +21,7 @@ use crate::{config::Timeouts, gossip::SMALL_CLUSTER, link::Fingerprints, view::V
 const WITNESSES: usize = 4;
 /// The minimum time between routine pings. Overload lengthens it, up to [`PER_PEER_INTERVAL`].
 const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
-/// A peer that was pinged within this time gets no routine ping, even if it has diverged.
+/// A peer that was pinged within this time gets no routine ping, and none out of turn either.
 const PER_PEER_INTERVAL: Nanos = Nanos::from_millis(900);
 /// With this much slack, the node is too overloaded to ping diverged peers out of turn.
 const PACING_SLACK: Nanos = PING_INTERVAL;
@@ -41,7 +41,7 @@ pub(super) struct Pinger {
     next_fetch: Nanos,
 }
 
-/// Which rule decides on a peer's next ping.
+/// Which of the last three rules applies to a peer. [`ping_witnesses`] implements the first rule.
 #[derive(Clone, Copy, Debug)]
 enum PingRule {
     /// The peer needs no ping from here.

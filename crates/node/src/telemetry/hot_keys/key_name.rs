@@ -26,13 +26,15 @@ pub(super) struct KeyName {
 /// A key that contains a credential.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AliasedKey {
-    /// A second hash of the key, which the masked credential yields too.
+    /// A second hash of the key, which can also be computed from the masked credential. An operator who has only the
+    /// mask finds `key` through it.
     pub(super) alias: KeyHash,
     pub(super) key: KeyHash,
 }
 
 impl KeyName {
     pub(super) fn new(limit: &Limit, given: &Attributes<'_>, aliases: Arc<[AliasedKey]>) -> Self {
+        // `display_key` masks the credentials.
         let pairs = limit.display_key(given);
         let mut attributes: Vec<_> = pairs
             .map(|(name, value)| (name.to_owned(), value))

@@ -24,9 +24,11 @@ pub(super) struct KeyCount {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sketch {
     keys: Vec<KeyCount>,
-    /// The low half of each entry's key, and its `checks`. Searching these dense copies avoids most cache misses.
+    /// The low half of each entry's key. Searching this dense copy avoids most cache misses.
     hashes: Vec<u64>,
+    /// A dense copy of each entry's `checks`, for the same reason.
     checks: Vec<u64>,
+    /// The checks of all keys that were ever added, including evicted keys.
     total: u64,
 }
 
