@@ -4,6 +4,8 @@
 //! counter that has only received counts first gets a total, from [`sum::materialize`].
 //!
 //! A rule with a ban gives a key two more counters: its reported failures, and the ban itself.
+//!
+//! [`set_baseline`] is here too, because it starts a counter with a forced charge.
 
 use super::{
     Ask, Change, ban,
@@ -30,7 +32,7 @@ pub(super) const NO_PERMIT: u64 = 0;
 
 /// What a refund knows about the charge that it takes back.
 #[derive(Clone, Copy, Debug)]
-enum Refund {
+enum ChargeLocation {
     /// The charge is still at the `position` in the counter that its verdict reported, such as a time slice.
     AtPosition { position: u64, age: Nanos },
     /// Only the charge's age is known. A window subtracts from its oldest counts, and a bucket subtracts what cannot
@@ -42,18 +44,19 @@ enum Refund {
 /// gives the number `permit` to the permit that it grants.
 pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, permit: u64) -> bool {
     let at = shard.clock(now);
-    // If the key was handed off, its new owner writes the counts that this store began. They become read-only here.
+    // When keys move to another node, that node takes over their counts and adds to them. This store must then *retire*
+    // its copies: make them read-only. It puts that work off until its next write, which may be this one.
     retirement::run_if_pending(shard, now, SlotMask::of(ask.key));
     match change {
         Change::GiveBack { slice, age } if !may_have_moved(shard, now, ask, age) => {
             let position = slice;
-            refund(shard, at, ask, Refund::AtPosition { position, age })
+            refund(shard, at, ask, ChargeLocation::AtPosition { position, age })
         }
         Change::GiveBack { age, .. } | Change::RefundOf { age } => {
-            refund(shard, at, ask, Refund::ByAge(age))
+            refund(shard, at, ask, ChargeLocation::ByAge(age))
         }
         // The refund is not of any particular charge, so nothing has drained and the whole cost is subtracted.
-        Change::Refund => refund(shard, at, ask, Refund::ByAge(Nanos::ZERO)),
+        Change::Refund => refund(shard, at, ask, ChargeLocation::ByAge(Nanos::ZERO)),
         Change::Charge => {
             let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
             force_charge(shard, at, id, &ask.rule, ask.cost.units(), permit);
@@ -80,9 +83,10 @@ pub(super) fn set_baseline(shard: &mut Shard, now: Nanos, key: KeyHash, rule: &R
     }
 }
 
-/// Whether a charge that is at most `age` old may have left the position that its verdict reported. Positions are
-/// relative to one total, and a handoff or a failover replaces the total. An expired charge does not count as moved,
-/// so that its refund finds nothing, rather than subtract from newer charges.
+/// Whether a charge that is at most `age` old may have left the position that its verdict reported.
+///
+/// A position is relative to one total. A handoff or a failover replaces the total, and `moved_charges` records when.
+/// An expired charge does not count as moved. Its refund then finds nothing, instead of subtracting from newer charges.
 fn may_have_moved(shard: &Shard, now: Nanos, ask: &Ask, age: Nanos) -> bool {
     let may_still_count = match ask.rule.algorithm {
         // These positions are Unix times and permit numbers, which mean the same everywhere.
@@ -95,17 +99,19 @@ fn may_have_moved(shard: &Shard, now: Nanos, ask: &Ask, age: Nanos) -> bool {
 }
 
 /// Takes `ask.cost` back from a counter, if it exists. Returns whether anything was subtracted.
-fn refund(shard: &mut Shard, at: ClockReading, ask: &Ask, refund: Refund) -> bool {
+fn refund(shard: &mut Shard, at: ClockReading, ask: &Ask, location: ChargeLocation) -> bool {
     let (rule, cost) = (&ask.rule, ask.cost);
     let id = CounterId::new(ask.key, rule, Part::Charges);
     sum::materialize(shard, at, id, rule);
     let mut has_subtracted = false;
     write::update_total(shard, at.now, id, rule, |state, at| {
-        has_subtracted = match refund {
-            Refund::AtPosition { position, age } => {
+        has_subtracted = match location {
+            ChargeLocation::AtPosition { position, age } => {
                 counter::refund_by_position(rule, state, at, (position, age, cost))
             }
-            Refund::ByAge(age) => counter::refund_without_position(rule, state, at, (cost, age)),
+            ChargeLocation::ByAge(age) => {
+                counter::refund_without_position(rule, state, at, (cost, age))
+            }
         };
         if has_subtracted {
             Written::Adjustment(cost.units())
@@ -129,6 +135,7 @@ fn force_charge(
         return;
     }
     sum::materialize(shard, at, id, rule);
+    // A sliding log or a concurrency limit keeps its entries in a ring buffer.
     if length::uses_ring(rule) {
         write::grow_ring_if_full(shard, at, id, rule);
     }
@@ -181,6 +188,7 @@ fn begin_ban(shard: &mut Shard, at: ClockReading, key: KeyHash, rule: &Rule, ter
             recorded_capacity: rule.capacity(),
             updated_at: now,
             body_len: ban::WORDS,
+            // A standby replicates the ban under a special writer id.
             explicit_writer: shard.failover_writer(key),
         };
         insert::empty_total(shard, now, new);

@@ -27,6 +27,8 @@ const WORD_BYTES: usize = 8;
 const CHUNK_LIST_ENTRY_BYTES: usize = size_of::<Vec<u64>>();
 
 /// A cell's location: its arena's number (6 bits) and its index there (20 bits). A removal may invalidate it.
+///
+/// The hash index uses the other 6 bits for a tag. Cell lengths are rounded so that there are fewer than 64 arenas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Handle(u32);
 
@@ -81,6 +83,7 @@ impl Arena {
     /// Creates an arena for cells of `length` words, without allocating.
     pub(super) fn new(length: usize) -> Self {
         // With `rounded` the largest power of two <= `length`, a chunk has at most 256 * `rounded` words.
+        // For cells of 17 words, `rounded` is 16, and 4,096 words hold 240 cells.
         let rounded = length.saturating_add(1).next_power_of_two() / 2;
         let cells_per_chunk = rounded.saturating_mul(MAX_CHUNK_CELLS).checked_div(length);
         Self {
@@ -179,18 +182,18 @@ impl Arena {
             // Shrink to one spare step only once two are spare, so that alternating calls do not reallocate.
             let wanted = start.saturating_add(step_words);
             if chunk.capacity() >= wanted.saturating_add(step_words) {
-                self.shrink_last_to(wanted);
+                self.shrink_last_capacity_to(wanted);
             }
         }
         if start == 0 {
-            self.shrink_last_to(0);
+            self.shrink_last_capacity_to(0);
             self.chunks.pop();
         }
         (index < last).then_some(last)
     }
 
     pub(super) fn trim(&mut self) {
-        self.shrink_last_to(0);
+        self.shrink_last_capacity_to(0);
         self.chunks.shrink_to_fit();
     }
 
@@ -228,7 +231,7 @@ impl Arena {
         }
     }
 
-    fn shrink_last_to(&mut self, words: usize) {
+    fn shrink_last_capacity_to(&mut self, words: usize) {
         if let Some(chunk) = self.chunks.last_mut() {
             let before = chunk.capacity();
             chunk.shrink_to(words);

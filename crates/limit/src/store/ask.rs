@@ -32,7 +32,7 @@ pub(super) fn pending_before(asks: &[Ask], index: usize) -> Cost {
     };
     let same = before.iter().filter(|other| other.shares_counter_with(ask));
     let units = same.fold(0_u64, |sum, other| sum.saturating_add(other.cost.units()));
-    // No limit exceeds `MAX_UNITS`, so clamping cannot change the outcome.
+    // No limit exceeds `MAX_UNITS`, so clamping cannot change the outcome. `Cost::new` accepts any clamped value.
     Cost::new(units.min(MAX_UNITS)).unwrap_or(Cost::ZERO)
 }
 
@@ -49,7 +49,8 @@ pub(super) fn pending_before(asks: &[Ask], index: usize) -> Cost {
 /// | `Refund` | Nothing, so the whole cost is subtracted |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Rolls back one charge of this store, down to zero, or releases a permit. Does nothing once the charge expired.
+    /// Rolls back one charge of this store, down to zero, or releases a *permit* (a unit of a concurrency limit). Does
+    /// nothing once the charge has expired.
     ///
     /// A bucket refunds only the part of the charge that has not drained; older charges drain first. Where it cannot
     /// tell that part exactly, it refunds less, but at least the cost minus what can drain in `age`.

@@ -98,8 +98,8 @@ pub(super) fn begin(words: &mut [u64], ban: &Ban, now: Nanos) {
     begun.write_to(words);
 }
 
-/// The three words of a key's ban, or `None` if it has none. Combines this store's ban (a total) with those received
-/// from other stores (foreign series).
+/// The three words of a key's ban, or `None` if it has none. A ban is stored like a counter: this store's own ban has
+/// the role `Total`, and bans received from other stores have the role `Foreign`. This combines them all.
 #[inline]
 pub(super) fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WORDS]> {
     let mut combined = None;
@@ -218,7 +218,7 @@ mod tests {
         let forgotten = end.saturating_add(hours(48));
         assert!(matches!(
             EvictionClass::of_ban(&words, now),
-            EvictionClass::Protected { .. }
+            EvictionClass::AtLimit { .. }
         ));
         assert!(matches!(
             EvictionClass::of_ban(&words, end),

@@ -4,7 +4,7 @@
 //! budget is *headroom*. Once that is in use, the next write first *reclaims* it: it visits the shards in rotation, and
 //! each evicts its least used counters. The headroom lets a write allocate without locking a second shard.
 //!
-//! Counters at their limit are spared (guarantee P7) until the store is *saturated*: [`SATURATED_AFTER`] shards in a
+//! Counters at their limit are spared until the store is *saturated*: [`SATURATED_AFTER`] shards in a
 //! row held nothing else. Keyed hashing spreads keys evenly, so those shards are a sample of the whole store.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -48,8 +48,8 @@ pub(super) enum ReclaimOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
     Required,
-    /// The store can do without the write, such as a tombstone. It gets no headroom in a saturated store, where only
-    /// the eviction of counters at their limit could free the headroom again.
+    /// The store can do without the write. In a saturated store, such a write may not use the headroom, because freeing
+    /// the headroom again would evict counters at their limit.
     Optional,
 }
 
@@ -83,9 +83,9 @@ impl Budget {
             return;
         }
         // Adding the wrapped difference subtracts if the shard has shrunk.
-        let used = self.used.fetch_add(after.wrapping_sub(before), Relaxed);
-        // With twice the headroom free, the store is no longer saturated.
-        if self.is_saturated() && used.saturating_add(self.headroom()) < self.reclaim_above {
+        let used_before = self.used.fetch_add(after.wrapping_sub(before), Relaxed);
+        // Saturation ends if, before this change, a second headroom's worth was free below the headroom itself.
+        if self.is_saturated() && used_before.saturating_add(self.headroom()) < self.reclaim_above {
             self.reset_saturation();
         }
     }

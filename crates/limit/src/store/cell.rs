@@ -1,23 +1,31 @@
 //! A *cell* is the store's unit of storage: a slice of `u64` words, with a header and a body. This file reads and
 //! writes what all cells have in common.
 //!
-//! Say this store has charged a counter 4 units, store B has sent it 5 more, and the counts of store C were reset. The
-//! counter then has three cells, one in each [`Role`], and each role has its own module:
+//! Each node has a store, and several stores may charge the same counter. A store sends its counts to the others as a
+//! *series*, which has a *writer id* and a version. Say this store has charged 4 units, store B has sent a series of 5,
+//! and the series of store C was deleted by a reset. The counter then has three cells here, one in each [`Role`]:
 //!
-//! | Word | [`total`]: 9 units | [`foreign`] series: B's 5 units | [`tombstone`] for C |
+//! | Word | The [`total`]: 9 units | A [`foreign`] series: B's 5 | A [`tombstone`] for C's series |
 //! | --- | --- | --- | --- |
 //! | 0, 1 | the key's high and low half | the same | the same |
 //! | 2 | `meta`: the bit fields listed below | the same | the same |
-//! | 3 | the window | the same | the same |
-//! | 4 | the capacity of the rule that last charged | the same | the same |
+//! | 3 | the rule's window | the same | the same |
+//! | 4 | the rule's capacity | the same | the same |
 //! | 5 | the time of the last charge | the same, on B's clock | the expiry |
-//! | 6 | replication state | B's writer id | C's writer id |
+//! | 6 | the number of units not yet sent, and a clock offset | B's writer id | C's writer id |
 //! | body | the algorithm's words | the algorithm's words | none |
 //!
-//! Every foreign series, and some totals, need one *extra field*. Such a cell is normally *packed*: word 3 holds both
-//! the window and the capacity, which frees word 4 for the field. It is then as long as a new total, so what fitted in
-//! memory before a restart or a handoff fits after. If the two do not fit into one word, the cell is *wide*: the extra
-//! field takes one more word, between the header and the body.
+//! # The extra field
+//!
+//! Two kinds of cell need one more value, which is called the *extra field*:
+//!
+//! - Every foreign series stores the offset between its writer's clock and the local clock.
+//! - A total stores a writer id, if its counts are not sent under this store's usual id.
+//!
+//! Such a cell has one of two layouts. Normally it is *packed*: word 3 holds both the window and the capacity, and
+//! word 4 holds the extra field. A packed cell is no longer than a plain total, so counters that fitted in memory still
+//! fit when they arrive as foreign series. If the window and the capacity do not fit into one word, the cell is *wide*.
+//! Its extra field is then an additional word, between the header and the body.
 //!
 //! Invariant: a cell's [`CounterId`] and [`Role`] never change.
 
@@ -50,12 +58,18 @@ const META: usize = 2;
 const WINDOW: usize = 3;
 const RECORDED_CAPACITY: usize = 4;
 const TIME: usize = 5;
+/// The meaning of this word depends on the role. See the table above.
 const ROLE_WORD: usize = 6;
 
-// Fields of the `meta` word, from the lowest bit. Each role gives `ROLE_FLAG_1` and `ROLE_FLAG_2` its own meaning.
+// Fields of the `meta` word, from the lowest bit. Bits 0x80 and 0x8000 have a different meaning in each role.
 /// The number of slices of a sliding window.
 const SLICES_MASK: u64 = 0x7f;
-const ROLE_FLAG_1: u64 = 0x80;
+/// In a total: the cell has an extra field, which holds a writer id.
+const EXPLICIT_WRITER_FLAG: u64 = 0x80;
+/// In a foreign series: this store wrote the series, and has stopped writing it.
+const RETIRED_FLAG: u64 = 0x80;
+/// In a tombstone: it is of the short-lived kind.
+const BRIEF_FLAG: u64 = 0x80;
 /// A sliding window's oldest slice counts in full instead of being weighted.
 const FULL_SLICE_FLAG: u64 = 0x100;
 /// The kind of algorithm.
@@ -66,14 +80,16 @@ const SLIDING_WINDOW_KIND: u64 = 0;
 const FAILURES_FLAG: u64 = 0x1000;
 const FOREIGN_FLAG: u64 = 0x2000;
 const TOMBSTONE_FLAG: u64 = 0x4000;
-const ROLE_FLAG_2: u64 = 0x8000;
+/// In a total: other stores may hold counts that affect it.
+const INCLUDES_FOREIGN_FLAG: u64 = 0x8000;
+/// In a foreign series or a tombstone: the cell must still be sent. A total counts its unsent units instead.
+const UNSENT_FLAG: u64 = 0x8000;
 /// The version takes the upper 48 bits, so an overflow cannot reach the other fields.
 const VERSION_SHIFT: u32 = 16;
 
+/// The fields of `meta` that tell the counters of one key apart. With the window, they form a counter's [`Identity`].
 const IDENTITY_MASK: u64 = SLICES_MASK | KIND_MASK << KIND_SHIFT | FAILURES_FLAG;
 const ROLE_MASK: u64 = FOREIGN_FLAG | TOMBSTONE_FLAG;
-/// Marks a foreign series or a tombstone as unsent. A total counts its unsent units instead.
-const UNSENT_FLAG: u64 = ROLE_FLAG_2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
@@ -109,7 +125,7 @@ pub(super) fn has_key(cell: &[u64], key: KeyHash) -> bool {
 
 #[inline]
 pub(super) fn is_total_of(cell: &[u64], id: CounterId) -> bool {
-    // The role bits of a total are zero, as they are in an identity.
+    // The role bits are zero in `id`, and a total is the only role whose bits are zero.
     matches_under_mask(cell, id, IDENTITY_MASK | ROLE_MASK)
 }
 
@@ -119,11 +135,13 @@ pub(super) fn belongs_to(cell: &[u64], id: CounterId) -> bool {
     matches_under_mask(cell, id, IDENTITY_MASK)
 }
 
+/// Whether the cell has the key and the window of `id`, and agrees with `id` in the `meta_mask` bits of `meta`.
 #[inline]
 fn matches_under_mask(cell: &[u64], id: CounterId, meta_mask: u64) -> bool {
     let [high, low, meta, window, ..] = cell else {
         return false;
     };
+    // Most cells are not packed, so the window word is first compared as it is, and only then unpacked.
     *low == id.key.low()
         && *high == id.key.high()
         && (*window == id.identity.window || packed::window(*window) == id.identity.window)
@@ -139,7 +157,8 @@ pub(super) fn writer(cell: &[u64]) -> u64 {
     word(cell, ROLE_WORD)
 }
 
-/// The [`recorded_capacity`](crate::Rule::recorded_capacity) of the rule that last charged the counter.
+/// The capacity of the rule that last charged the counter.
+/// Eviction and replication rely on this record, because they have no rule at hand.
 #[inline]
 pub(super) fn recorded_capacity(cell: &[u64]) -> u64 {
     packed::capacity(word(cell, WINDOW)).unwrap_or_else(|| word(cell, RECORDED_CAPACITY))
@@ -178,26 +197,34 @@ pub(super) fn body_mut(cell: &mut [u64]) -> &mut [u64] {
     cell.get_mut(body_range(cell)).unwrap_or_default()
 }
 
-/// The positions of the algorithm's words. A long cell may end in padding, because [`length`] rounds it up.
+/// The positions of the algorithm's words.
+///
+/// Long cells are rounded up to a few standard lengths, so a cell may end in padding. The range includes the padding,
+/// except in the two cases where that would do harm.
 #[inline]
 fn body_range(cell: &[u64]) -> Range<usize> {
     let meta = word(cell, META);
     let is_sliding_window = (meta >> KIND_SHIFT) & KIND_MASK == SLIDING_WINDOW_KIND;
-    let may_have_extra_field = meta & (FOREIGN_FLAG | total::EXPLICIT_WRITER_FLAG) != 0;
+    let may_have_extra_field = meta & (FOREIGN_FLAG | EXPLICIT_WRITER_FLAG) != 0;
     let is_wide = may_have_extra_field && !is_packed(cell);
 
-    let (mut start, mut end) = (HEADER_WORDS, cell.len());
-    if is_wide {
-        start = HEADER_WORDS + 1;
-        if role(cell) == Role::Total && !is_sliding_window {
-            end = length::without_wide_ring_padding(end);
-        }
-    }
-    // A sliding window needs exactly `slices + 1` words, because its position wraps there. The others ignore padding.
-    if is_sliding_window {
+    let start = if is_wide {
+        HEADER_WORDS + 1
+    } else {
+        HEADER_WORDS
+    };
+    let end = if is_sliding_window {
+        // A sliding window cycles through its words, so it needs exactly `slices + 1` of them.
         let slices = usize::try_from(meta & SLICES_MASK).unwrap_or(0);
-        end = end.min(start.saturating_add(slices).saturating_add(1));
-    }
+        cell.len()
+            .min(start.saturating_add(slices).saturating_add(1))
+    } else if is_wide && role(cell) == Role::Total {
+        // The body may be the ring buffer of a sliding log or a concurrency limit. A total doubles its ring when it is
+        // full, and doubling the padding too would lead to non-standard lengths.
+        length::without_wide_ring_padding(cell.len())
+    } else {
+        cell.len()
+    };
     start..end
 }
 
@@ -214,6 +241,7 @@ struct Header {
 impl Header {
     fn to_words(&self) -> [u64; HEADER_WORDS] {
         let CounterId { key, identity } = self.id;
+        // `FINAL_VERSION` is the highest version, with all 48 bits set.
         let version = self.version.min(FINAL_VERSION).unbounded_shl(VERSION_SHIFT);
         [
             key.high(),
@@ -247,6 +275,7 @@ fn extra_field_position(cell: &[u64]) -> usize {
     }
 }
 
+/// Whether the window and the capacity share one word. The top bit of that word says so.
 #[inline]
 fn is_packed(cell: &[u64]) -> bool {
     packed::is_packed(word(cell, WINDOW))

@@ -1,21 +1,31 @@
 //! Eviction: which counters a shard (one lock's part of the store) drops when its memory is full.
 //!
 //! Evicting a counter lets its key start again from zero. A client at its limit must not get a fresh start by flooding
-//! the store with new keys (P7 in `docs/guarantees.md`). So the counters that lose the least go first:
+//! the store with new keys. So eviction starts where the least is lost.
 //!
-//! 1. Empty counters, and *tombstones* (records of deleted counts) unless [`EvictionClass`] protects them.
-//! 2. Counters below their limit, by the smallest fraction used and then the oldest last charge.
-//! 3. Counters at their limit, only when no others are left. They go one at a time, starting with the first to
-//!    *recover*: to have room for one more unit.
+//! The unit of eviction is the *cell*, a stored record. A key can have several cells. If this node has charged 4 units
+//! and node B 5, one cell holds the *total* of 9. Another holds B's 5, a *foreign series*, and is evicted together with
+//! the total. A third kind of cell, the *tombstone*, records that counts were deleted. Cells go in this order:
 //!
-//! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of group 1, then group 2 until the batch is
-//! 1/16 of the shard. Group 3 would need a scan for each victim, so a [`VictimCache`] keeps its ranking. A key written
-//! after the scan is *dirty*: it may be new or refunded, and so below its limit. The evictor tries the dirty keys
-//! first.
+//! 1. Empty cells and tombstones. ([`EvictionClass`] puts a tombstone in group 3 while replicas urgently need it.)
+//! 2. Cells below their limit, by the smallest fraction used and then the oldest last charge.
+//! 3. Cells at their limit, only when no others are left. They go one at a time, starting with the first to *recover*:
+//!    to have room for one more unit.
 //!
-//! The table stores *cells*. A key may have several counters, and a counter several cells. If this node has charged 4
-//! units and node B 5, one cell holds the *total* of 9, and another holds B's 5, a *foreign series*. A total is evicted
-//! together with its foreign series.
+//! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of group 1, and then cells of group 2 until the
+//! batch is 1/16 of the shard.
+//!
+//! # The victim cache
+//!
+//! Group 3 would need a scan for each victim. So a scan that leaves only group 3 saves the first keys to recover in a
+//! [`VictimCache`], and later evictions use the cache instead of scanning. A key that is written after the scan is
+//! *dirty*. It may be new or refunded, and so below its limit. The cache lists the dirty keys, which are tried first.
+//!
+//! The cache is dropped, so that the next eviction scans again, when:
+//!
+//! - A cached key has recovered, and so belongs in group 2.
+//! - No cached victim is left.
+//! - The dirty keys that are below their limit would fill a batch.
 
 pub(super) mod class;
 pub(super) mod victims;
@@ -38,7 +48,7 @@ const BATCH_DIVISOR: usize = 16;
 /// How many cells a shard has dropped, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct DropCounts {
-    /// Empty, so nothing was lost.
+    /// Empty cells and tombstones, which held no usage.
     pub(super) expired: u64,
     /// Evicted while below their limit.
     pub(super) evicted: u64,
@@ -50,41 +60,36 @@ pub(super) struct DropCounts {
 pub(super) struct Evictor<'a> {
     pub(super) at: ClockReading,
     pub(super) table: &'a mut Table,
-    /// The ranking of group 3. Without it, the next eviction scans.
-    ///
-    /// A method takes the cache out to use it, and puts it back only if it is still valid.
+    /// The ranking of group 3, if there is a valid one.
     pub(super) cache: &'a mut Option<Box<VictimCache>>,
     pub(super) dropped: &'a mut DropCounts,
 }
 
 impl Evictor<'_> {
-    /// Evicts at least one cell unless the table is empty. Uses the cache if it is valid, and scans otherwise.
+    /// Evicts at least one cell, unless the table is empty.
     pub(super) fn evict(&mut self) {
-        if self.evict_cached() {
+        self.refresh_or_drop_cache();
+        if self.evict_from_dirty_keys() || self.evict_first_to_recover() {
             return;
         }
-        let BatchOutcome { removed, cache } = self.evict_batch();
-        let Some(cache) = cache else { return };
-        if removed == 0 {
-            // The scan found only cells at their limit.
-            self.evict_at_limit(cache);
-        } else {
-            *self.cache = Some(cache);
+        if self.scan_and_evict_batch() == 0 {
+            // Every cell is at its limit, so the scan has built a new cache.
+            self.evict_first_to_recover();
         }
     }
 
-    /// Evicts only cells that are empty or below their limit. Returns false if there are none.
+    /// Evicts only from groups 1 and 2. Returns false if both are empty.
     pub(super) fn evict_below_limit(&mut self) -> bool {
-        if let Some(cache) = self.take_current_cache() {
-            let removed = self.evict_dirty(&cache);
-            *self.cache = Some(cache);
-            return removed;
+        self.refresh_or_drop_cache();
+        if self.cache.is_some() {
+            // While there is a cache, only dirty keys can be below their limit.
+            self.evict_from_dirty_keys()
+        } else {
+            self.scan_and_evict_batch() > 0
         }
-        let BatchOutcome { removed, cache } = self.evict_batch();
-        *self.cache = cache;
-        removed > 0
     }
 
+    /// Removes the empty cells, and returns their number. This is routine cleanup, so tombstones in use stay.
     pub(super) fn remove_empty(&mut self) -> usize {
         let empty = self.table.cells().filter_map(|(handle, cell)| {
             EvictionClass::is_empty(self.table, cell, self.at).then_some(handle)
@@ -98,22 +103,25 @@ impl Evictor<'_> {
 
     /// Marks a key as dirty in the victim cache, because a write may have taken it below its limit.
     pub(super) fn mark_dirty(&mut self, key: KeyHash) {
-        let Some(mut cache) = self.cache.take() else {
+        let Some(cache) = self.cache.as_deref_mut() else {
             return;
         };
         if cache.is_dirty_list_full() {
-            self.refresh(&mut cache);
+            // This takes every key off the list that is not below its limit.
+            cache.refresh(|key| key_state(self.table, self.at, key));
         }
-        // The list holds one batch, and `refresh` leaves only keys below their limit. If it is still
-        // full, a whole batch is evictable, so drop the cache to force a scan.
-        if !cache.is_dirty_list_full() {
+        if cache.is_dirty_list_full() {
+            // A whole batch of keys is below its limit, so a scan is worthwhile again.
+            *self.cache = None;
+        } else {
             cache.mark_dirty(key);
-            *self.cache = Some(cache);
         }
     }
 
-    /// Scans the table, removes all empty cells and tombstones, and fills the batch with the least used counters.
-    fn evict_batch(&mut self) -> BatchOutcome {
+    // Evicting by a scan.
+
+    /// Evicts one batch from groups 1 and 2, and returns its size. Builds the cache if only group 3 is left.
+    fn scan_and_evict_batch(&mut self) -> usize {
         let Scan {
             disposable,
             mut below_limit,
@@ -127,16 +135,19 @@ impl Evictor<'_> {
         add(&mut self.dropped.evicted, evicted);
 
         let handles = below_limit.iter().map(|candidate| candidate.handle);
-        let with_foreign = handles.clone().filter_map(|it| self.id_if_has_foreign(it));
-        let with_foreign: Vec<_> = with_foreign.collect();
+        // A removal invalidates handles, so the counters with foreign series are looked up first.
+        let with_foreign: Vec<_> = handles
+            .clone()
+            .filter_map(|handle| self.id_if_has_foreign(handle))
+            .collect();
         self.table
             .remove_all(disposable.into_iter().chain(handles).collect());
         for id in with_foreign {
             self.table.remove_foreign(id);
         }
         let only_at_limit = spared == 0 && !at_limit.is_empty();
-        let cache = only_at_limit.then(|| Box::new(VictimCache::new(at_limit, batch)));
-        BatchOutcome { removed, cache }
+        *self.cache = only_at_limit.then(|| Box::new(VictimCache::new(at_limit, batch)));
+        removed
     }
 
     fn scan(&self) -> Scan {
@@ -151,7 +162,7 @@ impl Evictor<'_> {
                 EvictionClass::BelowLimit { .. } => {
                     scan.below_limit.extend(Candidate::new(handle, class));
                 }
-                EvictionClass::Protected { recovers_after } => {
+                EvictionClass::AtLimit { recovers_after } => {
                     let recovers_at = self.at.now.saturating_add(recovers_after);
                     let key = cell::key_of(cell);
                     scan.at_limit.extend(key.map(|key| (recovers_at, key)));
@@ -161,32 +172,29 @@ impl Evictor<'_> {
         scan
     }
 
-    /// Takes the cache out and brings it up to date. Drops it instead if it is *stale*: it is empty, or one of its keys
-    /// has recovered.
-    fn take_current_cache(&mut self) -> Option<Box<VictimCache>> {
-        let mut cache = self.cache.take()?;
+    // Evicting from the cache.
+
+    /// Drops the cache if it is empty or one of its keys has recovered. Otherwise, moves the dirty keys that have
+    /// reached their limit into its ranking.
+    fn refresh_or_drop_cache(&mut self) {
+        let Some(cache) = self.cache.as_deref_mut() else {
+            return;
+        };
         if cache.is_stale(self.at.now) {
-            return None;
+            *self.cache = None;
+        } else {
+            cache.refresh(|key| key_state(self.table, self.at, key));
         }
-        self.refresh(&mut cache);
-        Some(cache)
     }
 
-    /// Evicts one cell without a scan. Returns false if the cache is missing, stale or exhausted.
-    fn evict_cached(&mut self) -> bool {
-        let Some(cache) = self.take_current_cache() else {
+    /// Evicts the least used cell of the dirty keys. Returns false if there is no cache, or no cell below its limit.
+    fn evict_from_dirty_keys(&mut self) -> bool {
+        let Some(cache) = self.cache.as_deref() else {
             return false;
         };
-        if !self.evict_dirty(&cache) {
-            return self.evict_at_limit(cache);
-        }
-        *self.cache = Some(cache);
-        true
-    }
-
-    /// Evicts the least used cell of the dirty keys. Returns false if all are at their limit.
-    fn evict_dirty(&mut self, cache: &VictimCache) -> bool {
-        let candidates = cache.dirty().filter_map(|key| self.least_used_cell(key));
+        let candidates = cache
+            .dirty()
+            .filter_map(|key| least_used_cell(self.table, self.at, key));
         let Some(victim) = candidates.min_by(Candidate::rank) else {
             return false;
         };
@@ -199,83 +207,27 @@ impl Evictor<'_> {
         true
     }
 
-    /// Evicts the cell that recovers first. Drops the cache and returns false if it is exhausted.
-    fn evict_at_limit(&mut self, mut cache: Box<VictimCache>) -> bool {
-        let Some((victim, key)) = self.first_to_recover(&mut cache) else {
+    /// Evicts the first cell of group 3. Returns false if there is no cache, or if the cache has no victim left.
+    fn evict_first_to_recover(&mut self) -> bool {
+        let Some(cache) = self.cache.as_deref_mut() else {
+            return false;
+        };
+        let Some((victim, key)) = pop_victim(self.table, self.at, cache) else {
+            *self.cache = None;
             return false;
         };
         add(&mut self.dropped.evicted_at_limit, 1);
         self.remove_with_foreign(victim);
-        *self.cache = Some(cache);
-        // The cache may have listed only this one of the key's cells, so the rest need ranking.
+        // A key that was once dirty is ranked only by its first cell to recover. Any other cell must be ranked now.
         if self.table.any_handle_of_key(key).is_some() {
             self.mark_dirty(key);
         }
         true
     }
 
-    /// Finds the next victim in the cache. Skips entries that are outdated: no cell of the key recovers at that time.
-    fn first_to_recover(&self, cache: &mut VictimCache) -> Option<(Handle, KeyHash)> {
-        while let Some((recovers_at, key)) = cache.pop() {
-            let mut found = None;
-            self.visit_classes(key, |handle, class| {
-                if let EvictionClass::Protected { recovers_after } = class
-                    && self.at.now.saturating_add(recovers_after) == recovers_at
-                {
-                    found = Some(handle);
-                }
-            });
-            if let Some(handle) = found {
-                return Some((handle, key));
-            }
-        }
-        None
-    }
+    // Removal.
 
-    /// Moves the dirty keys that are at their limit into the ranking. Only keys below their limit stay dirty.
-    fn refresh(&self, cache: &mut VictimCache) {
-        cache.refresh(|key| self.key_state(key));
-    }
-
-    /// A key is below its limit if any of its cells is. Otherwise its earliest recovery counts.
-    fn key_state(&self, key: KeyHash) -> KeyState {
-        let mut state = KeyState::Removed;
-        self.visit_classes(key, |_, class| {
-            let EvictionClass::Protected { recovers_after } = class else {
-                state = KeyState::BelowLimit;
-                return;
-            };
-            let recovers_at = self.at.now.saturating_add(recovers_after);
-            match &mut state {
-                KeyState::Removed => state = KeyState::AtLimit { recovers_at },
-                KeyState::AtLimit { recovers_at: first } => *first = recovers_at.min(*first),
-                KeyState::BelowLimit => {}
-            }
-        });
-        state
-    }
-
-    fn least_used_cell(&self, key: KeyHash) -> Option<Candidate> {
-        let mut least: Option<Candidate> = None;
-        self.visit_classes(key, |handle, class| {
-            if let Some(candidate) = Candidate::new(handle, class)
-                && least.is_none_or(|least| candidate.rank(&least).is_lt())
-            {
-                least = Some(candidate);
-            }
-        });
-        least
-    }
-
-    /// Visits each cell of a key that can be evicted on its own.
-    fn visit_classes(&self, key: KeyHash, mut visit: impl FnMut(Handle, EvictionClass)) {
-        self.table.visit_key(key, |handle, cell| {
-            if let Some(class) = EvictionClass::of(self.table, cell, self.at) {
-                visit(handle, class);
-            }
-        });
-    }
-
+    /// Removes a cell. If the cell is a total, this also removes the foreign series that the total includes.
     fn remove_with_foreign(&mut self, handle: Handle) {
         let id = self.id_if_has_foreign(handle);
         self.table.remove(handle);
@@ -292,11 +244,73 @@ impl Evictor<'_> {
     }
 }
 
-struct BatchOutcome {
-    /// The number of cells removed.
-    removed: usize,
-    /// The ranking of the remaining cells, if all of them are at their limit.
-    cache: Option<Box<VictimCache>>,
+/// Takes entries from the cache until one still describes a cell, and returns that cell and its key.
+fn pop_victim(
+    table: &Table,
+    at: ClockReading,
+    cache: &mut VictimCache,
+) -> Option<(Handle, KeyHash)> {
+    while let Some((recovers_at, key)) = cache.pop() {
+        // If the key was written or removed since it was ranked, none of its cells may recover at that time any more.
+        let mut found = None;
+        visit_classes(table, at, key, |handle, class| {
+            if let EvictionClass::AtLimit { recovers_after } = class
+                && at.now.saturating_add(recovers_after) == recovers_at
+            {
+                found = Some(handle);
+            }
+        });
+        if let Some(handle) = found {
+            return Some((handle, key));
+        }
+    }
+    None
+}
+
+/// Sums up a key's cells for the cache. The key is below its limit if any of its cells is. Otherwise the key recovers
+/// when its first cell does.
+fn key_state(table: &Table, at: ClockReading, key: KeyHash) -> KeyState {
+    // This is the result if the key has no cells.
+    let mut state = KeyState::Removed;
+    visit_classes(table, at, key, |_, class| {
+        let EvictionClass::AtLimit { recovers_after } = class else {
+            state = KeyState::BelowLimit;
+            return;
+        };
+        let recovers_at = at.now.saturating_add(recovers_after);
+        match &mut state {
+            KeyState::Removed => state = KeyState::AtLimit { recovers_at },
+            KeyState::AtLimit { recovers_at: first } => *first = recovers_at.min(*first),
+            KeyState::BelowLimit => {}
+        }
+    });
+    state
+}
+
+fn least_used_cell(table: &Table, at: ClockReading, key: KeyHash) -> Option<Candidate> {
+    let mut least: Option<Candidate> = None;
+    visit_classes(table, at, key, |handle, class| {
+        if let Some(candidate) = Candidate::new(handle, class)
+            && least.is_none_or(|least| candidate.rank(&least).is_lt())
+        {
+            least = Some(candidate);
+        }
+    });
+    least
+}
+
+/// Visits each cell of a key that can be evicted on its own.
+fn visit_classes(
+    table: &Table,
+    at: ClockReading,
+    key: KeyHash,
+    mut visit: impl FnMut(Handle, EvictionClass),
+) {
+    table.visit_key(key, |handle, cell| {
+        if let Some(class) = EvictionClass::of(table, cell, at) {
+            visit(handle, class);
+        }
+    });
 }
 
 /// A table's cells in the three groups of the eviction order.
@@ -326,7 +340,7 @@ impl Candidate {
                 limit,
                 updated_at,
             } => (used, limit, updated_at),
-            EvictionClass::Protected { .. } => return None,
+            EvictionClass::AtLimit { .. } => return None,
         };
         Some(Self {
             handle,

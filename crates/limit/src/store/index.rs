@@ -15,7 +15,7 @@ use super::arena::Handle;
 /// The hash bits kept in an entry. They rule out most other keys without reading their cells.
 const TAG_BITS: u32 = 6;
 const TAG_MASK: u32 = (1 << TAG_BITS) - 1;
-/// Marks an empty entry. No handle has this value, because a shard has fewer than 64 arenas.
+/// Marks an empty entry. No real entry has all bits set: its top six are an arena's number, which is below 63.
 const EMPTY: u32 = u32::MAX;
 const MIN_ENTRIES: usize = 8;
 /// A resize moves this many entries at a time.
@@ -158,7 +158,7 @@ impl Index {
             let occupied = group.iter().filter(|entry| **entry != EMPTY);
             let handles = occupied.map(|entry| Handle::from_bits(entry >> TAG_BITS));
             let handles: SmallVec<[Handle; RESIZE_GROUP]> = handles.collect();
-            // Each hash is in another cell. In a loop of their own, the cache misses overlap.
+            // Reading each hash is likely to miss the CPU cache. Reading them all in one loop lets the misses overlap.
             let hashes: SmallVec<[u64; RESIZE_GROUP]> =
                 handles.iter().map(|handle| hash_of(*handle)).collect();
             for (hash, handle) in hashes.iter().zip(&handles) {

@@ -1,14 +1,25 @@
 //! One shard: everything that the store keeps for 64 *slots* (ranges of keys), behind one lock.
 //!
-//! A [`Shard`] joins three main parts, and reports their size to the store's memory [`Budget`]:
+//! A [`Shard`] joins these parts, and reports their size to the store's memory [`Budget`]:
 //!
 //! | Part | Holds |
 //! | --- | --- |
 //! | [`Table`] | The counters, each as one or more *cells* (slices of words) |
-//! | [`Slots`], [`WriterIds`] | Which slots this store decides, and the ids under which it replicates their counts |
-//! | [`Outbox`] | The changed keys that wait for replication |
+//! | [`Slots`] | Which slots are *open*, meaning that this store decides their checks |
+//! | [`WriterIds`] | Each slot's *writer id*, under which this store sends its counts to other stores |
+//! | [`Outbox`] | The changed keys that wait to be sent |
 //!
-//! Two modules work on a shard: [`insert`] adds cells, and [`room`] evicts so that they fit into the budget.
+//! This file has the operations that span those parts: steps of the wall clock, closing slots, removing cells, queueing
+//! changed keys and accounting for memory. [`insert`] adds cells, and [`room`] evicts so that they fit into the budget.
+//!
+//! # When a slot moves
+//!
+//! Say store A has counted 50 for a key under writer id 7, and its slot moves to store B. B takes over the id along
+//! with the count, and sends its first charge as "id 7: 51". Every store keeps only the latest count under each id. If
+//! A charged under id 7 again, A and B would overwrite each other's charges.
+//!
+//! So A *retires* the slot: it makes its counts there read-only, and takes a new writer id. This file only marks a slot
+//! for retirement. The work is done before the next write to the slot.
 
 pub(super) mod insert;
 pub(super) mod room;
@@ -43,11 +54,12 @@ const MAX_SHARD_BYTES: usize = 64 << 20;
 pub(super) struct Shard {
     /// The Unix time of the monotonic clock's origin.
     unix_origin: Nanos,
-    /// The next counters to evict. Present after a scan that left only counters at their limit.
+    /// The next counters to evict. It exists only while nearly all counters are at their limit. Those are evicted one
+    /// at a time, and the cache saves scanning the table for each.
     victim_cache: Option<Box<VictimCache>>,
     pub(super) table: Table,
     pub(super) slots: Slots,
-    /// Whether cells were removed or replaced, which leaves unused capacity.
+    /// Whether removed cells have left unused capacity. If so, background maintenance calls [`trim`](Self::trim).
     pub(super) needs_trim: bool,
     pub(super) outbox: Outbox,
     budget: Arc<Budget>,
@@ -59,9 +71,9 @@ pub(super) struct Shard {
     pub(super) writer_ids: WriterIds,
     /// When this store first counted in the shard, as opposed to receiving counts.
     first_counted_at: Option<Nanos>,
-    /// See [`StoreStats::folded`](super::StoreStats::folded).
+    /// How often the counts of two writer ids were merged under one. For statistics only.
     pub(super) compactions: u64,
-    /// See [`StoreStats::refused`](super::StoreStats::refused).
+    /// How often counts from another store were rejected. For statistics only.
     pub(super) refused_series: u64,
 }
 
@@ -108,12 +120,16 @@ impl Shard {
         }
     }
 
-    /// Applies a step of the wall clock, and moves the counts of fixed windows that the step would strand.
+    /// Applies a step of the wall clock, to which fixed windows are aligned.
+    ///
+    /// A step from 12:05 back to 12:00 would leave a key's count in the minute of 12:05, and could lock the key out
+    /// until then. Such counts move into the current window, and are sent to the replicas again.
     pub(super) fn set_unix_origin(&mut self, now: Nanos, origin: Nanos) {
         let old_origin = std::mem::replace(&mut self.unix_origin, origin);
         // The cached victims were ranked by when their windows end, which has now changed.
         self.victim_cache = None;
         let at = self.clock(now);
+        // After a step back, it matters whether the shard was already counting in the window that the clock returns to.
         self.corrections
             .record(at, old_origin, self.first_counted_at);
         let corrections = self.corrections;
@@ -124,27 +140,32 @@ impl Shard {
 
     // Slots.
 
-    /// The writer id under which this store counts as a standby, or `None` if it decides the key's slot.
+    /// The special writer id for charging a key in place of its unreachable owner. `None` if the key's slot is open.
     pub(super) fn failover_writer(&self, key: KeyHash) -> Option<u64> {
         (!self.slots.is_open(key)).then(|| self.writer_ids.as_standby(key))
     }
 
-    /// Stops deciding `slots`. Their next owner goes on writing this store's counts.
+    /// Stops deciding `slots`, and retires those that were open, because their next owner takes over the writer ids.
     pub(super) const fn close(&mut self, slots: SlotMask) {
         self.schedule_retirement(slots.intersection(self.slots.open_slots()));
         self.slots.close(slots);
     }
 
+    /// Applies what the node now knows about the rest of the cluster.
+    ///
+    /// A node that is cut off from the majority keeps deciding its slots. But the majority may give the same slots to
+    /// new owners, which take over the writer ids. So the node retires its slots at the moment when it is cut off.
     pub(super) fn set_cluster_state(&mut self, now: Nanos, state: ClusterState) {
-        // The majority may now go on writing this store's counts. The slots stay open, and count under new writer ids.
-        if state == ClusterState::CutOff && self.slots.is_continuation_allowed() {
+        // This reads the previous state. It is false if the node was already cut off, or if the cluster runs mixed
+        // releases, in which case no store takes over another's ids.
+        let could_ids_be_taken_over = self.slots.is_continuation_allowed();
+        if state == ClusterState::CutOff && could_ids_be_taken_over {
             self.schedule_retirement(self.slots.open_slots());
         }
         self.slots.set_cluster_state(now, state);
     }
 
-    /// Marks slots for *retirement*, which runs before their next write: it makes this store's counts there read-only,
-    /// and gives the slots new writer ids. A shard that has never counted has nothing to retire.
+    /// Marks slots for retirement. A shard that has never counted has nothing to retire.
     const fn schedule_retirement(&mut self, slots: SlotMask) {
         if self.first_counted_at.is_some() {
             self.slots.pending_retirement.insert(slots);
@@ -186,7 +207,7 @@ impl Shard {
         self.record_size();
     }
 
-    /// Removes the empty counters and expired tombstones. Returns the number of cells removed.
+    /// Removes the cells that no longer affect any decision. Returns the number removed.
     pub(super) fn remove_expired(&mut self, now: Nanos) -> usize {
         let removed = self.evictor(now).remove_empty();
         if removed > 0 {
@@ -223,7 +244,7 @@ impl Shard {
         }
     }
 
-    /// Queues a key for replication.
+    /// Queues a key for replication. An `Urgent` key is sent at once, and a `Due` key within 250 ms.
     #[inline]
     pub(super) fn schedule_send(&mut self, now: Nanos, key: KeyHash, urgency: Urgency) {
         if urgency != Urgency::None {

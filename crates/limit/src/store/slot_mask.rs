@@ -30,6 +30,7 @@ impl SlotMask {
             .map(|shard| (shard, Self::in_set(slots, shard)))
     }
 
+    /// The mask of those `slots` that belong to this shard.
     pub(super) fn in_set(slots: &SlotSet, shard: usize) -> Self {
         Self(slots.shard_bits(shard))
     }

@@ -31,13 +31,15 @@ pub(super) struct Table {
     arenas: SmallVec<[Arena; 1]>,
     foreign_count: usize,
     tombstone_count: usize,
-    /// An upper bound on the versions of all removed totals, kept so that this store never reuses a version.
+    /// An upper bound on the versions of all removed totals. Replicas keep only the highest version of a total's
+    /// counts, so this store must never reuse a version.
     version_floor: u64,
     tracked: TrackedCounters,
 }
 
 /// The number of counters in some of the shard's slots (ranges of keys), which each insertion and removal updates.
-/// A counter that has only tombstones does not count.
+/// It lets the store report how many keys it owns without a scan. A counter counts if it has a *live* cell, which is
+/// any cell but a tombstone.
 #[derive(Debug)]
 struct TrackedCounters {
     slots: SlotMask,
@@ -249,7 +251,8 @@ impl Table {
         writers
     }
 
-    /// Whether a foreign series or a tombstone of a counter is unsent, in which case the counter is already queued.
+    /// Whether a foreign series or a tombstone of a counter must still be sent to the replicas. If so, the counter is
+    /// already in the replication queue.
     pub(super) fn has_unsent_copy(&self, id: CounterId) -> bool {
         let mut found = false;
         self.visit_counter(id, |_, cell| {
@@ -330,6 +333,7 @@ impl Table {
         });
         let bytes = self.bytes().saturating_add(self.index.bytes_for_one_more());
         let Some(arena) = self.arenas.get_mut(number) else {
+            // Unreachable: the arena was found or added above.
             return Handle::new(number, 0);
         };
         let index = arena.push(max_bytes.saturating_sub(bytes));

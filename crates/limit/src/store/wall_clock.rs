@@ -25,7 +25,8 @@ use crate::{
 /// What a shard (one lock's part of the store) remembers of clock corrections, in Unix time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Corrections {
-    /// The earliest time at which the shard may have counted, or `Nanos::MAX` if it had not at any correction.
+    /// The earliest time at which the shard may have counted. Only a correction sets this, and only if the shard has
+    /// counted by then. Until that happens, it is `Nanos::MAX`.
     counting_since: Nanos,
     /// The time just before the latest step back, or zero if there was none.
     rewound_from: Nanos,
@@ -79,7 +80,8 @@ impl Corrections {
         (are_adjacent && may_have_used_earlier).then_some((later_start, later_end))
     }
 
-    /// Moves stranded counts into the current window after a correction, and returns the keys to replicate.
+    /// Moves counts into the current window, if a correction has *stranded* them: left them in a window that is far
+    /// ahead, or that was skipped. Returns the keys to replicate.
     pub(super) fn carry_counts(
         &self,
         table: &mut Table,
@@ -96,16 +98,21 @@ impl Corrections {
         };
         let handles: Vec<_> = table.cells().map(|(handle, _)| handle).collect();
         for handle in handles {
-            if let Some(cell) = table.cell_mut(handle)
-                && let Some(rule) = cell::rule_of(cell)
-                && self.move_window(cell, &rule, step)
+            let Some(cell) = table.cell_mut(handle) else {
+                continue;
+            };
+            let Some(rule) = cell::rule_of(cell) else {
+                continue;
+            };
+            let has_moved = self.move_window(cell, &rule, step);
+            // Counts received from other stores move too, but this store sends only a *total*, the counter that it
+            // writes. Recording a write of one unit changes no count. It raises the version and gets the total sent.
+            if has_moved
                 && cell::role(cell) == Role::Total
+                && let Some(urgency) = total::update(cell, &rule, |_| Written::Adjustment(1))
+                && let Some(key) = cell::key_of(cell)
             {
-                // This store writes the counter. Record a write, which raises the version, so that replicas accept the
-                // moved window. It changes no count, but claims one unsent unit so that the counter is sent.
-                let written = total::write(cell, &rule, |_| ((), Written::Adjustment(1)));
-                let urgency = written.map(|((), urgency)| urgency);
-                changed.extend(cell::key_of(cell).zip(urgency));
+                changed.push((key, urgency));
             }
         }
         changed

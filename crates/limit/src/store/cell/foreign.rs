@@ -3,13 +3,13 @@
 //! A store usually receives such a series from another store. It also *retires* its own counts into one when it hands
 //! a key off, because the next owner goes on writing them.
 //!
-//! The times in a series stay on its writer's clock. The cell's extra field holds the offset to the local clock: if the
-//! writer's clock read 100 s when the local one read 530 s, the offset is 430 s.
+//! The times in a series stay on its writer's clock. The cell's *extra field*, a word beyond the common header fields,
+//! holds the offset to the local clock. If the writer's clock read 100 s when the local one read 530 s, that is 430 s.
 //!
 //! Invariant: a foreign series has exactly the version and words that its writer sent.
 
 use super::{
-    CounterId, FOREIGN_FLAG, FULL_SLICE_FLAG, Header, ROLE_FLAG_1, Role, TIME, body_mut,
+    CounterId, FOREIGN_FLAG, FULL_SLICE_FLAG, Header, RETIRED_FLAG, Role, TIME, body_mut,
     body_range, extra_field, extra_field_position, has_flag, init_extra_field, length,
     recorded_capacity, role, set_flag, set_word, version, word, writer,
 };
@@ -18,8 +18,6 @@ use crate::{
     series::{SeriesRef, SeriesWords},
     units::Nanos,
 };
-
-const RETIRED_FLAG: u64 = ROLE_FLAG_1;
 
 /// Everything about a series except its counts.
 #[derive(Clone, Copy, Debug)]
@@ -36,8 +34,8 @@ pub(in crate::store) struct SeriesHeader {
     pub(in crate::store) clock_offset: u64,
 }
 
-/// The length of a cell for a series that later versions may overwrite, so a log gets room to grow. `rule` is `None`
-/// for a ban.
+/// The length of a cell for a series that later versions may overwrite. A ring (the buffer of a sliding log or a
+/// concurrency limit) gets room for those versions to grow. `rule` is `None` for a ban.
 pub(in crate::store) fn cell_len(
     id: CounterId,
     header: &SeriesHeader,
@@ -141,7 +139,8 @@ impl OwnedSeries {
         }
     }
 
-    /// The header under which to store this series, with the rule that the counter's `total` has recorded.
+    /// The header under which to store this series. The details of the rule are copied from `total`, the cell on which
+    /// this store decides the counter's checks.
     pub(in crate::store) fn header(&self, total: &[u64]) -> SeriesHeader {
         SeriesHeader {
             writer: self.writer,

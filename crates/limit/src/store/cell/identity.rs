@@ -70,7 +70,8 @@ pub(in crate::store) struct Identity {
 
 impl Identity {
     pub(in crate::store) fn of_cell(cell: &[u64]) -> Option<Self> {
-        let [_, _, meta, window, ..] = cell else {
+        // The window word may also hold the capacity, which `packed::window` removes.
+        let [_key_high, _key_low, meta, window, ..] = cell else {
             return None;
         };
         Some(Self {
@@ -94,13 +95,14 @@ impl Identity {
         )
     }
 
-    /// Whether changes are sent to the replicas. If not, the counter is sent only when its key moves to another node.
+    /// Whether changes are sent to the replicas. A counter with a window under 2 s is sent only when its key moves to
+    /// another node.
     pub(in crate::store) const fn is_replicated(self) -> bool {
         outbox::is_replicated(self.window)
     }
 
-    /// Whether a key's new owner may add up the counts of earlier owners and go on writing them. Bans are not sums, and
-    /// counters that are not replicated expire within seconds.
+    /// Whether a key's new owner may merge the counts of earlier owners into its own. Bans cannot be added up, and
+    /// counters that are not replicated expire too soon to be worth merging.
     pub(in crate::store) const fn is_continuable(self) -> bool {
         !matches!(self.part(), Part::Ban) && self.is_replicated()
     }
@@ -200,7 +202,7 @@ fn alignment_of(word: u64) -> Option<Alignment> {
 /// The cell's header records one number, which is normally the limit. For a bucket that number is [`Rule::ceiling`],
 /// the largest capacity of any rule that shares the bucket. The bucket's own rate and capacity are in the cell's body.
 pub(in crate::store) fn rule_of(cell: &[u64]) -> Option<Rule> {
-    let [_, _, meta, window, _, _, _, ..] = cell else {
+    let [_, _, meta, window, _capacity, _time, _role_word, ..] = cell else {
         return None;
     };
     let words = cell.get(body_range(cell)).unwrap_or_default();

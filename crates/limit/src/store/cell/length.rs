@@ -1,10 +1,15 @@
 //! Chooses the length of a *cell*: a stored slice of words, with a header and a body that holds the algorithm's counts.
 //!
-//! Each length needs its own arena (allocator), and a shard has fewer than 64 arenas. So only short bodies get their
-//! exact length, and a body of more than 34 words is rounded up to 38, 42, 46, ...
+//! Cells of each length need their own *arena* (allocator), and a hash table can address fewer than 64 arenas. Two
+//! rules keep the number of different lengths that small:
 //!
-//! The longest bodies are *rings*: the circular buffers of sliding logs and concurrency limits. A ring doubles when it
-//! is full, so it has 3, 6, 12, ... entries.
+//! - A body of more than 34 words is rounded up to 38, 42, 46, ... words. Only sliding windows with many slices, and
+//!   rings, are that long.
+//! - A *ring*, the circular buffer of a sliding log or a concurrency limit, grows only by doubling. It has 3, 6, 12,
+//!   ... entries, up to 10,000. So although a ring can be very long, it has one of only 13 sizes.
+//!
+//! Some cells store an *extra field*: a writer id or a clock offset, for replication. The field normally fits into the
+//! header. If it does not, the cell is *wide*. The field then takes one word before the body, and is rounded with it.
 
 use super::{CounterId, HEADER_WORDS, packed};
 use crate::{
@@ -15,7 +20,8 @@ use crate::{
 /// The longest body that is not rounded.
 const MAX_EXACT_BODY: usize = 34;
 const LENGTH_STEP: usize = 4;
-/// Rings of 12, 24, 48, ... entries take 38, 74, 146, ... words. This offset makes those lengths need no rounding.
+/// A rounded body is this much shorter than a multiple of [`LENGTH_STEP`], so that rings need no padding. A ring takes
+/// 3 words for each entry, plus 2. Rings of 12, 24 and 48 entries therefore take 38, 74 and 146 words.
 const STEP_OFFSET: usize = 2;
 
 const MIN_RING_ENTRIES: usize = 3;
@@ -42,8 +48,8 @@ pub(super) const fn for_body(body_len: usize) -> usize {
     rounded.saturating_add(HEADER_WORDS)
 }
 
-/// The length of a cell that has an extra field. The field fits into the header if the window and the capacity can be
-/// packed into one word. Otherwise the cell is *wide*: the field takes one more word.
+/// The length of a cell that has an extra field. The header has room for the field if the rule's window and capacity
+/// can be packed into one word. Otherwise the cell is wide.
 pub(in crate::store) const fn with_extra_field(
     id: CounterId,
     recorded_capacity: u64,
@@ -55,10 +61,13 @@ pub(in crate::store) const fn with_extra_field(
     }
 }
 
-/// Where the body ends in a wide cell that is not a sliding window's. Such a cell is rounded only if it has a ring.
+/// The length of a wide cell without the padding behind its ring. The result includes the header and the extra field.
 ///
-/// The extra field makes a ring of 38 words take 39, which rounds up to 42. The ring must not use the three spare
-/// words, or doubling it would lead to cell lengths that need further arenas.
+/// A ring of 38 words and the extra field take 39 words, which are rounded up to 42. Every longer ring gets the same 3
+/// words of padding. A ring that used them would double to a size that needs a further arena.
+///
+/// A short cell has no padding, so its length is returned unchanged. Do not pass the cell of a sliding window, which
+/// can be long without being a ring.
 #[inline]
 pub(super) const fn without_wide_ring_padding(cell_len: usize) -> usize {
     if cell_len > for_body(MAX_EXACT_BODY) {

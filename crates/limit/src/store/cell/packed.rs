@@ -8,7 +8,8 @@
 //! | 25 | Set if bits 0 to 24 are seconds |
 //! | 0 to 24 | The window's length in seconds. Otherwise a length under 33 ms in nanoseconds, or a code. |
 //!
-//! A *code* is a small number that stands for a calendar unit and time zone, or for a ban.
+//! A *code* is a small number that stands for a calendar unit and time zone, or for a ban, which has no window.
+//! Codes are below 1,000,000 and the shortest window is 1 ms, so a code cannot be mistaken for nanoseconds.
 
 const PACKED_FLAG: u64 = 1 << 63;
 const CAPACITY_SHIFT: u32 = 26;
@@ -53,8 +54,12 @@ pub(super) const fn window(word: u64) -> u64 {
 
 /// Replaces the capacity in a packed word.
 pub(super) fn with_capacity(word: u64, capacity: u64) -> u64 {
-    debug_assert!(capacity <= MAX_CAPACITY, "the cell was widened first");
-    word & !(MAX_CAPACITY << CAPACITY_SHIFT) | capacity.min(MAX_CAPACITY) << CAPACITY_SHIFT
+    debug_assert!(
+        capacity <= MAX_CAPACITY,
+        "a larger capacity needs a word of its own"
+    );
+    let other_bits = word & !(MAX_CAPACITY << CAPACITY_SHIFT);
+    other_bits | (capacity.min(MAX_CAPACITY) << CAPACITY_SHIFT)
 }
 
 /// The capacity in a word, if it is packed.

@@ -2,17 +2,17 @@
 //!
 //! Say B's series is reset at version 7. Its tombstone then rejects a delayed copy of version 7 or lower, while
 //! version 8 replaces the tombstone. In the store, a tombstone is a *cell* (a slice of words) with only a header.
+//!
+//! A *lasting* tombstone is kept for as long as the deleted counts could matter. A *brief* one is normally kept 30 s.
 
 use super::{
-    CounterId, Header, ROLE_FLAG_1, Role, TIME, TOMBSTONE_FLAG, has_flag, length,
-    recorded_capacity, role, version, word, writer,
+    BRIEF_FLAG, CounterId, Header, Role, TIME, TOMBSTONE_FLAG, has_flag, length, recorded_capacity,
+    role, version, word, writer,
 };
 use crate::units::Nanos;
 
 /// Long enough for every connected replica to receive the tombstone, and for every former replica to drop its copy.
 pub(in crate::store) const BRIEF_LIFETIME: Nanos = Nanos::from_millis(30_000);
-
-const BRIEF_FLAG: u64 = ROLE_FLAG_1;
 
 /// The wire format has no flag for a brief tombstone. Its [`Series::clock`](crate::Series::clock) is therefore sent as
 /// this value minus the remaining lifetime. No real clock comes near that, and older releases ignore a tombstone's
@@ -37,8 +37,8 @@ pub(in crate::store) struct Tombstone {
 pub(in crate::store) enum TombstoneKind {
     /// Outlasts the deleted counts, so that no copy of them can count again.
     Lasting,
-    /// The key's owner has added the series to the one that it writes, so the tombstone only has to reach the copies.
-    /// It expires after [`BRIEF_LIFETIME`], but stays while a node that may have a copy is absent.
+    /// The key's owner has moved the deleted counts into its own series. The tombstone only has to reach the stores
+    /// with a copy. It expires after [`BRIEF_LIFETIME`], but stays while a node that may have a copy is absent.
     Brief,
 }
 

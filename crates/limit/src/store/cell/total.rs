@@ -1,20 +1,30 @@
-//! Reads and writes a *total*: the cell (stored slice of words) on which a counter's checks are decided.
+//! Reads and writes a *total*: the stored counter on which checks are decided.
 //!
-//! If this store has charged 4 units and has received 5 from store B, the total holds 9. Besides the counts, it
-//! records what replication needs in order to send this store's 4:
+//! If this store has charged 4 units and has received 5 from store B, the total holds 9. This store sends its own 4 to
+//! its replicas, labelled with a *writer id* and a version.
 //!
-//! | Field | Meaning |
-//! | --- | --- |
-//! | version | Rises with each local write. A replica keeps the highest version that it has seen. |
-//! | unsent units | The units written since the counter was last sent. Many of them make sending urgent. |
-//! | explicit writer | The writer id under which the counts are sent, if that is not the store's current id |
-//! | clock lead | How far the total's clock runs ahead of the store's. See [`clock_lead()`]. |
+//! A total is a *cell*: a slice of words, with a header and then the algorithm's counts. The parent module has the full
+//! layout. This file uses these parts of the header:
+//!
+//! | Word | Field | Meaning |
+//! | --- | --- | --- |
+//! | `META` | version, flags | Each local write raises the version. A replica keeps the highest that it has seen. |
+//! | `WINDOW` | window | The window of the counter's rule |
+//! | `RECORDED_CAPACITY` | capacity | That of the rule that last charged, for code that has no rule at hand |
+//! | `TIME` | last charge | When the counter was last charged |
+//! | `ROLE_WORD` | unsent units | The units written since the counter was last sent. Many make sending urgent. |
+//! | `ROLE_WORD` | clock lead | How far the total's clock runs ahead of the store's. See [`clock_lead()`]. |
+//!
+//! Most totals are sent under the store's current writer id. Any other id is an *explicit writer*, and is stored in the
+//! cell's *extra field*. To make room for that field, the cell is normally *packed*: the capacity moves into the
+//! `WINDOW` word, and the field takes its place. If the capacity and the window do not fit into one word, the cell is
+//! *wide* instead: the field is an additional word after the header.
 
 use super::{
-    ClockLead, CounterId, FULL_SLICE_FLAG, HEADER_WORDS, Header, META, RECORDED_CAPACITY,
-    ROLE_FLAG_1, ROLE_FLAG_2, ROLE_WORD, TIME, VERSION_SHIFT, WINDOW, body_mut, body_range,
-    extra_field, has_flag, has_full_oldest_slice, init_extra_field, is_packed, length, packed,
-    recorded_capacity, set_flag, set_word, word,
+    ClockLead, CounterId, EXPLICIT_WRITER_FLAG, FULL_SLICE_FLAG, HEADER_WORDS, Header,
+    INCLUDES_FOREIGN_FLAG, META, RECORDED_CAPACITY, ROLE_WORD, TIME, VERSION_SHIFT, WINDOW,
+    body_mut, body_range, extra_field, has_flag, has_full_oldest_slice, init_extra_field,
+    is_packed, length, packed, recorded_capacity, set_flag, set_word, word,
 };
 use crate::{
     counter::{ClockReading, CounterMut, CounterRef},
@@ -23,9 +33,6 @@ use crate::{
     units::Nanos,
 };
 
-/// The total has an extra field, which holds its writer id.
-pub(super) const EXPLICIT_WRITER_FLAG: u64 = ROLE_FLAG_1;
-const INCLUDES_FOREIGN_FLAG: u64 = ROLE_FLAG_2;
 const VERSION_INCREMENT: u64 = 1 << VERSION_SHIFT;
 
 // The lower half of `ROLE_WORD` holds the unsent units, and the upper half the clock lead.
@@ -96,12 +103,14 @@ pub(in crate::store) enum Written {
 }
 
 impl Written {
-    /// A write that must be sent at once, whatever the limit.
+    /// A charge so large that it is sent at once under any limit. Like every charge, it records the rule's capacity.
     pub(in crate::store) const URGENT: Self = Self::Charge(u64::MAX);
 }
 
 /// Runs a local check or adjustment. If `update` wrote, this raises the version and adds to the unsent units (at least
-/// one). Returns the result of `update` and how soon the counter must be sent.
+/// one). Returns the result of `update` and how soon the counter must be sent, or `None` if the cell is malformed.
+///
+/// If the rule's capacity [`needs_wide_cell`], the caller must first replace a packed total with its [`widened`] copy.
 #[inline]
 pub(in crate::store) fn write<T>(
     total: &mut [u64],
@@ -123,10 +132,12 @@ pub(in crate::store) fn write<T>(
         Written::Nothing => return Some((result, Urgency::None)),
         Written::Adjustment(units) => units,
         Written::Charge(units) => {
+            // Record the two settings of the rule that can change during a counter's life. One is the capacity.
             if capacity != rule.recorded_capacity() {
                 capacity = rule.recorded_capacity();
                 set_recorded_capacity(total, capacity);
             }
+            // The other is whether a sliding window counts its oldest slice in full, instead of weighting it.
             meta &= !FULL_SLICE_FLAG;
             if has_full_oldest_slice(&rule.algorithm) {
                 meta |= FULL_SLICE_FLAG;
@@ -142,6 +153,16 @@ pub(in crate::store) fn write<T>(
     set_unsent_units(total, unsent_after);
     let urgency = Urgency::after_write(window(total), capacity, unsent_before, unsent_after);
     Some((result, urgency))
+}
+
+/// Like [`write()`], for a `change` that has no result of its own.
+pub(in crate::store) fn update(
+    total: &mut [u64],
+    rule: &Rule,
+    change: impl FnOnce(CounterMut<'_>) -> Written,
+) -> Option<Urgency> {
+    let ((), urgency) = write(total, rule, |state| ((), change(state)))?;
+    Some(urgency)
 }
 
 /// Applies another store's change. This store's own counts stay the same, and so does the version.
@@ -166,14 +187,14 @@ fn window(total: &[u64]) -> u64 {
     packed::window(word(total, WINDOW))
 }
 
-/// Records how `rule` weighs a sliding window's oldest slice, as a charge does.
+/// Records in a new total whether `rule` counts a sliding window's oldest slice in full. The flag starts out clear.
 pub(in crate::store) fn record_oldest_slice(total: &mut [u64], rule: &Rule) {
     if has_full_oldest_slice(&rule.algorithm) {
         set_flag(total, FULL_SLICE_FLAG);
     }
 }
 
-/// The caller has checked [`needs_wide_cell`].
+/// Overwrites the recorded capacity. If `capacity` [`needs_wide_cell`], the total must not be packed.
 #[cold]
 pub(in crate::store) fn set_recorded_capacity(total: &mut [u64], capacity: u64) {
     if is_packed(total) {
@@ -184,19 +205,24 @@ pub(in crate::store) fn set_recorded_capacity(total: &mut [u64], capacity: u64) 
     }
 }
 
-/// Whether a capacity is too large to be *packed* into one word with the window. A total with an explicit writer is
-/// normally packed, and must be [`widened`] before it can record such a capacity.
+/// Whether a capacity is too large for a packed total, which must then be [`widened`] before it records the capacity.
 #[inline]
 pub(in crate::store) const fn needs_wide_cell(capacity: u64) -> bool {
     capacity > packed::MAX_CAPACITY
 }
 
-/// A longer copy of a packed total, with a whole word for the capacity. `None` if the total is not packed.
+/// A wide copy of a packed total, in which the capacity has a whole word again. `None` if the total is not packed.
 pub(in crate::store) fn widened(total: &[u64]) -> Option<Vec<u64>> {
-    let writer = explicit_writer(total).filter(|_| is_packed(total))?;
+    if !is_packed(total) {
+        return None;
+    }
+    // A total is only ever packed to make room for an explicit writer.
+    let writer = explicit_writer(total)?;
     let body = total.get(body_range(total))?;
     let mut wide = [total.get(..HEADER_WORDS)?, &[writer], body].concat();
+    // Pad the copy to a standard cell length. The 1 is the writer's word.
     wide.resize(length::for_body(body.len().saturating_add(1)), 0);
+    // Writing the plain window also clears the bit that marks the cell as packed.
     set_word(&mut wide, WINDOW, window(total));
     set_word(&mut wide, RECORDED_CAPACITY, recorded_capacity(total));
     Some(wide)
@@ -204,8 +230,8 @@ pub(in crate::store) fn widened(total: &[u64]) -> Option<Vec<u64>> {
 
 // Replication state.
 
-/// A total has an explicit writer id if it goes on writing the counts of the key's previous owner, or if this store
-/// counts as a standby.
+/// The writer id of the total, unless that is the store's current id. A total has another id if it took over the id of
+/// the key's previous owner, or if this store charges the key in place of an unreachable owner.
 pub(in crate::store) fn explicit_writer(total: &[u64]) -> Option<u64> {
     has_flag(total, EXPLICIT_WRITER_FLAG).then(|| extra_field(total))
 }
@@ -233,7 +259,11 @@ pub(in crate::store) fn is_urgent(total: &[u64]) -> bool {
 }
 
 /// How far the total's clock runs ahead of the store's, in nanoseconds. It is zero unless the total has taken over
-/// another store's sliding window. If that window's 10 s slices begin at 7 s, 17 s and so on, a lead of 3 s keeps them.
+/// another store's sliding window.
+///
+/// Slices begin at multiples of the slice length, and each store has its own clock. Say the other store's 10 s slices
+/// begin when this store's clock reads 7 s, 17 s and so on. With a lead of 3 s, the total's clock reads 10 s and 20 s
+/// at those moments. The slices thus keep their boundaries.
 #[inline]
 pub(in crate::store) fn clock_lead(total: &[u64]) -> u64 {
     let bits = word(total, ROLE_WORD) >> CLOCK_LEAD_SHIFT;
@@ -251,8 +281,12 @@ pub(in crate::store) fn clock(total: &[u64], store_clock: ClockReading) -> Clock
     store_clock.ahead_by(clock_lead(total))
 }
 
-/// Whether another store's counts were added to the total, or it has replaced a tombstone. Such a total must be kept
-/// even at zero, or a copy of those counts could come back.
+/// Whether other stores may hold counts that affect this total. The total must then stay stored even if it is zero,
+/// until those counts have expired. The flag is set in two cases:
+///
+/// - Another store's counts were added to the total. Its zero may be B's charge of 5 and this store's refund of 5.
+///   Without the total, the refund would be lost and B's charge would count again.
+/// - The total replaced the record of a reset. Its version is now what rejects late copies of the deleted counts.
 pub(in crate::store) fn includes_foreign(total: &[u64]) -> bool {
     has_flag(total, INCLUDES_FOREIGN_FLAG)
 }

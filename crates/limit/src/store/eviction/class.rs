@@ -1,10 +1,15 @@
 //! Classifies a stored *cell* by what its eviction would lose: nothing, some usage, or an exhausted limit.
 //!
-//! Say this store has charged a counter 4 units, and store B has charged it 5. There is a cell for the *total* of 9, on
-//! which checks are decided, and a cell for B's 5, a *foreign series*. If B's series is deleted, a *tombstone* cell
-//! replaces it, so that a late copy of the series does not count again.
+//! Say this store has charged a counter 4 units, and store B has charged it 5. There are three kinds of cell:
 //!
-//! A cell is judged under the rule that last charged it. A ban's cell has no rule.
+//! | Cell | Holds | Its times are on |
+//! | --- | --- | --- |
+//! | The *total* | The sum of 9, on which checks are decided | This store's clock, possibly shifted |
+//! | A *foreign series* | A copy of B's 5 | The clock of B, its *writer* |
+//! | A *tombstone* | A record that B's series is deleted, which rejects late copies of it | This store's clock |
+//!
+//! A cell records the rule that last charged it, and is judged under that rule. A total or a foreign series can also
+//! hold a ban instead of counts. Such a cell has no rule.
 
 use crate::{
     algorithm::admission::Usage as _,
@@ -36,8 +41,9 @@ pub(in crate::store) enum EvictionClass {
         /// The time of the last charge, by which equally used cells are ranked.
         updated_at: Nanos,
     },
-    /// A counter at its limit, an active ban, or a tombstone that the replicas must receive.
-    Protected {
+    /// A counter at its limit, which is evicted only as a last resort. An active ban ranks here too, and so does a
+    /// tombstone that the replicas must still receive.
+    AtLimit {
         /// The time until the counter has room for one unit, the ban ends, or the tombstone expires.
         recovers_after: Nanos,
     },
@@ -64,19 +70,21 @@ impl EvictionClass {
             return Self::Empty;
         };
         match tombstone.kind {
+            // A reset leaves a lasting tombstone. Its expiry is so late that the deleted counts have expired by then.
             TombstoneKind::Lasting if tombstone.expiry <= now => Self::Empty,
             TombstoneKind::Lasting => Self::Tombstone,
-            // The deleted series was added to another. A replica that got the sum alone would count it twice.
-            TombstoneKind::Brief if cell::is_unsent(cell) => Self::Protected {
+            // A brief tombstone is left when this store moves B's 5 units into its own counts, and then sends 9 instead
+            // of 4. A replica that received the 9 without the tombstone would keep B's 5 too, and count 14.
+            TombstoneKind::Brief if cell::is_unsent(cell) => Self::AtLimit {
                 recovers_after: tombstone.expiry.saturating_sub(now),
             },
-            // Even after its expiry, this is needed while a node that is down may return with the series. The store's
-            // maintenance drops it once the membership is stable.
+            // A brief tombstone expires after only 30 s, when a node that is down may still return with B's series.
+            // So expiry does not make it empty. A background task drops it once no node is missing.
             TombstoneKind::Brief => Self::Tombstone,
         }
     }
 
-    /// Whether [`of`](Self::of) gives `Empty`. For a foreign series, this needs neither its usage nor a lookup.
+    /// Whether [`of`](Self::of) gives `Empty`. This is faster for a foreign series, where only the expiry matters.
     pub(in crate::store) fn is_empty(table: &Table, cell: &[u64], at: ClockReading) -> bool {
         if let Some(series) = foreign::read(cell)
             && let Some(rule) = cell::rule_of(cell)
@@ -93,18 +101,16 @@ impl EvictionClass {
         let Some(rule) = cell::rule_of(cell) else {
             return Self::of_ban(state.words, at.now);
         };
-        // The times in a total are on its own clock, which may run ahead of the store's.
+        // A total that took over another store's sliding window keeps that window's slice boundaries. It does so by
+        // running its clock ahead of this store's, by its *clock lead*. For all other totals the lead is zero.
         let total_at = total::clock(cell, at);
         let usage = CounterUsage::at(&rule, state, total_at);
         if usage.used() == 0 && !may_hide_a_refund(cell, &rule, state, total_at) {
             return Self::Empty;
         }
         let clock_lead = Nanos::new(total::clock_lead(cell));
-        Self::of_usage(
-            &usage,
-            rule.capacity(),
-            state.updated_at.saturating_sub(clock_lead),
-        )
+        let local_updated_at = state.updated_at.saturating_sub(clock_lead);
+        Self::of_usage(&usage, rule.capacity(), local_updated_at)
     }
 
     /// The class of a foreign series, ignoring the other series of its counter.
@@ -120,8 +126,8 @@ impl EvictionClass {
             return Self::Empty;
         }
         let local_updated_at = to_local_clock(series, series.updated_at);
-        // A series with a refund gives no meaningful usage without the series whose charge it refunds. It counts as
-        // unused, so it stays until memory is full.
+        // If B refunds a charge that C made, B's series has a negative count. Its usage means nothing without C's
+        // series. It ranks as unused, but not as empty, so that it stays until memory is full.
         if has_negative_count(&rule, series) {
             return Self::BelowLimit {
                 used: 0,
@@ -129,8 +135,8 @@ impl EvictionClass {
                 updated_at: local_updated_at,
             };
         }
-        // A fixed window is read on this store's clock, the only one that can be converted to the Unix times in its
-        // words. The other algorithms store the writer's times, and are read on its clock.
+        // Most algorithms store times on the writer's clock, so they need the writer's `now`. A fixed window stores
+        // Unix times instead. It needs the local `now`, because `at` can convert only local times to Unix time.
         let (updated_at, now) = match &rule.algorithm {
             Algorithm::FixedWindow(_) => (local_updated_at, at.now),
             Algorithm::SlidingWindow(_)
@@ -140,6 +146,7 @@ impl EvictionClass {
             | Algorithm::Concurrency(_) => (series.updated_at, writer_now),
         };
         let state = CounterRef {
+            // This is the number as the cell stores it. For a bucket, it can exceed the rule's `capacity`.
             recorded_capacity: rule.recorded_capacity(),
             updated_at,
             words: series.words,
@@ -148,11 +155,12 @@ impl EvictionClass {
         Self::of_usage(&usage, rule.capacity(), local_updated_at)
     }
 
-    /// An active ban is protected. Afterwards its level (the number of recent bans, which decays) counts as usage.
+    /// An active ban ranks like a counter at its limit. An ended ban still has a *level*: the number of recent bans,
+    /// which makes the next ban longer. The level counts as usage until it has decayed to zero.
     pub(in crate::store) fn of_ban(words: &[u64], now: Nanos) -> Self {
         let recovers_after = ban::remaining(words, now);
         if recovers_after > Nanos::ZERO {
-            return Self::Protected { recovers_after };
+            return Self::AtLimit { recovers_after };
         }
         match ban::level(words, now) {
             0 => Self::Empty,
@@ -173,15 +181,18 @@ impl EvictionClass {
                 updated_at,
             };
         }
-        Self::Protected {
+        Self::AtLimit {
             recovers_after: usage.wait_until_within(limit.saturating_sub(1)),
         }
     }
 }
 
-/// Whether a total of zero may be the sum of a charge and its refund: B's +5 and this store's -5, or a refund that has
-/// not been replicated yet. Other stores still have the charge and would send it back, so the total must stay until the
-/// charge expires.
+/// Whether a total of zero may hold a refund that must not be lost. There are two such cases:
+///
+/// - B charged 5 and this store refunded them. Without the total, B's charge would count again.
+/// - This store charged 5 and refunded them, but has not sent the refund yet. The replicas would keep the charge.
+///
+/// In both cases, the total is needed only until the charge would have expired.
 fn may_hide_a_refund(
     cell: &[u64],
     rule: &Rule,

@@ -80,7 +80,7 @@ fn check_order(
     };
     let empty = |usage: &EvictionClass| matches!(usage, EvictionClass::Empty);
     let below = |usage: &EvictionClass| matches!(usage, EvictionClass::BelowLimit { .. });
-    let full = |usage: &EvictionClass| matches!(usage, EvictionClass::Protected { .. });
+    let full = |usage: &EvictionClass| matches!(usage, EvictionClass::AtLimit { .. });
     if !evicted(below).is_empty() {
         prop_assert!(kept(empty).is_empty(), "empty cells are evicted first");
     }
@@ -112,7 +112,7 @@ fn rank(usage: EvictionClass) -> (u64, Nanos) {
             limit,
             updated_at,
         } => (used * 60 / limit, updated_at),
-        EvictionClass::Empty | EvictionClass::Tombstone | EvictionClass::Protected { .. } => {
+        EvictionClass::Empty | EvictionClass::Tombstone | EvictionClass::AtLimit { .. } => {
             panic!("not below its limit")
         }
     }
@@ -120,7 +120,7 @@ fn rank(usage: EvictionClass) -> (u64, Nanos) {
 
 fn recovery(usage: EvictionClass) -> Nanos {
     match usage {
-        EvictionClass::Protected { recovers_after } => recovers_after,
+        EvictionClass::AtLimit { recovers_after } => recovers_after,
         EvictionClass::Empty | EvictionClass::Tombstone | EvictionClass::BelowLimit { .. } => {
             panic!("not at its limit")
         }

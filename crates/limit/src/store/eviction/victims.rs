@@ -5,8 +5,10 @@
 //! recover first, and the *dirty* keys, which were written after the scan and may be below their limit. It stores keys
 //! rather than locations, because a counter's storage *cells* move.
 //!
-//! Invariant: every cell whose key is not dirty stays at its limit until its time in the queue
-//! or, if it is not queued, at least until the *horizon*, the latest time in the queue.
+//! The *horizon* is the latest recovery time in the queue.
+//!
+//! Invariant: a key that is not dirty stays at its limit until its time in the queue. If it is not queued, it stays at
+//! its limit at least until the horizon.
 
 use crate::{key::KeyHash, units::Nanos};
 
@@ -65,6 +67,7 @@ impl VictimCache {
             .is_none_or(|(recovers_at, _)| *recovers_at <= now)
     }
 
+    /// Adds a dirty key. The caller must first check that the list is not full.
     pub(super) fn mark_dirty(&mut self, key: KeyHash) {
         if self.dirty.last() != Some(&key) {
             self.dirty.push(key);
@@ -95,7 +98,8 @@ impl VictimCache {
         self.dirty = dirty;
     }
 
-    /// Takes the entry that recovers first.
+    /// Takes the entry that recovers first. A key that was queued again keeps its old entry too, so the caller must
+    /// check that the entry is still true.
     pub(super) fn pop(&mut self) -> Option<(Nanos, KeyHash)> {
         self.queue.pop()
     }

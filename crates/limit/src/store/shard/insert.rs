@@ -1,9 +1,12 @@
-//! Adds *cells* (stored slices of words) to a shard, or moves them to longer ones, within the memory budget.
+//! Adds *cells* (stored slices of words) to a shard, or moves them to longer cells, within the memory budget.
 //!
-//! The cell on which a counter's checks are decided is its *total*. A new total also needs a first version, because a
-//! replica keeps only the highest version that it has seen. Say a counter is evicted at version 50, and is then charged
-//! again. If it restarted at version 1, the replicas would ignore it. So a new total starts above every version of a
-//! removed total.
+//! The cell on which a counter's checks are decided is its *total*. Other cells hold a *series*, which is a read-only
+//! copy of some store's counts, or record that a series was deleted.
+//!
+//! This store sends the counts of a total to its replicas under a *writer id* and a version. For each id, a replica
+//! keeps only the highest version that it has seen. Say a total is evicted at version 50, and its key is charged again.
+//! If the new total started at version 1, the replicas would ignore it. So the table remembers the highest version of
+//! any removed total, its *version floor*, and a new total starts above that floor.
 
 use super::{Shard, room};
 use crate::{
@@ -31,9 +34,10 @@ pub(in crate::store) fn empty_total(
     mut new: NewTotal,
 ) -> &mut [u64] {
     let key = new.id.key;
-    // The store's current writer id need not be stored.
+    // A total that names no writer id is sent under the store's usual id for the key, so that id need not be stored.
+    let usual_writer = || shard.writer_ids.as_holder(key);
     new.explicit_writer
-        .take_if(|writer| *writer == shard.writer_ids.as_holder(key));
+        .take_if(|writer| *writer == usual_writer());
     let cell_len = new.cell_len();
     // Evicting a total may raise the version floor, so eviction comes before the version is chosen.
     room::make(shard, now, cell_len);
@@ -43,8 +47,10 @@ pub(in crate::store) fn empty_total(
     shard.table.cell_mut(handle).unwrap_or_default()
 }
 
-/// The microseconds since the shard first counted, or the lowest version that no removed total has used if that is
-/// greater. Counting from the clock's origin, which may be distant, could use up the 48 bits of a version.
+/// The version at which a new total starts. It is always above the version floor, which is what replicas rely on.
+///
+/// It is also at least the number of microseconds for which the shard has been counting, so first versions follow the
+/// time of creation. The monotonic clock itself is not used, because a distant origin could exceed a version's 48 bits.
 fn first_version(shard: &Shard, counting_for: Nanos) -> u64 {
     let lowest_unused = shard.table.version_floor().saturating_add(1);
     lowest_unused.max(counting_for.as_nanos() / NANOS_PER_MICROSECOND)
@@ -62,7 +68,7 @@ pub(in crate::store) fn cell_with(
     add_to_table(shard, key, cell_len, init);
 }
 
-/// Adds read-only counts that no later version will replace, so their cell needs no room to grow.
+/// Adds a series that no later version will overwrite. Unlike other series, it gets no spare room for more entries.
 pub(in crate::store) fn immutable_series(
     shard: &mut Shard,
     now: Nanos,
@@ -70,6 +76,7 @@ pub(in crate::store) fn immutable_series(
     header: &SeriesHeader,
     words: &[u64],
 ) {
+    // Every series has one extra field, for the offset between its writer's clock and the local clock.
     let cell_len = length::with_extra_field(id, header.recorded_capacity, words.len());
     cell_with(shard, now, id.key, cell_len, |cell| {
         foreign::init(cell, id, header, words);
@@ -78,7 +85,8 @@ pub(in crate::store) fn immutable_series(
 
 /// Moves a total's *ring* (the entries of a sliding log or a concurrency limit) to a cell with a longer body.
 ///
-/// Never evicts a counter at its limit. A ring that cannot grow merges its two oldest entries at the next charge.
+/// Growth is optional, so it is not worth evicting a counter at its limit. If there is no other way to make room, the
+/// ring keeps its size. The next charge then merges the two oldest entries.
 pub(in crate::store) fn grow_ring(shard: &mut Shard, now: Nanos, id: CounterId, body_len: usize) {
     let Some(old_total) = shard.table.total(id) else {
         return;
@@ -104,6 +112,8 @@ pub(in crate::store) fn grow_ring(shard: &mut Shard, now: Nanos, id: CounterId, 
     log::copy_to(ring.words, &mut entries);
     let replication_state = ReplicationState::of(old_total);
 
+    // Removing the old total first keeps it from being chosen for eviction. It also leaves room for a cell of the same
+    // size, in case the longer cell does not fit.
     shard.table.remove_total(id);
     let can_grow = room::make_for_optional(shard, now, grown.cell_len());
     let new_total = empty_total(shard, now, if can_grow { grown } else { same_size });
@@ -111,13 +121,17 @@ pub(in crate::store) fn grow_ring(shard: &mut Shard, now: Nanos, id: CounterId, 
     log::copy_to(&entries, cell::body_mut(new_total));
 }
 
-/// Moves a total to a longer cell if `capacity` is too large for its header. Returns whether the total moved.
+/// Makes sure that a counter's total can record a rule's `capacity`. Returns whether the total moved to a longer cell.
+///
+/// A total that stores a writer id saves space by keeping the capacity in 37 bits. For a larger capacity it must be
+/// *widened*: copied to a cell in which the capacity has a whole word.
 #[inline]
 pub(in crate::store) fn widen_for(shard: &mut Shard, id: CounterId, capacity: u64) -> bool {
     total::needs_wide_cell(capacity) && widen(shard, id)
 }
 
-/// Evicts nothing, because the caller is about to write this counter. The next write reclaims the memory.
+/// Widens a total, unless its capacity has a whole word already. This evicts nothing, because the caller is about to
+/// write the counter. If the budget is exceeded as a result, the next write evicts to make up for it.
 #[cold]
 fn widen(shard: &mut Shard, id: CounterId) -> bool {
     let Some(wide) = shard.table.total(id).and_then(total::widened) else {

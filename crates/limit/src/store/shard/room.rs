@@ -1,18 +1,24 @@
 //! Keeps a shard within the store's memory budget: tests whether a new *cell* (a stored slice of words) fits, and
 //! evicts if it does not. The `eviction` module chooses the victims.
 //!
-//! When memory is short, the store calls [`reclaim`] on its shards in rotation before a write. If a new cell still does
-//! not fit, the writing shard evicts its own cells, as far as the cell's [`Priority`] allows:
+//! All shards share one budget, whose last 1/64 is *headroom*. A shard may grow into whatever the other shards leave
+//! free, but never beyond [`MAX_SHARD_BYTES`]. `Shard::max_bytes` is the smaller of those two bounds.
+//!
+//! Once the headroom is in use, the store calls [`reclaim`] on its shards in rotation before a write. If a new cell
+//! still does not fit, the writing shard evicts its own cells, as far as the cell's [`Priority`] allows:
 //!
 //! | Priority | Examples | Function | Evicts counters at their limit |
 //! | --- | --- | --- | --- |
 //! | `Required` | A new counter, received counts | [`make`] | If there are no others |
-//! | `Optional` | A tombstone, a longer sliding log | [`make_for_optional`] | Never |
+//! | `Optional` | The record of a reset, a longer sliding log | [`make_for_optional`] | Never |
 //!
-//! Removing a cell does not free its memory at once. [`Shard::trim`] does that.
+//! Two things affect a shard's size during eviction:
 //!
-//! `INV-BUDGET`: allocated memory stays within the budget, except while an index is resized, or by one cell for each
-//! shard that inserts or widens one at the same moment.
+//! - Removing a cell does not free its memory at once. [`Shard::trim`] does that.
+//! - If only counters at their limit are left, the evictor allocates a *victim cache*, a list of the next to evict.
+//!
+//! `INV-BUDGET`: allocated memory stays within the budget, with two brief exceptions. A hash index that is being
+//! resized exists twice. And shards do not wait for each other, so each may add one cell to the same free space.
 
 use super::{MAX_SHARD_BYTES, Shard, slots::MemoryPressure};
 use crate::{
@@ -32,7 +38,7 @@ pub(super) fn fits_alone(shard: &Shard, cell_len: usize) -> bool {
     table.saturating_add(size_of::<Shard>()) <= shard.max_bytes(Priority::Optional)
 }
 
-/// Whether the shard can take this many more bytes without causing an eviction, now or at the next write.
+/// Whether the shard can take this many more bytes without using the headroom, which would make the next write evict.
 pub(in crate::store) fn can_grow_by(shard: &Shard, bytes: usize) -> bool {
     shard.budget.has_free(bytes) && shard.bytes().saturating_add(bytes) <= MAX_SHARD_BYTES
 }
@@ -52,6 +58,7 @@ pub(in crate::store) fn make(shard: &mut Shard, now: Nanos, cell_len: usize) {
         shard.evictor(now).evict();
         debug_assert!(shard.table.len() < cells_before, "an eviction frees a cell");
         if shard.table.len() == 0 {
+            // An empty shard has no victims, so the cache's memory can be freed too.
             shard.victim_cache = None;
         }
         if !fits(shard, cell_len, Priority::Required) {
@@ -77,18 +84,25 @@ pub(in crate::store) fn make_for_optional(shard: &mut Shard, now: Nanos, cell_le
 /// Call this after removing cells, and before inserting one in their place. If the new cell does not fit, this frees
 /// the removed cells' memory now, so that the insertion need not evict.
 pub(in crate::store) fn reuse_removed(shard: &mut Shard, cell_len: usize) {
+    // If the shard is not trimmed below, background maintenance sees this flag and trims it later.
     shard.needs_trim = true;
     if !fits(shard, cell_len, Priority::Required) {
         shard.trim();
     }
 }
 
-/// Evicts one batch of counters and returns their memory to the budget. If all counters are at their limit, they are
-/// evicted only under [`Victims::Any`].
+/// Evicts counters to return memory to the shared budget.
+///
+/// Normally this evicts one batch of counters that are below their limit. If the shard has none, and `victims` is
+/// [`Victims::Any`], it evicts counters at their limit until the shard has shrunk.
+///
+/// The result says what the shard held, and not whether memory was freed. After many `AllAtLimit` results in a row, the
+/// caller concludes that the whole store holds nothing else, and starts to pass `Victims::Any`.
 pub(in crate::store) fn reclaim(shard: &mut Shard, now: Nanos, victims: Victims) -> ReclaimOutcome {
     if shard.table.len() == 0 {
         shard.victim_cache = None;
         shard.trim();
+        // An empty shard says nothing about the counters in the other shards.
         return ReclaimOutcome::Inconclusive;
     }
     let bytes_before = shard.bytes();
@@ -97,7 +111,8 @@ pub(in crate::store) fn reclaim(shard: &mut Shard, now: Nanos, victims: Victims)
     if has_evicted {
         return ReclaimOutcome::EvictedBelowLimit;
     }
-    // The scan may have allocated a cache of victims, for which the evictions must also make up.
+    // All counters are at their limit. The attempt above may have allocated a victim cache, so one eviction is not
+    // always enough to make the shard smaller than it was.
     while victims == Victims::Any && shard.table.len() > 0 && shard.bytes() >= bytes_before {
         shard.evictor(now).evict();
         shard.trim();

@@ -327,6 +327,6 @@ fn an_exhausted_smaller_tier_is_at_its_limit() {
             .map(|(_, cell)| EvictionClass::of_total(cell, at))
             .collect();
         let recovers_after = Nanos::new(SECOND);
-        assert_eq!(usages, [EvictionClass::Protected { recovers_after }]);
+        assert_eq!(usages, [EvictionClass::AtLimit { recovers_after }]);
     }
 }

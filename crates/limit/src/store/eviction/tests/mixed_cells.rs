@@ -114,7 +114,7 @@ fn check_order(
 ) -> Result<(), TestCaseError> {
     let others = before.iter().filter(|((key, _, _), _)| *key != written);
     let (kept, evicted): (Vec<_>, Vec<_>) = others.partition(|(id, _)| after.contains_key(*id));
-    let is_full = |usage: &EvictionClass| matches!(usage, EvictionClass::Protected { .. });
+    let is_full = |usage: &EvictionClass| matches!(usage, EvictionClass::AtLimit { .. });
     let is_empty = |usage: &EvictionClass| *usage == EvictionClass::Empty;
     for (_, lost) in &evicted {
         for (_, stayed) in &kept {
