@@ -1,7 +1,7 @@
 //! The counting algorithms. Each has a `merge` submodule that combines the counts of several nodes.
 //!
 //! An algorithm is a set of pure functions on a counter's state, which it borrows as a [`CounterRef`] or a
-//! [`CounterMut`]. The store owns the state, and `counter` dispatches from a rule to its algorithm.
+//! [`CounterMut`]. The store owns the state, and `crate::counter` dispatches from a rule to its algorithm.
 //!
 //! | Module | Algorithms |
 //! | --- | --- |
@@ -25,7 +25,8 @@ use crate::{rule::Rule, units::Nanos};
 /// A counter's state, borrowed for reading.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CounterRef<'a> {
-    /// The [`Rule::recorded_capacity`] of the rule that last charged the counter.
+    /// The capacity of the rule that last charged the counter, or its ceiling for a bucket. See
+    /// [`Rule::recorded_capacity`].
     pub(crate) recorded_capacity: u64,
     /// The time of the last charge. A bucket's refunds and merges advance it too.
     pub(crate) updated_at: Nanos,

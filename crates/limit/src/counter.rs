@@ -34,8 +34,9 @@ pub(crate) struct ClockReading {
 }
 
 impl ClockReading {
-    /// The same instant on a monotonic clock that is ahead by `nanos`. Only for a sliding window, which ignores Unix
-    /// time.
+    /// The same instant on a monotonic clock that is ahead by `nanos`. A sliding window that was taken over from
+    /// another node runs on such a clock, to keep that node's slice boundaries. Unix time is not corrected, so no other
+    /// algorithm may use this.
     pub(crate) const fn ahead_by(self, nanos: u64) -> Self {
         Self {
             now: self.now.saturating_add(Nanos::new(nanos)),
@@ -219,7 +220,7 @@ pub(crate) fn charge(
         }
         Algorithm::FixedWindow(params) => {
             let usage = fixed_usage(params, counter.view(), clock);
-            // A rule with an *overdraft* also counts refused requests. Its count can exceed the limit, so cap it here.
+            // A rule with an *overdraft* also counts refused requests, so only `MAX_UNITS` bounds its count.
             let units = match rule.has_overdraft() {
                 true => units.min(MAX_UNITS.saturating_sub(usage.used())),
                 false => units,
@@ -249,8 +250,8 @@ pub(crate) fn charge_adjustment(
     }
 }
 
-/// Refunds the charge at `position`, which is at most `max_age` old, down to zero. Returns whether the state
-/// changed; it does not if the charge has expired or was never made.
+/// Refunds the charge at `position`. The charge is at most `max_age` old. No count goes below zero. Returns whether the
+/// state changed; it does not if the charge has expired or was never made.
 pub(crate) fn refund_by_position(
     rule: &Rule,
     counter: CounterMut<'_>,

@@ -1,9 +1,9 @@
 //! Makes leaky buckets refuse a check whose turn would come later than its caller accepts.
 //!
-//! The check's rule *sets aside* (withholds) the part of the queue beyond the accepted delay. At 10
-//! units per second and a `max_delay` of 500 ms, at most 5 units may be ahead of the check. The
-//! node that decides the key thus refuses atomically and charges nothing. Charging and then
-//! refunding would not do: if B queued behind A meanwhile, A's refund would give the next caller B's turn.
+//! The check's rule *sets aside* (withholds) the part of the queue beyond the accepted delay. At 10 units per second
+//! and a `max_delay` of 500 ms, at most 5 units may be ahead of the check. The node that decides the key thus refuses
+//! atomically and charges nothing. Charging and then refunding would not do. If a second request queued up before the
+//! refund, a third request would be given the same turn as the second.
 
 use smallvec::SmallVec;
 
@@ -62,7 +62,8 @@ impl DelayCap {
             if verdict.outcome == Outcome::Refuse(Reason::SetAside) {
                 verdict.outcome = Outcome::Refuse(Reason::QueueFull);
             }
-            // A fallback may have decided with only a share of the queue, so its `remaining` stays.
+            // If the key's owner was unreachable, a fallback on this node may have decided with only a fraction of the
+            // queue. Its `remaining` then stays.
             if verdict.is_allowed() && limit.decided_by != DecidedBy::Fallback {
                 verdict.remaining = limit.rule.open_capacity().saturating_sub(verdict.used);
             }

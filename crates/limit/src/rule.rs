@@ -5,9 +5,11 @@
 //! | Number | Meaning | Token bucket of 60 a minute, burst 10 |
 //! | --- | --- | --- |
 //! | limit | The units for each window | 60 |
-//! | [capacity](Rule::capacity) | The most units admitted at once; except in a bucket, the limit | 10 |
+//! | [capacity](Rule::capacity) | The most units admitted at once | 10 |
 //! | [open capacity](Rule::open_capacity) | The capacity that this check may use | 8, if 2 are set aside |
 //! | [ceiling](Rule::ceiling) | The largest capacity of the rules that share a bucket | 100, if a paid plan has that |
+//!
+//! Only a token or leaky bucket can have a capacity that differs from its limit.
 //!
 //! Invariant: a rule's parameters are within their bounds. The policy compiler and the wire decoder validate them.
 
@@ -34,12 +36,17 @@ pub struct Rule {
     pub enforcement: Enforcement,
     /// The ban for too many reported failures, if the limit has one.
     pub ban: Option<Ban>,
-    /// The most that a bucket may hold. A limit's *tiers* (its values for different callers) can charge the same
-    /// bucket, so this is their largest capacity: with tiers of 60 and 600, both rules have a ceiling of 600.
+    /// For a token or leaky bucket, the usage up to which the bucket remembers charges when its rule changes.
     ///
-    /// If tiers of different rates have that largest capacity, the ceiling is one more, so that the bucket can tell a
-    /// switch of tiers from an edited limit. A fixed window uses the field only to mark
-    /// [an overdraft](Self::with_overdraft).
+    /// A limit can have *tiers*: different numbers for different callers, such as 60 on a free plan and 600 on a paid
+    /// one. A caller that changes plans keeps its bucket. Both rules therefore have the largest capacity, 600, as their
+    /// ceiling, so that the free rule does not cut the paid usage down to 60.
+    ///
+    /// Two special values also serve as markers:
+    /// - The largest capacity plus one means that several tiers have that capacity, at different rates. A bucket needs
+    ///   to know this when its rate changes while its capacity stays the largest. With the marker, the caller has
+    ///   switched tiers. Without it, an operator has edited the limit.
+    /// - In a fixed window, `u64::MAX` marks [an overdraft](Self::with_overdraft).
     pub ceiling: u64,
 }
 
@@ -56,12 +63,12 @@ impl Rule {
         }
     }
 
-    /// An epoch-aligned fixed window with an *overdraft*: it also counts the checks that it refuses, as Envoy expects,
-    /// up to 2^53.
+    /// An epoch-aligned fixed window with an *overdraft*: it also counts the checks that it refuses, as Envoy expects.
+    /// The count stops at 2^53.
     ///
-    /// The store counts every check and refuses none. The node that received the check refuses it instead, with
-    /// [`enforce_overdraft`](Self::enforce_overdraft). Inside the cluster, a check is thus still charged exactly if it
-    /// is admitted.
+    /// Elsewhere, a refused check is never charged. To keep that true for the store that holds the counter, the store
+    /// admits and charges every check of this rule. The node that received the check then turns the store's verdict
+    /// into a refusal if needed, with [`enforce_overdraft`](Self::enforce_overdraft).
     #[must_use]
     pub fn with_overdraft(limit: u32, window: Window) -> Self {
         Self {
@@ -113,6 +120,7 @@ impl Rule {
         let Algorithm::FixedWindow(window) = &self.algorithm else {
             return false;
         };
+        // Besides the time zone, a `Zone` holds the custom start of the periods, such as the 15th of the month.
         match window.alignment {
             Alignment::Calendar(_, zone) => zone.period_start().is_some(),
             Alignment::Epoch(_) => false,
@@ -129,8 +137,11 @@ impl Rule {
         Some(end.saturating_sub(unix))
     }
 
-    /// The value that a counter records when this rule charges it: a bucket's ceiling, or otherwise the capacity.
-    /// Eviction and replication have no rule at hand, and a bucket compares the value to notice a lowered limit.
+    /// The size that is stored with a counter when this rule charges it: the ceiling for a bucket, and the capacity
+    /// otherwise.
+    ///
+    /// Eviction and replication have no rule at hand, so they read the counter's size from there. A bucket also
+    /// compares the stored ceiling with the rule's, to notice that an edit has changed it.
     pub(crate) const fn recorded_capacity(&self) -> u64 {
         match &self.algorithm {
             Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => self.ceiling,

@@ -1,7 +1,8 @@
 //! Decides whether a cost fits and computes the verdict, in the same way for every algorithm.
 //!
 //! A cost fits if `used + cost <= open_capacity`, which is the capacity minus the share set aside for other callers. A
-//! zero cost is always admitted, and so is any cost under a rule with an *overdraft*, which counts beyond its limit.
+//! zero cost is always admitted. So is any cost under a rule with an *overdraft*, which counts beyond its limit;
+//! [`Rule::enforce_overdraft`] refuses such a check later.
 //!
 //! Invariants: `0 <= remaining <= capacity`; a request that fits is admitted (P9 in `docs/guarantees.md`);
 //! `retry_after` is the wait for a request of the same cost.
@@ -86,6 +87,7 @@ impl Admission {
             room.map(|room| usage.wait_until_within(room))
         };
         let used = usage.used();
+        // `more_after` is the wait until `remaining` grows by one.
         let one_less = used.min(self.open_capacity).saturating_sub(1);
         Verdict {
             outcome,
@@ -94,6 +96,7 @@ impl Admission {
             retry_after,
             more_after: usage.wait_until_within(one_less),
             reset_after: usage.wait_until_empty(),
+            // The caller fills in these two where its algorithm has them.
             delay: Nanos::ZERO,
             charged_slice: 0,
         }

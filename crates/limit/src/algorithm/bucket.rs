@@ -1,18 +1,22 @@
-//! Token and leaky buckets. The *level* is the used capacity: it rises with each charge and drains at `limit / window`.
+//! Reads and charges token and leaky buckets.
 //!
-//! The token bucket admits while the level stays within its capacity. The leaky bucket also delays each request until
-//! the level below it has drained. These are the two forms of the generic cell rate algorithm (ITU-T I.371).
+//! A bucket stores its *level*, the capacity in use. The level rises with each charge, and drains at `limit` units per
+//! window. Levels are measured in [`Parts`], which are fractions of a unit, so that draining needs no rounding.
 //!
-//! *Tiers* (a limit's values for different callers, such as a free and a paid plan) can share a bucket. The *ceiling*
-//! is their largest capacity, and a level above it is *debt*.
+//! The token bucket admits a request if the level stays within the capacity. The leaky bucket also delays the request
+//! until the level below it has drained. These are the two forms of the generic cell rate algorithm (ITU-T I.371).
 //!
-//! This file reads and charges a bucket. [`layout`] says how it is stored, and [`refund`] takes charges back.
+//! A *tier* is a limit and a capacity for some callers, such as those on a free plan. A caller that changes plans keeps
+//! its bucket, so one tier may read a level that another tier wrote. [`tier_switch`] computes what the new tier sees.
+//! The largest capacity of all tiers is the bucket's *ceiling*. A charge that is added after the check can push the
+//! level above the ceiling, and the part above is *debt*.
 //!
 //! Invariants:
-//! - The state records usage, not the remaining capacity. If the limit is edited, the new rate applies to all the time
-//!   since the last charge. A lowered ceiling clamps the level, but debt is preserved.
-//! - A caller gains nothing by switching to another tier and back. After a downgrade, the larger tier's usage stops
-//!   counting beyond the smaller capacity within a window. See [`tier_switch`].
+//! - The bucket stores usage, not the remaining capacity. If an operator edits the limit, the new rate applies to all
+//!   the time since the last charge. If the edit lowers the ceiling, the level is cut to the new ceiling plus any debt.
+//! - A caller gains nothing by switching to another tier and back.
+//!
+//! [`layout`] says how a bucket is stored, and [`refund`] takes charges back.
 
 mod history;
 mod layout;
@@ -38,7 +42,7 @@ pub(crate) struct BucketUsage {
     /// How far the clock has gone back since the last write. Nothing drains until it catches up, so every wait includes
     /// this.
     clock_regression: Nanos,
-    /// Set if another tier wrote the bucket last.
+    /// Set if the last write was made under another tier than that of `params`.
     switch: Option<TierSwitch>,
 }
 
@@ -103,6 +107,7 @@ impl admission::Usage for BucketUsage {
 /// The level at the last write. If the ceiling has been lowered since, it clamps the level, except for the debt.
 fn stored_level_under_ceiling(params: &BucketParams, counter: CounterRef<'_>) -> Parts {
     let level = layout::level_of(counter.words);
+    // For a bucket, the recorded capacity is the ceiling at the last write.
     let stored_ceiling = counter.recorded_capacity;
     if params.ceiling >= stored_ceiling {
         return level;
@@ -111,13 +116,13 @@ fn stored_level_under_ceiling(params: &BucketParams, counter: CounterRef<'_>) ->
     level.min(params.to_parts(params.ceiling).saturating_add(debt))
 }
 
-/// Adds `units` without checking the limit. Returns the charge's [`position`], by which a refund finds it.
+/// Adds `units` without checking the limit. Returns the charge's [`position`], a number by which a refund finds it.
 pub(crate) fn charge(params: BucketParams, counter: CounterMut<'_>, now: Nanos, units: u64) -> u64 {
     WriteBase::for_check(params, counter.view(), now, units).charge(counter, units)
 }
 
-/// Like [`charge`], for an *adjustment*: a change after the check. `params` date from the check and may be outdated, so
-/// the bucket keeps its stored ones.
+/// Like [`charge`], for an *adjustment*: a charge or refund that follows an earlier check. `params` date from that
+/// check and may be outdated, so the bucket keeps its stored tier.
 pub(crate) fn charge_adjustment(
     params: BucketParams,
     counter: CounterMut<'_>,
@@ -127,33 +132,38 @@ pub(crate) fn charge_adjustment(
     WriteBase::for_adjustment(params, counter.view(), now, units).charge(counter, units);
 }
 
-/// The state to which a charge or a refund is applied.
+/// The state of a bucket just before a charge or a refund is written to it.
 #[derive(Clone, Copy, Debug)]
 struct WriteBase {
     /// The parameters that the write stores.
     params: BucketParams,
     /// The level at `recorded_at`, before the write.
     level: Parts,
-    /// The time to which the write is dated. That is now, except after a switch to a much smaller tier.
+    /// The time to which the write is dated. That is now, unless [`Self::for_check`] dates it back.
     recorded_at: Nanos,
 }
 
 impl WriteBase {
-    /// The base for a check's charge of `units`.
+    /// The base for a check's charge of `units`. Usually that is the current level, dated now.
+    ///
+    /// The exception is a caller that has moved to a much smaller tier. That tier is shown only part of the stored
+    /// level, and the part depends only on the time since the last write. If this write were dated now, the tier would
+    /// see a full bucket, however little it had charged. So the write is dated back, to the time that makes the tier
+    /// see its present level plus `units`.
     fn for_check(params: BucketParams, counter: CounterRef<'_>, now: Nanos, units: u64) -> Self {
         let usage = BucketUsage::at(params, counter, now);
-        let Some(switch) = usage.switch.filter(TierSwitch::is_paced) else {
+        let Some(switch) = usage.switch.filter(TierSwitch::hides_part_of_level) else {
             return Self {
                 params,
                 level: usage.level,
                 recorded_at: now,
             };
         };
-        // This tier sees only part of the level, and its room grows with the time since the last write. Dating the
-        // write to now would use up all that room, so it is dated back. It adds to the larger tier's full level.
-        let age = tier_switch::age_of_paced_write(&params, usage.after_charge(units).level);
+        // The bucket keeps the larger tier's parameters and the whole level, so that the larger tier regains nothing.
+        let age = tier_switch::write_age_that_shows(&params, usage.after_charge(units).level);
         let recorded_at = now.saturating_sub(age).max(counter.updated_at);
         let larger = switch.larger_params();
+        // `full_level` is the level now. The level at `recorded_at` was higher, by what has drained since.
         let drained_since = larger.drained_in(now.saturating_sub(recorded_at));
         Self {
             params: larger,
@@ -162,8 +172,8 @@ impl WriteBase {
         }
     }
 
-    /// The base for an extra charge of `units`, or for a refund if `units` is zero. It is dated like a check of the
-    /// caller's tier, `params`, but read with the stored tier, so that outdated `params` do not replace that.
+    /// The base for an extra charge of `units` after a check. The caller's tier, `params`, decides only how the write
+    /// is dated. The level is read with the bucket's stored tier, which the write keeps.
     fn for_adjustment(
         params: BucketParams,
         counter: CounterRef<'_>,
@@ -182,16 +192,23 @@ impl WriteBase {
         }
     }
 
+    /// The base for a refund, which is an adjustment that charges nothing.
+    fn for_refund(params: BucketParams, counter: CounterRef<'_>, now: Nanos) -> Self {
+        Self::for_adjustment(params, counter, now, 0)
+    }
+
     /// Writes a charge of `units`, and returns its position.
     fn charge(&self, mut counter: CounterMut<'_>, units: u64) -> u64 {
         let previous_write = *counter.updated_at;
         counter.advance_to(self.recorded_at);
         let (words, charged_at) = (counter.words, *counter.updated_at);
 
+        // The history counts recent charges per slice of time, so that a refund can tell which charges came later.
         let has_new_rate = limit_of(words) != self.params.limit;
         let mut history = History::new(words, previous_write);
         if has_new_rate || !history.has_span_for(&self.params) {
-            // History from another drain rate is useless. Assume that the whole level was charged now.
+            // The history was recorded for another drain rate, or covers the wrong length of time. Start it again, as
+            // if the whole level had been charged now.
             history.restart_with_level(&self.params, self.level, charged_at);
         }
         let slice = history.add(self.params.window, charged_at, units);
@@ -199,8 +216,11 @@ impl WriteBase {
         let level = self.level.saturating_add(self.params.to_parts(units));
         layout::set_level(words, level);
         layout::set_tier(words, self.params.tier());
+        // Replicas learn from this count how much this node has charged.
         layout::record_own_charge(words, charged_at, units);
-        position::encode(slice, layout::add_to_charge_sum(words, charged_at, units))
+        // A refund learns from this running sum how much was charged after its own charge.
+        let charge_sum = layout::add_to_charge_sum(words, charged_at, units);
+        position::encode(slice, charge_sum)
     }
 }
 

@@ -73,6 +73,7 @@ pub(crate) struct FixedUsage {
 impl FixedUsage {
     /// Reads a counter that was last charged at `updated_at`. Both times are Unix times.
     pub(crate) fn at(params: &FixedWindow, words: &[u64], updated_at: Nanos, now: Nanos) -> Self {
+        // If the clock has gone back, stay in the window of the last charge. Waits still count from the real `now`.
         let clamped_now = now.max(updated_at);
         let current = match WindowCount::decode(words) {
             Some(stored) if clamped_now < stored.end || stored.is_endless() => stored,
@@ -118,7 +119,7 @@ pub(crate) fn charge(words: &mut [u64], usage: &FixedUsage, units: u64) {
     charged.write_to(words);
 }
 
-/// Puts a new counter into the window with these bounds, in Unix time.
+/// Sets the bounds of a counter's window, in Unix time, and leaves its count. The store uses this on a new counter.
 pub(crate) const fn set_window(words: &mut [u64], (start, end): (Nanos, Nanos)) {
     if let Some(WindowCount { count, .. }) = WindowCount::decode(words) {
         WindowCount { start, end, count }.write_to(words);

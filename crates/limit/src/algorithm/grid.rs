@@ -5,7 +5,8 @@
 //!
 //! For example, a 60 s window has six slices and a ring of seven counts. At 93 s the current slice is 9, and the oldest
 //! is 3. The ring is only cleared when it is charged. If that was last done in slice 7, the counts of slices 8 and 9
-//! still hold those of the expired slices 1 and 2. A [`Cursor`] knows both slices, and so which counts are live.
+//! still hold those of the expired slices 1 and 2. A [`Cursor`] holds the current slice and the last charged
+//! slice, and so knows which counts are live.
 //!
 //! A count is an `i64` in a `u64` word. It is negative if another node's refund was replicated before its charge.
 
@@ -89,6 +90,7 @@ impl Cursor {
     pub(super) fn live_counts(self, ring: &[u64]) -> LiveCounts<'_> {
         let after_newest = index_of(self.last_charged_slice, ring.len()).saturating_add(1);
         let (newer, older) = ring.split_at_checked(after_newest).unwrap_or((ring, &[]));
+        // Each slice that has begun since the last charge has expired one count, starting with the oldest.
         let expired = self.current_slice.saturating_sub(self.last_charged_slice);
         let expired = usize::try_from(expired).unwrap_or(usize::MAX);
         let expired_in_newer = expired.saturating_sub(older.len());

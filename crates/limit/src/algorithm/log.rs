@@ -3,7 +3,8 @@
 //! An entry made at `t` counts until just before `t + window`, so no window contains more than the limit. A *permit* is
 //! a concurrency limit's entry: it has a unique id, and its window is its TTL.
 //!
-//! The entries are kept in a [`ring`] buffer, oldest first. Expired entries stay there until the next charge.
+//! The entries are kept in a [`ring`] buffer, oldest first. Expired entries stay there until the next charge. An
+//! entry's `cost` is negative if another node's refund was replicated before its charge. Its `units()` are then zero.
 
 pub(crate) mod merge;
 mod ring;
@@ -104,10 +105,13 @@ pub(crate) fn charge(
     units: u64,
     permit_id: Option<NonZeroU64>,
 ) -> Nanos {
-    let LogUsage { expired, used, .. } =
-        LogUsage::at(counter.words, window, *counter.updated_at, now);
+    let LogUsage {
+        expired,
+        used: live_units,
+        ..
+    } = LogUsage::at(counter.words, window, *counter.updated_at, now);
     let mut ring = RingMut::new(counter.words);
-    ring.drop_oldest(expired, used);
+    ring.drop_oldest(expired, live_units);
     let instant = now.max(*counter.updated_at);
     *counter.updated_at = instant;
 

@@ -1,8 +1,10 @@
 //! The sliding window: a *ring* of counts, one for each *slice* of time. `algorithm::grid` maintains the ring.
 //!
 //! The window rarely starts at a slice boundary, so its oldest slice lies partly outside it. `OldestSlice::Weighted`
-//! counts the share inside, rounded up, and `OldestSlice::Full` counts the whole slice. Newer slices count in full.
-//! For example, a 60 s window has six slices. At 64 s, 10 units charged in the slice from 0 s to 10 s weigh 6.
+//! counts the share inside, rounded up, and `OldestSlice::Full` counts the whole slice. Newer slices count in full. For
+//! example, a 60 s window has slices of 10 s. At 64 s, 10 units charged in the slice from 0 s to 10 s weigh 6.
+//!
+//! Each count is an `i64`, stored in a `u64`.
 //!
 //! Invariants:
 //! - A refusal or a peek (a check that only reads) writes nothing. This is P4 in `docs/guarantees.md`.
@@ -125,6 +127,7 @@ impl<'a> WindowUsage<'a> {
         now: Nanos,
     ) -> Self {
         let cursor = grid_of(params).cursor(updated_at, now);
+        // The ring wraps, so its live counts come in two runs.
         let LiveCounts { older, newer } = cursor.live_counts(ring);
         let unweighted = sum_units(older).saturating_add(sum_units(newer));
         let oldest_count = older.first().or_else(|| newer.first());
@@ -151,8 +154,8 @@ impl<'a> WindowUsage<'a> {
         }
     }
 
-    /// How long after a slice with `units` becomes the oldest it weighs at most `room`. `None` if it weighs more until
-    /// it has left the window.
+    /// The oldest slice loses weight as it leaves the window. Returns how long it takes, from when a slice with `units`
+    /// becomes the oldest, until its weight is at most `room`. `None` if that happens only once it has left entirely.
     fn time_until_weight_fits(&self, units: u64, room: u64) -> Option<Nanos> {
         if units <= room {
             return Some(Nanos::ZERO);

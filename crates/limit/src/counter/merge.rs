@@ -9,12 +9,20 @@
 //!
 //! Any order of deliveries therefore gives the same total, and no delivery loses a local count.
 //!
-//! A bucket drains as a whole, so its series overlap and cannot be added. Say A and B both have a level of 8, and then
-//! A charges 6 and B charges 4. B's series holds 12, and lists how much each writer has charged. From that list, A sees
-//! that it lacks only B's 4, and arrives at 18, not 14 + 12. Only buckets use the [`BucketWriters`] parameter.
+//! Token and leaky buckets merge differently. A bucket has one *level* (used capacity), and once that drains, nobody
+//! can say whose charges are left. So a bucket's series holds the whole level that its writer knows of, and lists how
+//! much each writer has charged. For example:
 //!
-//! - Foreign times are converted to the local clock and never placed in the future. Counts expire late by the
-//!   delivery delay, plus at most one slice in a sliding window, but never early.
+//! 1. A and B both have a level of 8. A charges 6 and reaches 14. B charges 4 and reaches 12.
+//! 2. B's series arrives at A. Adding 14 and 12 would count the first 8 twice.
+//! 3. B's list shows that A lacks only B's 4. So A's total becomes 14 + 4 = 18.
+//!
+//! Only buckets use the [`BucketWriters`] parameter, which holds the writer ids needed to read that list. When charges
+//! change hands, [`inherit_charges`], [`finalize`] and [`clear_local_charges`] correct the list.
+//!
+//! For every algorithm:
+//! - Foreign times are converted to the local clock as if the series had arrived the moment it was sent. So counts
+//!   expire late by the delivery delay, plus at most one slice in a sliding window. They never expire early.
 //! - A negative count is one writer's refund of another's charge. It counts as zero until that charge arrives.
 //! - A series is encoded as `u64` *words*. A peer's are untrusted: malformed ones count for little and never panic.
 
@@ -90,8 +98,9 @@ pub(crate) fn local_series(
 
 /// Updates a total when one writer's series changes from `old` to `new`. `others` are the remaining foreign series.
 ///
-/// A bucket drains by the limit and capacity of its newest charge, which each series carries. Returns true if the total
-/// has adopted those of `new`, so that the caller must record the new capacity.
+/// Returns whether a bucket has taken over the drain rate and capacity stored in `new`. It does so if they differ from
+/// its own and `new` was charged last. The caller must then record the new capacity. For other algorithms the result is
+/// always false.
 pub(crate) fn update_total(
     rule: &Rule,
     total: CounterMut<'_>,
@@ -102,16 +111,17 @@ pub(crate) fn update_total(
 ) -> bool {
     let now = clock.now;
     let update = SeriesUpdate { others, old, new };
-    let mut adopted_tier = None;
+    let mut has_new_parameters = false;
     match family(&rule.algorithm) {
         Family::Sliding(params) => sliding_window::merge::update_total(params, total, now, update),
         Family::Fixed(_) => fixed_window::merge::update_total(total, now, update),
         Family::Log(kind) => log::merge::update_total(kind, total, now, update),
         Family::Bucket(window) => {
-            adopted_tier = bucket::merge::update_total(window, total, now, update, writers);
+            has_new_parameters =
+                bucket::merge::update_total(window, total, now, update, writers).is_some();
         }
     }
-    adopted_tier.is_some()
+    has_new_parameters
 }
 
 /// Sums two series into one, to bound their number. Returns the local time of its last charge, and its words.
@@ -157,10 +167,11 @@ pub(crate) fn charged_units(rule: &Rule, series: SeriesRef<'_>) -> u64 {
     }
 }
 
-/// Makes a bucket's new total list the charges of the `inherited` series as this node's own.
+/// Makes a bucket's total, `words`, list the charges of the `inherited` series as this node's own. Does nothing for
+/// other algorithms.
 ///
-/// When a key moves to this node, this node may go on writing one of the previous owner's series, `continued`, instead
-/// of adding another. That series then stands for all of `inherited`. Other algorithms do not list who charged them.
+/// When a key moves to this node, this node replaces the series of the earlier owners with a single series. It may
+/// reuse the writer id of one of the `inherited` series. That series is then also passed as `continued`.
 pub(crate) fn inherit_charges<'a>(
     rule: &Rule,
     words: &mut [u64],
@@ -179,7 +190,7 @@ pub(crate) fn inherit_charges<'a>(
 /// A bucket's series then lists as charged only the units that have not drained, so that the receiver adds only those.
 pub(crate) fn finalize(series: &mut Series) {
     let Body::Counts {
-        latest: updated_at,
+        latest: last_charge_at,
         words,
         ..
     } = &mut series.body
@@ -190,8 +201,9 @@ pub(crate) fn finalize(series: &mut Series) {
     if let CounterKind::Charges(algorithm) = &series.counter
         && let Family::Bucket(window) = family(algorithm)
     {
+        // A series carries the reading of its writer's clock at the time of sending.
         let sent_at = Nanos::new(series.clock);
-        let since_last_charge = sent_at.saturating_sub(*updated_at);
+        let since_last_charge = sent_at.saturating_sub(*last_charge_at);
         bucket::merge::handoff::finalize(window, words, since_last_charge);
     }
 }
@@ -208,9 +220,9 @@ pub(crate) fn clear_local_charges(rule: &Rule, words: &mut [u64]) {
 
 /// The words that a total needs to merge `series`. Only a log's size varies: it holds every entry, up to a bound.
 pub(crate) fn words_needed(rule: &Rule, total: Option<&[u64]>, series: &[SeriesRef<'_>]) -> usize {
-    let rings = total.into_iter().chain(series.iter().map(|it| it.words));
+    let encoded = total.into_iter().chain(series.iter().map(|it| it.words));
     match family(&rule.algorithm) {
-        Family::Log(_) => log::merge::words_needed(rings),
+        Family::Log(_) => log::merge::words_needed(encoded),
         Family::Sliding(_) | Family::Fixed(_) | Family::Bucket(_) => word_count(&rule.algorithm),
     }
 }

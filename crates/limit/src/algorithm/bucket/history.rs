@@ -4,12 +4,17 @@
 //! Refunding all 10 would now erase the 5 too. The refund must stop at the level that the later charges alone would
 //! have left. Here that is 5, so only 2 units are refunded.
 //!
-//! To find that level, the history counts the charged units per *slice* of time, as a sliding window does. It does not
-//! know when in its slice a charge was made, so the result can be too high by one slice's drain. That error does not
-//! depend on the number or order of refunds.
+//! The history lets a refund compute that level. It covers a length of time called its *span*, which is about the time
+//! that a full bucket takes to drain. The span is cut into seven *slices*, numbered from the clock's origin. A ring
+//! holds the units charged in each of those slices, and in the slice that is in progress.
 //!
-//! Invariant: the counts from any slice onwards are at least the unrefunded charges since that slice began,
-//! so the result is never too low. See `docs/decisions/0014-reservations-of-buckets.md`.
+//! The history does not know when in its slice a charge was made, and assumes the latest possible time. The computed
+//! level can therefore be too high by what drains in one slice. Levels are measured in [`Parts`], which are fractions
+//! of a unit, so that draining needs no rounding.
+//!
+//! Invariant: take any slice, and add up its count and all newer counts. That sum is at least the units that were
+//! charged since the slice began and not refunded. So the computed level is never too low. See
+//! `docs/decisions/0014-reservations-of-buckets.md`.
 
 use smallvec::SmallVec;
 
@@ -29,7 +34,8 @@ const SLICES_PER_SPAN: u8 = 7;
 
 /// A refund needs the check's receipt, which expires after an hour, so older charges need no history.
 const MAX_SPAN: Nanos = Nanos::from_millis(3_600_000);
-/// How far a refund may overstate a charge's age, because receipts record whole seconds.
+/// How far a refund may overstate its charge's age. Receipts record only whole seconds, so the sender of a refund adds
+/// a safety margin of about two seconds.
 const MAX_AGE_ERROR: Nanos = Nanos::from_millis(2_500);
 
 /// A bucket's history, borrowed for writing.
@@ -48,20 +54,25 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Replaces a bucket's history with that of `source`, another node's copy of the bucket. The two clocks differ, so
-    /// each count is recorded anew, at the latest local time at which it can have been charged.
+    /// Replaces a bucket's history with the history in `source`, which is another node's copy of the bucket.
+    ///
+    /// The two nodes have different clocks, so their slices do not line up. Each count is therefore added anew, at the
+    /// latest local time at which it can have been charged.
     pub(super) fn copied_from(
         source: SeriesRef<'_>,
         bucket_words: &'a mut [u64],
         window: Window,
         now: Nanos,
     ) -> Self {
+        // On the source's clock: read each count, with its age at the source's last write.
         let original = Recorded::decode(layout::history_of(source.words), source.updated_at);
         let oldest_slice = original.cursor(source.updated_at).oldest_slice();
         let newest_first: SmallVec<[SliceCharges; RING_LENGTH]> = original
             .charges_since(oldest_slice, source.updated_at)
             .collect();
 
+        // On the local clock: add the counts at the same ages, oldest first. A ring cannot go back in time, so the copy
+        // starts at time zero.
         let mut copy = Self::new(bucket_words, Nanos::ZERO);
         copy.restart(
             original.valid_span(),
@@ -86,10 +97,11 @@ impl<'a> History<'a> {
         self.add(params.window, now, level.ceil_units(params.window));
     }
 
-    /// Adds `units` to the current slice, and returns that slice. If recording has not started, it starts with a span
-    /// of one `window`.
+    /// Adds `units` to the current slice, and returns that slice's number.
     pub(super) fn add(&mut self, window: Window, now: Nanos, units: u64) -> u64 {
         if self.recorded().span == Nanos::ZERO {
+            // A merge or a refund has come before the first local charge. One window serves as the span for now. The
+            // next charge checks `has_span_for`, and restarts the history if the bucket needs another span.
             self.restart(window.span(), now);
         }
         let cursor = self.recorded().cursor(now);
@@ -103,7 +115,10 @@ impl<'a> History<'a> {
         self.add(window, now, 0);
     }
 
-    /// Removes a charge from the slice that its [`position`] names. Returns that slice, or `None` if it is uncertain.
+    /// Removes a charge from its slice, and returns that slice's number.
+    ///
+    /// `position` is the number that the bucket returned for the charge. It contains the low 8 bits of the slice's
+    /// number. Returns `None` if those bits do not identify the slice, as when the charge is very old.
     pub(super) fn remove_by_position(
         &mut self,
         charge: Charge,
@@ -120,18 +135,21 @@ impl<'a> History<'a> {
         Some(slice)
     }
 
-    /// Removes a charge that is known only by its age. Returns the oldest slice in which it can have been made, or
-    /// `None` if the history does not reach back that far.
+    /// Removes a charge of which only the maximum age is known. Returns the oldest slice in which the charge can have
+    /// been made, or `None` if the history does not reach back that far.
     pub(super) fn remove_by_age(&mut self, charge: Charge, now: Nanos) -> Option<u64> {
         let recorded = self.recorded();
         let cursor = recorded.cursor(now);
         let earliest = now.saturating_sub(charge.max_age);
         let slice = cursor.grid.slice_at(earliest.max(recorded.since));
+        // The age may be overstated, so the charge may really be up to `MAX_AGE_ERROR` later than `earliest`. If even
+        // that time is before recording started, the charge is not in the ring.
         let predates_recording = earliest.saturating_add(MAX_AGE_ERROR) < recorded.since;
         if predates_recording || slice < cursor.oldest_slice() {
             return None;
         }
-        // The charge is in this slice or a later one. Removing the oldest counts first keeps the invariant.
+        // The charge is in this slice or a newer one. Taking from the oldest of them can only leave the newer counts
+        // too high, which the invariant allows.
         cursor.take_oldest_first(self.ring_mut(), slice, charge.cost.units());
         Some(slice)
     }
@@ -196,7 +214,8 @@ impl<'a> Recorded<'a> {
         }
     }
 
-    /// The stored span may be zero, a long window, or anything that a peer has sent.
+    /// The span, forced into the range that the ring supports. The stored value can be outside that range: it is zero
+    /// before recording starts, `add` may store a very long window, and a peer can send anything.
     fn valid_span(self) -> Nanos {
         self.span.clamp(Window::MIN, MAX_SPAN)
     }
@@ -205,7 +224,10 @@ impl<'a> Recorded<'a> {
         Grid::new(self.valid_span(), SLICES_PER_SPAN).cursor(self.updated_at, now)
     }
 
-    /// A [`position`] keeps only the low bits of its slice number, which repeat after a number of spans.
+    /// Whether a charge of this `age` may be too old for its position to identify its slice.
+    ///
+    /// The slice numbers in positions repeat every 256 slices, which is 36 whole spans. This stops one span short of
+    /// that, as a margin.
     fn may_slice_number_have_wrapped(self, age: Nanos) -> bool {
         let spans_per_period = position::SLICE_PERIOD.div_euclid(SLICES_PER_SPAN.into());
         let age_in_spans = age.as_nanos().div_euclid(self.valid_span().as_nanos());
@@ -230,13 +252,15 @@ impl<'a> Recorded<'a> {
 #[derive(Clone, Copy, Debug)]
 struct SliceCharges {
     units: u64,
+    /// The time since the slice ended, or since the last write if that was earlier. No charge in it is younger.
     min_age: Nanos,
 }
 
-/// The span that a bucket needs: the time to drain its ceiling (the largest capacity of any rule that shares it), at
-/// least one window and at most [`MAX_SPAN`].
+/// The span that a bucket needs: the time in which its highest level drains, but at least one window and at most
+/// [`MAX_SPAN`]. That level is `params.ceiling`, the largest capacity that any caller of the bucket can have.
 fn span_for(params: &BucketParams) -> Nanos {
     let mut span = params.window.span();
+    // With a limit of zero, nothing ever drains. A ceiling of at most the limit drains within the one window.
     if params.limit > 0 && params.ceiling > params.limit {
         span = span.max(params.time_to_drain(params.to_parts(params.ceiling)));
     }

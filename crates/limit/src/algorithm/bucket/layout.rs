@@ -3,16 +3,24 @@
 //! | Word | Field | Used by |
 //! | --- | --- | --- |
 //! | 0, 1 | The level (used capacity) at the last write, as 128 bits | Checks |
-//! | 2, 3 | The [`Tier`] of the last write: limit and capacity | Checks |
-//! | 4 | The *charge sum*: a running sum of all nodes' charges | Refunds, to learn how much was charged later |
+//! | 2, 3 | The limit and capacity at the last write, together called a [`Tier`] | Checks |
+//! | 4 | The *charge sum*, described below | Refunds |
 //! | 5 to 7 | This node's [`Progress`]: what it has charged and refunded | Merges, to tell new charges from old |
-//! | 8 to 17 | The [`history`]: the units charged in each recent time slice | Refunds, to spare later charges |
+//! | 8 to 17 | The [`history`]: the units charged in each recent time slice | Refunds, to avoid erasing later charges |
 //!
-//! The charge sum does not start at zero, but at the clock's reading in nanoseconds. Charges average less than a unit
-//! per nanosecond, so if a key's counter is dropped and recreated, its sum starts above every value of its predecessor.
-//! A refund thus recognises a charge that was made to the predecessor.
+//! The level is in [`Parts`], which are fractions of a unit. A unit has as many parts as the window has nanoseconds. A
+//! bucket that does not exist has no words, and missing words read as zero.
 //!
-//! A counter that does not exist has no words. Missing words read as zero.
+//! # The charge sum
+//!
+//! The charge sum works like an odometer: every charge, by any node, advances it by the charged units. The caller keeps
+//! the reading after its charge, say 1,010. If the sum is 1,015 when the caller asks for a refund, then 5 units were
+//! charged later. Only such differences matter, so the sum may start at any number.
+//!
+//! An idle bucket is dropped, and the key's next charge creates a new bucket. A caller may still hold a reading from
+//! the old bucket, and the new bucket must not mistake that for one of its own. So each bucket needs a starting number
+//! above all readings of its predecessors. The clock, in nanoseconds, supplies that number, because it advances faster
+//! than units are charged.
 
 use super::{
     history,
@@ -83,27 +91,31 @@ pub(super) fn charge_sum_of(words: &[u64]) -> u64 {
     read(words, CHARGE_SUM)
 }
 
-/// Starts the charge sum at `now`, unless it has started.
+/// Gives the charge sum its starting number, `now`, unless it has one.
 pub(super) fn start_charge_sum(words: &mut [u64], now: Nanos) {
     if charge_sum_of(words) == 0 {
         write(words, CHARGE_SUM, now.as_nanos());
     }
 }
 
-/// Returns the new sum.
+/// Adds a charge to the charge sum, and returns the new sum. Starts the sum if needed, because another node's charge
+/// can be merged in before this node has written anything.
 pub(super) fn add_to_charge_sum(words: &mut [u64], now: Nanos, units: u64) -> u64 {
     start_charge_sum(words, now);
     wrapping_add(words, CHARGE_SUM, units);
     charge_sum_of(words)
 }
 
+/// Takes the newest charge out of the charge sum again, when that charge is refunded in full.
 pub(super) fn subtract_from_charge_sum(words: &mut [u64], units: u64) {
     write(words, CHARGE_SUM, charge_sum_of(words).wrapping_sub(units));
 }
 
-/// The units added to the charge sum since this node first wrote to the counter; `None` if it never has.
+/// An upper bound on the units that were charged since this node first wrote to the bucket; `None` if it never has. A
+/// reading of the charge sum that lies further back than this comes from a predecessor of the bucket.
 pub(super) fn charged_since_first_write(words: &[u64]) -> Option<u64> {
-    // The first write raised the sum to the clock's reading.
+    // The first write stored the clock in `OWN_STARTED_AT`, and raised the sum to that same number. If merged charges
+    // had already taken the sum higher, the result includes that surplus.
     let initial_sum = read(words, OWN_STARTED_AT);
     (initial_sum > 0).then(|| charge_sum_of(words).wrapping_sub(initial_sum))
 }
@@ -122,19 +134,21 @@ pub(super) fn set_progress(words: &mut [u64], progress: Progress) {
     write(words, OWN_REFUNDED, progress.refunded);
 }
 
+/// Adds a charge to this node's progress.
 pub(super) fn record_own_charge(words: &mut [u64], now: Nanos, units: u64) {
     start_progress(words, now);
     wrapping_add(words, OWN_CHARGED, units);
 }
 
+/// Adds a refund to this node's progress. `window` is needed to convert from parts to units.
 pub(super) fn record_own_refund(words: &mut [u64], now: Nanos, refund: Parts, window: Window) {
     start_progress(words, now);
     let scaled = Parts(refund.0.saturating_mul(REFUND_SCALE));
     wrapping_add(words, OWN_REFUNDED, scaled.floor_units(window));
 }
 
-/// Starts this node's progress on its first charge or refund. Also raises the charge sum, which a merge may have
-/// started already, above the values of an earlier counter of this key.
+/// On this node's first charge or refund, records `now` as the start of its progress. Also raises the charge sum to at
+/// least the same number, which [`charged_since_first_write`] relies on.
 fn start_progress(words: &mut [u64], now: Nanos) {
     if read(words, OWN_STARTED_AT) == 0 {
         write(words, OWN_STARTED_AT, now.as_nanos());

@@ -1,18 +1,28 @@
 //! Merges the replicas of a token or leaky bucket into the *total*, the bucket on which this node decides checks.
 //!
-//! Each *writer* (a node that charges the bucket) sends a *series*: its level (the used capacity), and the *progress*
-//! of every writer, that is, how much of that writer's charges and refunds the level includes.
+//! A *writer* is a node that charges the bucket. Each writer sends its copy of the bucket, called a *series*, to the
+//! others. A series holds the *level* (the used capacity). It also holds each writer's *progress*: how much of that
+//! writer's charges and refunds the level includes. Levels are measured in [`Parts`], which are fractions of a unit, so
+//! that draining needs no rounding.
 //!
 //! Levels cannot be added, because they overlap. Say A and B both have level 8 when a partition begins. A charges 6, B
 //! charges 4, and each drains 3, which leaves 11 and 9. The progress shows that A misses only B's 4, so the merged
-//! level is 11 + 4. [`estimate`] computes that. This file stores the result. It also merges the limit and capacity,
-//! which follow the newest charge, and the [`History`] of recent charges, which refunds need.
+//! level is 11 + 4. [`estimate`] does that calculation.
 //!
-//! Known errors: the merge under-counts by what disconnected writers drained independently. It also under-counts if one
-//! writer refunds a charge that would have drained before another writer's charge.
+//! This file builds a total ([`build_total`]), updates it when one series changes ([`update_total`]), and makes the
+//! series that this node sends ([`local_series`]). Besides the level, a merge maintains these fields of the total:
 //!
-//! Invariant: refunding an existing charge never removes merged charges. A refund spares whatever was added to the
-//! bucket's running sum of charges after its own charge, so a merge adds the new charges to that sum.
+//! - The *tier*: the limit (the drain rate) and the capacity. Writers can disagree on it, as after an edit of the
+//!   limit. The total takes the tier of the series that was charged last.
+//! - The [`History`] of recent charges, and the *charge sum*, a running sum of all charges. A refund uses both to find
+//!   what was charged after its own charge, and leaves that much in the bucket. An update adds the newly learned
+//!   charges to both, so that the refund of an earlier charge cannot erase them.
+//!
+//! The merged level can be too low in two known cases:
+//!
+//! - Disconnected writers each drain their own copy, so together they can drain more than one bucket would have.
+//! - A refunds a charge. B, which has not heard of the refund, lets the same charge drain and then charges again. The
+//!   merge may subtract A's refund from B's new charge.
 
 pub(crate) mod encoding;
 mod estimate;
@@ -39,7 +49,8 @@ use crate::{
     units::{Nanos, Window},
 };
 
-/// Builds a total from `series`, without the charges of the writers that a reset or a compaction has `deleted`.
+/// Builds a total from `series`. The charges of the `deleted` writers, such as those from before a reset of the key,
+/// are left out.
 pub(crate) fn build_total(
     window: Window,
     total: CounterMut<'_>,
@@ -62,10 +73,12 @@ fn write_merged(
     series: &[SeriesRef<'_>],
     deleted: &[u64],
 ) {
+    // Drain each series from its last write until now. The series that were written since then show which limits have
+    // applied in that time.
     let estimates = series.iter().map(|source| {
         let since = source.local_updated_at(now);
-        let charged_since = series.iter().filter(|it| it.local_updated_at(now) >= since);
-        let rate_cap = lowest_limit(charged_since.map(|it| BucketState::decode(it.words).tier));
+        let written_since = series.iter().filter(|it| it.local_updated_at(now) >= since);
+        let rate_cap = lowest_limit(written_since.map(|it| BucketState::decode(it.words).tier));
         Estimate::with_rate_cap(*source, now, rate_cap)
     });
     let estimates = Estimates::new(window, estimates, deleted);
@@ -74,7 +87,8 @@ fn write_merged(
     layout::set_level(words, estimates.merged_level());
     layout::set_tier(words, tier);
 
-    // Copy the history of the series that misses the fewest charges, unless it was recorded under another limit.
+    // Histories cannot be merged. Copy that of the series that misses the fewest charges, and add the missed charges as
+    // if they were made now. A history that was recorded under another limit is of no use.
     let units_missed_by =
         |it: SeriesRef<'_>| estimates.missing_units(Estimate::new(it, now).included());
     let all = series.iter().copied();
@@ -86,7 +100,8 @@ fn write_merged(
     }
 }
 
-/// The most recently charged series. One without a limit is the last resort, because that would stop the drain.
+/// The most recently charged series. A series that holds only refunds has no tier, and is chosen last, because its
+/// limit of zero would stop the drain.
 pub(crate) fn newest<'a>(series: &[SeriesRef<'a>], now: Nanos) -> Option<SeriesRef<'a>> {
     series.iter().copied().max_by_key(|source| {
         let has_tier = BucketState::decode(source.words).tier.is_set();
@@ -94,12 +109,18 @@ pub(crate) fn newest<'a>(series: &[SeriesRef<'a>], now: Nanos) -> Option<SeriesR
     })
 }
 
-/// The drain rate that is safe to assume for a time in which all of `tiers` applied, when it is unknown for how long.
+/// The lowest limit of `tiers`. If several limits applied during some time, it is unknown how long each one lasted.
+/// Draining at the lowest limit for the whole time can only leave the level too high, which is the safe side.
 fn lowest_limit(tiers: impl Iterator<Item = Tier>) -> Option<u64> {
     tiers.filter(|it| it.is_set()).map(|it| it.limit).min()
 }
 
-/// The series that this node sends: its total, followed by the progress of the writers of the `foreign` series in it.
+/// The series that this node sends: its total, followed by the progress of the other writers that the total includes.
+/// `foreign` holds the series that were merged into the total.
+///
+/// One of those may be a *baseline*. A node that cannot reach the key's owner starts its total from the owner's last
+/// known usage, and stores that usage as a series of [`BASELINE_WRITER`]. The owner already counts that usage, so it is
+/// not sent.
 pub(crate) fn local_series(
     total: CounterRef<'_>,
     now: Nanos,
@@ -122,8 +143,7 @@ pub(crate) fn local_series(
     local
 }
 
-/// A node that cannot reach the key's owner starts its total at the owner's last known usage, the `baseline`. It must
-/// not send that usage, because the owner already counts it.
+/// The total's level at its last write, without what is left of the `baseline`.
 fn level_without_baseline(total: CounterRef<'_>, baseline: SeriesRef<'_>, now: Nanos) -> Parts {
     let stored = BucketState::decode(total.words);
     let limit = stored.tier.limit;
@@ -159,9 +179,9 @@ pub(crate) fn update_total(
 struct TotalChange {
     level: Parts,
     adopted_tier: Option<Tier>,
-    /// The charges that the total did not know, drained or not.
+    /// All charged units that are new to the total, even if they have drained. They go into the history.
     new_units: u64,
-    /// The most that those charges can still add to the level.
+    /// The most of those charges that can still be in the bucket. This goes into the charge sum.
     new_undrained: Parts,
 }
 
@@ -176,42 +196,43 @@ impl TotalChange {
     ) -> Option<Self> {
         let stored = BucketState::decode(total.words);
         let adopted_tier = update.new.and_then(|new| tier_to_adopt(total, new, now));
+        // If the tier changes, it is unknown when it did. So the levels drain at no more than the lower of both limits.
         let rate_cap = lowest_limit([stored.tier].into_iter().chain(adopted_tier));
-        // If the new version brings another limit, that has applied to its own level ever since its last charge.
-        let rate_cap_of_new = if adopted_tier.is_some() {
-            None
-        } else {
-            rate_cap
-        };
+        // The series that brings the new tier needs no cap: the new limit has applied ever since its last charge.
+        let changed_rate_cap = rate_cap.filter(|_| adopted_tier.is_none());
 
-        // The total is one more estimate. It includes the other writers' series as they were before the update.
-        let before: SmallVec<[Estimate; 2]> =
+        // 1. Describe the total before the update: its level now, and the progress that this level includes.
+        let old_series: SmallVec<[Estimate; 2]> =
             update.before().map(|it| Estimate::new(it, now)).collect();
-        let in_total = estimate::foreign_progress(&before, writers.local, writers.deleted_before);
+        let merged_progress =
+            estimate::foreign_progress(&old_series, writers.local, writers.deleted_before);
         let elapsed = now.saturating_sub(total.updated_at);
-        let local = Estimate {
-            level: stored.level_after(elapsed, stored.capped_limit(rate_cap)),
+        let old_level = stored.level_after(elapsed, stored.capped_limit(rate_cap));
+        let old_total = Estimate {
+            level: old_level,
             own: WriterProgress::new(writers.local, stored.progress),
-            others: in_total.iter().collect(),
+            others: merged_progress.iter().collect(),
         };
-        let old_level = local.level;
-        // Charges that some series had already reported second-hand are not new.
-        let mut known = local.included();
-        for estimate in &before {
-            known.merge(estimate.others_except(writers.deleted_before));
+        // `merged_progress` omits what the old series reported about this node. Those charges are not new either.
+        let mut already_known = old_total.included();
+        for estimate in &old_series {
+            already_known.merge(estimate.others_without_deleted(writers.deleted_before));
         }
 
+        // 2. Merge the old total with the series as they are after the update.
         let unchanged = update.others.iter();
         let unchanged = unchanged.map(|it| Estimate::with_rate_cap(*it, now, rate_cap));
-        let new = update
+        let changed = update
             .new
-            .map(|it| Estimate::with_rate_cap(it, now, rate_cap_of_new));
-        let after = Estimates::new(window, unchanged.chain(new).chain([local]), writers.deleted);
-        let level = after.merged_level();
-        let new_units = after.missing_units(known.clone());
-        // The new charges account for at least the level's rise.
+            .map(|it| Estimate::with_rate_cap(it, now, changed_rate_cap));
+        let all = unchanged.chain(changed).chain([old_total]);
+        let estimates = Estimates::new(window, all, writers.deleted);
+        let level = estimates.merged_level();
+
+        // 3. Measure the charges that the update brought. If the level rose, at least that much of them is undrained.
+        let new_units = estimates.missing_units(already_known.clone());
         let rise = level.saturating_sub(old_level);
-        let new_undrained = after.bound_from_empty(known).max(rise);
+        let new_undrained = estimates.max_left_of_missing(already_known).max(rise);
 
         let has_new_charges = new_units > 0 || new_undrained > Parts::ZERO;
         (level != old_level || has_new_charges || adopted_tier.is_some()).then_some(Self {
@@ -236,7 +257,7 @@ impl TotalChange {
     }
 }
 
-/// The limit and capacity of `new`, if they differ from the total's, and `new` was charged last or the total has none.
+/// The tier of `new`, if the total must switch to it. The tier that was charged last wins, and any tier wins over none.
 fn tier_to_adopt(total: CounterRef<'_>, new: SeriesRef<'_>, now: Nanos) -> Option<Tier> {
     let current = BucketState::decode(total.words).tier;
     let offered = BucketState::decode(new.words).tier;

@@ -15,7 +15,7 @@ pub(crate) struct BucketParams {
     pub(super) limit: u64,
     pub(super) window: Window,
     pub(super) capacity: u64,
-    /// The largest capacity of the tiers that share the bucket; see [`Rule::ceiling`].
+    /// The largest capacity that any caller of the bucket can have, whatever its plan; see [`Rule::ceiling`].
     pub(super) ceiling: u64,
 }
 

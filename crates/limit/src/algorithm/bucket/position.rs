@@ -17,10 +17,11 @@ pub(super) const fn encode(slice: u64, charge_sum: u64) -> u64 {
 
 /// The units charged after the charge at `position`, given the current sum of all charges.
 pub(super) const fn charged_after(position: u64, charge_sum: u64) -> u64 {
+    // The slice affects only the high bits of the difference, which the mask removes.
     charge_sum.wrapping_sub(position) & SUM_MASK
 }
 
-/// The full slice number of `position`: the most recent match up to `current_slice`.
+/// The full slice number of `position`: the most recent match up to `current_slice`. `None` if no slice so far matches.
 pub(super) const fn slice(position: u64, current_slice: u64) -> Option<u64> {
     let slices_ago = current_slice.wrapping_sub(position.unbounded_shr(SUM_BITS));
     current_slice.checked_sub(slices_ago % SLICE_PERIOD)

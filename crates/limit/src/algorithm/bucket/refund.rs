@@ -10,10 +10,19 @@
 //! Say 1 unit drains per second, and the bucket is charged 10 at 0 s and 5 at 2 s. At 12 s its level is 3, and the 10
 //! are refunded. The first two bounds are 0. The 5 alone would have drained by now, so the third bound is 3.
 //!
+//! The bucket keeps two records for this purpose. The *charge sum* is a running sum of all charges. The *history*
+//! counts the recent charges per *slice*, a short interval of time. Each charge is given a *position*: one number that
+//! holds the charge's slice, and the charge sum just after the charge. A refund that presents the position can use all
+//! three bounds. A refund that knows only the charge's age cannot use the second.
+//!
+//! Levels are measured in [`Parts`], which are fractions of a unit, so that draining needs no rounding.
+//!
 //! Invariant: a refund leaves the level where it would be without the charge, or higher if that cannot be determined.
 //! It never removes a later charge, so unrefunded admissions stay within the limit.
 
-use super::{BucketParams, WriteBase, history::History, layout, params::Parts, position};
+use super::{
+    BucketParams, WriteBase, history::History, layout, params::Parts, position::charged_after,
+};
 use crate::{
     algorithm::CounterMut,
     units::{Cost, Nanos},
@@ -27,7 +36,7 @@ pub(crate) struct Charge {
     pub(crate) max_age: Nanos,
 }
 
-/// Refunds the charge that was given this [`position`]. Returns whether the level fell.
+/// Refunds the charge that was given this `position`. Returns whether the level fell.
 pub(crate) fn by_position(
     params: BucketParams,
     counter: CounterMut<'_>,
@@ -38,16 +47,21 @@ pub(crate) fn by_position(
     let mut refund = Refund::new(params, counter, now, charge);
     let words = &*refund.counter.words;
     // An invalid position, beyond the sum of all charges, wraps to a huge difference, so the second bound is zero.
-    let charged_later = position::charged_after(position, layout::charge_sum_of(words));
-    // A charge from before this counter's first write was made to an earlier counter of the same key.
+    let charged_later = charged_after(position, layout::charge_sum_of(words));
+    // An idle counter is dropped, and created again by the key's next charge. If more was charged after this charge
+    // than since the counter's first write, the charge was made to such an earlier counter.
     let is_from_this_counter =
         layout::charged_since_first_write(words).is_some_and(|all| charged_later <= all);
 
+    // The second bound always holds. The other two assume that the charge is in this counter's level and history.
     let mut refundable = refund.level_minus(charged_later);
     if is_from_this_counter {
         refundable = refundable.max(refund.cost_minus_drain());
-        let now = refund.base.recorded_at;
-        if let Some(slice) = refund.history().remove_by_position(charge, position, now) {
+        let refunded_at = refund.base.recorded_at;
+        if let Some(slice) = refund
+            .history()
+            .remove_by_position(charge, position, refunded_at)
+        {
             refundable = refundable.max(refund.level_minus_history_since(slice));
         }
     }
@@ -66,10 +80,12 @@ pub(crate) fn by_age(
     charge: Charge,
 ) -> bool {
     let mut refund = Refund::new(params, counter, now, charge);
-    let now = refund.base.recorded_at;
+    let refunded_at = refund.base.recorded_at;
     let mut refundable = refund.cost_minus_drain();
+    // If the first bound already covers the cost, the history is not needed. The charge then stays in the history,
+    // which can only make later refunds smaller.
     if refundable < refund.cost()
-        && let Some(slice) = refund.history().remove_by_age(charge, now)
+        && let Some(slice) = refund.history().remove_by_age(charge, refunded_at)
     {
         refundable = refundable.max(refund.level_minus_history_since(slice));
     }
@@ -79,7 +95,8 @@ pub(crate) fn by_age(
 /// A refund in progress.
 struct Refund<'a> {
     counter: CounterMut<'a>,
-    /// The bucket's level and parameters before the refund.
+    /// The bucket's level and parameters before the refund, and the time to which the refund is dated. That time is
+    /// the present, except that it can be earlier for a caller that has moved to a smaller plan.
     base: WriteBase,
     charge: Charge,
 }
@@ -87,7 +104,7 @@ struct Refund<'a> {
 impl<'a> Refund<'a> {
     fn new(params: BucketParams, counter: CounterMut<'a>, now: Nanos, charge: Charge) -> Self {
         Self {
-            base: WriteBase::for_adjustment(params, counter.view(), now, 0),
+            base: WriteBase::for_refund(params, counter.view(), now),
             counter,
             charge,
         }
@@ -115,8 +132,11 @@ impl<'a> Refund<'a> {
 
     /// The third bound, once the charge has been removed from `slice` of the history. Zero if that slice has expired.
     fn level_minus_history_since(&mut self, slice: u64) -> Parts {
-        let (params, now) = (self.base.params, self.base.recorded_at);
-        match self.history().level_from_charges_since(slice, &params, now) {
+        let (params, refunded_at) = (self.base.params, self.base.recorded_at);
+        match self
+            .history()
+            .level_from_charges_since(slice, &params, refunded_at)
+        {
             Some(from_later_charges) => self.base.level.saturating_sub(from_later_charges),
             None => Parts::ZERO,
         }
@@ -133,14 +153,17 @@ impl<'a> Refund<'a> {
         if refunded == Parts::ZERO {
             return false;
         }
-        // The history's slices must keep up with `updated_at`.
+        // `updated_at` is the time of the counter's last write. The history takes its newest slice from that time, so
+        // the two must advance together.
         let updated_at = recorded_at.max(*self.counter.updated_at);
         self.history().advance(params.window, updated_at);
         *self.counter.updated_at = updated_at;
 
         let words = self.counter.words;
         layout::set_level(words, level.saturating_sub(refunded));
+        // Store the limit and capacity with which the level was read.
         layout::set_tier(words, params.tier());
+        // Replicas learn of the refund from this count.
         layout::record_own_refund(words, recorded_at, refunded, params.window);
         true
     }

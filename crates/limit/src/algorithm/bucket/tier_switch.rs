@@ -1,22 +1,31 @@
-//! Reads a bucket for one *tier* (a limit and capacity), the *reader*, after another tier has charged it.
+//! Computes the *level* (used capacity) that a caller sees in its bucket after it has switched tiers.
 //!
-//! A caller must not regain quota by switching tiers. So the *excess*, the part of the level (used capacity) above the
-//! smaller capacity, drains at the larger rate, and the rest at the smaller rate. Say `pro` allows 600 a minute and
-//! `free` 60. A caller uses all 600 and moves to `free`: the excess of 540 drains in 54 s, and the last 60 take a
-//! minute. If the caller charges as `free` and returns to `pro`, that usage still drains at 60 a minute until the next
-//! charge.
+//! A *tier* is a drain rate (`limit` units per window) and a capacity. Say the tier `pro` allows 600 a minute, and
+//! `free` allows 60. A caller keeps its bucket when it switches, and must not regain quota by switching. The bucket
+//! stores the tier of its last write. This file applies while the caller's present tier, the *reader*, differs from the
+//! stored tier. Levels are measured in [`Parts`], which are fractions of a unit, so that draining needs no rounding.
 //!
-//! With a burst of 6,000, `pro` would leave an excess that blocks `free` for ten minutes. So after a downgrade, the
-//! reader sees the excess for at most one window. It is then *paced*: it sees less than the bucket holds.
+//! # Two drain rates
 //!
-//! | Time since the last write | Full level | What `free` sees |
+//! The part of the level above the smaller capacity is the *excess*. The excess drains first, at the larger rate. The
+//! rest then drains at the smaller rate. If a caller uses all 600 of `pro` and moves to `free`, the excess of 540
+//! drains in 54 s, and the last 60 take a minute. The same rule holds for a move from `free` to `pro`.
+//!
+//! # Hiding a large excess
+//!
+//! If `pro` has a capacity of 6,000, its excess would block `free` for ten minutes. So a reader with the smaller
+//! capacity sees the excess for at most one window. After that, the bucket still holds the excess, but hides it:
+//!
+//! | Time since the last write | Full level, which `pro` would see | Visible level, which `free` sees |
 //! | --- | --- | --- |
 //! | 30 s | 5,700 | 5,700 |
 //! | 60 s | 5,400 | 60 |
 //! | 70 s | 5,300 | 50 |
 //!
-//! If `free` charges 4 at 70 s, it must see 54. So the write is dated 66 s back ([`age_of_paced_write`]). It adds to
-//! the full level and keeps the parameters of `pro`, which thus regains nothing either.
+//! The visible level is not stored. It follows from the time since the last write. So if `free` charges 4 at 70 s, the
+//! write must be dated such that `free` sees 54. That takes 60 s to hide the excess, and 6 s to drain from 60 to 54.
+//! The write is therefore dated 66 s back, as [`write_age_that_shows`] computes. It stores the tier `pro`, and the full
+//! level of that earlier time plus the 4. So `pro` gains no drain from the earlier date.
 //!
 //! See also `docs/decisions/0006-algorithms-in-cells.md`.
 
@@ -48,8 +57,13 @@ enum Difference {
 }
 
 impl Difference {
-    /// `None` if the tiers are the same, or if the limit itself was edited. An edit changes the *ceiling* (the largest
-    /// capacity of all tiers), or the rate of a bucket whose capacity is its ceiling.
+    /// `None` if there was no switch of tiers.
+    ///
+    /// The rate also changes when an operator edits the configuration, and that is not a switch. The *ceiling*, the
+    /// largest capacity of all tiers, tells the two apart. A new rate is taken for an edit in two cases:
+    /// - The ceiling has changed, which a switch never causes.
+    /// - The last tier's capacity equals the ceiling. The reader's capacity is not smaller, so both have the largest
+    ///   capacity. If two such tiers had different rates, the policy compiler would have set the ceiling one higher.
     #[inline]
     const fn between(reader: &BucketParams, last: Tier, last_ceiling: u64) -> Option<Self> {
         let is_new_bucket = last.limit == 0;
@@ -76,8 +90,11 @@ impl TierSwitch {
         elapsed: Nanos,
     ) -> Option<Self> {
         let mut last = layout::tier_of(counter.words);
+        // No tier exceeds the ceiling, unless an edit has lowered it. Without this clamp, an edit that lowers the only
+        // capacity from 100 to 50 would look like a switch to a smaller tier.
         last.capacity = last.capacity.min(reader.ceiling);
-        let difference = Difference::between(reader, last, counter.recorded_capacity)?;
+        let last_ceiling = counter.recorded_capacity;
+        let difference = Difference::between(reader, last, last_ceiling)?;
 
         let smaller = reader.with_tier(Tier {
             limit: last.limit.min(reader.limit),
@@ -94,7 +111,8 @@ impl TierSwitch {
         let excess_visible_for = match difference {
             Difference::OtherRate => excess_drains_in,
             Difference::SmallerCapacity => {
-                // Debt, a level above both capacities, must drain before the one window begins.
+                // Charges that are added after a check can push the level above both capacities. That debt is never
+                // hidden: the one window begins when it has drained.
                 let debt_drains_in = time_to_drain_to(larger.capacity);
                 excess_drains_in.min(debt_drains_in.saturating_add(reader.window.span()))
             }
@@ -128,7 +146,8 @@ impl TierSwitch {
         without_excess.saturating_sub(self.smaller.drained_in(since_excess_ended))
     }
 
-    pub(super) fn is_paced(&self) -> bool {
+    /// Whether the reader sees less than the bucket holds.
+    pub(super) fn hides_part_of_level(&self) -> bool {
         self.visible_level() < self.full_level()
     }
 
@@ -147,11 +166,11 @@ impl TierSwitch {
     }
 }
 
-/// How long ago the last write must have been for a paced `reader` to see `level`.
+/// How long ago the last write must have been for `reader` to see `level`, while the excess is hidden.
 ///
-/// Such a reader sees its full capacity one window after the write. That is as if the write had left its capacity plus
-/// one window's drain.
-pub(super) fn age_of_paced_write(reader: &BucketParams, level: Parts) -> Nanos {
+/// The answer is one window, plus the time to drain from the reader's capacity to `level`. One window drains `limit`
+/// units, so this equals the time to drain from `capacity + limit` to `level`.
+pub(super) fn write_age_that_shows(reader: &BucketParams, level: Parts) -> Nanos {
     let level_at_write = reader.to_parts(reader.capacity.saturating_add(reader.limit));
     reader.time_to_drain(level_at_write.saturating_sub(level))
 }

@@ -75,7 +75,7 @@ pub(crate) fn charged_units(series: SeriesRef<'_>) -> u64 {
     WindowCount::decode(series.words).map_or(0, |window| units_in(window.count))
 }
 
-/// The end of the series' window on the local monotonic clock.
+/// The end of the series' window on the local monotonic clock. The last window that Unix time can express never ends.
 pub(crate) fn expires_at(unix_origin: Nanos, words: &[u64]) -> Nanos {
     match WindowCount::decode(words) {
         Some(window) if window.is_endless() => Nanos::MAX,

@@ -12,9 +12,16 @@
 //! Had this node refunded the foreign `3@20`, the total would lack it, and the local series would hold `-3@20`.
 //! [`Entries`] does this arithmetic, and matches such refunds with their charges.
 //!
-//! Invariant: the local series is the total minus the foreign series, so the delivery order does not matter, apart from
-//! which of two nearly simultaneous charges a refund cancels. A local series of more than [`MAX_LOG_LIMIT`] entries is
-//! shortened for sending, which can only raise the count.
+//! A foreign instant is converted to the local clock on each delivery, and the result varies with the network delay. So
+//! the next version of the foreign series may show the same charge as `3@21`. The local `-3@20` must then move to 21
+//! too, or the refunded charge could count again.
+//!
+//! Totals and series are stored as `u64` *words*, which [`Ring`] reads: a header, and then a ring buffer of entries. An
+//! entry's `cost` is negative for a refund. Its `units()` are the cost, or zero for a refund. The header holds the sum
+//! of those units.
+//!
+//! Invariant: the local series is the total minus the foreign series. So the order of deliveries does not matter,
+//! except that it can decide which of two nearly simultaneous charges a refund cancels.
 
 mod entries;
 
@@ -46,7 +53,8 @@ pub(crate) fn build_total(
     write_total(total, now, Entries::sum_of(kind, series, now));
 }
 
-/// Updates a total when one foreign series changes.
+/// Updates a total when one foreign series changes from `update.old` to `update.new`. `update.before()` yields all
+/// foreign series before that change, and `update.after()` yields all of them after it.
 pub(crate) fn update_total(
     kind: EntryKind,
     mut total: CounterMut<'_>,
@@ -54,14 +62,18 @@ pub(crate) fn update_total(
     update: SeriesUpdate<'_>,
 ) {
     let now = now.max(*total.updated_at);
+    // 1. Subtract the old foreign series, which leaves the local series.
     let mut local = local_entries(kind, total.view(), now, update.before());
+    // 2. Make the local refunds match the foreign charges again, whose converted instants may have shifted.
     if let (Some(old), Some(new)) = (update.old, update.new) {
         local.move_refunds_with_charges(old, new, now);
     }
-    // If any series is from another clock, its next version may no longer match this node's refunds exactly.
+    // A refund may still miss its charge by a few milliseconds, so let it also cancel a charge nearby. That is not
+    // needed if no instant was converted, as when this node built all the series itself by compacting others.
     if update.after().any(|series| !series.is_on_local_clock()) {
         local.mark_refunds_approximate();
     }
+    // 3. Add the new foreign series to the local series.
     let mut entries = Entries::sum_of(kind, update.after(), now);
     entries.add(local);
     if let Some(updated_at) = last_update(update.after(), now) {
@@ -80,6 +92,9 @@ fn write_total(mut total: CounterMut<'_>, now: Nanos, mut entries: Entries) {
 }
 
 /// The series that this node sends, as a ring buffer that does not wrap and has no spare capacity.
+///
+/// A series holds at most [`MAX_LOG_LIMIT`] entries. A longer one loses refunds, and then has its oldest charges merged
+/// into a newer one. Both steps can only make the receiver count more.
 pub(crate) fn local_series(
     kind: EntryKind,
     total: CounterRef<'_>,
@@ -100,7 +115,8 @@ fn local_entries<'a>(
     now: Nanos,
     foreign: impl Iterator<Item = SeriesRef<'a>>,
 ) -> Entries {
-    // Reading a series clamps its instants to `now`. If the clock went back, that must not move the total's entries.
+    // `Entries::read` moves any entry that is later than `now` back to `now`. If the clock has gone back, that would
+    // change the total's entries, so use the time of the last charge instead.
     let now = now.max(total.updated_at);
     let total = SeriesRef::from_total(total.updated_at, total.words);
     let mut entries = Entries::read(kind, [total].into_iter(), now);

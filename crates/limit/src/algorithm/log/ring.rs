@@ -6,7 +6,7 @@
 //! | 1 | The sum of the entries' units |
 //! | 2 onwards | The places, each of three words: instant, cost, and permit id or zero |
 //!
-//! An entry's *index* counts from the oldest entry, wherever in the buffer that is.
+//! A *place* is a fixed position in the buffer. An entry's *index* counts from the oldest entry, whatever its place.
 //!
 //! Invariants:
 //! - Entries are in order of time.
@@ -121,6 +121,7 @@ impl<'a> Ring<'a> {
     }
 
     fn first_word_of(self, index: usize) -> usize {
+        // A place begins where a ring with only the places before it would end.
         words_for(self.place_of(index))
     }
 }
@@ -204,6 +205,7 @@ impl<'a> RingMut<'a> {
         });
     }
 
+    /// Adds the oldest entry's units to the next entry, and drops the oldest. Its permit id, if any, is lost.
     fn merge_two_oldest(&mut self) {
         let oldest_units = self.view().entry(0).map_or(0, |oldest| oldest.units());
         // A negative cost in either entry is discarded, which can only over-count.

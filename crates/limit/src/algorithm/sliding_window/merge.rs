@@ -1,11 +1,17 @@
 //! Merges the replicas of a sliding window by adding their counts, time slice by time slice.
 //!
-//! A *series* is one node's ring of counts, and is *foreign* if that is another node. Checks are decided on the
-//! *total*, the ring that holds the sum of all series. The local series is not stored: it is the total minus the
-//! [`ForeignSum`]. So when a foreign series changes, [`update_total`] subtracts the old sum and adds the new one.
+//! A sliding window is a *ring* with one count for each recent *slice* of time. The ring's newest slice is that of its
+//! last charge, made at `updated_at`. A `Grid` says where the slices begin.
 //!
-//! A negative count in a series is a refund of another node's charge. Nodes cut time into slices by their own clocks,
-//! so the two can land in different slices of the total. Three functions bring them together:
+//! A *series* is one node's ring, and is *foreign* if that is another node. Checks are decided on the *total*, the ring
+//! that holds the sum of all series. The local series is not stored: it is the total minus the [`ForeignSum`]. So when
+//! a foreign series changes, [`update_total`] subtracts the old sum and adds the new one.
+//!
+//! Each node cuts time into slices by its own clock. A [`SliceMapper`] finds the local slice for each foreign slice. It
+//! converts the foreign times to the local clock, and moves any that are later than a given time back to that time.
+//!
+//! A negative count in a series is a refund of another node's charge. Because the clocks differ, the refund and the
+//! charge can land in different slices of the total. Three functions bring them together:
 //!
 //! | Refund | Charge | Function |
 //! | --- | --- | --- |
@@ -13,7 +19,8 @@
 //! | foreign | local | [`ForeignSum::cancel_local_charges`] |
 //! | local | foreign | [`LocalRefunds::follow_charges`] |
 //!
-//! Invariant: the last two move counts of the local series to other slices, but add none.
+//! Invariant: `cancel_local_charges` and `follow_charges` only move local counts between slices. They never create a
+//! charge or a refund.
 
 mod foreign_sum;
 
@@ -57,7 +64,8 @@ pub(crate) fn local_series(
     let mut local = SeriesWords::from_slice(total.words);
     if !foreign.is_empty() {
         let grid = grid_of(params);
-        // No charge in the total is later than `updated_at`, so clamping to it maps each charge as when it was added.
+        // Each foreign count must be subtracted from the slice to which it was added. Adding it advanced `updated_at`
+        // to at least the count's time, so `updated_at` can stand in for the current time here.
         let mapper = SliceMapper::new(grid, total.updated_at);
         let in_ring = SliceRange::of_ring(grid, total.updated_at);
         ForeignSum::new(mapper, foreign.iter().copied()).subtract_from(&mut local, in_ring);
@@ -65,7 +73,8 @@ pub(crate) fn local_series(
     local
 }
 
-/// Updates a total when one foreign series changes.
+/// Updates a total when one foreign series changes from `update.old` to `update.new`. `update.before()` yields all
+/// foreign series before that change, and `update.after()` yields all of them after it.
 pub(crate) fn update_total(
     params: &SlidingWindow,
     total: CounterMut<'_>,
@@ -86,6 +95,7 @@ pub(crate) fn update_total(
     if let Some(new) = update.new {
         let cursor = grid.cursor(*updated_at, new.local_updated_at(now));
         cursor.advance(ring);
+        // This is the later of the two times, so the ring never goes back.
         *updated_at = cursor.clamped_now;
     }
     let in_new_ring = SliceRange::of_ring(grid, *updated_at);
@@ -114,11 +124,14 @@ impl LocalRefunds {
         }
     }
 
-    /// Moves the refunds in `ring` along with the charges that they cancel; otherwise those would count again.
+    /// Moves the refunds in `ring` along with the charges that they cancel. Otherwise those charges would count again.
     ///
-    /// A foreign slice can map to another local slice after `update`: it is dated by its last charge, and the
-    /// conversion to the local clock varies with the delivery delay. Say a foreign 5 was in local slice 1, and this
-    /// node refunded it there. If the 5 now maps to slice 2, the -5 must move to slice 2 as well.
+    /// Say a foreign 5 was in local slice 1, and this node refunded it there. If the next version of the foreign series
+    /// puts the 5 in local slice 2, the -5 must move to slice 2 as well. A foreign count can move for two reasons:
+    /// - The conversion between the clocks includes the network delay, which differs for each delivery.
+    /// - The newest foreign slice is mapped by the time of its last charge, and a further charge makes that time later.
+    ///
+    /// `ring` has been advanced since the refunds were found. It held `self.slices` then, and holds `in_ring` now.
     fn follow_charges(
         mut self,
         mapper: SliceMapper,
@@ -132,22 +145,27 @@ impl LocalRefunds {
         if self.units.iter().all(|units| *units == 0) {
             return;
         }
-        for before in mapper.slices_of(old) {
-            let from = before.charged_to();
+        for old_slice in mapper.slices_of(old) {
+            let from = old_slice.local_slice();
+            // The charge had already expired, so the ring held no refund of it.
             if !self.slices.contains(from) {
                 continue;
             }
             let mut new_slices = mapper.slices_of(new);
-            let Some(after) = new_slices.find(|it| it.foreign_slice == before.foreign_slice) else {
+            let Some(new_slice) = new_slices.find(|it| it.foreign_slice == old_slice.foreign_slice)
+            else {
                 continue;
             };
-            let to = after.charged_to();
+            let to = new_slice.local_slice();
+            // The charge has not moved, or it has now expired.
             if from == to || !in_ring.contains(to) {
                 continue;
             }
-            let charged_in_both = before.count.min(after.count).max(0);
+            // Only units that are in both versions have moved, so no more than that may be moved of the refund.
+            let charged_in_both = old_slice.count.min(new_slice.count).max(0);
             let units = self.take(from, charged_in_both);
-            // If `from` has left the ring, advancing the ring has already erased the refund there.
+            // A refund is a negative count, so adding removes it from `from`, and subtracting puts it in `to`. If
+            // `from` has left the ring, advancing the ring has already erased the refund there.
             if in_ring.contains(from) {
                 update_count(ring, from, |count| count.saturating_add(units));
             }

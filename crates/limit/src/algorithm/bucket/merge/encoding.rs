@@ -1,4 +1,4 @@
-//! Reads and validates a bucket's *series*: the `u64` words that one *writer* (a node) replicates to the others.
+//! Encodes, reads and validates a bucket's *series*: the `u64` words that one *writer* (a node) sends to the others.
 //!
 //! A series starts with the bucket's own [`WORDS`], which [`layout`] describes. They hold the level (the used capacity)
 //! and the writer's [`Progress`]: how much it has charged and refunded. Up to [`MAX_OTHER_WRITERS`] records follow,
@@ -16,7 +16,7 @@ use crate::{
 
 /// The most other writers that a series lists. An owner keeps at most this many series of a bucket.
 pub(crate) const MAX_OTHER_WRITERS: usize = 8;
-/// A record holds a writer's id, and its progress: start time, charged and refunded.
+/// A record holds a writer's id, and its progress: when its counts started, and how much it has charged and refunded.
 const RECORD_WORDS: usize = 4;
 
 /// The fields of a bucket that merging needs.
@@ -29,7 +29,7 @@ pub(super) struct BucketState {
 }
 
 impl BucketState {
-    /// Words that are too short read as an empty bucket.
+    /// Reads only the first [`HEADER_WORDS`], which hold these fields. Fewer words read as an empty bucket.
     pub(super) fn decode(words: &[u64]) -> Self {
         if words.len() < HEADER_WORDS {
             return Self::default();

@@ -1,8 +1,20 @@
-//! Rewrites who has charged a bucket, when its charges pass from one *writer* (a node that charges it) to another.
+//! Rewrites a bucket's record of who has charged it, when charges pass from one *writer* (a node) to another.
 //!
-//! A writer replicates its bucket as a *series*. That holds the level (used capacity), and the writer's [`Progress`]:
-//! how much it has charged and refunded. A receiver takes any growth of that progress for new charges. So whoever takes
-//! over a level must also take over the progress, or the charges would count twice or not at all.
+//! A writer replicates its copy of a bucket as a *series*. The series holds the *level* (the used capacity) and the
+//! writer's [`Progress`]. The progress is the running totals of what that writer has charged and refunded, and the time
+//! at which those totals started.
+//!
+//! A receiver finds new charges by comparing progress. If A reported 7 charged units before and reports 10 now, the
+//! receiver adds 3. If the receiver has never heard of A, or if A reports a later start time, the receiver takes all 10
+//! for new. So whenever a level changes hands, the progress must be rewritten to match. Otherwise charges would count
+//! twice or not at all.
+//!
+//! | Occasion | Function |
+//! | --- | --- |
+//! | A writer sends its series for the last time | [`finalize`] |
+//! | A key's new owner takes over the series of earlier owners | [`inherit_charges`] |
+//! | Two series are replaced by one, to bound their number | [`compact`] |
+//! | A node starts from a level that another node already counts | [`clear_local_charges`] |
 
 use super::{
     encoding::{BucketState, encode_other_writers, lists_other_writers},
@@ -15,12 +27,14 @@ use crate::{
     units::{Nanos, Window},
 };
 
-/// Prepares the series that a writer sends when it hands a bucket over, `elapsed` after its last charge.
+/// Prepares the last series that a writer sends, `elapsed` after its last charge.
 ///
-/// A receiver that has never seen this writer takes all its charges for new, and ignores its refunds. So only what is
-/// left counts as charged: 3 units, if 90 of 100 have drained and 7 were refunded.
+/// A receiver that has never heard of this writer takes all its charges for new, and ignores its refunds. So the
+/// progress is cut down to what is still in the bucket. If the writer charged 100, of which 90 have drained and 7 were
+/// refunded, it reports 3 as charged.
 pub(crate) fn finalize(window: Window, words: &mut [u64], elapsed: Nanos) {
-    // If the level includes other writers' charges, this writer's share of it is unknown.
+    // If the level includes other writers' charges, this writer's share of it is unknown, and the progress stays. The
+    // receiver may then count too much, but never too little.
     if words.len() < WORDS || lists_other_writers(words) {
         return;
     }
@@ -34,10 +48,11 @@ pub(crate) fn finalize(window: Window, words: &mut [u64], elapsed: Nanos) {
     layout::set_progress(words, progress);
 }
 
-/// Prepares the bucket of a key's new owner, which writes on under the id of `continued`, a previous owner's series.
+/// Makes the charges of the `inherited` series this node's own. `words` is the bucket into which they were merged.
 ///
-/// The bucket replaces all `inherited` series, so its progress becomes the sum of theirs. That keeps the start time of
-/// `continued`, so that other writers see it grow and not restart.
+/// This node's progress becomes the sum of the inherited progress. The node may also take over the writer id of one
+/// inherited series, which is then passed as `continued`. It keeps that series' start time, so that receivers see the
+/// progress grow and not restart. Without `continued`, the progress starts now.
 pub(crate) fn inherit_charges<'a>(
     words: &mut [u64],
     now: Nanos,
@@ -46,14 +61,13 @@ pub(crate) fn inherit_charges<'a>(
 ) {
     let started_at = continued.map_or(now, |it| progress_of(it).started_at);
     layout::set_progress(words, sum_progress(inherited, started_at));
-    // A refund ignores charges from before the charge sum reached `started_at`, which may be on another node's clock.
+    // Refunds rely on a running sum of all charges, whose arbitrary first value is a clock reading. They subtract
+    // `started_at` from that sum, so the sum must not begin below `started_at`. An inherited start time is on another
+    // node's clock, and can be later than `now`.
     layout::start_charge_sum(words, now.max(started_at));
 }
 
-/// Replaces two old series of a bucket that has too many with one, whose new writer id is `writers.local`.
-///
-/// Returns the words of that series as of `updated_at`: the merged level, the sum of the two writers' progress, and the
-/// progress of the other writers that either series included.
+/// Combines two series into one, which gets the new writer id `writers.local`. Returns its words as of `updated_at`.
 pub(crate) fn compact(
     window: Window,
     updated_at: Nanos,
@@ -62,18 +76,24 @@ pub(crate) fn compact(
 ) -> SeriesWords {
     let [first, second] = both;
     let mut words = SeriesWords::from_elem(0, WORDS);
-    // The charges of deleted writers stay in. The store that merges this series leaves them out.
+    // The level is the merge of both levels. It may include charges of *deleted* writers, whose series a reset has
+    // removed. They need not be subtracted here, because that happens whenever the new series is merged.
     write_merged(window, &mut words, updated_at, &both, &[]);
+    // The new writer takes over the progress of both old writers.
     let started_at = Nanos::max(
         progress_of(first).started_at,
         progress_of(second).started_at,
     );
     layout::set_progress(&mut words, sum_progress(both.into_iter(), started_at));
 
-    let estimates = both.map(|series| Estimate::new(series, updated_at));
-    let included = foreign_progress(&estimates, writers.local, writers.deleted);
+    // Either level may also include charges of third writers. Append the newest progress of those writers, except the
+    // deleted ones, so that a receiver does not add their charges again.
+    let decoded = both.map(|series| Estimate::new(series, updated_at));
+    let all_writers = foreign_progress(&decoded, writers.local, writers.deleted);
     let replaced = [first.writer, second.writer];
-    let others = included.iter().filter(|it| !replaced.contains(&it.writer));
+    let others = all_writers
+        .iter()
+        .filter(|it| !replaced.contains(&it.writer));
     words.extend(encode_other_writers(others));
     words
 }

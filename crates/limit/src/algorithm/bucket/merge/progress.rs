@@ -1,9 +1,9 @@
 //! A version vector that tracks which charges and refunds a bucket's *level* (its used capacity) includes.
 //!
-//! Each *writer* (a node that charges the bucket) counts its own charges and refunds. These counts, its *progress*,
-//! only grow. A level comes with the progress of every writer that contributed to it. If a level includes writer B up
-//! to 7 charged units, and B now reports 10, then 3 units are new. Once those are merged, a second report of 10 adds
-//! nothing.
+//! Each *writer* (a node that charges the bucket) counts its own charges and refunds. These counts are its *progress*.
+//! They grow, wrap on overflow, and restart if the writer recreates its bucket. A level comes with the progress of
+//! every writer that contributed to it. If a level includes writer B up to 7 charged units, and B now reports 10, then
+//! 3 units are new. Once those are merged, a second report of 10 adds nothing.
 
 use std::cmp::Ordering;
 
@@ -23,7 +23,7 @@ impl WriterProgress {
     }
 }
 
-/// The charges and refunds that a merge has added to a [`VersionVector`], in the units of [`Progress`].
+/// What a merge has added to a [`VersionVector`]. As in [`Progress`], charges are in units and refunds in 1/1024 units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Growth {
     pub(super) charged: u64,

@@ -44,7 +44,10 @@ impl EntryKind {
     }
 }
 
-/// Entries of any nodes, all on the local clock. Adding or subtracting leaves them sorted by time.
+/// Entries of any nodes, all on the local clock.
+///
+/// [`Self::sum_of`], [`Self::add`] and [`Self::subtract`] leave the list sorted by time. [`Self::read`] and
+/// [`Self::move_refunds_with_charges`] do not, so their result must go through an addition or a subtraction next.
 #[derive(Debug)]
 pub(super) struct Entries {
     kind: EntryKind,
@@ -122,22 +125,28 @@ impl Entries {
             .retain(|entry| now.saturating_sub(entry.instant) < lifetime);
     }
 
+    /// Lets every refund cancel nearby charges in the next addition. This node's own refunds need that when they are
+    /// added to series from other clocks, because there the charge's instant may have shifted.
     pub(super) fn mark_refunds_approximate(&mut self) {
         for refund in self.list.iter_mut().filter(|entry| entry.is_refund()) {
             refund.is_approximate = true;
         }
     }
 
-    /// Moves the refunds of charges in `old` to where those charges are in `new`, the next version of that series.
+    /// Moves this node's refunds along with the foreign charges that they cancel. `old` and `new` are two versions of
+    /// one foreign series. The list must be sorted.
     ///
-    /// Each delivery converts instants to the local clock anew, so a charge may be at 1,000 ms in `old` and at 1,400 ms
-    /// in `new`. If its refund stayed, it would count again. The moved refunds are appended, out of order.
+    /// Each delivery converts instants to the local clock anew. Say a charge of 5 was converted to 1,000 ms in `old`,
+    /// and this node refunded 3 of it, so the list holds -3 at 1,000 ms. In `new`, the same charge is converted to
+    /// 1,040 ms. This function takes the -3 away from 1,000 ms, and appends -3 at 1,040 ms. Left behind, the refund
+    /// could cancel a different charge, or none.
     pub(super) fn move_refunds_with_charges(
         &mut self,
         old: SeriesRef<'_>,
         new: SeriesRef<'_>,
         now: Nanos,
     ) {
+        // Permits match by id, wherever they are. With an equal clock offset, no charge has shifted.
         if !self.kind.matches_by_instant() || old.clock_offset == new.clock_offset {
             return;
         }
@@ -153,9 +162,13 @@ impl Entries {
             let Some(refund) = self.entry_at(old.local_time(foreign_instant, now)) else {
                 continue;
             };
+            // Move no more than the charge has in both versions, and no more than was refunded. Nothing moves if the
+            // foreign entry is itself a refund, or if the local entry is a charge.
             let charged_in_both = old_charge.cost.min(new_charge.cost);
-            let units = charged_in_both.min(refund.cost.saturating_neg()).max(0);
+            let refunded = refund.cost.saturating_neg();
+            let units = charged_in_both.min(refunded).max(0);
             refund.cost = refund.cost.saturating_add(units);
+            // The moved refund has exactly the instant of its charge in `new`.
             moved.push(MergeEntry {
                 instant: new.local_time(foreign_instant, now),
                 permit_id: None,
@@ -184,6 +197,7 @@ impl Entries {
         }
     }
 
+    /// The entry with exactly this instant. The list must be sorted.
     fn entry_at(&mut self, instant: Nanos) -> Option<&mut MergeEntry> {
         let found = self.list.binary_search_by_key(&instant, |it| it.instant);
         self.list.get_mut(found.ok()?)
@@ -254,8 +268,10 @@ impl MergeEntry {
         self.permit_id == other.permit_id && (is_permit || self.instant == other.instant)
     }
 
-    /// Adds a matching entry and takes its instant, except that a release must not extend its permit's life.
+    /// Adds a matching entry, which is dated no earlier than this one.
     const fn absorb(&mut self, later: &Self) {
+        // The sum takes the later instant, with one exception: a permit followed by its release. What remains of that
+        // permit keeps its own instant, so that the release does not extend its life.
         if later.is_charge() || self.is_refund() {
             self.instant = later.instant;
         }

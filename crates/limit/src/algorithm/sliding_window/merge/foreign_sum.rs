@@ -11,6 +11,8 @@
 //! slices, so the refund lowers the older slice first and takes the rest from the newer one. That is the strict choice,
 //! because what remains expires later. If the slices hold 2 and 4, a refund of 5 leaves 0 and 1.
 //!
+//! A *ring* is the array in which a sliding window stores the counts of its recent slices.
+//!
 //! Invariant: a slice's sum depends neither on the order of the series, nor on which slices the local ring holds.
 
 use smallvec::SmallVec;
@@ -42,7 +44,7 @@ impl ForeignSum {
             if count < 0 {
                 sum.unmatched_refunds.push(Refund { overlap, count });
             } else {
-                let slice = mapped.charged_to();
+                let slice = mapped.local_slice();
                 sum.charges.push(SliceCount { slice, count });
             }
         }
@@ -93,8 +95,10 @@ impl ForeignSum {
         }
     }
 
-    /// Finishes the unmatched refunds, which [`Self::add_to`] took wholly from their older slice. If that made the
-    /// slice negative, the local charge may be in the newer slice. So counts of -3 and 4 become 0 and 1.
+    /// Call this after [`Self::add_to`], which takes each unmatched refund wholly from its older slice. If that made
+    /// the slice negative, the refunded local charge may be in the newer slice. So counts of -3 and 4 become 0 and 1.
+    ///
+    /// [`Self::subtract_from`] does not undo this move, which thus becomes part of the local series.
     pub(super) fn cancel_local_charges(&self, ring: &mut [u64], in_ring: SliceRange) {
         for refund in &self.unmatched_refunds {
             let SliceRange { oldest, newest } = refund.overlap;
@@ -178,8 +182,8 @@ impl SliceMapper {
 
     fn map(self, series: SeriesRef<'_>, foreign_slice: u64) -> MappedSlice {
         let first_instant = self.grid.start_of(foreign_slice);
-        let first_to_last = Nanos::new(self.grid.width.get().saturating_sub(1));
-        let last_instant = first_instant.saturating_add(first_to_last);
+        let offset_of_last = Nanos::new(self.grid.width.get().saturating_sub(1));
+        let last_instant = first_instant.saturating_add(offset_of_last);
         let local_slice_at = |time| self.grid.slice_at(series.local_time(time, self.not_after));
         MappedSlice {
             foreign_slice,
@@ -204,7 +208,7 @@ pub(super) struct MappedSlice {
 
 impl MappedSlice {
     /// The local slice in which its charges count.
-    pub(super) const fn charged_to(self) -> u64 {
+    pub(super) const fn local_slice(self) -> u64 {
         self.overlap.newest
     }
 }
