@@ -18,8 +18,9 @@
 //! - `Awaiting`: this node owns the slot, and checks wait for the handoff.
 //! - `Overdue`: the handoff took too long, so this node decides on its replica meanwhile.
 //!
-//! The actions are [`HandoffAction`]s. `Give` is step 2. A node in `NotHeld` gives too: if the holder has crashed,
-//! the owner asks for that node's replica.
+//! The actions are [`HandoffAction`]s. `Take`, `Offer` and `Acked` send those messages. `Open` and `Close` act on the
+//! local store. `Give` is step 2. If the holder has crashed, the owner sends `Take` to a node that has only a replica.
+//! That is why a node can give a slot that is `NotHeld`.
 //!
 //! | State | Event | Next state | Action |
 //! | --- | --- | --- | --- |
@@ -27,7 +28,7 @@
 //! | `NotHeld`, `HandedOff` | the view makes this node the owner, and no member has them | `Held` | `Open` |
 //! | `Awaiting` | a check reaches its deadline | `Overdue` | `Open` |
 //! | `Awaiting`, `Overdue` | `Final` arrives | `Held` | `Open`, `Acked` |
-//! | `Awaiting`, `Overdue` | the source has gone | the same, or `Held` if no source is left | `Take`, or `Open` |
+//! | `Awaiting`, `Overdue` | the source has gone | the same, or `Held` if nobody is left to ask | `Take`, or `Open` |
 //! | `Awaiting`, `Overdue` | the view names another owner | `NotHeld` | `Close` |
 //! | `Held` | the view names another owner | `Held` | `Offer` |
 //! | `Held` | `Take` arrives | `HandedOff` | `Give` |
@@ -36,8 +37,9 @@
 //! | `HandedOff` | `Acked` has arrived, this node is not the owner, and a second has passed | `NotHeld` | |
 //! | `HandedOff` | the recipient has gone | `Held` if this node is the owner, else `NotHeld` | `Open`, or `Offer` |
 //!
-//! While no member is active, the leaving members keep deciding. Each offers its slots to all members, which
-//! forward checks to it. The first member to become active takes the slots from them.
+//! A member is joining, active or leaving, and only active members own slots. While no member is active, the leaving
+//! members keep deciding. Each offers its slots to all members, which forward checks to it. The first member to become
+//! active takes the slots from them.
 //!
 //! INV-ONE-HOLDER: the old holder stops before the new one starts. Two nodes hold a slot only while their views
 //! differ, or if one of them wrongly considers the other down.

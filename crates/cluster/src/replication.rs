@@ -19,7 +19,8 @@ struct WaitingSeries {
 }
 
 impl WaitingSeries {
-    /// A series carries the sender's clock at sending, by which the receiver ages its counts. So this adds the wait.
+    /// A series carries the sender's clock, from which the receiver works out the age of the counts. The clock was
+    /// stamped when the series was read from the store, so this adds the time that the series has waited since.
     fn into_series(mut self, now: Nanos) -> Series {
         let waited = now.saturating_sub(self.since);
         self.series.clock = self.series.clock.wrapping_add(waited.as_nanos());

@@ -1,8 +1,9 @@
 //! Remembers the *absent* nodes: members that disappeared without leaving, and may still be running behind a partition.
 //!
-//! Say that A disappears and B takes over its counters. B keeps A's counts apart from its own, which costs memory. It
-//! may combine them only once A has stopped: if both nodes write the same counts, one overwrites the other. So B
-//! *awaits* A, until a member appears with A's id (A is back) or with A's address (A has stopped).
+//! Say that A disappears and B takes over its counters. B keeps A's counts apart from its own, which costs memory. To
+//! combine them, B adds its counts to A's record and writes that record from then on. If A is still running, both nodes
+//! write the record, and one overwrites the other. So B *awaits* A, until a member appears with A's id (A is back)
+//! or with A's address (A has stopped).
 //!
 //! If neither happens, B eventually *presumes* that A has stopped:
 //!

@@ -26,7 +26,7 @@ use tollgate_wire::{
 use self::detector::{LossDetector, ViewChange};
 use crate::view::View;
 
-/// The longest that a loss marks its slots: five minutes. A node in a minority marks its responses equally long.
+/// The longest that a loss marks its slots: five minutes.
 const MARKED_FOR: Nanos = MINORITY_TIMEOUT;
 /// A peer may see a crash before this node does. If this node still sees the process after this long, it drops the
 /// loss.

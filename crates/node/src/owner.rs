@@ -1,28 +1,24 @@
 //! Decides checks on this node's own counters, as their owner or as their standby.
 //!
-//! Keys map to *slots*. Each slot has an *owner*, and a *standby* that keeps a replica. A *handoff*
-//! moves a slot to a new owner. A slot's [`SlotState`] says what this node does with its checks:
+//! Keys map to *slots*. The placement gives each slot an *owner*, which should decide its checks, and a *standby*,
+//! which keeps a replica and decides if the owner does not respond. When the placement changes, a *handoff* moves the
+//! slot: the old owner stops deciding and sends its last changes, the *final delta*, to the new owner.
 //!
-//! - `Held`: this node *holds* the slot, and decides.
-//! - `Awaiting`: it is the new owner, and checks wait for the old holder's last changes, the *final delta*.
-//! - `Overdue`: a check has timed out in that wait, so this node decides on its replica.
-//! - `HandedOff`, `NotHeld`: another node decides. If that one fails, the standby decides on its replica.
+//! A slot's [`SlotState`] says what this node does with the slot's checks:
 //!
-//! The store also has a flag for each slot, *open* or *closed*, and refuses to decide as owner in a closed one. It
-//! tests the flag under the lock of the charge, so no charge can miss the final delta. The [`SlotState`] needs no lock
-//! and serves for routing. During a handoff, the two can briefly disagree.
+//! | State | Meaning | A check goes to |
+//! | --- | --- | --- |
+//! | `Held` | this node *holds* the slot: it has the live counters | `try_decide` |
+//! | `Awaiting` | this node is the new owner, and the final delta has not arrived | `await_handoff` |
+//! | `Overdue` | a check has timed out in that wait, so this node uses the counts that it has | `try_decide` |
+//! | `HandedOff`, `NotHeld` | another node decides | that node; if it fails, the standby's `decide_on_replica` |
 //!
-//! A decision is *degraded* if it may be inexact: counts may be missing, or another node may be deciding the same key.
+//! A handoff can begin just after a check has read `Held`. So the store has its own flag for each slot, which is *open*
+//! in `Held` and `Overdue`, and otherwise *closed*. `try_decide` tests that flag under the same lock as the charge, and
+//! so no charge can miss the final delta. During a handoff, the flag and the [`SlotState`] can briefly disagree.
 //!
-//! # Lock order
-//!
-//! The submodules take their locks in this order. A check takes only the last level, unless it times out waiting for a
-//! handoff.
-//!
-//! 1. `HandoffDriver::state` or `Unreported::reports`, never both.
-//! 2. The tables of replication streams: `Replicator::followers` (outgoing) or `Replicator::sources` (incoming).
-//! 3. The send queue of one such stream: `FollowerStream::sender` or an [`OrderQueue`].
-//! 4. A shard of the store, the store's journal of changes, or `Unreported::slots`.
+//! This file also works out whether a decision is *degraded*, that is, possibly inexact: counts may be missing, or
+//! another node may be deciding the same key.
 
 mod followers;
 mod handoff;
@@ -58,6 +54,16 @@ use crate::{
 };
 
 /// This node's store, and the state that determines in which slots it decides as owner or as standby.
+///
+/// # Lock order
+///
+/// The fields `handoff`, `unreported`, `replicator` and `store` have locks inside, which are taken in this order. A
+/// check takes only the last level, unless it times out waiting for a handoff.
+///
+/// 1. The handoff state machine in `handoff`, or the schedule of reports in `unreported`, but never both.
+/// 2. One of the two tables of replication streams in `replicator`.
+/// 3. The send queue of one such stream: a [`FollowerStream`] or an [`OrderQueue`].
+/// 4. A shard of `store`, the journal of changes, or the sets of slots in `unreported`.
 #[derive(Debug)]
 pub(crate) struct LocalNode {
     pub(crate) node: NodeId,
@@ -70,7 +76,8 @@ pub(crate) struct LocalNode {
     pub(crate) handoff: HandoffDriver,
     /// Sends changes to the *followers*: the nodes that keep replicas.
     pub(crate) replicator: Arc<Replicator>,
-    /// The slots in which this node has counted in the owner's place, and must report those counts to the owner.
+    /// The slots in which this node has counted in the owner's place. It must *report* (send) those counts to the
+    /// owner.
     pub(crate) unreported: Arc<Unreported>,
     /// Detects that this process was paused.
     pub(crate) pause: PauseWatch,
@@ -127,7 +134,8 @@ impl LocalNode {
         handoff.apply(&self.store, now, |machine| event(machine, now));
     }
 
-    /// The state of the slots of these keys, combined by [`SlotState::of_all`]. Costs one atomic read per held slot.
+    /// The state of the slots of these keys, combined by [`SlotState::of_all`]. An [`Ask`] is one limit of a check,
+    /// with its key. Costs one atomic read per held slot.
     pub(crate) fn slot_state(&self, asks: &[Ask]) -> SlotState {
         let slots = || asks.iter().map(|ask| ask.key.slot());
         if slots().all(|slot| self.slot_states.holds(slot)) {
@@ -144,8 +152,8 @@ impl LocalNode {
         )
     }
 
-    /// Waits until no slot of these keys is being handed off, and returns whether that happened by
-    /// `until`. If not, the awaited slots become overdue, and this node decides them on its replica.
+    /// Waits until no slot of these keys is being handed off, and returns whether that happened by `until`. If not, the
+    /// awaited slots become `Overdue`.
     pub(crate) async fn await_handoff(&self, asks: &[Ask], until: Nanos) -> bool {
         let slots: SlotSet = asks.iter().map(|ask| ask.key.slot()).collect();
         loop {
@@ -164,8 +172,9 @@ impl LocalNode {
 
     /// Makes the awaited ones among `slots` overdue.
     fn stop_waiting_for(&self, slots: &SlotSet) {
-        // The old holder may be slow rather than gone, and the slots may stay there or move on to a third node. That
-        // node then needs a report of what this one counts, so record them before the first charge.
+        // This node is about to count in slots that it does not hold. If the placement changes again, another node ends
+        // up with those slots, and needs these counts. So mark the slots as unreported. The store opens them only after
+        // this closure has returned, so the mark precedes the first charge.
         self.handoff_event(|machine, _now| {
             let overdue = machine.handle_overdue(slots);
             self.unreported.record_replica_charges(overdue.iter());
@@ -184,9 +193,10 @@ impl LocalNode {
 
     /// Decides a group of limits atomically. Returns false, with nothing charged, if a handoff has just closed a slot.
     ///
-    /// The charge is *provisional* if other nodes decide further limits of the same check, because a refusal there
-    /// rolls it back. Until then it can cause refusals here that would not last, which peers must not cache for long.
-    /// So the keys are remembered for [`decider_as_owner`](Self::decider_as_owner).
+    /// A charge is *provisional* if other nodes decide further limits of the same check. If one of those nodes refuses,
+    /// the charge is rolled back. Before that rollback, the charge can make this node refuse another check. Peers cache
+    /// refusals, but must not cache that one for long. So this function flags the keys of provisional charges, and
+    /// [`decider_as_owner`](Self::decider_as_owner) passes the flag on.
     pub(crate) fn try_decide<V>(&self, now: Nanos, group: AskGroup<'_>, verdicts: &mut V) -> bool
     where
         V: Extend<Verdict> + AsRef<[Verdict]>,
@@ -207,9 +217,10 @@ impl LocalNode {
         };
         let mut is_decided = false;
         if is_provisional {
+            // The keys are flagged while the closure runs. They stay flagged if it returns true, for "charged".
             self.provisional.flag_while(now, asks, || {
                 is_decided = decide(verdicts);
-                // The closure returns whether anything was charged.
+                // A group is charged only if none of its limits refuses.
                 is_decided && refusing(asks, verdicts.as_ref()).next().is_none()
             });
         } else {
@@ -226,10 +237,12 @@ impl LocalNode {
         })
     }
 
-    /// The [`Decider`] for an owner's response, which tells the peer who decided and how far to trust the verdicts.
+    /// The metadata for an owner's response to a peer. A [`Decider`] names the deciding node, and says how far the peer
+    /// can trust the verdicts.
     ///
-    /// The peer does not cache a degraded refusal, and caches one only briefly if its key has a provisional charge.
-    /// In the usual case neither applies, and the response needs no `Decider`.
+    /// The peer does not cache a degraded refusal. It caches a refusal only briefly if the key has a provisional
+    /// charge. Usually neither applies. This then returns `None`, which the peer reads as an exact decision by the
+    /// owner.
     pub(crate) fn decider_as_owner(
         &self,
         now: Nanos,
@@ -305,6 +318,7 @@ impl LocalNode {
             && !owner_link.is_some_and(|link| link.health().may_still_serve_others(now))
     }
 
+    /// Response metadata that names this node as the one that decided, in the role `by`.
     pub(crate) fn decider(&self, by: DecidedBy, degraded: bool) -> Decider {
         Decider {
             node: self.node.as_str().to_owned(),
@@ -316,6 +330,7 @@ impl LocalNode {
         }
     }
 
+    /// A snapshot of the statistics. The fields of [`ReplicaReport`] are public API, and keep their older names.
     pub(crate) fn replica_report(&self) -> ReplicaReport {
         let (incoming_slots, outgoing_slots) = self.handoff.moving_slots();
         let totals = &self.replicator.totals;
@@ -348,7 +363,7 @@ pub struct ReplicaReport {
     pub handed_over_slots: u64,
     /// Received series that were new to this node.
     pub taken_in: u64,
-    /// The part of `taken_in` that came in reports from nodes that did not hold the slot.
+    /// The part of `taken_in` that other nodes counted in this node's place, or restored from disk, and then sent here.
     pub reconciled: u64,
     /// Received series that the store could not keep.
     pub lost: u64,

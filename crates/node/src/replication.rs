@@ -4,6 +4,10 @@
 //! The same stream carries *handoffs*, which move a slot from the node that decides its checks to a new owner, and
 //! *reports*, which give an owner the counts that other nodes made while it was unreachable (`reports`).
 //!
+//! While an owner is unreachable, counts arise in two places. The owner's *standby* charges its replica of the slot. If
+//! the standby is unreachable too, the node that received the check charges a local *fallback counter*. A slot with
+//! such counts is *due* once they may be reported.
+//!
 //! This file has the work that no stream triggers. The maintenance task calls [`ReplicationDriver::send`] and
 //! [`ReplicationDriver::review_unreported`]. A task of its own runs [`ReplicationDriver::run_handoff_timer`].
 
@@ -33,6 +37,10 @@ const UNNUMBERED: u64 = 0;
 const BATCH_SIZE: usize = 1_024;
 /// The most batches in one call of [`ReplicationDriver::send`].
 const MAX_BATCHES: usize = 16;
+/// How much each peer beyond [`SMALL_CLUSTER`] delays the repeat of a handoff request.
+const BACKOFF_PER_PEER_MS: u64 = 60;
+/// The most peers that add to that delay, which thus stops growing at 2.4 s.
+const MAX_BACKOFF_PEERS: usize = 40;
 /// How often the idle handoff timer checks whether its node still exists.
 const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
 
@@ -55,6 +63,7 @@ impl ReplicationDriver {
         has_more
     }
 
+    /// Queues changed counters for the peers that replicate them. Returns whether more are waiting.
     fn publish_changes(&self, series: &mut Vec<Series>) -> bool {
         let local = &*self.local;
         for _ in 0..MAX_BATCHES {
@@ -62,7 +71,8 @@ impl ReplicationDriver {
             series.clear();
             let has_more = local.replicator.publish_due(store, now, BATCH_SIZE, series);
             if !series.is_empty() {
-                // Changes in slots that this node does not hold are failover charges, which the owner must learn of.
+                // If this node does not hold a slot, a change in it is a charge on the replica. The owner needs a
+                // report.
                 let slots = series.iter().map(|series| series.key.slot());
                 let not_held = slots.filter(|slot| !local.slot_states.holds(*slot));
                 local.unreported.record_replica_charges(not_held);
@@ -74,20 +84,23 @@ impl ReplicationDriver {
         true
     }
 
-    /// Called about once a second. Schedules reports for the fallback counters, which decide when a key's owner and
-    /// standby do not respond. A report resets such a counter, so it waits until the counter may no longer be needed:
+    /// Makes the slots of fallback counters due, so that [`send`](Self::send) reports them. Called about once a second.
     ///
-    /// - One that was charged while this node could not reach a majority of the cluster waits until it can.
-    /// - Any other waits for the second call after its charge. By then an unresponsive owner has been detected.
+    /// A report empties a fallback counter. So a slot must not become due so early that its counter is emptied during
+    /// the outage.
     pub(crate) fn review_unreported(&self) {
         let local = &*self.local;
+        // Counters that were charged while this node was cut off from the majority wait until the majority is back.
         if !local.degradation.is_minority() {
             local.unreported.release_minority_slots();
         }
+        // Other counters wait for the second call after their charge. By then an owner that is still down is known to
+        // be unresponsive, and no report is sent to such an owner.
         local.unreported.advance_period();
-        // The handoff state machine drops unused replicas, and must keep those with unreported counts.
-        if let Some(unreported) = local.unreported.poll_due_slots() {
-            local.handoff_event(|machine, now| machine.handle_unreported(now, &unreported));
+        // The handoff state machine drops unused replicas. It must keep those of the due slots, which have yet to be
+        // reported.
+        if let Some(due) = local.unreported.poll_due_slots() {
+            local.handoff_event(|machine, now| machine.handle_unreported(now, &due));
         }
     }
 
@@ -113,25 +126,30 @@ impl ReplicationDriver {
         }
     }
 
-    /// The extra delay before a handoff request is repeated, since repeats would prolong an overload: 60 ms per peer
-    /// above [`SMALL_CLUSTER`] (at most 2.4 s), plus the *slack*, which this node adds to timeouts while overloaded.
+    /// The extra delay before a handoff request is repeated. Repeats would prolong an overload, so the delay grows with
+    /// the size of the cluster and with this node's load.
     fn handoff_backoff(&self) -> Nanos {
         let peers = self.routes.load().view.members.len();
-        let extra_peers = peers.saturating_sub(SMALL_CLUSTER).min(40) as u64;
-        Nanos::from_millis(60 * extra_peers + self.local.activity.slack().ceil_millis())
+        let extra_peers = peers.saturating_sub(SMALL_CLUSTER).min(MAX_BACKOFF_PEERS) as u64;
+        // The slack is the time that this node adds to its timeouts while it is overloaded.
+        let slack_ms = self.local.activity.slack().ceil_millis();
+        Nanos::from_millis(BACKOFF_PER_PEER_MS * extra_peers + slack_ms)
     }
 
-    /// Lets a joining node become active once it has replicated the slots that it will own.
+    /// Lets a joining node become active, and so own slots, once it is *warm*: it has replicated the slots that it will
+    /// own.
     fn activate_if_ready(&self) {
         let view = self.control.view();
-        // A member that has no connection to this node would have to fail over the checks for this node's slots. So
-        // wait for each member's status message, which proves that connection.
+        // A member that has no connection to this node could not send it checks, and would turn to the standby. So wait
+        // for each member's status message, which proves that connection. If the placement is empty, no member is
+        // active and no slot has an owner. This node then does not wait.
         let all_members_are_connected =
             || view.placement.members().is_empty() || self.statuses.has_heard_from_all(&view);
         if view.phase() == Phase::Joining
             && self.local.handoff.is_warm_for(&view)
             && all_members_are_connected()
         {
+            // This tells the membership task, which makes the node active unless the view has changed meanwhile.
             self.control.report_counters_received(&view);
         }
     }

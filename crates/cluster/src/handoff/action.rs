@@ -24,7 +24,7 @@ pub enum HandoffAction {
     Take(NodeId, SlotSet),
     /// Acknowledge a source's final delta.
     Acked(NodeId, SlotSet),
-    /// Tell the owner of these slots that this node has counters that it needs.
+    /// Invite the owner of these slots to take their counters from this node.
     Offer(NodeId, SlotSet),
     /// Close these slots and send their final delta to a follower, with
     /// [`ReplicationSender::start_handoff`](crate::ReplicationSender::start_handoff).
@@ -67,12 +67,14 @@ impl Output {
         }
     }
 
+    /// Queues a change of state, which [`Self::poll`] publishes in its turn.
     pub(super) fn publish(&mut self, slots: &SlotSet, state: NewState) {
         if !slots.is_empty() {
             self.steps.push_back(Step::Publish(slots.clone(), state));
         }
     }
 
+    /// Publishes the changes at the front of the queue, and returns the action that follows them.
     pub(super) fn poll(&mut self, states: &SlotStates) -> Option<HandoffAction> {
         loop {
             match self.steps.pop_front()? {

@@ -11,7 +11,7 @@ use crate::placement::{MemberIndex, Placement};
 pub(super) struct SlotsByMember(BTreeMap<NodeId, SlotSet>);
 
 impl SlotsByMember {
-    /// Groups slots by a member of a placement, and leaves out those that have none.
+    /// Groups slots by a member of a placement. Leaves out the slots for which `member_of` returns `None`.
     pub(super) fn group(
         placement: &Placement,
         slots: &SlotSet,

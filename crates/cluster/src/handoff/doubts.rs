@@ -50,23 +50,23 @@ impl Doubts {
         }
     }
 
-    /// The slots of `requester`'s `take` that no doubt holds back. An awaited slot is held back until it arrives, and
-    /// any other for at most [`MAX_TAKE_DELAY`].
-    pub(super) fn cleared_slots(
+    /// The slots of `requester`'s `take` that may be given now. An awaited slot waits until it arrives. Any other
+    /// doubtful slot waits until [`MAX_TAKE_DELAY`] after the request last gained a slot.
+    pub(super) fn undoubted_slots(
         &self,
         now: Nanos,
         requester: &NodeId,
         take: &PendingTake,
         transfers: &Transfers,
     ) -> SlotSet {
-        let mut cleared = take.slots.without(&self.awaited);
+        let mut undoubted = take.slots.without(&self.awaited);
         let has_waited = now >= take.last_slot_added_at.saturating_add(MAX_TAKE_DELAY);
         if !has_waited {
             let given_to_others = self.recently_given.without(&transfers.slots_of(requester));
-            cleared.subtract(&given_to_others);
-            cleared.subtract(&self.maybe_held);
+            undoubted.subtract(&given_to_others);
+            undoubted.subtract(&self.maybe_held);
         }
-        cleared
+        undoubted
     }
 
     pub(super) fn add_recently_given(&mut self, slots: &SlotSet) {
@@ -74,7 +74,7 @@ impl Doubts {
     }
 }
 
-/// Slots that a change of placement has left with a member that does not own them, and that may still hold them.
+/// Slots that another member may still hold, although a change of placement means that it does not own them.
 #[derive(Debug, Default)]
 pub(super) struct HeldElsewhere {
     slots: SlotSet,

@@ -3,8 +3,9 @@
 //! This node sends `Take` to a *source*, a member that streams counters to it, and repeats it until `Final` says that
 //! the source has stopped deciding the slots.
 //!
-//! A slot is usually both *awaited* (its checks wait) and *requested* (a `Take` is unanswered). It is only awaited
-//! while the stream to its source is down. It is only requested if this node just wants a member's counts of it.
+//! A slot is usually both *awaited* (its checks wait) and *requested* (a `Take` is unanswered). While the stream to
+//! its source is down, a slot is awaited but not requested. If this node has ceased to own a slot since it sent `Take`,
+//! the slot is requested but not awaited.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +34,7 @@ pub(super) struct Incoming {
 
 // Queries.
 impl Incoming {
-    pub(super) fn connected_sources(&self) -> impl Iterator<Item = &NodeId> {
+    pub(super) fn connected_members(&self) -> impl Iterator<Item = &NodeId> {
         self.connected.keys()
     }
 
@@ -95,7 +96,7 @@ impl Incoming {
         }
     }
 
-    /// Sends `Take` for all awaited slots.
+    /// Sends `Take` for all awaited slots. A request for a slot that is no longer awaited is not repeated.
     pub(super) fn repeat_requests(&mut self, output: &mut Output) {
         for (source, slots) in self.awaited.clone().iter() {
             self.request(source, slots, output);

@@ -1,17 +1,22 @@
-//! The record of where each *slot* (partition of the keys) stands on this node, with one method for each transition.
+//! Records where each *slot* (partition of the keys) stands on this node, with one method for each transition.
 //!
-//! The handlers of the handoff state machine choose the transitions. Each one updates the record, and queues in
-//! [`Output`] what the store must do and where checks must go from then on.
+//! The placement names each slot's *owner*. The node that decides the slot's checks *holds* the slot. A *handoff* moves
+//! a slot and its counters from the holder to the owner. Other modules choose the transitions. Each transition updates
+//! the record, and queues its effects in [`Output`]: `push` queues a message or a command for the counter store, and
+//! `publish` queues a change in where the slot's checks go.
 //!
-//! Say this node *holds* a slot (decides its checks), and the placement makes B the slot's *owner*:
+//! Say that this node holds a slot, and the placement makes B the owner:
 //!
-//! | Event | Transition | The slot is then |
+//! | Event | Transition | The slot is then in |
 //! | --- | --- | --- |
-//! | this node tells B to take the slot | `mark_offered` | `held` and `offered` |
-//! | B asks for it, and this node sends the counters | `give` | `undelivered`, and in `transfers` |
-//! | B acknowledges the counters | `acknowledge` | only in `transfers` |
+//! | this node invites B to take the slot | `mark_offered` | `held` and `offered` |
+//! | B asks for the slot, and this node sends the counters | `give` | `undelivered` and `transfers` |
+//! | B acknowledges the counters | `acknowledge` | `transfers` |
 //!
-//! On B, the slot is in `incoming` until `receive_final` makes it `held`.
+//! On B, the slot is in `incoming` from B's request until `receive_final` moves it to `held`.
+//!
+//! A held slot is never in `undelivered` or `transfers`, and is never pending in `incoming`. A slot that is not held
+//! can be in several of these at once, because the placement can change again before a handoff ends.
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
@@ -33,15 +38,21 @@ pub(super) struct Ledger {
     held: SlotSet,
     /// Slots that this node does not hold, but whose counters it must keep until another node acknowledges them.
     undelivered: SlotSet,
-    /// Slots already offered to their owner, or to be offered once the stream to it is up.
+    /// Held or undelivered slots whose owner has been invited to take them, or will be once it is connected.
     offered: SlotSet,
-    /// The slots that this node has given away, by recipient.
+    /// The slots that this node has given away, by recipient. Such a slot can be:
+    ///
+    /// - *in flight*: its counters are sent, and their acknowledgement is still expected;
+    /// - *relayed*: this node passes its checks on to the recipient;
+    /// - *outdated*: more of its counters have reached this node since, so the acknowledgement will not cover them all.
     pub(super) transfers: Transfers,
     /// The slots that this node waits for or has asked for.
     pub(super) incoming: Incoming,
-    /// Slots that another member may still hold.
+    /// Slots that another member may still hold. This node has at most a replica of them, and an owner that believes
+    /// the holder to be dead may ask for that replica. Such a request is answered only after a delay.
     pub(super) held_elsewhere: HeldElsewhere,
-    /// The members that hold slots while those have no owner.
+    /// The members that have offered slots to this node. If all members are joining or leaving, the placement is
+    /// *vacant*: no slot has an owner. Checks then go to these members.
     pub(super) vacancy: Vacancy,
     pub(super) output: Output,
 }
@@ -60,7 +71,8 @@ impl Ledger {
         &self.offered
     }
 
-    /// The slots that this node does not own, with counters that it has yet to send to their owner.
+    /// The slots whose counters this node has yet to send to their owner: those that are held or undelivered, unless
+    /// they are already in flight or this node is the owner.
     pub(super) fn outgoing(&self, view: Option<&View>) -> SlotSet {
         let mut outgoing = self.undelivered.without(&self.transfers.all_in_flight());
         outgoing.extend(&self.held);
@@ -89,15 +101,18 @@ impl Ledger {
         self.vacancy.remove_slots(slots);
     }
 
-    /// Ensures that no answer to a pending request opens a slot that this node now holds.
+    /// Forgets the requests for slots that this node holds. Call it after sending such a request, which only serves to
+    /// fetch another member's counts. The answer must not open the slot, which this node may have given away by then.
     pub(super) fn cancel_requests_for_held(&mut self) {
         self.incoming.cancel_requests(&self.held);
     }
 
-    /// `source` has sent its last counters of `slots`. Opens those that this node still requests from it.
+    /// Handles `Final`, with which `source` says that it has stopped deciding `slots` and has sent their last counters.
+    /// Opens the slots that this node still requests from `source`, and acknowledges all of them.
     ///
-    /// The answer can outlast the request: this node asks A for a slot, and gives the slot to C before A answers. The
-    /// slot then stays closed, and this node must pass A's counters on to the slot's owner.
+    /// A slot may no longer be requested. Say that this node asks A for a slot, and A is slow. The placement changes
+    /// again, and the new owner C asks this node for its replica. This node gives the replica to C and cancels its own
+    /// request. When A's `Final` arrives, the slot stays closed, and this node must pass A's counters on to C.
     pub(super) fn receive_final(&mut self, source: &NodeId, slots: &SlotSet) {
         let requested = self.incoming.finish_requests(source, slots);
         self.open(&requested.without(&self.held));
@@ -122,7 +137,8 @@ impl Ledger {
         self.offered.subtract(slots);
     }
 
-    /// Sends the counters of `slots` to one process of `recipient`, which decides their checks from then on.
+    /// Sends the counters of `slots` to `recipient`, which decides their checks from then on. `boot` identifies the run
+    /// of the recipient's process. The counters may be those of a held slot or of a replica.
     pub(super) fn give(&mut self, now: Nanos, recipient: &NodeId, boot: BootId, slots: &SlotSet) {
         self.output
             .push(HandoffAction::Give(recipient.clone(), slots.clone()));
@@ -146,14 +162,18 @@ impl Ledger {
         self.undelivered.subtract(&delivered);
     }
 
-    /// Undoes all handoffs to `recipient`. Returns the slots among them that are `owned` by this node, which the caller
-    /// must get back. The others become undelivered again, and so will be offered to their owners.
+    /// Undoes all handoffs to `recipient`, which has crashed or has stopped deciding. Even the slots that it has
+    /// acknowledged need a new holder, and this node may have their only counters.
+    ///
+    /// The slots that another node owns become undelivered, and so will be offered to that node. The slots that are
+    /// `owned` by this node are returned. The caller must either open them or request them from `recipient`.
     pub(super) fn cancel_transfer(&mut self, recipient: &NodeId, owned: &SlotSet) -> SlotSet {
         let Some(transfer) = self.transfers.remove(recipient) else {
             return SlotSet::new();
         };
         let not_owned = transfer.slots().without(owned);
         self.undelivered.extend(&not_owned);
+        // Their checks go to the owner again, instead of to `recipient`.
         let relayed = transfer.relayed().intersection(&not_owned);
         self.output.publish(&relayed, NewState::NotHeld);
         transfer.slots().intersection(owned)
@@ -167,7 +187,7 @@ impl Ledger {
         self.output.push(HandoffAction::Close(held));
     }
 
-    /// Notes that another member may still decide `slots`, so that this node does not give them away at once.
+    /// Notes that another member may still hold `slots`, so that this node does not give its replicas away at once.
     pub(super) fn note_held_elsewhere(&mut self, now: Nanos, slots: &SlotSet) {
         if !slots.is_empty() {
             self.held_elsewhere.note(now, &slots.without(&self.held));
@@ -177,7 +197,8 @@ impl Ledger {
 
 // Where the checks of slots that this node does not hold go.
 impl Ledger {
-    /// Makes checks wait for `slots`, and stops relaying them: the recipient may already be handing the slots back.
+    /// Makes the checks of `slots` wait for a handoff to this node. If this node gave a slot away earlier, it stops
+    /// relaying the slot's checks, because the recipient may already be handing the slot back.
     pub(super) fn make_checks_wait(&mut self, slots: &SlotSet) {
         self.transfers.stop_relaying(slots);
         self.output.publish(slots, NewState::Awaiting);

@@ -1,22 +1,34 @@
 //! Works out which member has the counters of each *slot* (partition of the keys) after the membership has changed.
 //!
 //! A node that becomes a slot's owner must fetch the slot's counters, or its keys would start again from zero. No
-//! directory says where they are. So the node compares the *views* (member list and placement) from before and after.
+//! directory says where the counters are. So the node compares the *views* (member list and placement) from before and
+//! after the change. A peer *survives* the change if the same *boot* (run of its process) is in both views.
 //!
 //! A placement names three members for each slot: the owner, and two that keep replicas. These are the *standby*, and
-//! the *successor*, which would own the slot without the owner. Say they were A, B and C, and this node is the new
-//! owner. It asks A if A *survives*: the same process of A is in both views. If A has crashed, it asks B, and if B has
-//! crashed too, C.
+//! the *successor*, which would own the slot if the owner left. Only *active* members are in a placement; those that
+//! are joining or leaving are not. Where this node looks depends on its own past:
+//!
+//! - This node was active. Say that the old placement names A, B and C. This node asks the owner A if A survives, else
+//!   the standby B, else the successor C. If it comes to itself in that list, it uses its own copy and asks nobody.
+//! - This node was joining. It asks A if A survives. Otherwise another member may have taken the slot over from A in
+//!   the meantime, and would have newer counters than B or C. That member is the one that would own the slot without
+//!   this node. Since this node is the owner in the new placement, that member is the successor there.
+//! - This node has no earlier view. It asks the successor in the new placement, for the same reason.
+//!
+//! If no member at all was active in the previous view, its placement is empty and tells nothing. This node then goes
+//! by the last view in which it was active, if there is one.
+//!
+//! [`moving_from_peers`] makes the same comparison to find the slots that other members have to hand off.
 
 use tollgate_limit::{NodeId, SlotId, SlotSet};
 
 use super::{by_member::SlotsByMember, view::View};
 use crate::placement::MemberIndex;
 
-/// Picks the member to ask for each of the `newly_owned` slots. A slot that is missing from the result needs no
-/// handoff, because no peer has newer counters than this node.
+/// Picks the member to ask for each of the `newly_owned` slots. A slot is left out if there is nobody to ask: either
+/// this node has the newest copy, or no copy survives.
 ///
-/// `last_active` is the latest view older than `before` in which this node was active, that is, in the placement.
+/// `last_active` is the latest view older than `before` in which this node was active.
 pub(super) fn sources_of(
     newly_owned: &SlotSet,
     before: Option<&View>,
@@ -24,19 +36,18 @@ pub(super) fn sources_of(
     last_active: Option<&View>,
 ) -> SlotsByMember {
     let Some(before) = before else {
-        // This node has just arrived, so the slots are with the members that would own them without it.
         return after.successors(newly_owned);
     };
-    // If no member was active in `before`, no slot moved during it, and an older view still tells where each one is.
+    // A vacant view has no active member. No slot moved during it, so an older view still tells where each slot is.
     let old_view = match last_active {
         Some(last_active) if before.is_vacant() => last_active,
         Some(_) | None => before,
     };
     let locator = Locator::new(old_view, after);
     let mut sources = locator.group_by_peer(newly_owned);
-    if !before.is_active() {
-        // Say owner A crashes while this node is joining. The member that would own the slot without this node may take
-        // it over before this node becomes active, and then has newer counters than any replica of A.
+    // This tests `before` even if `old_view` is an older view. Whenever this node has just been out of the placement,
+    // the new successor may have taken over a slot for which `old_view` leads to no copy.
+    if !before.is_this_node_active() {
         let orphans = locator.without_known_copy(newly_owned);
         sources.add_all(&after.successors(&orphans));
     }
@@ -74,6 +85,7 @@ enum Location {
     ThisNode,
     /// The member with this index in the old placement.
     Peer(MemberIndex),
+    /// None of the members that were considered survives.
     Unknown,
 }
 
@@ -104,10 +116,10 @@ impl<'a> Locator<'a> {
     fn newest_copy(&self, slot: SlotId) -> Location {
         let placement = &self.old_view.placement;
         let owner = placement.owner(slot);
-        let newest_first = if self.old_view.is_active() {
+        let newest_first = if self.old_view.is_this_node_active() {
             [owner, placement.standby(slot), placement.successor(slot)]
         } else {
-            // The replicas may be outdated, because another member may have taken the slot over while this node joined.
+            // This node was joining. If the owner is gone, `sources_of` asks the new successor instead of a replica.
             [owner, None, None]
         };
         for member in newest_first.into_iter().flatten() {
@@ -122,13 +134,14 @@ impl<'a> Locator<'a> {
     }
 }
 
-/// The peers in an old placement that survive. This node is not among them.
+/// For each member of an old placement, whether it is a peer that survives.
 struct Survivors {
     by_old_index: Vec<bool>,
 }
 
 impl Survivors {
     fn between(old_view: &View, new_view: &View) -> Self {
+        // `View::boot` knows only peers, so this is false for this node.
         let survives = |node: &NodeId| {
             old_view
                 .boot(node)

@@ -1,16 +1,20 @@
 //! The handoff state machine: moves *slots* (partitions of the keys) between nodes, so that one node decides each slot.
 //!
-//! Say node A *holds* a slot: A decides its checks. Then B joins, and the new *view* (member list and placement) makes
-//! B the slot's *owner*. If B just started deciding, both nodes would admit the full limit. So A stops first:
+//! Say that node A *holds* a slot: A decides its checks. Then B joins, and the new *view* (member list and placement)
+//! makes B the slot's *owner*. If B just started deciding, both nodes would admit the full limit. So A stops first:
 //!
 //! 1. B sends `Take`, which A may have prompted with `Offer`. B makes the slot's checks wait.
 //! 2. A stops deciding, sends its last changes and `Final`, and relays late checks to B.
 //! 3. B starts deciding and sends `Acked`. A may now drop the counters.
 //!
-//! The messages travel on a replication stream, on which A is the *source* and B the *follower*.
+//! If A has crashed, B sends `Take` to a member that has a replica of the slot, and that member answers in A's place.
 //!
-//! This file receives the events and runs the timers. The [`Ledger`] records where each slot stands, and each job has a
-//! handler that borrows it:
+//! Every node opens a replication stream to each peer. The node that opens a stream is its *follower*, and the peer is
+//! its *source*. The source sends counters and `Final`. The follower sends everything else: subscriptions, `Take`,
+//! `Acked` and `Offer`. So the three steps use the stream that B opened, but A's `Offer` uses the stream that A opened.
+//!
+//! This file receives the events, repeats unanswered messages, keeps the subscriptions current, and drops counters that
+//! are no longer needed. The [`Ledger`] records where each slot stands. Each other job has a handler that borrows it:
 //!
 //! | Handler | Job |
 //! | --- | --- |
@@ -19,7 +23,7 @@
 //! | [`OfferHandler`] | answers `Offer` |
 //! | [`RecoveryHandler`] | repairs handoffs whose other party has failed |
 //!
-//! Checks never call the machine. They read each slot's [`SlotState`], which the machine publishes.
+//! Checks do not call the machine, unless they time out. They read each slot's [`SlotState`], which the machine sets.
 
 use std::sync::Arc;
 
@@ -50,8 +54,16 @@ pub struct Handoff {
     states: Arc<SlotStates>,
     /// `None` until the first view arrives.
     view: Option<View>,
-    /// The latest earlier view in which this node was active.
+    /// The latest earlier view in which this node was *active*: neither joining nor leaving. Only active members own
+    /// slots.
     last_active_view: Option<View>,
+    /// Where each slot stands, and the queue of actions. This file reads these of its sets:
+    ///
+    /// - `held`: this node decides the slot.
+    /// - `incoming`: this node waits for the slot, or has asked for it. This part also knows the connected sources.
+    /// - `transfers`: this node has given the slot to a member.
+    /// - `undelivered`: this node does not hold the slot, but has counters of it that no member has acknowledged.
+    /// - `offered`: this node has invited the owner to take the slot.
     pub(super) ledger: Ledger,
     /// The `Take`s that this node has yet to answer.
     takes: Takes,
@@ -65,6 +77,7 @@ pub struct Handoff {
     retention: Retention,
     /// When to repeat the unanswered messages.
     retry_at: Option<Nanos>,
+    /// See [`Self::set_backoff`].
     backoff: Nanos,
 }
 
@@ -99,7 +112,7 @@ impl Handoff {
             states: &self.states,
         };
         handler.apply(now);
-        if let Some(before) = before.filter(View::is_active) {
+        if let Some(before) = before.filter(View::is_this_node_active) {
             self.last_active_view = Some(before);
         }
         if let Some(mut handler) = self.offer_handler() {
@@ -108,17 +121,18 @@ impl Handoff {
         self.finish_event(now);
     }
 
-    /// This node's replication stream to `source` is up. The stream also carries this node's `Offer`s to that member.
-    /// `boot` identifies the current run of the member's process.
+    /// This node has opened its replication stream to `source`. `boot` identifies the current run of that member's
+    /// process.
     pub fn handle_source_connected(&mut self, now: Nanos, source: &NodeId, boot: BootId) {
         self.subscriptions
             .handle_connected(&self.states, source, boot);
         self.ledger
             .incoming
             .connect(source, boot, &mut self.ledger.output);
+        // Offers travel on this stream too. So this node can now offer the slots that it has for that member.
         if let Some(view) = &self.view {
-            let for_source = view.receivable_by(source, &self.outgoing());
-            self.give_handler().offer(&for_source);
+            let to_offer = view.receivable_by(source, &self.outgoing());
+            self.give_handler().offer(&to_offer);
         }
         self.finish_event(now);
     }
@@ -134,6 +148,7 @@ impl Handoff {
     pub fn handle_follower_connected(&mut self, now: Nanos, follower: &NodeId, boot: BootId) {
         let has_room_for_follower = self.takes.connect(follower, boot);
         if !has_room_for_follower {
+            // The table of followers is full, at twice the size of the largest cluster. Further ones are not tracked.
             return;
         }
         self.recovery_handler().recover_if_restarted(follower, boot);
@@ -151,15 +166,19 @@ impl Handoff {
         self.finish_event(now);
     }
 
-    /// Handles `Final`: a source has stopped deciding `slots`, and has sent its last changes. This node starts deciding
-    /// those that it still requests from that source, and passes the counters of the others on to their owner.
+    /// Handles `Final`: a source has stopped deciding `slots`, and has sent its last changes.
+    ///
+    /// This node starts deciding the slots that it still requests from that source. It may have cancelled its request
+    /// for a slot and not hold it. It then passes that slot's counters on to the owner.
     pub fn handle_final(&mut self, now: Nanos, source: &NodeId, slots: &SlotSet) {
         self.ledger.receive_final(source, slots);
         self.finish_event(now);
     }
 
-    /// Handles `Take`: a follower asks for `slots`. Those that this node holds are handed off at once. Those of which
-    /// it has only a replica wait while another member may hold them.
+    /// Handles `Take`: a follower asks for `slots`.
+    ///
+    /// If this node holds a slot, it hands the slot off at once. If it has only a replica, it delays its answer while
+    /// there are signs that another member still holds the slot.
     pub fn handle_take(&mut self, now: Nanos, follower: &NodeId, slots: &SlotSet) {
         let boot = self.give_handler().boot_of(follower);
         self.recovery_handler().recover_if_restarted(follower, boot);
@@ -183,12 +202,16 @@ impl Handoff {
         }
     }
 
-    /// Checks of `slots` have reached their deadline. Returns the slots whose handoff is still awaited, which this node
-    /// decides from its replica meanwhile. Another member may end up owning them, so the caller must report this node's
-    /// charges in these slots to their eventual owner.
+    /// Checks of `slots` have reached their deadline. If a slot's handoff is still awaited, this node starts deciding
+    /// the slot on its replica, so that checks need not wait any longer. Returns those slots.
+    ///
+    /// Another member may end up owning them, so the caller must report this node's charges in them to their eventual
+    /// owner.
     pub fn handle_overdue(&mut self, slots: &SlotSet) -> SlotSet {
         let is_awaited = |slot: &SlotId| self.states.state(*slot) == SlotState::Awaiting;
         let overdue: SlotSet = slots.iter().filter(is_awaited).collect();
+        // `Open` lets the counter store decide the slots. In the ledger they stay awaited and do not become held, so
+        // `finish_event` would have nothing to do.
         self.ledger
             .output
             .push(HandoffAction::Open(overdue.clone()));
@@ -233,8 +256,10 @@ impl Handoff {
         if view.phase != Phase::Joining {
             return true;
         }
-        // If no member is active, this node will own every slot. It is ready once each slot has been offered.
-        let knows_slots = view.knows_future_slots || self.ledger.vacancy.knows_every_holder();
+        // Normally the view tells which slots this node will own. It cannot tell while no member is active and some are
+        // leaving, because those may be handing off to a node that this node has not met. But leaving members offer
+        // their slots to everyone. Once every slot has been offered here, no unknown node holds any.
+        let knows_slots = view.knows_future_slots || self.ledger.vacancy.is_every_slot_offered();
         knows_slots && self.subscriptions.has_all_replicas(view)
     }
 
@@ -273,7 +298,7 @@ impl Handoff {
         )
     }
 
-    /// The slots whose counters this node has yet to send to their owner.
+    /// The held or undelivered slots that this node does not own, and whose counters it has yet to send.
     pub(super) fn outgoing(&self) -> SlotSet {
         self.ledger.outgoing(self.view.as_ref())
     }
@@ -289,6 +314,7 @@ impl Handoff {
         self.schedule_retry(now, &outgoing);
     }
 
+    /// Subscribes to the slots that this node must replicate or awaits, at each source for which those have changed.
     fn update_subscriptions(&mut self) {
         let Some(view) = &self.view else { return };
         let changed =

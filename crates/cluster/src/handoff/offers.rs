@@ -1,11 +1,23 @@
-//! Answers `Offer`s. With one, a member says: "I have counters of these *slots* (partitions of the keys), and I think
-//! that you are their owner." This node accepts by sending `Take`, to which the member responds with the counters.
+//! Answers `Offer`s. With an offer, a member says: "I have counters of these *slots* (partitions of the keys), and I
+//! think that you are their owner." This node accepts by sending `Take`. The member then stops deciding the slots'
+//! checks, and sends the counters.
 //!
-//! | In this node's *view* (member list and placement) | What this node does |
+//! The answer depends on whether this node *owns* the slot in its *view* (member list and placement), and on whether it
+//! *holds* the slot, that is, already decides its checks:
+//!
+//! | This node | Answer |
 //! | --- | --- |
-//! | it owns the slot, but does not *hold* it (decide its checks) | accepts, and makes checks wait for the counters |
-//! | it owns and holds the slot, as after a partition | accepts to get the member's counts, and keeps deciding |
-//! | it does not own the slot | keeps the offer in [`EarlyOffers`], in case its view is behind |
+//! | owns the slot, and does not hold it | accepts, and *awaits* the slot: checks wait until the counters arrive |
+//! | owns and holds the slot, as after a partition | accepts to get the member's counts, and keeps deciding |
+//! | does not own the slot | declines |
+//!
+//! The first row has two exceptions. This node declines if the member is still joining, or if this node has just given
+//! the slot to a third member.
+//!
+//! Declining sends no message. The offer is kept briefly in [`EarlyOffers`], because this node's view may be behind.
+//!
+//! Offers have a second use. When all members are joining or leaving, the view is *vacant*: no slot has an owner. The
+//! holders then offer their slots to everyone, which tells this node where to send checks.
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 
@@ -16,13 +28,14 @@ use super::{
 /// Borrows the parts of the handoff state machine that answering an offer needs.
 pub(super) struct OfferHandler<'a> {
     pub(super) view: &'a View,
+    /// Records which slots this node holds, awaits or has given away, and queues the messages to send.
     pub(super) ledger: &'a mut Ledger,
     pub(super) early_offers: &'a mut EarlyOffers,
 }
 
 impl OfferHandler<'_> {
     pub(super) fn handle_offer(&mut self, now: Nanos, member: &NodeId, slots: &SlotSet) {
-        // While no slot has an owner, offers are how this node learns where to send checks.
+        // Remember who has these slots, in case the view is vacant or is about to be.
         let not_owned = slots.without(&self.view.owned);
         self.ledger.vacancy.record_offer(member, &not_owned);
         self.ledger.route_to_holders_if_vacant(self.view);
@@ -31,7 +44,7 @@ impl OfferHandler<'_> {
         self.early_offers.replace(now, member, slots, &declined);
     }
 
-    /// Tries the offers that this node has declined again, after its view has changed.
+    /// Reconsiders the declined offers, after this node's view has changed.
     pub(super) fn retry_early_offers(&mut self, now: Nanos) {
         for (member, slots) in self.early_offers.drain_unexpired(now).iter() {
             if self.ledger.incoming.is_connected(member) {
@@ -45,6 +58,7 @@ impl OfferHandler<'_> {
     fn accept(&mut self, now: Nanos, member: &NodeId, offered: &SlotSet) -> SlotSet {
         let owned = offered.intersection(&self.view.owned);
         let to_take_over = self.slots_to_take_over(now, member, &owned);
+        // A slot is awaited from one member only. If it is already awaited, that member stays the same.
         let newly_awaited = to_take_over.without(&self.ledger.incoming.all_awaited());
         self.ledger.incoming.mark_awaited(member, &newly_awaited);
         self.ledger.make_checks_wait(&newly_awaited);
@@ -55,15 +69,15 @@ impl OfferHandler<'_> {
         offered.without(&accepted)
     }
 
-    /// Those of the `offered` slots that this node does not hold, and whose checks should wait for `member`.
-    fn slots_to_take_over(&self, now: Nanos, member: &NodeId, offered: &SlotSet) -> SlotSet {
+    /// The first row of the table: those of the `owned` slots that this node does not hold, less the two exceptions.
+    fn slots_to_take_over(&self, now: Nanos, member: &NodeId, owned: &SlotSet) -> SlotSet {
         // A joining member decides no slot, so no check should wait for its counters.
         if self.view.is_joining(member) {
             return SlotSet::new();
         }
-        let mut slots = offered.without(self.ledger.held());
-        // If this node has just given a slot to a third member, the offer may be out of date, so this node declines it.
-        // A leaving recipient does not count, because it will not keep the slot.
+        let mut slots = owned.without(self.ledger.held());
+        // If this node has given a slot to a third member within the last second, that member probably holds it, and
+        // the offer is out of date. A recipient that is leaving does not count, because it will not keep the slot.
         for (recipient, given) in self.ledger.transfers.updated_within(now, DOUBT_LIFETIME) {
             if recipient != member && !self.view.is_leaving(recipient) {
                 slots.subtract(given);
@@ -74,20 +88,25 @@ impl OfferHandler<'_> {
 
     fn send_take(&mut self, member: &NodeId, slots: &SlotSet) {
         let ledger = &mut *self.ledger;
-        // If an earlier `Take` crossed the offer, a second one would only add delay.
-        let requested = ledger.incoming.requested_from(member);
-        let under_way = requested.intersection(&ledger.incoming.awaited().of(member));
-        ledger
-            .incoming
-            .request(member, &slots.without(&under_way), &mut ledger.output);
-        // For a slot that this node already holds, the `Take` only fetches counts. The answer must not make this node
-        // the holder, because it may have given the slot away by then.
+        // An owner also sends `Take` without an offer, as soon as its view changes, so that `Take` may have crossed
+        // this offer. If the slot is awaited from this member, a timer repeats the `Take`, and none is needed here.
+        let unanswered = ledger.incoming.requested_from(member);
+        let repeated_by_timer = unanswered.intersection(&ledger.incoming.awaited().of(member));
+        ledger.incoming.request(
+            member,
+            &slots.without(&repeated_by_timer),
+            &mut ledger.output,
+        );
+        // `request` has queued the `Take`, and has noted that the answer makes this node the holder. For a slot that
+        // this node already holds, erase that note, because this node may give the slot away before the answer comes.
+        // The `Take` is still sent, and the counts in the answer are still merged.
         ledger.cancel_requests_for_held();
     }
 }
 
 /// Offers that this node has declined, usually because it had yet to learn of the placement that makes it the owner.
-/// They are tried again when it does, because checks cannot wait until the member repeats its offer.
+///
+/// They are reconsidered with the next view. Otherwise checks would have to wait until the member repeats its offer.
 #[derive(Debug, Default)]
 pub(super) struct EarlyOffers {
     slots: SlotsByMember,
@@ -112,7 +131,7 @@ impl EarlyOffers {
         self.slots.add(member, slots);
     }
 
-    /// Drops all offers if the last one is [`RETRY`] old. A member repeats an offer for as long as it stands.
+    /// A member repeats a valid offer at the interval [`RETRY`]. If no offer has come for that long, drops them all.
     fn expire(&mut self, now: Nanos) {
         if now >= self.last_offer_at.saturating_add(RETRY) {
             self.slots = SlotsByMember::default();

@@ -23,22 +23,22 @@ impl Retention {
         if needed == self.needed {
             return;
         }
-        let unneeded = self.needed.without(&needed);
-        let added = needed.without(&self.needed);
+        let newly_unneeded = self.needed.without(&needed);
+        let newly_needed = needed.without(&self.needed);
         self.needed = needed;
         for (_, slots) in &mut self.expiring {
-            slots.subtract(&added);
+            slots.subtract(&newly_needed);
         }
         self.expiring.retain(|(_, slots)| !slots.is_empty());
-        if unneeded.is_empty() {
+        if newly_unneeded.is_empty() {
             return;
         }
         let deadline = now.saturating_add(FORGET_AFTER);
         if self.expiring.len() < MAX_DEADLINES {
-            self.expiring.push_back((deadline, unneeded));
+            self.expiring.push_back((deadline, newly_unneeded));
         } else if let Some((last, slots)) = self.expiring.back_mut() {
             *last = deadline;
-            slots.extend(&unneeded);
+            slots.extend(&newly_unneeded);
         }
     }
 

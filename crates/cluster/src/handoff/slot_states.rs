@@ -1,4 +1,4 @@
-//! The handoff state of every *slot* (partition of the keys), which each check reads with one atomic load.
+//! The handoff state of every *slot* (partition of the keys), which checks read. A held slot costs one atomic load.
 //!
 //! Each slot has one 32-bit [`SlotWord`]. It has the [`SlotState`], the member to which checks are relayed (the
 //! *recipient*), and the member from which this node has a complete replica (the *source*). Members are stored as
@@ -30,7 +30,7 @@ pub enum SlotState {
 }
 
 /// The state of every slot. All threads read it, and only [`Handoff`](crate::Handoff) writes it. A slot becomes held
-/// only after the store has opened it.
+/// only after the counter store is ready to decide its checks.
 pub struct SlotStates {
     words: Box<[AtomicU32]>,
     peers: PeerTable,
@@ -43,7 +43,7 @@ pub(super) enum NewState {
     NotHeld,
     Awaiting,
     Overdue,
-    /// Becomes [`SlotState::HandedOff`]. It also names the process, so that its end can clear the state.
+    /// Becomes [`SlotState::HandedOff`]. It also names the process, so that relaying stops when that exits.
     RelayTo(NodeId, BootId),
 }
 
@@ -76,7 +76,8 @@ impl SlotStates {
         self.peers.boot(self.word(slot).source()) == Some(owner)
     }
 
-    /// Sets the state of slots. An overdue slot does not return to `Awaiting`.
+    /// Publishes the state of slots. An overdue slot does not return to `Awaiting`, because the store is already
+    /// deciding it.
     pub(super) fn set(&self, slots: &SlotSet, state: &NewState) {
         let (state, recipient) = match state {
             NewState::Held => (HELD, PeerIndex::NONE),

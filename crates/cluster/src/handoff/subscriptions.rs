@@ -49,6 +49,7 @@ impl Subscriptions {
         self.sent.remove(source);
     }
 
+    /// `source` has sent a full copy of `slots`. Those that are still subscribed become complete.
     pub(super) fn handle_copied(
         &mut self,
         states: &SlotStates,
@@ -122,10 +123,10 @@ impl Subscriptions {
         changed
     }
 
-    /// The sources whose subscription may have changed.
+    /// Returns the sources whose subscription may have changed.
     ///
-    /// The `awaited` slots change without notice. So their sources count as stale now, and again in the next call, when
-    /// nothing may be awaited from them any more.
+    /// This type is not told when the `awaited` slots change. So a source with awaited slots is always returned. It is
+    /// also marked for the next call, which must unsubscribe if those slots have arrived by then.
     fn drain_stale(&mut self, awaited: &SlotsByMember) -> BTreeSet<NodeId> {
         let mut stale_now = std::mem::take(&mut self.stale);
         for (source, _slots) in awaited.iter() {

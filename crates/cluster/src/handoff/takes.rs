@@ -12,7 +12,7 @@ use tollgate_wire::identity::BootId;
 
 use crate::placement::MAX_MEMBERS;
 
-/// A request that is not repeated expires after one to two of these periods.
+/// A request that is not repeated expires after one to two periods. This is a period's length without backoff.
 const EXPIRY_PERIOD: Nanos = Nanos::from_millis(300);
 
 /// The most followers, and the most pending requests. Further ones are ignored.
@@ -28,7 +28,7 @@ pub(super) struct Takes {
 #[derive(Clone, Debug, Default)]
 pub(super) struct PendingTake {
     pub(super) slots: SlotSet,
-    /// Every slot has been pending at least since this time.
+    /// Every slot has been pending at least since this time. A delayed answer is timed from here.
     pub(super) last_slot_added_at: Nanos,
     /// The slots that will outlast the current period.
     requested_this_period: SlotSet,
@@ -50,7 +50,8 @@ impl Takes {
         self.boots.get(follower).copied()
     }
 
-    /// Records a new or repeated request. False if it is empty or there is no room.
+    /// Records a new or repeated request. False if it is empty or there is no room. `backoff` is the follower's extra
+    /// delay between requests, which lengthens the period.
     pub(super) fn add(
         &mut self,
         now: Nanos,

@@ -1,8 +1,8 @@
 //! Records the *slots* (partitions of the keys) that this node has handed off, and to which member, the *recipient*.
 //! The record lets this node send the slots again, relay their checks, and take them back if the recipient fails.
 //!
-//! A slot starts out *in flight* and *relayed*. The recipient's acknowledgement ends the first, and [`RELAY_FOR`] later
-//! the second ends too. The slot stays on record until it returns to this node or its counters are dropped.
+//! A slot is *in flight* until the recipient acknowledges it. Its checks are *relayed* to the recipient until
+//! [`RELAY_FOR`] after that. The slot stays on record until it returns to this node or its counters are dropped.
 
 use std::collections::BTreeMap;
 
@@ -106,7 +106,8 @@ impl Transfers {
         }
     }
 
-    /// Stops relaying the slots whose [`RELAY_FOR`] has passed, unless they are `exempt`. Returns those slots.
+    /// Stops relaying the slots of each transfer that has been idle for [`RELAY_FOR`], and returns those slots. The
+    /// `exempt` slots stay relayed. The caller must include the unacknowledged slots in them.
     pub(super) fn expire_relays(&mut self, now: Nanos, exempt: &SlotSet) -> SlotSet {
         let mut expired = SlotSet::new();
         for transfer in self.by_recipient.values_mut() {
@@ -204,6 +205,7 @@ impl Transfers {
             return !self.by_recipient.is_empty();
         };
         self.by_recipient.values().any(|transfer| {
+            // After a timeout, this node asks for the slots back that it has given away and still owns.
             let may_be_reclaimed = !transfer.slots.intersection(owned).is_empty();
             let has_relay_to_end = !transfer.relayed.without(owned).is_empty();
             may_be_reclaimed || has_relay_to_end || !transfer.in_flight.is_empty()

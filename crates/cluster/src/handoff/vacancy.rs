@@ -31,7 +31,8 @@ impl Vacancy {
         self.holders.remove(holder);
     }
 
-    pub(super) fn knows_every_holder(&self) -> bool {
+    /// Whether an offer is on record for every slot. A joining node, which holds none, then knows all the holders.
+    pub(super) fn is_every_slot_offered(&self) -> bool {
         self.holders.all() == SlotSet::all()
     }
 

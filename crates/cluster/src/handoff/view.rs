@@ -35,7 +35,7 @@ pub(super) struct View {
     pub(super) placement: Arc<Placement>,
     /// This node's phase.
     pub(super) phase: Phase,
-    /// Whether a joining node knows which slots it will own and who holds them, so that it can finish joining.
+    /// Whether a joining node can tell from this view which slots it will own. It cannot finish joining before that.
     pub(super) knows_future_slots: bool,
     pub(super) owned: SlotSet,
     /// The slots to replicate, by owner.
@@ -99,7 +99,8 @@ impl View {
         self.placement.member(self.placement.owner(slot)?)
     }
 
-    /// Those of `slots` that `member` may receive: the ones that it owns, or all while no member is active.
+    /// Those of `slots` that `member` may receive: the ones that it owns. While no member is active, no slot has an
+    /// owner to compare with, so no slot is left out.
     pub(super) fn receivable_by(&self, member: &NodeId, slots: &SlotSet) -> SlotSet {
         let member = self.placement.index_of(member);
         let owned = |slot: &SlotId| {
@@ -109,8 +110,7 @@ impl View {
         slots.iter().filter(owned).collect()
     }
 
-    /// Whether this node is active.
-    pub(super) const fn is_active(&self) -> bool {
+    pub(super) const fn is_this_node_active(&self) -> bool {
         self.key.own_index.is_some()
     }
 

@@ -1,10 +1,18 @@
 //! Applies a new *view* (member list and placement) to the handoffs of *slots* (partitions of the keys).
 //!
-//! A view names each slot's *owner*. The slot's *holder*, which decides its checks, may still be another node. When the
-//! view changes, this node repairs the handoffs that the change has interrupted, stops waiting for the slots that it no
-//! longer owns, and requests those that it now owns. [`ViewHandler::apply`] lists the steps.
+//! A view names each slot's *owner*. The node that decides the slot's checks *holds* the slot. To *open* a slot is to
+//! start deciding it, and to *close* it is to stop. Say that A holds a slot, and a new view makes B the owner:
 //!
-//! Nothing happens here to a held slot that has a new owner. This node keeps deciding it until that owner asks for it.
+//! - B asks A for the slot and *awaits* it: checks wait until A has sent the counters. If no member has the counters, B
+//!   opens the slot at once.
+//! - A keeps deciding until B asks. In case B's view is behind, A *offers* the slot to B, which prompts B to ask.
+//!
+//! This file does B's part. Before that, it repairs the handoffs that the change of view has interrupted.
+//! [`ViewHandler::apply`] lists the steps.
+//!
+//! A member is joining, active or leaving, and only active members own slots. A view without an active member is
+//! *vacant*. During a vacancy, the holders keep deciding, and offer their slots to everyone. The other members record
+//! those offers, and send checks straight to the holders.
 
 use tollgate_limit::{Nanos, SlotId, SlotSet};
 use tollgate_wire::identity::Phase;
@@ -22,15 +30,19 @@ pub(super) struct ViewHandler<'a> {
     pub(super) after: &'a View,
     /// The latest view older than `before` in which this node was active.
     pub(super) last_active: Option<&'a View>,
+    /// Records which slots this node holds, awaits or has given away, and queues the messages to send.
     pub(super) ledger: &'a mut Ledger,
+    /// The slots whose counters each peer streams to this node.
     pub(super) subscriptions: &'a mut Subscriptions,
+    /// What checks read to find out where a slot is decided.
     pub(super) states: &'a SlotStates,
 }
 
 impl ViewHandler<'_> {
     pub(super) fn apply(&mut self, now: Nanos) {
+        // The new view may assign other replicas to this node, so all subscriptions must be recomputed afterwards.
         self.subscriptions
-            .invalidate(self.ledger.incoming.connected_sources());
+            .invalidate(self.ledger.incoming.connected_members());
         self.clear_outdated_offers();
         self.close_all_if_joining();
         // These two come before `acquire_newly_owned`, which skips the slots that they have opened or requested.
@@ -39,10 +51,12 @@ impl ViewHandler<'_> {
         self.stop_awaiting_unowned(now);
         self.note_slots_still_on_peers(now);
         self.acquire_newly_owned();
+        // In a vacant view, there are no owners to send checks to.
         self.ledger.route_to_holders_if_vacant(self.after);
     }
 
-    /// Lets the slots that were offered to a former owner be offered to the new one.
+    /// The ledger remembers which slots this node has offered. Clears that mark where the owner has changed, so that
+    /// the new owner gets an offer at once.
     fn clear_outdated_offers(&mut self) {
         let Some(before) = self.before else { return };
         let has_new_owner = |slot: &SlotId| before.owner(*slot) != self.after.owner(*slot);
@@ -93,15 +107,21 @@ impl ViewHandler<'_> {
         self.ledger.incoming.stop_awaiting(&unowned);
         self.ledger.route_to_owner(&unowned);
         self.ledger.note_held_elsewhere(now, &unowned);
-        // After a check's timeout, this node may have begun to decide some of them on its replica.
+        // When a check has waited too long for an awaited slot, the store starts deciding that slot on this node's
+        // replica. That must end too.
         self.ledger.output.push(HandoffAction::Close(unowned));
     }
 
-    /// A peer still holds the slots that it has just ceased to own, so this node must not give its replicas of them
-    /// away yet. Slots whose counters this node has yet to deliver are exempt, because this node had them last.
+    /// Notes the slots that a running peer has just ceased to own, and so probably still holds.
+    ///
+    /// Say that the view moves a slot from A to B, and this node has a replica. If B wrongly believes that A has
+    /// crashed, B asks this node for the replica, and A and B would both decide. The note delays this node's answer,
+    /// which gives A time to offer the slot to B.
     fn note_slots_still_on_peers(&mut self, now: Nanos) {
         let Some(before) = self.before else { return };
         let moving = locate::moving_from_peers(before, self.after);
+        // An undelivered slot has counters here that no member has acknowledged. This node must pass those on, so its
+        // answer is not delayed.
         let still_on_peers = moving.without(self.ledger.undelivered());
         self.ledger.note_held_elsewhere(now, &still_on_peers);
     }
@@ -109,8 +129,10 @@ impl ViewHandler<'_> {
     /// Requests the newly owned slots from the members that have their counters, and starts deciding the rest.
     fn acquire_newly_owned(&mut self) {
         let newly_owned = self.newly_owned();
+        // After a vacancy, the recorded offers say who holds each slot. Other slots are located by comparing the views.
         let mut sources = self.end_vacancy();
         sources.retain_slots(&newly_owned);
+        // A joining node owns no slots, so it has nothing to locate.
         if self.after.phase != Phase::Joining {
             let rest = newly_owned.without(&sources.all());
             sources.add_all(&locate::sources_of(
@@ -128,11 +150,13 @@ impl ViewHandler<'_> {
             .await_and_request(&sources, &mut self.ledger.output);
     }
 
-    /// The slots that this node owns, and neither holds nor awaits.
+    /// The slots that this node owns and neither holds nor awaits, except those that it owned before and has given
+    /// away.
     ///
-    /// Say B joins, and takes a slot before this node learns that B is active. This node's next view may still assign
-    /// the slot to this node, but taking it back would undo the handoff. So a slot that this node owned before and gave
-    /// away does not count. If the view never catches up, [`RecoveryHandler`] takes the slot back after a timeout.
+    /// Say that B finishes joining, and its own view makes it the owner of one of this node's slots. B asks for the
+    /// slot, and this node gives it without consulting its own view, in which B is still joining. This node's next view
+    /// may still be behind, and name this node as the owner. Taking the slot back would undo a correct handoff. If the
+    /// view never catches up, [`RecoveryHandler`] takes the slot back after a timeout.
     fn newly_owned(&self) -> SlotSet {
         let mut slots = self.after.owned.without(self.ledger.held());
         slots.subtract(&self.ledger.incoming.all_awaited());
@@ -143,8 +167,7 @@ impl ViewHandler<'_> {
         slots
     }
 
-    /// While no member was active, slots had no owners, and checks went straight to the holders. If that *vacancy* has
-    /// just ended, sends checks to the owners again, and returns the holders.
+    /// If a vacancy has just ended, sends checks to the owners again, and returns the members that hold the slots.
     fn end_vacancy(&mut self) -> SlotsByMember {
         let has_ended = self.before.is_some_and(View::is_vacant) && !self.after.is_vacant();
         if !has_ended {

@@ -4,13 +4,22 @@
 //! and then each changed *series* (one node's part of a counter). Changes wait in a bounded queue, so that a slow
 //! follower cannot exhaust this node's memory. A change that does not fit is dropped, and its slot is copied again.
 //!
+//! A slot is *open* in the store while this node decides its checks, and otherwise *closed*. A slot is closed both
+//! before it has been handed to this node and after this node has begun to hand it on. A copy of a closed slot may lack
+//! counts that are still on their way here. So it gets no `Copied`, and is repeated when the slot opens.
+//!
 //! The stream also carries *handoffs*, in which the follower takes over deciding a slot's checks:
 //!
-//! 1. This node closes the slot in the store, which stops it deciding, and queues the handoff behind earlier changes.
+//! 1. This node closes the slot, and queues the handoff.
 //! 2. When the handoff's turn comes, this node sends the counts that the follower still lacks, and then `Final`. If the
 //!    slot has been reopened meanwhile, the handoff is cancelled, and no `Final` is sent.
 //!
 //! Invariant: `Final` is never dropped, and is sent only after everything that this node counted in those slots.
+//! Usually the slot is *in sync*: its copy and all later changes went ahead of the handoff. Step 2 then sends only the
+//! counters that the store still marks as unsent. Whenever that is in doubt, step 2 sends all counters of the slot.
+//!
+//! The branches on `sabotage` and the field `deliberate_bug` are bugs that only tests can switch on, to prove that the
+//! simulator finds them. They do nothing in production.
 
 mod outbox;
 mod progress;
@@ -29,7 +38,8 @@ use self::{
 use super::WaitingSeries;
 use crate::sabotage::{self, Sabotage};
 
-/// Tell [`Store::seal`] to export all counters of a slot, or only those with changes that are not replicated yet.
+/// Arguments for [`Store::seal`], which exports the counters of closed slots: all of them, or only those with changes
+/// that the store marks as unsent.
 const ALL_COUNTERS: bool = true;
 const UNSENT_COUNTERS: bool = false;
 
@@ -38,8 +48,9 @@ const UNSENT_COUNTERS: bool = false;
 /// After a `handle_*` call or [`start_handoff`](Self::start_handoff), call [`poll_delivery`](Self::poll_delivery) until
 /// `None` whenever the stream has room.
 ///
-/// The changed series that [`Store::take_due`] returns must reach [`handle_changed`](Self::handle_changed) before the
-/// next `start_handoff`, or they would follow `Final`. Hold one lock across both.
+/// [`Store::take_due`] returns changed series and clears their unsent marks. Hold one lock from that call until
+/// [`handle_changed`](Self::handle_changed) has returned, and hold it for `start_handoff` too. Otherwise a whole
+/// handoff could run between the two calls, and those series would follow its `Final`.
 #[derive(Debug, Default)]
 pub struct ReplicationSender {
     /// The subscribed slots, and which of them await a full copy.
@@ -51,8 +62,7 @@ pub struct ReplicationSender {
     /// The messages that `poll_delivery` returns next.
     outbox: Outbox,
     last_turn: Turn,
-    /// Empty, unless a test has switched on a deliberate bug.
-    late_series: LateSeries,
+    deliberate_bug: LateSeries,
 }
 
 /// What refills the outbox. The queue and the full copies take turns, so that neither starves.
@@ -78,16 +88,15 @@ impl ReplicationSender {
 
     /// Queues the changed series that belong to subscribed slots.
     pub fn handle_changed(&mut self, now: Nanos, series: &[Series]) {
-        // `sabotage` is a deliberate bug that only tests can switch on.
         if sabotage::is(Sabotage::NoReplication) {
             return;
         }
         for series in series {
             let slot = series.key.slot();
             if self.handing_off.contains(slot) {
-                // A charge made before the slot closed can arrive here afterwards. In the queue it would follow
-                // `Final`, so the handoff sends all counters of this slot instead.
-                self.progress.mark_out_of_sync(slot);
+                // The store can report a charge some time after it was made, and so after the handoff was queued. In
+                // the queue, the change would follow `Final`. So the handoff sends all counters of this slot instead.
+                self.progress.require_full_handoff(slot);
             } else if self.progress.wants_changes(slot) {
                 if self.queue.has_room_for_change() {
                     self.queue.push_change(now, series.clone());
@@ -108,11 +117,12 @@ impl ReplicationSender {
         self.handing_off.extend(&slots);
         self.progress.handle_handoff_started(&slots);
         if sabotage::is(Sabotage::FinalAfterRedirect) {
-            self.late_series.hold_back(now, store, &slots);
+            self.deliberate_bug.hold_back(now, store, &slots);
         }
-        if self.queue.push_handoff(&slots) == HandoffPosition::Earlier {
-            // Their queued changes may now follow `Final`, so the handoff sends all their counters.
-            self.progress.mark_all_out_of_sync(&slots);
+        if self.queue.push_handoff(&slots) == HandoffPosition::MergedIntoEarlier {
+            // The queue had no room for another handoff, so it added these slots to one that is further ahead. Their
+            // queued changes may now follow `Final`, so the handoff sends all their counters.
+            self.progress.require_full_handoffs(&slots);
         }
     }
 
@@ -123,9 +133,10 @@ impl ReplicationSender {
 
     /// The next message to send.
     pub fn poll_delivery(&mut self, now: Nanos, store: &Store) -> Option<Delivery> {
+        // Schedule a second copy of the slots that were copied while closed and have opened since.
         self.progress.recopy_opened(store);
         while self.outbox.is_empty() {
-            self.late_series.release(now, &mut self.outbox);
+            self.deliberate_bug.release(now, &mut self.outbox);
             self.last_turn = self.next_turn();
             match self.last_turn {
                 Turn::Queue => self.prepare_queued(now, store),
@@ -140,7 +151,7 @@ impl ReplicationSender {
     #[must_use]
     pub fn oldest_queued_at(&self) -> Option<Nanos> {
         let oldest = self.queue.oldest_change_at();
-        oldest.or_else(|| self.late_series.next_release())
+        oldest.or_else(|| self.deliberate_bug.next_release())
     }
 
     /// The backlog, as `(queued series, slots that await a full copy)`.
@@ -177,7 +188,8 @@ impl ReplicationSender {
             .push_batch(changes.map(|change| change.into_series(now)));
     }
 
-    /// Prepares the last counts and `Final` for as many of `slots` as fit one chunk, and requeues the rest.
+    /// Prepares the last counts and `Final` for as many of `slots` as fit one *chunk*, a bounded number of series. Puts
+    /// the other slots back at the front of the queue.
     fn prepare_handoff(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
         let mut still_closed = SlotSet::new();
         let chunk = Chunk::export(slots, |slots, series| {
@@ -188,6 +200,7 @@ impl ReplicationSender {
 
         let reopened = chunk.slots.without(&still_closed);
         self.progress.handle_handoff_cancelled(&reopened);
+        // If a slot was waiting for a full copy, the handoff has just sent one. The follower still expects `Copied`.
         let copied = self.progress.handle_handoff_sent(&still_closed);
         if !copied.is_empty() {
             self.outbox.push(Delivery::Copied(copied));
@@ -215,6 +228,7 @@ impl ReplicationSender {
         }
         let in_sync = slots.intersection(self.progress.in_sync());
         let out_of_sync = slots.without(&in_sync);
+        // `seal` skips the slots that have been reopened, and returns the slots that it has exported.
         let mut closed = store.seal(now, &in_sync, UNSENT_COUNTERS, series);
         closed.extend(&store.seal(now, &out_of_sync, ALL_COUNTERS, series));
         closed
@@ -232,9 +246,9 @@ impl ReplicationSender {
         self.outbox.push_batches(chunk.series);
         self.progress.handle_copied(&chunk.slots, &open);
         if sabotage::is(Sabotage::NoReplication) {
-            self.progress.mark_all_out_of_sync(&chunk.slots);
+            self.progress.require_full_handoffs(&chunk.slots);
         }
-        // The copy of a closed slot may lack counts that are still on their way to this node, so it gets no `Copied`.
+        // The copy of a closed slot may be incomplete, so it gets no `Copied`.
         let complete = chunk.slots.intersection(&open);
         if !complete.is_empty() {
             self.outbox.push(Delivery::Copied(complete));

@@ -1,5 +1,5 @@
 //! Lets threads that decide checks tell the reporting task, without a lock, which *slots* (partitions of the keys) have
-//! counts that their owner has yet to receive.
+//! counts that their owner has yet to receive. This node makes such counts while the owner is unreachable.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

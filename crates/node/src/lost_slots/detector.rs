@@ -1,10 +1,18 @@
-//! Detects which *slots* (groups of keys) lost every copy of their counters when a member disappeared.
+//! Detects which *slots* (groups of keys) lost their counters when a member disappeared.
 //!
-//! A slot is lost if this node should have its counters and does not. Say that A disappears. This node is the *standby*
-//! (keeps the replica) for A's slots 1 and 2, but has finished copying only slot 1. It then reports slot 2 as lost.
+//! No node knows where all copies of a slot are. So each node judges only the slots whose counters it is *expected* to
+//! have, and reports such a slot as lost if it does not have them. When member A disappears, this node is expected to
+//! have:
 //!
-//! The detector also remembers the slots that were rescued. Say that A's slot 1 goes to B, and B fails before this node
-//! has copied the slot from B. The slot is still not lost, because this node has A's copy.
+//! - the slots that A owned and of which this node was the *standby*, the member that keeps the replica;
+//! - the slots that A owned and this node now owns, if their standby has disappeared too;
+//! - the slots that A was about to hand off to this node.
+//!
+//! Say that this node is the standby for A's slots 1 and 2, but has finished copying only slot 1. It then reports slot
+//! 2 as lost. Slot 1 is *rescued*: this node has its counters.
+//!
+//! The detector remembers the rescued slots. Say that slot 1 goes to B, and B fails before this node has copied the
+//! slot from B. The slot is still not lost, because this node has the copy from A.
 
 use tollgate_cluster::{SlotState, SlotStates};
 use tollgate_limit::{NodeId, SlotId, SlotSet};
@@ -17,15 +25,16 @@ use crate::view::View;
 
 #[derive(Debug, Default)]
 pub(super) struct LossDetector {
-    /// Slots whose owner disappeared while this node had their counters, for as long as this node keeps those.
+    /// The rescued slots that a further failure could affect: see [`ViewChange::depends_on_peer`].
     rescued: SlotSet,
 }
 
-/// Two consecutive views (snapshots of the membership).
+/// Two consecutive views (snapshots of the membership). A view's `own` is this node's index in the view's placement, or
+/// `None` if this node is not in that placement.
 pub(super) struct ViewChange<'a> {
     pub(super) before: &'a View,
     pub(super) after: &'a View,
-    /// What this node does with each slot's checks. It does not reflect `after` yet.
+    /// What this node did with each slot's checks just before the change.
     pub(super) states: &'a SlotStates,
 }
 
@@ -45,15 +54,17 @@ impl LossDetector {
             if change.is_still_running(member) {
                 continue;
             }
+            // Of the slots that the member had, note those whose counters are here.
             let owned = change.slots_owned_before(member);
             let awaited = awaited_from(&member.node);
             let copied = copied_from(member);
             for slot in owned.iter().chain(awaited.iter()) {
-                if copied.contains(slot) || change.has_taken_over(slot) {
+                if copied.contains(slot) || change.has_decided_here(slot) {
                     self.rescued.insert(slot);
                 }
             }
 
+            // A slot is lost if it is expected here, and neither this change nor an earlier one has rescued it.
             let mut expected_here: SlotSet = owned
                 .iter()
                 .filter(|slot| change.is_responsible_for(*slot))
@@ -64,11 +75,11 @@ impl LossDetector {
                 losses.push(Loss::new(member, lost));
             }
         }
-        let still_kept = self
+        let still_at_risk = self
             .rescued
             .iter()
-            .filter(|slot| change.keeps_replica(*slot));
-        self.rescued = still_kept.collect();
+            .filter(|slot| change.depends_on_peer(*slot));
+        self.rescued = still_at_risk.collect();
         fit_into_status_message(&mut losses);
         losses
     }
@@ -90,8 +101,11 @@ impl ViewChange<'_> {
         }
     }
 
-    /// Whether this node decides the slot, or has since handed it off to another member.
-    fn has_taken_over(&self, slot: SlotId) -> bool {
+    /// Whether this node has the slot's counters because it has been deciding the slot itself.
+    ///
+    /// That can be so although another member owned the slot. This node may not have handed the slot to that owner yet,
+    /// or may have done so a moment ago and still have the counters.
+    fn has_decided_here(&self, slot: SlotId) -> bool {
         matches!(
             self.states.state(slot),
             SlotState::Held | SlotState::HandedOff(_)
@@ -110,8 +124,9 @@ impl ViewChange<'_> {
         !is_standby_running && self.is_new_owner(slot)
     }
 
-    /// Whether this node replicates the slot in the new view, or owns it there and does not decide it yet.
-    fn keeps_replica(&self, slot: SlotId) -> bool {
+    /// Whether this node replicates the slot in the new view, or owns it there and does not decide it yet. Only then is
+    /// its rescue worth remembering. Otherwise this node either decides the slot itself, or will drop its copy.
+    fn depends_on_peer(&self, slot: SlotId) -> bool {
         let is_taking_over = self.is_new_owner(slot) && !self.states.holds(slot);
         let is_replica = self
             .after
@@ -125,8 +140,11 @@ impl ViewChange<'_> {
     }
 }
 
-/// A status message has limited room, so the first loss takes over the slots of any excess ones. The price is that
-/// those slots stop being degraded when the first loss's member returns, instead of their own.
+/// Losses are announced in a status message, which has limited room. So the first loss takes over the slots of any
+/// excess losses.
+///
+/// This has a price. Responses for a lost slot are marked as inexact, and the mark is lifted early if the member that
+/// the loss names comes back. For the moved slots, that is now the wrong member.
 fn fit_into_status_message(losses: &mut Vec<Loss>) {
     while losses.len() > MemberStatus::MAX_ENTRIES
         && let Some(excess) = losses.pop()

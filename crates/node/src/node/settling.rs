@@ -1,20 +1,30 @@
 //! Tells the store when it is safe to merge the parts of a counter.
 //!
 //! A counter is the sum of *series*, one for each node that has charged it. If node A fails and B takes over, B counts
-//! in a second series, which costs memory. B would rather *continue* A's series: merge the two and go on writing A's.
-//! But A may only be partitioned from B. Both would then write the same series, and one's counts would overwrite the
-//! other's. So B waits while A is *absent*: gone without leaving, and not yet back, replaced or timed out.
+//! in a second series, which costs memory. B would rather add its counts to A's series and write only that series from
+//! then on. This is called *continuing* A's series.
 //!
-//! A planned handoff proves that the old owner has stopped writing. After a start, a failover or a partition, the store
-//! relies on the [`ClusterState`] that this module chooses. The first row that applies wins:
+//! Continuing is safe only if A has stopped writing. If A is merely partitioned from B, both nodes would write the same
+//! series, and one node's counts would overwrite the other's. So B waits while A is *absent*: A has disappeared without
+//! announcing that it leaves. The absence ends when A returns, when another node appears at A's address, or after a
+//! timeout of an hour or more.
 //!
-//! | State | Condition | Series are continued |
+//! A *handoff*, the planned move of a *slot* (partition of the keys) to a new owner, proves that the old owner has
+//! stopped writing. A start, a failover or a partition gives no such proof. The store then relies on the
+//! [`ClusterState`] that this module chooses. The first row that applies wins:
+//!
+//! | State | Condition | Slots in which the store continues series |
 //! | --- | --- | --- |
-//! | `MixedReleases` | A member is older than [`EXCLUSIVE_VERSION`], so its handoffs prove nothing | never |
-//! | `CutOff` | This node is in a minority, or was in a [lasting one](LASTING_MINORITY) and is still cut off | never |
-//! | `Unsettled` | A node is absent, or [`is_in_transition`] | after a handoff, or if memory is short |
-//! | `Alone` | There is no other member | in all its slots |
-//! | `Settled` | Nothing has changed for [`STABLE_AFTER`]; until then, `Unsettled` | in all its slots |
+//! | `MixedReleases` | a member is older than [`EXCLUSIVE_VERSION`], and may write after a handoff | none |
+//! | `CutOff` | this node is in a minority, or a [long partition](LASTING_MINORITY) has not healed | none |
+//! | `Unsettled` | a node is absent, or the cluster [`is_in_transition`] | those already known to be safe |
+//! | `Alone` | there is no other member | all that this node decides |
+//! | `Unsettled` | the last change was less than [`STABLE_AFTER`] ago | those already known to be safe |
+//! | `Settled` | otherwise | all that this node decides |
+//!
+//! There is one exception. In `Unsettled`, a store that is nearly full continues series without proof, which is a
+//! *forced* continuation. That risks an absent node's last charges, whereas evicting a counter would lose its whole
+//! count.
 
 use std::sync::Arc;
 
@@ -28,13 +38,14 @@ use tollgate_wire::{
 use super::Node;
 use crate::{absences::AbsentNodes, owner::LocalNode, view::View};
 
-/// Time for a member that has returned to offer its counts.
+/// Gives a member that has returned the time to send the counts that it made while it was away.
 const STABLE_AFTER: Nanos = Nanos::from_millis(3_000);
 /// How long this node is in a minority before it records that the absent nodes are the majority.
 ///
-/// Only one side of a partition may continue series. Say that C is cut off from A and B. After five minutes C stops
-/// counting them as voters, and `is_minority` turns false. So after four minutes C records that they were the majority.
-/// That record keeps C `CutOff` until their absence ends.
+/// Only one side of a partition may continue series. Say that C is cut off from A and B. After five minutes, C's
+/// majority test stops counting A and B, so `is_minority` turns false although the partition persists. To bridge that,
+/// C records after four minutes that A and B were the majority. The record keeps C `CutOff` until their absence ends,
+/// which takes 24 hours if they do not return.
 const LASTING_MINORITY: Nanos = Nanos::from_millis(240_000);
 
 /// Tracks the [`ClusterState`].
@@ -118,8 +129,8 @@ impl ClusterStateTracker {
             return;
         }
         self.changed_at = now;
-        // A store that is short of memory presumes that the absent nodes have stopped, and continues their series. Note
-        // that now, so that a warning is logged if this change of view is the return of one of them.
+        // A forced continuation has treated the absent nodes as stopped. Record that before the new view is applied to
+        // the absences. If one of those nodes has just returned, `absences` then warns that counts may be lost.
         if node.local.store.take_forced_continuation() {
             absences.set_presumed_stopped();
         }
@@ -137,7 +148,7 @@ impl ClusterStateTracker {
 }
 
 struct Conditions {
-    /// This node is in a minority, or still awaits a node of the majority.
+    /// This node is in a minority, or a node that it has recorded as part of the majority is absent.
     is_cut_off: bool,
     /// A node is absent, this node is in a minority, or the cluster [`is_in_transition`].
     is_changing: bool,
@@ -157,6 +168,7 @@ fn is_in_transition(local: &LocalNode, view: &View) -> bool {
     let mut members = view.members.iter().chain([&view.identity]);
     members.any(|it| it.phase != Phase::Active)
         || local.degradation.is_recovery_incomplete()
+        // For an active node, this means that the handoff state machine has yet to see this view.
         || !local.handoff.is_warm_for(view)
         || local.handoff.has_moving_slots()
 }

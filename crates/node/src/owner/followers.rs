@@ -62,7 +62,8 @@ impl Followers {
         });
     }
 
-    /// Removes a stream. If that makes an older one of `peer` the latest, returns that one's boot.
+    /// Removes a stream. If that makes an older stream of `peer` the latest, returns its boot, so that the caller can
+    /// have unacknowledged handoffs repeated on it.
     pub(super) fn remove(&mut self, peer: &NodeId, ended: &FollowerStream) -> Option<BootId> {
         let ended_at = self.position(ended)?;
         self.entries.remove(ended_at);

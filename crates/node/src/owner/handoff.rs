@@ -124,8 +124,8 @@ impl HandoffDriver {
         });
     }
 
-    /// Lets one peer's handoff messages through per turn of the event loop, so that packets, probes
-    /// and checks are served first however many peers send them.
+    /// Yields to the runtime, one caller at a time. The task that reads a peer's handoff messages calls this before it
+    /// handles them. However many peers send such messages, packets, probes and checks thus get to run in between.
     pub(crate) async fn wait_for_turn(&self) {
         let _queue = self.turn.lock().await;
         tokio::task::yield_now().await;
@@ -161,7 +161,7 @@ impl HandoffDriver {
         self.state.lock().machine.awaited_from(source)
     }
 
-    /// The slots that this node has replicated from `boot`, one run of the process of `source`.
+    /// The slots of which this node has received a full copy from `boot`, one run of the process of `source`.
     pub(crate) fn complete_replicas_from(&self, source: &NodeId, boot: BootId) -> SlotSet {
         self.state
             .lock()
@@ -194,8 +194,8 @@ impl HandoffDriver {
         state.view_stamp == ViewStamp::of(view) && state.machine.is_warm()
     }
 
-    /// Whether a leaving node has handed off all slots and reported all counts that it made for other owners, or has no
-    /// member to take them. False unless the state machine has exactly this view.
+    /// Whether a leaving node has handed off all slots, and has reported all counts that it made for other owners.
+    /// Neither is required if no member can receive them. False unless the state machine has exactly this view.
     pub(crate) fn is_drained_for(&self, view: &View) -> bool {
         let is_reported = !view.has_handoff_target() || self.unreported.is_empty();
         let state = self.state.lock();

@@ -95,13 +95,14 @@ impl OrderQueue {
         while self.state.lock().orders.is_empty() {
             self.ready.notified().await;
         }
-        let has_other_order = async {
+        // This completes at once, unless the only order is a subscription that just removes slots.
+        let other_order_queued = async {
             while self.state.lock().only_unsubscribes() {
                 self.ready.notified().await;
             }
         };
         let linger = Duration::from_millis(LINGER_MS + jitter % LINGER_JITTER_MS);
-        drop(timeout(linger, has_other_order).await);
+        drop(timeout(linger, other_order_queued).await);
         let mut state = self.state.lock();
         state.pop().filter(|_| !state.has_overflowed)
     }

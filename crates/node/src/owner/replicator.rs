@@ -1,12 +1,18 @@
-//! Queues each changed counter for the followers that subscribe to its slot, and for the journal on disk.
+//! Holds the send queues of this node's replication streams, and feeds changed counters into them.
 //!
-//! A *follower* is a peer that replicates slots from this node. A *source* is a peer from which this node replicates
-//! slots; this node's *orders* to it (subscriptions, handoff requests, reports) are queued here too. A *series* is one
-//! writer's part of a counter. A *final delta* has a slot's last changes, and hands the slot to its new owner.
-//! To *publish* a series is to queue it for the followers and the journal.
+//! Keys are grouped into *slots*. A *follower* is a peer that subscribes to some of this node's slots, to keep replicas
+//! of them. Changes travel as *series*: a series is one node's part of a counter. To *publish* a series is to queue it
+//! for the followers of its slot, and for the *journal*, the log of changes on disk. A series is published when a check
+//! has changed it, and when it is merged in from a peer or from disk.
 //!
-//! Invariant: a slot's final delta is queued after all of its earlier updates. The `followers` lock is held from when a
-//! change is read from the store or merged into it until it is queued, and throughout [`Replicator::start_handoff`].
+//! When this node hands a slot off to a follower, it sends the slot's last changes, the *final delta*. The follower
+//! then starts deciding the slot's checks, so no earlier change may arrive afterwards. The `followers` lock ensures
+//! that. It is held from when a change is read from the store, or merged into it, until the change is queued. It is
+//! also held throughout [`Replicator::start_handoff`].
+//!
+//! This node is a follower too, of peers that are called its *sources*. Its messages to a source are *orders*. An order
+//! is a subscription, a handoff message, or a *report*: counts that this node made while the source was unreachable.
+//! The queues of orders are kept here as well.
 
 use std::{
     borrow::Cow,
@@ -57,7 +63,7 @@ pub(crate) struct ReplicationTotals {
     pub(crate) rejected: AtomicU64,
 }
 
-/// The replication backlog of one follower.
+/// Statistics on the replication backlog of one follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FollowerReport {
     /// How long the oldest unsent change has waited.
@@ -91,24 +97,28 @@ impl Replicator {
         series.len()
     }
 
-    /// Adds this node's saved counters of `slots` to the store.
+    /// Adds the counters of `slots` that this node saved before its restart to the store.
     pub(crate) fn restore(&self, store: &Store, now: Nanos, slots: &SlotSet) {
         let Some(persistence) = self.persistence.get() else {
             return;
         };
-        // The counters that were read from disk wait here until their slots have an owner.
+        // At startup, the counters on disk were read into this staging area.
         let staging = &persistence.staging;
         let followers = self.followers.lock();
-        // Fast path: move counters without publishing them. There is no follower to tell, and the old log on disk keeps
-        // them until a snapshot replaces it. The counters that remain are merged below.
+        // Fast path: move counters into the store without publishing them. That requires that nobody needs them
+        // published. There must be no follower, and the journal must still have the counters from before the restart.
+        // The journal no longer has them if this process has since dropped the slot, and logged that with `forget`.
         if followers.is_empty() && !staging.is_forgotten_in_log(slots) {
             let moved = staging.move_to(store, slots) as u64;
             self.totals.merged.fetch_add(moved, Ordering::Relaxed);
         }
+        // Merge whatever is still staged. Even the fast path leaves some counters, such as keys that the store has.
         let mut series = Vec::new();
         staging.export(now, slots, &mut series);
         self.merge_and_keep_new(store, now, &mut series);
-        // The store itself notes the changes of the slots that this node decides, for `publish_due`.
+        // A slot is open if this node decides its checks. The store notes changes in open slots, and `publish_due`
+        // publishes them later. Changes in closed slots must be published here. If there is any closed slot, all the
+        // series are published, since a duplicate is harmless.
         let has_closed_slots = || store.open_subset(slots).len() < slots.len();
         if !series.is_empty() && has_closed_slots() {
             self.publish(&followers, now, &series);
@@ -167,7 +177,10 @@ impl Replicator {
         self.followers.lock().insert(peer, boot, stream);
     }
 
-    /// Removes a follower's stream. If an older stream takes over, returns its boot (the peer's process run).
+    /// Removes a follower's stream.
+    ///
+    /// A peer that reconnects can briefly have several streams, and handoffs use the latest. If removing this stream
+    /// makes an older one the latest, returns that stream's *boot*: the run of the peer's process that opened it.
     pub(crate) fn remove_follower(&self, peer: &NodeId, stream: &FollowerStream) -> Option<BootId> {
         self.followers.lock().remove(peer, stream)
     }

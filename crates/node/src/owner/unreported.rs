@@ -1,19 +1,25 @@
 //! Tracks the *slots* (partitions of the keys) in which this node has counts that the slot's owner has not seen.
 //!
 //! When an owner does not respond, the node with the slot's replica charges that replica. If that node does not respond
-//! either, the node that received the check charges a local *fallback counter*. The owner needs these counts later.
-//! A slot is *due* from when they may be reported until the owner acknowledges them. [`ReportScheduler`] schedules the
-//! reports of due slots, and holds them back while the owner is known to be unresponsive.
+//! either, the node that received the check charges a local *fallback counter*. Both kinds of count must reach the
+//! owner later, in a *report*.
 //!
-//! A report resets a fallback counter, so it must not be sent while that counter still enforces the limit:
+//! This file decides when a slot becomes *due*, which means that it may be reported. [`ReportScheduler`] does the rest.
+//! It keeps a slot due until the owner has acknowledged the report, and sends nothing while the owner is known to be
+//! unresponsive.
 //!
-//! - A charge on a replica is due at once.
-//! - A fallback charge is due after one to two *periods* of about a second. Say that an owner crashes and the first
-//!   check falls back at 0.3 s. One timeout does not mark the owner as unresponsive, but the further ones until 2 s do.
-//! - A fallback charge made because this node is in a minority of the cluster is due when the majority returns.
+//! Reporting leaves a replica as it is, so a charge on a replica is due at once. But reporting empties a fallback
+//! counter. If that happened during the outage, the counter would admit the whole limit again. So these charges wait:
 //!
-//! Invariant: a slot is recorded before the response to its first charge is sent, and stays recorded
-//! until the owner has acknowledged the charge or this node has become the owner.
+//! - An ordinary fallback charge waits for one to two *periods* of about a second. Say that the owner crashes, and one
+//!   check times out and falls back. A single timeout does not mark the owner as unresponsive, so a report would go out
+//!   at once and empty the counter. A period later, further timeouts have marked the owner. The slot then becomes due,
+//!   but the scheduler holds the report back, and the counter keeps its count.
+//! - A fallback charge that was made because this node is in a minority of the cluster waits until the majority
+//!   returns.
+//!
+//! Invariant: a slot is recorded before the response to its first charge is sent. It stays recorded until the owner has
+//! acknowledged the charge, or this node has become the owner.
 
 use std::sync::Arc;
 
@@ -27,8 +33,9 @@ pub(crate) struct Unreported {
     slots: Mutex<Slots>,
     /// Locked while a report is built. Checks never lock it: they set its lock-free inputs `due` and `urgent`.
     reports: Mutex<ReportScheduler>,
+    /// A bitmap, shared with the scheduler, in which a slot is marked when it becomes due.
     due: Arc<UnreportedSlots>,
-    /// Due slots whose next report skips the usual interval between reports.
+    /// A second such bitmap, for due slots whose next report skips the usual interval between reports.
     urgent: Arc<UnreportedSlots>,
 }
 
@@ -145,8 +152,8 @@ impl Unreported {
         self.reports().clear_throttle();
     }
 
-    /// Returns the due slots if they have changed since the last call. The caller must keep their replicas from being
-    /// dropped.
+    /// Returns the due slots if they have changed since the last call. The caller must ensure that this node keeps its
+    /// replicas of those slots, because the reports are read from the replicas.
     pub(crate) fn poll_due_slots(&self) -> Option<SlotSet> {
         let due = self.reports().unreported_slots();
         let mut slots = self.slots.lock();
@@ -162,7 +169,8 @@ impl Unreported {
         self.reports.lock()
     }
 
-    /// Whether no slot is due or waits for a period to end. Minority charges are not considered.
+    /// Whether no slot is due or waits for a period to end. A leaving node waits for this. Minority charges are ignored
+    /// until they become due, which [`flush`](Self::flush) brings about.
     pub(crate) fn is_empty(&self) -> bool {
         // The recent slots are read first, so that a slot that becomes due meanwhile is not missed.
         let has_recent_slots = !self.slots.lock().fallback.is_empty();

@@ -38,7 +38,7 @@ pub(super) fn send_due(
     }
 }
 
-/// Withdraws the fallback counts of a report's slots, and returns them after those of its earlier, failed attempts.
+/// Withdraws the fallback counts of a report's slots. Returns them together with those withdrawn for failed reports.
 fn withdraw(
     local: &LocalNode,
     fallback: &FallbackCounters,
@@ -51,6 +51,7 @@ fn withdraw(
     let slots = local
         .unreported
         .without_minority_slots(report.slots.clone());
+    // The scheduler can keep only `room` more series. Slots whose series do not fit are left for a later report.
     let without_room = fallback.withdraw(now, &slots, report.room, &mut withdrawn);
     local.unreported.mark_due(&without_room);
     withdrawn

@@ -169,8 +169,8 @@ fn encode_delivery(
 /// In such a slot the new owner may add to this node's counts instead of keeping its own beside them, which saves
 /// memory.
 ///
-/// This node gives up that right even if the follower is too old to receive it. Then neither node has it, which is
-/// safe.
+/// The slots cease to be exclusive on this node, even if the follower is too old to receive the frame. They are then
+/// exclusive on neither node, which is safe.
 fn pass_on_exclusivity(
     local: &LocalNode,
     slots: &SlotSet,

@@ -41,6 +41,7 @@ impl InFlight {
         let Some(report) = self.reports.iter_mut().find(awaits_frame) else {
             return;
         };
+        // Remove the acknowledged frame from the start of the range.
         report.unacked_frames.next();
         if report.unacked_frames.is_empty() {
             self.remove_if(|it| it.unacked_frames.is_empty());

@@ -26,7 +26,8 @@ pub(super) struct Chunk {
 }
 
 impl Chunk {
-    /// Exports the first of `slots`, until the chunk is full. `read` appends the series of the slots that it is given.
+    /// Exports `slots` in ascending order, until the chunk is full. `read` appends the series of the slots that it is
+    /// given. The store locks a *shard*, a run of 64 slots, at a time, so slots are read by shard.
     pub(super) fn export(
         slots: &SlotSet,
         mut read: impl FnMut(&SlotSet, &mut Vec<Series>),
@@ -57,7 +58,7 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    /// Adds one batch, for which it takes from `series` only as many as fit. Returns false if there were none.
+    /// Adds one batch, and takes from `series` only until that batch is full. Returns false if there were none.
     pub(super) fn push_batch(&mut self, series: impl Iterator<Item = Series>) -> bool {
         let mut batch = Vec::new();
         let mut bytes = 0_usize;

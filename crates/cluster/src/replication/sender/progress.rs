@@ -1,7 +1,18 @@
 //! Tracks how much a *follower* (a member that keeps replicas) has been sent of each *slot* (partition of the keys).
 //!
-//! A newly subscribed slot *needs a copy* of all its counters. After that copy it is *in sync*: sending each change is
-//! enough. If a change has to be dropped, the slot needs a copy again.
+//! This decides what the follower is sent next. It also decides the size of a *handoff*, in which this node stops
+//! deciding a slot and the follower takes over. A handoff must first send every count that the follower lacks.
+//!
+//! A subscribed slot is in one of three states:
+//!
+//! | State | Meaning | A handoff sends |
+//! | --- | --- | --- |
+//! | in `needs_copy` | the slot is new, or a change was dropped, so a full copy is scheduled | all counters |
+//! | in `in_sync` | the full copy and every later change are sent or queued | the latest changes |
+//! | in neither set | a handoff is queued, and the follower may lack earlier changes | all counters |
+//!
+//! The third state schedules no copy, because the handoff will do that job. The state ends with the handoff: the slot
+//! is in sync if the handoff is sent, and needs a copy if the handoff is cancelled.
 
 use tollgate_limit::{SlotId, SlotSet, Store};
 
@@ -9,15 +20,13 @@ use tollgate_limit::{SlotId, SlotSet, Store};
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     subscribed: SlotSet,
-    /// Slots that await a full copy.
     needs_copy: SlotSet,
-    /// Slots whose full copy and later changes are all sent or queued. Handing one off takes only its latest changes,
-    /// whereas handing off any other slot takes all its counters.
     in_sync: SlotSet,
-    /// Slots that were copied while they were *closed*: this node was not deciding their checks.
+    /// Slots that were copied while they were *closed*: this node was not deciding their checks. This mark is
+    /// independent of the three states.
     ///
-    /// A follower subscribes at a slot's new owner, which may still await the counters from the old one. Such a copy
-    /// may lack counts, so it is repeated once the slot opens.
+    /// Say that this node is a slot's new owner, and still awaits the counters from the old owner. A follower already
+    /// subscribes, and its copy lacks those counters. So the copy is repeated once the slot opens.
     copied_while_closed: SlotSet,
 }
 
@@ -30,7 +39,8 @@ impl Progress {
         &self.in_sync
     }
 
-    /// Whether the slot's changes must be sent. A pending full copy will include them anyway.
+    /// Whether the slot's changes must be sent. They need not be if a full copy is scheduled, which will include them.
+    /// The caller does not ask about a slot whose handoff is queued.
     pub(super) fn wants_changes(&self, slot: SlotId) -> bool {
         self.subscribed.contains(slot) && !self.needs_copy.contains(slot)
     }
@@ -50,12 +60,13 @@ impl Progress {
         self.in_sync.remove(slot);
     }
 
-    /// Makes the pending handoff of `slot` send all its counters.
-    pub(super) fn mark_out_of_sync(&mut self, slot: SlotId) {
+    /// Makes the queued handoff of `slot` send all its counters. Schedules no copy.
+    pub(super) fn require_full_handoff(&mut self, slot: SlotId) {
         self.in_sync.remove(slot);
     }
 
-    pub(super) fn mark_all_out_of_sync(&mut self, slots: &SlotSet) {
+    /// [`Self::require_full_handoff`] for each of `slots`.
+    pub(super) fn require_full_handoffs(&mut self, slots: &SlotSet) {
         self.in_sync.subtract(slots);
     }
 
@@ -77,20 +88,23 @@ impl Progress {
         self.needs_copy.extend(&opened);
     }
 
-    /// A copy made while a slot was closed lacks the counts that arrived before it opened, so a handoff sends them all.
+    /// A handoff of `slots` is queued. Those that were copied while closed may lack counts on the follower, and their
+    /// second copy has not been scheduled yet. So the handoff must send all their counters.
     pub(super) fn handle_handoff_started(&mut self, slots: &SlotSet) {
         self.in_sync
             .subtract(&slots.intersection(&self.copied_while_closed));
     }
 
-    /// Replication of `slots` resumes. Those that are not in sync may have missed changes during their handoff.
+    /// The queued handoff of `slots` will not be sent. Schedules a copy of those that relied on it for missing changes.
     pub(super) fn handle_handoff_cancelled(&mut self, slots: &SlotSet) {
         let subscribed = slots.intersection(&self.subscribed);
         self.needs_copy.extend(&subscribed.without(&self.in_sync));
     }
 
-    /// After a handoff, the follower has all counts of `slots`. So they are in sync, which keeps a repeated handoff
-    /// small. Returns the slots whose pending full copy the handoff has replaced.
+    /// The handoff of `slots` is sent, so the follower has all their counts. They are now in sync, which keeps a
+    /// repeated handoff small. Returns the slots whose scheduled copy the handoff has replaced.
+    ///
+    /// A mark in `copied_while_closed` stays. At worst it causes an unnecessary copy.
     pub(super) fn handle_handoff_sent(&mut self, slots: &SlotSet) -> SlotSet {
         let copied = slots.intersection(&self.needs_copy);
         self.needs_copy.subtract(slots);

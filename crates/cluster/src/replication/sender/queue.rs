@@ -4,9 +4,9 @@
 //!
 //! | Item | When there is no room |
 //! | --- | --- |
-//! | a changed *series* (one node's part of a counter) | it is rejected, and the caller sends a full copy later |
+//! | a changed *series* (one node's part of a counter) | the caller drops it, and sends a full copy later |
 //! | a handoff of *slots* (partitions of the keys) | it joins the last queued handoff, because it must not be lost |
-//! | the acknowledgement of a report from the follower | it is dropped, and the follower reports again |
+//! | the acknowledgement of counts that the follower sent | it is dropped, and the follower sends them again |
 
 use std::collections::VecDeque;
 
@@ -43,8 +43,9 @@ pub(super) enum Item {
 #[derive(PartialEq, Eq)]
 pub(super) enum HandoffPosition {
     Last,
-    /// In an earlier handoff, and so possibly ahead of queued changes of its slots.
-    Earlier,
+    /// In an earlier handoff, and so possibly ahead of queued changes of its slots. The caller must make the handoff
+    /// send all their counters.
+    MergedIntoEarlier,
 }
 
 impl Queue {
@@ -65,7 +66,7 @@ impl Queue {
             && let Some(earlier) = self.last_handoff()
         {
             earlier.extend(slots);
-            return HandoffPosition::Earlier;
+            return HandoffPosition::MergedIntoEarlier;
         }
         self.handoff_count = self.handoff_count.saturating_add(1);
         self.items.push_back(Item::Handoff(slots.clone()));
