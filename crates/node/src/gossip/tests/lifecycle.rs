@@ -1,10 +1,10 @@
-//! Tests of cold starts, crashes, pauses, partitions and leaving.
+//! Tests of cold starts, crashes, pauses, partitions, address changes and leaving.
 
 #![expect(clippy::print_stdout, reason = "the times that were measured")]
 
 use std::{
     io,
-    net::{SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr, UdpSocket},
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -98,6 +98,22 @@ fn three_nodes_agree_after_a_cold_start_and_own_nothing_while_joining() {
     for phases in watched {
         assert_eq!(phases.join().unwrap().last(), Some(&Phase::Active));
     }
+}
+
+#[test]
+fn a_change_of_address_changes_the_nodes_own_identity() {
+    // The node has no seeds and no peers, so nothing is sent to the new address.
+    let node = TestCluster::new("new-address").start("n1", any_port(), &[]);
+    let before = node.view().identity.clone();
+    let new_ip = IpAddr::from([127, 0, 0, 2]);
+    node.control.change_address(new_ip);
+    wait_for("a new identity", TIMEOUT, || {
+        node.view().identity.generation > before.generation
+    });
+    let after = node.view().identity.clone();
+    assert_eq!(after.peer, SocketAddr::new(new_ip, before.peer.port()));
+    assert_eq!(after.api, SocketAddr::new(new_ip, before.api.port()));
+    node.kill();
 }
 
 #[test]
