@@ -1,4 +1,5 @@
-//! The former names of released items. Each one leads to the item under its current name.
+//! The former names of released items. Most lead to the item under its current name. The exceptions are `HOLD` and
+//! `Hold`, which are still defined here.
 //!
 //! An enum is re-exported, because its variants cannot be imported through a type alias.
 

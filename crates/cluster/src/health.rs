@@ -1,5 +1,5 @@
-//! Fault detectors: an unresponsive peer (`breaker`), a paused process (`pause`) and an overloaded
-//! one (`timeout_slack`).
+//! Fault detectors. `breaker` detects an unresponsive peer. `pause` detects that this process was paused, and
+//! `timeout_slack` that this process is overloaded.
 
 pub(crate) mod breaker;
 pub(crate) mod pause;

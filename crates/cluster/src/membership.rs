@@ -1,11 +1,11 @@
 //! Membership: which nodes are in the cluster, and which of them own *slots* (partitions of the keys).
 //!
-//! The inputs are gossip notifications, packets received directly from peers, and time. Gossip alone
-//! never moves slots. A member reported down keeps them for [`GRACE`], because a false report is
-//! refuted within a round trip. It also keeps them while packets still arrive from it ([`VETO`]),
-//! because one node that cannot receive would report every other node down.
+//! The inputs are gossip notifications, packets received directly from peers, and time. A report that a member is down
+//! does not move its slots at once. The member keeps them for [`GRACE`], because a false report is refuted within a
+//! round trip. It also keeps them while packets still arrive from it ([`VETO`]), because one node that cannot receive
+//! would report every other node down.
 //!
-//! An [`Identity`] has a node id, an address (the field `peer`), a *boot* (one run of the process), a *phase* (joining,
+//! An [`Identity`] has a node id, an address, a *boot* (one run of the process), a *phase* (joining,
 //! active, leaving) and a *generation*, which rises with every change.
 //!
 //! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node. The *placement*, which
@@ -366,6 +366,7 @@ impl Peer {
     }
 
     /// Whether another node may take this peer's address: it may if this peer is older or reported down.
+    /// Generations follow the wall clock, so those of different nodes can be compared.
     fn gives_way_to(&self, newcomer: &Identity) -> bool {
         let incumbent = &self.identity;
         let is_older =

@@ -5,7 +5,8 @@
 //!
 //! - The *owner* ranks first.
 //! - The *successor* ranks second, and owns the slot if the owner leaves.
-//! - The *standby* decides while the owner is unreachable. It is the successor, unless the two share a [`Zone`].
+//! - The *standby* decides while the owner is unreachable. It is normally the successor. If the successor is in the
+//!   owner's [`Zone`], the standby is the best-ranked member outside that zone, if there is one.
 //!
 //! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every platform and
 //! after any order of events. Hence it uses fixed hash keys and integer arithmetic, and breaks ties by node id.
@@ -90,6 +91,7 @@ impl Placement {
     pub fn with_members(&self, members: &[(NodeId, u8)]) -> Self {
         let members = normalized(members);
         if members == self.members {
+            // This is not a plain copy: the result has no zones.
             return Self::from_ranks(members, self.ranks.clone());
         }
         let change = MemberChange::between(&self.members, &members);

@@ -49,7 +49,7 @@ use crate::{
     view::{View, ViewStamp},
 };
 
-/// The capacity of the command queue. Commands that do not fit are dropped, because callers repeat them.
+/// The capacity of the command queue. A command that does not fit is dropped, unless its caller waits for it.
 const COMMAND_QUEUE: usize = 1_024;
 
 /// The data plane's evidence about a peer's liveness, and a way to ask for more. A member that
@@ -214,8 +214,8 @@ impl Control {
         self.command(Command::Rejoin);
     }
 
-    /// Reports that this node has the counters of the slots that it will own after joining `view`. A joining node
-    /// becomes active once that is true of the latest view.
+    /// Reports that this node has received the counters of its future slots, as computed from the members in `view`.
+    /// The report lets a joining node become active, but only if `view` is still the latest view.
     pub fn report_counters_received(&self, view: &View) {
         self.command(Command::CountersReceived(ViewStamp::of(view)));
     }

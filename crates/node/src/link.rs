@@ -1,6 +1,6 @@
 //! The client side of the peer protocol: a [`Link`] sends requests to one peer and matches its replies.
 //!
-//! A link exists for as long as the peer is a member, and outlives its connections. All requests share one stream,
+//! A link exists for as long as the peer is a member, and outlives its connections. All checks share one stream,
 //! which keeps them in order and in few packets. The link is *usable* while it is connected and its circuit breaker,
 //! which opens when the peer stops replying, is closed. No request waits for a link that is not usable.
 //!
@@ -14,7 +14,8 @@
 //! | [`replies`] | Read the peer's replies and dispatch them |
 //! | [`late_replies`], [`rollback`] | Undo what the peer charged for a check that had timed out |
 //! | [`announcer`] | Tell the peer this node's status, overrides and switches |
-//! | [`maintenance`] | Ping the peer, and resend what it has missed |
+//! | [`maintenance`], [`health`] | Ping the peer and resend what it has missed; track its silence and round trips |
+//! | [`send_queue`], [`rule_table`], [`frame_id`] | Buffer outgoing frames; number their rules; give them ids |
 
 mod adjustments;
 mod announcer;
@@ -348,7 +349,7 @@ impl Link {
         maintenance::ping_if_due(self, now);
     }
 
-    /// Records that the peer is running but has failed this node, and so may still be serving others.
+    /// Records that the peer is running but did not serve this node, and so may still be serving others.
     fn mark_unreliable(&self, now: Nanos) {
         self.state.lock().health.handle_unreliable(now);
     }

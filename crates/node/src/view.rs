@@ -93,7 +93,7 @@ impl ViewStamp {
         let relevant_peers = if has_active_member {
             peers.count()
         } else {
-            // Only leaving peers have counters, so the arrival of a joining one outdates nothing.
+            // No member is active, so only leaving peers have counters. The arrival of a joining peer outdates nothing.
             peers.filter(|peer| peer.phase == Phase::Leaving).count()
         };
         Self {

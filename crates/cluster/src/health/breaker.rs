@@ -3,7 +3,7 @@
 //! It opens on a lost connection, on [`TIMEOUTS_IN_A_ROW`] consecutive timeouts, or on one timeout during which nothing
 //! arrived from the peer. Only a response to a ping closes it.
 //!
-//! It bounds the cost of a dead peer (guarantee P3): only the checks in flight and at most
+//! It bounds the cost of a dead peer: only the checks in flight and at most
 //! [`TIMEOUTS_IN_A_ROW`] more wait for it, each within its own deadline.
 
 use tollgate_limit::Nanos;
@@ -86,7 +86,8 @@ impl Breaker {
         None
     }
 
-    /// Ignores a timeout that is not the peer's fault, such as one that this node noticed late.
+    /// Ignores a timeout that is not the peer's fault, such as one that this node noticed late. It deliberately
+    /// does nothing: such a timeout neither counts towards opening the breaker nor resets the count.
     pub const fn handle_late_timeout(&mut self) {}
 
     /// A check got a response. This does not close the breaker, because a response that was already in
@@ -99,12 +100,12 @@ impl Breaker {
 
     /// A ping got a response, which closes the breaker.
     pub const fn handle_pong(&mut self) -> Option<BreakerTransition> {
-        let turn = match self.state {
+        let transition = match self.state {
             State::Closed { .. } => None,
             State::Open { .. } => Some(BreakerTransition::Closed),
         };
         self.state = State::Closed { timeouts: 0 };
-        turn
+        transition
     }
 
     /// Whether checks must bypass the peer.

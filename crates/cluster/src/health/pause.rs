@@ -12,8 +12,8 @@
 //! Checks from this node's own clients went to no other node. After a pause shorter than [`REPLACED_AFTER`] the node
 //! still owns its keys, and keeps deciding those checks.
 //!
-//! INV-LATE-COUNTS-NOTHING: if [`PauseWatch::was_recently_paused`] is true for a batch of peers' requests, the node responds "too
-//! late" and changes no counter. Every batch calls it, so it must be cheap: three atomic loads.
+//! INV-LATE-COUNTS-NOTHING: if [`PauseWatch::was_recently_paused`] is true for a batch of peers' requests, the node
+//! responds "too late" and changes no counter. Every batch calls it, so it must be cheap: three atomic loads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -34,17 +34,18 @@ pub struct Pause {
     pub length: Nanos,
 }
 
-/// The heartbeat of one process or thread. One task calls `beat`, and any thread may query it.
+/// The heartbeat of one process or thread. One task calls `heartbeat`, and any thread may query it.
 #[derive(Debug)]
 pub struct PauseWatch {
     pause_threshold: u64,
     drain_time: Nanos,
     last_beat: AtomicU64,
+    /// The end of an announced sleep, or zero: see [`expect_sleep_until`](Self::expect_sleep_until).
     idle_until: AtomicU64,
     /// Requests are late until this instant: the end of the last pause plus `drain_time`. All times are nanoseconds.
     late_until: AtomicU64,
     /// Like `late_until`, but only for pauses long enough for this node to be replaced.
-    replaced_until: AtomicU64,
+    may_be_replaced_until: AtomicU64,
 }
 
 impl PauseWatch {
@@ -58,7 +59,7 @@ impl PauseWatch {
             last_beat: AtomicU64::new(now.as_nanos()),
             idle_until: AtomicU64::new(0),
             late_until: AtomicU64::new(0),
-            replaced_until: AtomicU64::new(0),
+            may_be_replaced_until: AtomicU64::new(0),
         }
     }
 
@@ -71,7 +72,8 @@ impl PauseWatch {
             let late_until = now.saturating_add(self.drain_time).as_nanos();
             self.late_until.fetch_max(late_until, Ordering::Release);
             if length > self.replacement_threshold() {
-                self.replaced_until.fetch_max(late_until, Ordering::Release);
+                self.may_be_replaced_until
+                    .fetch_max(late_until, Ordering::Release);
             }
         }
         self.last_beat.fetch_max(now.as_nanos(), Ordering::Release);
@@ -90,10 +92,11 @@ impl PauseWatch {
     /// Whether a request handled at `now` may have waited through a pause.
     #[must_use]
     pub fn was_recently_paused(&self, now: Nanos) -> bool {
+        // A sabotage is a deliberate bug, which tests switch on to show that they would catch it.
         if sabotage::is(Sabotage::PausedNodeCounts) {
             return false;
         }
-        // `gap` must load `last_beat` before this loads `late_until`: see `beat`.
+        // `gap` must load `last_beat` before this loads `late_until`: see `heartbeat`.
         self.gap(now) > self.pause_threshold
             || now.as_nanos() < self.late_until.load(Ordering::Acquire)
     }
@@ -105,7 +108,7 @@ impl PauseWatch {
             return false;
         }
         self.gap(now) > self.replacement_threshold()
-            || now.as_nanos() < self.replaced_until.load(Ordering::Acquire)
+            || now.as_nanos() < self.may_be_replaced_until.load(Ordering::Acquire)
     }
 
     /// Never below the pause threshold, which a long check deadline can raise above [`REPLACED_AFTER`].
@@ -114,7 +117,7 @@ impl PauseWatch {
     }
 
     fn gap(&self, now: Nanos) -> u64 {
-        // Load `idle_until` first: `beat` stores `last_beat` before it clears `idle_until`.
+        // Load `idle_until` first: `heartbeat` stores `last_beat` before it clears `idle_until`.
         let idle_until = self.idle_until.load(Ordering::Acquire);
         let last_beat = self.last_beat.load(Ordering::Acquire);
         now.as_nanos().saturating_sub(last_beat.max(idle_until))

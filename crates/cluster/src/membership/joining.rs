@@ -21,7 +21,8 @@ use tollgate_limit::Nanos;
 /// The default time that a node waits for any member to respond before it starts alone.
 pub const JOIN_TIMEOUT: Nanos = Nanos::from_millis(3_000);
 
-/// How long a node waits for its slots' counters after fetching the member list.
+/// How long a node waits for its slots' counters after fetching the member list. A node is *warm* once it has those
+/// counters, and *cold* without them.
 pub const WARM_TIMEOUT: Nanos = Nanos::from_millis(3_000);
 
 /// The interval between reports that this node is being refused.
@@ -128,7 +129,8 @@ impl Joining {
         }
     }
 
-    /// Keeps a node that is waiting for its counters from giving up before `until`.
+    /// Keeps a node that is waiting for its counters from giving up before `until`. The caller uses this when a
+    /// member has crashed, because that member's counters arrive only after it is declared down.
     pub fn postpone(&mut self, until: Nanos) {
         if self.state == State::AwaitingCounters {
             self.deadline = self.deadline.max(until);

@@ -114,8 +114,8 @@ impl Quorum {
     /// As [`update`](Self::update), but takes DNS into account, which may remove voters.
     pub fn update_with_dns(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
         self.expired_voters.retain(|node, _| !is_delisted(node));
-        let is_this_side_listed = !self.present_voters(now).any(&is_delisted);
-        if is_this_side_listed {
+        let are_all_present_voters_listed = !self.present_voters(now).any(&is_delisted);
+        if are_all_present_voters_listed {
             self.remove_delisted_down_voters(now, &is_delisted);
             self.is_minority = !self.has_majority(now);
         } else {

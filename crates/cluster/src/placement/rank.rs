@@ -43,9 +43,9 @@ impl MemberChange {
         let mut new_indexes = vec![None; old.len()];
         let mut joiners = Vec::new();
         for (new_index, member) in indexed(new) {
-            let unchanged = old
+            let position_in_old = old
                 .binary_search_by(|it| (&it.node, it.weight).cmp(&(&member.node, member.weight)));
-            match unchanged
+            match position_in_old
                 .ok()
                 .and_then(|old_index| new_indexes.get_mut(old_index))
             {
@@ -81,6 +81,7 @@ impl MemberChange {
 
 /// Ranks a slot from scratch.
 pub(super) fn rank_all(members: &[Weighted], slot: u16) -> Ranks {
+    // The slot's part of the hash input, which is computed once for all members.
     let draws = Draws::of(slot);
     let mut ranks = Ranks::EMPTY;
     let (mut owner_score, mut successor_score) = (0, 0);

@@ -1,4 +1,5 @@
-//! The rendezvous hash that ranks members for a slot: the highest score wins. Integers only, so platforms agree.
+//! The rendezvous hash that ranks members for a *slot* (partition of the keys), and the fingerprint by which nodes
+//! compare placements. The highest score wins. Both use only integers, so that all platforms agree.
 //!
 //! A member of weight k gets k *draws*, numbered from 0, and its score is the highest `mix(seed ^ point)` among them.
 //! The *seed* is the SipHash of its node id, the *point* is a hash of the slot and the draw's number, and `mix`
@@ -54,7 +55,7 @@ impl Draws {
     }
 }
 
-/// A hash of the members, in the order of node ids, and of their zones.
+/// A hash of the members and their zones. `members` must be sorted by node id, and `zones` must be in the same order.
 pub(super) fn fingerprint_of(members: &[Member], zones: &[Option<ZoneId>]) -> u64 {
     let mut hasher = SipHasher13::new_with_keys(FINGERPRINT_KEY, 0);
     for member in members {

@@ -2,6 +2,8 @@
 //!
 //! The standby is the member with the best rendezvous score outside the owner's zone. If the owner has no zone, or no
 //! member is outside it, the standby is the successor: the second-best member overall. Zones never change the owner.
+//!
+//! A *slot* is a partition of the keys. A member without a zone counts as outside every zone.
 
 use std::{cmp::Reverse, collections::BTreeSet, fmt, hash::Hasher as _};
 
@@ -17,7 +19,7 @@ use super::{
 
 /// The first version of the peer protocol whose members place standbys by zone.
 pub(crate) const ZONES_VERSION: u8 = 3;
-/// Fixed, because another key gives other ids.
+/// The SipHash key that turns a zone's name into its id. Never change it: all nodes must compute the same ids.
 const ZONE_KEY: u64 = 0x7a6f_6e65_206e_616d;
 
 /// The name of a failure domain, such as a host, a rack or an availability zone.

@@ -14,6 +14,7 @@ pub(super) struct GossipCodec;
 
 /// The message kind, the probe number, and the target or origin of an indirect probe.
 type MessageParts<I> = (u8, ProbeNumber, Option<I>);
+/// The sender, its incarnation, the recipient and the message.
 type HeaderParts<I> = (I, Incarnation, I, MessageParts<I>);
 type MemberParts<I> = (I, Incarnation, u8);
 
@@ -88,8 +89,11 @@ pub(super) const fn expects_reply(message: &Message<Gossiped>) -> bool {
     }
 }
 
-/// Removes the Down updates from an outgoing packet (a header, a `u16` count, the updates). Returns `None` for a
-/// malformed packet and for `TurnUndead`, which itself notifies the recipient that it is down.
+/// Removes the Down updates from an outgoing packet (a header, a `u16` count, the updates). A node that hears no gossip
+/// does this, because it may be cut off and wrong about who is down.
+///
+/// Returns `None` if the packet must not be sent at all: it is malformed, or it is a `TurnUndead`, which itself tells
+/// the recipient that it is down.
 pub(super) fn strip_down_updates(packet: &Bytes) -> Option<Bytes> {
     let mut rest = &**packet;
     let header = GossipCodec.decode_header(&mut rest).ok()?;

@@ -1,13 +1,24 @@
-//! Finds the cluster through the *seeds* (configured addresses or DNS names).
+//! Finds the running cluster through the *seeds*, which are configured addresses or DNS names.
 //!
-//! A node that became active without finding a running cluster would count the same keys separately. [`Discovery`]
-//! prevents that with three parts, and passes the results of the first on to the other two:
+//! Say nodes A and B are running, and node C starts. If C began to decide checks without finding them, it would count
+//! the same keys separately, and callers could use each limit twice. So C must *join* before it becomes *active* and
+//! decides checks. Joining has two steps, each with a timeout:
 //!
-//! - [`Rounds`] looks up the seeds and fetches member lists, in *rounds*: *urgent* ones every second while the node is
-//!   joining or alone, and *routine* ones every few seconds otherwise.
-//! - [`JoinProgress`] decides when the node has finished joining. It never does while the seeds *refuse* the node, or
-//!   while a *duplicate*, another process with this node's id, is running.
-//! - [`report`] tells the operator what went wrong.
+//! 1. The *search*: C dials the seeds and fetches their member lists, until a list names an active member.
+//! 2. C waits for the counters of the keys that it will own.
+//!
+//! A dial can fail in two ways. *Silence* is a failure that may be transient, such as a timeout. A *refusal* is a
+//! failure that will repeat, for example because the two nodes have different secrets. One cause of a refusal is a
+//! *duplicate*: another running process with this node's id. A node that meets only silence becomes active alone after
+//! the timeout. A node that meets a refusal and gets no list keeps searching, and so does a node with a duplicate.
+//!
+//! [`Discovery`] has three parts. It passes the results of the first part on to the other two.
+//!
+//! - [`Rounds`] works in *rounds*, each of which looks up the seeds and then dials. *Urgent* rounds run every second
+//!   while the node is searching or alone. Otherwise *routine* rounds run every few seconds. The field `attempts` keeps
+//!   the latest result for each dialled address.
+//! - [`JoinProgress`] tracks the two steps, and decides when the node has finished joining.
+//! - [`DiscoveryLog`] tells the operator what went wrong.
 
 mod attempts;
 mod dns_wait;
@@ -59,16 +70,19 @@ impl Discovery {
         }
     }
 
-    /// Joins again, for example after a pause or a change of address. `ever_known` has the addresses of current and
-    /// former peers, and `up` those of the current ones.
+    /// Starts joining again, for example after a pause or a change of address.
+    ///
+    /// `ever_known` has the addresses of current and former peers. `up` has the addresses of the peers that were up
+    /// until now. The new search dials those peers first, and ends once all of them have responded.
     pub(super) fn rejoin(
         &mut self,
         now: Nanos,
         ever_known: &BTreeSet<SocketAddr>,
         up: BTreeSet<SocketAddr>,
     ) {
-        // Former peers serve as seeds. With neither, there is nobody to search for.
-        let seeds = if ever_known.is_empty() && self.rounds.seeds.is_empty() {
+        // Every known peer serves as a seed too. A node that has nobody to dial finishes joining at once.
+        let has_nobody_to_dial = ever_known.is_empty() && self.rounds.seeds.is_empty();
+        let seeds = if has_nobody_to_dial {
             Seeds::None
         } else {
             Seeds::Some
@@ -77,23 +91,27 @@ impl Discovery {
         self.rounds.restart(now);
     }
 
-    /// Gossip has found an active member, whose list a joining node can fetch at once.
+    /// Gossip has found an active member. A joining node starts its next round at once, to fetch that member's list.
     pub(super) fn handle_active_member(&mut self, now: Nanos) {
         if !self.join.is_done() {
             self.rounds.expedite(now);
         }
     }
 
-    /// Gossip has found a member at a new address, which DNS should soon list.
+    /// Gossip has found a member at a new address. Later lookups check whether the seeds' DNS names list that address.
     pub(super) fn handle_new_address(&mut self, now: Nanos, address: SocketAddr) {
         self.rounds.seeds.expect_listing(now, address);
     }
 
-    /// Ends a step of joining that has timed out, and logs why. `slack` extends the timeout while this node runs late.
+    /// Handles a timeout of the search or of the wait for counters, and logs the outcome. `slack` is extra time that
+    /// the timeout gets while this node is overloaded.
     pub(super) fn handle_timeout(&mut self, now: Nanos, slack: Nanos) {
         match self.join.handle_timeout(now, slack, &self.rounds.attempts) {
+            // The node keeps searching.
             Some(JoinTimeoutOutcome::Refused) => self.log.refused(now, &self.rounds),
+            // The search found nobody, so the node becomes active alone.
             Some(JoinTimeoutOutcome::Alone) => self.log.starting_alone(now, &self.rounds),
+            // The counters did not arrive, so the node becomes active without them.
             Some(JoinTimeoutOutcome::Cold) => {
                 tracing::warn!(
                     "the counts of this node's slots have not come in time: it goes on without"
@@ -103,7 +121,8 @@ impl Discovery {
         }
     }
 
-    /// When to call [`handle_timeout`](Self::handle_timeout) and [`Rounds::start_if_due`] next.
+    /// When to call [`handle_timeout`](Self::handle_timeout) and [`Rounds::start_if_due`] next. `urgency` is the
+    /// kind of rounds that the node runs now, if it runs any.
     pub(super) fn poll_timeout(&self, urgency: Option<Urgency>, slack: Nanos) -> Option<Nanos> {
         let join_deadline = self.join.poll_timeout(slack, &self.rounds.attempts);
         let next_round = match urgency {
@@ -119,13 +138,13 @@ impl Discovery {
         self.rounds.start_dials(lookups, known, &self.join);
     }
 
-    /// A dialled address returned a member list. Call this before the list is applied.
+    /// The node `responder` at a dialled address has returned a member list. The caller applies the list itself.
     pub(super) fn handle_reached(&mut self, now: Nanos, address: SocketAddr, responder: NodeId) {
         self.rounds.attempts.handle_reached(now, address, responder);
         self.join.handle_reached(now, address);
     }
 
-    /// Records a failed dial or fetch: as silence if the error may be transient, and otherwise as a refusal.
+    /// Records and logs that `address` has returned no member list. `own` is this node's id.
     pub(super) fn handle_failure(
         &mut self,
         now: Nanos,
@@ -141,14 +160,18 @@ impl Discovery {
             return;
         }
         let is_joining = !self.join.is_done();
-        let duplicate = error.duplicate_at(address);
-        self.rounds.record_failure(duplicate);
-        if is_joining && let Some(duplicate) = duplicate {
-            self.join.handle_duplicate(duplicate);
+        self.rounds.record_failed_dial();
+        if let Some(duplicate) = error.duplicate_at(address) {
+            self.rounds.record_duplicate(duplicate);
+            // A duplicate holds back only a node that is still joining.
+            if is_joining {
+                self.join.handle_duplicate(duplicate);
+            }
         }
 
         let attempts = &mut self.rounds.attempts;
         let is_refusal = !error.may_heal();
+        // Every round repeats a refusal, so only the first refusal from an address is a warning.
         if is_refusal && !attempts.is_refused_by(address) {
             tracing::warn!(%address, error = error.to_string(), "a seed does not take this node in");
         } else {
@@ -173,12 +196,16 @@ impl Discovery {
             self.log.still_alone(now, &self.rounds);
         }
         if self.join.has_duplicate() {
+            // A dial that finds the duplicate is recorded as a refusal, so the log reports it as one.
             self.log.refused(now, &self.rounds);
         }
         DiscoveryReport::new(now, &self.rounds, &self.join, known)
     }
 
+    /// Advances the join by what only a whole round can show: that the duplicate has stopped, that no address refuses
+    /// this node any more, or that no member is active anywhere.
     fn conclude_urgent_round(&mut self, now: Nanos, round: &Round, known: &KnownMembers) {
+        // Every urgent round dials the duplicate first, so a round that did not find it shows that it has stopped.
         let has_duplicate_stopped = self.join.has_duplicate() && round.duplicate.is_none();
         if has_duplicate_stopped {
             self.join.restart_after_duplicate(now);
@@ -186,14 +213,14 @@ impl Discovery {
             return;
         }
         if !self.rounds.attempts.has_refusals() {
-            self.join.handle_refusals_over(now);
+            self.join.handle_no_refusals_left(now);
         }
         self.join
-            .end_search_if_cold_start(now, round, known, &self.rounds.seeds);
+            .end_search_if_cluster_is_new(now, round, known, &self.rounds.seeds);
     }
 }
 
-/// A snapshot of the membership, for one step of a round.
+/// A snapshot of the membership, which the caller takes when a round starts its dials and when the round ends.
 #[derive(Debug)]
 pub(super) struct KnownMembers {
     pub(super) own: Identity,

@@ -1,4 +1,4 @@
-//! The event loop of the control task, which tracks the cluster's members.
+//! [`Driver`] is the event loop of the *control task*, which tracks the cluster's members through gossip.
 //!
 //! The state is in a [`LocalMember`]. Each pass of the loop takes four steps:
 //!
@@ -6,6 +6,10 @@
 //! 2. Handle input: commands, [`packets`], member lists ([`member_sync`]) and the search for the cluster ([`joining`]).
 //! 3. Run the timers. They follow the input, so that an ack that has arrived is not counted as missing.
 //! 4. Publish any change as a *view*: the snapshot of the membership that the code which serves checks reads.
+//!    A large cluster *coalesces* changes: it holds them back briefly, so that one view covers a burst of them.
+//!
+//! While this node is overloaded, its timeouts get extra time, the *slack*. A shutdown has two steps: the node *leaves*
+//! by handing off its counters, and then *departs* by announcing that it is down.
 
 mod joining;
 mod local_member;
@@ -127,7 +131,8 @@ impl Driver {
         );
         let mut now = self.clock.now();
         while !self.is_stopped {
-            // `now` is still the time of the last wake-up, so a pause during the last pass counts as lateness too.
+            // The clock is not read again here. If the process was paused during the last pass, the deadline is then
+            // already past, and `rejoin_if_paused` notices the pause.
             let deadline = self.next_deadline(now);
             let wake = self.wait(deadline).await;
             now = self.clock.now();

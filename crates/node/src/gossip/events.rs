@@ -1,4 +1,4 @@
-//! The inputs of the *driver*, the task that runs gossip: commands from
+//! The inputs of the *control task*, which runs gossip: commands from its handle,
 //! [`Control`](super::Control), and events from its own I/O tasks.
 
 use std::{
@@ -26,9 +26,10 @@ pub(super) enum Command {
     Rejoin,
     /// Rejoin at another IP address.
     ChangeAddress(IpAddr),
-    /// Tell gossip of an identity that a peer reported on its connection for checks.
+    /// Tell gossip of an identity that a peer reported on the connection that carries rate limit checks.
     Introduce(Box<Identity>),
-    /// The counters that this node will own have arrived, for this view of the membership.
+    /// The counters that this node will own have arrived, for this view of the membership. If the view is still the
+    /// latest, a joining node may become active.
     CountersReceived(ViewStamp),
     /// Enter the leaving phase.
     StartLeaving(oneshot::Sender<()>),
@@ -89,7 +90,7 @@ pub(super) enum Event {
 }
 
 impl Event {
-    /// Sends the event to the driver, waiting while its queue is full.
+    /// Sends the event to the control task, waiting while its queue is full.
     pub(super) async fn send(self, events: &mpsc::Sender<Self>) {
         if events.send(self).await.is_err() {
             tracing::trace!("dropped an event: the control task has stopped");

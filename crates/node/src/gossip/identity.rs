@@ -1,5 +1,5 @@
 //! Creates this node's [`Identity`], the record that it gossips, and adapts it to foca, the SWIM library. A record's
-//! version is its *generation*, which follows Unix time in milliseconds and so also grows across restarts.
+//! version is its *generation*, which is at least the Unix time in milliseconds and so also grows across restarts.
 //!
 //! Invariants: of two identities with the same address, the higher generation wins; each new identity of a node has a
 //! higher generation than all its known earlier ones.
@@ -66,7 +66,7 @@ pub(super) fn identity_of(member: &foca::Member<Gossiped>) -> &Identity {
 impl foca::Identity for Gossiped {
     type Addr = SocketAddr;
 
-    /// foca must not renew the identity. The driver does, because a renewed node has to rejoin.
+    /// foca must not renew the identity. The gossip event loop does, because a renewed node has to rejoin.
     fn renew(&self) -> Option<Self> {
         None
     }

@@ -4,7 +4,7 @@
 //! identity. So it keeps probing and spreading suspicions, which peers can refute, but keeps its Down verdicts to
 //! itself. If it hears a known member afterwards, it concludes that those verdicts were wrong and rejoins.
 //!
-//! Invariant: an isolated node never broadcasts Down.
+//! Invariant: an isolated node never broadcasts Down. The caller ensures that, by filtering its outgoing packets.
 
 use std::collections::VecDeque;
 
@@ -21,6 +21,7 @@ pub(super) struct IsolationDetector {
     last_heard: Nanos,
     has_marked_down_in_this_silence: bool,
     /// The members marked down in this or an earlier silence. One that was running all along may be heard much later.
+    /// The list is never cleared, because a rejoin replaces the whole detector.
     marked_down: VecDeque<Identity>,
 }
 
@@ -66,7 +67,8 @@ impl IsolationDetector {
     /// [`handle_heard`](Self::handle_heard), which ends the silence.
     pub(super) fn disproves_verdicts(&self, sender: Sender<'_>) -> bool {
         match sender {
-            // A known sender has not restarted, so the cluster was running throughout the silence.
+            // A known sender has not restarted, so the cluster was running throughout the silence. This node heard
+            // nothing from it all the same, so the silence was no evidence against any member.
             Sender::Known(_) if self.has_marked_down_in_this_silence => true,
             Sender::Known(identity) | Sender::New(identity) => self.marked_down.contains(identity),
         }

@@ -36,6 +36,7 @@ const FINGERPRINT_BYTES: usize = 8;
 pub(super) struct MemberList {
     /// The connection on which it arrived.
     pub(super) from: NodeConnection,
+    /// The node that sent it.
     pub(super) responder: Identity,
     /// All members that the responder knows, itself first.
     pub(super) members: Vec<Member<Gossiped>>,

@@ -4,8 +4,8 @@
 //! one. A packet is either a *probe*, which expects a reply, or an *update*. The pool dials a peer in three cases:
 //!
 //! - There is a packet for the peer, and no connection.
-//! - All connections to the peer have reached their maximum age. They are closed once the new one has delivered a
-//!   packet.
+//! - All connections to the peer have reached their maximum age. They are closed once a packet has arrived on the
+//!   new one.
 //! - The reply to a probe is overdue. A connection to a dead process drops datagrams silently until its idle timeout,
 //!   so the probe is resent on a new one.
 //!
@@ -34,7 +34,8 @@ use crate::transport::{
     pacer::{CONCURRENT_DIALS, DIAL_COUNTS_FOR},
 };
 
-/// The most concurrent dials. A packet that would need another one is dropped.
+/// The hard limit on running dials. A packet that would need another one is dropped. Optional dials have a lower limit,
+/// which [`Pool::has_dial_budget`] applies.
 const MAX_DIALS: usize = 64;
 /// Once this many peers are connected or being dialled, an update does not dial a further one.
 const ENOUGH_PEERS_FOR_UPDATES: usize = 12;
@@ -78,8 +79,8 @@ impl Pool {
         }
     }
 
-    /// Stops warning of refused connections, which are normal while this node shuts down.
-    pub(super) const fn expect_refusals(&mut self) {
+    /// Refused connections are normal while this node shuts down.
+    pub(super) const fn stop_warning_of_refused_connections(&mut self) {
         self.expects_refusals = true;
     }
 
@@ -209,6 +210,7 @@ impl Pool {
                 overdue.extend(peer.mark_for_resend());
             }
         }
+        // Each of these probes has already been sent once, so another dial for it is optional.
         for probe in overdue {
             if self.has_dial_budget(now, &probe.to) {
                 self.send_after_dial(now, probe);
@@ -257,8 +259,11 @@ impl Pool {
         self.peers.values().filter(|peer| peer.is_in_use()).count()
     }
 
-    /// Whether an optional dial may start: fewer than [`CONCURRENT_DIALS`] recent dials to other peers are running, or
-    /// none under overload. Older dials do not count, since their peers are probably dead.
+    /// Whether an optional dial may start. At most [`CONCURRENT_DIALS`] recent dials may run at once, and only one
+    /// while this node is overloaded.
+    ///
+    /// A dial is recent for the duration [`DIAL_COUNTS_FOR`]. An older dial does not count, since its peer is probably
+    /// dead. This node counts as overloaded when it runs late by more than that same duration.
     fn has_dial_budget(&self, now: Nanos, to: &Identity) -> bool {
         let slack = self.transport.activity.slack();
         let is_overloaded = slack > DIAL_COUNTS_FOR;

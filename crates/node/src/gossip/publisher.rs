@@ -21,7 +21,7 @@ pub(super) struct Published {
     pub(super) discovery: Arc<ArcSwap<DiscoveryReport>>,
 }
 
-/// The control task's side.
+/// The writer's side, which the gossip event loop owns.
 #[derive(Debug)]
 pub(super) struct Publisher {
     current_view: Arc<ArcSwap<View>>,
@@ -93,14 +93,14 @@ impl Publisher {
 fn view_of(membership: &Membership) -> View {
     let placement = membership.placement();
     let identity = membership.own().clone();
-    let own = placement.index_of(&identity.node);
+    let own_index = placement.index_of(&identity.node);
     let members = membership
         .peers()
         .map(|member| member.identity.clone())
         .collect();
     View {
         placement,
-        own,
+        own: own_index,
         identity,
         members,
     }
@@ -109,8 +109,8 @@ fn view_of(membership: &Membership) -> View {
 /// Logs a membership change. The messages are documented in `docs/monitoring.md`.
 fn log_change(change: &Change) {
     match change {
-        Change::MemberUp(is) => {
-            tracing::info!(node_id = %is.node, phase = is.phase.as_str(), peer = %is.address(), "a member is up");
+        Change::MemberUp(new) => {
+            tracing::info!(node_id = %new.node, phase = new.phase.as_str(), peer = %new.address(), "a member is up");
         }
         Change::MemberChanged { was, is } => tracing::info!(
             node_id = %is.node,
@@ -119,7 +119,9 @@ fn log_change(change: &Change) {
             new_boot = was.boot != is.boot,
             "a member has changed"
         ),
+        // SWIM has declared the member down, and its grace period has begun.
         Change::MemberDoubted(node) => tracing::info!(node_id = %node, "a member is doubted"),
+        // The member's packets still arrive, so it is not removed.
         Change::MemberVetoed(node) => {
             tracing::info!(node_id = %node, "a member is said to be down, but it is heard");
         }

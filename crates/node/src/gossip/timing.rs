@@ -30,8 +30,9 @@ pub(super) const ISOLATED_AFTER: Nanos = Nanos::from_millis(1_000);
 /// How often this node announces itself to down members, which may have recovered, and to how many.
 const ANNOUNCE_DOWN_PERIOD: Duration = Duration::from_secs(3);
 const ANNOUNCE_DOWN_MEMBERS: usize = 2;
-/// How many times each member transmits an update. That takes 48 / 3 * 100 ms = 1.6 s, nearly the suspicion timeout.
-/// So a node that is back after a short outage still hears that it is suspected, and that its own suspects are up.
+/// How many times each member transmits an update. At 3 members every 100 ms, 48 transmissions take 1.6 s, which is
+/// nearly the shortest suspicion timeout of 2 s. So a node that is back after a short outage still hears that it is
+/// suspected, and that its own suspects are up.
 const MAX_TRANSMISSIONS: u8 = 48;
 /// Above this many members, nodes gossip, ping peers after a membership change and repeat handoff requests less often.
 pub(crate) const SMALL_CLUSTER: usize = 16;
@@ -42,7 +43,7 @@ pub(super) const MAX_PACKET: usize = 1_150;
 
 /// How often seeds are dialled while this node is alone or joining.
 pub(super) const URGENT_DISCOVERY_PERIOD: Nanos = Nanos::from_millis(1_000);
-/// The driver's longest sleep, so that it measures its own lateness at least this often.
+/// The gossip event loop's longest sleep, so that it measures its own lateness at least this often.
 pub(super) const HEARTBEAT: Nanos = Nanos::from_millis(500);
 /// How long [`Control::leave`](super::Control::leave) and [`Control::depart`](super::Control::depart) wait.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);

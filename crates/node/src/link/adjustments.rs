@@ -1,7 +1,7 @@
 //! Delivers *adjustments* to a peer: later changes to its counters, such as a refund or the rollback of a charge.
 //!
-//! An adjustment gets a sequence number, by which the peer deduplicates it. The link sends it only while it is usable,
-//! and resends it until the peer acknowledges it or it expires.
+//! An adjustment gets a sequence number, by which the peer deduplicates it. Adjustments are sent only while the link
+//! is *usable*: connected, and getting replies. Each is resent until the peer acknowledges it or it expires.
 //!
 //! If the peer restarts, leaves or does not own the key, the adjustment moves to the *backlog*: the node-wide queue
 //! that sends it to the key's current owner. An adjustment may hold a *reservation*, which guarantees it room there.
@@ -75,6 +75,7 @@ pub(super) fn queue(
 ) -> Result<u64, AdjustmentRejected> {
     let mut state = link.state.lock();
     let adjustments = &mut state.adjustments;
+    // If the charge was made by another boot (run of a process) than the peer's, this turns a rollback into a refund.
     let AdjustmentEnvelope {
         amendment: adjustment,
         expires,
@@ -107,9 +108,9 @@ pub(super) fn queue(
 
 /// Queues the rollback of a charge that the peer made at most `age` ago, or logs that it is dropped.
 ///
-/// Most rollbacks name their charge by the clock of the boot that made it, `charged_by`. If the peer has restarted
-/// since, [`queue`] turns the rollback into a refund, which finds the charge by its age. With `None`, the rollback goes
-/// to the current boot unchanged.
+/// Most rollbacks identify their charge by a timestamp. That timestamp means something only to the boot that made the
+/// charge, `charged_by`. If the peer has restarted since, [`queue`] turns the rollback into a refund, which finds the
+/// charge by its age. With `None`, the rollback goes to the current boot unchanged.
 pub(super) fn queue_rollback(
     link: &Link,
     now: Nanos,

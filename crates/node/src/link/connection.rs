@@ -199,7 +199,8 @@ impl Connector<'_> {
         let link = self.link;
         debug!(peer = %link.peer, %reason, "peer connection closed");
         if !may_heal(reason) {
-            // One side has rejected the other's certificate or settings, so the peer is running.
+            // One side has rejected the other's certificate or settings. So the peer is running, and may still be
+            // serving other nodes, which is what "unreliable" records.
             link.mark_unreliable(link.clock.now());
         }
         let is_planned = matches!(reason, ConnectionError::LocallyClosed)

@@ -82,8 +82,10 @@ impl Health {
         latest > SHORT_ROUND_TRIP && !self.samples.iter().all(confirms)
     }
 
-    /// Whether an unresponsive peer probably still serves others: it was recently unreliable, or it has been silent for
-    /// so long that gossip would have removed a crashed node.
+    /// Whether an unresponsive peer probably still serves others. That is so if it was recently unreliable.
+    ///
+    /// It is also so after a long silence. The peer is still a member, and gossip would have removed a crashed node by
+    /// then. So other nodes must be hearing from it.
     pub(crate) fn may_still_serve_others(&self, now: Nanos) -> bool {
         now < self.unreliable_until || self.silence(now) > DETECTION_BOUND
     }

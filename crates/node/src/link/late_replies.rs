@@ -1,11 +1,13 @@
-//! Tracks the requests of one link that have timed out, in case their replies still arrive.
+//! Tracks the requests to one peer that have timed out, in case their replies still arrive.
 //!
-//! A check outlives its request: after the timeout, another node or a local fallback decides it. If that admits the
-//! check, it reports its own charge to the key's owner. If it refuses the check, nothing may stay charged. Either way,
-//! a charge in the late reply is one too many.
+//! A check outlives its request: after the timeout, another node or a local fallback decides it. If the new decider
+//! admits the check, the decider reports its own charge to the key's owner. If the check is refused, nothing may stay
+//! charged. Either way, a charge in the late reply is one too many.
 //!
 //! The reply can arrive before or after the check finishes. [`LateReplies`] waits for both events, and then returns an
 //! [`UnusedReply`], whose charge the link rolls back. Entries are bounded in number and age; dropping one over-counts.
+//!
+//! A node that only relays a check for another node rolls nothing back. It subscribes to the reply and passes it on.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -64,7 +66,7 @@ pub(super) struct LateReply {
 /// A check that has finished without the reply to one of its requests.
 #[derive(Debug)]
 pub(super) struct FinishedCheck {
-    /// The id by which peers deduplicate the request. After a failover, it is that of the first attempt's link.
+    /// The id by which peers deduplicate the request. A request keeps its first id when it fails over to another peer.
     pub(super) id: RequestId,
     /// The check's charges that must not be rolled back.
     pub(super) charges: Arc<HandledCharges>,

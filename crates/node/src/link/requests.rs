@@ -228,7 +228,8 @@ impl Registered {
     }
 }
 
-/// Gives a check its extended deadline: the peer is working on it, so after a failover two nodes would decide it.
+/// Gives a check its extended deadline, because the peer is working on it. A timeout now would make the check fail over
+/// to another node, and two nodes would then decide it.
 pub(super) fn extend_deadline(link: &Link, number: u64) {
     let mut state = link.state.lock();
     let in_flight = &mut state.requests.in_flight;
@@ -246,6 +247,7 @@ pub(super) fn complete(link: &Link, now: Nanos, number: u64, response: Response)
         return handle_late_response(link, state, now, number, response);
     };
     if response == Response::Failed(Failure::TooLate) {
+        // The peer is running, but has not decided the check.
         state.health.handle_unreliable(now);
     }
     state.breaker.handle_answer();

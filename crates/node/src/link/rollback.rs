@@ -5,7 +5,8 @@
 //!
 //! One charge can be reported twice. Say C does not decide the check, but *relays* it to B. B recognizes the check and
 //! charges it once, but replies both directly and through C. If A uses either reply, the charge must stay. If A uses
-//! neither, the charge must be rolled back only once. [`HandledCharges`] ensures both.
+//! neither, the charge must be rolled back only once. [`HandledCharges`] tracks this at A. B may also mark a reply
+//! as `repeated`, which means that an earlier reply has reported the same charge.
 
 use parking_lot::Mutex;
 use smallvec::SmallVec;

@@ -69,7 +69,7 @@ pub(super) enum Disconnect {
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) connection: Connection,
-    /// If any of them ends, the connection is of no further use.
+    /// If any of them ends by itself, the connection is of no further use.
     pub(super) tasks: JoinSet<()>,
     replication: AbortHandle,
 }
@@ -108,7 +108,8 @@ impl Session {
         self.replication.abort();
     }
 
-    /// Ends a session that has been replaced: waits for outstanding replies, then closes the connection.
+    /// Ends a session that has been replaced. The connection stays open for `drain_timeout`, unless the peer closes it
+    /// first, so that outstanding replies can arrive.
     pub(super) async fn drain(self, drain_timeout: Duration) {
         drop(tokio::time::timeout(drain_timeout, self.connection.closed()).await);
         CloseCode::Replaced.close(&self.connection);

@@ -1,5 +1,6 @@
 //! Accepts connections: completes the handshake, checks the certificate's role (node or client) and queues them by
-//! protocol. Only other nodes of this cluster may use the peer and gossip protocols; [`Clients`] governs the others.
+//! protocol. Only other nodes of this cluster may use the peer and gossip protocols; [`Clients`] says who may
+//! use the other protocols.
 //!
 //! Invariants: at most [`MAX_HANDSHAKES`] handshakes run at once, of which at most [`MAX_UNVALIDATED`] have
 //! an unvalidated source address; a full queue closes the connection instead of waiting.
@@ -142,8 +143,8 @@ impl Acceptor {
                 );
             }
             Ok(Admitted::Http3) => self.http3.push(connection, self.next_age()),
-            // A node's seeds usually include its own address, so this is not logged. The dialling side tells it from a
-            // duplicate node id by the close code.
+            // A node's seeds usually include its own address, so this is not logged. The close code lets the
+            // dialling side distinguish this case from a duplicate node id.
             Err(Refusal::OwnName(_)) if self.is_own(&connection) => {
                 CloseCode::NORMAL.close(&connection);
             }

@@ -11,7 +11,7 @@ pub enum CloseCode {
     Leaving,
     /// The remote side is not authorized for this protocol. Redialling will not help.
     Refused,
-    /// The remote side sent an invalid message or a forged sender.
+    /// The remote side sent an invalid message, or named another node as the sender.
     Malformed,
     /// Another connection to the same node has replaced this one.
     Replaced,
@@ -20,7 +20,7 @@ pub enum CloseCode {
 }
 
 impl CloseCode {
-    /// The code for a close that is no error, which the protocol shares with a replacement.
+    /// The code for a close without an error. The protocol has no separate number for that, so `Replaced` is reused.
     pub(crate) const NORMAL: Self = Self::Replaced;
 
     /// The number on the wire.

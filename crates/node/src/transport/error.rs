@@ -17,7 +17,7 @@ pub enum TransportError {
     Socket(#[from] std::io::Error),
 }
 
-/// A dial failed. It has no side effects and can be retried after a pause.
+/// A dial failed. It has no side effects, so a retry is safe, although some causes are permanent.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum DialError {
     /// The address cannot be dialled from this socket, or the endpoint is closed.

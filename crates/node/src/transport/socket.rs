@@ -1,4 +1,4 @@
-//! Binds the UDP socket, and pins quinn's tasks to one runtime.
+//! Builds a production node's [`Surroundings`], binds the UDP socket, and pins quinn's tasks to one runtime.
 //!
 //! The socket has large buffers: the kernel's default would drop a burst that arrives while the process is descheduled.
 
@@ -38,7 +38,7 @@ pub struct BindError {
 
 impl Surroundings {
     /// The production environment: the system's clock and resolver, and a UDP socket bound to `address`. Must
-    /// be called in a tokio runtime with I/O and time enabled.
+    /// be called in a tokio runtime with I/O and time enabled. `seed` seeds the random number generators.
     ///
     /// # Errors
     /// [`BindError`] if the address is in use or not local.

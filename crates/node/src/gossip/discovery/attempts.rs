@@ -46,9 +46,10 @@ impl Attempts {
         self.0.insert(address, Attempt { at, outcome });
     }
 
-    /// Records a transient failure. If `is_joining`, an earlier refusal stays, because the node
-    /// would refuse again once it is back. A refusal because another process has this node's id
-    /// does not stay, since that process may have stopped.
+    /// Records a transient failure. `is_joining` says whether this node is still joining.
+    ///
+    /// A joining node keeps an earlier refusal, because the remote node would refuse again once it is back. The
+    /// exception is a refusal because another process has this node's id, since that process may have stopped.
     pub(super) fn handle_silence(
         &mut self,
         at: Nanos,
@@ -57,10 +58,10 @@ impl Attempts {
         is_joining: bool,
     ) {
         let outcome = match self.0.remove(&address).map(|last| last.outcome) {
-            Some(Outcome::Refused(error))
-                if is_joining && error.duplicate_at(address).is_none() =>
+            Some(Outcome::Refused(refusal))
+                if is_joining && refusal.duplicate_at(address).is_none() =>
             {
-                Outcome::Refused(error)
+                Outcome::Refused(refusal)
             }
             Some(Outcome::Silent { since, .. }) => Outcome::Silent { since, error },
             Some(Outcome::Refused(_) | Outcome::Reached(_)) | None => {
@@ -122,7 +123,7 @@ impl Attempts {
     }
 }
 
-/// The first few items, and the number of the others.
+/// Formats items for a warning. A long list is cut, as in "n1, n2, n3, n4 and 2 more".
 pub(crate) fn list(mut items: impl Iterator<Item = impl Display>) -> String {
     let named: Vec<_> = items
         .by_ref()
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_new_once_and_outlasts_silence_while_joining() {
+    fn a_refusal_outlasts_silence_while_joining() {
         let mut attempts = Attempts::default();
         assert!(!attempts.is_refused_by(at(1)));
         attempts.handle_refused(NOW, at(1), FetchError::OtherCluster);

@@ -1,16 +1,23 @@
-//! Decides when this node has finished joining the cluster, and may become active. Joining takes two steps:
+//! Decides when this node has finished joining the cluster, and may become *active*: own keys and decide their checks.
 //!
-//! 1. The node *searches* for members, until a fetched member list names an active one. If every address responds and
-//!    none is active, the whole cluster is starting (a *cold start*), which also ends the search.
-//! 2. The node waits for the counters of the keys that it will own.
+//! Say nodes A and B are running, and node C starts. If C became active at once, it would count its keys from zero,
+//! although A and B already have counters for them. So C takes two steps first:
 //!
-//! Each step has a timeout, which [`Joining`] keeps. Three things keep a timeout from ending the join:
+//! 1. The *search*. C dials its *seeds* (configured addresses or DNS names) and fetches their member lists, until a
+//!    list names an active member. The search also ends if every address responds and no member is active, because the
+//!    whole cluster is then starting.
+//! 2. C waits for the counters of the keys that it will own.
 //!
-//! - Another process, a *duplicate*, has this node's id.
-//! - The seeds refuse this node. [`Joining`] is told so, and its timeout then only yields a message for the log.
-//! - DNS may be out of date, and hide a running cluster: see [`DnsWait`].
+//! Each step has a timeout, after which C becomes active anyway. That would be wrong in three cases, so there the
+//! timeout does not end the join:
 //!
-//! A running node goes through both steps again when it *rejoins*, for example after a pause or a change of address.
+//! - A *duplicate* is running: another process with C's node id.
+//! - A seed *refuses* C, for example because their secrets differ, and no other node has sent a list. [`Attempts`]
+//!   records which addresses refuse. [`Joining`], which keeps the timeout, is told only whether any address does.
+//! - A cached DNS answer may be out of date and hide a running cluster. [`DnsWait`] waits for a fresh answer.
+//!
+//! A running node takes both steps again when it *rejoins*, for example after a pause or a change of address. The peers
+//! that were up until then are its *former peers*.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -30,19 +37,19 @@ const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
 
 #[derive(Debug)]
 pub(in crate::gossip) struct JoinProgress {
-    /// The current step and its deadline.
+    /// The current step and its deadline. Its methods call the end of the search "members fetched".
     step: Joining,
     step_started_at: Nanos,
     search_timeout: Nanos,
-    /// `None` if no DNS TTL applies, and once the wait is over.
+    /// The wait for a fresh DNS answer. `None` if no DNS TTL applies, and once the wait is over.
     dns_wait: Option<DnsWait>,
     /// The nodes whose member list has been fetched during the search.
     fetched_from: BTreeSet<NodeId>,
-    /// The duplicate's address. This node sends no gossip meanwhile.
+    /// The duplicate's address. This node stays out of the cluster while the duplicate runs.
     duplicate: Option<SocketAddr>,
     /// Whether this process has ever rejoined while it had peers.
     has_rejoined: bool,
-    /// The peers from before a rejoin that have not responded since.
+    /// The former peers that have not responded since the rejoin.
     unreached_former_peers: BTreeSet<SocketAddr>,
 }
 
@@ -66,7 +73,8 @@ impl JoinProgress {
         }
     }
 
-    /// Goes back to the search. `peers` has the addresses of the peers that were up until now.
+    /// Goes back to the search, for a rejoin. `peers` has the addresses of the former peers. With [`Seeds::None`] there
+    /// is nobody to dial, and the join is done at once.
     pub(super) fn restart(&mut self, now: Nanos, seeds: Seeds, peers: BTreeSet<SocketAddr>) {
         self.step = Joining::new(now, seeds, self.search_timeout);
         self.step_started_at = now;
@@ -95,10 +103,14 @@ impl JoinProgress {
         self.step.needs_members()
     }
 
-    /// Whether there is a duplicate, or the search has so far met a refusal and fetched no member list.
+    /// Whether a duplicate or a refusal keeps the join from ending.
     pub(super) fn is_blocked(&self, attempts: &Attempts) -> bool {
-        let awaits_first_list = self.is_in_search_step() && self.fetched_from.is_empty();
-        self.has_duplicate() || (awaits_first_list && attempts.has_refusals())
+        self.has_duplicate() || self.is_refused(attempts)
+    }
+
+    /// Whether some address refuses this node, and the search has fetched no member list from any other address.
+    fn is_refused(&self, attempts: &Attempts) -> bool {
+        self.is_in_search_step() && self.fetched_from.is_empty() && attempts.has_refusals()
     }
 
     pub(super) const fn awaits_fresh_dns(&self) -> bool {
@@ -124,15 +136,18 @@ impl JoinProgress {
         self.duplicate.get_or_insert(address);
     }
 
+    /// An address has refused this node. Unless a member list has arrived, the timeout can no longer end the search.
     pub(super) fn handle_refused(&mut self) {
         self.step.handle_refused();
     }
 
-    pub(super) fn handle_refusals_over(&mut self, now: Nanos) {
+    /// No address refuses this node any more. If a refusal was holding back the join, the search gets a new timeout.
+    pub(super) fn handle_no_refusals_left(&mut self, now: Nanos) {
         self.step.handle_refusals_over(now);
     }
 
-    /// Ends the search once all former peers have responded, even if none is active: they may all be rejoining too.
+    /// `address` has responded. The search ends once all former peers have responded. None of them needs to be active,
+    /// because they may all be rejoining too.
     pub(super) fn handle_reached(&mut self, now: Nanos, address: SocketAddr) {
         let was_former_peer = self.unreached_former_peers.remove(&address);
         if was_former_peer && self.unreached_former_peers.is_empty() {
@@ -140,16 +155,19 @@ impl JoinProgress {
         }
     }
 
-    /// The first list from each node extends the search's timeout, and overrides refusals by other nodes.
+    /// The node `from` has sent its member list, which shows that it accepts this node. Refusals by other nodes then no
+    /// longer hold back the join. The first list from each node also restarts the search's timeout.
     pub(in crate::gossip) fn handle_member_list(&mut self, now: Nanos, from: &NodeId) {
         if self.is_in_search_step() && self.fetched_from.insert(from.clone()) {
             self.step.handle_accepted(now);
         }
     }
 
-    /// Ends the search if every lookup and dial of a finished round succeeded, and the DNS wait is over. An active
-    /// member would have ended it already, so this is a cold start.
-    pub(super) fn end_search_if_cold_start(
+    /// Ends the search if the finished `round` shows that the whole cluster is starting.
+    ///
+    /// A list with an active member would have ended the search already. So if every lookup and dial succeeded, no
+    /// member is active. That conclusion needs current addresses, so the DNS wait must be over first.
+    pub(super) fn end_search_if_cluster_is_new(
         &mut self,
         now: Nanos,
         round: &Round,
@@ -182,21 +200,24 @@ impl JoinProgress {
         self.step.handle_counters_received();
     }
 
-    /// An active member seems to have crashed. Its counters can come from their replicas only once it is declared down,
-    /// so the wait for them is extended.
+    /// Extends the wait for counters, because an active member seems to have crashed. Other nodes hold replicas of that
+    /// member's counters, but send them only after gossip has declared the member down.
     ///
-    /// A rejoining node does not wait, because it may hold those replicas itself. Say A has crashed, and B, which holds
-    /// its replicas, is rejoining. If B were still waiting when A is declared down, A's keys would go to C, which has
-    /// none.
+    /// A process that has ever rejoined does not extend the wait, because it may hold those replicas itself. Say A has
+    /// crashed while B, which holds A's replicas, is rejoining. Only active members are given keys. If B were still
+    /// waiting when A is declared down, A's keys would go to the active node C, which has no counters for them.
     pub(in crate::gossip) fn handle_crashed_member(&mut self, now: Nanos) {
-        if !self.has_rejoined && now < self.step_started_at.saturating_add(DETECTION_BOUND) {
+        let may_yet_be_declared_down = now < self.step_started_at.saturating_add(DETECTION_BOUND);
+        if may_yet_be_declared_down && !self.has_rejoined {
+            // `WARM_TIMEOUT` is the normal length of the wait for counters.
             self.step.postpone(now.saturating_add(WARM_TIMEOUT));
         }
     }
 
     // The timeouts.
 
-    /// Ends the join if its step has timed out. `slack` extends the timeout while this node runs late.
+    /// Ends the join if the current step has timed out, unless this node is refused. Returns what to log. `slack` is
+    /// extra time that the timeout gets while this node is overloaded.
     pub(super) fn handle_timeout(
         &mut self,
         now: Nanos,
@@ -216,8 +237,15 @@ impl JoinProgress {
         Some(self.step.poll_timeout()?.saturating_add(slack))
     }
 
-    /// A refused node runs its timeout even during the DNS wait: it cannot end the join, and gets the refusal logged.
     fn is_timeout_suspended(&self, attempts: &Attempts) -> bool {
-        self.has_duplicate() || (self.awaits_fresh_dns() && !self.is_blocked(attempts))
+        if self.has_duplicate() {
+            return true;
+        }
+        if self.is_refused(attempts) {
+            // A refused node's timeout does not end the join. It only makes the caller log the refusal, and the
+            // operator needs that message during the DNS wait too.
+            return false;
+        }
+        self.awaits_fresh_dns()
     }
 }

@@ -1,8 +1,8 @@
 //! Tells the operator about problems with the *seeds* (configured addresses or DNS names), in the status and the log.
 //!
-//! A node that cannot join through a seed counts separately from the nodes there, which must never go unnoticed. A seed
-//! is either *silent*, which may pass, or it *refuses* this node, for example because its secret differs. The facts
-//! come from [`Rounds`], which looks up and dials the seeds, and from [`JoinProgress`].
+//! If a node cannot join the nodes behind a seed, both sides keep their own counters for the same keys. That must never
+//! go unnoticed. Such a seed is either *silent*, which may be temporary, or it *refuses* this node, for example because
+//! its secret differs. The facts come from [`Rounds`], which looks up and dials the seeds, and from [`JoinProgress`].
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -21,7 +21,7 @@ const DNS_GRACE: Nanos = Nanos::from_millis(60_000);
 /// What discovery has found out, for the code that serves checks and for the `status` output.
 #[derive(Debug, Default)]
 pub(crate) struct DiscoveryReport {
-    /// The addresses that have left the seeds' DNS answers.
+    /// The addresses that have left the seeds' DNS answers. A down member at such an address was removed on purpose.
     pub(crate) delisted: BTreeSet<SocketAddr>,
     /// Whether this node cannot finish joining, because its seeds refuse it or another process has its id.
     pub(crate) is_refused: bool,
@@ -43,6 +43,8 @@ impl DiscoveryReport {
         } else {
             separate_cluster_warning(rounds)
         };
+        // At most one warning is about seeds that were not reached. The first and the last explain why this node has
+        // found no cluster, so they are left out if a blocked join already explains that.
         let unreached = if !is_join_blocked && join.awaits_fresh_dns() {
             Some(dns_wait_warning(rounds))
         } else if let Some(warning) = silent_seeds_warning(now, rounds, known) {

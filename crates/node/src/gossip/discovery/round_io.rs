@@ -81,6 +81,7 @@ impl RoundIo {
             if let Ok(list) = &result {
                 lists_fetched += 1;
                 if list.has_active_member() {
+                    // The running cluster has been found, so the other targets no longer matter.
                     unaccounted.clear();
                 } else {
                     unaccounted.retain(|target| !list.knows(*target));
@@ -117,8 +118,8 @@ impl RoundIo {
         Ok(list)
     }
 
-    /// Looks for a conflict in which both processes are running. A restart at a new address is none, because the old
-    /// process does not respond.
+    /// Looks for a conflict in which both processes are running. A node that has restarted at a new address also causes
+    /// a conflict, but its old process does not respond.
     async fn find_duplicate_id(
         &self,
         list: &MemberList,

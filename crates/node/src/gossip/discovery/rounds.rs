@@ -3,7 +3,10 @@
 //!
 //! A node that is joining or alone must find its cluster quickly. It runs an *urgent* round every second, and dials
 //! many addresses. Any other node runs a *routine* round every few seconds, and dials only seeds that are not members.
-//! So groups that have never met merge, and a complete cluster sends nothing but the lookups.
+//! So groups that have never met merge. A complete cluster dials only seeds such as a load balancer, whose address
+//! belongs to no member.
+//!
+//! A running node sometimes *rejoins*, for example after a pause. It then dials its *former peers* before the seeds.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -63,7 +66,7 @@ pub(in crate::gossip) struct Round {
 enum DialOrder {
     /// A process that may share this node's id.
     Duplicate,
-    /// A peer from before this node rejoined the cluster, at a seed's address.
+    /// A former peer at a seed's address.
     FormerPeerAndSeed,
     FormerPeer,
     Seed,
@@ -150,6 +153,7 @@ impl Rounds {
             .handle_lookups(round.started_at, lookups, &member_addresses);
         let candidates = match round.urgency {
             Urgency::Urgent => self.urgent_candidates(&known, join),
+            // The seeds' addresses that no member has.
             Urgency::Routine => &self.seeds.addresses() - &member_addresses,
         };
         self.attempts.retain(|address| candidates.contains(address));
@@ -163,11 +167,16 @@ impl Rounds {
         self.running = Some(round);
     }
 
-    /// A dial of the running round has failed, perhaps because the process at `duplicate` has this node's id.
-    pub(super) fn record_failure(&mut self, duplicate: Option<SocketAddr>) {
+    pub(super) const fn record_failed_dial(&mut self) {
         if let Some(round) = &mut self.running {
             round.has_failed_dial = true;
-            round.duplicate = round.duplicate.or(duplicate);
+        }
+    }
+
+    /// The running round has found another process with this node's id at `address`. The first such address is kept.
+    pub(super) fn record_duplicate(&mut self, address: SocketAddr) {
+        if let Some(round) = &mut self.running {
+            round.duplicate.get_or_insert(address);
         }
     }
 

@@ -1,7 +1,8 @@
 //! Tracks the addresses of the seeds (the configured contact points), and detects those that DNS has stopped listing.
 //!
 //! An address is *delisted* after [`MISSES`] successful lookups in a row without it; a failed lookup changes nothing. A
-//! member that is down and delisted was removed on purpose, so the test for a majority of members stops counting it.
+//! member that is down and delisted was removed on purpose, so it no longer counts when a node decides whether it is
+//! on the majority side of a partition.
 //!
 //! A new member's address is *expected* in DNS, so that it is delisted even if the member dies before DNS lists it.
 
@@ -16,7 +17,7 @@ use crate::{config::Seed, gossip::events::Lookup};
 
 /// One miss is not enough, because the caches of two DNS servers may differ.
 const MISSES: u8 = 2;
-/// How long an unlisted address is remembered: longer than a down member counts in the test for a majority.
+/// How long an unlisted address is remembered: longer than a down member counts towards the size of a majority.
 const REMEMBERED_FOR: Nanos = Nanos::from_millis(600_000);
 const MAX_TRACKED: usize = 8_192;
 

@@ -1,7 +1,8 @@
 //! Connects the search for the cluster ([`Discovery`](crate::gossip::discovery::Discovery)) to this node's membership.
 //!
-//! A joining node first fetches a member list, and then waits for the counters of the keys that it will own. It looks
-//! for lists in *rounds*, each of which dials the seeds and other addresses:
+//! A joining node first *searches* for a member list, and then waits for the counters of the keys that it will own. The
+//! timeouts of both steps get extra time, the *slack*, while the node is overloaded. The node looks for lists in
+//! *rounds*, each of which dials the seeds and other addresses:
 //!
 //! - A node that is joining or alone runs *urgent* rounds, and adopts the lists that it finds.
 //! - Any other node runs *routine* rounds, to find and merge a cluster that started separately.
@@ -34,6 +35,7 @@ pub(super) fn next_deadline(local: &LocalMember, now: Nanos) -> Option<Nanos> {
 
 /// Runs the timeouts of joining, and starts a round if one is due.
 pub(super) fn run_timers(local: &mut LocalMember, now: Nanos) {
+    // A crashed member's counters arrive only after it is declared down, so the wait for counters may be extended.
     if !local.discovery.join.is_done() && has_crashed_member(local) {
         local.discovery.join.handle_crashed_member(now);
     }
@@ -114,7 +116,7 @@ fn handle_list(
 }
 
 fn handle_failure(local: &mut LocalMember, now: Nanos, dialled: SocketAddr, error: FetchError) {
-    // If the cluster found already has a running member with this node's id, a node that is active but alone gives way.
+    // The dialled cluster may have a running member with this node's id. A node that is active but alone gives way.
     let is_active_alone = local.discovery.join.is_done() && local.swim.is_alone();
     if is_active_alone && let Some(duplicate) = error.listed_duplicate() {
         local.yield_to_duplicate(now, duplicate);

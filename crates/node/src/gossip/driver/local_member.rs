@@ -1,14 +1,19 @@
-//! This node as a member of the cluster: applies SWIM's verdicts on its peers, and changes its own identity.
+//! This node as a member of the cluster. It applies SWIM's reports that peers are up or down, and it makes every change
+//! to this node's own identity.
 //!
-//! An [`Identity`] is the record that a node gossips: its id, its address (the field `peer`), its *boot* (one run of
-//! the process) and its *phase* (joining, active or leaving). Each change raises its *generation*, so that peers prefer
-//! it.
+//! An [`Identity`] is the record that a node gossips about itself. It contains:
 //!
-//! An identity that was declared down stays down, so the node must *rejoin* under a new one. It also rejoins after a
-//! long pause, an isolation, an address change, or finding a *duplicate*: another running process with its id.
+//! - the node's id, and its *boot*, which identifies one run of the process;
+//! - two addresses: `peer`, at which other nodes reach it and which `address()` returns, and `api`, for callers;
+//! - its *phase*: joining, active or leaving. Only active members are given keys;
+//! - its *generation*, which rises with every change. Of two records for one node, peers keep the higher generation.
 //!
-//! Invariant: a node that rejoins forgets which members were down, because its verdicts from a pause or an isolation
-//! are less reliable than those of any member.
+//! Say node A is paused for a minute. Its peers declare it down and take over its keys. In SWIM, an identity that was
+//! declared down stays down. So A must *rejoin*: it takes a new identity and goes through joining again. A node also
+//! rejoins when its address changes, when it finds a *duplicate* (another running process with its id), and when it
+//! finds that it was *isolated* (cut off from the network, so that it marked running peers down).
+//!
+//! Invariant: a node that rejoins forgets which peers SWIM held to be down, because the fault may have been its own.
 
 use std::{
     collections::BTreeSet,
@@ -40,7 +45,7 @@ pub(super) struct LocalMember {
     /// The *data plane* is the code that serves checks. Its connections give further evidence of a peer's liveness.
     pub(super) data_plane: Arc<dyn LastHeard>,
     shutdown: Shutdown,
-    /// How late the control task has recently woken up.
+    /// How late the event loop that owns this value has recently woken up.
     lateness: TimeoutSlack,
     has_identity_changed: bool,
     clock: TokioClock,
@@ -59,6 +64,7 @@ pub(super) enum Shutdown {
 }
 
 impl LocalMember {
+    /// A node without seeds has no cluster to join, and so starts in the active phase.
     pub(super) fn new(
         mut own: Identity,
         discovery: Discovery,
@@ -105,11 +111,13 @@ impl LocalMember {
         others.map(|identity| identity.address()).collect()
     }
 
-    /// The time to add to timeouts while the control task or the data plane runs late, so that overload evicts no peer.
+    /// The *slack* is the time that is added to timeouts while the event loop or the data plane runs late. Without it,
+    /// an overloaded node would blame its peers for its own delays, and remove them.
     pub(super) fn slack(&self, now: Nanos) -> Nanos {
         self.lateness.slack(now).max(self.data_plane.slack())
     }
 
+    /// Records that the event loop has woken up `late` after its deadline.
     pub(super) fn record_lateness(&mut self, now: Nanos, late: Nanos) {
         self.swim.record_lateness(late);
         self.lateness.handle_delay(now, late);
@@ -127,7 +135,7 @@ impl LocalMember {
         deadlines.into_iter().flatten().min()
     }
 
-    // Applying SWIM's verdicts on peers.
+    // Applying SWIM's reports on peers.
 
     pub(super) fn run_swim_timers(&mut self, now: Nanos) {
         let slack = self.slack(now);
@@ -137,7 +145,7 @@ impl LocalMember {
         }
     }
 
-    /// Processes all of SWIM's output. It must run before the event loop waits again.
+    /// Sets SWIM's timers, sends its packets and applies its reports. Call this before the event loop waits again.
     pub(super) fn flush_swim(&mut self, now: Nanos) {
         while self.swim.has_output() {
             self.swim.set_requested_timers(now, self.slack(now));
@@ -179,6 +187,7 @@ impl LocalMember {
         self.flush_swim(now);
         self.swim.adapt_to_cluster_size();
         for node in self.peers_reported_down() {
+            // Ping the peer. If it is running, a later call sees its response.
             self.data_plane.probe(&node);
             let by_gossip = self.pool.last_heard(&node);
             let by_data_plane = self.data_plane.last_heard(&node);
@@ -199,8 +208,16 @@ impl LocalMember {
 
     // This node's phase.
 
+    /// Enters the active phase, at the end of a join or a rejoin.
     pub(super) fn activate(&mut self, now: Nanos) {
-        // A rejoin restarts SWIM, which then never reports on the peers that vanished meanwhile.
+        self.mark_vanished_peers_down(now);
+        self.enter_phase(Phase::Active);
+    }
+
+    /// A rejoin keeps the membership, but starts SWIM without peers. The new SWIM may never learn of a peer that has
+    /// stopped meanwhile, and would then never report it down. So every peer that SWIM does not list as up counts as
+    /// reported down.
+    fn mark_vanished_peers_down(&mut self, now: Nanos) {
         let up: BTreeSet<_> = self.swim.up_peers().map(|it| &it.node).collect();
         let vanished: Vec<_> = self
             .peers()
@@ -210,20 +227,21 @@ impl LocalMember {
         for identity in vanished {
             self.membership.handle_down(now, &identity);
         }
-        self.enter_phase(Phase::Active);
     }
 
+    /// The first step of a shutdown: enters the leaving phase, in which this node hands off its counters.
     pub(super) fn start_leaving(&mut self) {
         if self.shutdown == Shutdown::NotStarted {
             self.shutdown = Shutdown::HandingOff;
-            self.pool.expect_refusals();
+            self.pool.stop_warning_of_refused_connections();
             self.enter_phase(Phase::Leaving);
         }
     }
 
+    /// The last step of a shutdown: tells the peers that this node is down.
     pub(super) fn depart(&mut self) {
         self.swim.announce_departure();
-        self.pool.expect_refusals();
+        self.pool.stop_warning_of_refused_connections();
         self.shutdown = Shutdown::Departed;
     }
 
@@ -242,6 +260,8 @@ impl LocalMember {
     // Rejoining.
 
     /// Takes a new identity, and restarts SWIM and the search for the cluster. `why` is for the log.
+    ///
+    /// The membership is kept, so that this node still knows which peers own the keys while it rejoins.
     pub(super) fn rejoin(&mut self, now: Nanos, why: &'static str) {
         let phase = match self.shutdown {
             Shutdown::NotStarted => Phase::Joining,
@@ -260,21 +280,24 @@ impl LocalMember {
         let known_addresses = self.known_addresses();
         let up_addresses = self.swim.up_peers().map(|it| it.address()).collect();
         self.discovery.rejoin(now, &known_addresses, up_addresses);
+        // The new SWIM knows no peers, so this forgets which of them were down.
         self.swim = Swim::new(now, own.clone(), self.data_plane.clone(), &mut self.random);
         self.set_identity(own);
     }
 
-    /// Records that `sender` was heard. Rejoins if that shows that this node was cut off and marked running peers down.
+    /// Records that `sender` was heard. Rejoins if that shows that this node was isolated.
     pub(super) fn rejoin_if_isolated(&mut self, now: Nanos, sender: &Identity) {
-        // A leaving sender proves nothing, because it keeps sending after it is down.
+        // A leaving peer declares itself down and then repeats that announcement. Its packets therefore do not show
+        // that this node marked it down wrongly.
         let was_isolated = sender.phase != Phase::Leaving && self.swim.proves_isolation(sender);
+        // This call ends the period of silence that `proves_isolation` examines, so it must come second.
         self.swim.record_heard(now);
         if was_isolated {
             self.rejoin(now, "isolated");
         }
     }
 
-    /// Rejoins at another IP address. The API address follows if it had the same IP.
+    /// Rejoins at another IP address. The API address moves too if it had the same IP as the peer address.
     pub(super) fn change_address(&mut self, now: Nanos, ip: IpAddr) {
         let mut own = self.identity().clone();
         if own.api.ip() == own.address().ip() {
@@ -285,7 +308,10 @@ impl LocalMember {
         self.rejoin(now, "its address changed");
     }
 
-    /// Takes a generation above `remembered`, which peers have from an earlier boot of this node whose clock was ahead.
+    /// Takes a generation above `remembered`, so that peers accept this node's identity.
+    ///
+    /// Generations follow the wall clock. If the clock was ahead during an earlier boot, peers remember a generation
+    /// that is higher than the current one.
     pub(super) fn raise_generation_above(&mut self, remembered: u64) {
         let mut own = self.identity().clone();
         own.generation = generation_after(remembered, &self.clock);
@@ -310,7 +336,8 @@ impl LocalMember {
 
     // Duplicates.
 
-    /// Whether `other` is a duplicate. An earlier boot of this node would have a lower generation or the same address.
+    /// Whether `other` is a duplicate. Peers may also remember an earlier boot of this node, which has stopped. Such a
+    /// boot is recognised by its lower generation, or by having the same address.
     pub(super) fn is_duplicate(&self, other: &Identity) -> bool {
         let own = self.identity();
         other.node == own.node
@@ -337,6 +364,7 @@ impl LocalMember {
     pub(super) fn yield_to_duplicate(&mut self, now: Nanos, address: SocketAddr) {
         if self.shutdown == Shutdown::NotStarted && !self.discovery.join.has_duplicate() {
             self.rejoin(now, "another process has its id");
+            // Unlike after other rejoins, this node now ignores gossip. It could not keep its peers up to date.
             self.membership = Membership::new(self.identity().clone());
             self.discovery.join.handle_duplicate(address);
         }

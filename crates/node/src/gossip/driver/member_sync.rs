@@ -140,6 +140,7 @@ async fn fetch_from(
 /// Applies a list of this node's own cluster, and announces this node to the responder.
 pub(super) fn adopt(local: &mut LocalMember, now: Nanos, list: MemberList) {
     local.pool.add(now, list.from.clone());
+    // Warn if a member that is not down is a *duplicate*: another process with this node's id.
     for member in list.running() {
         if local.is_duplicate(member) {
             local.log_duplicate(now, member);
@@ -167,7 +168,8 @@ pub(super) fn adopt(local: &mut LocalMember, now: Nanos, list: MemberList) {
 /// Takes a new identity if the list shows that this node needs one.
 ///
 /// An identity's *generation* is its version, and peers prefer the highest one for an id or address. If they remember a
-/// higher one than this node's, from an earlier process, this node must outrank it to be accepted.
+/// higher one than this node's, from an earlier process, this node must outrank it to be accepted. Otherwise the
+/// response itself may show that this node was cut off and marked running peers down, in which case it rejoins.
 fn reconcile_own_identity(local: &mut LocalMember, now: Nanos, list: &MemberList) {
     let own = local.identity();
     let listed = list.members.iter().map(identity_of);
@@ -181,7 +183,8 @@ fn reconcile_own_identity(local: &mut LocalMember, now: Nanos, list: &MemberList
 
 /// Adds the running members of a separately started cluster, and gossips them to this one.
 pub(super) fn merge_separate_cluster(local: &mut LocalMember, now: Nanos, list: MemberList) {
-    // If this run of the responder is known, it is a member or is across a partition, which gossip heals by itself.
+    // A `boot` identifies one run of a process. If the responder's boot is known, the responder is a member or is
+    // across a partition, which gossip heals by itself.
     if local
         .swim
         .known_peers()

@@ -1,4 +1,4 @@
-//! Checks what single peers tell this node, and passes it on to SWIM: gossip packets, closed connections, and
+//! Validates what single peers tell this node, and passes it on to SWIM: gossip packets, closed connections, and
 //! identities sent outside gossip.
 //!
 //! An [`Identity`] has a node id, a *boot* (one run of the process) and a *generation*, which rises with every change.
@@ -41,6 +41,7 @@ pub(super) fn handle_packet(
     let sender = header.src.identity();
     local.pool.handle_heard(now, source, sender.boot);
     local.membership.handle_heard(now, &source.node);
+    // The packet may show that this node was cut off, and has marked running peers down.
     local.rejoin_if_isolated(now, sender);
     if let Err(error) = local.swim.handle_packet(packet) {
         tracing::debug!(node_id = %source.node, %error, "ignored a gossip packet");
@@ -98,12 +99,13 @@ pub(super) fn handle_closed(
     }
 }
 
-/// Applies an identity that a peer sent on its connection for checks, ahead of gossip.
+/// Applies an identity that a peer sent ahead of gossip, on the connection that carries rate limit checks.
 pub(super) fn handle_introduction(local: &mut LocalMember, identity: Identity) {
     if local.discovery.join.has_duplicate() || local.shutdown() == Shutdown::Departed {
         return;
     }
-    // The old boot of a restarted member may still run. The new one starts to gossip once the old one has stopped.
+    // Ignore a new boot of a known member, because the old boot may still run. The new boot starts to gossip by itself
+    // once the old one has stopped.
     let known = local.membership.member(&identity.node);
     let is_new_boot = known.is_some_and(|known| known.identity.boot != identity.boot);
     if is_new_boot || shares_id_or_address(&identity, local.identity()) {

@@ -185,6 +185,7 @@ impl Swim {
     /// Whether hearing from `sender` shows that this node was cut off, and has marked running peers down. Either it did
     /// so while it heard no gossip, or it has marked every peer down, including `sender`.
     pub(super) fn proves_isolation(&self, sender: &Identity) -> bool {
+        // A sender with an unknown identity may have just started, and so says less about the time of the silence.
         let is_known = self.known_peers().any(|it| it == sender);
         let heard = if is_known {
             Sender::Known(sender)
@@ -198,6 +199,7 @@ impl Swim {
         self.isolation.handle_heard(now);
     }
 
+    /// This process has run `late`. It read no packets during that time, so the time does not count as silence.
     pub(super) fn record_lateness(&mut self, late: Nanos) {
         self.isolation.handle_late(late);
     }
@@ -259,6 +261,7 @@ impl Swim {
             // There is no connection to ask.
             return SuspectVerdict::Down;
         };
+        // The silence runs from an unanswered request, so it is zero for a peer that responds.
         let required = self.suspicion_timeout().saturating_add(slack);
         if silence == Nanos::ZERO {
             SuspectVerdict::Responding

@@ -39,9 +39,9 @@ struct OpenConnection {
     id: ConnectionId,
     connection: Connection,
     opened_at: Nanos,
-    /// When it was opened or last delivered a packet.
+    /// When it was opened, or when a packet last arrived on it.
     active_at: Nanos,
-    /// The boot (run of the peer's process) that sent its last packet; `None` until it has delivered one.
+    /// The boot (run of the peer's process) that sent its last packet; `None` until a packet has arrived.
     last_sender: Option<BootId>,
 }
 
@@ -124,9 +124,10 @@ impl Peer {
         }
     }
 
-    /// Closes the connections that have reached `max_age`, once a younger one has delivered a packet.
+    /// Closes the connections that have reached `max_age`, once a packet has arrived on a younger one.
+    /// Connections have a maximum age so that replaced certificates go out of use.
     pub(super) fn close_replaced(&self, now: Nanos, max_age: Nanos) {
-        let is_replacement = |it: &OpenConnection| !it.is_old(now, max_age) && it.has_delivered();
+        let is_replacement = |it: &OpenConnection| !it.is_old(now, max_age) && it.has_received();
         if !self.connections.iter().any(is_replacement) {
             return;
         }
@@ -201,7 +202,7 @@ impl Peer {
         is_fresh.then_some(probe.packet)
     }
 
-    /// When the reply to the unanswered probe is overdue. A probe is resent only once for that reason.
+    /// When the reply to the unanswered probe is overdue. `None` if an overdue reply has already caused a resend.
     pub(super) fn resend_at(&self) -> Option<Nanos> {
         let probe = self.unanswered_probe.as_ref()?;
         (!probe.is_resent).then(|| probe.sent_at.saturating_add(PROBE_RTT.into()))
@@ -259,7 +260,7 @@ impl OpenConnection {
         now.saturating_sub(self.opened_at) >= max_age
     }
 
-    const fn has_delivered(&self) -> bool {
+    const fn has_received(&self) -> bool {
         self.last_sender.is_some()
     }
 

@@ -58,7 +58,8 @@ async fn read_all(
     }
 }
 
-/// Reads a peer's request for the member list from its stream, and passes it to the event loop.
+/// Reads a peer's request for the member list from its stream, and passes it to the event loop. The request holds a
+/// *fingerprint*: the hash of the peer's cluster settings.
 async fn read_member_list_request(
     source: ConnectionRef,
     response: SendStream,
