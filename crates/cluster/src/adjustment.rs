@@ -17,9 +17,10 @@ pub use self::{
     queue::{AdjustmentQueue, QueueFull},
 };
 
-/// A refund states the age of its charge, so that a token bucket does not refund units that it has already regained.
-/// The age must not be too low, so this is added: 0.1 s for delivery, and 2 s because a client's refund dates the
-/// charge by the check's id, which stores whole seconds.
+/// A rollback states the age of its charge, so that a token bucket does not refund units that it has already regained.
+///
+/// The age must not be too low, so this margin is added. It allows 0.1 s for delivery, and 2 s for a client's refund.
+/// Such a refund is dated in whole seconds and then lowered by one, so its age can be up to 2 s too low.
 const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
 
 /// A change to a counter that its owner must apply once.
@@ -27,7 +28,8 @@ const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
 pub struct Adjustment {
     /// The counter, its rule and the units.
     pub ask: Ask,
-    /// The operation.
+    /// The operation. Three of them subtract: `GiveBack` undoes one particular charge, `RefundOf` knows only the age of
+    /// the charge, and `Refund` knows nothing about it.
     pub change: Change,
 }
 
@@ -120,7 +122,7 @@ impl Adjustment {
 /// An adjustment on its way to the key's owner, with what it takes to reroute it if the owner changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AdjustmentEnvelope {
-    /// The adjustment.
+    /// The adjustment. The field keeps its released name.
     pub amendment: Adjustment,
     /// When the adjustment becomes irrelevant.
     pub expires: Nanos,

@@ -1,12 +1,15 @@
 //! The rules for a *check* (a rate-limit request) between its *entry node*, which the client asked, and key owners.
 //!
+//! A key's *standby* keeps a replica of the owner's counter. The *receiving node* is any node that gets a forwarded
+//! check. `key_map` is the bounded map behind `negative_cache` and `fallback`.
+//!
 //! | Module | Runs on | Decides |
 //! | --- | --- | --- |
 //! | `plan` | entry node | which node decides each limit |
 //! | `negative_cache` | entry node | whether a recent refusal is repeated without asking the owner |
 //! | `in_flight` | entry node | when a forwarded check times out |
 //! | `retry_and_failover` | entry node | whether to resend, ask the standby or fall back after a forward fails |
-//! | `fallback` | entry node | the verdict when neither the owner nor its standby (replica) responds |
+//! | `fallback` | entry node | the verdict when neither the owner nor its standby responds |
 //! | `combine` | entry node | the overall result, and which charges to roll back |
 //! | `decide_or_relay` | receiving node | whether to decide, wait, relay or reject |
 //! | `dedup` | receiving node | whether a request is a retry of one already decided |

@@ -22,11 +22,12 @@ use tracing::warn;
 
 /// The capacity, including reserved room and the adjustments that keep theirs while on a link.
 pub(crate) const MAX_WAITING: usize = 4_096;
-/// An adjustment goes to the *boot* (one run of a node process) that made the charge, or to the owner if there is no
-/// such process. This id matches none. It is used for a charge on a fallback counter that has since been moved to the
-/// owner.
+/// A *boot* (the id of one run of a node process) that no process has.
+///
+/// An adjustment goes to the boot that made its charge, or to the owner if there is no such process. So this id sends
+/// it to the owner. It is for a charge that this node counted while the owner was unreachable, and has since reported.
 pub(crate) const FALLBACK_BOOT: BootId = BootId(0);
-/// The age of a charge whose time is not known. The real age is filled in on delivery.
+/// A placeholder for the age of a charge. On delivery, the real age is computed from the adjustment's expiry.
 pub(crate) const UNKNOWN_AGE: Nanos = Nanos::MAX;
 /// How often undelivered adjustments are retried.
 pub(crate) const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);

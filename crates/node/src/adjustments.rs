@@ -1,11 +1,17 @@
-//! Delivers an *adjustment*, which is any change to a counter outside a check, and reads the result.
+//! Delivers an *adjustment* to the node that has the counter, and reads the counter's new state.
 //!
-//! Adjustments undo or add a charge, release a concurrency permit, reset a counter, or count a failure towards a ban.
-//! Each goes to its key's *owner*, the node that decides the key, in an [`AdjustmentEnvelope`]. That says when the
-//! adjustment expires, and which *boot* (run of a node's process) made the charge that it changes.
+//! An adjustment is any change to a counter outside a check. A *rollback* undoes one particular charge. A *plain
+//! refund* subtracts a cost without naming a charge. Others add a charge, reset a counter or count a failed request.
 //!
-//! This file makes the first attempt, while the client waits. If that fails, the adjustment goes to the *backlog*, a
-//! bounded queue that `redelivery` works off. The other submodules create the adjustments.
+//! Say that node B is the *owner* of a key: B has the key's counter and decides its checks. A client asks node A to
+//! undo a charge. A sends B a rollback, reads the counter from B, and responds to the client. If A cannot send the
+//! rollback, A puts it into the *backlog*, a bounded queue that the `redelivery` task retries.
+//!
+//! The backlog may be full by then. So a caller that must not lose its adjustment reserves a place beforehand. That
+//! reservation is a [`BacklogRoom`], called `room` below. It travels with the adjustment, and is freed when dropped.
+//!
+//! An adjustment travels in an [`AdjustmentEnvelope`], which says when it expires. The envelope of a rollback also
+//! names the *boot* (one run of a node's process) that made the charge. Only that boot can find the exact charge.
 
 mod actions;
 mod redelivery;
@@ -33,7 +39,7 @@ use crate::{
 /// The state of one counter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CounterReading {
-    /// The result of a peek for one unit.
+    /// The verdict that a check with a cost of one would get.
     pub verdict: Verdict,
     /// The node that provided the reading: the key's owner.
     pub owner: NodeId,
@@ -60,15 +66,16 @@ enum Delivery<'a> {
     Applied,
     /// The link has taken it under this sequence number, and resends it until the peer acknowledges it.
     Sent { link: &'a Link, sequence: u64 },
-    /// Nothing was done. The caller gets back its room in the backlog.
+    /// Nothing was applied or sent. The caller gets back the reservation that it passed in, if any.
     Undelivered(Option<BacklogRoom>),
 }
 
 impl Adjuster {
-    /// Sends an adjustment to its key's owner, and then reads that key's counter of `rule_to_read`.
+    /// Sends an adjustment to its key's owner, and then reads the key's counter under `rule_to_read`. If the adjustment
+    /// [`is_stale`], this only reads the counter.
     ///
-    /// An undeliverable adjustment is queued if it has `room` in the backlog, and dropped otherwise. So an error does
-    /// not mean that the adjustment will never be applied, and sending it again may apply it twice.
+    /// An adjustment that cannot be delivered goes to the backlog if the caller has reserved `room`, and is dropped
+    /// otherwise. So the adjustment may still be applied after an error, and the caller must not send it again.
     pub(crate) async fn deliver_and_read(
         &self,
         now: Nanos,
@@ -85,20 +92,18 @@ impl Adjuster {
         if is_stale(&envelope, now, &routes) {
             return self.read_counter(&routes, deadline, counter).await;
         }
-        let delivery = match self.must_await_restore(&envelope) {
-            true => Delivery::Undelivered(room),
-            false => self.try_deliver(
-                now,
-                self.local.target(&routes, envelope.slot()),
-                envelope,
-                room,
-            ),
+        let delivery = if self.must_await_restore(&envelope) {
+            Delivery::Undelivered(room)
+        } else {
+            let owner = self.local.target(&routes, envelope.slot());
+            self.try_deliver(now, owner, envelope, room)
         };
         match delivery {
             Delivery::Applied => self.read_counter(&routes, deadline, counter).await,
             Delivery::Sent { link, sequence } => {
-                // The read follows the adjustment on one stream, but can overtake it if the stream is reopened. The
-                // adjustment is then still in the link's queue, unacknowledged, and the reading is out of date.
+                // The read normally follows the adjustment on the same stream. If the stream is reopened, the read can
+                // arrive first, and its result is out of date. The sign of this is that the adjustment is still in the
+                // link's queue, unacknowledged.
                 let reading = self.read_counter(&routes, deadline, counter).await?;
                 let is_current = link.has_left_queue(sequence);
                 is_current.then_some(reading).ok_or(CounterUnreachable)
@@ -112,8 +117,8 @@ impl Adjuster {
         }
     }
 
-    /// Returns the current routes. If this node has just become the counter's owner, first waits for the previous owner
-    /// to hand it off.
+    /// Returns the current routes. If this node has just become the owner, it first waits for the *handoff*, in which
+    /// the previous owner sends it the counter.
     async fn routes_after_handoff(&self, deadline: Nanos, counter: Ask) -> Arc<Routes> {
         if self.local.slot_state(&[counter]) == SlotState::Awaiting {
             self.local.await_handoff(&[counter], deadline).await;
@@ -121,6 +126,7 @@ impl Adjuster {
         self.routes.load_full()
     }
 
+    /// Applies the adjustment if `to` is this node, and otherwise queues it on the link to that peer.
     fn try_deliver<'a>(
         &self,
         now: Nanos,
@@ -141,17 +147,18 @@ impl Adjuster {
         }
     }
 
-    /// Applies an adjustment if its charge is on this node. Returns whether it did.
+    /// Applies an adjustment to this node's counter. Returns false if the adjustment must be tried again later.
     fn try_apply_locally(&self, now: Nanos, envelope: AdjustmentEnvelope) -> bool {
         let (local, slot) = (&self.local, envelope.slot());
-        // This process cannot identify another boot's charge, so a rollback of one becomes a plain refund of its cost.
-        let envelope = envelope.for_owner(now, local.boot);
         let is_own_charge = envelope.boot == Some(local.boot);
-        let adjustment = envelope.adjustment();
-        // If the previous owner's counters are overdue, another node's charge may still arrive with them.
+        // This process cannot find another boot's charge, so `for_owner` turns a rollback of one into a refund.
+        let adjustment = envelope.for_owner(now, local.boot).adjustment();
+        // `Overdue` means that the handoff is late, and this node has begun to decide without the previous owner's
+        // counts. This node can undo its own charges. Any other adjustment must wait for the missing counts.
         if !is_own_charge && local.slot_states.state(slot) == SlotState::Overdue {
             return false;
         }
+        // The store is open for a key only while this node decides that key as its owner.
         let is_applied_as_owner =
             local
                 .store
@@ -160,7 +167,8 @@ impl Adjuster {
             local.activity.mark_counter_changed();
             return true;
         }
-        // This node is not the owner, but it may have charged its replica while the owner was unreachable.
+        // Either the key has just begun to move away, or `redelivery` chose this node as the key's *standby*. A standby
+        // keeps a replica of the counter, and charges that replica while the owner is unreachable.
         let is_on_replica = is_own_charge && local.unreported.has_replica_charges(slot);
         if is_on_replica {
             local.adjust_replica(now, &adjustment);
@@ -175,8 +183,8 @@ impl Adjuster {
         deadline: Nanos,
         Ask { key, rule, .. }: Ask,
     ) -> Result<CounterReading, CounterUnreachable> {
-        // A reading shows whether one more unit fits the limit itself. A rule with an *overdraft* charges beyond its
-        // limit, so use its bare algorithm instead.
+        // A rule with an *overdraft* lets the count exceed the limit. A reading must show whether one more unit fits
+        // the limit itself, so read without the overdraft.
         let rule = match rule.has_overdraft() {
             true => Rule::new(rule.algorithm),
             false => rule,
@@ -209,8 +217,10 @@ impl Adjuster {
         })
     }
 
-    /// Whether the adjustment would miss counts that are still being restored from a disk. A refund without a receipt
-    /// and a reset remove whatever the counter has, so they must not reach it before those counts do.
+    /// Whether the adjustment must wait until saved counts have been restored from disk.
+    ///
+    /// A reset that ran first would empty the counter, and the saved counts would then fill it again. A plain refund
+    /// that ran first would find nothing to subtract.
     fn must_await_restore(&self, envelope: &AdjustmentEnvelope) -> bool {
         let Adjustment { ask, change } = envelope.adjustment();
         matches!(change, Change::Refund | Change::Reset)
@@ -220,9 +230,9 @@ impl Adjuster {
 
 /// Whether an adjustment must be skipped because its charge has expired and the owner could not tell.
 ///
-/// Say that a charge in a 1 s window is undone after 5 s. The boot that made the charge knows that it has expired, so
-/// sending the adjustment there is harmless. Any other owner would take the cost off a newer charge instead. An
-/// envelope without a boot suits any owner, and is never skipped.
+/// Say that a charge in a 1 s window is rolled back after 5 s. The boot that made the charge knows that it has expired,
+/// so sending the rollback there is harmless. Any other owner would subtract the cost from a newer charge. An envelope
+/// without a boot names no charge, so it is never stale.
 fn is_stale(envelope: &AdjustmentEnvelope, now: Nanos, routes: &Routes) -> bool {
     let owner_boot = routes.owner_boot(envelope.slot());
     envelope.expires <= now && envelope.boot.is_some() && envelope.boot != owner_boot

@@ -310,7 +310,8 @@ impl Checker {
         applied: &mut AppliedLimits,
         observers: Observers,
     ) -> Checked {
-        // `select` puts the limits whose verdict an override has fixed at the end.
+        // An operator's override can give a limit a constant verdict. `select` puts such limits last, and the module
+        // `uncounted` handles them.
         if applied.last().is_some_and(uncounted::is_uncounted) {
             return self.run_with_uncounted(params, applied, observers);
         }
@@ -335,8 +336,8 @@ impl Checker {
     }
 }
 
-/// Whether a check that charges costs one of its limits zero. A limit can take its cost from an attribute, such as
-/// `tokens`, so this is possible whatever the check's own cost.
+/// Whether the check is in charging mode and one of its limits has a cost of zero. A limit can take its cost from an
+/// attribute, such as `tokens`, so this is possible whatever the check's own cost.
 #[inline]
 fn charges_zero(mode: Mode, applied: &[AppliedLimit]) -> bool {
     mode == Mode::Consume && applied.iter().any(|it| it.cost == Cost::ZERO)

@@ -84,7 +84,7 @@ impl Degradation {
         persistence.journal.filter.includes(&rule.algorithm) || rule.ban.is_some()
     }
 
-    /// Whether the key's slot recently lost all copies. That counts for one window, but for at most five minutes.
+    /// Whether the key's slot recently lost all copies. "Recently" is one window, but at most five minutes.
     #[inline]
     fn has_lost_counts(&self, now: Nanos, ask: &Ask) -> bool {
         let window = || ask.rule.window().span();

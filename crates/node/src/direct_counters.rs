@@ -130,7 +130,8 @@ impl DirectCounters {
 /// The unfinished operations on one key.
 #[derive(Default)]
 struct KeyQueue {
-    /// Any number of [`Started::Ordered`] operations, of which the last may instead be [`Started::Exclusive`].
+    /// The operations that have started. Checks on their way to a remote owner keep their order, so several can run at
+    /// once. Any other operation is [`Started::Exclusive`]: nothing starts after it until it has finished.
     running: Vec<BoxFuture<'static, Finished>>,
     is_last_exclusive: bool,
     waiting: VecDeque<Operation>,
@@ -138,7 +139,8 @@ struct KeyQueue {
 
 impl KeyQueue {
     fn can_start(&self, operation: &Operation) -> bool {
-        self.running.is_empty() || !(self.is_last_exclusive || operation.is_refund)
+        let must_wait = self.is_last_exclusive || operation.is_refund;
+        self.running.is_empty() || !must_wait
     }
 
     /// Adds an operation to the running ones, or to `finished` if it already has its result.

@@ -1,18 +1,26 @@
-//! Fallback counters, on which a node decides a check when the key's owner cannot. Their counts go to the owner later.
+//! Fallback counters, on which a node decides a check when the key's *owner*, the node that normally decides, cannot.
 //!
-//! A limit falls back in three cases: neither the owner nor its standby (replica) responds; all nodes are stopping, so
-//! that no key has an owner; or this node is on the minority side of a partition and the limit is set to fall back
-//! there. The limit's [`Fallback`] setting selects a [`Substitute`], which says how to decide:
+//! Say that node A cannot reach a key's owner B, nor the node that keeps B's replica. A must still answer its client,
+//! so A counts the key by itself. When B is reachable again, A takes those counts out and reports them to B.
 //!
-//! | Setting | Substitute | The counter | The client gets |
-//! | --- | --- | --- | --- |
-//! | `LocalFull` | `Decide` | has the whole limit, and starts from the owner's last count | the counter's verdict |
-//! | `LocalFair` | `Decide` | has the limit divided by the number of members | the counter's verdict |
-//! | `Allow` | `Count` | is charged even over the limit | an admission |
-//! | `Deny` | `Say` | does not exist | a refusal |
+//! A limit also falls back when all nodes are stopping, so that no key has an owner. And it can be set to fall back on
+//! the minority side of a partition. In each case, the limit's [`Fallback`] setting says how to decide:
 //!
-//! The counters have a store of their own, so that they are never mistaken for an owner's counts. It has a fixed
-//! budget, above which the least used are evicted. A [`NodeMutant`] is a bug that only tests switch on.
+//! | Setting | The fallback counter | The client gets |
+//! | --- | --- | --- |
+//! | `LocalFull` | has the whole limit | the counter's verdict |
+//! | `LocalFair` | has the limit divided by the number of members | the counter's verdict |
+//! | `Allow` | is charged even over the limit | an admission |
+//! | `Deny` | does not exist | a refusal |
+//!
+//! A new counter that started at zero would admit the whole limit a second time. So it starts from the first of these
+//! counts that is available:
+//!
+//! 1. For `LocalFull` and `LocalFair`, a count that this node has in its main store: [`FallbackCounters::start_from`].
+//! 2. For `LocalFull` only, the count in the owner's last answer to this node.
+//!
+//! The counters have a store of their own, so that they are never mistaken for an owner's counts. That store has a
+//! fixed budget, above which the least used counters are evicted.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -25,7 +33,7 @@ use tollgate_limit::{
 
 const MAX_STORE_BYTES: u64 = 16 * 1024 * 1024;
 
-/// The fallback counters, and the owners' last responses, from which new ones start.
+/// The fallback counters, and the owners' last answers, from which new counters start.
 #[derive(Debug)]
 pub(crate) struct FallbackCounters {
     counters: Store,
@@ -60,22 +68,24 @@ impl FallbackCounters {
         self.counters.remove(key);
     }
 
-    /// Applies a refund, rollback or other adjustment. Returns `false` if no counter has the charge,
-    /// for example because it has been reported to the owner.
+    /// Applies a later change to a counter, such as a refund. Returns `false` if there was no charge to subtract from,
+    /// for example because the counter has been reported to the owner.
     pub(crate) fn adjust(&self, now: Nanos, adjustment: &Adjustment) -> bool {
         let ask = &adjustment.ask;
         if self.counters.adjust(now, ask, adjustment.change) {
             return true;
         }
-        // A rollback names the time slice that was charged. `force_charge` cannot name one when it charges
-        // over the limit, so a `Refund`, which only subtracts the cost, undoes that charge.
+        // A *rollback* looks for one particular charge, at the position in the counter that the charge's verdict gave.
+        // An `Allow` limit is charged even when its counter refuses, and a refusal gives no position. To undo such a
+        // charge, use a plain `Refund`, which subtracts the cost without looking for the charge.
         adjustment.is_rollback() && self.counters.adjust(now, ask, Change::Refund)
     }
 
-    /// Moves the counters in `slots` (partitions of the keys) to `out`, one [`Series`] each, to be reported or saved.
+    /// Takes the counters in `slots` (partitions of the keys) out of the store, so that the caller can report them to
+    /// their owner or save them. Appends one [`Series`] per counter to `out`.
     ///
-    /// The store is emptied one shard (a group of slots under one lock) at a time. Once `out` has gained `max_series`,
-    /// the remaining slots are skipped and returned.
+    /// The store is emptied one shard (a group of slots under one lock) at a time. Once `out` has gained `max_series`
+    /// entries, the remaining slots are skipped. Returns the skipped slots.
     pub(crate) fn withdraw(
         &self,
         now: Nanos,
@@ -84,6 +94,7 @@ impl FallbackCounters {
         out: &mut Vec<Series>,
     ) -> SlotSet {
         let mut skipped = SlotSet::new();
+        // A `NodeMutant` is a deliberate bug that only tests switch on.
         if !self.in_use.load(Ordering::Relaxed) || NodeMutant::FallbackNotReported.is_active() {
             return skipped;
         }
@@ -94,7 +105,7 @@ impl FallbackCounters {
             if out.len() < end {
                 let mut series: Vec<Series> = Vec::new();
                 self.counters.drain_local_series(now, &part, &mut series);
-                // Failures that count towards a ban reach the owner as adjustments, so do not report them twice.
+                // Failed requests, which count towards a ban, are sent to the owner separately. Leave them out here.
                 out.extend(series.into_iter().filter(|series| {
                     !matches!(series.counter, CounterKind::Failures(_))
                         || NodeMutant::FailuresReportedTwice.is_active()
@@ -117,7 +128,7 @@ impl FallbackCounters {
         self.counters.set_unix_origin(now, origin);
     }
 
-    /// Removes the responses that are older than their window.
+    /// Removes the owners' answers that are older than their window.
     pub(crate) fn sweep_answers(&self, now: Nanos) {
         self.last_answers.sweep(now);
     }
@@ -135,12 +146,13 @@ impl FallbackCounters {
         }
     }
 
-    /// Starts a new counter at `used` units, of which a `LocalFair` counter takes one member's part.
+    /// Starts a counter at `used` units, unless it exists. A `LocalFair` counter starts at one member's share of them.
     ///
-    /// In a minority or while all nodes are stopping, this node may have the key's count itself, as its owner or
-    /// standby. The caller passes that count, so that the counter does not start from zero.
+    /// In a minority, or while all nodes are stopping, this node falls back even for keys that it has in its main
+    /// store. The caller then passes the count from that store, before it calls [`decide`](Self::decide).
     pub(crate) fn start_from(&self, now: Nanos, applied: &AppliedLimit, used: u64, members: usize) {
         let fallback = applied.limit.fallback();
+        // Only `LocalFull` and `LocalFair` give `Decide`, with the rule of their counter.
         if let Substitute::Decide(rule) = substitute_for(&applied.rule, fallback, members) {
             let parts = if fallback == Fallback::LocalFair {
                 members.max(1)
@@ -152,9 +164,10 @@ impl FallbackCounters {
         }
     }
 
-    /// Starts a `LocalFull` counter from the owner's last response, unless that was about an earlier fixed window.
+    /// Starts a `LocalFull` counter from the owner's last answer, unless the counter exists.
     fn start_from_last_answer(&self, now: Nanos, ask: &Ask) {
-        // When the fixed window of that response ends. Windows follow Unix time, whereas `at` and `now` are monotonic.
+        // A fixed window starts again at zero, so an answer from an earlier window is useless. Find when the answer's
+        // window ends; other algorithms give `None`. Windows follow Unix time, but `at` and `now` are monotonic.
         let window_end = self.last_answers.answered_at(ask.key).and_then(|at| {
             let unix = self.counters.unix_origin().saturating_add(at);
             Some(at.saturating_add(ask.rule.window_left(unix)?))
@@ -187,36 +200,46 @@ impl FallbackCounters {
         mode: Mode,
         members: usize,
     ) -> FallbackVerdicts {
+        // A `Substitute` is a limit's fallback setting, with the rule or the fixed verdict that follows from it.
         let substitutes: SmallVec<[Substitute; 2]> = limits
             .iter()
             .map(|applied| substitute_for(&applied.rule, applied.limit.fallback(), members))
             .collect();
-        // The limits that can refuse go first. After a refusal, the remaining ones are read but not charged.
-        let mode_after = |is_refused| if is_refused { Mode::Peek } else { mode };
-        let mut is_refused = substitutes.iter().any(always_refuses);
+        // A refused check must charge nothing. So the limits that can refuse go first, and a refusal changes the mode
+        // to `Peek`, which only reads the counters.
 
+        // 1. `Deny` limits.
+        let is_denied = substitutes.iter().any(always_refuses);
+        let mut mode = if is_denied { Mode::Peek } else { mode };
+
+        // 2. `LocalFull` and `LocalFair` limits. The store charges all of them or none.
         let asks = self.prepare_counters(now, limits, &substitutes);
-        let mut counter_verdicts = SmallVec::<[Verdict; 2]>::new();
+        let mut local_verdicts = SmallVec::<[Verdict; 2]>::new();
         if !asks.is_empty() {
             self.in_use.store(true, Ordering::Relaxed);
             self.counters
-                .decide_all(now, &asks, mode_after(is_refused), &mut counter_verdicts);
+                .decide_all(now, &asks, mode, &mut local_verdicts);
         }
-        for (ask, verdict) in asks.iter().zip(&counter_verdicts) {
-            is_refused |= ask.rule.is_enforced() && !verdict.is_allowed();
+        let mut decided = asks.iter().zip(&local_verdicts);
+        if decided.any(|(ask, verdict)| ask.rule.is_enforced() && !verdict.is_allowed()) {
+            mode = Mode::Peek;
         }
 
-        let mode = mode_after(is_refused);
-        let mut counter_verdicts = counter_verdicts.into_iter();
+        // 3. Charge the `Allow` limits, and collect all verdicts in the order of `limits`.
+        let mut local_verdicts = local_verdicts.into_iter();
         let mut verdicts = SmallVec::new();
         for (applied, substitute) in limits.iter().zip(&substitutes) {
             let counter_verdict = match substitute {
-                Substitute::Decide(_) => counter_verdicts.next(),
-                Substitute::Count(rule, _) => {
+                // `LocalFull` or `LocalFair`. Step 2 made one verdict for each such limit, in this same order.
+                Substitute::Decide(_) => local_verdicts.next(),
+                // `Allow`.
+                Substitute::Count(rule, _admission) => {
                     Some(self.force_charge(now, &with_rule(applied, *rule), mode))
                 }
-                Substitute::Say(_) => None,
+                // `Deny`.
+                Substitute::Say(_refusal) => None,
             };
+            // `said` returns the fixed admission or refusal if there is one, and otherwise the counter's verdict.
             let client_verdict = substitute.said(counter_verdict);
             verdicts.extend(client_verdict);
         }

@@ -61,7 +61,9 @@ pub(crate) struct PeerServer {
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) operator_state: Arc<OperatorState>,
     pub(crate) statuses: Arc<StatusBoard>,
+    /// Passes newly seen nodes to gossip.
     pub(crate) introductions: Introductions,
+    /// Each peer's recent requests, by which duplicates are recognised.
     pub(crate) callers: Callers,
     pub(crate) spans: Arc<Spans>,
     pub(crate) traffic: Arc<Traffic>,
@@ -129,6 +131,8 @@ async fn serve_stream(
     let mut stream: Option<Stream> = None;
     let mut out = Vec::new();
     loop {
+        // A stream has an outbox once it has deferred a check. The tasks of such checks put their responses there, so
+        // wait for those as well as for new frames. `take` replaces the contents of `out`.
         let filled = match stream.as_ref().and_then(|it| it.checks.outbox.clone()) {
             None => frames.fill().await?,
             Some(outbox) => tokio::select! {

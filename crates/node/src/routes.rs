@@ -159,8 +159,10 @@ impl Routes {
             .filter(|_| owners.all(|owner| owner == Some(first)))
     }
 
-    /// Chooses the first of a slot's owner and standby that is reachable and is not the node that `failed`. If `failed`
-    /// is `None` or no longer an active member, the placement already excludes it, so only the owner is considered.
+    /// Chooses the first of a slot's owner and standby that is reachable and is not the node that `failed`.
+    ///
+    /// `failed` is `None` if that node has left the cluster. Once it has left or is no longer active, the placement has
+    /// given its slots to a new owner, so only that owner is considered.
     pub(crate) fn failover(&self, slot: SlotId, failed: Option<&NodeId>) -> Target<'_> {
         let placement = &self.view.placement;
         let (owner, standby) = (placement.owner(slot), placement.standby(slot));
@@ -168,6 +170,7 @@ impl Routes {
             return self.reachable(owner);
         };
         let first_choice = failover_target(&failed, owner, standby);
+        // The first choice may be a new owner. If that is unreachable too, the standby remains.
         match self.reachable(first_choice) {
             Target::Unavailable => self.reachable(standby.filter(|it| *it != failed)),
             target @ (Target::Local | Target::Peer(_)) => target,
@@ -206,6 +209,7 @@ impl Routes {
 
     /// All other members with their links, sorted by node id.
     pub(crate) fn peers(&self) -> impl Iterator<Item = (&Identity, &Arc<Link>)> {
+        // Both sides list the same members in the same order.
         self.view.members.iter().zip(self.links())
     }
 }

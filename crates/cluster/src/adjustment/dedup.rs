@@ -62,7 +62,7 @@ impl AdjustmentWindow {
         self.record(sequence, State::Refused)
     }
 
-    /// Marks an accepted adjustment as rejected, because applying it failed.
+    /// Marks an accepted adjustment as refused, because applying it failed.
     pub fn mark_refused(&mut self, sequence: u64) {
         if let Some(state) = self.state_of(sequence) {
             *state = State::Refused;
@@ -71,6 +71,7 @@ impl AdjustmentWindow {
 
     /// Gives a new number the state `if_unseen`. A known number keeps its state.
     fn record(&mut self, sequence: u64, if_unseen: State) -> Acceptance {
+        // `self.next` cannot advance past `u64::MAX`, so that number cannot be tracked.
         if sequence < self.next.saturating_sub(WINDOW) || sequence == u64::MAX {
             return Acceptance::TooOld;
         }

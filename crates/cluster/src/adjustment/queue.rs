@@ -95,8 +95,8 @@ impl<H> AdjustmentQueue<H> {
         Some(taken.into_envelope(self.owner))
     }
 
-    /// Requeues an adjustment that the owner rejected because it arrived past its deadline, as after a process pause.
-    /// Returns it for rerouting if the queue is full.
+    /// Requeues an adjustment that the owner rejected as `TooLate`, because it may have waited through a pause of the
+    /// owner's process. Returns it for rerouting if the queue is full.
     ///
     /// The owner never applies a rejected number, so the adjustment gets a new one and is due after one retry interval.
     /// It stays with this owner, because no other can undo a charge that has not been replicated yet.
@@ -104,6 +104,7 @@ impl<H> AdjustmentQueue<H> {
         let (envelope, attached) = self.remove(sequence)?;
         match self.push_until(envelope.expires, envelope.adjustment(), attached) {
             Ok(new_sequence) => {
+                // Nothing is sent yet. Marking it as sent delays it by one retry interval.
                 self.mark_sent(now, new_sequence);
                 None
             }

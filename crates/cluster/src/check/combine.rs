@@ -161,7 +161,7 @@ impl Combiner {
                 rule: applied.rule,
                 charged: if is_kept { applied.cost } else { Cost::ZERO },
                 // An *overdraft* rule counts costs beyond its limit, so the store admits them. The caller must see a
-                // refusal.
+                // refusal. Unlike other refusals, this one rolls nothing back.
                 verdict: applied.rule.enforce_overdraft(applied.cost, answer.verdict),
                 decided_by: answer.decided_by,
                 node: answer.node,

@@ -46,12 +46,12 @@ pub struct OwnerStatus {
 /// What to do with a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Disposition {
-    /// Decide as the owner, unless a handoff has meanwhile closed the slots in the store.
+    /// Decide as the owner. The store still declines if this node has just begun to hand one of the slots off.
     Decide {
         /// Whether counts may be missing because the handoff is overdue.
         degraded: bool,
     },
-    /// Wait until the handoff ends or the deadline nears, then choose again.
+    /// Hold the check back until the slots arrive or the deadline nears, then choose again.
     Hold,
     /// Relay to this node and wait until this instant. Without a response, do [`Disposition::after_relay`].
     Relay(NodeId, Nanos),
@@ -139,6 +139,7 @@ impl SlotState {
 /// Whether a standby should try the owner first: the owner is reachable, and half the time left is enough to ask.
 fn may_relay(owner: &OwnerStatus, now: Nanos, until: Nanos) -> bool {
     let has_time = standby_relay_deadline(now, until).saturating_sub(now) >= LEAST_TIME_TO_ASK;
+    // A `Sabotage` is a deliberate bug that only tests can switch on.
     owner.is_usable && has_time && !sabotage::is(Sabotage::StandbyNeverRelays)
 }
 

@@ -53,6 +53,7 @@ impl DedupRing {
     /// The verdicts recorded for this request, if they are still kept.
     #[must_use]
     pub fn verdicts(&self, number: u64) -> Option<&[Verdict]> {
+        // A deliberate bug that only tests can switch on.
         if sabotage::is(Sabotage::RepeatDecidedTwice) {
             return None;
         }
@@ -99,7 +100,7 @@ impl DedupRing {
         self.find(number).is_some_and(|entry| entry.degraded)
     }
 
-    /// Records a decision of at least one verdict. The number must not have been decided before.
+    /// Records the verdicts of a request, which must not have been decided before. An empty list records a rejection.
     pub fn record(&mut self, now: Nanos, number: u64, verdicts: &[Verdict]) {
         debug_assert!(self.verdicts(number).is_none(), "INV-DECIDED-ONCE");
         self.last_used = self.last_used.max(now);

@@ -2,7 +2,7 @@
 //!
 //! [`substitute_for`] applies the limit's `fallback` setting. `LocalFull` enforces the whole limit on this node, and
 //! `LocalFair` the limit divided by the number of members. `Allow` admits but still counts, and `Deny` refuses.
-//! [`LastAnswers`] keeps the usage that owners last reported, so local counting does not start from zero.
+//! [`LastAnswers`] keeps the usage that owners last reported, so that `LocalFull` does not start from zero.
 
 use tollgate_limit::{
     Algorithm, Concurrency, Fallback, FixedWindow, KeyHash, LeakyBucket, Nanos, Outcome, Reason,
@@ -27,8 +27,10 @@ pub enum Substitute {
 }
 
 impl Substitute {
-    /// The verdict for the client, given that of the local counter (`decided`). `Count` takes from it only
-    /// `charged_slice`, which locates the charge for a rollback, and is 0 without a counter's verdict.
+    /// The verdict for the client. `decided` is the verdict of the local counter, if there is one.
+    ///
+    /// `Decide` returns the counter's verdict. `Count` and `Say` return their fixed verdict. `Count` adds the counter's
+    /// `charged_slice` to it, so that a rollback can find the charge.
     #[must_use]
     pub fn said(&self, decided: Option<Verdict>) -> Option<Verdict> {
         match self {
@@ -86,32 +88,32 @@ fn fair_share(rule: &Rule, members: usize) -> Rule {
         share.max(number.min(1))
     };
     let algorithm = match rule.algorithm {
-        Algorithm::SlidingWindow(rule) => Algorithm::SlidingWindow(SlidingWindow {
-            limit: share_of(rule.limit),
-            ..rule
+        Algorithm::SlidingWindow(whole) => Algorithm::SlidingWindow(SlidingWindow {
+            limit: share_of(whole.limit),
+            ..whole
         }),
-        Algorithm::SlidingLog(rule) => Algorithm::SlidingLog(SlidingLog {
-            limit: share_of(rule.limit),
-            ..rule
+        Algorithm::SlidingLog(whole) => Algorithm::SlidingLog(SlidingLog {
+            limit: share_of(whole.limit),
+            ..whole
         }),
-        Algorithm::FixedWindow(rule) => Algorithm::FixedWindow(FixedWindow {
-            limit: share_of(rule.limit),
-            ..rule
+        Algorithm::FixedWindow(whole) => Algorithm::FixedWindow(FixedWindow {
+            limit: share_of(whole.limit),
+            ..whole
         }),
-        Algorithm::TokenBucket(rule) => Algorithm::TokenBucket(TokenBucket {
-            limit: share_of(rule.limit),
-            burst: share_of(rule.burst),
-            ..rule
+        Algorithm::TokenBucket(whole) => Algorithm::TokenBucket(TokenBucket {
+            limit: share_of(whole.limit),
+            burst: share_of(whole.burst),
+            ..whole
         }),
-        Algorithm::LeakyBucket(rule) => Algorithm::LeakyBucket(LeakyBucket {
-            limit: share_of(rule.limit),
+        Algorithm::LeakyBucket(whole) => Algorithm::LeakyBucket(LeakyBucket {
+            limit: share_of(whole.limit),
             // The capacity is the queue plus the request being served.
-            queue: share_of(rule.capacity()).saturating_sub(1),
-            ..rule
+            queue: share_of(whole.capacity()).saturating_sub(1),
+            ..whole
         }),
-        Algorithm::Concurrency(rule) => Algorithm::Concurrency(Concurrency {
-            limit: share_of(rule.limit),
-            ..rule
+        Algorithm::Concurrency(whole) => Algorithm::Concurrency(Concurrency {
+            limit: share_of(whole.limit),
+            ..whole
         }),
     };
     // `open_capacity` is the capacity less `set_aside`. `ceiling` is the most that a shared bucket may hold.

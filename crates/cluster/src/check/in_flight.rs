@@ -109,6 +109,7 @@ impl<T> InFlight<T> {
             if let Some(pending) = self.remove(due.number) {
                 expired(due.number, pending);
             }
+            // This drops the deadline of the check just removed, so that the loop advances.
             self.trim_fronts();
         }
     }

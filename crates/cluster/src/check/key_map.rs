@@ -27,6 +27,7 @@ impl<V> KeyMap<V> {
     }
 
     /// Inserts a value. If the key exists, `replacement(old, new)` returns the value to store, or `None` to keep `old`.
+    /// If the key is new and the map is full, the value is dropped.
     pub(crate) fn set(&self, key: KeyHash, value: V, replacement: impl FnOnce(&V, V) -> Option<V>) {
         match self.map.entry(key) {
             Entry::Occupied(mut entry) => {
@@ -70,6 +71,7 @@ impl<V> KeyMap<V> {
         });
     }
 
+    /// An upper bound on the number of keys.
     pub(crate) fn len(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
@@ -97,6 +99,7 @@ impl Hasher for KeyHashHasher {
         self.0
     }
 
+    /// A `KeyHash` has 128 bits, and writes them as two halves.
     fn write_u64(&mut self, half: u64) {
         self.0 = self.0.rotate_left(32) ^ half;
     }

@@ -26,8 +26,8 @@ pub const MAX_CACHED_REFUSALS: usize = 65_536;
 /// expires, the key's checks wait for a probe.
 pub const MAX_REFUSAL_TTL: Nanos = Nanos::from_millis(1_000);
 
-/// The lifetime of a refusal that a *provisional* charge, one that may yet be rolled back, may have caused. It is short
-/// because, on a busy key, a check that fits may have to wait through several such entries in a row.
+/// The lifetime of a refusal that may be due to a *provisional* charge, which may yet be rolled back. Such a refusal
+/// can be wrong. On a busy key several can follow each other, so each must expire quickly.
 pub const PROVISIONAL_REFUSAL_TTL: Nanos = Nanos::from_millis(20);
 
 /// The result of a cache lookup.
@@ -37,7 +37,8 @@ pub enum CacheLookup {
     Nothing,
     /// A hit: refuse with this verdict, whose times are relative to now.
     Denied(Verdict),
-    /// The entry has just expired: forward the check as the probe, then return the ticket.
+    /// The entry has just expired: forward the check as the probe. Then pass the ticket to `finish_probe` or
+    /// `cancel_probe`.
     Probe(ProbeTicket),
     /// A probe is in flight: look up again when it ends, or at this instant.
     Wait(Nanos),
@@ -122,7 +123,8 @@ impl NegativeCache {
             if asks.iter().filter(|other| other.key == ask.key).count() > 1 {
                 continue;
             }
-            // Under an overdraft rule the owner admits every check, and a count over the limit means a refusal.
+            // An *overdraft* rule charges even beyond its limit, so the owner's verdict is always an admission. Turn it
+            // into the refusal that the client sees if the count is over the limit.
             let verdict = ask.rule.enforce_overdraft(ask.cost, *verdict);
             if verdict.is_allowed() {
                 self.remove_contradicted(sent_at, ask);
@@ -174,7 +176,8 @@ impl NegativeCache {
         }
     }
 
-    /// Removes the key's entry if its `remaining` may be wrong for `ask`. It is for callers that report that number.
+    /// Removes the key's entry if smaller checks may have used up its `remaining` since. Callers that report that
+    /// number call this first.
     pub fn forget_inexact(&self, ask: &Ask) {
         let is_inexact = |entry: &Entry| !entry.refusal.has_exact_remaining(&ask.rule);
         if !self.entries.is_empty() {

@@ -31,7 +31,7 @@ pub struct Group {
     pub limits: Indices,
 }
 
-/// Where each limit of one check is decided. No allocation for up to two limits.
+/// Where each limit of one check is decided. No allocation for up to two limits with at most one remote owner.
 #[derive(Clone, Debug)]
 pub struct Plan {
     mode: Mode,

@@ -1,13 +1,12 @@
 //! Tracks keys with *provisional* charges: those of a check that still awaits the verdicts of other owners.
 //!
-//! If another owner refuses, the charge is rolled back a round trip later. Meanwhile it can make the owner refuse a
-//! check that fits, which normally never happens. The owner therefore *flags* the key, and nodes that forward checks
-//! cache a flagged key's refusal for only [`PROVISIONAL_REFUSAL_TTL`](crate::PROVISIONAL_KEPT).
+//! Say that this node charges a key, and another owner then refuses the same check. The charge is rolled back a round
+//! trip later. Meanwhile it can make this node refuse a check that would have fitted. This node therefore *flags* the
+//! key, and nodes that forward checks cache a flagged key's refusal for only
+//! [`PROVISIONAL_REFUSAL_TTL`](crate::PROVISIONAL_KEPT).
 //!
-//! The owner never learns that a charge became final, so a key stays flagged for [`PROVISIONAL_CHARGE_TTL`] after its last
-//! provisional charge. Keys share hash buckets; a false positive only makes a cached refusal expire sooner.
-//!
-//! Invariant: every refusal that counted a provisional charge sees the flag.
+//! This node never learns that a charge became final, so a key stays flagged for [`PROVISIONAL_CHARGE_TTL`] after its
+//! last provisional charge. Keys share hash buckets; a false positive only makes a cached refusal expire sooner.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -64,7 +63,7 @@ impl ProvisionalCharges {
     #[must_use]
     pub fn is_flagged(&self, now: Nanos, key: KeyHash) -> bool {
         let is_charged = |bucket: &Bucket| {
-            // Read `deciding` first: `charge` writes `until` before it decrements `deciding`.
+            // Read `deciding` first: `flag_while` writes `until` before it decrements `deciding`.
             bucket.deciding.load(Ordering::Acquire) > 0
                 || now.as_nanos() < bucket.until.load(Ordering::Relaxed)
         };

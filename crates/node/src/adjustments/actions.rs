@@ -1,16 +1,23 @@
-//! Carries out a client's actions on earlier charges: refund, settle (correct the cost), report, release and reset.
+//! Carries out a client's *actions* on its earlier charges, and resets counters.
 //!
-//! A check returns a *receipt* that lists its charges, so any node can act on it. [`updates_for`] turns the action into
-//! one update per counter. These must take effect only once, even if a counter's owner is unreachable just then:
+//! A check returns a *receipt* that lists its charges. The client can later present the receipt to any node, in order
+//! to refund the charges, settle them at their actual cost, release a concurrency permit, or report whether its request
+//! succeeded. A client can also refund a cost without a receipt.
 //!
-//! 1. Reserve room for each update in the *backlog*, the queue of retries. If there is no room, the action fails as
-//!    unreachable and the receipt stays valid.
-//! 2. *Claim* the receipt: mark it as used, in a counter of its own. If that counter's owner does not respond, tell the
-//!    client that the action is pending, and retry in the background.
-//! 3. Send each update, and read its counter on the same stream, so that the response reflects the update.
+//! [`updates_for`] turns an action into one [`CounterUpdate`] per counter. An update contains an [`Adjustment`], the
+//! message that changes the counter, unless the counter only needs to be read. The adjustment normally goes to the
+//! key's *owner*, the node that decides the key. [`Actions::adjust`] describes the exceptions.
 //!
-//! After the claim, an update is lost only if this node fails. The backlog resends it until it is acknowledged or its
-//! window has passed. The client gets its response within the check deadline in any case.
+//! An action on a receipt must take effect exactly once, even if an owner is unreachable. That takes three steps:
+//!
+//! 1. Reserve *room* for each update in the *backlog*, the bounded queue of adjustments to retry. If the backlog is
+//!    full, the action fails and the receipt stays valid.
+//! 2. *Claim* the receipt, which marks it as used. The mark is itself a counter with an owner. If that owner does not
+//!    respond, tell the client that the action is pending, and keep trying in the background.
+//! 3. Send each adjustment, and then read its counter for the response.
+//!
+//! After the claim, an adjustment is resent until it is acknowledged or expires. It is lost only if this node fails.
+//! The client does not wait for those retries: it gets its response within the deadline of a check.
 
 use std::{
     sync::{Arc, Weak},
@@ -23,10 +30,12 @@ use tollgate_limit::{
     Action, ActionError, AmendedLimit, AppliedLimits, Ask, Change, CheckError, Cost, KeyHash,
     Nanos, Question, Receipt, Rule, SpecError,
 };
+use tollgate_wire::identity::BootId;
 use tracing::debug;
 
 use super::{
     Adjuster, CounterReading, CounterUnreachable,
+    redelivery::Standby,
     single_use_receipts::{Claim, Claims},
     updates::{ChargeHolder, CounterUpdate, Updates, updates_for},
 };
@@ -37,7 +46,8 @@ use crate::{
     config::NodeConfig,
 };
 
-/// The interval between attempts to claim a pending action's receipt. It lets a timed-out attempt roll back first.
+/// The interval between attempts to claim a receipt. An attempt that timed out may still have marked the receipt as
+/// used, and the interval leaves time for that mark to be rolled back.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -46,6 +56,7 @@ pub(crate) struct Actions {
     adjuster: Arc<Adjuster>,
     claims: Claims,
     clock: TokioClock,
+    /// How long a client waits for its response at most.
     longest_wait: Nanos,
 }
 
@@ -103,6 +114,7 @@ impl Actions {
         if action == Action::Release {
             return Ok(self.apply_all(timing, updates, room).await);
         }
+        // The receipt has expired. The client gets the same error as for a receipt that is not recognised.
         if timing.min_charge_age > receipt.lifetime() {
             return Err(ActionError::Unknown);
         }
@@ -112,13 +124,14 @@ impl Actions {
             updates,
             room,
         };
-        // In a task, so that a client that disconnects after the claim cannot cancel the updates.
+        // A client that disconnects drops this future. Use a task, so that a claimed receipt always gets its updates.
         let task = tokio::spawn(unclaimed.claim_and_apply(Arc::clone(self)));
         // The task fails only when the runtime shuts down.
         task.await.unwrap_or(Err(ActionError::Unreachable))
     }
 
-    /// Refunds the cost of a request without a receipt.
+    /// Refunds the cost of a request without a receipt. Concurrency limits are skipped, because only a receipt
+    /// identifies a permit.
     pub(crate) fn refund(
         self: Arc<Self>,
         now: Nanos,
@@ -142,6 +155,7 @@ impl Actions {
 
     /// Empties a counter at its owner. A reset that cannot be delivered is not retried.
     pub(crate) async fn reset(&self, key: KeyHash, rule: Rule) -> Result<(), CounterUnreachable> {
+        // This node may have its own count for the key, and a cached refusal.
         self.checker.fallback_counters().reset(key);
         self.checker.negative_cache().forget(key);
         let Timing { now, deadline, .. } = self.timing(self.clock.now());
@@ -186,6 +200,7 @@ impl Actions {
     ) -> AmendedLimit {
         let reading = match update.adjustment {
             Some(adjustment) => self.adjust(timing, &update, adjustment, room).await,
+            // The check was decided without the owner, so there is no owner's count to show.
             None if update.holder == ChargeHolder::Fallback => None,
             None => self.read(timing.deadline, update.charge).await,
         };
@@ -193,6 +208,12 @@ impl Actions {
     }
 
     /// Sends an adjustment to the counter that has its charge. Returns the counter's new state if the owner gave it.
+    ///
+    /// The charge is normally at the owner. If the owner was unreachable during the check, the charge is in one of two
+    /// other places, until it has been reported to the owner:
+    ///
+    /// - On the key's *standby*, the node that keeps a replica of the counter.
+    /// - On a *fallback counter* of this node, if the standby was unreachable too.
     async fn adjust(
         &self,
         timing: Timing,
@@ -205,40 +226,65 @@ impl Actions {
         let time_left = adjustment.life_left(timing.min_charge_age);
         let mut envelope = AdjustmentEnvelope {
             amendment: adjustment,
-            // By then the charge has left the window: a later rollback would remove another one.
+            // After this time the charge has left the window, so undoing it would remove another request's charge.
             expires: now.saturating_add(time_left),
+            // A *boot* is one run of a node's process. Only the boot that made a charge can find that exact charge.
             boot: update.charged_by,
         };
+        // An arm returns if the owner needs nothing from this call. All other cases continue to the owner below.
         match update.holder {
             ChargeHolder::Owner => {}
             ChargeHolder::Standby => {
-                // The backlog's task delivers it to that standby, unless the standby is gone or has become the owner.
-                if adjuster.has_standby_charge(&envelope)
+                if self.is_charge_still_at_standby(&envelope)
                     && let Some(room) = room.take()
                 {
+                    // The task that retries the backlog knows how to deliver to a standby.
                     adjuster.backlog.put(now, room, envelope);
                     return None;
                 }
             }
             ChargeHolder::Fallback => {
+                let is_expired = time_left == Nanos::ZERO;
                 let counters = self.checker.fallback_counters();
-                let is_done_here = time_left == Nanos::ZERO || counters.adjust(now, &adjustment);
-                // The owner imposes bans, so it needs a failure in any case.
-                if is_done_here && adjustment.change != Change::Failure {
+                let has_moved_to_owner = !is_expired && !counters.adjust(now, &adjustment);
+                // Failed requests can lead to a ban, and only the owner imposes bans.
+                let reports_failed_request = adjustment.change == Change::Failure;
+                if has_moved_to_owner {
+                    // No process has this boot, so the owner subtracts the cost without looking for the charge.
+                    envelope.boot = Some(FALLBACK_BOOT);
+                } else if !reports_failed_request {
                     return None;
                 }
-                // The counter has been moved to the owner. `FALLBACK_BOOT` makes the owner just subtract the cost.
-                if !is_done_here {
-                    envelope.boot = Some(FALLBACK_BOOT);
-                }
             }
-            // Any owner can release a permit by its number, so the owner's release need not wait for this one.
+            // A permit has the same number on every node, so the standby and the owner can release it independently.
             ChargeHolder::Permit { granted_by } => {
-                adjuster.release_at_standby(now, granted_by, adjustment);
+                self.release_at_standby(now, granted_by, adjustment);
             }
         }
         let reading = adjuster.deliver_and_read(now, deadline, envelope, room, update.charge.rule);
         reading.await.ok()
+    }
+
+    /// Whether the node that made the charge is still a standby, rather than gone or the key's new owner.
+    fn is_charge_still_at_standby(&self, envelope: &AdjustmentEnvelope) -> bool {
+        let (routes, slot) = (self.adjuster.routes.load(), envelope.slot());
+        let standby = |boot| self.adjuster.charging_standby(&routes, slot, boot);
+        envelope.boot.and_then(standby).is_some()
+    }
+
+    /// If a standby granted the permit, releases the permit there. Otherwise the standby's next report of its counts
+    /// would restore the permit at the owner.
+    fn release_at_standby(&self, now: Nanos, granted_by: BootId, release: Adjustment) {
+        let (routes, slot) = (self.adjuster.routes.load(), release.ask.key.slot());
+        match self.adjuster.charging_standby(&routes, slot, granted_by) {
+            Some(Standby::ThisNode) => self.adjuster.local.adjust_replica(now, &release),
+            Some(Standby::Peer(link)) => {
+                // A release is sent as the rollback of a permit. The permit's number makes an age and a boot needless.
+                let (age, boot) = (Nanos::ZERO, None);
+                link.roll_back(now, age, release, boot);
+            }
+            None => {}
+        }
     }
 
     async fn read(&self, deadline: Nanos, counter: Ask) -> Option<CounterReading> {
@@ -256,8 +302,8 @@ impl Actions {
         }
     }
 
-    /// As [`timing`](Self::timing), with the receipt's age. Receipts record whole seconds, so the difference may be up
-    /// to a second too high; subtracting one makes it a lower bound.
+    /// As [`timing`](Self::timing), with the age of the receipt. A receipt records its time in whole seconds, so the
+    /// computed age may be up to a second too high. Subtracting a second makes it a lower bound.
     fn receipt_timing(&self, now: Nanos, receipt: &Receipt) -> Timing {
         let seconds = self.clock.unix_seconds(now).saturating_sub(receipt.made);
         Timing {
@@ -295,8 +341,9 @@ impl UnclaimedAction {
             };
             let now = actions.clock.now();
             let mut timing = actions.receipt_timing(now, &self.receipt);
-            // The age from whole seconds is too low, so also count the time waited. Otherwise a charge that has left a
-            // short window would seem live, and its rollback would remove another request's charge.
+            // The age from the receipt can be too low by more than a short window. An expired charge would then seem
+            // live, and undoing it would remove another request's charge. The time waited here is exact, so it may give
+            // a better bound.
             let waited = now.saturating_sub(self.timing.now);
             timing.min_charge_age = timing
                 .min_charge_age

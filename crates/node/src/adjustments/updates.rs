@@ -108,7 +108,7 @@ pub(super) fn updates_for(
         });
     }
     if updates.is_empty() {
-        ensure_nothing_was_charged(receipt, action)?;
+        check_empty_action(receipt, action)?;
     }
     // No other process can reach the fallback counters of the one that issued the receipt.
     if !is_own_receipt && updates.iter().any(|it| it.holder == ChargeHolder::Fallback) {
@@ -128,7 +128,8 @@ fn affects(action: &Action, item: &ReceiptItem) -> bool {
 }
 
 fn holder_of(item: &ReceiptItem, action: &Action, is_own_receipt: bool) -> ChargeHolder {
-    // The owner imposes bans, so it can take a failure even if another process has the fallback counter.
+    // Another process's fallback counter is out of reach. A report of a failed request does not need that counter,
+    // because the owner imposes the bans. Such a report is treated as if the owner had the charge.
     let skips_fallback = !is_own_receipt && *action == Action::Report(Ending::Failure);
     match item.at {
         ChargedAt::Local if !skips_fallback => ChargeHolder::Fallback,
@@ -141,9 +142,11 @@ fn holder_of(item: &ReceiptItem, action: &Action, is_own_receipt: bool) -> Charg
     }
 }
 
-/// An action that affects no item is the client's mistake, unless the receipt has no charges. A client cannot know that
-/// its check charged nothing.
-fn ensure_nothing_was_charged(receipt: &Receipt, action: &Action) -> Result<(), ActionError> {
+/// Checks an action that affects no item of its receipt.
+///
+/// That is normally the client's mistake. But a check may have charged nothing without the client knowing, so any
+/// action on a receipt without charges is accepted.
+fn check_empty_action(receipt: &Receipt, action: &Action) -> Result<(), ActionError> {
     let has_cost = receipt.items.iter().any(|it| it.charge.cost > Cost::ZERO);
     let (action, has_charges) = match action {
         // Having nothing to refund is never an error.

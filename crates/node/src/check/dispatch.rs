@@ -60,6 +60,7 @@ impl Dispatcher {
         if sent.is_empty() {
             return Checked::Now(self.finisher.finish(now, check));
         }
+        // A single limit never needs a rollback, so it does not matter if the caller drops this future.
         if check.applied.len() == 1 {
             return Checked::Later(Box::pin(self.gather(check, sent, probe)));
         }
@@ -119,6 +120,7 @@ impl Dispatcher {
     /// Sends the first request of each group. A group that cannot be sent falls back.
     fn send_all(&self, check: &mut RunningCheck, routed: RoutedGroups<'_>) -> SentGroups {
         let params = check.params;
+        // With several groups, each charge is provisional: the refusal of another group would roll it back.
         let finality = match routed.len() > 1 {
             true => Finality::Provisional,
             false => Finality::Final,
@@ -189,8 +191,10 @@ impl Dispatcher {
                     join_all(all).await.into()
                 }
             };
+            // Only a check of one limit can be a probe, so it has one outcome. If no node decided, the probe is dropped
+            // unanswered, and the key's next check asks again.
             if let (Some(probe), [GroupOutcome::Decided { .. }]) = (probe, outcomes.as_slice()) {
-                probe.answered();
+                probe.finish();
             }
             let now = forwarder.local.clock.now();
             for (group, outcome) in sent.iter().zip(outcomes) {

@@ -70,7 +70,8 @@ impl Finisher {
         let rollback = rollback_of(charge, age);
         let is_undone = self.fallback_counters.adjust(now, &rollback);
         if !is_undone {
-            // The counter has been moved to the key's owner meanwhile. `FALLBACK_BOOT` sends the rollback there.
+            // The counter has been reported to the key's owner meanwhile. A rollback names the process that made the
+            // charge. `FALLBACK_BOOT` matches no process, which sends the rollback to the owner.
             self.backlog
                 .queue_rollback(now, age, rollback, FALLBACK_BOOT);
         }
@@ -79,6 +80,7 @@ impl Finisher {
     fn roll_back_at_peer(&self, now: Nanos, age: Nanos, charge: &Charge, peer: &NodeId) {
         // The rollback frees capacity, so a cached refusal of the key may no longer be true.
         self.cache.forget(charge.key);
+        // Without a link the peer has left the cluster, and the charge is not rolled back.
         if let Some(link) = self.routes.load().link_to(peer) {
             let rollback = rollback_of(charge, age);
             link.roll_back(now, age, rollback, Some(BootId(charge.boot)));
@@ -94,6 +96,7 @@ impl Finisher {
             Purpose::Client => self.traffic.count(limits),
             // An operator's block refuses this check, whatever its limits decided.
             Purpose::Blocked => self.traffic.count_blocked(),
+            // An internal check, which is not client traffic.
             Purpose::Claim => {}
         }
         for limit in limits {

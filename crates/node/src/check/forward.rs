@@ -69,7 +69,10 @@ impl Forward {
         self.route = Route::Standby { link, number };
     }
 
-    /// The id by which peers recognise copies of an attempt: the one that a failover carries, or else its own.
+    /// The id by which peers recognise copies of an attempt.
+    ///
+    /// An attempt to the standby reuses the id of the unanswered request to the owner, if there was one. Any other
+    /// attempt has an id of its own.
     pub(super) fn dedup_id(&self, attempt: u64) -> RequestId {
         match self.route {
             Route::Standby { link, number } if number != 0 => RequestId { link, number },
@@ -81,14 +84,15 @@ impl Forward {
 }
 
 impl Forwarder {
-    /// Sends one attempt; `resends` is the number of an attempt that it repeats. Returns `None` if
-    /// the link rejects it or the deadline has passed. An attempt sent that late would time out at
+    /// Sends one attempt. `retry_of` is the number of an earlier attempt that it repeats.
+    ///
+    /// Returns `None` if the link rejects it or the deadline has passed. An attempt sent that late would time out at
     /// once, and make a healthy peer look unresponsive.
     pub(super) fn send(
         &self,
         now: Nanos,
         forward: &Forward,
-        resends: Option<u64>,
+        retry_of: Option<u64>,
     ) -> Option<SentRequest> {
         if now >= forward.params.deadline {
             return None;
@@ -105,7 +109,7 @@ impl Forwarder {
             deadline,
             extended_deadline: (forward.route == Route::Owner).then(|| last_moment.max(deadline)),
             route: forward.route,
-            retry_of: resends,
+            retry_of,
             trace: forward.params.trace,
         };
         forward.link.send(now, check)
@@ -148,7 +152,8 @@ impl Forwarder {
             {
                 (now, decider, verdicts)
             }
-            // The response does not match the request: the peer is faulty.
+            // The response does not match the request, so the peer is faulty. As after a timeout, it may have charged
+            // the check.
             Ok(Response::Verdicts(..) | Response::Counter(_)) => return Err(Failure::Timeout),
             Ok(Response::Failed(failure)) => return Err(failure),
             Err(_no_longer_a_member) => return Err(PEER_UNAVAILABLE),
@@ -166,8 +171,8 @@ impl Forwarder {
         })
     }
 
-    /// Caches an owner's exact refusals. Also records each limit's usage, from which this node starts counting if it
-    /// later has to decide without the owner.
+    /// Caches an owner's refusals, unless the owner may have been missing counts. Also records each limit's usage, from
+    /// which this node starts counting if it later has to decide without the owner.
     fn remember(&self, now: Nanos, forward: &Forward, by: &Attribution<'_>, verdicts: &[Verdict]) {
         let (sent_at, asks) = (forward.params.now, forward.asks.as_slice());
         if by.role == DecidedBy::Owner && !by.is_degraded {

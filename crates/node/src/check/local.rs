@@ -29,6 +29,7 @@ pub(super) fn decide_as_owner(
     now: Nanos,
     group: AskGroup<'_>,
 ) -> Option<GroupOutcome> {
+    // A `NodeMutant` is a deliberate bug that only tests switch on.
     if local.pause.may_be_replaced(now) && !NodeMutant::PausedOwnerDecides.is_active() {
         return Some(GroupOutcome::Undecided);
     }
@@ -120,6 +121,8 @@ impl FallbackDecider {
             local, counters, ..
         } = self;
         let active_members = self.routes.load().view.placement.members().len();
+        // A fair fallback divides a limit by the number of members. A minority sees only its own side of the partition,
+        // so it uses the size of the whole cluster.
         let members = active_members.max(local.degradation.cluster_size_if_minority());
         let applied: SmallVec<[_; 2]> = limits.iter().map(|limit| &check.applied[*limit]).collect();
         // A node that has a key's counts normally decides on them, and does not fall back. The exceptions are a cluster

@@ -51,7 +51,7 @@ impl SharedNegativeCache {
     }
 }
 
-/// Held by the probe. Dropping it wakes the waiting checks; without a call of `answered`, the next one probes instead.
+/// Held by the probe. Dropping it wakes the waiting checks; without a call of `finish`, the next one probes instead.
 pub(super) struct Probe {
     cache: Arc<SharedNegativeCache>,
     ticket: ProbeTicket,
@@ -67,7 +67,8 @@ impl Probe {
         }
     }
 
-    pub(super) fn answered(mut self) {
+    /// Ends the probe as answered. The work is done by `drop`, which runs when this returns.
+    pub(super) fn finish(mut self) {
         self.is_answered = true;
     }
 }

@@ -115,9 +115,11 @@ impl Pipeline {
         let CheckParams { id, now, mode, .. } = *params;
         let local = &self.local;
         let ask = only.ask();
+        // The stages handle the cases in which counts may be missing, or a peer may have taken over during a pause.
         if local.is_degraded(now, std::slice::from_ref(&ask)) || local.pause.may_be_replaced(now) {
             return None;
         }
+        // The store is open only for the keys that this node decides as owner.
         let verdict = local.store.decide_if_open(now, &ask, mode)?;
         local.activity.mark_counter_changed();
         let is_charged = mode == Mode::Consume && verdict.is_allowed();
@@ -127,6 +129,7 @@ impl Pipeline {
             key: applied.key,
             rule: applied.rule,
             charged: if is_charged { applied.cost } else { Cost::ZERO },
+            // The store admits costs beyond the limit of an *overdraft* rule, but the client must see a refusal.
             verdict: applied.rule.enforce_overdraft(applied.cost, verdict),
             decided_by: DecidedBy::Owner,
             node: local.node.clone(),
@@ -144,6 +147,7 @@ impl Pipeline {
     ) -> Checked {
         let routes = self.routes.load();
         let mut check = RunningCheck::new(params, applied);
+        // There is no plan while a counter of the check is still on its way to this node.
         let Some(plan) = CheckPlan::new(&self.local, &routes, &check) else {
             return self.restart_after(Wait::Handoff, check);
         };
@@ -205,8 +209,8 @@ impl Pipeline {
         plan: &CheckPlan<'_>,
     ) -> Result<Option<Probe>, Wait> {
         let CheckParams { now, deadline, .. } = check.params;
-        // A check with other limits may already hold charges, so it cannot start again. An ordered check cannot wait
-        // either, because later checks of its key would overtake it.
+        // A check with other limits may already hold charges, so it cannot start again. A check that must stay in order
+        // with the later checks of its key cannot wait either, because they would overtake it.
         let may_wait = check.applied.len() == 1 && now < deadline && !check.params.is_ordered;
         for &limit in plan.remote().flat_map(|group| group.limits) {
             let ask = check.applied[limit].ask();
@@ -256,6 +260,7 @@ impl Pipeline {
 /// Waits for the counters of a check, and returns whether they arrived in time.
 async fn await_handoff(local: &LocalNode, params: &CheckParams, applied: &[AppliedLimit]) -> bool {
     let asks: Asks = applied.iter().map(AppliedLimit::ask).collect();
+    // At least one key is awaited here. If the keys together are `NotHeld`, another of them is on a peer.
     let needs_peers_too = local.slot_state(&asks) == SlotState::NotHeld && asks.len() > 1;
     let until = match needs_peers_too {
         // Keep half the time for asking them.

@@ -2,7 +2,7 @@
 //!
 //! A *reservation* is a check whose costs are estimates, which the caller corrects later. A gateway
 //! may reserve 0 tokens before it calls a model, and report 1,372 afterwards. A counter admits any
-//! cost of zero, even when it is full. So the entry node first *peeks* (asks without charging)
+//! cost of zero, even when it is full. So this node first *peeks* (asks without charging)
 //! whether one unit fits, and refuses the reservation if it does not.
 
 use std::sync::Arc;
@@ -50,8 +50,9 @@ impl Checker {
 
 /// The limits for which a reservation has an estimate of zero, each with its cost changed to one.
 ///
-/// If a limit's cost is a sum of attributes, absent ones count as zero. If it is a single attribute
-/// and that is absent, the limit is left out, because released versions never refuse such a reservation.
+/// A limit may take its cost from attributes that the request omits. If the cost is a sum of attributes, an omitted one
+/// counts as an estimate of zero. If the cost is a single attribute, omitting it gives no estimate, and the limit is
+/// left out. That keeps the behaviour of released versions, which never refuse such a reservation.
 pub(super) fn zero_estimates(question: &Question<'_>, applied: &[AppliedLimit]) -> AppliedLimits {
     let (Subject::Policy { attributes, .. }
     | Subject::Inline {

@@ -21,7 +21,8 @@ use crate::{
     routes::{Routes, Target},
 };
 
-/// The route to a standby when no request has been sent to the owner, so that there is none to deduplicate.
+/// The route to a standby carries the id (link number and request number) of the failed request to the owner. Zeros
+/// mean that no such request was sent.
 const STRAIGHT_TO_STANDBY: Route = Route::Standby { link: 0, number: 0 };
 
 /// The limits of one check, grouped by owner.
@@ -111,6 +112,7 @@ fn locate<'a>(local: &LocalNode, routes: &'a Routes, applied: &AppliedLimit) -> 
         SlotState::HandedOff(to) => Location::Peer(routes.link_after_handoff(slot, &to)),
         SlotState::NotHeld => match routes.owner(slot) {
             Some(owner) if routes.view.own != Some(owner) => Location::Peer(routes.link(owner)),
+            // There is no owner, or this node is named as the owner but has not taken the slot over.
             Some(_) | None => Location::NoOwner,
         },
     }
@@ -142,7 +144,8 @@ impl<'a> FailoverPlan<'a> {
         group: &RemoteGroup<'_, '_>,
     ) -> Self {
         let mut plan = Self::default();
-        // A claim marks a refund's token as used. A slow owner and its standby would each accept the token once.
+        // A *claim* is an internal check that lets a client use a refund token only once. It must not fail over,
+        // because a slow owner and its standby would each admit one use.
         if check.params.purpose == Purpose::Claim {
             plan.without_standby.extend_from_slice(group.limits);
             return plan;

@@ -97,6 +97,7 @@ impl Checker {
         if block.is_none() || self.switches.is_shadow() {
             query.select_without_overrides(selected)?;
             let terms = (query.cost, query.call);
+            // `apply` changes the limits in `selected`, and returns those that are overridden to `unlimited`.
             for unlimited in overrides.apply(policy, attributes, terms, unix_ms, selected)? {
                 selected.push(unlimited.applied);
             }

@@ -1,7 +1,8 @@
 //! The state of one check (a rate-limit request) while the pipeline decides it.
 //!
 //! A check can fall under several limits, whose counters may be on different nodes. The limits that one node decides
-//! together, charging all of them or none, are a *group*. A [`RunningCheck`] collects one [`GroupOutcome`] per group.
+//! together, charging all of them or none, are a *group*. Deciding a group gives a [`GroupOutcome`], whose verdicts
+//! are then recorded in the [`RunningCheck`].
 
 use smallvec::SmallVec;
 use tollgate_cluster::{ChargeSite, Combiner, LimitVerdict, sabotage::NodeMutant};
@@ -62,7 +63,8 @@ pub(super) struct CheckParams {
     pub(super) purpose: Purpose,
     /// Whether the check may still wait for counters that their previous owner is handing off to this node.
     pub(super) may_await_handoff: bool,
-    /// Whether later checks of the key must not overtake this one. It then never waits for another check's response.
+    /// Whether later checks of the key must not overtake this one. Such a check never waits for another check's
+    /// response, because a later check could be sent during that wait.
     pub(super) is_ordered: bool,
     /// The parent of the spans that peers record.
     pub(super) trace: Option<TraceContext>,
@@ -70,11 +72,11 @@ pub(super) struct CheckParams {
 
 impl CheckParams {
     /// The request to decide `asks` together.
-    pub(super) fn group<'a>(&self, asks: &'a [Ask], charge: Finality) -> AskGroup<'a> {
+    pub(super) fn group<'a>(&self, asks: &'a [Ask], finality: Finality) -> AskGroup<'a> {
         AskGroup {
             asks,
             mode: self.mode,
-            is_provisional: charge == Finality::Provisional
+            is_provisional: finality == Finality::Provisional
                 && self.mode == Mode::Consume
                 // The simulator injects this bug to test its checker.
                 && !NodeMutant::PartialChargeIsFinal.is_active(),
@@ -88,8 +90,10 @@ pub(super) enum Purpose {
     Client,
     /// A client's check that an operator's block refuses, whatever its limits decide.
     Blocked,
-    /// An internal check that marks a receipt (a client's token for a refund) as used. A claim never fails over, as a
-    /// slow owner and its standby would each accept one use. It is never cached or sampled, as each key occurs once.
+    /// An internal check that marks a *receipt* (a client's token for a refund) as used.
+    ///
+    /// A claim never fails over, because a slow owner and its standby would each accept one use. Each receipt has a key
+    /// of its own, so a claim is not worth caching or sampling.
     Claim,
 }
 

@@ -13,7 +13,7 @@ use super::{
     state::{CheckParams, Purpose},
 };
 
-/// The response has no value of its own for an override, and reports it like the kill switch.
+/// `DecidedBy` has no variant for an override. The closest is `Switch`, for an operator's cluster-wide switches.
 const DECIDED_BY: DecidedBy = DecidedBy::Switch;
 
 impl Checker {
@@ -27,6 +27,7 @@ impl Checker {
     ) -> Checked {
         let (uncounted, mut counted): (AppliedLimits, _) =
             applied.drain(..).partition(is_uncounted);
+        // In shadow mode a block is only reported, not enforced. An enforced block comes without counted limits.
         if uncounted
             .iter()
             .any(|it| it.limit.is_block() && it.rule.is_enforced())

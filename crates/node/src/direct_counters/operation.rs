@@ -35,7 +35,8 @@ pub(super) enum Started {
     Finished(Finished),
     /// A check on its way to a remote owner. Later checks of its key follow on the same stream, and cannot overtake it.
     Ordered(BoxFuture<'static, Finished>),
-    /// A refund, or a check that waits on this node. A later operation on its key could overtake it.
+    /// A refund, or a check that waits on this node. A later operation on its key could overtake it, so the caller must
+    /// not start one until this has finished.
     Exclusive(BoxFuture<'static, Finished>),
 }
 
@@ -150,6 +151,7 @@ impl OperationRunner {
         let window_left = ask.rule.window_left(self.unix_time(now));
         let expires = now.saturating_add(window_left.unwrap_or_else(|| refund.lifetime()));
         let envelope = AdjustmentEnvelope::for_any_owner(refund, expires);
+        // Reserve a place in the queue of retries. If that queue is full, the refund gets only one attempt.
         let room = self.adjuster.backlog.reserve(1);
         if now >= deadline {
             if let Some(room) = room {
@@ -183,6 +185,7 @@ impl OperationRunner {
         is_refunded
     }
 
+    /// Turns the owner's verdict into the counter's state, and remembers its count for a later fallback.
     fn accept_confirmed_state(&self, ask: &Ask, verdict: &Verdict) -> CounterState {
         let now = self.now();
         // If the owner fails later, the fallback counter starts from this count.

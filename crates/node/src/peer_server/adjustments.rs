@@ -1,7 +1,13 @@
-//! Applies each *adjustment* from a peer, such as a refund or a rollback of a charge, at most once.
+//! Applies each *adjustment* from a peer at most once. An adjustment is a change to a counter outside a check.
 //!
-//! The sender numbers its adjustments, and resends each until it gets a reply. `Done` tells it to stop. Any other reply
-//! promises that this node never applies that number, so that the sender can safely reroute the adjustment.
+//! Say that node A sends this node a refund, and the reply is lost. A sends the refund again, and applying both copies
+//! would refund twice. So A numbers its adjustments, and this node remembers what it did with each recent number.
+//!
+//! The reply `Done` tells A that the adjustment needs no further delivery. Any other reply promises that this node will
+//! never apply that number. A can then safely send the adjustment again, under a new number or to another node.
+//!
+//! - `NotOwner`: the counter to adjust is not on this node.
+//! - `TooLate`: the adjustment is *late*, which means that it may have waited through a pause of this process.
 
 use parking_lot::Mutex;
 use tollgate_cluster::{Acceptance, Adjustment, AdjustmentWindow, SlotState};
@@ -13,10 +19,12 @@ use crate::owner::LocalNode;
 /// The outcomes of one sender's recent adjustments.
 #[derive(Debug, Default)]
 pub(super) struct AdjustmentHistory {
+    /// For each recent number, whether it was applied or refused.
     pub(super) window: Mutex<AdjustmentWindow>,
 }
 
 impl AdjustmentHistory {
+    /// Applies the adjustment unless its number is known or it must be refused. Returns the reply for the sender.
     pub(super) fn apply_once(
         &self,
         server: &PeerServer,
@@ -31,15 +39,15 @@ impl AdjustmentHistory {
         let (local, Adjustment { ask, change }) = (&server.local, adjustment);
         let destination = Destination::of(local, adjustment);
         // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.
-        let mut window = self.window.lock();
+        let mut numbers = self.window.lock();
         let can_apply = destination != Destination::OtherNode && !is_late;
         // Both calls record a new number, and return the earlier outcome of a known one.
         let acceptance = match can_apply {
-            true => window.accept(number),
-            false => window.refuse(number),
+            true => numbers.accept(number),
+            false => numbers.refuse(number),
         };
         match acceptance {
-            // Only `accept` returns this.
+            // The number is new and was accepted, so apply the adjustment below.
             Acceptance::Fresh => {}
             // A number that is too old to look up may have been applied, so the sender must not reroute it.
             Acceptance::Repeated | Acceptance::TooOld => return Reply::Done,
@@ -50,10 +58,11 @@ impl AdjustmentHistory {
             local.adjust_replica(now, adjustment);
         } else if !local.store.adjust_if_open(now, ask, *change) {
             // The key has just begun to move to another node, so record the number as refused after all.
-            window.mark_refused(number);
+            numbers.mark_refused(number);
             return server.not_owner();
         }
         local.activity.mark_counter_changed();
+        // The metric `given_back` counts rollbacks: the adjustments that undo one particular charge.
         if adjustment.is_rollback() {
             local.metrics.given_back.increment();
         }
@@ -64,34 +73,45 @@ impl AdjustmentHistory {
 /// Where the charge is that an adjustment changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Destination {
-    /// In the counters that this node decides as owner.
+    /// In the counters of the keys that this node decides as their *owner*.
     Store,
-    /// In the counts that this node added to its replica while the owner was unreachable. Only this node can change
-    /// them, and it reports the result to the owner.
+    /// In this node's replica of another owner's counters. This node charges the replica while that owner is
+    /// unreachable. Only this node can undo such a charge, and it reports the result to the owner.
     Replica,
+    /// Not on this node, so the adjustment is refused.
     OtherNode,
 }
 
 impl Destination {
     fn of(local: &LocalNode, adjustment: &Adjustment) -> Self {
         let ask = &adjustment.ask;
-        // Most rollbacks say "undo the charge in time slice 12 of your clock", and so are sent only to the node that
-        // made the charge. The arrival of such a rollback shows that the charge was made here.
-        let is_for_charge_made_here = !adjustment.suits_any_owner();
-        let is_for_replica_charge =
-            || adjustment.is_rollback() && local.unreported.has_replica_charges(ask.key.slot());
+        // Keys move between nodes in partitions called *slots*. In a *handoff*, the previous owner of a slot sends its
+        // counters to the new owner.
         match local.slot_state(std::slice::from_ref(ask)) {
+            // This node is the owner, and has the counters.
             SlotState::Held => Self::Store,
-            // The previous owner's counts have not arrived, so this node is only sure to have its own charges.
-            SlotState::Overdue if is_for_charge_made_here => Self::Store,
-            SlotState::NotHeld | SlotState::HandedOff(_) if is_for_replica_charge() => {
-                Self::Replica
+            // This node is the new owner, but it decides and changes nothing while it waits for the handoff.
+            SlotState::Awaiting => Self::OtherNode,
+            // The handoff is taking too long, so this node has begun to decide without it. This node has its own
+            // charges, but may lack those of the previous owner.
+            SlotState::Overdue if is_for_own_charge(adjustment) => Self::Store,
+            SlotState::Overdue => Self::OtherNode,
+            // Another node is the owner. This node can only undo a charge that it made on its replica.
+            SlotState::NotHeld | SlotState::HandedOff(_) => {
+                let slot = ask.key.slot();
+                match adjustment.is_rollback() && local.unreported.has_replica_charges(slot) {
+                    true => Self::Replica,
+                    false => Self::OtherNode,
+                }
             }
-            // The charge is on another node, although it may yet arrive from the previous owner.
-            SlotState::Awaiting
-            | SlotState::Overdue
-            | SlotState::NotHeld
-            | SlotState::HandedOff(_) => Self::OtherNode,
         }
     }
+}
+
+/// Whether the adjustment certainly undoes a charge that this node made.
+///
+/// An adjustment does not say which node made the charge. But some rollbacks locate their charge by the clock of that
+/// node, so no other node could apply them. A sender sends such a rollback only to the node that made the charge.
+const fn is_for_own_charge(adjustment: &Adjustment) -> bool {
+    !adjustment.suits_any_owner()
 }

@@ -1,7 +1,7 @@
 //! The table of what each caller has recently sent to this node, by which duplicate requests are recognised.
 //!
-//! A *caller* is whatever numbers requests: one link (a channel to a peer, which outlives its connections) of one boot
-//! (run of a node's process). The verdicts of its checks are dropped once it can no longer retry them. The numbers of
+//! A *caller* is one link of one run of a peer's process. A link is a channel that outlives its connections, and it
+//! numbers its requests. The verdicts of a caller's checks are dropped once it can no longer retry them. The numbers of
 //! its adjustments, such as refunds, are kept, because a link may resend one minutes later.
 
 use std::{collections::BTreeMap, sync::Arc};

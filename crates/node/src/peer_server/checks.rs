@@ -128,6 +128,7 @@ impl CheckHandler {
         verdicts.clear();
         let is_relayed = matches!(check.head.way, Route::Relayed { .. });
         match local.slot_state(check.asks) {
+            // This node has the counters, or has stopped waiting for them and decides on its replica.
             SlotState::Held | SlotState::Overdue => {
                 let group = AskGroup {
                     asks: check.asks,
@@ -212,7 +213,7 @@ impl CheckHandler {
                 Ok::<(), CodecError>(())
             })?;
         }
-        // `main` is a single-threaded runtime, so tasks start in the order of their checks.
+        // `main_runtime` has a single thread, so tasks start in the order of their checks.
         let task = deferred.respond(Arc::clone(outbox), ticket, frame_id);
         server.main_runtime.spawn(task);
         Ok(())

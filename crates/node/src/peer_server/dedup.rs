@@ -69,7 +69,8 @@ impl CheckHistory {
         self.ring.lock().is_idle(now)
     }
 
-    /// Decides the limits in `group` as the owner of their keys. An ordinary first decision needs no `Decider`.
+    /// Decides the limits in `group` as the owner of their keys. Returns `Ok(None)` for an ordinary first decision,
+    /// whose reply omits the `Decider`.
     #[inline]
     pub(super) fn decide_as_owner<V: Extend<Verdict> + AsRef<[Verdict]>>(
         &self,

@@ -1,20 +1,24 @@
-//! Handles a peer's check that this node cannot decide on arrival, because it does not hold the key's *slot*.
+//! Handles a peer's check that this node cannot decide on arrival, because it does not have the key's counter.
 //!
-//! A slot is a partition of the keys, and a *handoff* moves it between nodes. Nodes learn of a move at different times,
-//! so node A may send this node a check for a slot that is on node C. Each such check gets a task, which follows
-//! [`Disposition`]:
+//! Keys are partitioned into *slots*. Each slot is assigned to an *owner*, and to a *standby* that keeps a replica. The
+//! node that has a slot's live counters *holds* the slot. That is normally the owner. When the owner changes, the old
+//! owner holds the slot until it has sent the counters to the new one, in a *handoff*.
 //!
-//! - If the slot is on its way to this node, the task waits for it, and then decides as owner.
-//! - If C holds the slot, the task *relays* the check to C, and passes the response on to A.
-//! - If C does not respond, and A asked this node as *standby* (C's backup), the task decides on its replica.
+//! Nodes learn of changes at different times. So node A, the *sender*, may send this node a check for a slot that node
+//! C holds. Each such check gets a task, which does one of three things:
+//!
+//! - If the slot is on its way to this node, the task waits for the handoff, and then decides as owner.
+//! - Otherwise the task *relays* the check to C, and passes C's response on to A.
+//! - If relaying is impossible or fails, the role in which A asked this node matters. As standby, the task decides on
+//!   the replica. As owner, it replies with a failure.
 //!
 //! A failure tells A whether the check may have been charged. After `NotOwner` or `TooLate` it was not, and after
 //! `NoAnswer` it may have been.
 //!
 //! Invariants:
 //! - A check is not charged here after the sender's deadline.
-//! - INV-DECIDED-ONCE: it is decided here at most once, by whichever route it arrives.
-//! - A relayed check is not relayed again.
+//! - INV-DECIDED-ONCE: a check is decided here at most once, by whichever route it arrives.
+//! - A check that another node has relayed to this one is not relayed again.
 //! - The sender is never told that nothing was charged if another node may have charged the check.
 
 use std::sync::Arc;
@@ -43,6 +47,9 @@ use crate::{
 /// Allows for timers that fire late at both ends.
 const TIMER_MARGIN: Nanos = Nanos::from_millis(3);
 
+/// The failure for a relay that could not be sent, for whatever reason. As with an open breaker, nothing was charged.
+const NOT_SENT: Failure = Failure::BreakerOpen;
+
 type Verdicts = SmallVec<[Verdict; 1]>;
 
 /// A check that is answered later than the requests that arrived with it.
@@ -55,7 +62,9 @@ pub(super) struct DeferredCheck {
     pub(super) mode: Mode,
     /// Whether other limits of the check are decided elsewhere, so that this charge may be rolled back.
     pub(super) is_provisional: bool,
+    /// The role in which this node is asked.
     pub(super) route: Route,
+    /// The link that first sent the check, and the check's number on it. All copies of a check have the same origin.
     pub(super) origin: Origin,
     /// The recent requests from that origin, for deduplication.
     pub(super) history: Arc<CallerHistory>,
@@ -67,33 +76,34 @@ pub(super) struct DeferredCheck {
 /// A handoff has just closed one of the check's slots to further decisions on this node.
 struct SlotClosed;
 
-/// The response to a deferred check.
+/// What this node sends back to the sender.
 #[derive(Debug)]
 enum Answer {
     /// The [`Decider`] says which node decided, and how. `None` stands for an ordinary decision by this node as owner.
     Verdicts(Option<Decider>, Verdicts),
-    Other(Reply),
+    /// A reply without verdicts: `NotOwner`, `TooLate` or `NoAnswer`.
+    Failed(Reply),
 }
 
 impl Answer {
     fn send(&self, outbox: &Outbox, ticket: Ticket, frame_id: u64) -> Result<(), CodecError> {
         let put_body = |body: &mut Vec<u8>| match self {
             Self::Verdicts(decider, verdicts) => put_verdicts(body, decider.as_ref(), verdicts),
-            Self::Other(reply) => put_reply(body, reply),
+            Self::Failed(reply) => put_reply(body, reply),
         };
         outbox.put(ticket, |out| frame::put(out, frame_id, put_body))
     }
 }
 
 impl DeferredCheck {
-    /// Decides or relays the check, and puts the response into the outbox, where `ticket` has reserved room for it.
+    /// Decides or relays the check, and puts the answer into the outbox, where `ticket` has reserved room for it.
     ///
-    /// If a relayed request times out, the reply `NoAnswer` may go ahead of that response.
+    /// A check can get two answers: first `NoAnswer`, and later its verdicts. See [`Self::handle_relay_timeout`].
     pub(super) async fn respond(self, outbox: Arc<Outbox>, ticket: Ticket, frame_id: u64) {
         let send_no_answer = || {
             // If the outbox is full, the sender times out instead.
             if let Some(ticket) = outbox.reserve() {
-                let _best_effort = Answer::Other(Reply::NoAnswer).send(&outbox, ticket, frame_id);
+                let _best_effort = Answer::Failed(Reply::NoAnswer).send(&outbox, ticket, frame_id);
             }
         };
         let Some(answer) = self.resolve(send_no_answer).await else {
@@ -109,7 +119,8 @@ impl DeferredCheck {
         }
     }
 
-    /// Returns `None` if nothing is left to send: the deadline has passed, or no verdicts followed a `NoAnswer`.
+    /// Works out the answer. Returns `None` if there is nothing to send, because the deadline has passed or `NoAnswer`
+    /// was the last word.
     async fn resolve(&self, send_no_answer: impl Fn()) -> Option<Answer> {
         loop {
             let now = self.server.local.clock.now();
@@ -121,23 +132,26 @@ impl DeferredCheck {
                     if let Ok(answer) = self.decide_as_owner(now) {
                         return Some(answer);
                     }
-                    // Wait until the slot's new holder is known.
+                    // This node has just begun to hand the slot off. Wait until the new holder is known, and choose
+                    // again. If that takes too long, there is no node to relay to.
                     if !self.await_handoff().await {
                         return Some(self.not_owner());
                     }
                 }
-                // Hold the check back, because the slot is on its way to this node.
+                // The slot is on its way to this node. If the wait times out, `await_handoff` makes this node stop
+                // expecting the counters and use its replica. So the next round can decide in either case.
                 Disposition::Hold => drop(self.await_handoff().await),
                 Disposition::Relay(to, until) => {
                     return self.relay(now, until, &to, send_no_answer).await;
                 }
+                // The "copy" is the replica. A decision is *degraded* if the replica may lack some counts.
                 Disposition::DecideOnCopy { degraded } => return self.decide_as_standby(degraded),
                 Disposition::NotOwner => return Some(self.not_owner()),
             }
         }
     }
 
-    /// Waits for the handoff, but only while a response can still reach the sender in time. Returns whether it ended.
+    /// Waits for the handoff, but only while an answer can still reach the sender in time. Returns false on a timeout.
     async fn await_handoff(&self) -> bool {
         let link = self.server.routes.load().link_to(&self.sender).cloned();
         let round_trip = link.map_or(Nanos::ZERO, |link| link.path_round_trip());
@@ -148,6 +162,7 @@ impl DeferredCheck {
         self.server.local.await_handoff(&self.asks, until).await
     }
 
+    /// Chooses what to do with the check, from the current state of its slots.
     fn disposition(&self, now: Nanos) -> Disposition {
         let slots = self.server.local.slot_state(&self.asks);
         let (owner, time) = (self.remote_owner(), (now, self.deadline));
@@ -169,13 +184,14 @@ impl DeferredCheck {
         Some(OwnerStatus {
             owner: link.peer().clone(),
             is_usable: link.is_usable(),
+            // Whether this node's replica has all of that owner's counts.
             has_copy: self.server.local.is_replica_exact(&routes, &self.asks),
         })
     }
 
     fn not_owner(&self) -> Answer {
         self.server.local.metrics.not_owner.increment();
-        Answer::Other(self.server.not_owner())
+        Answer::Failed(self.server.not_owner())
     }
 
     /// Decides in slots that this node holds.
@@ -184,7 +200,7 @@ impl DeferredCheck {
         let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
         match history.decide_as_owner(local, arrival, group, &mut verdicts) {
             Ok(decider) => Ok(Answer::Verdicts(decider, verdicts)),
-            Err(Undecided::TooLate) => Ok(Answer::Other(Reply::TooLate)),
+            Err(Undecided::TooLate) => Ok(Answer::Failed(Reply::TooLate)),
             Err(Undecided::SlotClosed) => Err(SlotClosed),
         }
     }
@@ -193,7 +209,8 @@ impl DeferredCheck {
         Arrival {
             now,
             number: self.origin.number,
-            // Unlike the deadline, this tests whether the check may have waited through a pause of this process.
+            // The deadline is counted from when this node read the check. If this process was paused before that, the
+            // sender may have given up long ago and had the check charged elsewhere. A late check is rejected.
             is_late: self.server.local.pause.was_recently_paused(now),
         }
     }
@@ -221,38 +238,49 @@ impl DeferredCheck {
         let link = routes.link_to(to);
         let sent = link.and_then(|link| Some((link, self.send(now, until, link)?)));
         let Some((link, sent)) = sent else {
-            // Whatever the cause, treat it as an open breaker: the check was not sent, so no node has charged it.
-            return self.handle_relay_failure(Failure::BreakerOpen);
+            return self.decide_on_replica_or_fail(NOT_SENT);
         };
         let (boot, number) = (sent.boot, sent.number);
         match self.receive(link, sent).await {
             Ok(answer) => Some(answer),
-            // The other node may still charge the check.
-            Err(Failure::Timeout) if self.mode == Mode::Consume => match self.asked_as() {
-                // The sender now fails over, and only it knows whether to keep a late charge or roll it back. So pass
-                // on even a late response.
-                AskedAs::Owner => {
-                    // Without a reply, the sender would treat this node as unresponsive for its other keys too.
-                    send_no_answer();
-                    let (decider, verdicts) = link.await_late_reply(number).await?;
-                    Some(relayed_answer(link, boot, decider, verdicts))
-                }
-                // Only a standby gets here, because a relayed check is not relayed again.
-                AskedAs::Standby | AskedAs::Relayed => {
-                    let answer = self.handle_relay_failure(Failure::Timeout);
-                    self.roll_back_late_charge(link, number);
-                    answer
-                }
-            },
-            Err(failure) => self.handle_relay_failure(failure),
+            // A check that only reads the counters leaves no charge to worry about.
+            Err(Failure::Timeout) if self.mode == Mode::Consume => {
+                self.handle_relay_timeout(link, boot, number, send_no_answer)
+                    .await
+            }
+            Err(failure) => self.decide_on_replica_or_fail(failure),
         }
     }
 
-    /// Makes the link roll back the charge of a relayed request if its response still arrives.
-    fn roll_back_late_charge(&self, link: &Link, number: u64) {
-        let charge_to_keep = None;
-        let handled = HandledCharges::new(self.asks.clone(), charge_to_keep);
-        link.roll_back_late_reply(number, link.request_id(number), Arc::new(handled));
+    /// Handles the timeout of relayed request `number`, which the holder at the end of `link` may still charge.
+    ///
+    /// That late charge must not come on top of another charge for the same check. The node that arranges the other
+    /// charge is responsible for rolling the late one back.
+    async fn handle_relay_timeout(
+        &self,
+        link: &Link,
+        holder_boot: BootId,
+        number: u64,
+        send_no_answer: impl Fn(),
+    ) -> Option<Answer> {
+        match self.asked_as() {
+            // The sender will fail over to the standby, so the sender is responsible. It needs the late verdicts.
+            AskedAs::Owner => {
+                // Reply at once too. Otherwise the sender would treat this node as unresponsive for its other keys.
+                send_no_answer();
+                let (decider, verdicts) = link.await_late_reply(number).await?;
+                Some(relayed_answer(link, holder_boot, decider, verdicts))
+            }
+            // This node charges its replica instead, so this node is responsible. `Relayed` does not occur here,
+            // because such a check is not relayed again.
+            AskedAs::Standby | AskedAs::Relayed => {
+                let answer = self.decide_on_replica_or_fail(Failure::Timeout);
+                let charge_to_keep = None;
+                let charges = HandledCharges::new(self.asks.clone(), charge_to_keep);
+                link.roll_back_late_reply(number, link.request_id(number), Arc::new(charges));
+                answer
+            }
+        }
     }
 
     /// The recorded verdicts, if this node has already decided the check. Relaying it would then charge it twice.
@@ -271,19 +299,21 @@ impl DeferredCheck {
         Some(Answer::Verdicts(Some(decider), verdicts))
     }
 
-    /// Decides on the replica after a failed relay, or else reports the failure.
-    fn handle_relay_failure(&self, failure: Failure) -> Option<Answer> {
+    /// Answers after a failed relay. Decides on the replica if this node was asked as standby, and else reports
+    /// `failure`.
+    fn decide_on_replica_or_fail(&self, failure: Failure) -> Option<Answer> {
         let next = Disposition::after_relay(self.asked_as(), self.remote_owner().as_ref());
         if let Disposition::DecideOnCopy { degraded } = next {
-            // If the presumed owner does not hold the slots, another node is counting in them.
+            // `NotOwner` means that a third node holds the slots, and the replica lacks what that node counts.
             return self.decide_as_standby(degraded || failure == Failure::NotOwner);
         }
         Some(match failure {
             Failure::NotOwner => self.not_owner(),
-            // Even if nothing was late, `TooLate` is the reply that means "not charged, so fail over".
-            Failure::TooLate | Failure::BreakerOpen => Answer::Other(Reply::TooLate),
+            // The sender understands `TooLate` as "not charged, so fail over". That also fits a relay that was not
+            // sent.
+            Failure::TooLate | Failure::BreakerOpen => Answer::Failed(Reply::TooLate),
             // The other node may have charged it.
-            Failure::Timeout | Failure::ConnectionLost => Answer::Other(Reply::NoAnswer),
+            Failure::Timeout | Failure::ConnectionLost => Answer::Failed(Reply::NoAnswer),
         })
     }
 
@@ -310,13 +340,15 @@ impl DeferredCheck {
             Ok(Response::Verdicts(_, decider, verdicts)) if verdicts.len() == self.asks.len() => {
                 Ok(relayed_answer(link, sent.boot, decider, verdicts))
             }
-            // A faulty peer's response does not match the request. As after a timeout, it may have charged the check.
+            // The response does not match the request, so the peer is faulty. It may have charged the check, and
+            // `Timeout` is the failure that says so.
             Ok(Response::Verdicts(..) | Response::Counter(_)) => Err(Failure::Timeout),
             Ok(Response::Failed(failure)) => Err(failure),
             Err(_link_is_gone) => Err(Failure::ConnectionLost),
         }
     }
 
+    /// Decides on the replica. Returns `None` if the deadline has passed.
     fn decide_as_standby(&self, is_degraded: bool) -> Option<Answer> {
         let now = self.server.local.clock.now();
         if now >= self.deadline {
@@ -331,13 +363,14 @@ impl DeferredCheck {
         let (local, history, group) = (&self.server.local, &self.history.checks, self.group());
         let (arrival, mut verdicts) = (self.arrival(now), Verdicts::new());
         let decider = history.decide_as_standby(local, arrival, group, is_degraded, &mut verdicts);
-        Some(decider.map_or(Answer::Other(Reply::TooLate), |decider| {
+        Some(decider.map_or(Answer::Failed(Reply::TooLate), |decider| {
             Answer::Verdicts(Some(decider), verdicts)
         }))
     }
 }
 
-/// The answer for relayed verdicts. Without a `decider`, it names the link's peer, as owner, and that peer's `boot`.
+/// The answer that passes on a peer's verdicts. A peer that decided normally, as owner, sends no `decider`. The sender
+/// would then attribute the verdicts to this node, so name the peer and its `boot` (the run of its process).
 fn relayed_answer(
     link: &Link,
     boot: BootId,

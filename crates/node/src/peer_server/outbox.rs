@@ -1,6 +1,7 @@
 //! The responses to one stream's *deferred* checks, which wait for a handoff or a relay. The checks' tasks add them,
 //! and the stream's task writes them. A check reserves a [`Ticket`], capacity for one response, and holds it until the
-//! response is taken for writing. If no ticket is left, the check is rejected as too late and not charged.
+//! response is taken for writing. If no ticket is left, the check gets the reply `TooLate`, which tells the peer that
+//! nothing was charged and that it should fail over.
 
 use std::sync::Arc;
 
@@ -62,7 +63,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Waits for responses and moves them into `out`. Cancel safe.
+    /// Waits for responses and replaces the contents of `out` with them. Cancel safe.
     pub(super) async fn take(&self, out: &mut Vec<u8>) {
         loop {
             self.ready.notified().await;
@@ -72,6 +73,7 @@ impl Outbox {
             }
             out.clear();
             std::mem::swap(&mut unwritten.bytes, out);
+            // Dropping the tickets frees their capacity.
             unwritten.tickets = None;
             return;
         }

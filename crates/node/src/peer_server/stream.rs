@@ -28,7 +28,8 @@ use crate::{
     transport::frames::{FrameReader, FramesError, StreamError},
 };
 
-/// The frame version of operator queries, member statuses and operator state.
+/// The frame version of operator queries, member statuses and operator state. Only a frame of exactly this version can
+/// be one of those messages.
 const CONTROL_VERSION: u8 = MemberStatus::VERSION;
 
 #[derive(Debug)]
@@ -45,6 +46,7 @@ pub(super) struct Stream {
 /// What the stream carries from here on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StreamKind {
+    /// Further requests: the stream carries on as before.
     Requests,
     Replication,
     /// The *operator state* (what operators set at run time) that the peer lacks, given a digest of each part of it.
@@ -194,11 +196,12 @@ impl Stream {
         Frame { id, body, .. }: Frame<'_>,
         out: &mut Vec<u8>,
     ) -> Result<Option<StreamKind>, StreamError> {
-        if let Some(request) = Inspection::read(body)? {
+        if let Some(message) = Inspection::read(body)? {
+            // An `Inspection` is an operator's query or the response to one. Only queries belong on this stream.
             let unexpected = || StreamError::Malformed("a response to no question".to_owned());
             let response = server
                 .traffic
-                .respond(now, &request)
+                .respond(now, &message)
                 .ok_or_else(unexpected)?;
             frame::put_versioned(out, Inspection::VERSION, id, |it| response.put(it))?;
             return Ok(Some(StreamKind::Requests));
@@ -215,6 +218,7 @@ impl Stream {
                 Ok(Some(StreamKind::Requests))
             }
             Some(StateMessage::Pull(digests)) => Ok(Some(StreamKind::Pull(digests))),
+            // The other messages are responses to a `Pull`, which this node never sends on this stream.
             Some(_) => Err(StreamError::Malformed("a response to no pull".to_owned())),
             None => Ok(None),
         }
@@ -241,6 +245,7 @@ impl Stream {
             change: amend.change,
         };
         let arrival = batch.arrival(amend.sequence);
+        // Adjustments are never relayed, so they always belong to the history of this stream's own caller.
         let history = &self.checks.own_history().adjustments;
         Ok(history.apply_once(batch.server, arrival, &adjustment))
     }

@@ -56,11 +56,11 @@ impl CachedRefusal {
 
     /// Whether `other` should replace this refusal of the same key.
     ///
-    /// A live refusal yields only to one that covers at least the same costs for at least as long. Otherwise the later
-    /// request wins.
+    /// While this refusal is unexpired and has the same rule, `other` must cover at least the same costs for at least
+    /// as long. If this refusal has expired or the rule has changed, the later request wins.
     pub(super) fn is_superseded_by(&self, other: &Self) -> bool {
-        let is_live = self.rule == other.rule && other.round_trip.received_at < self.expires;
-        if is_live {
+        let still_applies = self.rule == other.rule && other.round_trip.received_at < self.expires;
+        if still_applies {
             other.cost <= self.cost && other.expires >= self.expires
         } else {
             other.round_trip.sent_at >= self.round_trip.sent_at
@@ -100,6 +100,7 @@ impl CachedRefusal {
     fn outcome_for_larger(&self, cost: Cost) -> Outcome {
         let capacity = self.rule.capacity();
         let is_banned = self.verdict.outcome == Outcome::Refuse(Reason::Banned);
+        // A limit of zero and a ban refuse every cost, so they keep their own reason.
         if cost.units() > capacity && capacity > 0 && !is_banned {
             return Outcome::Refuse(Reason::CostExceedsLimit);
         }
