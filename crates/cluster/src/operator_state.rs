@@ -81,7 +81,7 @@ struct StoredEntry {
     digest_before: u64,
 }
 
-/// The node that writes an entry. It orders writes that have the same time.
+/// The node that writes an entry. Writes with the same time are ordered by their authors.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Author<'a> {
@@ -123,7 +123,8 @@ impl Default for StateMap {
 }
 
 impl StateMap {
-    /// Writes a value at a Unix time. It replaces the entry that this node has, even if that is from a clock ahead.
+    /// Writes a value at a Unix time. The write always replaces the entry that this node has, even if a node with a
+    /// faster clock gave that entry a later time.
     pub fn write(
         &mut self,
         unix_ms: u64,
@@ -253,10 +254,10 @@ impl StateMap {
         let in_bucket = self.entries.range(ids_of(bucket)).map(|(_, stored)| stored);
         // If the bucket had the peer's digest just before some entry was stored, the peer lacks only that entry and
         // later ones. Otherwise it gets the whole bucket.
-        let first_missing = in_bucket
+        let stored_after_peers_digest = in_bucket
             .clone()
             .filter(|stored| stored.digest_before == digest);
-        let since = first_missing
+        let since = stored_after_peers_digest
             .map(|stored| stored.sequence)
             .max()
             .unwrap_or(0);

@@ -1,8 +1,8 @@
 //! The cluster-wide switches: kill (admit everything, count nothing) and shadow (enforce no refusal).
 //!
 //! Each switch is a last-writer-wins *register*: a value, a counter and the writer's name. The higher counter wins, and
-//! ties go to the greater node name. Nodes therefore converge however updates are reordered or duplicated. Concurrent
-//! writers are not told which of them won.
+//! ties go to the greater node name, and then to *on*. Nodes therefore converge however updates are reordered or
+//! duplicated. Concurrent writers are not told which of them won.
 //!
 //! The counter is a hybrid logical clock (Kulkarni and others, 2014): it is at least the Unix time of the write. A
 //! write on a newly started or partitioned node thus overrides earlier writes, as far as the nodes' clocks agree.

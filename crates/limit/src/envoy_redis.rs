@@ -21,7 +21,7 @@ use crate::{
 const SHOWN_ENTRIES: usize = 8;
 /// [`DirectCounter::describe`] shows this many bytes of each domain, key and value.
 const SHOWN_BYTES: usize = 64;
-/// A part of a Redis key with this many bytes may be a credential, whatever precedes it.
+/// A part of a Redis key with at least this many bytes may be a credential, whatever precedes it.
 const CREDENTIAL_BYTES: usize = 20;
 
 /// A counter and its current parameters. The window is part of its identity; the other parameters are not.

@@ -21,7 +21,7 @@
         clippy::cast_precision_loss,
         clippy::float_arithmetic,
         clippy::indexing_slicing,
-        reason = "a test may panic, and its build checks every operator"
+        reason = "a test may panic, and test builds check for overflow"
     )
 )]
 

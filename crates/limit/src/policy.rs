@@ -6,7 +6,7 @@
 //! A [`Limit`] is compiled once from its `spec`: the rule is validated, patterns are parsed and the fixed
 //! part of the key is hashed. A check therefore looks up only its policy by name.
 
-mod attribute_comparison;
+mod attribute_reader;
 mod compile;
 mod condition;
 pub(crate) mod cost;
@@ -51,10 +51,10 @@ pub const MAX_LIMITS_PER_POLICY: usize = 64;
 /// The kind of call, which determines whether a policy's concurrency limits apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum CallKind {
-    /// All except concurrency limits, whose permits the caller would never release.
+    /// A plain check. It skips concurrency limits, because the caller would never release their permits.
     #[default]
     Check,
-    /// All limits.
+    /// A call that also acquires permits, so that concurrency limits apply too.
     Acquire,
 }
 
@@ -223,8 +223,9 @@ impl Policy {
         Ok(())
     }
 
-    /// Whether it is an error that only concurrency limits match a plain check. A proxy cannot choose its requests, so
-    /// for a proxy it is an error only if the policy has no other limits.
+    /// Whether it is an error that only concurrency limits match a plain check. A reverse proxy sends a check for every
+    /// request that it receives, and cannot choose. For its checks, it is an error only if the policy has no other
+    /// limits.
     fn rejects_concurrency_only(&self, attributes: &Attributes<'_>) -> bool {
         !attributes.are_proxied() || self.limits.iter().all(|limit| limit.is_concurrency())
     }
@@ -247,7 +248,7 @@ impl Policy {
 /// All policies of a node. Immutable once built.
 #[derive(Debug, Default)]
 pub struct Policies {
-    /// A few comparisons of names cost a check less than one hash.
+    /// Not a hash map: there are few policies, and comparing a few names is faster than hashing one.
     policies: BTreeMap<String, Policy>,
 }
 

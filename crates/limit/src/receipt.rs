@@ -1,8 +1,8 @@
 //! Receipts, which record what a check charged, so that the client can refund or correct the charges later.
 //!
-//! A receipt is sealed with the cluster's key and returned as the check's id, so any node can act on it without having
-//! remembered the check. It is valid while a charge may still count, for at most one hour. The *entry node* is the node
-//! that received the check, and a *boot* is a number that identifies one run of a node's process.
+//! A receipt is sealed with the cluster's key and returned in the response's `id` field, so any node can act on it
+//! without having remembered the check. It is valid while a charge may still count, for at most one hour. The *entry
+//! node* is the node that received the check, and a *boot* is a number that identifies one run of a node's process.
 
 use smallvec::SmallVec;
 
@@ -53,6 +53,7 @@ impl ChargedAt {
             DecidedBy::Standby | DecidedBy::Fallback if decision.awaits_cost() => Some(Self::Owner),
             DecidedBy::Standby => Some(Self::Standby),
             DecidedBy::Fallback => Some(Self::Local),
+            // Neither a cached refusal nor the kill switch charges a counter.
             DecidedBy::Cached | DecidedBy::Switch => None,
         }
     }

@@ -35,7 +35,8 @@ impl ActualCosts {
     /// The actual cost of a limit; `None` if none is given for its source, or its cost is fixed.
     ///
     /// # Errors
-    /// [`ActionError::Nothing`] if only a part of a sum is given. A receipt does not record the other estimates.
+    /// [`ActionError::Nothing`] if the cost is a sum, such as `read+written`, and only some terms are given. A receipt
+    /// records only the estimated total, so the other terms cannot be filled in.
     pub fn cost_of(&self, source: &CostSource) -> Result<Option<Cost>, ActionError> {
         let actual = source.actual_cost(self.cost, &self.attributes);
         actual.map_err(|_partial| ActionError::Nothing {
@@ -43,7 +44,7 @@ impl ActualCosts {
         })
     }
 
-    /// The attribute for whose absence [`cost_of`](Self::cost_of) fails.
+    /// The first term of the sum that was not given, if [`cost_of`](Self::cost_of) fails.
     #[must_use]
     pub fn missing_term(&self, source: &CostSource) -> Option<String> {
         let actual = source.actual_cost(self.cost, &self.attributes);

@@ -25,7 +25,7 @@ pub use self::{
     headers::header_text,
 };
 
-/// The attribute that holds the second interpretation of a path that servers disagree about.
+/// The attribute that holds the second reading of a path that servers disagree about, such as `/a/b` for `/a%2Fb`.
 pub const AMBIGUOUS_PATH: &str = "ambiguous_path";
 /// The attributes that every request gets, whether or not a limit uses them.
 const STANDARD: [&str; 4] = ["ip", "method", "path", "host"];
@@ -82,7 +82,7 @@ impl AttributeRules {
         let first = |name: &str| Repeated::First.choose(field(name));
         let raw_target = first("path");
         let target = path::Target::split(raw_target.as_deref().unwrap_or_default());
-        // The values come from a client's request, so a bad one is not the fault of this function's caller.
+        // A proxy cannot choose what its clients send, so these attributes accept any value, however long or odd.
         let mut attributes = Attributes::proxied();
         if let Some(ip) = first("ip") {
             attributes.insert_proxied("ip", ip);
@@ -176,7 +176,7 @@ impl AttributeRules {
     }
 
     /// Whether both rules treat the case and the surrounding white space of an attribute's values alike.
-    pub(crate) fn folds_alike(&self, other: &Self, attribute: &str) -> bool {
+    pub(crate) fn has_same_case_and_trim(&self, other: &Self, attribute: &str) -> bool {
         let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, attribute));
         is_in(&self.ignore_case) == is_in(&other.ignore_case)
             && is_in(&self.trim) == is_in(&other.trim)
@@ -186,7 +186,7 @@ impl AttributeRules {
         if self.raw_path {
             return Cow::Borrowed(path::Target::split(target).path);
         }
-        path::normalize_target(target)
+        path::normalize_url_path(target)
     }
 
     fn query_parameter(&self, query: &str, name: &str) -> Option<Cow<'static, str>> {

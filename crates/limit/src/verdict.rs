@@ -73,7 +73,7 @@ pub enum Outcome {
 pub struct Verdict {
     /// Admitted or refused.
     pub outcome: Outcome,
-    /// Units used in the window that ends now, rounded up; may exceed the capacity after the limit was lowered.
+    /// Units that count against the limit now, rounded up; may exceed the capacity after the limit was lowered.
     pub used: u64,
     /// Units that still fit, `0 <= remaining <= capacity`.
     pub remaining: u64,
@@ -87,7 +87,7 @@ pub struct Verdict {
     pub delay: Nanos,
     /// The charge's position, which [`Store::adjust`](crate::Store::adjust) needs for a refund: a sliding
     /// window's slice, a fixed window's start, a log entry's instant, a bucket's cumulative charges or a
-    /// permit's number. Meaningless if nothing was charged.
+    /// permit's number. If nothing was charged, it can only mark that the client will report the cost later.
     pub charged_slice: u64,
 }
 

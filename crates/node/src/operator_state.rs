@@ -44,12 +44,12 @@ use crate::{
 /// The ids of the switches' entries in the map.
 const KILL_ID: u64 = 0;
 const SHADOW_ID: u64 = 1;
-/// The boot id in the version of every switch. Older releases drop the boot id, and a version must be the same after
-/// passing through them.
+/// An entry's version includes the *boot id*, which identifies one run of the node that wrote it. Older releases drop
+/// that id when they pass a switch on. Every switch therefore uses this id, so that its version survives the trip.
 const SWITCH_BOOT: u64 = 0;
 /// The longest that an acknowledgement waits for a peer to have the change.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most overrides that expire in one call, to keep it short. Checks ignore the others meanwhile.
+/// The most overrides that expire in one call, to keep it short. Checks ignore expired overrides that remain.
 const MAX_EXPIRED_AT_ONCE: usize = 2_000;
 
 #[derive(Debug)]
@@ -86,7 +86,8 @@ pub struct OverridesReport {
     pub overrides: usize,
     /// Those that do not fit this node's policies, and so do not apply.
     pub inactive: usize,
-    /// Those whose credential is compared differently since a reload, and so may no longer match.
+    /// Those whose *mask*, the stored hash of a credential, may no longer match, because a reload changed
+    /// `ignore_case` or `trim`.
     pub stale_masks: usize,
     /// Removed and expired overrides that the node remembers.
     pub tombstones: usize,
@@ -301,7 +302,8 @@ impl OperatorState {
         }
     }
 
-    /// Waits until the changes so far are on this node's disk, and until a peer has them if one is reachable.
+    /// Waits until the changes so far are on this node's disk. If a peer is reachable, it first waits up to
+    /// [`PEER_TIMEOUT`] for a peer to have them. That wait may time out without causing an error.
     pub(crate) async fn commit(&self) -> Result<(), OverrideError> {
         let sequence = self.current_sequence();
         let routes = self.context.routes.load_full();

@@ -10,7 +10,7 @@ use super::tiers::{ReservedShare, Tier, TierRules, Tiers};
 use crate::{
     calendar::Zone,
     policy::{
-        attribute_comparison::AttributeReader,
+        attribute_reader::AttributeReader,
         spec::{
             AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitOptions, LimitSpec,
             SetAsideSpec, SpecError, TierNumber,

@@ -8,7 +8,7 @@
 
 use super::{
     Pattern,
-    attribute_comparison::{AttributeReader, ValueKind},
+    attribute_reader::{AttributeReader, ValueKind},
     networks::{Networks, parse_network},
     route::{ROUTE, Routes},
 };
@@ -34,6 +34,7 @@ impl Condition {
         condition.routes = Routes::new(name, values, rules);
         let kind = condition.reader.kind;
         let patterns = &mut condition.patterns;
+        // `literal` took every value as exact. Move those with a wildcard to the patterns.
         for text in condition.exact.extract_if(.., |text| text.contains('*')) {
             patterns.push(Pattern::new(&text));
             match kind {
@@ -83,7 +84,8 @@ impl Condition {
         self.routes.as_ref()
     }
 
-    /// Whether the value matches, or the other interpretation of an ambiguous path does.
+    /// Whether the value matches under at least one reading. Some paths have two: `/a%2Fb` is `/a/b` to some servers.
+    /// Use this where a match makes a limit apply.
     pub(super) fn may_hold(&self, attributes: &Attributes<'_>) -> bool {
         let comparison = self.comparison(attributes);
         let reader = comparison.reader();
@@ -95,7 +97,7 @@ impl Condition {
                 .is_some_and(|path| comparison.accepts(&path))
     }
 
-    /// Whether the value matches however the server interprets it.
+    /// Whether the value matches however the server reads it. Use this where a match frees a check from a limit.
     pub(super) fn certainly_holds(&self, attributes: &Attributes<'_>) -> bool {
         let comparison = self.comparison(attributes);
         let reader = comparison.reader();
@@ -135,7 +137,7 @@ impl Condition {
     }
 
     /// Compares an address with the networks and patterns, and any other value with the exact values and patterns.
-    fn lists(&self, value: &str) -> bool {
+    fn matches_listed_value(&self, value: &str) -> bool {
         let matches = |text: &str| self.patterns.iter().any(|pattern| pattern.matches(text));
         if let Some(networks) = &self.networks
             && let Some(address) = parse_address(value.trim())
@@ -172,7 +174,7 @@ impl<'a> Comparison<'a> {
     #[inline]
     fn accepts(self, value: &str) -> bool {
         match self {
-            Self::AttributeWithValues(condition) => condition.lists(value),
+            Self::AttributeWithValues(condition) => condition.matches_listed_value(value),
             Self::PathWithTemplates(routes) => routes.accepts(value),
         }
     }

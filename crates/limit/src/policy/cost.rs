@@ -14,7 +14,8 @@ pub(super) struct CostTerms {
     /// The sum of the numbers.
     fixed: u64,
     pub(super) attributes: Vec<String>,
-    /// The whole text, if it is a sum. `+` is legal in a name, so an attribute of exactly this name replaces the sum.
+    /// The whole text, if it is a sum. `+` is legal in a name, so a check may have an attribute called `read+written`.
+    /// If it does, that attribute's value is the cost, and the terms are ignored.
     sum_as_name: Option<String>,
 }
 
@@ -99,6 +100,7 @@ impl CostTerms {
             Some(name) if term_of(name) != Term::Absent => (0, std::slice::from_ref(name)),
             Some(_) | None => (self.fixed, self.attributes.as_slice()),
         };
+        // Without attributes, even a fixed 0 is a value: the cost was written as "0".
         let has_fixed_term = fixed > 0 || names.is_empty();
         let mut total = has_fixed_term.then_some(fixed);
         let mut first_missing = None;
@@ -142,6 +144,7 @@ impl CostSource {
         if names.all(|name| reported(name) == Term::Absent) {
             return Ok(None);
         }
+        // `reported` never yields an invalid term, so this error cannot occur.
         let sum = terms
             .sum(reported)
             .map_err(|invalid| MissingTerm(invalid.attribute.to_owned()))?;

@@ -5,7 +5,19 @@
 //!
 //! - the *key*, a hash of the limit's identity and `user = alice`, from its [`KeyBuilder`];
 //! - the *rule* (the algorithm and its numbers) from its [`RuleSelector`], here 600 for the *tier* `pro`;
-//! - the *cost*, which is the check's own unless the limit has [`CostTerms`].
+//! - the *cost*, which is the check's own unless the limit has [`CostTerms`], such as `read+written`.
+//!
+//! A limit is *configured* in the policy file, sent *inline* with a check, or *internal* to the node. A configured
+//! limit is *optional* unless the file marks it as `required`. This matters when a check's attributes are incomplete:
+//!
+//! | The check | Optional limit | Any other limit |
+//! | --- | --- | --- |
+//! | lacks an attribute of the key | is skipped | error |
+//! | has no value for any term of the cost | is skipped, or [costs zero](Limit::apply_with) | error |
+//! | has a value for only some terms of the cost | charges those terms | error |
+//! | has an invalid value, such as a cost of `abc` | error, with [one exception](Limit::on_invalid_value) | error |
+//!
+//! A skipped limit neither counts nor refuses the check. The skip is recorded in the limit's metrics, its [`Tally`].
 
 mod inspection;
 mod key;
@@ -27,7 +39,7 @@ use crate::{
         CheckError, Tally,
         compile::{compile_refusal_ban, validate_key, validate_name},
         cost::{CostTerms, MissingCost},
-        matching::{Mismatch, Selector},
+        matching::{Matcher, Mismatch},
         spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
         tiers::{TierRules, Tiers},
     },
@@ -43,6 +55,7 @@ use crate::{
 pub struct Limit {
     shared: Arc<Shared>,
     policy: Arc<str>,
+    /// Chooses the rule for each check.
     rules: RuleSelector,
     cost: CostSource,
     counted: Counted,
@@ -59,12 +72,12 @@ struct Shared {
     name: String,
     origin: Origin,
     on_missing: OnMissing,
-    /// The `match`, `except` and `absent` conditions.
-    selector: Selector,
-    key: KeyBuilder,
+    /// Decides which checks the limit applies to, by its `match`, `except` and `absent` conditions.
+    matcher: Matcher,
+    key_builder: KeyBuilder,
     /// `None` if the limit charges the check's own cost.
     cost_terms: Option<CostTerms>,
-    /// The rule of the counter of refusals, if they lead to a ban.
+    /// Set if repeated refusals ban a key. The refusals are counted in a second counter, which has this rule.
     refusal_ban_rule: Option<Rule>,
     /// A hash of all settings, by which nodes notice that their policy files differ.
     fingerprint: u64,
@@ -121,6 +134,7 @@ impl Limit {
     /// # Errors
     /// [`SpecError`] names the first field that is wrong.
     pub fn inline(spec: LimitSpec, hash_key: &HashKey) -> Result<Self, SpecError> {
+        // An inline limit is compiled like an internal one. Only its empty policy name tells the two apart.
         Self::internal("", spec, hash_key)
     }
 
@@ -131,7 +145,7 @@ impl Limit {
     /// [`SpecError`] names the first field that is wrong.
     pub fn internal(policy: &str, spec: LimitSpec, hash_key: &HashKey) -> Result<Self, SpecError> {
         let options = LimitOptions::default();
-        Self::compile(policy, Origin::Inline, spec, options, hash_key)
+        Self::compile(policy, Origin::InlineOrInternal, spec, options, hash_key)
     }
 
     fn compile(
@@ -146,40 +160,37 @@ impl Limit {
         let rules = RuleSelector::compile(&spec, &options)?;
         let refusal_ban_rule = compile_refusal_ban(&rules.tiers, &options)?;
         let fingerprint = fingerprint_of(&spec, &options);
-        let selector = Selector::new(&spec, &options);
+        let matcher = Matcher::new(&spec, &options);
         let on_missing = match origin {
             Origin::Configured if spec.required => OnMissing::RejectAsRequired,
             Origin::Configured => OnMissing::Skip,
-            Origin::Inline => OnMissing::RejectAsEmptyKey,
+            Origin::InlineOrInternal => OnMissing::RejectAsEmptyKey,
         };
         let description = match origin {
             Origin::Configured => LimitDescription::new(&spec, &options, hash_key),
-            Origin::Inline => LimitDescription::default(),
+            Origin::InlineOrInternal => LimitDescription::default(),
         };
         let identity = LimitIdentity {
             origin,
             policy,
             name: &spec.name,
             // All tiers have the same algorithm and window.
-            algorithm: rules
-                .tiers
-                .representative()
-                .map(|tier| &tier.full.algorithm),
+            algorithm: rules.representative().map(|rule| &rule.algorithm),
         };
         let key_settings = KeySettings {
             names: spec.key,
-            routes: selector.routes(),
+            routes: matcher.routes(),
             ipv4_prefix: options.ipv4_prefix.unwrap_or(32),
             ipv6_prefix: spec.ipv6_prefix,
             attribute_rules: options.rules,
         };
-        let key = KeyBuilder::new(&identity, key_settings, hash_key);
+        let key_builder = KeyBuilder::new(&identity, key_settings, hash_key);
         let shared = Shared {
             name: spec.name,
             origin,
             on_missing,
-            selector,
-            key,
+            matcher,
+            key_builder,
             cost_terms: CostTerms::of(&spec.cost),
             refusal_ban_rule,
             fingerprint,
@@ -221,7 +232,7 @@ impl Limit {
     /// Whether it came with a check.
     #[must_use]
     pub fn is_inline(&self) -> bool {
-        self.shared.origin == Origin::Inline && self.policy.is_empty()
+        self.shared.origin == Origin::InlineOrInternal && self.policy.is_empty()
     }
 
     /// Whether a check that it matches is exempt from the whole policy.
@@ -230,15 +241,15 @@ impl Limit {
         matches!(self.rules.tiers, Tiers::Exempt)
     }
 
-    /// The attributes that it counts by.
+    /// The names of the attributes that it counts by, such as `user`.
     #[must_use]
     pub fn key(&self) -> &[String] {
-        self.shared.key.names()
+        self.shared.key_builder.names()
     }
 
     /// The attributes that it uses, in arbitrary order and possibly repeated.
     pub fn attributes(&self) -> impl Iterator<Item = &str> {
-        let matched = self.shared.selector.attributes();
+        let matched = self.shared.matcher.attributes();
         matched
             .chain(self.rules.attributes())
             .chain(self.cost_attributes())
@@ -254,7 +265,7 @@ impl Limit {
             .map(String::as_str)
     }
 
-    /// The attributes that must hold whole numbers: those of its cost, limit and burst.
+    /// The attributes that must hold whole numbers: those from which a check supplies its cost, limit or burst.
     pub fn numeric_attributes(&self) -> impl Iterator<Item = &str> {
         let per_check = self.rules.per_check.iter();
         self.cost_attributes()
@@ -267,13 +278,14 @@ impl Limit {
         self.shared.refusal_ban_rule.is_some()
     }
 
-    /// The rule of the default tier, or of the largest tier if the default is unlimited. `None` if every tier is unlimited.
+    /// The rule that describes the limit outside a check: that of the default tier, or of the largest tier if the
+    /// default is unlimited. `None` if every tier is unlimited.
     #[must_use]
     pub fn representative_rule(&self) -> Option<&Rule> {
-        self.rules.tiers.representative().map(|tier| &tier.full)
+        self.rules.representative()
     }
 
-    /// Whether it is a concurrency limit, which plain checks skip.
+    /// Whether it is a concurrency limit, which applies only to calls that acquire permits.
     #[must_use]
     pub fn is_concurrency(&self) -> bool {
         let rule = self.representative_rule();
@@ -292,7 +304,7 @@ impl Limit {
         self.counted
     }
 
-    /// What to do when neither owner nor standby responds.
+    /// What to do when neither the node that owns a counter nor its standby responds.
     #[must_use]
     pub const fn fallback(&self) -> Fallback {
         self.fallback
@@ -305,15 +317,15 @@ impl Limit {
     }
 
     pub(super) fn attribute_rules(&self) -> &Arc<AttributeRules> {
-        self.shared.key.attribute_rules()
+        self.shared.key_builder.attribute_rules()
     }
 
     pub(super) fn key_builder(&self) -> &KeyBuilder {
-        &self.shared.key
+        &self.shared.key_builder
     }
 
     pub(super) fn route_templates(&self) -> impl Iterator<Item = &str> {
-        self.shared.selector.route_templates()
+        self.shared.matcher.route_templates()
     }
 
     pub(super) fn fingerprint(&self) -> u64 {
@@ -326,10 +338,10 @@ impl Limit {
         &self.tally
     }
 
-    /// A hash of the settings that select a check's counter. A new limit with the same id keeps the counts.
+    /// Identifies the limit's whole set of counters. If a reload leaves this id unchanged, the limit keeps its counts.
     #[must_use]
     pub fn counters_id(&self) -> u64 {
-        self.shared.key.counters_id()
+        self.shared.key_builder.counters_id()
     }
 }
 
@@ -350,17 +362,19 @@ impl Limit {
     /// Why the limit does not select these attributes; `None` if it does.
     #[must_use]
     pub fn explain_mismatch(&self, attributes: &Attributes<'_>) -> Option<Mismatch<'_>> {
-        self.shared.selector.mismatch(attributes)
+        self.shared.matcher.mismatch(attributes)
     }
 
     /// Whether a check has an attribute, or the limit can derive it from the path.
     #[must_use]
     pub fn has_attribute(&self, name: &str, attributes: &Attributes<'_>) -> bool {
-        attributes.value(name).is_some() || self.shared.selector.can_derive(name, attributes)
+        attributes.value(name).is_some() || self.shared.matcher.can_derive(name, attributes)
     }
 
-    /// Whether the check states a cost for this limit: its own cost if the limit charges that, or
-    /// else at least one of the limit's cost attributes. False if the limit's cost is a fixed number.
+    /// Whether the check gives an estimate of its cost on this limit, which the client may correct afterwards.
+    ///
+    /// The estimate is the check's own cost if the limit charges that. Otherwise the check must have at least one of
+    /// the limit's cost attributes. A cost that is a fixed number is not an estimate.
     #[must_use]
     pub fn has_estimate(&self, attributes: &Attributes<'_>) -> bool {
         self.shared.cost_terms.is_none()
@@ -373,30 +387,33 @@ impl Limit {
     /// the policy's attribute rules.
     #[must_use]
     pub fn counted_value<'v>(&self, attribute: &str, value: &'v str) -> Cow<'v, str> {
-        self.shared.key.canonicalize(attribute, value)
+        self.shared.key_builder.canonicalize(attribute, value)
     }
 
-    /// The names and values that identify the counter of these attributes.
+    /// The key in readable form: the names and values that [`key_of`](Self::key_of) hashes.
     pub fn counted_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
-        self.shared.key.values(attributes)
+        self.shared.key_builder.values(attributes)
     }
 
     /// [`counted_key`](Self::counted_key) for reports: credentials are masked.
     pub fn display_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
-        self.shared.key.masked_values(attributes)
+        self.shared.key_builder.masked_values(attributes)
     }
 
+    /// The redacted form in which reports show a credential.
     pub(crate) fn mask(&self, secret: &str) -> String {
-        self.shared.key.mask(secret)
+        self.shared.key_builder.mask(secret)
     }
 
-    /// The rule for these attributes; `None` if their tier is unlimited. If an attribute that the rule is taken from
-    /// is invalid, this is the tier's rule, and [`apply`](Self::apply) fails.
+    /// The rule for these attributes; `None` if their tier is unlimited.
+    ///
+    /// A check may supply some of the rule's numbers in its attributes. If such a value is invalid, this returns the
+    /// rule as configured, whereas [`apply`](Self::apply) fails.
     #[must_use]
     pub fn rule_of(&self, attributes: &Attributes<'_>) -> Option<Rule> {
-        let tier = self.rules.tiers.rules(attributes)?;
-        let rule = self.rules.rule_in_tier(tier, attributes);
-        Some(rule.unwrap_or_else(|_invalid| self.rules.rule_for_caller(tier, attributes)))
+        let tier = self.rules.tiers.select(attributes)?;
+        let rule = self.rules.rule_for_check(tier, attributes);
+        Some(rule.unwrap_or_else(|_invalid| self.rules.configured_rule(tier, attributes)))
     }
 
     /// The key, rule and cost of a check. `None` if its tier is unlimited, or if a needed attribute is
@@ -412,7 +429,8 @@ impl Limit {
         self.apply_with(attributes, cost, MissingCost::SkipLimit)
     }
 
-    /// As [`apply`](Self::apply), with a choice for a check that has none of the limit's cost attributes.
+    /// As [`apply`](Self::apply). `missing_cost` says what an optional limit does if no term of its cost has a value.
+    /// Charging zero is for a client that will report the actual cost later.
     #[inline]
     pub(super) fn apply_with(
         &self,
@@ -420,20 +438,17 @@ impl Limit {
         check_cost: Cost,
         missing_cost: MissingCost,
     ) -> Result<Option<CounterSelection>, CheckError> {
-        let Some(tier) = self.rules.tiers.rules(attributes) else {
+        let Some(tier) = self.rules.tiers.select(attributes) else {
             return Ok(None);
         };
         let Some(key) = self.key_of(attributes)? else {
             return Ok(None);
         };
-        let rule = match self.rules.rule_in_tier(tier, attributes) {
+        let rule = match self.rules.rule_for_check(tier, attributes) {
             Ok(rule) => rule,
             Err(invalid) => {
-                return self.on_invalid_value(
-                    invalid.in_limit(self.name()).into(),
-                    tier,
-                    attributes,
-                );
+                let error = invalid.in_limit(self.name()).into();
+                return self.on_invalid_value(error, tier, attributes);
             }
         };
         let Some(terms) = &self.shared.cost_terms else {
@@ -445,6 +460,7 @@ impl Limit {
         };
         match self.cost_of(terms, attributes, missing_cost) {
             Ok(cost) => Ok(cost.map(|cost| CounterSelection { key, rule, cost })),
+            // This includes a missing term of a limit that is not optional, which stays an error.
             Err(error) => self.on_invalid_value(error, tier, attributes),
         }
     }
@@ -454,13 +470,17 @@ impl Limit {
     /// # Errors
     /// [`CheckError::Required`] or [`CheckError::EmptyKey`] if the missing attribute is the caller's fault.
     pub fn key_of(&self, attributes: &Attributes<'_>) -> Result<Option<KeyHash>, CheckError> {
-        match self.shared.key.hash(attributes) {
+        match self.shared.key_builder.hash(attributes) {
             Ok(key) => Ok(Some(key)),
             Err(missing) => self.skip_or_reject(missing.name),
         }
     }
 
-    /// What to apply as a [`Change::Failure`](crate::Change::Failure), if this verdict counts towards a ban.
+    /// The charge that counts a refusal towards a ban of `key`. The caller applies it to the store as a
+    /// [`Change::Failure`](crate::Change::Failure).
+    ///
+    /// `None` if the limit does not ban for refusals, or the check was admitted. A refusal also does not count if the
+    /// key is banned already, or if no node could decide the check.
     #[must_use]
     pub fn refusal_to_count(&self, key: KeyHash, verdict: &Verdict) -> Option<Ask> {
         let rule = self.shared.refusal_ban_rule?;
@@ -477,7 +497,7 @@ impl Limit {
         })
     }
 
-    /// Adds up the cost's terms. If only some are absent, an optional limit counts them as zero.
+    /// Adds up the terms of the cost, as the table at the top of this file says. `None` if the limit is skipped.
     fn cost_of(
         &self,
         terms: &CostTerms,
@@ -490,15 +510,22 @@ impl Limit {
                 limit: self.shared.name.clone(),
                 attribute: invalid.attribute.to_owned(),
             })?;
+        // `sum.cost` adds up the terms that have a value. It is `None` if no term has one.
         let cost = match missing_cost {
             MissingCost::SkipLimit => sum.cost,
             MissingCost::ChargeZero => sum.cost.or(Some(Cost::ZERO)),
         };
-        let is_optional = self.shared.on_missing == OnMissing::Skip;
-        match sum.first_missing {
-            Some(attribute) if cost.is_none() || !is_optional => self.skip_or_reject(attribute),
-            Some(_) | None => Ok(cost),
+        let Some(missing_attribute) = sum.first_missing else {
+            return Ok(cost);
+        };
+        if self.is_optional() && cost.is_some() {
+            return Ok(cost);
         }
+        self.skip_or_reject(missing_attribute)
+    }
+
+    fn is_optional(&self) -> bool {
+        self.shared.on_missing == OnMissing::Skip
     }
 
     /// Handles a missing attribute: tallies the check as skipped and returns `None`, or fails it.
@@ -518,16 +545,18 @@ impl Limit {
         }
     }
 
-    /// Fails the check, which makes a reverse proxy refuse the end user's request. An optional limit in shadow mode
-    /// only observes traffic, so it tallies a proxy's check as skipped instead.
+    /// Handles an invalid value: returns `error`, except in one case.
+    ///
+    /// A reverse proxy may send a check for each request that it receives. If that check fails, the proxy refuses the
+    /// end user's request. A limit in *shadow mode* is meant to observe traffic without refusing any. So if such a
+    /// limit is optional, it is skipped for a proxy's check instead.
     fn on_invalid_value(
         &self,
         error: CheckError,
         tier: &TierRules,
         attributes: &Attributes<'_>,
     ) -> Result<Option<CounterSelection>, CheckError> {
-        let only_observes = !tier.full.is_enforced() && self.shared.on_missing == OnMissing::Skip;
-        if only_observes && attributes.are_proxied() {
+        if tier.is_shadow() && self.is_optional() && attributes.are_proxied() {
             self.tally.skip();
             return Ok(None);
         }

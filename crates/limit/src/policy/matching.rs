@@ -2,7 +2,7 @@
 //!
 //! ```toml
 //! match = { path = "/api/*" }         # every condition must hold
-//! except = [{ path = "/api/help/*" }] # no table may hold in full
+//! except = [{ path = "/api/help/*" }] # an entry excludes a check if all its conditions hold
 //! absent = ["header.authorization"]   # each attribute must be missing
 //! ```
 //!
@@ -16,7 +16,7 @@
 //! | exemption | never | always |
 
 use super::{
-    attribute_comparison::AttributeReader,
+    attribute_reader::AttributeReader,
     condition::Condition,
     route::{ROUTE, Routes},
 };
@@ -50,7 +50,7 @@ pub enum MismatchCause {
 
 /// The `match`, `except` and `absent` conditions of one limit.
 #[derive(Debug)]
-pub(super) struct Selector {
+pub(super) struct Matcher {
     matches: Vec<Condition>,
     except: Vec<Vec<Condition>>,
     absent: Vec<AttributeReader>,
@@ -64,7 +64,7 @@ enum Effect {
     Exempt,
 }
 
-impl Selector {
+impl Matcher {
     pub(super) fn new(spec: &LimitSpec, options: &LimitOptions) -> Self {
         let rules = &*options.rules;
         let compile_table = |table: &Vec<(String, Vec<String>)>| {

@@ -2,8 +2,8 @@
 //!
 //! An override either gives a limit another number, for one key or for all, or is a *block*, which refuses every check
 //! with certain attributes. This file defines the types. `compile` turns an operator's [`OverrideSpec`] into an
-//! [`Override`], `validation` and `mistakes` test it against the policies, and an [`OverrideIndex`] applies it to
-//! checks.
+//! [`Override`], and `validation` tests whether the policies allow it. `mistakes` looks for values that the operator
+//! probably mistyped. An [`OverrideIndex`] applies overrides to checks.
 //!
 //! Invariants:
 //! - An override's id depends only on its *target*: its policy, limit and attributes. A second override of the same
@@ -41,7 +41,7 @@ pub const MAX_OVERRIDES: usize = 200_000;
 pub struct OverrideId(u64);
 
 impl OverrideId {
-    /// No override has a lower number. The lower ones identify other operator state.
+    /// No override has a lower number. The lower ones identify the cluster's switches, such as the kill switch.
     pub const FIRST: u64 = 256;
 
     /// The id with this number.
@@ -126,7 +126,8 @@ impl Override {
         self.policy.as_deref().is_none_or(|it| it == policy)
     }
 
-    /// Its policy, or all policies. Of policies with equal attribute rules, only the first is returned.
+    /// Its policy, or all policies for a block that names none. Policies with equal attribute rules treat a block
+    /// alike, so only the first of them is returned.
     fn distinct_policies<'p>(&self, policies: &'p Policies) -> Result<Vec<&'p Policy>, SpecError> {
         if let Some(name) = &self.policy {
             let policy = policies.policy(name).ok_or_else(|| {

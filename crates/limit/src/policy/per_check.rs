@@ -5,7 +5,7 @@
 //! change.
 
 use super::{
-    attribute_comparison::AttributeReader,
+    attribute_reader::AttributeReader,
     compile::{
         compile_algorithm, compile_token_bucket, compile_zone, validate_tiers, validate_units,
     },
@@ -31,10 +31,11 @@ pub(super) struct PerCheckRule {
     burst_tiers: Option<TierMap<u64>>,
     /// The configured `burst` of a token bucket or `queue` of a leaky bucket; `None` if it follows the limit.
     bucket_size: Option<u64>,
-    start_from: Option<String>,
+    starts_from: Option<String>,
     default_start: PeriodStart,
-    /// The largest capacity that any check can get. Each rule carries it as its [`Rule::ceiling`], so that a check with
-    /// a small capacity does not cut off the usage that a larger one has left in the same bucket.
+    /// The largest capacity that a check can ask for; 0 if checks cannot change it. Each rule's [`Rule::ceiling`] is at
+    /// least this, so that a check with a small capacity does not erase usage that a larger one left in the same
+    /// bucket.
     ceiling: u64,
 }
 
@@ -68,7 +69,8 @@ impl PerCheckRule {
         let largest_capacity = largest_by_limit.max(bursts.largest);
         let has_one_rate =
             options.limit_from.is_none() && matches!(spec.limit, LimitNumber::One(_));
-        // If the size does not follow the limit, checks with different rates can have the same capacity.
+        // If the size does not follow the limit, checks with different rates can have the same capacity. A bucket would
+        // mistake a change between those rates for an edit of the limit, unless its ceiling is above that capacity.
         let ceiling = if bucket_size.is_some() && !has_one_rate {
             ceiling_for_several_rates(largest_capacity)
         } else {
@@ -79,7 +81,7 @@ impl PerCheckRule {
             burst_from: options.burst_from.clone(),
             burst_tiers: bursts.tiers,
             bucket_size,
-            start_from: options.starts_from.clone(),
+            starts_from: options.starts_from.clone(),
             default_start,
             ceiling,
         })))
@@ -94,7 +96,7 @@ impl PerCheckRule {
     pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {
         self.numeric_attributes()
             .chain(self.burst_tiers.as_ref().map(TierMap::attribute))
-            .chain(self.start_from.as_deref())
+            .chain(self.starts_from.as_deref())
     }
 
     /// The `configured` rule with the values that a check states.
@@ -154,7 +156,7 @@ impl PerCheckRule {
         unit: CalendarUnit,
         zone: Zone,
     ) -> Result<PeriodStart, InvalidValue<'_>> {
-        if let Some(attribute) = &self.start_from
+        if let Some(attribute) = &self.starts_from
             && let Some(text) = attributes.value(attribute)
         {
             let invalid = |expected| InvalidValue {

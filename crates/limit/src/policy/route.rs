@@ -5,7 +5,7 @@
 //!
 //! A limit can also count by a template: by `route`, the template that matched, or by a parameter, as in `route.id`.
 
-use super::attribute_comparison::AttributeReader;
+use super::attribute_reader::AttributeReader;
 use crate::request::{AttributeRules, Attributes};
 
 /// The attribute whose values are templates.
@@ -99,10 +99,12 @@ impl Routes {
     /// 3. The path as a lenient server reads it: `/users%2F7` matches only as `/users/7`.
     pub(super) fn derive(&self, attribute: &str, attributes: &Attributes<'_>) -> Option<String> {
         let wanted = RouteAttribute::parse(attribute)?;
-        let resolved = self.path.raw_key_value(attributes)?;
+        let resolved = self.path.value_for_key(attributes)?;
+        let as_given = || self.path.canonical_value(attributes);
+        let lenient = || self.path.alternative_path(attributes);
         self.derive_from_path(wanted, &self.path.canonicalize(&resolved))
-            .or_else(|| self.derive_from_path(wanted, &self.path.canonical_value(attributes)?))
-            .or_else(|| self.derive_from_path(wanted, &self.path.alternative_path(attributes)?))
+            .or_else(|| self.derive_from_path(wanted, &as_given()?))
+            .or_else(|| self.derive_from_path(wanted, &lenient()?))
     }
 
     fn derive_from_path(&self, wanted: RouteAttribute<'_>, path: &str) -> Option<String> {
@@ -115,7 +117,7 @@ impl Routes {
 }
 
 impl Template {
-    /// `starred` is one spelling of the [`StarredTemplate`] of `text`, and `names` are its names.
+    /// For the `text` `/users/{id}`, `starred` is `/users/*`. `names` has the parameter's name, if any, for each star.
     fn new(text: &str, starred: &str, names: &[Option<&str>]) -> Self {
         let mut names = names.iter();
         let mut parts = starred.split('/').peekable();

@@ -1,9 +1,18 @@
-//! Tiers: selects a limit's rule by the value of an attribute, such as 60 for `plan = free` and 600 for `plan = pro`.
+//! Selects a limit's rule (its algorithm and numbers) by the value of an attribute.
 //!
-//! An address selects the tier of the longest network prefix that contains it, and any other value the tier with an
-//! equal value. A missing or unlisted value gets the default tier.
+//! Say a limit allows 60 a minute for `plan = free` and 600 for `plan = pro`. Each of these is a *tier*. A tier may
+//! also be unlimited. A check whose value is missing or not listed gets the default tier.
 //!
-//! The tier is not part of the key. Checks of different tiers may share a counter, and each is decided by its own rule.
+//! - An IP address selects the tier with the longest network prefix that contains it.
+//! - Any other value selects the tier with an equal value.
+//! - A path is *ambiguous* if servers read it in two ways, as they read `/a%2Fb` as either one segment or `/a/b`. Such
+//!   a path selects a tier by either reading. But if that tier is unlimited, the check gets the default tier instead.
+//!
+//! The tier does not select the counter. A user who moves from `pro` to `free` keeps the same counter, and only the
+//! rule changes. For token and leaky buckets, this requires all tiers to agree on a [ceiling](common_ceiling).
+//!
+//! A limit may also reserve a share of its capacity for listed callers. Each tier therefore has [two rules](TierRules):
+//! one for those callers, and one for all others.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,7 +20,7 @@ use ipnet::IpNet;
 
 use crate::{
     policy::{
-        attribute_comparison::{AttributeReader, ValueKind},
+        attribute_reader::{AttributeReader, ValueKind},
         parse_network,
     },
     request::{Attributes, parse_address},
@@ -28,7 +37,7 @@ pub(super) enum Tiers {
     ByAttribute {
         listed: TierMap<Tier>,
         default: Tier,
-        /// The limited tier that admits most, among the listed ones.
+        /// The listed tier with the highest rate, not counting unlimited tiers.
         largest: Option<Box<TierRules>>,
     },
     /// No rules: a matching check is exempt from the whole policy.
@@ -64,15 +73,15 @@ impl Tiers {
         }
     }
 
-    /// The rules for a check; `None` if its tier is unlimited.
-    pub(super) fn rules(&self, attributes: &Attributes<'_>) -> Option<&TierRules> {
+    /// The rules of the check's tier; `None` if that tier is unlimited.
+    pub(super) fn select(&self, attributes: &Attributes<'_>) -> Option<&TierRules> {
         match self {
             Self::One(rules) => Some(rules),
             Self::ByAttribute {
                 listed, default, ..
             } => match listed.find(attributes) {
                 Some(Tier::Limited(rules)) => Some(rules),
-                // Servers disagree about a path such as `/a%2F..%2Fb`, so it never selects an unlimited tier.
+                // With an ambiguous path, a client could claim an unlimited tier and be served a limited resource.
                 Some(Tier::Unlimited) if !listed.reader.is_ambiguous_path(attributes) => None,
                 Some(Tier::Unlimited) | None => default.rules(),
             },
@@ -100,10 +109,14 @@ impl Tiers {
     }
 }
 
-/// The [`Rule::ceiling`], or most that a bucket may hold, for rules that can charge the same bucket. It is their
-/// largest capacity, so that a small tier does not cut off the usage of a large one.
+/// The *ceiling* of all these rules, which is the level at which a bucket's usage is capped when its limit is lowered.
+///
+/// A bucket remembers the ceiling of its last charge, and takes a lower one to mean that the limit was lowered. If
+/// `free` had a ceiling of 60 and `pro` one of 600, a single check as `free` would cut a usage of 600 down to 60. So
+/// all tiers get the largest capacity as their ceiling, or [one unit more](ceiling_for_several_rates).
 fn common_ceiling<'a>(rules: impl Iterator<Item = &'a Rule> + Clone) -> u64 {
     let largest = rules.clone().map(Rule::capacity).max().unwrap_or(0);
+    // The extra unit only serves to put capacities below the ceiling. Those of the smaller tiers are below it anyway.
     let largest_rules = rules.filter(|rule| rule.capacity() == largest);
     let rates = largest_rules.map(|rule| rule.algorithm.units_per_window());
     let has_one_rate = rates.clone().min() == rates.max();
@@ -114,8 +127,17 @@ fn common_ceiling<'a>(rules: impl Iterator<Item = &'a Rule> + Clone) -> u64 {
     }
 }
 
-/// The [`Rule::ceiling`] of a bucket whose tiers have this capacity at different rates. The extra unit lets the bucket
-/// tell a switch of tiers from an edited limit.
+/// The ceiling for tiers that have the same, largest `capacity` but different rates. It is one more than that capacity.
+///
+/// When a check's rate differs from that of the last charge, a bucket must work out why:
+///
+/// - If the last charge's capacity equals the ceiling, the bucket assumes that an operator edited the limit. It drains
+///   the existing usage at the new rate.
+/// - If that capacity is below the ceiling, the bucket assumes that the caller switched tiers. It drains the existing
+///   usage at the slower rate, so that switching gains nothing.
+///
+/// Say `free` and `pro` both have a burst of 100. With a ceiling of 100, a switch between them would pass for an edit.
+/// With a ceiling of 101, it is recognised as a switch.
 pub(super) fn ceiling_for_several_rates(capacity: u64) -> u64 {
     capacity.saturating_add(1).min(MAX_UNITS)
 }
@@ -137,18 +159,18 @@ impl Tier {
     const fn set_ceiling(&mut self, ceiling: u64) {
         if let Self::Limited(rules) = self {
             rules.full.ceiling = ceiling;
-            rules.without_reserve.ceiling = ceiling;
+            rules.restricted.ceiling = ceiling;
         }
     }
 }
 
-/// The rules of one tier. They differ only if the limit has a [`ReservedShare`].
+/// The two rules of one tier. The two are equal unless the limit has a [`ReservedShare`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TierRules {
-    /// For the checks that may use the whole capacity.
+    /// For the listed callers, who may use the whole capacity.
     pub(super) full: Rule,
-    /// For the checks that may not use the reserved share.
-    pub(super) without_reserve: Rule,
+    /// For all other callers. Its `set_aside` field holds the reserved units, which these callers must leave free.
+    pub(super) restricted: Rule,
 }
 
 impl TierRules {
@@ -156,8 +178,13 @@ impl TierRules {
         let set_aside = reserved.map_or(0, |share| share.units_of(full.capacity()));
         Self {
             full,
-            without_reserve: Rule { set_aside, ..full },
+            restricted: Rule { set_aside, ..full },
         }
+    }
+
+    /// Whether the limit is in shadow mode, in which it counts checks but refuses none.
+    pub(super) fn is_shadow(&self) -> bool {
+        !self.full.is_enforced()
     }
 }
 
@@ -170,7 +197,7 @@ pub(super) struct ReservedShare {
 impl ReservedShare {
     pub(super) const MILLION: u64 = 1_000_000;
 
-    /// Rounds up to whole units.
+    /// The reserved part of `capacity`, rounded up to whole units.
     fn units_of(self, capacity: u64) -> u64 {
         let product = u128::from(capacity).saturating_mul(self.millionths.into());
         let units = u64::try_from(product.div_ceil(Self::MILLION.into())).unwrap_or(u64::MAX);
@@ -206,7 +233,8 @@ impl<T: Copy> TierMap<T> {
                     .or_default()
                     .insert(network, tier);
             }
-            // The tier `Example.org` of a host matches both that spelling and `example.org`.
+            // The tier `Example.org` of a host matches both that spelling and the normalised `example.org`. If another
+            // tier is written `example.org`, that tier keeps its own spelling.
             let spellings = reader.spellings(&value);
             by_value.insert(spellings.written, tier);
             by_value.entry(spellings.normalized).or_insert(tier);
@@ -227,7 +255,7 @@ impl<T: Copy> TierMap<T> {
         &self.reader.name
     }
 
-    /// `None` if the check's value is missing or not listed. A path that servers read in two ways matches by either.
+    /// The entry for the check's value; `None` if that value is missing or not listed.
     #[inline]
     pub(super) fn find(&self, attributes: &Attributes<'_>) -> Option<&T> {
         let value = self.reader.canonical_value(attributes)?;
@@ -240,6 +268,7 @@ impl<T: Copy> TierMap<T> {
             });
         }
         self.by_value.get(&*value).or_else(|| {
+            // An ambiguous path may be listed under its other reading.
             let alternative = self.reader.alternative_path(attributes)?;
             self.by_value.get(&*alternative)
         })

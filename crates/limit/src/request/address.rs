@@ -58,6 +58,7 @@ fn network(address: Ipv6Addr, prefix: u8) -> Ipv6Addr {
 /// Each proxy appends the address of its own peer. Only the entries that trusted proxies appended are
 /// reliable, so the header is read from the right.
 ///
+/// `header` is the header's name, and `lines` are its values in the order received.
 /// `Forwarded` is read as in RFC 7239, and any other header as a list of addresses. A hop that is not an
 /// address is untrusted and is returned as written. `None` if there is no hop.
 pub fn client_address(
@@ -67,7 +68,8 @@ pub fn client_address(
 ) -> Option<String> {
     let mut last_trusted = None;
     for line in lines.into_iter().rev() {
-        // Quotes are not tracked: a client's open quote must not swallow what a proxy appended.
+        // RFC 7239 allows commas in quoted strings, but every comma splits here. Otherwise a client could leave a quote
+        // open, and so swallow what a proxy appended.
         let hops = line.as_ref().rsplit(',').map(str::trim);
         for hop in hops.filter(|hop| !hop.is_empty()) {
             let hop = hop_address(header, hop);

@@ -111,7 +111,10 @@ impl<'a> Attributes<'a> {
     }
 
     pub(crate) fn mask(&self, name: &str) -> Option<Mask<'_>> {
-        Mask::parse(self.accepts_masks.then(|| self.value(name))??)
+        if !self.accepts_masks {
+            return None;
+        }
+        Mask::parse(self.value(name)?)
     }
 
     /// The value of an attribute; `None` if it is absent or empty. Header names ignore case.

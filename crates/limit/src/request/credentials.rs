@@ -24,7 +24,7 @@ const FRAGMENTS: [&str; 13] = [
     "signature",
     "token",
 ];
-/// Words that indicate a credential only on their own: `auth`, but not `author`. So does any word that ends in `key`.
+/// Words that indicate a credential only on their own: `auth`, but not `author`.
 const WORDS: [&str; 6] = ["auth", "otp", "pass", "pwd", "sid", "sig"];
 
 /// Whether the name of an attribute suggests a credential, as `header.authorization`, `api_key`,
@@ -44,7 +44,7 @@ pub fn is_mask(value: &str) -> bool {
 }
 
 /// A masked credential, written `***SUFFIX#HASH`. A long credential's suffix helps to recognise it, and the keyed hash
-/// tells two apart. It is the same for every limit and attribute, so a mask from a report identifies a customer.
+/// tells two apart. A credential has the same mask in every limit and attribute, so a mask identifies a customer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mask<'a> {
     suffix: &'a str,
@@ -57,7 +57,7 @@ pub(crate) struct Mask<'a> {
 pub(crate) enum MaskLength {
     /// The upper 32 bits, which reports show.
     Short,
-    /// All 64 bits, which an override stores.
+    /// All 64 bits, which are stored when an operator blocks a credential or changes its limit.
     Full,
 }
 

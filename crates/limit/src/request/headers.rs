@@ -56,6 +56,7 @@ pub(crate) fn method(method: &str) -> Cow<'_, str> {
 pub(crate) fn host(host: &str) -> Cow<'_, str> {
     let host = host.rsplit(',').next().unwrap_or(host).trim();
     let name = match host.rsplit_once(':') {
+        // The last colon of `[::1]` or `::1` belongs to an IPv6 address, and starts no port.
         Some((name, _port)) if name.ends_with(']') || !name.contains([':', '[']) => name,
         Some(_) | None => host,
     };
@@ -76,6 +77,7 @@ pub(crate) fn authorization(value: &str) -> Cow<'_, str> {
     if let Some(&known) = SCHEMES.iter().find(|it| it.eq_ignore_ascii_case(scheme)) {
         known.clone_into(&mut canonical);
     } else if let Some(rest) = canonical.get_mut(1..).filter(|_| !scheme.contains('-')) {
+        // An unknown scheme is capitalised like `Bearer`. One with a hyphen stays in upper case.
         rest.make_ascii_lowercase();
     }
     Cow::Owned(format!("{canonical} {}", credentials.trim_start()))

@@ -14,9 +14,9 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 use super::map_cow;
 
 /// The printable bytes that stay percent-encoded inside a segment.
-const RESERVED: &[u8] = b" \"#%/<>?\\`{}";
+const KEPT_ENCODED: &[u8] = b" \"#%/<>?\\`{}";
 const ENCODED: &AsciiSet = &{
-    let (mut set, mut bytes) = (CONTROLS.add(b' '), RESERVED);
+    let (mut set, mut bytes) = (CONTROLS.add(b' '), KEPT_ENCODED);
     while let [byte, rest @ ..] = bytes {
         (set, bytes) = (set.add(*byte), rest);
     }
@@ -58,13 +58,14 @@ pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
 }
 
 /// The normalised path of a request target, which may be an absolute URL and have a query or a fragment.
-pub(crate) fn normalize_target(target: &str) -> Cow<'_, str> {
+pub(crate) fn normalize_url_path(target: &str) -> Cow<'_, str> {
     normalize(before(Target::split(target).path, '#'))
 }
 
 /// The other way in which some servers read a path, normalised; `None` if servers agree.
 pub(crate) fn alternative(path: &str) -> Option<String> {
     let encoded = encode(path);
+    // Some servers end the path at a `#`, and others take it as an ordinary character.
     if path.contains('#') || has_hidden_structure(&encoded) {
         return Some(resolve_leniently(&encoded));
     }
@@ -88,7 +89,8 @@ pub(crate) fn resolve_leniently(encoded: &str) -> String {
     resolve(&without_parameters(&path), Slashes::Merge).into_owned()
 }
 
-/// Removes `;name=value` from every segment, as servlet containers do.
+/// Removes `;name=value` from every segment, as servlet containers do. Dot segments and repeated slashes that this
+/// uncovers are resolved.
 pub(crate) fn without_parameters(path: &str) -> Cow<'_, str> {
     if !path.contains(';') {
         return Cow::Borrowed(path);
@@ -106,11 +108,12 @@ pub(crate) fn before(text: &str, delimiter: char) -> &str {
     text.split_once(delimiter).map_or(text, |(head, _)| head)
 }
 
+/// Gives each byte one spelling: decodes every escape, and then encodes only the bytes that need it.
 fn encode(path: &str) -> Cow<'_, str> {
     let is_literal = |byte: u8| {
         byte.is_ascii_alphanumeric()
             || byte == b'/'
-            || (byte.is_ascii_graphic() && !RESERVED.contains(&byte))
+            || (byte.is_ascii_graphic() && !KEPT_ENCODED.contains(&byte))
     };
     if path.bytes().all(is_literal) {
         return Cow::Borrowed(path);
@@ -145,6 +148,7 @@ fn resolve(path: &str, slashes: Slashes) -> Cow<'_, str> {
             name => segments.push(name),
         }
     }
+    // Keep the trailing slash of `/a/`, and give one to `/a/.` and `/a/b/..`.
     let last = relative.rsplit('/').next().unwrap_or_default();
     if is_dot(last) || (last.is_empty() && slashes == Slashes::Merge) {
         segments.push("");

@@ -1,5 +1,6 @@
 //! The node's interface to the cluster-wide *operator state*: overrides (a different limit value
-//! for some keys), blocks (which refuse matching checks), and the kill and shadow switches.
+//! for some keys), blocks (which refuse matching checks), and two switches. The *kill* switch admits every
+//! check uncounted, and the *shadow* switch counts checks but refuses none.
 
 use std::sync::Arc;
 
@@ -88,8 +89,8 @@ impl Node {
         index.find_block(policy, attributes, self.operator_state.unix_ms())
     }
 
-    /// A *mask* stands for a credential: at most its last four characters, and a hash. Traffic reports shorten the
-    /// hash. Returns the full mask that starts with `mask`, if an override has one.
+    /// Completes a shortened `mask` from a traffic report, if an override has the full one. A *mask* stands for a
+    /// credential: at most its last four characters, and a hash.
     #[must_use]
     pub fn full_mask(&self, mask: &str) -> Option<String> {
         self.operator_state

@@ -26,7 +26,7 @@ use crate::{
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest that an acknowledgement waits for the disk.
+/// The longest that the response to an operator's change waits for the disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A log with fewer entries is not compacted.
 const MIN_LOG_ENTRIES: usize = 4_096;

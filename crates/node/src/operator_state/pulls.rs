@@ -4,7 +4,8 @@
 //! pull from it succeeds or is given up. This file does no I/O.
 //!
 //! A starting node has caught up once it has received the state of at least one peer, and of every peer that has
-//! announced one. Once for each peer is enough, so that a stream of changes cannot keep the node unready.
+//! announced one. Once for each peer is enough, so that a stream of changes cannot keep the node unready. A node that
+//! expects no announcement need not wait for a first one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +15,8 @@ use tollgate_limit::{Nanos, NodeId};
 const EMPTY_DIGEST: u64 = 0;
 /// How long failed pulls are retried. The peer's next announcement starts them again.
 const RETRY_FOR: Nanos = Nanos::from_millis(5_000);
-/// A digest that was pulled is not pulled again for this long. Digests keep differing while the peer lacks entries, or
-/// while the two clocks disagree about an expiry.
+/// The digest that was pulled last is not pulled again for this long. Digests keep differing while the peer lacks
+/// entries, or while the two clocks disagree about an expiry.
 const REPULL_AFTER: Nanos = Nanos::from_millis(10_000);
 
 #[derive(Debug, Default)]
@@ -176,7 +177,7 @@ mod tests {
         PullScheduler, RETRY_FOR,
     };
 
-    /// A joining node. Another joiner has announced an empty state, and the member that is returned a full one.
+    /// A joining node. Another joiner has announced an empty state, and the returned member has announced a full one.
     fn joining() -> (PullScheduler, NodeId) {
         let [joiner, member] = ["joiner", "member"].map(|it| NodeId::new(it).unwrap());
         let mut pulls = PullScheduler::default();

@@ -56,6 +56,7 @@ impl OperatorState {
     /// Handles a peer's announcement (step 1).
     pub(crate) fn handle_digest(&self, now: Nanos, peer: &NodeId, digest: u64) {
         let mut scheduler = self.pulls.scheduler.lock();
+        // The time matters because a digest that was just pulled is not pulled again at once.
         if scheduler.needs_pull(now, digest, self.own_digest()) {
             scheduler.mark_pending(now, peer, digest);
             self.pulls.wake.send_replace(());

@@ -18,7 +18,7 @@ use crate::{
 /// The most values that a condition lists.
 const MAX_LISTED: usize = 8;
 
-/// The settings of a configured limit other than its algorithm and numbers. Credentials are masked.
+/// The conditions and tiers of a configured limit. Credentials are masked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LimitDescription {
@@ -64,13 +64,14 @@ impl LimitDescription {
 }
 
 impl Limit {
-    /// Its conditions and tiers. Empty for a limit that came with a check.
+    /// Its conditions and tiers. Empty unless the limit is from the policy file.
     #[must_use]
     pub fn description(&self) -> &LimitDescription {
         &self.shared.description
     }
 
-    /// The attribute that varies its rule: `plan` in `by = "plan"`, or else `quota` in `from = "quota"`.
+    /// The attribute that selects its tier, such as `plan`. For a limit without tiers, this is the first attribute from
+    /// which a check supplies a setting, such as `quota` in `limit = { from = "quota" }`.
     #[must_use]
     pub fn tier_attribute(&self) -> Option<&str> {
         let mut settings = self.rules.per_check.iter().flat_map(|it| it.attributes());
@@ -93,7 +94,7 @@ impl Limit {
     /// The alias of the counter for these attributes; `None` if its key has no credential.
     #[must_use]
     pub fn alias_of(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
-        self.shared.key.alias(attributes)
+        self.shared.key_builder.alias(attributes)
     }
 }
 

@@ -1,15 +1,22 @@
-//! Computes the *key* that identifies a check's counter: a hash of the limit's identity, and of the names and values of
-//! the attributes that the limit counts by.
+//! Computes the *key* that identifies a check's counter, and the forms in which reports show that key.
 //!
-//! Invariant: a limit's numbers are not part of its identity. Changing a number therefore keeps the counters, while
-//! changing the window starts new ones.
+//! Say the limit `per-user` counts by `user`, which is then its *key attribute*. For a check with `user = alice`, the
+//! key is a hash of the limit's [identity](LimitIdentity), the name `user` and the value `alice`. Values are first made
+//! *canonical*, so that all spellings of a value share one counter.
+//!
+//! The identity does not include how much the limit allows. Raising 100 a minute to 200 a minute therefore keeps the
+//! counters, while changing it to 100 an hour starts new ones.
+//!
+//! A key attribute may hold a credential, such as an API token. Reports show only its *mask*: at most its last four
+//! characters and a hash, as in `***0001#fbaafe90`. An operator may paste a mask into a query, but the key cannot be
+//! computed from a mask. So such a counter also has an [*alias*](KeyBuilder::alias): a second hash, made from masks.
 
 use std::{borrow::Cow, sync::Arc};
 
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
-        attribute_comparison::{AttributeReader, ValueKind},
+        attribute_reader::{AttributeReader, ValueKind},
         route::Routes,
     },
     request::{AttributeRules, Attributes, address, credentials::Mask, map_cow},
@@ -19,11 +26,11 @@ use crate::{
 /// Builds the keys of one limit.
 #[derive(Debug)]
 pub(in crate::policy) struct KeyBuilder {
-    /// The key of every check starts like this.
-    start: PartialKey,
-    /// The attributes that the limit counts by.
+    /// The part of the hash that is the same for every check, computed once.
+    common_part: PartialKey,
+    /// The key attributes.
     names: Vec<String>,
-    /// A reader for each of `names`.
+    /// For each of `names`, the reader that finds its value in a check and makes it canonical.
     readers: Vec<AttributeReader>,
     /// Those of `names` that hold credentials, which reports must mask.
     credentials: Vec<String>,
@@ -33,6 +40,7 @@ pub(in crate::policy) struct KeyBuilder {
     ipv4_prefix: u8,
     ipv6_prefix: u8,
     attribute_rules: Arc<AttributeRules>,
+    /// The seed of every hash, which is the same on all nodes.
     hash_key: HashKey,
 }
 
@@ -66,7 +74,7 @@ impl KeyBuilder {
             .map(|name| AttributeReader::new(name, &attribute_rules));
         let credentials = names.iter().filter(|name| attribute_rules.is_masked(name));
         Self {
-            start: PartialKey::new(identity.hash(hash_key), names.first()),
+            common_part: PartialKey::new(identity.hash(hash_key), names.first()),
             readers: readers.collect(),
             credentials: credentials.cloned().collect(),
             names,
@@ -92,21 +100,21 @@ impl KeyBuilder {
         &self,
         attributes: &Attributes<'_>,
     ) -> Result<KeyHash, MissingAttribute<'_>> {
-        let mut key = self.start();
+        let mut key = self.start_key();
         for reader in &self.readers {
             let name = &reader.name;
             let value = self
-                .raw_value(reader, attributes)
+                .find_value(reader, attributes)
                 .ok_or(MissingAttribute { name })?;
             key.add_value(name, &self.canonicalize_with(reader, &value));
         }
         Ok(key.finish())
     }
 
-    /// A key with no values yet.
+    /// Starts a key, to which the caller adds the values.
     #[inline]
-    pub(in crate::policy) fn start(&self) -> PartialKey {
-        self.start.clone()
+    pub(in crate::policy) fn start_key(&self) -> PartialKey {
+        self.common_part.clone()
     }
 
     /// The name and canonical value of each key attribute. A missing value is empty.
@@ -115,8 +123,8 @@ impl KeyBuilder {
         attributes: &Attributes<'_>,
     ) -> impl Iterator<Item = (&str, String)> {
         self.readers.iter().map(|reader| {
-            let raw = self.raw_value(reader, attributes).unwrap_or_default();
-            let canonical = map_cow(raw, |raw| self.canonicalize_with(reader, raw));
+            let found = self.find_value(reader, attributes).unwrap_or_default();
+            let canonical = map_cow(found, |value| self.canonicalize_with(reader, value));
             (reader.name.as_str(), canonical.into_owned())
         })
     }
@@ -136,14 +144,15 @@ impl KeyBuilder {
         }
     }
 
-    /// The check's own value, or else one that a route template takes from its path.
+    /// The value of a key attribute, not yet canonical. If the check lacks the attribute, a route template may take
+    /// the value from the check's path.
     #[inline]
-    fn raw_value<'a>(
+    fn find_value<'a>(
         &self,
         reader: &AttributeReader,
         attributes: &'a Attributes<'_>,
     ) -> Option<Cow<'a, str>> {
-        reader.raw_key_value(attributes).or_else(|| {
+        reader.value_for_key(attributes).or_else(|| {
             let derived = self.routes.as_ref()?.derive(&reader.name, attributes)?;
             Some(derived.into())
         })
@@ -151,7 +160,8 @@ impl KeyBuilder {
 
     /// A hash of everything in the keys except a check's values.
     pub(super) fn counters_id(&self) -> u64 {
-        let mut hasher = self.start().hasher;
+        let mut hasher = self.common_part.hasher.clone();
+        // The common part has the first name already. Hashing it again is harmless: an id is never compared with a key.
         for name in &self.names {
             hasher.part(name.as_bytes());
         }
@@ -170,30 +180,29 @@ impl KeyBuilder {
     ) -> impl Iterator<Item = (&str, String)> {
         self.values(attributes).map(|(name, value)| {
             let is_credential = self.credentials.iter().any(|it| it == name);
-            (
-                name,
-                if is_credential {
-                    self.mask(&value)
-                } else {
-                    value
-                },
-            )
+            if is_credential {
+                (name, self.mask(&value))
+            } else {
+                (name, value)
+            }
         })
     }
 
-    /// A hash like the key, with each credential replaced by its mask. A check and an operator's query that has only
-    /// the mask yield the same one. `None` if the key has no credential.
+    /// A hash of the key attributes in which each credential is replaced by its mask. A check with the credential and
+    /// an operator's query with the mask yield the same alias. `None` if no key attribute is a credential.
     pub(super) fn alias(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
         if self.credentials.is_empty() {
             return None;
         }
-        let mut hasher = self.start().hasher;
+        let mut hasher = self.common_part.hasher.clone();
+        // As in `counters_id`, the first name is hashed twice. An alias is only compared with other aliases.
         for (name, value) in self.values(attributes) {
             hasher.part(name.as_bytes());
             if self.attribute_rules.is_masked(name) {
-                let given = attributes.mask(name);
-                let mask = given.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
-                // Reports show the short form, so that is all that a query may have.
+                // In an operator's query, the value may be a mask already.
+                let pasted_mask = attributes.mask(name);
+                let mask = pasted_mask.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
+                // Reports shorten a mask's hash, so a query may have only the short form.
                 mask.short().write_to(&mut hasher);
             } else {
                 hasher.part(value.as_bytes());
@@ -203,12 +212,16 @@ impl KeyBuilder {
     }
 }
 
-/// A key that is being hashed. Add or skip each key attribute, in the limit's order.
+/// A key that is being hashed. The caller adds or skips each key attribute, in the limit's order.
+///
+/// [`KeyBuilder::hash`] only adds values. Adding a mask and skipping are for the tables that look up an operator's
+/// run-time overrides, which hash their rows in the same way as keys.
 #[derive(Clone, Debug)]
 pub(in crate::policy) struct PartialKey {
     hasher: KeyHasher,
-    /// Whether the next attribute's name is hashed already. The first one is, which saves each check that work.
-    has_next_name: bool,
+    /// True until an attribute is added or skipped. The first attribute's name is hashed in advance, by `new`, which
+    /// saves each check that work.
+    is_at_first_attribute: bool,
 }
 
 impl PartialKey {
@@ -218,7 +231,7 @@ impl PartialKey {
         }
         Self {
             hasher,
-            has_next_name: true,
+            is_at_first_attribute: true,
         }
     }
 
@@ -228,21 +241,24 @@ impl PartialKey {
         self.hasher.part(canonical_value.as_bytes());
     }
 
+    /// Adds a credential by its mask, which is all that an override stores of it.
     pub(in crate::policy) fn add_mask(&mut self, name: &str, mask: Mask<'_>) {
         self.add_name(name);
         mask.write_to(&mut self.hasher);
     }
 
+    /// Leaves out an attribute that the caller compares in another way, such as an address with a network. If it is
+    /// the first attribute, its name stays in the hash. That is harmless, because rows and lookups skip alike.
     pub(in crate::policy) const fn skip_attribute(&mut self) {
-        self.has_next_name = false;
+        self.is_at_first_attribute = false;
     }
 
     #[inline]
     fn add_name(&mut self, name: &str) {
-        if !self.has_next_name {
+        if !self.is_at_first_attribute {
             self.hasher.part(name.as_bytes());
         }
-        self.has_next_name = false;
+        self.is_at_first_attribute = false;
     }
 
     #[inline]
@@ -256,7 +272,7 @@ pub(super) struct LimitIdentity<'a> {
     pub(super) origin: Origin,
     pub(super) policy: &'a str,
     pub(super) name: &'a str,
-    /// Only its kind and window count. `None` for a limit that counts nothing.
+    /// [`hash_algorithm`] says which of its settings count. `None` for a limit that counts nothing.
     pub(super) algorithm: Option<&'a Algorithm>,
 }
 
@@ -265,8 +281,8 @@ pub(super) struct LimitIdentity<'a> {
 pub(super) enum Origin {
     /// In the policy file.
     Configured,
-    /// In a check, or in the node's own code.
-    Inline,
+    /// In a check (inline), or in the node's own code (internal).
+    InlineOrInternal,
 }
 
 impl LimitIdentity<'_> {
@@ -274,7 +290,7 @@ impl LimitIdentity<'_> {
         let mut hasher = KeyHasher::new(hash_key);
         hasher.part(match self.origin {
             Origin::Configured => b"configured",
-            Origin::Inline => b"inline",
+            Origin::InlineOrInternal => b"inline",
         });
         hasher.part(self.policy.as_bytes());
         hasher.part(self.name.as_bytes());
@@ -285,6 +301,8 @@ impl LimitIdentity<'_> {
     }
 }
 
+/// Hashes the kind of algorithm and how it divides time: its window, slices, or calendar unit and time zone. Counts
+/// that were stored under one such setting mean nothing under another.
 fn hash_algorithm(hasher: &mut KeyHasher, algorithm: &Algorithm) {
     hasher.part(algorithm.name().as_bytes());
     match algorithm {

@@ -33,7 +33,7 @@ pub(super) struct Overridden {
 }
 
 impl Limit {
-    /// The override that changed this limit for the check whose decision refers to it.
+    /// The override that this copy was made for; `None` for an original limit.
     #[must_use]
     pub fn override_id(&self) -> Option<OverrideId> {
         self.overridden.map(|it| it.id)
@@ -53,7 +53,7 @@ impl Limit {
     }
 
     /// A copy of this limit for a check to which an override applies. `rule` is what the check would get without the
-    /// override. `None` if the override is `unlimited` or its number is invalid.
+    /// override. `None` if its number is invalid, or if it is `unlimited` and so needs a fixed verdict instead.
     #[must_use]
     pub fn with_override(
         &self,
@@ -80,9 +80,12 @@ impl Limit {
     }
 
     /// The rule that an override starts from if the check has none, because its *tier* (such as its plan) is unlimited.
-    pub(in crate::policy) fn rule_of_any_tier(&self, attributes: &Attributes<'_>) -> Option<Rule> {
+    pub(in crate::policy) fn rule_for_unlimited_tier(
+        &self,
+        attributes: &Attributes<'_>,
+    ) -> Option<Rule> {
         let tier = self.rules.tiers.representative()?;
-        self.rules.rule_in_tier(tier, attributes).ok()
+        self.rules.rule_for_check(tier, attributes).ok()
     }
 
     /// A copy with a fixed verdict. It names the check's `policy`, because one block may cover all policies.

@@ -2,9 +2,9 @@
 //!
 //! 1. An attribute selects a *tier*, such as 600 a minute for `plan = pro`.
 //! 2. The check may state numbers itself, as with `limit = { from = "quota" }`.
-//! 3. If the limit reserves a share of its capacity for listed callers, every other caller loses that share.
+//! 3. The `set_aside` setting may *reserve* a share of the capacity for listed callers. Other callers lose that share.
 //!
-//! An operator's override then replaces the limit in the chosen rule.
+//! An operator's override then replaces the number, here 600, in the chosen rule.
 
 use crate::{
     policy::{
@@ -64,11 +64,16 @@ impl RuleSelector {
         Self {
             tiers: Tiers::One(TierRules {
                 full: rule,
-                without_reserve: rule,
+                restricted: rule,
             }),
             per_check: None,
             reserve: None,
         }
+    }
+
+    /// The rule that describes the limit outside a check, with nothing reserved. `None` if every tier is unlimited.
+    pub(super) fn representative(&self) -> Option<&Rule> {
+        self.tiers.representative().map(|tier| &tier.full)
     }
 
     /// The attributes that the choice depends on.
@@ -81,23 +86,24 @@ impl RuleSelector {
 
     /// The rule of a check in this tier: steps 2 and 3.
     #[inline]
-    pub(super) fn rule_in_tier(
+    pub(super) fn rule_for_check(
         &self,
         tier: &TierRules,
         attributes: &Attributes<'_>,
     ) -> Result<Rule, InvalidValue<'_>> {
         let Some(per_check) = &self.per_check else {
-            return Ok(self.rule_for_caller(tier, attributes));
+            return Ok(self.configured_rule(tier, attributes));
         };
         let rule = per_check.resolve(&tier.full, attributes)?;
         Ok(self.apply_reserve(rule, attributes))
     }
 
-    /// Step 3 for a tier's configured rules.
+    /// The tier's rule with its configured numbers: step 3 without step 2. A caller whose path servers read in two ways
+    /// does not *certainly* match a listed path, and so does not get the reserved share.
     #[inline]
-    pub(super) fn rule_for_caller(&self, tier: &TierRules, attributes: &Attributes<'_>) -> Rule {
+    pub(super) fn configured_rule(&self, tier: &TierRules, attributes: &Attributes<'_>) -> Rule {
         match &self.reserve {
-            Some(reserve) if !reserve.callers.certainly_holds(attributes) => tier.without_reserve,
+            Some(reserve) if !reserve.callers.certainly_holds(attributes) => tier.restricted,
             Some(_) | None => tier.full,
         }
     }
@@ -107,13 +113,13 @@ impl RuleSelector {
     fn apply_reserve(&self, rule: Rule, attributes: &Attributes<'_>) -> Rule {
         match &self.reserve {
             Some(reserve) => {
-                self.rule_for_caller(&TierRules::new(rule, Some(reserve.share)), attributes)
+                self.configured_rule(&TierRules::new(rule, Some(reserve.share)), attributes)
             }
             None => rule,
         }
     }
 
-    /// `rule` with an override's limit, of which the same share is reserved. `None` if the algorithm cannot take it.
+    /// `rule` with an override's number, of which the same share is reserved. `None` if the algorithm cannot take it.
     #[inline]
     pub(super) fn overridden_rule(
         &self,
@@ -126,8 +132,8 @@ impl RuleSelector {
     }
 }
 
-/// `rule` with an override's limit, and nothing reserved. A burst or queue of the default size follows the limit. One
-/// of another size is kept, except that a limit of 0 has no burst.
+/// `rule` with an override's number as its `limit`, and nothing reserved. A burst or queue of the default size follows
+/// that number. One of another size is kept, except that a `limit` of 0 has no burst.
 pub(in crate::policy) fn rule_with_limit(rule: &Rule, limit: u64) -> Result<Rule, SpecError> {
     const FIELD: &str = "value";
     validate_units(FIELD, limit)?;
@@ -151,7 +157,7 @@ pub(in crate::policy) fn rule_with_limit(rule: &Rule, limit: u64) -> Result<Rule
     Ok(Rule {
         algorithm,
         set_aside: 0,
-        // The most that the bucket may hold never falls, so the bucket keeps its level.
+        // Only buckets use the ceiling. A lower one would make a bucket forget the usage above it, so it never falls.
         ceiling: rule.ceiling.max(algorithm.capacity()),
         ..*rule
     })

@@ -131,9 +131,9 @@ fn all_tiers_share_the_largest_capacity_as_ceiling() {
     let tiers = crate::policy::compile::compile_tiers(&spec, &crate::LimitOptions::default())
         .expect("a valid spec");
     for (plan, capacity) in [("pro", 6000), ("none", 0), ("free", 60)] {
-        let rules = tiers.rules(&attributes(&[("plan", plan)]));
+        let rules = tiers.select(&attributes(&[("plan", plan)]));
         let rules = rules.expect("a limited tier");
-        for rule in [rules.full, rules.without_reserve] {
+        for rule in [rules.full, rules.restricted] {
             assert_eq!((rule.capacity(), rule.ceiling), (capacity, 6000), "{plan}");
         }
     }

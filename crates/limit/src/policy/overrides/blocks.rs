@@ -1,8 +1,8 @@
 //! Finds the *block* that refuses a check. A block is an operator's order to refuse all checks with certain attributes.
 //!
-//! Blocks with the same attribute names and [`Scope`] share a hash table. Those on `ip` are in one table and those on
-//! `user` and `method` in another, so a check does two lookups however many blocks there are. If several blocks match,
-//! the one that lasts longest applies.
+//! Blocks with the same attribute names and [`Scope`] share a hash table. Say there are 1,000 blocks on `ip` and 50 on
+//! `user` and `method`. They fill two tables, so a check searches only those two. Blocks that compare an attribute in
+//! different ways ([`Column`]) are in different tables. If several blocks match, the one that lasts longest applies.
 //!
 //! A block belongs to no limit, but responses and metrics report refusals by limit. So each table has a *placeholder*:
 //! a limit of 0 called `blocked`, whose key is the table's attribute names.
@@ -30,8 +30,8 @@ use crate::{
 const BLOCKED: &str = "blocked";
 /// The policy of that limit in metrics. No configured policy can have this name.
 const METRICS_POLICY: &str = "(overrides)";
-/// The most tables that a change may lead to, apart from those for route templates. A check looks up each one that
-/// applies to its policy.
+/// A new block is refused if it would raise the number of tables above this, not counting those for route templates.
+/// A check searches each table that applies to its policy.
 const MAX_BLOCK_TABLES: usize = 256;
 
 /// All blocks of a node.

@@ -9,7 +9,7 @@ use crate::{
     key::{HashKey, KeyHasher},
     policy::{
         DEFAULT_POLICY, Limit, Policies, Policy,
-        attribute_comparison::{AttributeReader, normalize_as_http},
+        attribute_reader::{AttributeReader, normalize_override_value},
         parse_network,
         spec::SpecError,
     },
@@ -157,7 +157,8 @@ fn key_attributes(
     }
 }
 
-/// One attribute of a block. All its policies must agree on the stored form, because a mask cannot be normalised again.
+/// One attribute of a block. The block stores one value for all its policies, so they must agree on its form. A mask is
+/// a hash, and cannot be adapted to each policy afterwards.
 fn block_attribute(
     name: &str,
     value: &str,
@@ -170,6 +171,7 @@ fn block_attribute(
         mistakes::check_value(name, value, rules)?;
         forms.push(stored_form(name, value, rules, hash_key));
     }
+    // Exactly one form remains if all are equal.
     forms.dedup();
     let Ok([agreed]) = <[_; 1]>::try_from(forms) else {
         let problem = "the policies compare or mask this attribute differently";
@@ -216,8 +218,9 @@ fn plain_attribute(name: &str, value: String) -> OverrideAttribute {
     }
 }
 
-/// Masks a credential, unless the `given` text is a mask already. A mask stands for only one spelling, so the
-/// credential first goes through the same steps as that of an HTTP request.
+/// Masks a credential, unless the `given` text is a mask already. `bearer x` and `Bearer x` have different masks. So
+/// the credential is first spelled as in an HTTP request, and `canonicalize` then applies settings such as
+/// `ignore_case`.
 fn masked_attribute(
     name: &str,
     given: &str,
@@ -225,7 +228,7 @@ fn masked_attribute(
     canonicalize: impl Fn(&str) -> String,
     hash_key: &HashKey,
 ) -> OverrideAttribute {
-    let credential = canonicalize(&normalize_as_http(name, given, rules));
+    let credential = canonicalize(&normalize_override_value(name, given, rules));
     let mask = Mask::parse(given).unwrap_or_else(|| Mask::of(&credential, hash_key));
     OverrideAttribute {
         name: name.to_owned(),

@@ -4,8 +4,8 @@
 //! alice first selects its limits from the policy. [`OverrideIndex::apply`] then finds the override, and
 //! replaces `per-user` with a copy that allows 500. An override may also make a limit unlimited.
 //!
-//! The overrides of one limit share a hash table, so a check does one lookup for each overridden
-//! limit. A key's own override wins over one for all keys, and otherwise the one that was set later.
+//! Each overridden limit has a few hash tables, such as one for single keys and one for all keys. A check
+//! searches only those. A key's own override wins over one for all keys, and otherwise the one that was set later.
 //! *Blocks*, which refuse checks outright, are in [`Blocks`].
 //!
 //! An override that does not fit the policies, as after its limit was renamed, is *inactive* and in no table.
@@ -75,7 +75,7 @@ impl OverrideIndex {
         }
     }
 
-    /// The limit whose tally counts blocked checks.
+    /// A placeholder limit, under which metrics count the checks that blocks refuse.
     #[must_use]
     pub const fn blocked_limit(&self) -> &Arc<Limit> {
         &self.blocks.metrics_limit
@@ -93,8 +93,8 @@ impl OverrideIndex {
         self.inactive_count
     }
 
-    /// The number of overrides whose credential is compared differently since a reload. An override stores only a
-    /// *mask* (a hash) of the credential, which may then no longer match.
+    /// The number of overrides whose *mask*, the hash that they store in place of a credential, may no longer match.
+    /// That happens when a reload changes `ignore_case` or `trim` for the credential.
     #[must_use]
     pub fn stale_mask_count(&self) -> usize {
         self.stale_masks.len()
@@ -280,7 +280,7 @@ impl OverrideIndex {
             };
             let Some(selected) = selected else {
                 if is_only_unlimited_by_tier(policy, limit, attributes, call) {
-                    applied.extend(limit_unlimited_tier(limit, &row.entry, attributes, cost)?);
+                    applied.extend(apply_to_unlimited(limit, &row.entry, attributes, cost)?);
                 }
                 continue;
             };
@@ -316,13 +316,13 @@ fn is_only_unlimited_by_tier(
 }
 
 /// Applies an override's number to a check whose tier is unlimited.
-fn limit_unlimited_tier(
+fn apply_to_unlimited(
     limit: &Limit,
     entry: &Override,
     attributes: &Attributes<'_>,
     cost: Cost,
 ) -> Result<Option<AppliedLimit>, CheckError> {
-    let rule = limit.rule_of_any_tier(attributes);
+    let rule = limit.rule_for_unlimited_tier(attributes);
     let Some(copy) = rule.and_then(|rule| limit.with_override(entry, &rule, attributes)) else {
         return Ok(None);
     };

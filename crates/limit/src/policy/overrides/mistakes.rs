@@ -1,13 +1,24 @@
-//! Finds overrides and blocks that would not select the checks that the operator has in mind.
+//! Finds overrides that would not select the checks that the operator has in mind.
 //!
-//! A value that is surely a mistake, such as half of a masked credential, is refused. A value that some caller of the
-//! check API could really send is accepted with a warning. No message quotes a value, which may be a credential.
+//! An *override* is an operator's run-time change for the checks with certain attributes. It either gives one limit
+//! another number, or is a *block*, which refuses those checks. A mistyped override would silently match nothing.
+//!
+//! An override never stores a credential, such as an API token. It stores the credential's *mask*: at most the last
+//! four characters and a hash, as in `***cdef#fbaafe90`. Reports show masks too, so an operator may give either one.
+//!
+//! - [`check_value`] refuses a value that is surely a mistake, such as half of a mask.
+//! - [`warnings`] and [`OverrideSpec::credential_warnings`] only warn. They find names and values that are unlikely in
+//!   a *proxied* request, whose attributes the node extracts from HTTP. But a caller of the check API can pass any
+//!   attribute, so the override may be intended.
+//! - [`has_stale_mask`] finds a stored mask that may have stopped matching because the policies were reloaded.
+//!
+//! No message quotes a value, because the value may be a credential.
 
 use super::{Override, OverrideAttribute, OverrideSpec, one_of};
 use crate::{
     policy::{
         DEFAULT_POLICY, Policies, Policy,
-        attribute_comparison::{AttributeReader, normalize_as_http},
+        attribute_reader::{AttributeReader, normalize_override_value},
         parse_network,
         route::{self, ROUTE},
         spec::SpecError,
@@ -26,9 +37,10 @@ pub(super) fn check_value(
     rules: &AttributeRules,
 ) -> Result<(), SpecError> {
     let is_cut = value.ends_with('…') && value.chars().count() == REPORTED_CHARS + 1;
+    let is_credential = rules.is_masked(name);
     let (problem, expected) = match name {
-        _ if rules.is_masked(name) && is_mask(value) => return Ok(()),
-        _ if rules.is_masked(name) && value.starts_with("***") => (
+        _ if is_credential && is_mask(value) => return Ok(()),
+        _ if is_credential && value.starts_with("***") => (
             "is an incomplete mask",
             "the credential, or its whole mask with 8 or 16 digits, such as ***cdef#fbaafe90",
         ),
@@ -40,6 +52,7 @@ pub(super) fn check_value(
             "has a *, but overrides and blocks have no wildcards",
             "one exact path with %2A for a literal *, or `route` with a template of the policy",
         ),
+        // `normalize_checks` strips the query from every check's path, so not even a caller could match this value.
         "path" if value.contains('?') && rules.normalize_checks => (
             "has a query, which is not part of a path",
             "the path alone, and `query.NAME` for a parameter",
@@ -65,9 +78,12 @@ pub(super) fn warnings(entry: &Override, policies: &Policies) -> Vec<String> {
     entry.attributes.iter().filter_map(warning).collect()
 }
 
+/// Warns of an attribute that nothing is known to supply. The message speaks of blocking because only a block can be
+/// set with such a name. An override of a limit must name the attributes that the limit counts by.
 fn doubtful_name(name: &str, policies: &[&Policy]) -> Option<String> {
     let used = || policies.iter().flat_map(|it| it.attributes());
     let mut templates = policies.iter().flat_map(|it| it.route_templates());
+    // A route template such as `/users/{id}` supplies the attributes `route` and `route.id`.
     let is_known = is_derived_from_requests(name)
         || used().any(|it| same_name(it, name))
         || templates.any(|template| route::supplies(template, name));
@@ -80,16 +96,22 @@ fn doubtful_name(name: &str, policies: &[&Policy]) -> Option<String> {
     })
 }
 
+/// The first warning that applies to an attribute's stored value.
 fn doubtful_value(attribute: &OverrideAttribute, policies: &[&Policy]) -> Option<&'static str> {
+    if attribute.is_masked {
+        // Only the mask is left. `credential_warnings` examines the credential before it is masked.
+        return None;
+    }
     let (name, value) = (attribute.name.as_str(), attribute.value.as_str());
     let is_address = policies
         .iter()
         .any(|it| it.attribute_rules().is_address(name));
     let is_network = parse_network(value).is_some();
     let mut templates = policies.iter().flat_map(|it| it.route_templates());
-    Some(match name {
-        _ if attribute.is_masked => return None,
-        ROUTE if templates.any(|it| it == value) => return None,
+    if name == ROUTE && templates.any(|it| it == value) {
+        return None;
+    }
+    let warning = match name {
         ROUTE => {
             "this is no route template of the policy, so it matches only a caller that passes `route` itself"
         }
@@ -111,19 +133,23 @@ fn doubtful_value(attribute: &OverrideAttribute, policies: &[&Policy]) -> Option
             "this attribute is compared as text; only `ip` takes a network"
         }
         _ => return None,
-    })
+    };
+    Some(warning)
 }
 
 impl OverrideSpec {
-    /// Why its credentials may not select the intended checks. These warnings need the credentials themselves, so
-    /// [`OverrideIndex::warnings`](super::OverrideIndex::warnings), which sees only masks, cannot give them.
+    /// Why the credentials in this request for an override may not select the intended checks.
+    /// [`OverrideIndex::warnings`](super::OverrideIndex::warnings) cannot tell, because it sees only the stored masks.
     #[must_use]
     pub fn credential_warnings(&self, policies: &Policies) -> Vec<String> {
-        let default = self.limit.as_ref().map(|_| DEFAULT_POLICY);
-        let wanted = self.policy.as_deref().or(default);
+        // If no policy is named, an override of a limit is for the default policy, and a block is for all policies.
+        let covers = |policy: &str| match (&self.policy, &self.limit) {
+            (Some(named), _) => policy == named,
+            (None, Some(_)) => policy == DEFAULT_POLICY,
+            (None, None) => true,
+        };
         let warning = |(name, value): &(String, String)| {
-            let covered = policies.iter();
-            let mut covered = covered.filter(|(it, _)| wanted.is_none_or(|wanted| wanted == *it));
+            let mut covered = policies.iter().filter(|(policy, _)| covers(policy));
             let text = covered
                 .find_map(|(_, it)| doubtful_credential(name, value, it.attribute_rules()))?;
             Some(format!("`{name}`: {text}"))
@@ -133,18 +159,17 @@ impl OverrideSpec {
     }
 }
 
+/// The first warning that applies to a credential that the operator gave in full.
 fn doubtful_credential(name: &str, value: &str, rules: &AttributeRules) -> Option<&'static str> {
-    if !rules.is_masked(name) || is_mask(value) {
+    let is_credential = rules.is_masked(name);
+    if !is_credential || is_mask(value) {
         return None;
     }
-    let reader = AttributeReader::new(name, rules);
     if value.contains('*') {
         Some(NO_WILDCARDS)
     } else if is_mask(&format!("***{value}")) {
         Some("this looks like a mask without its leading ***, but was taken as the credential")
-    } else if reader.canonicalize(value)
-        != reader.canonicalize(&normalize_as_http(name, value, rules))
-    {
+    } else if is_respelled_before_masking(name, value, rules) {
         Some(
             "the credential was normalised as in a proxied request, for example `bearer x` to `Bearer x`; \
              if a caller passes your spelling to /v1/check, give the mask that `tollgate top` shows",
@@ -154,24 +179,41 @@ fn doubtful_credential(name: &str, value: &str, rules: &AttributeRules) -> Optio
     }
 }
 
-/// Whether a policy compares one of an override's credentials differently `now` than `earlier`.
+/// Whether the stored mask would miss a caller who passes the credential exactly as the operator typed it. The mask is
+/// made from the spelling that a proxied request would have.
+fn is_respelled_before_masking(name: &str, typed: &str, rules: &AttributeRules) -> bool {
+    let as_proxied = normalize_override_value(name, typed, rules);
+    // `canonicalize` is what a limit does to any check's value, such as applying `ignore_case`.
+    let reader = AttributeReader::new(name, rules);
+    reader.canonicalize(typed) != reader.canonicalize(&as_proxied)
+}
+
+/// Whether one of an override's masks may have stopped matching when the `old` policies were replaced by the `new`.
 ///
 /// For example, a block stores the mask of `K2`. After `ignore_case` is added, a check with `K2` yields the mask of
 /// `k2`. The stored mask cannot be converted, because the credential is gone.
-pub(super) fn has_stale_mask(entry: &Override, earlier: &Policies, now: &Policies) -> bool {
-    let is_stale = |attribute: &OverrideAttribute| {
-        let mut covered = now.iter().filter(|(name, _)| entry.covers(name));
-        covered.any(|(name, policy)| {
-            // A new policy is compared with the policies that the override covered.
-            let namesake = earlier.policy(name).map(|it| vec![it]);
-            let before = namesake.or_else(|| entry.distinct_policies(earlier).ok());
-            let differs = |it: &&Policy| {
-                !it.attribute_rules()
-                    .folds_alike(policy.attribute_rules(), &attribute.name)
+pub(super) fn has_stale_mask(entry: &Override, old: &Policies, new: &Policies) -> bool {
+    for credential in entry.attributes.iter().filter(|it| it.is_masked) {
+        for (name, new_policy) in new.iter().filter(|(name, _)| entry.covers(name)) {
+            let new_rules = new_policy.attribute_rules();
+            let differs = |old_policy: &Policy| {
+                let old_rules = old_policy.attribute_rules();
+                !old_rules.has_same_case_and_trim(new_rules, &credential.name)
             };
-            before.is_some_and(|before| before.iter().all(differs))
-        })
-    };
-    let mut credentials = entry.attributes.iter().filter(|it| it.is_masked);
-    credentials.any(is_stale)
+            let is_stale = match old.policy(name) {
+                Some(old_policy) => differs(old_policy),
+                // The reload added this policy. The mask fitted the old policies that the override covered, so it also
+                // fits a policy that is like any one of them.
+                None => match entry.distinct_policies(old) {
+                    Ok(covered) => covered.into_iter().all(differs),
+                    // The override covered no old policy, so there is nothing to compare with.
+                    Err(_) => false,
+                },
+            };
+            if is_stale {
+                return true;
+            }
+        }
+    }
+    false
 }

@@ -20,7 +20,7 @@ use smallvec::{SmallVec, smallvec};
 use super::{Override, OverrideAttribute, OverrideId};
 use crate::{
     key::{HashKey, KeyHash},
-    policy::{Limit, attribute_comparison::normalize_as_http, parse_network, spec::TierNumber},
+    policy::{Limit, attribute_reader::normalize_override_value, parse_network, spec::TierNumber},
     request::{
         AttributeRules, Attributes,
         credentials::{Mask, MaskLength},
@@ -35,7 +35,8 @@ const NEVER: u64 = u64::MAX;
 
 #[derive(Debug)]
 pub(super) struct OverrideTable {
-    /// The limit whose key attributes name the columns, and which brings values into their canonical form.
+    /// The limit whose key attributes name the columns, and which brings values into their canonical form. *Blocks*,
+    /// which refuse checks outright, belong to no limit. Their tables have a placeholder limit for this purpose.
     pub(super) limit: Arc<Limit>,
     /// Empty for an override without attributes, which applies to every key.
     pub(super) columns: Vec<Column>,
@@ -213,7 +214,7 @@ impl OverrideTable {
         if !self.has_value_columns() {
             return NO_VALUES;
         }
-        let mut key = self.limit.key_builder().start();
+        let mut key = self.limit.key_builder().start_key();
         for (name, column) in self.limit.key().iter().zip(&self.columns) {
             let written = entry.attribute(name).map_or("", |it| &it.value);
             match column {
@@ -221,7 +222,7 @@ impl OverrideTable {
                     let value = match spelling {
                         Spelling::Written => written,
                         Spelling::Http => {
-                            &normalize_as_http(name, written, self.limit.attribute_rules())
+                            &normalize_override_value(name, written, self.limit.attribute_rules())
                         }
                     };
                     key.add_value(name, &self.limit.counted_value(name, value));
@@ -253,7 +254,7 @@ impl OverrideTable {
     }
 
     fn hash_attributes(&self, attributes: &Attributes<'_>) -> Option<u64> {
-        let mut key = self.limit.key_builder().start();
+        let mut key = self.limit.key_builder().start_key();
         for ((name, value), column) in self.limit.counted_key(attributes).zip(&self.columns) {
             if value.is_empty() {
                 return None;

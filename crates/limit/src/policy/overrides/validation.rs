@@ -47,7 +47,8 @@ fn validate_number(number: TierNumber, limit: &Limit) -> Result<(), SpecError> {
     Ok(())
 }
 
-/// An override has either no attributes, or exactly those that its limit counts by.
+/// An override has either no attributes, or exactly those that its limit counts by. That was so when the override was
+/// set, so a difference means that the limit has been edited since.
 fn validate_key(entry: &Override, limit: &Limit) -> Result<(), SpecError> {
     let is_whole_key = entry.attributes.len() == limit.key().len()
         && entry
@@ -64,7 +65,8 @@ fn validate_key(entry: &Override, limit: &Limit) -> Result<(), SpecError> {
     ))
 }
 
-/// A network is a valid key only if the limit groups addresses by exactly that prefix.
+/// An override of a limit is for one counter. So it may hold a network only if the limit counts by that very network,
+/// such as an IPv6 /64. The test is whether the network's first address is counted under the same text.
 fn validate_key_network(attribute: &OverrideAttribute, limit: &Limit) -> Result<(), SpecError> {
     let OverrideAttribute { name, value, .. } = attribute;
     if limit.attribute_rules().is_address(name)

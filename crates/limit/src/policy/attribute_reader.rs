@@ -1,13 +1,18 @@
-//! Reads an attribute of a check in *canonical* form, so that a client cannot escape a limit by spelling a value
-//! differently. A value becomes canonical in two steps:
+//! Reads a check's attributes in *canonical* form, so that a client cannot escape a limit by respelling a value.
 //!
-//! 1. It is *normalised* to the form that it has when extracted from an HTTP request: the host `Example.org:8080`
-//!    becomes `example.org`. Extracted values are normal already, so this step runs only if the policy sets
-//!    `normalize_checks` for callers that pass attributes themselves.
-//! 2. It is *folded* by settings such as `ignore_case` and `trim`.
+//! A limit on the host `example.org` must also catch `Example.org:8080`. A value becomes canonical in two steps:
 //!
-//! Paths need more care. A path is *ambiguous* if servers disagree about its meaning: some read `/a%2F..%2Fb` as one
-//! segment, and others as `/b`, which is its *alternative*.
+//! 1. It is *normalised*: `Example.org:8080` becomes `example.org`. Attributes that are extracted from an HTTP request
+//!    have been through this step already. Attributes that a caller passes to the check API go through it only if the
+//!    policy sets `normalize_checks`.
+//! 2. It is *folded* by the policy's optional settings, such as `ignore_case` and `trim`.
+//!
+//! A check's value is compared with values that an operator wrote, in the policy file or in an *override* (a change
+//! made at run time). This file normalises those values too.
+//!
+//! Paths need more care. Some servers read `/a%2Fb` as one segment, and others as `/a/b`. Such a path is *ambiguous*,
+//! and the second reading is its *alternative*. Conditions on a path look at both readings. A counter's key can hold
+//! only one reading, which [`AttributeReader::value_for_key`] chooses.
 
 use std::borrow::Cow;
 
@@ -24,7 +29,7 @@ pub(super) struct AttributeReader {
     pub(super) kind: ValueKind,
     /// `None` if the attribute has no normal form.
     normal_form: Option<NormalForm>,
-    /// Whether a check's values are normalised. Values in the policy file always are.
+    /// Whether step 1 applies to a check's values. It always applies to values in the policy file.
     normalizes_checks: bool,
     /// In the order in which they apply.
     folds: Vec<Fold>,
@@ -104,7 +109,8 @@ impl AttributeReader {
         }
     }
 
-    /// The canonical alternative of an ambiguous path; `None` for any other path or attribute.
+    /// The alternative of an ambiguous path, in canonical form. `None` for any other path or attribute, and for a
+    /// path that was never normalised.
     pub(super) fn alternative_path<'a>(
         &self,
         attributes: &'a Attributes<'_>,
@@ -119,12 +125,13 @@ impl AttributeReader {
         if !self.normalizes_checks {
             return None;
         }
+        // The caller may have passed a whole URL, with a host and a query.
         let target = path::Target::split(attributes.value(&self.name)?);
         let alternative = path::alternative(target.path)?;
         Some(self.canonicalize(&alternative).into_owned().into())
     }
 
-    /// Whether the attribute is an ambiguous path. An unnormalised path that may leave its directory counts as one.
+    /// Whether the attribute is a path that a server may read differently than this reader does.
     pub(super) fn is_ambiguous_path(&self, attributes: &Attributes<'_>) -> bool {
         if self.kind != ValueKind::Path {
             return false;
@@ -132,14 +139,19 @@ impl AttributeReader {
         let Some(given) = attributes.value(&self.name) else {
             return false;
         };
-        self.alternative_path(attributes).is_some()
-            || (!self.normalizes_checks && path::may_escape_directory(given))
+        if self.alternative_path(attributes).is_some() {
+            return true;
+        }
+        // Without step 1, `/public/../admin` is compared as written, although a server would serve `/admin`.
+        !self.normalizes_checks && path::may_escape_directory(given)
     }
 
-    /// The value that selects the check's counter, not yet canonical. It is the check's own value, except for an
-    /// ambiguous path with [hidden segments](resolve_hidden_segments).
+    /// The value that selects the check's counter. The caller must still [canonicalize](Self::canonicalize) it.
+    ///
+    /// This is the check's own value, with one exception. Some servers serve `/b` for `/x%2F..%2Fb`, whatever `x` is.
+    /// A client could get a fresh counter for every `x`, so such a path is counted as `/b`.
     #[inline]
-    pub(super) fn raw_key_value<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
+    pub(super) fn value_for_key<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
         let value = attributes.value(&self.name)?;
         if self.kind == ValueKind::Path
             && self.alternative_path(attributes).is_some()
@@ -151,16 +163,19 @@ impl AttributeReader {
     }
 }
 
-/// The path that `target` resolves to if it hides dot segments or empty segments, with which a client could get endless
-/// fresh counters. `/a%2F..%2Fb` resolves to `/b`. `/a%2Fb` hides none, and yields `None`.
-fn resolve_hidden_segments(target: &str) -> Option<String> {
-    let normalized = path::normalize_target(target);
+/// The path that the most lenient server would serve: it decodes slashes and backslashes, drops `;` parameters and
+/// resolves `..`. For example, `/x%2F..%2Fb` becomes `/b`.
+///
+/// `None` if that server would only decode slashes. `/a%2Fb` has no part that a client can vary freely, so it keeps a
+/// counter of its own.
+fn resolve_hidden_segments(url: &str) -> Option<String> {
+    let normalized = path::normalize_url_path(url);
     let resolved = path::resolve_leniently(&normalized);
-    let hides_segments = resolved != normalized.replace("%2F", "/");
-    hides_segments.then_some(resolved)
+    let only_slashes_decoded = normalized.replace("%2F", "/");
+    (resolved != only_slashes_decoded).then_some(resolved)
 }
 
-/// The attributes that extraction from HTTP rewrites, each in its own way.
+/// Step 1: the ways in which attributes are normalised.
 #[derive(Clone, Copy, Debug)]
 enum NormalForm {
     Path,
@@ -174,6 +189,7 @@ enum NormalForm {
 impl NormalForm {
     fn of(name: &str, rules: &AttributeRules) -> Option<Self> {
         match name {
+            // The setting `raw_path` asks for paths exactly as the client sent them.
             "path" if !rules.raw_path => Some(Self::Path),
             "host" => Some(Self::Host),
             "method" => Some(Self::Method),
@@ -185,9 +201,10 @@ impl NormalForm {
         }
     }
 
+    /// Normalises a value that a caller passed in a check. A path loses its query, and a host loses its port.
     fn normalize_check_value(self, value: &str) -> Cow<'_, str> {
         match self {
-            Self::Path => path::normalize_target(value),
+            Self::Path => path::normalize_url_path(value),
             Self::Host => headers::host(value),
             Self::Method => headers::method(value),
             Self::Authorization => headers::authorization(value),
@@ -196,7 +213,8 @@ impl NormalForm {
         }
     }
 
-    /// Unlike a check's value, a path keeps its query and a host its port. Without them, it would match more requests.
+    /// Normalises a value from the policy file. Here a path keeps its query, and a host keeps its port. Otherwise a
+    /// condition on `/search?q=1` would silently match every request for `/search`.
     fn normalize_policy_value(self, value: &str) -> Cow<'_, str> {
         match self {
             Self::Path => path::normalize(value),
@@ -208,7 +226,7 @@ impl NormalForm {
     }
 }
 
-/// A setting by which a policy ignores a difference between values.
+/// Step 2: a setting by which a policy ignores a difference between values.
 #[derive(Clone, Copy, Debug)]
 enum Fold {
     Trim,
@@ -246,17 +264,26 @@ impl Fold {
     }
 }
 
-/// The form that a value typed by an operator has in the attributes of an HTTP request. For example, the route
-/// parameter `josé` becomes `jos%C3%A9`, and the host `Example.org:8080` becomes `example.org`.
-pub(super) fn normalize_as_http(name: &str, written: &str, rules: &AttributeRules) -> String {
+/// Normalises a value from an override, so that it equals the attribute that is extracted from an HTTP request.
+///
+/// This differs from [`NormalForm::normalize_policy_value`] in three ways:
+///
+/// - A host loses its port, because an extracted host never has one. The operator is warned about that elsewhere.
+/// - Every header is trimmed.
+/// - A route parameter, such as `route.name` for the template `/users/{name}`, is encoded: `josé` becomes `jos%C3%A9`.
+pub(super) fn normalize_override_value(
+    name: &str,
+    written: &str,
+    rules: &AttributeRules,
+) -> String {
     match name.split_once('.') {
-        // Dropping the query would extend the value to other requests.
+        // The path keeps its query. Otherwise the override would extend to other requests.
         None if name == "path" && !rules.raw_path => path::normalize(written).into_owned(),
         None if name == "host" => headers::host(written).into_owned(),
         None if name == "method" => headers::method(written).into_owned(),
-        // A route parameter is cut out of the canonical path.
+        // A check's route parameter is cut out of its canonical path, so treat this value as a path of one segment.
         Some(("route", _)) => {
-            let normalized = normalize_as_http("path", &format!("/{written}"), rules);
+            let normalized = normalize_override_value("path", &format!("/{written}"), rules);
             let folded = AttributeReader::new("path", rules).apply_folds(normalized.into());
             folded.strip_prefix('/').unwrap_or(&folded).to_owned()
         }
