@@ -66,7 +66,6 @@ pub use self::{
             Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, failover_target, next_step,
         },
     },
-    deprecated::*,
     handoff::{FORGET_AFTER, Handoff, HandoffAction, HandoffView, RETRY, SlotState, SlotStates},
     health::{
         breaker::{Breaker, BreakerTransition, OpenReason, PING_INTERVAL, TIMEOUTS_IN_A_ROW},
@@ -92,4 +91,13 @@ pub use self::{
         unreported_slots::UnreportedSlots,
     },
     switches::{Switch, SwitchBoard},
+};
+
+#[expect(deprecated, reason = "released names stay exported")]
+pub use self::deprecated::{
+    AMEND_WINDOW, AmendQueue, AmendWindow, Amendment, Answer, Behind, Course, DecidedRing, Denials,
+    GiveBackTo, Gone, HOLD, Hold, JoinNews, KEPT_AT_MOST, Known, LocalHealth, MAX_DENIALS,
+    MAX_KEPT, Motion, MotionAction, MotionView, Opening, OwedSlots, PROVISIONAL_FOR,
+    PROVISIONAL_KEPT, Reports, Returned, Settled, Settlement, Source, Step, TakenIn, Turn,
+    stand_in, take_in,
 };

@@ -49,7 +49,6 @@ pub use self::{
     calendar::{CalendarUnit, PeriodStart, Zone},
     decision::{CheckId, Decision, LimitDecision, NodeId},
     delay_cap::DelayCap,
-    deprecated::*,
     envoy_redis::{CounterOperation, CounterState, DirectCounter, KeySpace},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
@@ -89,3 +88,6 @@ pub use self::{
     units::{Cost, MAX_UNITS, Nanos, OutOfRange, Window},
     verdict::{DecidedBy, Mode, Outcome, Reason, Verdict},
 };
+
+#[expect(deprecated, reason = "released names stay exported")]
+pub use self::deprecated::{Application, Applied, Call, Counter, Merged, Settling, Writer};

@@ -59,7 +59,7 @@ pub use self::{
         timeouts::TimeoutAdvice,
     },
     credentials::chain::RoleError,
-    deprecated::*,
+    deprecated::Did,
     direct_counters::Counting,
     node::{
         Connectivity, ForgetError, InspectionError, MemberDetails, MemberReport, Node, NodeReport,
