@@ -6,10 +6,10 @@
 //! would report every other node down.
 //!
 //! An [`Identity`] has a node id, an address, a *boot* (one run of the process), a *phase* (joining,
-//! active, leaving) and a *generation*, which rises with every change.
+//! active, leaving) and a *generation*, which rises with every change. The *placement*, which maps slots to owners, is
+//! computed from the active members, including this node.
 //!
-//! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node. The *placement*, which
-//! maps slots to owners, is computed from the active members, including this node.
+//! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node.
 
 pub(crate) mod joining;
 pub(crate) mod quorum;
@@ -90,7 +90,7 @@ pub enum RemovalReason {
     Down,
     /// It was leaving when gossip reported it down: a planned shutdown.
     Left,
-    /// Another node took its address, and was newer or the only one of the two that was up.
+    /// Another node took its address. That node was newer, or was up while this member was not.
     AddressTaken,
 }
 

@@ -208,8 +208,8 @@ impl Control {
         self.command(Command::FetchMemberList(from.clone()));
     }
 
-    /// Rejoins under a new identity, for example after the process was paused. The node is in the joining
-    /// phase until it has fetched a member list.
+    /// Rejoins under a new identity, for example after the process was paused. The node is in the joining phase
+    /// until it has found the members and received its counters.
     pub fn rejoin(&self) {
         self.command(Command::Rejoin);
     }

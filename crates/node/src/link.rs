@@ -300,8 +300,8 @@ impl Link {
         adjustments::queue_rollback(self, now, age, rollback, charged_by);
     }
 
-    /// Queues an adjustment and returns its sequence number. The link resends it, and keeps its `reservation` in the
-    /// backlog, until the peer acknowledges it or it expires.
+    /// Queues an adjustment and returns its sequence number. The link resends it until the peer acknowledges it or it
+    /// expires. `reservation` is room in the node-wide backlog, in case the adjustment has to move there.
     ///
     /// # Errors
     /// [`AdjustmentRejected`]: nothing is sent.

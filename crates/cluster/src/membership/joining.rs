@@ -87,7 +87,7 @@ impl Joining {
         }
     }
 
-    /// A member responded, which extends the wait for the member list and overrides refusals by others.
+    /// A member accepted this node, which extends the wait for the member list and overrides refusals by others.
     pub fn handle_accepted(&mut self, now: Nanos) {
         let restarted = now.saturating_add(self.join_timeout);
         match self.state {
@@ -138,7 +138,7 @@ impl Joining {
     }
 
     /// Past the deadline, ends the join at any stage, unless peers refuse this node. Returns what to log: nothing if a
-    /// member responded but the member list was never fetched.
+    /// member accepted this node but the member list was never fetched.
     pub fn handle_timeout(&mut self, now: Nanos) -> Option<JoinTimeoutOutcome> {
         if now < self.deadline {
             return None;

@@ -114,21 +114,18 @@ impl Quorum {
     /// As [`update`](Self::update), but takes DNS into account, which may remove voters.
     pub fn update_with_dns(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
         self.expired_voters.retain(|node, _| !is_delisted(node));
-        let are_all_present_voters_listed = !self.present_voters(now).any(&is_delisted);
-        if are_all_present_voters_listed {
-            self.remove_delisted_down_voters(now, &is_delisted);
-            self.is_minority = !self.has_majority(now);
-        } else {
+        if self.present_voters(now).any(&is_delisted) {
+            // The other side may have stopped counting this side's delisted voters, even if there is only one.
             self.is_minority = self.must_yield(now, &is_delisted) || !self.has_majority(now);
+        } else {
+            self.voters
+                .retain(|node, voter| !(voter.status(now) == Status::Down && is_delisted(node)));
+            self.is_minority = !self.has_majority(now);
         }
     }
 
-    fn remove_delisted_down_voters(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
-        self.voters
-            .retain(|node, voter| !(voter.status(now) == Status::Down && is_delisted(node)));
-    }
-
     /// Whether the listed nodes that this side cannot reach might be a majority, once they stop counting delisted ones.
+    /// A tie counts, because those nodes may have the lowest id.
     fn must_yield(&self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) -> bool {
         let is_listed = |node: &&NodeId| !is_delisted(node);
         let listed_here = self.present_voters(now).filter(is_listed).count();

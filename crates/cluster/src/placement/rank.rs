@@ -1,8 +1,8 @@
 //! Finds the two members with the highest rendezvous scores for a *slot* (a partition of the keys): its *owner* and its
 //! *successor*.
 //!
-//! Scoring every member for every slot is slow in a large cluster. So after a change of members, a slot that keeps its
-//! owner and successor only compares them with the members that joined.
+//! Scoring every member for every slot is slow in a large cluster. So after a change of members, a slot's owner and
+//! successor are compared only with the members that joined, unless one of the two has left.
 //!
 //! Invariant: both ways give the same result. The lower index, and so the smaller node id, wins a tie.
 
@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 
 use super::{
     Member, MemberIndex, indexed,
-    score::{Draws, Weighted},
+    score::{HashedSlot, Weighted},
 };
 
 /// The first two ranks of one slot.
@@ -82,11 +82,11 @@ impl MemberChange {
 /// Ranks a slot from scratch.
 pub(super) fn rank_all(members: &[Weighted], slot: u16) -> Ranks {
     // The slot's part of the hash input, which is computed once for all members.
-    let draws = Draws::of(slot);
+    let hashed_slot = HashedSlot::of(slot);
     let mut ranks = Ranks::EMPTY;
     let (mut owner_score, mut successor_score) = (0, 0);
     for (index, member) in indexed(members) {
-        let score = member.score(&draws);
+        let score = member.score(&hashed_slot);
         if ranks.owner == MemberIndex::NONE || score > owner_score {
             ranks.successor = ranks.owner;
             successor_score = owner_score;
@@ -108,9 +108,11 @@ pub(super) fn rank_joiners(
     mut ranks: Ranks,
     joiners: &[MemberIndex],
 ) -> Ranks {
-    let draws = Draws::of(slot);
+    let hashed_slot = HashedSlot::of(slot);
     let priority = |index: MemberIndex| {
-        let score = members.get(index.index()).map_or(0, |it| it.score(&draws));
+        let score = members
+            .get(index.index())
+            .map_or(0, |it| it.score(&hashed_slot));
         (score, Reverse(index))
     };
     let mut successor_priority = priority(ranks.successor);

@@ -31,26 +31,26 @@ impl From<&Member> for Weighted {
 
 impl Weighted {
     /// The best of `weight` draws, which makes a member's share of slots proportional to its weight.
-    pub(super) fn score(&self, draws: &Draws) -> u64 {
-        let first = mix(self.seed ^ draws.first);
+    pub(super) fn score(&self, slot: &HashedSlot) -> u64 {
+        let first = mix(self.seed ^ slot.first_point);
         (1..self.weight).fold(first, |best, draw| {
-            best.max(mix(self.seed ^ point(draws.slot, draw)))
+            best.max(mix(self.seed ^ point(slot.number, draw)))
         })
     }
 }
 
-/// The draws of one slot. The first is precomputed, because most members have weight 1.
+/// A slot with the point of its first draw, which is precomputed because most members have weight 1.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Draws {
-    slot: u16,
-    first: u64,
+pub(super) struct HashedSlot {
+    number: u16,
+    first_point: u64,
 }
 
-impl Draws {
+impl HashedSlot {
     pub(super) const fn of(slot: u16) -> Self {
         Self {
-            slot,
-            first: point(slot, 0),
+            number: slot,
+            first_point: point(slot, 0),
         }
     }
 }

@@ -14,7 +14,7 @@ use tollgate_wire::identity::ZoneId;
 use super::{
     Member, MemberIndex, indexed,
     rank::Ranks,
-    score::{Draws, Weighted},
+    score::{HashedSlot, Weighted},
 };
 
 /// The first version of the peer protocol whose members place standbys by zone.
@@ -52,7 +52,7 @@ impl fmt::Display for Zone {
     }
 }
 
-/// The standby of `slot`, by the rule above. `zones` has one entry per member, and the lower index wins a tie.
+/// The standby of `slot`, by the rule above. `zones` is empty or has one entry per member. The lower index wins a tie.
 pub(super) fn standby_of(
     members: &[Weighted],
     zones: &[Option<ZoneId>],
@@ -64,10 +64,10 @@ pub(super) fn standby_of(
     if owner_zone.is_none() || zone(ranks.successor) != owner_zone {
         return ranks.successor;
     }
-    let draws = Draws::of(slot);
+    let hashed_slot = HashedSlot::of(slot);
     let outside = indexed(members).filter(|(index, _)| zone(*index) != owner_zone);
     outside
-        .max_by_key(|(index, member)| (member.score(&draws), Reverse(*index)))
+        .max_by_key(|(index, member)| (member.score(&hashed_slot), Reverse(*index)))
         .map_or(ranks.successor, |(index, _)| index)
 }
 

@@ -4,7 +4,8 @@
 //! the same keys separately, and callers could use each limit twice. So C must *join* before it becomes *active* and
 //! decides checks. Joining has two steps, each with a timeout:
 //!
-//! 1. The *search*: C dials the seeds and fetches their member lists, until a list names an active member.
+//! 1. The *search*: C dials the seeds and fetches their member lists, until it finds an active member or sees that the
+//!    whole cluster is starting.
 //! 2. C waits for the counters of the keys that it will own.
 //!
 //! A dial can fail in two ways. *Silence* is a failure that may be transient, such as a timeout. A *refusal* is a
@@ -15,7 +16,7 @@
 //! [`Discovery`] has three parts. It passes the results of the first part on to the other two.
 //!
 //! - [`Rounds`] works in *rounds*, each of which looks up the seeds and then dials. *Urgent* rounds run every second
-//!   while the node is searching or alone. Otherwise *routine* rounds run every few seconds. The field `attempts` keeps
+//!   while the node is searching or alone. Otherwise *routine* rounds run every few seconds. Its field `attempts` keeps
 //!   the latest result for each dialled address.
 //! - [`JoinProgress`] tracks the two steps, and decides when the node has finished joining.
 //! - [`DiscoveryLog`] tells the operator what went wrong.
@@ -70,7 +71,7 @@ impl Discovery {
         }
     }
 
-    /// Starts joining again, for example after a pause or a change of address.
+    /// Starts joining again, for example after the process was paused or its address changed.
     ///
     /// `ever_known` has the addresses of current and former peers. `up` has the addresses of the peers that were up
     /// until now. The new search dials those peers first, and ends once all of them have responded.
@@ -213,7 +214,7 @@ impl Discovery {
             return;
         }
         if !self.rounds.attempts.has_refusals() {
-            self.join.handle_no_refusals_left(now);
+            self.join.handle_refusals_over(now);
         }
         self.join
             .end_search_if_cluster_is_new(now, round, known, &self.rounds.seeds);

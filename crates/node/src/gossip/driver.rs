@@ -131,8 +131,8 @@ impl Driver {
         );
         let mut now = self.clock.now();
         while !self.is_stopped {
-            // The clock is not read again here. If the process was paused during the last pass, the deadline is then
-            // already past, and `rejoin_if_paused` notices the pause.
+            // `now` is deliberately still the time of the last pass. If the process was paused during that pass, this
+            // deadline is already past, which is how `rejoin_if_paused` notices the pause.
             let deadline = self.next_deadline(now);
             let wake = self.wait(deadline).await;
             now = self.clock.now();

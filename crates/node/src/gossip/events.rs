@@ -26,7 +26,7 @@ pub(super) enum Command {
     Rejoin,
     /// Rejoin at another IP address.
     ChangeAddress(IpAddr),
-    /// Tell gossip of an identity that a peer reported on the connection that carries rate limit checks.
+    /// Pass on a peer's identity that arrived outside gossip, on the connection for rate limit checks.
     Introduce(Box<Identity>),
     /// The counters that this node will own have arrived, for this view of the membership. If the view is still the
     /// latest, a joining node may become active.

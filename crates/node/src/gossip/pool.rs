@@ -34,8 +34,8 @@ use crate::transport::{
     pacer::{CONCURRENT_DIALS, DIAL_COUNTS_FOR},
 };
 
-/// The hard limit on running dials. A packet that would need another one is dropped. Optional dials have a lower limit,
-/// which [`Pool::has_dial_budget`] applies.
+/// The hard limit on running dials. A packet that would need another one is dropped. A dial for an update or for an
+/// overdue probe is *optional*, and has the lower limit of [`Pool::has_dial_budget`].
 const MAX_DIALS: usize = 64;
 /// Once this many peers are connected or being dialled, an update does not dial a further one.
 const ENOUGH_PEERS_FOR_UPDATES: usize = 12;

@@ -91,8 +91,8 @@ pub(super) fn queue(
         Ok(sequence) => sequence,
         Err(QueueFull(reservation)) => return Err(AdjustmentRejected(reservation)),
     };
-    // Hold it back while the link is unusable, because the peer may still receive although its replies are lost.
-    // Without an acknowledgement, the adjustment would also go to the key's next owner, and be applied twice.
+    // An unusable link may still deliver frames, and lose only the replies. The peer would then apply the adjustment
+    // unacknowledged, and the key's next owner would apply it again. So the adjustment waits for a usable link.
     let should_send = link.is_usable();
     if should_send {
         adjustments.unacked.mark_sent(now, sequence);

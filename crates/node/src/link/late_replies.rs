@@ -68,7 +68,7 @@ pub(super) struct LateReply {
 pub(super) struct FinishedCheck {
     /// The id by which peers deduplicate the request. A request keeps its first id when it fails over to another peer.
     pub(super) id: RequestId,
-    /// The check's charges that must not be rolled back.
+    /// The charges that another reply has already reported, and that the check has used or rolled back.
     pub(super) charges: Arc<HandledCharges>,
 }
 

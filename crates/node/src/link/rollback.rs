@@ -25,7 +25,7 @@ pub(super) fn roll_back_unused(link: &Link, now: Nanos, unused: UnusedReply) {
     // `decider` names the node that decided the check. It is `None` if the peer did, as the key's owner.
     let LateReply { decider, verdicts } = unused.reply;
     let charged_by = match &decider {
-        // The recipient of the first reply keeps or rolls back the charge, so a repeated reply needs nothing.
+        // The charge is kept or rolled back when the first reply is handled, so a repeated reply needs nothing.
         Some(decider) if decider.repeated => return,
         Some(decider) => decider.boot,
         None => link.state.lock().adjustments.peer_boot(),

@@ -1,6 +1,6 @@
 //! Numbers the rate-limit rules on one stream to a peer, so that each rule is sent in full only once.
 //!
-//! The sender defines a number in a `Shape` frame, and later frames use the number in place of the rule. When all
+//! On the wire, a rule is called a *shape*. A `Shape` frame defines a number, and later frames use the number. When all
 //! numbers are taken, the oldest is redefined. That is safe for earlier frames because the stream is ordered, and for
 //! the frame being written because its numbers are skipped.
 
@@ -34,7 +34,8 @@ pub(super) enum RuleNumber {
 }
 
 impl RuleTable {
-    /// The numbers `in_use` by the frame being written, which must be fewer than [`MAX_SHAPES`], are not redefined.
+    /// Returns the rule's number, and assigns one if necessary. `in_use` has the numbers in the frame being written,
+    /// which are never redefined. There must be fewer than [`MAX_SHAPES`] of them.
     pub(super) fn find_or_assign(&mut self, rule: &Rule, in_use: &[u16]) -> RuleNumber {
         if let Some((last_rule, number)) = &self.last_used
             && last_rule == rule

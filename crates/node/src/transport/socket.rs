@@ -88,7 +88,7 @@ fn bind_socket(address: SocketAddr) -> io::Result<Socket> {
 }
 
 /// Spawns quinn's tasks on the runtime in which this value was created, whichever thread dials. The control thread,
-/// which runs gossip, dials too, and its connections must outlive it.
+/// which runs gossip, dials too, and the connections must outlive that thread.
 #[derive(Debug)]
 pub(super) struct PinnedRuntime {
     inner: Arc<dyn Runtime>,

@@ -3,21 +3,20 @@
 //! Say nodes A and B are running, and node C starts. If C became active at once, it would count its keys from zero,
 //! although A and B already have counters for them. So C takes two steps first:
 //!
-//! 1. The *search*. C dials its *seeds* (configured addresses or DNS names) and fetches their member lists, until a
-//!    list names an active member. The search also ends if every address responds and no member is active, because the
-//!    whole cluster is then starting.
-//! 2. C waits for the counters of the keys that it will own.
+//! 1. C *searches* for the members. It dials its *seeds* (configured addresses or DNS names) for their member lists.
+//! 2. C *warms up*. It waits for the counters of the keys that it will own.
 //!
-//! Each step has a timeout, after which C becomes active anyway. That would be wrong in three cases, so there the
-//! timeout does not end the join:
+//! A running node takes both steps again when it *rejoins*, for example after a pause. The peers that were up until
+//! then are its *former peers*.
 //!
-//! - A *duplicate* is running: another process with C's node id.
-//! - A seed *refuses* C, for example because their secrets differ, and no other node has sent a list. [`Attempts`]
-//!   records which addresses refuse. [`Joining`], which keeps the timeout, is told only whether any address does.
-//! - A cached DNS answer may be out of date and hide a running cluster. [`DnsWait`] waits for a fresh answer.
+//! [`Joining`] is the state machine of the two steps. It gives each step a timeout, after which the node becomes active
+//! anyway. This file feeds events to that state machine, and adds three rules:
 //!
-//! A running node takes both steps again when it *rejoins*, for example after a pause or a change of address. The peers
-//! that were up until then are its *former peers*.
+//! - The search ends when a list names an active member, when all former peers have responded, or when the whole
+//!   cluster turns out to be starting.
+//! - The warm-up is extended while the counters of a crashed member are still to come.
+//! - The timeout is ignored while a *duplicate* (another process with this node's id) is running. It is also ignored
+//!   while a cached DNS answer may hide a running cluster, unless the seeds refuse this node anyway.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -37,20 +36,19 @@ const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
 
 #[derive(Debug)]
 pub(in crate::gossip) struct JoinProgress {
-    /// The current step and its deadline. Its methods call the end of the search "members fetched".
-    step: Joining,
-    step_started_at: Nanos,
+    joining: Joining,
     search_timeout: Nanos,
-    /// The wait for a fresh DNS answer. `None` if no DNS TTL applies, and once the wait is over.
-    dns_wait: Option<DnsWait>,
-    /// The nodes whose member list has been fetched during the search.
-    fetched_from: BTreeSet<NodeId>,
-    /// The duplicate's address. This node stays out of the cluster while the duplicate runs.
-    duplicate: Option<SocketAddr>,
-    /// Whether this process has ever rejoined while it had peers.
-    has_rejoined: bool,
+    /// The nodes that have sent their member list during the search.
+    accepted_by: BTreeSet<NodeId>,
     /// The former peers that have not responded since the rejoin.
     unreached_former_peers: BTreeSet<SocketAddr>,
+    /// The wait for a fresh DNS answer. `None` if no DNS TTL applies, and once the wait is over.
+    dns_wait: Option<DnsWait>,
+    /// The duplicate's address.
+    duplicate: Option<SocketAddr>,
+    warm_up_started_at: Nanos,
+    /// Whether this process had peers before some rejoin, and so may still hold replicas of their counters.
+    may_hold_replicas: bool,
 }
 
 impl JoinProgress {
@@ -62,88 +60,51 @@ impl JoinProgress {
             Seeds::Some
         };
         Self {
-            step: Joining::new(now, has_seeds, search_timeout),
-            step_started_at: now,
+            joining: Joining::new(now, has_seeds, search_timeout),
             search_timeout,
-            dns_wait: seeds.dns_ttl().map(|ttl| DnsWait::new(now, ttl)),
-            fetched_from: BTreeSet::new(),
-            duplicate: None,
-            has_rejoined: false,
+            accepted_by: BTreeSet::new(),
             unreached_former_peers: BTreeSet::new(),
+            dns_wait: seeds.dns_ttl().map(|ttl| DnsWait::new(now, ttl)),
+            duplicate: None,
+            warm_up_started_at: now,
+            may_hold_replicas: false,
         }
     }
 
-    /// Goes back to the search, for a rejoin. `peers` has the addresses of the former peers. With [`Seeds::None`] there
-    /// is nobody to dial, and the join is done at once.
-    pub(super) fn restart(&mut self, now: Nanos, seeds: Seeds, peers: BTreeSet<SocketAddr>) {
-        self.step = Joining::new(now, seeds, self.search_timeout);
-        self.step_started_at = now;
-        self.fetched_from.clear();
-        self.has_rejoined |= !peers.is_empty();
-        self.unreached_former_peers = peers;
-    }
-
-    /// The duplicate has stopped. It may have been part of a cluster, so even a node without seeds searches again.
-    pub(super) fn restart_after_duplicate(&mut self, now: Nanos) {
-        self.duplicate = None;
-        self.restart(now, Seeds::Some, BTreeSet::new());
+    /// Goes back to the search, for a rejoin. [`Seeds::None`] means nobody to dial, so the join is done at once.
+    pub(super) fn restart(&mut self, now: Nanos, seeds: Seeds, former_peers: BTreeSet<SocketAddr>) {
+        self.joining = Joining::new(now, seeds, self.search_timeout);
+        self.accepted_by.clear();
+        self.may_hold_replicas |= !former_peers.is_empty();
+        self.unreached_former_peers = former_peers;
     }
 
     /// Whether the node may be active.
     pub(in crate::gossip) const fn is_done(&self) -> bool {
-        self.step.is_done() && !self.has_duplicate()
-    }
-
-    /// Whether the node must keep dialling: to find members, or to find out when the duplicate has stopped.
-    pub(in crate::gossip) fn must_search(&self) -> bool {
-        self.is_in_search_step() || self.has_duplicate()
-    }
-
-    fn is_in_search_step(&self) -> bool {
-        self.step.needs_members()
-    }
-
-    /// Whether a duplicate or a refusal keeps the join from ending.
-    pub(super) fn is_blocked(&self, attempts: &Attempts) -> bool {
-        self.has_duplicate() || self.is_refused(attempts)
-    }
-
-    /// Whether some address refuses this node, and the search has fetched no member list from any other address.
-    fn is_refused(&self, attempts: &Attempts) -> bool {
-        self.is_in_search_step() && self.fetched_from.is_empty() && attempts.has_refusals()
-    }
-
-    pub(super) const fn awaits_fresh_dns(&self) -> bool {
-        self.dns_wait.is_some()
-    }
-
-    pub(in crate::gossip) const fn has_duplicate(&self) -> bool {
-        self.duplicate.is_some()
-    }
-
-    pub(super) const fn duplicate(&self) -> Option<SocketAddr> {
-        self.duplicate
-    }
-
-    pub(super) const fn unreached_former_peers(&self) -> &BTreeSet<SocketAddr> {
-        &self.unreached_former_peers
+        self.joining.is_done() && !self.has_duplicate()
     }
 
     // Step 1: the search.
 
-    /// The process at `address` seems to have this node's id. Only the first duplicate is tracked.
-    pub(in crate::gossip) fn handle_duplicate(&mut self, address: SocketAddr) {
-        self.duplicate.get_or_insert(address);
+    /// Whether the node must keep dialling: to find members, or to find out when the duplicate has stopped.
+    pub(in crate::gossip) fn must_search(&self) -> bool {
+        self.joining.needs_members() || self.has_duplicate()
     }
 
-    /// An address has refused this node. Unless a member list has arrived, the timeout can no longer end the search.
-    pub(super) fn handle_refused(&mut self) {
-        self.step.handle_refused();
+    /// The node `from` has accepted this node and sent its member list. Each such node restarts the timeout once.
+    pub(in crate::gossip) fn handle_member_list(&mut self, now: Nanos, from: &NodeId) {
+        if self.joining.needs_members() && self.accepted_by.insert(from.clone()) {
+            self.joining.handle_accepted(now);
+        }
     }
 
-    /// No address refuses this node any more. If a refusal was holding back the join, the search gets a new timeout.
-    pub(super) fn handle_no_refusals_left(&mut self, now: Nanos) {
-        self.step.handle_refusals_over(now);
+    /// Moves on to the warm-up. The caller does this when a list names an active member.
+    pub(in crate::gossip) fn end_search(&mut self, now: Nanos) {
+        self.dns_wait = None;
+        if self.joining.needs_members() {
+            self.joining.handle_members_fetched(now);
+            self.warm_up_started_at = now;
+        }
     }
 
     /// `address` has responded. The search ends once all former peers have responded. None of them needs to be active,
@@ -155,15 +116,11 @@ impl JoinProgress {
         }
     }
 
-    /// The node `from` has sent its member list, which shows that it accepts this node. Refusals by other nodes then no
-    /// longer hold back the join. The first list from each node also restarts the search's timeout.
-    pub(in crate::gossip) fn handle_member_list(&mut self, now: Nanos, from: &NodeId) {
-        if self.is_in_search_step() && self.fetched_from.insert(from.clone()) {
-            self.step.handle_accepted(now);
-        }
+    pub(super) const fn unreached_former_peers(&self) -> &BTreeSet<SocketAddr> {
+        &self.unreached_former_peers
     }
 
-    /// Ends the search if the finished `round` shows that the whole cluster is starting.
+    /// Ends the search if the whole cluster is starting. `round` is a finished pass of DNS lookups and dials.
     ///
     /// A list with an active member would have ended the search already. So if every lookup and dial succeeded, no
     /// member is active. That conclusion needs current addresses, so the DNS wait must be over first.
@@ -185,67 +142,91 @@ impl JoinProgress {
         }
     }
 
-    /// Moves on to step 2, because the members are known or none is active.
-    pub(in crate::gossip) fn end_search(&mut self, now: Nanos) {
-        self.dns_wait = None;
-        if self.is_in_search_step() {
-            self.step_started_at = now;
-        }
-        self.step.handle_members_fetched(now);
+    pub(super) const fn awaits_fresh_dns(&self) -> bool {
+        self.dns_wait.is_some()
     }
 
-    // Step 2: the wait for the counters.
+    // Step 2: the warm-up.
 
     pub(in crate::gossip) fn handle_counters_received(&mut self) {
-        self.step.handle_counters_received();
+        self.joining.handle_counters_received();
     }
 
-    /// Extends the wait for counters, because an active member seems to have crashed. Other nodes hold replicas of that
-    /// member's counters, but send them only after gossip has declared the member down.
-    ///
-    /// A process that has ever rejoined does not extend the wait, because it may hold those replicas itself. Say A has
-    /// crashed while B, which holds A's replicas, is rejoining. Only active members are given keys. If B were still
-    /// waiting when A is declared down, A's keys would go to the active node C, which has no counters for them.
+    /// Extends the warm-up. Called repeatedly while an active member seems to have crashed. Other nodes hold replicas
+    /// of that member's counters, but send them only after gossip has declared the member down.
     pub(in crate::gossip) fn handle_crashed_member(&mut self, now: Nanos) {
-        let may_yet_be_declared_down = now < self.step_started_at.saturating_add(DETECTION_BOUND);
-        if may_yet_be_declared_down && !self.has_rejoined {
-            // `WARM_TIMEOUT` is the normal length of the wait for counters.
-            self.step.postpone(now.saturating_add(WARM_TIMEOUT));
+        // This node may hold those replicas itself, and then has to be active by the time the member is declared down.
+        // Otherwise the member's keys would go to an active node that has no counters for them.
+        if self.may_hold_replicas {
+            return;
+        }
+        // The extensions are limited, because gossip never declares a member down that other nodes can still reach.
+        if now < self.warm_up_started_at.saturating_add(DETECTION_BOUND) {
+            self.joining.postpone(now.saturating_add(WARM_TIMEOUT));
         }
     }
 
-    // The timeouts.
+    // Duplicates.
 
-    /// Ends the join if the current step has timed out, unless this node is refused. Returns what to log. `slack` is
-    /// extra time that the timeout gets while this node is overloaded.
+    /// The process at `address` seems to have this node's id. Only the first duplicate is tracked.
+    pub(in crate::gossip) fn handle_duplicate(&mut self, address: SocketAddr) {
+        self.duplicate.get_or_insert(address);
+    }
+
+    /// The duplicate has stopped. It may have been part of a cluster, so even a node without seeds searches again.
+    pub(super) fn restart_after_duplicate(&mut self, now: Nanos) {
+        self.duplicate = None;
+        self.restart(now, Seeds::Some, BTreeSet::new());
+    }
+
+    pub(in crate::gossip) const fn has_duplicate(&self) -> bool {
+        self.duplicate.is_some()
+    }
+
+    pub(super) const fn duplicate(&self) -> Option<SocketAddr> {
+        self.duplicate
+    }
+
+    // Refusals. A seed may refuse this node, for example because their secrets differ. If no node has accepted this
+    // node, `Joining` then keeps it searching: the timeout still fires, but only yields a `Refused` outcome to log.
+
+    pub(super) fn handle_refused(&mut self) {
+        self.joining.handle_refused();
+    }
+
+    pub(super) fn handle_refusals_over(&mut self, now: Nanos) {
+        self.joining.handle_refusals_over(now);
+    }
+
+    /// Whether the search has met refusals and no acceptance. `attempts` has the latest result of each address's dial.
+    pub(super) fn is_refused(&self, attempts: &Attempts) -> bool {
+        self.joining.needs_members() && attempts.has_refusals() && self.accepted_by.is_empty()
+    }
+
+    // The timeout.
+
+    /// Passes the time on to [`Joining`], and returns what to log. `slack` lengthens the timeout under overload.
     pub(super) fn handle_timeout(
         &mut self,
         now: Nanos,
         slack: Nanos,
         attempts: &Attempts,
     ) -> Option<JoinTimeoutOutcome> {
-        if self.is_timeout_suspended(attempts) {
+        if self.ignores_timeout(attempts) {
             return None;
         }
-        self.step.handle_timeout(now.saturating_sub(slack))
+        self.joining.handle_timeout(now.saturating_sub(slack))
     }
 
     pub(super) fn poll_timeout(&self, slack: Nanos, attempts: &Attempts) -> Option<Nanos> {
-        if self.is_timeout_suspended(attempts) {
+        if self.ignores_timeout(attempts) {
             return None;
         }
-        Some(self.step.poll_timeout()?.saturating_add(slack))
+        Some(self.joining.poll_timeout()?.saturating_add(slack))
     }
 
-    fn is_timeout_suspended(&self, attempts: &Attempts) -> bool {
-        if self.has_duplicate() {
-            return true;
-        }
-        if self.is_refused(attempts) {
-            // A refused node's timeout does not end the join. It only makes the caller log the refusal, and the
-            // operator needs that message during the DNS wait too.
-            return false;
-        }
-        self.awaits_fresh_dns()
+    fn ignores_timeout(&self, attempts: &Attempts) -> bool {
+        // A refused node's timeout only logs the refusal, and the operator needs that message during the DNS wait too.
+        self.has_duplicate() || (self.awaits_fresh_dns() && !self.is_refused(attempts))
     }
 }

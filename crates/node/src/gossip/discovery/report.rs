@@ -37,14 +37,14 @@ impl DiscoveryReport {
         join: &JoinProgress,
         known: &KnownMembers,
     ) -> Self {
-        let is_join_blocked = join.is_blocked(&rounds.attempts);
+        let is_join_blocked = join.has_duplicate() || join.is_refused(&rounds.attempts);
         let refusal = if is_join_blocked {
             blocked_join_warning(rounds)
         } else {
             separate_cluster_warning(rounds)
         };
-        // At most one warning is about seeds that were not reached. The first and the last explain why this node has
-        // found no cluster, so they are left out if a blocked join already explains that.
+        // At most one warning is about seeds that were not reached. The DNS wait and a failed lookup only explain
+        // why this node has found no cluster, so they are left out if a blocked join already explains that.
         let unreached = if !is_join_blocked && join.awaits_fresh_dns() {
             Some(dns_wait_warning(rounds))
         } else if let Some(warning) = silent_seeds_warning(now, rounds, known) {

@@ -1,6 +1,6 @@
 //! The I/O of one discovery round: looks up the seeds' names, then fetches member lists.
 //!
-//! The caller chooses the addresses. Each result goes to the control task as an event. A list is rejected if it would
+//! The caller chooses the addresses. Each result goes to the gossip loop as an event. A list is rejected if it would
 //! put two running processes under one node id. Every step has a timeout, so a round always ends.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
@@ -21,8 +21,8 @@ use crate::{
     transport::{DialError, Transport, close::CloseCode, pacer::Pacer},
 };
 
-/// A round ends early after this many member lists, provided that one names an active member or
-/// that together they name every address to be dialled.
+/// A round ends early after this many member lists, provided that one names an active member (one that has finished
+/// joining) or that together they name every address to be dialled.
 const ENOUGH_LISTS: usize = 4;
 /// How long a process that may share its id with another one has to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -75,9 +75,7 @@ impl RoundIo {
         let mut lists_fetched = 0;
         // The targets that no fetched list names. Any of them could lead to a running cluster.
         let mut unaccounted = targets;
-        while (lists_fetched < ENOUGH_LISTS || !unaccounted.is_empty())
-            && let Some((address, result)) = fetches.next().await
-        {
+        while let Some((address, result)) = fetches.next().await {
             if let Ok(list) = &result {
                 lists_fetched += 1;
                 if list.has_active_member() {
@@ -90,6 +88,9 @@ impl RoundIo {
             let result = result.map(Box::new);
             self.report(round, RoundProgress::Response { address, result })
                 .await;
+            if lists_fetched >= ENOUGH_LISTS && unaccounted.is_empty() {
+                break;
+            }
         }
         self.report(round, RoundProgress::Done).await;
     }

@@ -3,8 +3,8 @@
 //!
 //! A node that is joining or alone must find its cluster quickly. It runs an *urgent* round every second, and dials
 //! many addresses. Any other node runs a *routine* round every few seconds, and dials only seeds that are not members.
-//! So groups that have never met merge. A complete cluster dials only seeds such as a load balancer, whose address
-//! belongs to no member.
+//! Routine rounds let two clusters that started separately find each other and merge. Once every node is a member, they
+//! dial only seeds whose address belongs to no member, such as a load balancer.
 //!
 //! A running node sometimes *rejoins*, for example after a pause. It then dials its *former peers* before the seeds.
 

@@ -4,7 +4,7 @@
 //! member that is down and delisted was removed on purpose, so it no longer counts when a node decides whether it is
 //! on the majority side of a partition.
 //!
-//! A new member's address is *expected* in DNS, so that it is delisted even if the member dies before DNS lists it.
+//! A member may die before DNS ever lists it. So a new member's address is tracked at once, as *expected* in DNS.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -161,6 +161,7 @@ impl SeedAddresses {
                 Source::Seed(index) => answered_seeds.contains(&index),
                 Source::Expected => self.failed_lookups.is_empty(),
             };
+            // `record_answers` has just set this time to `started_at` for every address in the answers.
             has_answer && tracked.listed_or_due_at < started_at
         };
         let missed = self

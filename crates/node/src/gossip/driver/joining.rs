@@ -5,7 +5,7 @@
 //! *rounds*, each of which dials the seeds and other addresses:
 //!
 //! - A node that is joining or alone runs *urgent* rounds, and adopts the lists that it finds.
-//! - Any other node runs *routine* rounds, to find and merge a cluster that started separately.
+//! - Any other node that is not leaving runs *routine* rounds, to find and merge a cluster that started separately.
 
 use std::net::SocketAddr;
 
@@ -35,7 +35,7 @@ pub(super) fn next_deadline(local: &LocalMember, now: Nanos) -> Option<Nanos> {
 
 /// Runs the timeouts of joining, and starts a round if one is due.
 pub(super) fn run_timers(local: &mut LocalMember, now: Nanos) {
-    // A crashed member's counters arrive only after it is declared down, so the wait for counters may be extended.
+    // Replicas of a crashed member's counters are sent only after it is declared down, so the node may wait longer.
     if !local.discovery.join.is_done() && has_crashed_member(local) {
         local.discovery.join.handle_crashed_member(now);
     }
@@ -116,7 +116,7 @@ fn handle_list(
 }
 
 fn handle_failure(local: &mut LocalMember, now: Nanos, dialled: SocketAddr, error: FetchError) {
-    // The dialled cluster may have a running member with this node's id. A node that is active but alone gives way.
+    // If the dialled cluster has a running member with this node's id, a lone active node goes back to joining.
     let is_active_alone = local.discovery.join.is_done() && local.swim.is_alone();
     if is_active_alone && let Some(duplicate) = error.listed_duplicate() {
         local.yield_to_duplicate(now, duplicate);

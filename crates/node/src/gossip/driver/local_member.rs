@@ -364,7 +364,7 @@ impl LocalMember {
     pub(super) fn yield_to_duplicate(&mut self, now: Nanos, address: SocketAddr) {
         if self.shutdown == Shutdown::NotStarted && !self.discovery.join.has_duplicate() {
             self.rejoin(now, "another process has its id");
-            // Unlike after other rejoins, this node now ignores gossip. It could not keep its peers up to date.
+            // Unlike after other rejoins, this node now ignores gossip. Its member list would go stale, so it is reset.
             self.membership = Membership::new(self.identity().clone());
             self.discovery.join.handle_duplicate(address);
         }

@@ -168,8 +168,8 @@ pub(super) fn adopt(local: &mut LocalMember, now: Nanos, list: MemberList) {
 /// Takes a new identity if the list shows that this node needs one.
 ///
 /// An identity's *generation* is its version, and peers prefer the highest one for an id or address. If they remember a
-/// higher one than this node's, from an earlier process, this node must outrank it to be accepted. Otherwise the
-/// response itself may show that this node was cut off and marked running peers down, in which case it rejoins.
+/// higher one than this node's, from an earlier process, this node must outrank it to be accepted. Otherwise this
+/// node rejoins if hearing from the responder shows that it was cut off, and wrongly declared its peers down.
 fn reconcile_own_identity(local: &mut LocalMember, now: Nanos, list: &MemberList) {
     let own = local.identity();
     let listed = list.members.iter().map(identity_of);

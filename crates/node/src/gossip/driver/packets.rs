@@ -1,7 +1,7 @@
-//! Validates what single peers tell this node, and passes it on to SWIM: gossip packets, closed connections, and
+//! Validates what a peer tells this node directly, and passes it on to SWIM: gossip packets, closed connections, and
 //! identities sent outside gossip.
 //!
-//! An [`Identity`] has a node id, a *boot* (one run of the process) and a *generation*, which rises with every change.
+//! An [`Identity`] has a node id, a *boot* (one run of the process) and a *generation* (the identity's version).
 //! While a *duplicate* (another process with this node's id) runs, this node stays out of the cluster and adds nobody.
 //!
 //! Invariant: a packet whose sender does not match the connection's certificate changes nothing.
@@ -41,7 +41,7 @@ pub(super) fn handle_packet(
     let sender = header.src.identity();
     local.pool.handle_heard(now, source, sender.boot);
     local.membership.handle_heard(now, &source.node);
-    // The packet may show that this node was cut off, and has marked running peers down.
+    // Hearing from the sender may show that this node was cut off, and wrongly declared its peers down.
     local.rejoin_if_isolated(now, sender);
     if let Err(error) = local.swim.handle_packet(packet) {
         tracing::debug!(node_id = %source.node, %error, "ignored a gossip packet");

@@ -182,10 +182,10 @@ impl Swim {
 
     // Isolation.
 
-    /// Whether hearing from `sender` shows that this node was cut off, and has marked running peers down. Either it did
-    /// so while it heard no gossip, or it has marked every peer down, including `sender`.
+    /// Whether hearing from `sender` shows that this node was cut off, and wrongly declared peers down. There are two
+    /// cases: this node declared them down while it heard no gossip, or it declared every peer down, `sender` included.
     pub(super) fn proves_isolation(&self, sender: &Identity) -> bool {
-        // A sender with an unknown identity may have just started, and so says less about the time of the silence.
+        // A sender with an unknown identity may have just started, so it may really have been down during the silence.
         let is_known = self.known_peers().any(|it| it == sender);
         let heard = if is_known {
             Sender::Known(sender)
