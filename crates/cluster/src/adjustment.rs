@@ -1,15 +1,30 @@
-//! Adjustments: changes to a counter after a check, which the node that owns the counter must apply exactly once.
+//! An *adjustment* is a change to a counter outside a check. This file says when one expires, and how it ages.
 //!
-//! Say a check charges limit A on one node, and limit B on another then refuses it. The charge to A must be undone by
-//! a *rollback* (`Change::GiveBack`). Refunds, resets and late charges that clients request are adjustments too.
+//! Say that a check charges limit A on one node, and limit B on another node then refuses the check. The charge to A
+//! must be undone by an adjustment. These are all the kinds:
 //!
-//! The node that received the client's request resends an adjustment until the owner acknowledges it (`queue`), and the
-//! owner drops duplicates (`dedup`). This file decides when an adjustment expires, and adapts it to a new owner.
+//! | [`Change`] | What it does to the counter |
+//! | --- | --- |
+//! | `GiveBack` | Undoes one particular charge, found by its position in the counter. This is called a *rollback*. |
+//! | `RefundOf` | Subtracts a charge whose age is known, but whose position is not. |
+//! | `Refund` | Subtracts a cost from the oldest counts. |
+//! | `Charge` | Adds a cost, even beyond the limit. |
+//! | `Failure` | Counts a client's failed request, such as a wrong password, towards a ban. |
+//! | `Reset` | Deletes the counts and the ban. |
+//!
+//! An adjustment may wait a long time for the *owner*, the node that has the counter. Say that a charge in a 60 s
+//! window is to be rolled back. Three things can happen while the rollback waits:
+//!
+//! - The charge gets older. The rollback states that age, so the age is updated on sending.
+//! - The counter moves to another owner, where the position means nothing. The rollback becomes a `RefundOf`.
+//! - The 60 s pass, and nothing is left to undo. The rollback expires.
+//!
+//! The sender resends an adjustment until it is acknowledged (`queue`), and the owner drops duplicates (`dedup`).
 
 mod dedup;
 mod queue;
 
-use tollgate_limit::{Algorithm, Ask, Change, Nanos, SlotId};
+use tollgate_limit::{Algorithm, Ask, Change, Charge, Nanos, SlotId};
 use tollgate_wire::identity::BootId;
 
 pub use self::{
@@ -17,10 +32,9 @@ pub use self::{
     queue::{AdjustmentQueue, QueueFull},
 };
 
-/// A rollback states the age of its charge, so that a token bucket does not refund units that it has already regained.
+/// Added to the stated age of a charge, because a token bucket refunds too much if that age is too low.
 ///
-/// The age must not be too low, so this margin is added. It allows 0.1 s for delivery, and 2 s for a client's refund.
-/// Such a refund is dated in whole seconds and then lowered by one, so its age can be up to 2 s too low.
+/// Delivery may take 0.1 s. The other 2 s are for a client's refund, whose age may be underestimated by that much.
 const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
 
 /// A change to a counter that its owner must apply once.
@@ -28,12 +42,21 @@ const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
 pub struct Adjustment {
     /// The counter, its rule and the units.
     pub ask: Ask,
-    /// The operation. Three of them subtract: `GiveBack` undoes one particular charge, `RefundOf` knows only the age of
-    /// the charge, and `Refund` knows nothing about it.
+    /// What to do with those units.
     pub change: Change,
 }
 
 impl Adjustment {
+    /// The rollback of a charge that is at most `age` old.
+    #[must_use]
+    pub const fn rollback_of(charge: &Charge, age: Nanos) -> Self {
+        let (key, rule, cost, slice) = (charge.key, charge.rule, charge.cost, charge.slice);
+        Self {
+            ask: Ask { key, rule, cost },
+            change: Change::GiveBack { slice, age },
+        }
+    }
+
     /// Whether this undoes one particular charge.
     #[must_use]
     pub const fn is_rollback(&self) -> bool {
@@ -58,8 +81,8 @@ impl Adjustment {
         charge_lifetime.max(ban)
     }
 
-    /// The remaining lifetime if the original charge is `age` old. Only rollbacks and refunds refer to
-    /// an earlier charge; other changes get the full lifetime.
+    /// The time until the adjustment expires, if the check that it follows was `age` ago. An adjustment that subtracts
+    /// expires together with that check's charge. The others get a full lifetime from now.
     #[must_use]
     pub fn life_left(&self, age: Nanos) -> Nanos {
         match self.change {
@@ -72,8 +95,8 @@ impl Adjustment {
 
     /// Whether a different owner can apply this adjustment unchanged.
     ///
-    /// A rollback names its charge by *slice*: the number of a time interval on the clock of the owner that made it. No
-    /// other node can interpret that, except for a fixed window (Unix time) or a concurrency limit (a permit's id).
+    /// Only a rollback can be tied to one owner, because the position of a charge is usually a time on that owner's own
+    /// clock. There are two exceptions: a fixed window uses Unix time, and a concurrency limit uses the permit's id.
     #[must_use]
     pub const fn suits_any_owner(&self) -> bool {
         match self.change {
@@ -111,10 +134,13 @@ impl Adjustment {
         self
     }
 
-    /// An upper bound on the charge's age at delivery. `expires` is one [`lifetime`](Self::lifetime) after the
-    /// charge, so with a lifetime of 60 s and 45 s left, the result is 15 s plus [`AGE_MARGIN`].
+    /// An upper bound on the charge's age at delivery.
+    ///
+    /// The time of the charge is not stored, but the adjustment `expires` one lifetime after it. If 45 s of a 60 s
+    /// lifetime are left, the charge is 15 s old.
     fn max_charge_age(&self, now: Nanos, expires: Nanos) -> Nanos {
-        let age = self.lifetime().saturating_sub(expires.saturating_sub(now));
+        let time_left = expires.saturating_sub(now);
+        let age = self.lifetime().saturating_sub(time_left);
         age.saturating_add(AGE_MARGIN)
     }
 }
@@ -122,7 +148,7 @@ impl Adjustment {
 /// An adjustment on its way to the key's owner, with what it takes to reroute it if the owner changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AdjustmentEnvelope {
-    /// The adjustment. The field keeps its released name.
+    /// The adjustment. "Amendment" is an older word for it, kept here for compatibility.
     pub amendment: Adjustment,
     /// When the adjustment becomes irrelevant.
     pub expires: Nanos,
@@ -131,14 +157,20 @@ pub struct AdjustmentEnvelope {
 }
 
 impl AdjustmentEnvelope {
-    /// Wraps an adjustment that names no particular charge, so that any owner of the key can apply it.
+    /// Wraps an adjustment. For a rollback, `boot` is the process that made the charge.
     #[must_use]
-    pub const fn for_any_owner(adjustment: Adjustment, expires: Nanos) -> Self {
+    pub const fn new(adjustment: Adjustment, expires: Nanos, boot: Option<BootId>) -> Self {
         Self {
             amendment: adjustment,
             expires,
-            boot: None,
+            boot,
         }
+    }
+
+    /// Wraps an adjustment that names no particular charge, so that any owner of the key can apply it.
+    #[must_use]
+    pub const fn for_any_owner(adjustment: Adjustment, expires: Nanos) -> Self {
+        Self::new(adjustment, expires, None)
     }
 
     /// The adjustment.

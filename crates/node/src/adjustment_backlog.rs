@@ -1,12 +1,11 @@
-//! The queue of counter adjustments (rollbacks, refunds, releases) that cannot be delivered yet.
+//! The *backlog*: a bounded queue of the adjustments (changes to counters, such as refunds) that await another try.
 //!
-//! An adjustment waits here while its key's *owner* (the node that decides the key) is unknown, has too many
-//! unacknowledged ones, or has rejected it. It is in one place at a time: here, queued on one *link* (a connection to a
-//! peer), or applied. It is dropped when it expires.
+//! Say that this node must send a refund to node B, which has the counter. B may be unknown or busy, or may reject the
+//! refund. The refund then waits here, and a background task retries it through [`AdjustmentBacklog::offer_each`].
 //!
-//! At most [`MAX_WAITING`] wait. An adjustment with a [`BacklogRoom`] is always accepted, and keeps that room
-//! until the owner acknowledges it. A full queue logs and drops any other. If that was the release of a concurrency
-//! permit, the permit stays taken until its TTL.
+//! The backlog has [`MAX_WAITING`] places, and a [`BacklogRoom`] is a reservation of such places. A caller that must
+//! not lose its adjustment reserves a place in advance. The adjustment keeps its place even while it is being sent, so
+//! it can always come back. An adjustment without a reservation takes a free place, or is dropped if there is none.
 
 use std::{
     collections::VecDeque,
@@ -16,19 +15,12 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
-use tollgate_limit::{Ask, Change, Charge, Nanos, NodeId};
+use tollgate_limit::{Ask, Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 use tracing::warn;
 
-/// The capacity, including reserved room and the adjustments that keep theirs while on a link.
+/// The number of places, whether they are occupied or only reserved.
 pub(crate) const MAX_WAITING: usize = 4_096;
-/// A *boot* (the id of one run of a node process) that no process has.
-///
-/// An adjustment goes to the boot that made its charge, or to the owner if there is no such process. So this id sends
-/// it to the owner. It is for a charge that this node counted while the owner was unreachable, and has since reported.
-pub(crate) const FALLBACK_BOOT: BootId = BootId(0);
-/// A placeholder for the age of a charge. On delivery, the real age is computed from the adjustment's expiry.
-pub(crate) const UNKNOWN_AGE: Nanos = Nanos::MAX;
 /// How often undelivered adjustments are retried.
 pub(crate) const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
 
@@ -40,12 +32,12 @@ pub(crate) struct AdjustmentBacklog {
     pub(crate) late_rollbacks: RollbackObserver,
 }
 
-/// Capacity for one or more adjustments, released on drop.
+/// One or more reserved places, which are freed on drop.
 #[derive(Debug)]
 pub(crate) struct BacklogRoom(OwnedSemaphorePermit);
 
 impl BacklogRoom {
-    /// Splits off the capacity for one adjustment.
+    /// Splits off one place. Returns `None` if no place is left.
     pub(crate) fn split(&mut self) -> Option<Self> {
         self.0.split(1).map(Self)
     }
@@ -53,7 +45,7 @@ impl BacklogRoom {
 
 #[derive(Debug)]
 pub(crate) struct QueuedAdjustment {
-    /// The adjustment itself, with its expiry and the boot that made the charge.
+    /// The adjustment itself, with its expiry.
     pub(crate) envelope: AdjustmentEnvelope,
     pub(crate) queued_at: Nanos,
     pub(crate) rejection: Option<Rejection>,
@@ -79,7 +71,7 @@ impl Default for AdjustmentBacklog {
 }
 
 impl AdjustmentBacklog {
-    /// Reserves capacity for that many adjustments, or for none of them.
+    /// Reserves `count` places, or none if fewer are free.
     pub(crate) fn reserve(&self, count: usize) -> Option<BacklogRoom> {
         let count = u32::try_from(count).ok()?;
         let permits = Arc::clone(&self.capacity).try_acquire_many_owned(count);
@@ -96,24 +88,21 @@ impl AdjustmentBacklog {
         }]);
     }
 
-    /// Queues the rollback of a charge that `boot` made at most `age` ago. If the queue is full, the
-    /// charge remains, which over-counts and so errs towards refusing.
+    /// Queues a *rollback*, an adjustment that undoes a charge. The process `charged_by` made that charge at most `age`
+    /// ago. If the backlog is full, the charge stays, which errs towards refusing.
     pub(crate) fn queue_rollback(
         &self,
         now: Nanos,
         age: Nanos,
         rollback: Adjustment,
-        boot: BootId,
+        charged_by: BootId,
     ) {
         let Some(room) = self.reserve(1) else {
             warn!("a charge stays: {MAX_WAITING} changes wait for an owner");
             return;
         };
-        let envelope = AdjustmentEnvelope {
-            amendment: rollback,
-            expires: now.saturating_add(rollback.life_left(age)),
-            boot: Some(boot),
-        };
+        let expires = now.saturating_add(rollback.life_left(age));
+        let envelope = AdjustmentEnvelope::new(rollback, expires, Some(charged_by));
         self.put(now, room, envelope);
     }
 
@@ -171,8 +160,10 @@ impl AdjustmentBacklog {
     }
 }
 
-/// The simulator's callback for the rollbacks of charges whose reply came too late, which no response reveals. It is
-/// part of the backlog because every link has access to that.
+/// A test hook that the queue itself does not use. It is stored here because all connections share the backlog.
+///
+/// If a peer answers a check after its timeout, the connection rolls back the peer's charge. No client can see that
+/// rollback, so the connection tells the simulator through this callback.
 #[derive(Default)]
 pub(crate) struct RollbackObserver(OnceLock<Box<Callback>>);
 
@@ -193,20 +184,5 @@ impl RollbackObserver {
 impl std::fmt::Debug for RollbackObserver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RollbackObserver").finish_non_exhaustive()
-    }
-}
-
-/// The adjustment that undoes a charge. `age` is an upper bound on the time since it, or [`UNKNOWN_AGE`].
-pub(crate) const fn rollback_of(charge: &Charge, age: Nanos) -> Adjustment {
-    Adjustment {
-        ask: Ask {
-            key: charge.key,
-            rule: charge.rule,
-            cost: charge.cost,
-        },
-        change: Change::GiveBack {
-            slice: charge.slice,
-            age,
-        },
     }
 }

@@ -1,17 +1,11 @@
-//! Delivers an *adjustment* to the node that has the counter, and reads the counter's new state.
+//! Delivers an *adjustment*, a change to a counter outside a check, and reads the counter's new state.
 //!
-//! An adjustment is any change to a counter outside a check. A *rollback* undoes one particular charge. A *plain
-//! refund* subtracts a cost without naming a charge. Others add a charge, reset a counter or count a failed request.
+//! Say that a client asks node A for a refund, and that node B is the *owner* of the key: B has the key's counter. A
+//! sends B the adjustment, reads the counter from B, and responds to the client. A may also be the owner itself.
 //!
-//! Say that node B is the *owner* of a key: B has the key's counter and decides its checks. A client asks node A to
-//! undo a charge. A sends B a rollback, reads the counter from B, and responds to the client. If A cannot send the
-//! rollback, A puts it into the *backlog*, a bounded queue that the `redelivery` task retries.
-//!
-//! The backlog may be full by then. So a caller that must not lose its adjustment reserves a place beforehand. That
-//! reservation is a [`BacklogRoom`], called `room` below. It travels with the adjustment, and is freed when dropped.
-//!
-//! An adjustment travels in an [`AdjustmentEnvelope`], which says when it expires. The envelope of a rollback also
-//! names the *boot* (one run of a node's process) that made the charge. Only that boot can find the exact charge.
+//! If A cannot deliver the adjustment now, A puts it into the *backlog*, a bounded queue that the `redelivery` task
+//! retries. That takes a place in the queue, which the caller must have reserved beforehand. The reservation is called
+//! `room` below. Without one, the adjustment is dropped.
 
 mod actions;
 mod redelivery;
@@ -47,7 +41,8 @@ pub struct CounterReading {
     pub standby: Option<NodeId>,
 }
 
-/// The counter's owner did not respond, or a reset came while saved counters were being restored. Retry the operation.
+/// The counter's owner did not respond, or a reset came while saved counters were being restored.
+/// A read or a reset can safely be repeated.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("the counter's owner did not answer in time")]
 pub struct CounterUnreachable;
@@ -71,11 +66,10 @@ enum Delivery<'a> {
 }
 
 impl Adjuster {
-    /// Sends an adjustment to its key's owner, and then reads the key's counter under `rule_to_read`. If the adjustment
-    /// [`is_stale`], this only reads the counter.
+    /// Sends an adjustment to its key's owner, and then reads the key's counter.
     ///
-    /// An adjustment that cannot be delivered goes to the backlog if the caller has reserved `room`, and is dropped
-    /// otherwise. So the adjustment may still be applied after an error, and the caller must not send it again.
+    /// The read uses `rule_to_read`, because a caller may adjust a limit's count of refusals and then read the limit
+    /// itself. After an error the adjustment may still be applied later, so the caller must not send a refund again.
     pub(crate) async fn deliver_and_read(
         &self,
         now: Nanos,
@@ -89,7 +83,7 @@ impl Adjuster {
             ..envelope.adjustment().ask
         };
         let routes = self.routes_after_handoff(deadline, counter).await;
-        if is_stale(&envelope, now, &routes) {
+        if would_undo_newer_charge(&envelope, now, &routes) {
             return self.read_counter(&routes, deadline, counter).await;
         }
         let delivery = if self.must_await_restore(&envelope) {
@@ -101,9 +95,9 @@ impl Adjuster {
         match delivery {
             Delivery::Applied => self.read_counter(&routes, deadline, counter).await,
             Delivery::Sent { link, sequence } => {
-                // The read normally follows the adjustment on the same stream. If the stream is reopened, the read can
-                // arrive first, and its result is out of date. The sign of this is that the adjustment is still in the
-                // link's queue, unacknowledged.
+                // The peer answers a stream's requests in order, so it normally acknowledges the adjustment before it
+                // answers the read. The acknowledgement removes the adjustment from the link's queue. If it is still
+                // there, the stream was reopened and the read overtook it, so the reading is out of date.
                 let reading = self.read_counter(&routes, deadline, counter).await?;
                 let is_current = link.has_left_queue(sequence);
                 is_current.then_some(reading).ok_or(CounterUnreachable)
@@ -147,33 +141,31 @@ impl Adjuster {
         }
     }
 
-    /// Applies an adjustment to this node's counter. Returns false if the adjustment must be tried again later.
+    /// Applies an adjustment on this node. Returns false if the adjustment must be tried again later.
     fn try_apply_locally(&self, now: Nanos, envelope: AdjustmentEnvelope) -> bool {
         let (local, slot) = (&self.local, envelope.slot());
-        let is_own_charge = envelope.boot == Some(local.boot);
-        // This process cannot find another boot's charge, so `for_owner` turns a rollback of one into a refund.
+        // An adjustment that undoes a charge names the process (`boot`) that made the charge.
+        let undoes_own_charge = envelope.boot == Some(local.boot);
         let adjustment = envelope.for_owner(now, local.boot).adjustment();
-        // `Overdue` means that the handoff is late, and this node has begun to decide without the previous owner's
-        // counts. This node can undo its own charges. Any other adjustment must wait for the missing counts.
-        if !is_own_charge && local.slot_states.state(slot) == SlotState::Overdue {
+        let Adjustment { ask, change } = &adjustment;
+
+        // The handoff is late, so this node has its own charges, but may lack those of the previous owner.
+        if !undoes_own_charge && local.slot_states.state(slot) == SlotState::Overdue {
             return false;
         }
-        // The store is open for a key only while this node decides that key as its owner.
-        let is_applied_as_owner =
-            local
-                .store
-                .adjust_if_open(now, &adjustment.ask, adjustment.change);
-        if is_applied_as_owner {
+        // The normal case. This fails if this node does not decide the key now, for example because it is moving away.
+        if local.store.adjust_if_open(now, ask, *change) {
             local.activity.mark_counter_changed();
             return true;
         }
-        // Either the key has just begun to move away, or `redelivery` chose this node as the key's *standby*. A standby
-        // keeps a replica of the counter, and charges that replica while the owner is unreachable.
-        let is_on_replica = is_own_charge && local.unreported.has_replica_charges(slot);
-        if is_on_replica {
+        // This node may have made the charge on its replica of the counter, while the owner was unreachable. The owner
+        // does not have that charge yet, so it must be undone here.
+        if undoes_own_charge && local.unreported.has_replica_charges(slot) {
             local.adjust_replica(now, &adjustment);
+            return true;
         }
-        is_on_replica
+        // The counter is on another node, to which a later try will go.
+        false
     }
 
     /// Reads the counter of a key and rule at its owner.
@@ -183,8 +175,7 @@ impl Adjuster {
         deadline: Nanos,
         Ask { key, rule, .. }: Ask,
     ) -> Result<CounterReading, CounterUnreachable> {
-        // A rule with an *overdraft* lets the count exceed the limit. A reading must show whether one more unit fits
-        // the limit itself, so read without the overdraft.
+        // A reading shows whether one more unit fits the limit. So drop any *overdraft*, an allowance beyond the limit.
         let rule = match rule.has_overdraft() {
             true => Rule::new(rule.algorithm),
             false => rule,
@@ -219,7 +210,7 @@ impl Adjuster {
 
     /// Whether the adjustment must wait until saved counts have been restored from disk.
     ///
-    /// A reset that ran first would empty the counter, and the saved counts would then fill it again. A plain refund
+    /// A reset that ran first would empty the counter, and the saved counts would then fill it again. A refund
     /// that ran first would find nothing to subtract.
     fn must_await_restore(&self, envelope: &AdjustmentEnvelope) -> bool {
         let Adjustment { ask, change } = envelope.adjustment();
@@ -228,12 +219,11 @@ impl Adjuster {
     }
 }
 
-/// Whether an adjustment must be skipped because its charge has expired and the owner could not tell.
+/// Whether the adjustment undoes a charge that has expired, and the current owner could not tell.
 ///
-/// Say that a charge in a 1 s window is rolled back after 5 s. The boot that made the charge knows that it has expired,
-/// so sending the rollback there is harmless. Any other owner would subtract the cost from a newer charge. An envelope
-/// without a boot names no charge, so it is never stale.
-fn is_stale(envelope: &AdjustmentEnvelope, now: Nanos, routes: &Routes) -> bool {
+/// Say that a charge in a 1 s window is undone after 5 s. The process that made the charge (`envelope.boot`) sees that
+/// the charge is gone, and does nothing. Any other process would subtract the cost from a newer charge.
+fn would_undo_newer_charge(envelope: &AdjustmentEnvelope, now: Nanos, routes: &Routes) -> bool {
     let owner_boot = routes.owner_boot(envelope.slot());
     envelope.expires <= now && envelope.boot.is_some() && envelope.boot != owner_boot
 }

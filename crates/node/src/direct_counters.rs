@@ -1,4 +1,4 @@
-//! Runs a batch of operations on counters that Envoy's protocol or Redis's `CL.THROTTLE` addresses directly.
+//! Runs a batch of operations for Envoy's protocol or Redis's `CL.THROTTLE`, which name counters instead of policies.
 //!
 //! Operations on different keys run concurrently, but those on one key must take effect in order. Refunds and charges
 //! take different paths to a counter. In the batch "charge 5, refund 5", the refund could therefore overtake the charge

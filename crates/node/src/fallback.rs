@@ -30,6 +30,11 @@ use tollgate_limit::{
     AppliedLimit, Ask, Change, CounterKind, Fallback, KeyHash, Mode, Nanos, Rule, Series, SlotSet,
     Store, StoreConfig, Verdict,
 };
+use tollgate_wire::identity::BootId;
+
+/// Stands in for the process that made a charge, once the charge has moved from a fallback counter to the key's owner.
+/// No process has this id, so a rollback that names it goes to the owner, which subtracts the cost.
+pub(crate) const FALLBACK_BOOT: BootId = BootId(0);
 
 const MAX_STORE_BYTES: u64 = 16 * 1024 * 1024;
 

@@ -1,7 +1,7 @@
 //! The plan of a check: its limits, grouped by the node that decides them.
 //!
-//! The *entry node*, which received the check, first decides the limits that it owns, then those without an owner by
-//! their `fallback` setting. If none refuses, it sends the remaining groups to their owners in parallel.
+//! The *entry node*, which received the check, first decides the limits that it owns. It then applies the `fallback`
+//! setting of each limit that has no owner. If none refuses, it sends the other limits to their owners in parallel.
 //!
 //! Invariant: every applied limit is in exactly one group, and groups keep the order of the limits.
 

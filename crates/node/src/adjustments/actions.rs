@@ -1,25 +1,23 @@
 //! Carries out a client's *actions* on its earlier charges, and resets counters.
 //!
-//! A check returns a *receipt* that lists its charges. The client can later present the receipt to any node, in order
-//! to refund the charges, settle them at their actual cost, release a concurrency permit, or report whether its request
-//! succeeded. A client can also refund a cost without a receipt.
+//! A check returns a *receipt* that lists its charges. The client can later present the receipt with an action: refund
+//! the charges, settle them at their actual cost, release a concurrency permit, or report how its request ended.
 //!
-//! [`updates_for`] turns an action into one [`CounterUpdate`] per counter. An update contains an [`Adjustment`], the
-//! message that changes the counter, unless the counter only needs to be read. The adjustment normally goes to the
-//! key's *owner*, the node that decides the key. [`Actions::adjust`] describes the exceptions.
+//! Say that a check has charged two counters, and the client asks for a refund. [`updates_for`] plans one
+//! [`CounterUpdate`] for each counter. The refund must not happen twice, even if the client asks twice. It must also
+//! survive an unreachable *owner*, the node that has a counter. That takes three steps:
 //!
-//! An action on a receipt must take effect exactly once, even if an owner is unreachable. That takes three steps:
-//!
-//! 1. Reserve *room* for each update in the *backlog*, the bounded queue of adjustments to retry. If the backlog is
-//!    full, the action fails and the receipt stays valid.
+//! 1. Reserve two places (`room`) in the *backlog*, the bounded queue of changes to retry. If the backlog is full, the
+//!    action fails and the receipt stays valid.
 //! 2. *Claim* the receipt, which marks it as used. The mark is itself a counter with an owner. If that owner does not
 //!    respond, tell the client that the action is pending, and keep trying in the background.
-//! 3. Send each adjustment, and then read its counter for the response.
+//! 3. Send each owner an [`Adjustment`], the message that changes its counter. Read the counter for the response.
 //!
-//! After the claim, an adjustment is resent until it is acknowledged or expires. It is lost only if this node fails.
-//! The client does not wait for those retries: it gets its response within the deadline of a check.
+//! The client gets its response within the deadline of a check. An adjustment that is undelivered by then is retried
+//! until it expires. A release, a refund without a receipt and a reset need no claim.
 
 use std::{
+    iter,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -40,10 +38,11 @@ use super::{
     updates::{ChargeHolder, CounterUpdate, Updates, updates_for},
 };
 use crate::{
-    adjustment_backlog::{BacklogRoom, FALLBACK_BOOT},
+    adjustment_backlog::BacklogRoom,
     check::{Checker, Intent},
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
+    fallback::FALLBACK_BOOT,
 };
 
 /// The interval between attempts to claim a receipt. An attempt that timed out may still have marked the receipt as
@@ -174,29 +173,31 @@ impl Actions {
         reading.map(drop)
     }
 
+    /// The backlog fills up when owners are unreachable, so that is the error for a full one.
     fn reserve_room(&self, updates: &Updates) -> Result<BacklogRoom, ActionError> {
         let room = self.adjuster.backlog.reserve(updates.len());
         room.ok_or(ActionError::Unreachable)
     }
 
-    /// Sends all updates concurrently. `room` must cover all of them.
+    /// Sends all updates concurrently. `room` has one place for each.
     async fn apply_all(
         &self,
         timing: Timing,
         updates: Updates,
         mut room: BacklogRoom,
     ) -> Vec<AmendedLimit> {
-        let applying = updates
-            .into_iter()
-            .map(|update| self.apply_one(timing, update, room.split()));
+        let places = iter::from_fn(|| room.split());
+        let applying =
+            iter::zip(updates, places).map(|(update, place)| self.apply_one(timing, update, place));
         join_all(applying.collect::<Vec<_>>()).await
     }
 
+    /// Changes one counter, or only reads it if the update has no adjustment. Returns the client's response for it.
     async fn apply_one(
         &self,
         timing: Timing,
         update: CounterUpdate,
-        room: Option<BacklogRoom>,
+        room: BacklogRoom,
     ) -> AmendedLimit {
         let reading = match update.adjustment {
             Some(adjustment) => self.adjust(timing, &update, adjustment, room).await,
@@ -209,60 +210,59 @@ impl Actions {
 
     /// Sends an adjustment to the counter that has its charge. Returns the counter's new state if the owner gave it.
     ///
-    /// The charge is normally at the owner. If the owner was unreachable during the check, the charge is in one of two
-    /// other places, until it has been reported to the owner:
-    ///
-    /// - On the key's *standby*, the node that keeps a replica of the counter.
-    /// - On a *fallback counter* of this node, if the standby was unreachable too.
+    /// That is normally the owner's counter. If the owner was unreachable during the check, the check charged the
+    /// *standby*, the node with a replica of the counter. If that failed too, it charged a *fallback counter* on the
+    /// node that received the check. Both report their charges to the owner later.
     async fn adjust(
         &self,
         timing: Timing,
         update: &CounterUpdate,
         adjustment: Adjustment,
-        mut room: Option<BacklogRoom>,
+        room: BacklogRoom,
     ) -> Option<CounterReading> {
         let (adjuster, Timing { now, deadline, .. }) = (&self.adjuster, timing);
+        // A refusal that this node has cached may no longer be true.
         self.checker.negative_cache().forget(adjustment.ask.key);
-        let time_left = adjustment.life_left(timing.min_charge_age);
-        let mut envelope = AdjustmentEnvelope {
-            amendment: adjustment,
-            // After this time the charge has left the window, so undoing it would remove another request's charge.
-            expires: now.saturating_add(time_left),
-            // A *boot* is one run of a node's process. Only the boot that made a charge can find that exact charge.
-            boot: update.charged_by,
-        };
-        // An arm returns if the owner needs nothing from this call. All other cases continue to the owner below.
-        match update.holder {
-            ChargeHolder::Owner => {}
-            ChargeHolder::Standby => {
-                if self.is_charge_still_at_standby(&envelope)
-                    && let Some(room) = room.take()
-                {
-                    // The task that retries the backlog knows how to deliver to a standby.
-                    adjuster.backlog.put(now, room, envelope);
-                    return None;
-                }
+        let expires = now.saturating_add(adjustment.life_left(timing.min_charge_age));
+        let envelope = AdjustmentEnvelope::new(adjustment, expires, update.charged_by);
+        let for_owner = match update.holder {
+            ChargeHolder::Standby if self.is_charge_still_at_standby(&envelope) => {
+                // The task that retries the backlog knows how to deliver to a standby.
+                adjuster.backlog.put(now, room, envelope);
+                return None;
             }
-            ChargeHolder::Fallback => {
-                let is_expired = time_left == Nanos::ZERO;
-                let counters = self.checker.fallback_counters();
-                let has_moved_to_owner = !is_expired && !counters.adjust(now, &adjustment);
-                // Failed requests can lead to a ban, and only the owner imposes bans.
-                let reports_failed_request = adjustment.change == Change::Failure;
-                if has_moved_to_owner {
-                    // No process has this boot, so the owner subtracts the cost without looking for the charge.
-                    envelope.boot = Some(FALLBACK_BOOT);
-                } else if !reports_failed_request {
-                    return None;
-                }
-            }
+            ChargeHolder::Owner | ChargeHolder::Standby => envelope,
+            ChargeHolder::Fallback => self.adjust_fallback_counter(now, envelope)?,
             // A permit has the same number on every node, so the standby and the owner can release it independently.
             ChargeHolder::Permit { granted_by } => {
                 self.release_at_standby(now, granted_by, adjustment);
+                envelope
+            }
+        };
+        let reading =
+            adjuster.deliver_and_read(now, deadline, for_owner, Some(room), update.charge.rule);
+        reading.await.ok()
+    }
+
+    /// Adjusts a fallback counter of this node, and returns what the owner must still get, if anything.
+    ///
+    /// [`updates_for`] has rejected any action that needs the fallback counter of another node.
+    fn adjust_fallback_counter(
+        &self,
+        now: Nanos,
+        envelope: AdjustmentEnvelope,
+    ) -> Option<AdjustmentEnvelope> {
+        let adjustment = envelope.adjustment();
+        if now < envelope.expires {
+            let is_applied = self.checker.fallback_counters().adjust(now, &adjustment);
+            if !is_applied {
+                // The charge has been reported to the owner meanwhile.
+                let boot = Some(FALLBACK_BOOT);
+                return Some(AdjustmentEnvelope { boot, ..envelope });
             }
         }
-        let reading = adjuster.deliver_and_read(now, deadline, envelope, room, update.charge.rule);
-        reading.await.ok()
+        // A client's failed request can lead to a ban, and only the owner imposes bans.
+        (adjustment.change == Change::Failure).then_some(envelope)
     }
 
     /// Whether the node that made the charge is still a standby, rather than gone or the key's new owner.
@@ -279,7 +279,7 @@ impl Actions {
         match self.adjuster.charging_standby(&routes, slot, granted_by) {
             Some(Standby::ThisNode) => self.adjuster.local.adjust_replica(now, &release),
             Some(Standby::Peer(link)) => {
-                // A release is sent as the rollback of a permit. The permit's number makes an age and a boot needless.
+                // The permit's number identifies it, so the peer needs neither its age nor the process that granted it.
                 let (age, boot) = (Nanos::ZERO, None);
                 link.roll_back(now, age, release, boot);
             }
@@ -341,9 +341,8 @@ impl UnclaimedAction {
             };
             let now = actions.clock.now();
             let mut timing = actions.receipt_timing(now, &self.receipt);
-            // The age from the receipt can be too low by more than a short window. An expired charge would then seem
-            // live, and undoing it would remove another request's charge. The time waited here is exact, so it may give
-            // a better bound.
+            // An age in whole seconds is too coarse for a short window: an expired charge could seem live, and undoing
+            // it would remove another request's charge. The time waited here is exact, so use it too.
             let waited = now.saturating_sub(self.timing.now);
             timing.min_charge_age = timing
                 .min_charge_age

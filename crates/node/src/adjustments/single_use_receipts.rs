@@ -13,7 +13,7 @@
 
 use std::sync::Arc;
 
-use tollgate_cluster::sabotage::NodeMutant;
+use tollgate_cluster::{Adjustment, sabotage::NodeMutant};
 use tollgate_limit::{
     ActionError, AlgorithmSpec, Attributes, CallKind, Cost, DecidedBy, Decision, Fallback, HashKey,
     Limit, LimitDecision, LimitNumber, LimitSpec, Mode, Nanos, Question, Receipt, SpecError,
@@ -22,7 +22,7 @@ use tollgate_limit::{
 use tollgate_wire::identity::BootId;
 
 use super::Adjuster;
-use crate::{adjustment_backlog::rollback_of, check::Checker};
+use crate::check::Checker;
 
 /// A receipt's lifetime is rounded up to one of these, so that three limits cover all receipts.
 const LIFETIMES: [Nanos; 3] = [
@@ -109,9 +109,11 @@ impl Claims {
             .map_err(|_never| ActionError::Unknown)?;
         let decision = checked.decision().await;
         let is_fallback = |limit: &LimitDecision| limit.decided_by == DecidedBy::Fallback;
+        // The simulator injects the bug `ReceiptReusable` to test its checker.
+        let is_used = !decision.is_allowed() && !NodeMutant::ReceiptReusable.is_active();
         if decision.limits.iter().any(is_fallback) {
             Ok(Claim::Undecided)
-        } else if !decision.is_allowed() && !NodeMutant::ReceiptReusable.is_active() {
+        } else if is_used {
             Err(ActionError::Used)
         } else if decision.is_degraded() {
             // Degraded: the owner may have missed an earlier use. Roll this one back, so that a retry can succeed.
@@ -124,10 +126,10 @@ impl Claims {
 
     /// Undoes a claim that was just made.
     fn roll_back(&self, now: Nanos, decision: &Decision) {
-        // The claim's own receipt lists its charge. That receipt is never issued, so its time does not matter.
+        // `Receipt::of` only serves to list the decision's charges here, so its time does not matter.
         let (charges, age) = (Receipt::of(decision, 0).items, Nanos::ZERO);
         for (item, limit) in charges.iter().zip(&decision.limits) {
-            let rollback = rollback_of(&item.charge, age);
+            let rollback = Adjustment::rollback_of(&item.charge, age);
             let boot = BootId(item.charge.boot);
             let (routes, backlog) = (self.adjuster.routes.load(), &self.adjuster.backlog);
             match routes.link_to(&limit.node) {

@@ -16,12 +16,14 @@ use smallvec::SmallVec;
 use tollgate_cluster::Adjustment;
 use tollgate_limit::{
     Action, ActionError, AmendedLimit, AppliedLimit, Ask, Change, ChargedAt, Cost, Counted, Ending,
-    Receipt, ReceiptItem,
+    Nanos, Receipt, ReceiptItem,
 };
 use tollgate_wire::identity::BootId;
 
 use super::CounterReading;
-use crate::adjustment_backlog::{UNKNOWN_AGE, rollback_of};
+
+/// A placeholder for the age that a rollback states. The real age of the charge is filled in on delivery.
+const UNKNOWN_AGE: Nanos = Nanos::MAX;
 
 pub(super) type Updates = SmallVec<[CounterUpdate; 2]>;
 
@@ -84,10 +86,9 @@ pub(super) fn updates_for(
     let is_own_receipt = receipt.id.boot == own_boot.0;
     let mut updates = Updates::new();
     for item in receipt.items.iter().filter(|item| affects(action, item)) {
-        // The age of a charge is filled in on delivery, because it grows while the adjustment is queued.
         let adjustment = match action {
             Action::Refund | Action::Release | Action::Report(Ending::Success) => {
-                Some(rollback_of(&item.charge, UNKNOWN_AGE))
+                Some(Adjustment::rollback_of(&item.charge, UNKNOWN_AGE))
             }
             Action::Report(Ending::Failure) => Some(Adjustment {
                 ask: ask_of(item, item.charge.cost),
@@ -148,7 +149,7 @@ fn holder_of(item: &ReceiptItem, action: &Action, is_own_receipt: bool) -> Charg
 /// action on a receipt without charges is accepted.
 fn check_empty_action(receipt: &Receipt, action: &Action) -> Result<(), ActionError> {
     let has_cost = receipt.items.iter().any(|it| it.charge.cost > Cost::ZERO);
-    let (action, has_charges) = match action {
+    let (action, has_other_charges) = match action {
         // Having nothing to refund is never an error.
         Action::Refund => return Ok(()),
         // Settling can raise a cost of zero, so that counts as a charge.
@@ -156,7 +157,7 @@ fn check_empty_action(receipt: &Receipt, action: &Action) -> Result<(), ActionEr
         Action::Report(_) => ("report on", has_cost),
         Action::Release => ("release", has_cost),
     };
-    match has_charges {
+    match has_other_charges {
         true => Err(ActionError::Nothing { action }),
         false => Ok(()),
     }
@@ -168,7 +169,7 @@ fn correction_to(actual: Cost, item: &ReceiptItem) -> Option<Adjustment> {
     let change = match actual.cmp(&charged) {
         Ordering::Equal => return None,
         Ordering::Greater => Change::Charge,
-        Ordering::Less => rollback_of(&item.charge, UNKNOWN_AGE).change,
+        Ordering::Less => Adjustment::rollback_of(&item.charge, UNKNOWN_AGE).change,
     };
     let difference = Cost::new(actual.units().abs_diff(charged.units()));
     let ask = ask_of(item, difference.unwrap_or(Cost::ZERO));

@@ -15,8 +15,8 @@ use super::{
     state::{CheckParams, Purpose, RunningCheck},
 };
 use crate::{
-    adjustment_backlog::{AdjustmentBacklog, FALLBACK_BOOT, rollback_of},
-    fallback::FallbackCounters,
+    adjustment_backlog::AdjustmentBacklog,
+    fallback::{FALLBACK_BOOT, FallbackCounters},
     owner::LocalNode,
     routes::RouteTable,
     telemetry::traffic::Traffic,
@@ -57,7 +57,7 @@ impl Finisher {
     /// Undoes a charge that this node made as the key's owner, or on its replica in the owner's place.
     fn roll_back_in_store(&self, now: Nanos, age: Nanos, charge: &Charge) {
         let (local, slot) = (&self.local, charge.key.slot());
-        let Adjustment { ask, change } = rollback_of(charge, age);
+        let Adjustment { ask, change } = Adjustment::rollback_of(charge, age);
         local.store.adjust(now, &ask, change);
         // A charge on the replica may already have been reported to the owner, which then needs the rollback too.
         if !local.slot_states.holds(slot) {
@@ -67,11 +67,10 @@ impl Finisher {
     }
 
     fn roll_back_on_fallback(&self, now: Nanos, age: Nanos, charge: &Charge) {
-        let rollback = rollback_of(charge, age);
+        let rollback = Adjustment::rollback_of(charge, age);
         let is_undone = self.fallback_counters.adjust(now, &rollback);
         if !is_undone {
-            // The counter has been reported to the key's owner meanwhile. A rollback names the process that made the
-            // charge. `FALLBACK_BOOT` matches no process, which sends the rollback to the owner.
+            // The charge is no longer on the fallback counter: it has been reported to the key's owner meanwhile.
             self.backlog
                 .queue_rollback(now, age, rollback, FALLBACK_BOOT);
         }
@@ -82,7 +81,7 @@ impl Finisher {
         self.cache.forget(charge.key);
         // Without a link the peer has left the cluster, and the charge is not rolled back.
         if let Some(link) = self.routes.load().link_to(peer) {
-            let rollback = rollback_of(charge, age);
+            let rollback = Adjustment::rollback_of(charge, age);
             link.roll_back(now, age, rollback, Some(BootId(charge.boot)));
         }
     }

@@ -1,7 +1,6 @@
-//! The negative cache: refusals by owners, which this node repeats without forwarding.
+//! Lets checks wait for a refresh of the [`NegativeCache`], the owners' refusals that this node repeats without asking.
 //!
-//! The caching rules are in [`NegativeCache`]. When an entry expires, only one check, the *probe*, goes to the owner.
-//! The key's other checks wait for its result, and this module wakes them.
+//! When an entry expires, only one check, the *probe*, goes to the owner. The key's other checks wait for its result.
 
 use std::sync::Arc;
 

@@ -1,36 +1,25 @@
-//! Retries a forwarded *group* after its first request has failed.
+//! Retries a *group* whose first request has failed. A group is those limits of a check that one peer decides together.
 //!
-//! A group is those limits of a check that one peer decides together. That peer is normally the *owner* of their keys.
-//! The *standby* is the node that keeps a replica of the owner's counters. An *attempt* is one numbered request on a
-//! [`Link`], this node's channel to a peer.
+//! That peer is normally the *owner* of their keys. [`Retry`] is a loop that takes one step in each round, until a node
+//! has decided the group. [`next_step`] chooses the step from the last failure, and never repeats a step:
 //!
-//! [`Retry`] is a loop. In each round, [`next_step`] looks at the last failure and chooses one of these steps:
+//! - After a lost connection, ask the same peer again.
+//! - After the reply `NotOwner`, look for the keys: ask their new owner, ask for each limit apart, or pull the peer's
+//!   member list.
+//! - After any other failure, or if those steps do not help, ask the *standby*, which has a replica of the counters.
+//! - If that fails too, or time runs out, the group stays `Undecided`. Each limit's `fallback` setting then decides.
 //!
-//! | Step | What this node does | Its flag in `steps_taken` |
-//! | --- | --- | --- |
-//! | `AskAgain` | resends the request after a lost connection | `repeated` |
-//! | `AskNewOwner` | sends the group to the node that its keys have moved to | `redirected` |
-//! | `AskApart` | splits the group, and retries each limit separately | `apart` |
-//! | `PullMembers` | fetches the peer's member list, to find out who the owner is | `pulled` |
-//! | `AskStandby` | fails over to the standby | `standby` |
-//! | `FallBack` | gives up, so that each limit's `fallback` setting decides | |
+//! Retries must not charge a check twice. Requests are numbered on each [`Link`], this node's channel to one peer. Say
+//! that request 7 on link 3 to the owner times out. It is now *in doubt*: the owner may have charged it. This node then
+//! sends request 12 on link 4 to the standby. That request carries the *dedup id* (3, 7), which marks it as a copy.
 //!
-//! A step returns `Break` with the group's outcome, or `Continue` for another round. No step is chosen twice.
-//!
-//! Retries must not charge a check twice. Say that attempt 7 on link 3 times out. The attempt is now *in doubt*: the
-//! owner may have charged it. So the request to the standby carries that attempt's [`RequestId`], (3, 7).
-//!
-//! - If the standby passes the request on to the owner, the owner recognises the id and charges only once.
+//! - If the standby passes the request on to the owner, the owner recognises the dedup id and charges only once.
 //! - If the standby decides by itself and the owner responds late, link 3 rolls back the owner's charge.
 //!
 //! A *claim* needs more care. It is an internal check that marks a client's refund token as used, and only the first
-//! claim of a token may be admitted. Two nodes would each admit one, so a claim never fails over.
+//! claim of a token may be admitted. Two nodes would each admit one, so a claim never goes to the standby.
 
-use std::{
-    ops::ControlFlow::{self, Break, Continue},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
 use smallvec::SmallVec;
@@ -57,18 +46,19 @@ use crate::{
 pub(super) struct Retry<'a> {
     forwarder: &'a Forwarder,
     forward: &'a mut Forward,
+    /// One flag for each step, which keeps [`next_step`] from choosing that step again.
     steps_taken: StepsTaken,
     last_failure: Failure,
-    /// The number of the latest attempt on its link.
-    last_attempt: u64,
+    /// The number of the latest request on its link.
+    last_number: u64,
     in_doubt: SmallVec<[InDoubt; 1]>,
 }
 
-/// An attempt without a response, which the peer may have charged.
+/// A request without a response, which the peer may have charged.
 struct InDoubt {
     link: Arc<Link>,
-    attempt: u64,
-    /// The id by which peers recognise copies of the attempt.
+    number: u64,
+    /// The request's own link and number, unless it went to the standby as a copy of an earlier request.
     dedup_id: RequestId,
 }
 
@@ -80,21 +70,21 @@ enum SplitTo {
 }
 
 impl<'a> Retry<'a> {
-    /// Retries a group whose first attempt has failed. Boxed because the future is large and rare.
+    /// Retries a group whose first request, `number`, has failed.
     pub(super) fn run(
         forwarder: &'a Forwarder,
         forward: &'a mut Forward,
-        first_attempt: u64,
+        number: u64,
         failure: Failure,
     ) -> BoxFuture<'a, GroupOutcome> {
-        // If the owner was known to be unreachable, the first attempt has already gone to the standby.
+        // If the owner was known to be unreachable, the first request has already gone to the standby.
         let steps_taken = StepsTaken {
             standby: matches!(forward.route, Route::Standby { .. }),
             ..StepsTaken::default()
         };
         let mut retry = Self::new(forwarder, forward, failure, steps_taken);
-        retry.record_failure(first_attempt, failure);
-        Box::pin(retry.take_steps())
+        retry.record_failure(number, failure);
+        retry.take_steps(None)
     }
 
     fn new(
@@ -110,44 +100,55 @@ impl<'a> Retry<'a> {
             forward,
             steps_taken,
             last_failure,
-            last_attempt: 0,
+            last_number: 0,
             in_doubt: SmallVec::new(),
         }
     }
 
-    async fn take_steps(mut self) -> GroupOutcome {
-        loop {
-            if let Break(outcome) = self.take_next_step().await {
-                self.roll_back_late_charges(&outcome);
-                return outcome;
-            }
-        }
+    /// Runs the loop. For a limit that was split off its group, `split_to` dictates the first step.
+    ///
+    /// Each step returns the group's outcome, or `None` for another round. Boxed because the future is large, rare and
+    /// recursive.
+    fn take_steps(mut self, mut split_to: Option<SplitTo>) -> BoxFuture<'a, GroupOutcome> {
+        Box::pin(async move {
+            let outcome = loop {
+                if let Some(outcome) = self.decide_here_if_owner().await {
+                    break outcome;
+                }
+                let now = self.forwarder.local.clock.now();
+                let routes = self.forwarder.routes.load_full();
+                let outcome = match split_to.take() {
+                    None => self.take_next_step(now, &routes).await,
+                    Some(SplitTo::Owners) => self.ask_owner_after_split(&routes).await,
+                    Some(SplitTo::Standbys) => self.ask_standby(now, &routes).await,
+                };
+                if let Some(outcome) = outcome {
+                    break outcome;
+                }
+            };
+            self.roll_back_late_charges(&outcome);
+            outcome
+        })
     }
 
-    async fn take_next_step(&mut self) -> ControlFlow<GroupOutcome> {
-        self.decide_here_if_owner().await?;
-        let now = self.forwarder.local.clock.now();
+    async fn take_next_step(&mut self, now: Nanos, routes: &Routes) -> Option<GroupOutcome> {
         let time_left = self.forward.params.deadline.saturating_sub(now);
         // A wait for a connection or a member list takes at most half the time left; the rest is for the standby.
         let max_wait =
             Duration::from(self.forwarder.timeout(self.forward)).min(Duration::from(time_left) / 2);
-        let routes = self.forwarder.routes.load_full();
-        let owner = self.current_owner(&routes);
+        let owner = self.current_owner(routes);
         let newest_owner = match owner {
             Target::Peer(link) if link.peer() == self.forward.link.peer() => NewestOwner::Same,
             Target::Local | Target::Peer(_) => NewestOwner::Other,
             Target::Unavailable => NewestOwner::None,
         };
         match next_step(self.last_failure, self.steps_taken, time_left, newest_owner) {
-            NextStep::AskAgain => self.resend(max_wait).await,
-            NextStep::AskNewOwner => {
-                self.steps_taken.redirected = true;
-                self.ask_owner(owner).await
-            }
-            NextStep::AskApart => Break(self.split(SplitTo::Owners).await),
-            NextStep::PullMembers => self.fetch_member_list(max_wait).await,
-            NextStep::AskStandby => self.fail_over(now, &routes).await,
-            NextStep::FallBack => Break(GroupOutcome::Undecided),
+            NextStep::AskAgain => self.ask_again(max_wait).await,
+            NextStep::AskNewOwner => self.ask_new_owner(owner).await,
+            NextStep::AskApart => Some(self.ask_apart(SplitTo::Owners).await),
+            NextStep::PullMembers => self.pull_members(max_wait).await,
+            NextStep::AskStandby => self.ask_standby(now, routes).await,
+            NextStep::FallBack => Some(GroupOutcome::Undecided),
         }
     }
 
@@ -155,12 +156,12 @@ impl<'a> Retry<'a> {
     ///
     /// A new owner first waits for the *handoff*, in which the previous owner sends it the counters. It stops waiting
     /// at the check's deadline.
-    async fn decide_here_if_owner(&self) -> ControlFlow<GroupOutcome> {
+    async fn decide_here_if_owner(&self) -> Option<GroupOutcome> {
         let (local, Forward { asks, params, .. }) = (&self.forwarder.local, &*self.forward);
         // A peer may already have admitted this claim. Only that peer can tell this retry from a second use of the
         // token.
         if params.purpose == Purpose::Claim && !self.in_doubt.is_empty() {
-            return Continue(());
+            return None;
         }
         // This is a loop because another handoff can take the keys away just before the decision. `decide_as_owner`
         // then returns `None`.
@@ -168,13 +169,13 @@ impl<'a> Retry<'a> {
             let has_arrived = local.await_handoff(asks, params.deadline).await;
             let now = local.clock.now();
             if let Some(outcome) = local::decide_as_owner(local, now, self.forward.group()) {
-                return Break(outcome);
+                return Some(outcome);
             }
             if !has_arrived {
                 break;
             }
         }
-        Continue(())
+        None
     }
 
     /// The node that can decide all keys of the group now, or `Unavailable` if there is no such node.
@@ -192,56 +193,56 @@ impl<'a> Retry<'a> {
         link.map_or(Target::Unavailable, Target::Peer)
     }
 
-    /// Sends the last attempt again, once the link has reconnected.
-    async fn resend(&mut self, max_wait: Duration) -> ControlFlow<GroupOutcome> {
+    /// Sends the last request again, once the link has reconnected.
+    async fn ask_again(&mut self, max_wait: Duration) -> Option<GroupOutcome> {
         self.steps_taken.repeated = true;
         let reconnected = timeout(max_wait, self.forward.link.wait_until_usable()).await;
         if reconnected.is_err() {
             self.last_failure = PEER_UNAVAILABLE;
-            return Continue(());
+            return None;
         }
-        self.attempt(Some(self.last_attempt)).await
+        self.send(Some(self.last_number)).await
     }
 
-    /// Asks the group's current owner, or the previous peer if the group has none.
-    async fn ask_owner(&mut self, owner: Target<'_>) -> ControlFlow<GroupOutcome> {
+    async fn ask_new_owner(&mut self, owner: Target<'_>) -> Option<GroupOutcome> {
+        self.steps_taken.redirected = true;
         match owner {
             Target::Local => return self.decide_here_if_owner().await,
             Target::Peer(link) => self.forward.link = Arc::clone(link),
+            // `next_step` chooses this step only if there is an owner.
             Target::Unavailable => {}
         }
-        self.attempt(None).await
+        self.send(None).await
     }
 
     /// Fetches the peer's member list, because the two nodes disagree on the owner. Waits for that to change the
     /// routes. If the routes do not change in time, the next step is the standby.
-    async fn fetch_member_list(&mut self, max_wait: Duration) -> ControlFlow<GroupOutcome> {
+    async fn pull_members(&mut self, max_wait: Duration) -> Option<GroupOutcome> {
         self.steps_taken.pulled = true;
         let routes_changed = self.forwarder.routes.changed();
         let peer = self.forward.link.peer();
         self.forwarder.control.fetch_member_list(peer);
         drop(timeout(max_wait, routes_changed).await);
-        Continue(())
+        None
     }
 
     /// Asks the group's standby. Splits the group if its limits have no standby in common.
-    async fn fail_over(&mut self, now: Nanos, routes: &Routes) -> ControlFlow<GroupOutcome> {
-        // Only a client's check fails over. A claim could be admitted by both a slow owner and its standby.
+    async fn ask_standby(&mut self, now: Nanos, routes: &Routes) -> Option<GroupOutcome> {
+        // This excludes claims. The third purpose, `Blocked`, has no limits to forward.
         if self.forward.params.purpose != Purpose::Client {
-            return Break(GroupOutcome::Undecided);
+            return Some(GroupOutcome::Undecided);
         }
         self.steps_taken.standby = true;
         match self.common_standby(routes) {
-            Target::Local => Break(self.decide_on_replica(now, routes)),
-            Target::Peer(_) if self.is_too_late_for_a_hop(now) => Break(GroupOutcome::Undecided),
+            Target::Local => Some(self.decide_on_replica(now, routes)),
+            Target::Peer(_) if self.is_too_late_for_a_hop(now) => Some(GroupOutcome::Undecided),
             Target::Peer(standby) => {
-                let last_in_doubt = self.in_doubt.last().map(|attempt| attempt.dedup_id);
+                let last_in_doubt = self.in_doubt.last().map(|it| it.dedup_id);
                 self.forward.redirect_to_standby(standby, last_in_doubt);
-                self.attempt(None).await
+                self.send(None).await
             }
-            // The group is a single limit, so splitting it cannot help.
-            Target::Unavailable if self.steps_taken.apart => Break(GroupOutcome::Undecided),
-            Target::Unavailable => Break(self.split(SplitTo::Standbys).await),
+            Target::Unavailable if self.forward.asks.len() == 1 => Some(GroupOutcome::Undecided),
+            Target::Unavailable => Some(self.ask_apart(SplitTo::Standbys).await),
         }
     }
 
@@ -279,9 +280,9 @@ impl<'a> Retry<'a> {
 
     /// Retries each limit separately, in a `Retry` of its own.
     ///
-    /// The group's attempts in doubt stay with `self`. No part uses their charges, so `self` has all of them rolled
+    /// The group's requests in doubt stay with `self`. No part uses their charges, so `self` has all of them rolled
     /// back.
-    async fn split(&self, to: SplitTo) -> GroupOutcome {
+    async fn ask_apart(&self, to: SplitTo) -> GroupOutcome {
         let parts = self.forward.asks.iter().map(|ask| async move {
             let mut part = Forward {
                 link: Arc::clone(&self.forward.link),
@@ -292,74 +293,58 @@ impl<'a> Retry<'a> {
             };
             let (failure, steps_taken) = (self.last_failure, self.steps_taken);
             let retry = Retry::new(self.forwarder, &mut part, failure, steps_taken);
-            retry.run_after_split(to).await
+            retry.take_steps(Some(to)).await
         });
         GroupOutcome::Split(join_all(parts).await)
     }
 
-    /// Retries a limit that was split off. Boxed because it is recursive.
-    fn run_after_split(mut self, to: SplitTo) -> BoxFuture<'a, GroupOutcome> {
-        Box::pin(async move {
-            let Break(outcome) = self.take_first_step_after_split(to).await else {
-                return self.take_steps().await;
-            };
-            self.roll_back_late_charges(&outcome);
-            outcome
-        })
-    }
-
-    async fn take_first_step_after_split(&mut self, to: SplitTo) -> ControlFlow<GroupOutcome> {
-        self.decide_here_if_owner().await?;
-        let now = self.forwarder.local.clock.now();
-        let routes = self.forwarder.routes.load_full();
-        match to {
-            SplitTo::Owners => {
-                let owner = self.current_owner(&routes);
-                // A limit that asks a peer here may still take the step `AskNewOwner` later. Asking this node uses up
-                // that step, so that the retries end even if this node cannot decide after all.
-                if matches!(owner, Target::Local) {
-                    self.steps_taken.redirected = true;
-                }
-                self.ask_owner(owner).await
-            }
-            SplitTo::Standbys => self.fail_over(now, &routes).await,
+    /// Sends a limit that was just split off to its own owner.
+    async fn ask_owner_after_split(&mut self, routes: &Routes) -> Option<GroupOutcome> {
+        match self.current_owner(routes) {
+            // This node is certainly a new owner, because the group was sent to a peer.
+            Target::Local => return self.ask_new_owner(Target::Local).await,
+            // This may be the same peer as before, so the step `AskNewOwner` stays available.
+            Target::Peer(link) => self.forward.link = Arc::clone(link),
+            // Ask the same peer again. It may still have this one key, or be able to pass the request on.
+            Target::Unavailable => {}
         }
+        self.send(None).await
     }
 
-    /// Sends one attempt and awaits the response. `retry_of` is the number of an earlier attempt that this one repeats.
-    async fn attempt(&mut self, retry_of: Option<u64>) -> ControlFlow<GroupOutcome> {
+    /// Sends one request and awaits the response. `retry_of` is the number of an earlier request that this one repeats.
+    async fn send(&mut self, retry_of: Option<u64>) -> Option<GroupOutcome> {
         let now = self.forwarder.local.clock.now();
         let Some(mut sent) = self.forwarder.send(now, self.forward, retry_of) else {
             self.last_failure = PEER_UNAVAILABLE;
-            return Continue(());
+            return None;
         };
-        self.last_attempt = sent.number;
+        self.last_number = sent.number;
         match self.forwarder.receive(self.forward, &mut sent).await {
-            Ok(outcome) => Break(outcome),
+            Ok(outcome) => Some(outcome),
             Err(failure) => {
                 self.record_failure(sent.number, failure);
-                Continue(())
+                None
             }
         }
     }
 
-    /// Notes a failed attempt, and adds it to the attempts in doubt if the peer may have charged it.
-    fn record_failure(&mut self, attempt: u64, failure: Failure) {
-        self.last_attempt = attempt;
+    /// Notes a failed request, and adds it to the requests in doubt if the peer may have charged it.
+    fn record_failure(&mut self, number: u64, failure: Failure) {
+        self.last_number = number;
         self.last_failure = failure;
         let link = &self.forward.link;
         let may_be_charged = matches!(failure, Failure::Timeout | Failure::ConnectionLost);
-        let is_same = |known: &InDoubt| known.attempt == attempt && Arc::ptr_eq(&known.link, link);
+        let is_same = |known: &InDoubt| known.number == number && Arc::ptr_eq(&known.link, link);
         if may_be_charged && !self.in_doubt.iter().any(is_same) {
             self.in_doubt.push(InDoubt {
                 link: Arc::clone(link),
-                attempt,
-                dedup_id: self.forward.dedup_id(attempt),
+                number,
+                dedup_id: self.forward.dedup_id(number),
             });
         }
     }
 
-    /// Makes the links roll back what the attempts in doubt have charged, except for the charge that `outcome` uses.
+    /// Makes the links roll back what the requests in doubt have charged, except for the charge that `outcome` uses.
     fn roll_back_late_charges(self, outcome: &GroupOutcome) {
         if self.forward.params.mode == Mode::Peek
             || self.in_doubt.is_empty()
@@ -368,22 +353,25 @@ impl<'a> Retry<'a> {
         {
             return;
         }
-        // The links share this record of which charge to keep and which are rolled back already. So a charge that is
-        // reported on two links is rolled back only once.
+        // If the standby passed a request on to the owner, both of them report the owner's one charge. So the links
+        // share a record of the charge to keep, and of the charges that they have rolled back already.
         let asks = self.forward.asks.clone();
         let handled = Arc::new(HandledCharges::new(asks, self.charge_to_keep(outcome)));
         for doubt in self.in_doubt {
             let link = doubt.link;
-            link.roll_back_late_reply(doubt.attempt, doubt.dedup_id, Arc::clone(&handled));
+            link.roll_back_late_reply(doubt.number, doubt.dedup_id, Arc::clone(&handled));
         }
     }
 
-    /// The charge behind `outcome`, if a peer made it. The id of the peer's process and the request identify a charge.
+    /// The charge behind `outcome`, if a peer made it, as the process that charged and the dedup id.
+    ///
+    /// A late reply from the owner has the same dedup id as the standby's reply. It is the same charge only if it also
+    /// comes from the same process.
     fn charge_to_keep(&self, outcome: &GroupOutcome) -> Option<(BootId, RequestId)> {
         match outcome {
             GroupOutcome::Decided { site, verdicts } if *site == ChargeSite::Peer => {
                 let charged_by = BootId(verdicts.first()?.boot);
-                Some((charged_by, self.forward.dedup_id(self.last_attempt)))
+                Some((charged_by, self.forward.dedup_id(self.last_number)))
             }
             GroupOutcome::Decided { .. } | GroupOutcome::Undecided | GroupOutcome::Split(_) => None,
         }

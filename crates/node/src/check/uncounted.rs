@@ -1,8 +1,10 @@
-//! Decides the *uncounted* limits of a check: those whose verdict an operator's override has fixed.
+//! Decides a check that has *uncounted* limits: limits without a counter, whose verdict an operator has fixed.
 //!
-//! A limit that is overridden to `unlimited` always admits. A *block*, which the operator sets on
-//! certain attributes, appears as an extra limit that always refuses. Neither has a counter, so both
-//! skip the pipeline, and their verdicts are appended to its decision.
+//! There are two kinds. A limit that is overridden to `unlimited` always admits. A *block*, which the operator sets on
+//! certain attributes, appears as an extra limit that always refuses.
+//!
+//! Say that a check has the limits `per-ip` and `per-user`, and `per-user` is unlimited. [`Checker::run`] decides
+//! `per-ip` as usual, and the fixed verdict of `per-user` is then appended to the decision.
 
 use std::sync::Arc;
 
@@ -27,15 +29,15 @@ impl Checker {
     ) -> Checked {
         let (uncounted, mut counted): (AppliedLimits, _) =
             applied.drain(..).partition(is_uncounted);
-        // In shadow mode a block is only reported, not enforced. An enforced block comes without counted limits.
-        if uncounted
-            .iter()
-            .any(|it| it.limit.is_block() && it.rule.is_enforced())
-        {
-            // The pipeline sees no refusal, but its traffic statistics must count one.
+        // A block that is not enforced is a dry run: the response shows it, but the check is not refused.
+        let is_enforced_block = |it: &AppliedLimit| it.limit.is_block() && it.rule.is_enforced();
+        if uncounted.iter().any(is_enforced_block) {
+            // A blocked check must charge nothing, so `select` has left `counted` empty. `run` still records the check
+            // in the traffic statistics, and must be told to record it as blocked.
             params.purpose = Purpose::Blocked;
         }
         let checker = Arc::clone(self);
+        // The observers must see the whole decision, so `run` gets none. They are notified below.
         let checked = self.run(params, &mut counted, Observers::default());
         checked.on_decision(move |decision: &mut Decision| {
             let decide = |applied| checker.decide_uncounted(applied, params.mode);
@@ -49,6 +51,7 @@ impl Checker {
     fn decide_uncounted(&self, applied: AppliedLimit, mode: Mode) -> Option<LimitDecision> {
         let verdict = *applied.limit.fixed_verdict()?;
         if mode == Mode::Consume {
+            // Update the limit's metrics, unless the check only reads.
             applied.limit.tally().count(&verdict, DECIDED_BY);
         }
         Some(LimitDecision {

@@ -7,7 +7,10 @@
 //! never apply that number. A can then safely send the adjustment again, under a new number or to another node.
 //!
 //! - `NotOwner`: the counter to adjust is not on this node.
-//! - `TooLate`: the adjustment is *late*, which means that it may have waited through a pause of this process.
+//! - `TooLate`: this process was paused, so the adjustment may have waited here for a long time. It may have expired
+//!   meanwhile. Node A tests for that before it sends the adjustment again.
+//!
+//! One kind of adjustment gets special treatment: a *rollback*, which undoes one particular charge.
 
 use parking_lot::Mutex;
 use tollgate_cluster::{Acceptance, Adjustment, AdjustmentWindow, SlotState};
@@ -20,7 +23,7 @@ use crate::owner::LocalNode;
 #[derive(Debug, Default)]
 pub(super) struct AdjustmentHistory {
     /// For each recent number, whether it was applied or refused.
-    pub(super) window: Mutex<AdjustmentWindow>,
+    pub(super) outcomes: Mutex<AdjustmentWindow>,
 }
 
 impl AdjustmentHistory {
@@ -39,12 +42,12 @@ impl AdjustmentHistory {
         let (local, Adjustment { ask, change }) = (&server.local, adjustment);
         let destination = Destination::of(local, adjustment);
         // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.
-        let mut numbers = self.window.lock();
+        let mut outcomes = self.outcomes.lock();
         let can_apply = destination != Destination::OtherNode && !is_late;
-        // Both calls record a new number, and return the earlier outcome of a known one.
+        // Only a new number is accepted or refused here. For a known number, both calls return its first outcome.
         let acceptance = match can_apply {
-            true => numbers.accept(number),
-            false => numbers.refuse(number),
+            true => outcomes.accept(number),
+            false => outcomes.refuse(number),
         };
         match acceptance {
             // The number is new and was accepted, so apply the adjustment below.
@@ -58,11 +61,10 @@ impl AdjustmentHistory {
             local.adjust_replica(now, adjustment);
         } else if !local.store.adjust_if_open(now, ask, *change) {
             // The key has just begun to move to another node, so record the number as refused after all.
-            numbers.mark_refused(number);
+            outcomes.mark_refused(number);
             return server.not_owner();
         }
         local.activity.mark_counter_changed();
-        // The metric `given_back` counts rollbacks: the adjustments that undo one particular charge.
         if adjustment.is_rollback() {
             local.metrics.given_back.increment();
         }
@@ -70,12 +72,12 @@ impl AdjustmentHistory {
     }
 }
 
-/// Where the charge is that an adjustment changes.
+/// The counter to which an adjustment must be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Destination {
-    /// In the counters of the keys that this node decides as their *owner*.
+    /// The live counter, because this node is the key's *owner*: the node that decides its checks.
     Store,
-    /// In this node's replica of another owner's counters. This node charges the replica while that owner is
+    /// This node's replica of another owner's counter. This node charges the replica while that owner is
     /// unreachable. Only this node can undo such a charge, and it reports the result to the owner.
     Replica,
     /// Not on this node, so the adjustment is refused.
@@ -92,11 +94,13 @@ impl Destination {
             SlotState::Held => Self::Store,
             // This node is the new owner, but it decides and changes nothing while it waits for the handoff.
             SlotState::Awaiting => Self::OtherNode,
-            // The handoff is taking too long, so this node has begun to decide without it. This node has its own
-            // charges, but may lack those of the previous owner.
-            SlotState::Overdue if is_for_own_charge(adjustment) => Self::Store,
+            // The handoff is taking too long, so this node has begun to decide without the previous owner's counts. An
+            // adjustment may depend on those counts, so the sender must keep it until they arrive. The exception is a
+            // rollback that only one node can apply, because a sender addresses that to the node that made the charge.
+            SlotState::Overdue if !adjustment.suits_any_owner() => Self::Store,
             SlotState::Overdue => Self::OtherNode,
-            // Another node is the owner. This node can only undo a charge that it made on its replica.
+            // Another node is the owner. This node can only undo a charge that it made on its replica, and has not yet
+            // reported to that owner.
             SlotState::NotHeld | SlotState::HandedOff(_) => {
                 let slot = ask.key.slot();
                 match adjustment.is_rollback() && local.unreported.has_replica_charges(slot) {
@@ -106,12 +110,4 @@ impl Destination {
             }
         }
     }
-}
-
-/// Whether the adjustment certainly undoes a charge that this node made.
-///
-/// An adjustment does not say which node made the charge. But some rollbacks locate their charge by the clock of that
-/// node, so no other node could apply them. A sender sends such a rollback only to the node that made the charge.
-const fn is_for_own_charge(adjustment: &Adjustment) -> bool {
-    !adjustment.suits_any_owner()
 }

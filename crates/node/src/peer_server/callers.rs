@@ -131,7 +131,7 @@ mod tests {
 
     fn accept(callers: &Callers, caller: u64, sequence: u64) -> Acceptance {
         let history = callers.history(on_link(caller));
-        let mut adjustments = history.adjustments.window.lock();
+        let mut adjustments = history.adjustments.outcomes.lock();
         adjustments.accept(sequence)
     }
 
@@ -163,7 +163,7 @@ mod tests {
         }
         assert_eq!(callers.table.lock().entries.len(), MAX_CALLERS);
         assert_eq!(
-            connected.adjustments.window.lock().accept(0),
+            connected.adjustments.outcomes.lock().accept(0),
             Acceptance::Fresh
         );
         assert_eq!(

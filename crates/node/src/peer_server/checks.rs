@@ -1,11 +1,16 @@
 //! Handles the checks that arrive on one peer's stream.
 //!
-//! A check is decided at once if this node has the counters of its keys. Otherwise it is *deferred* to a task that
-//! waits for the counters, or *relays* the check to the node that has them.
+//! A check is decided at once if this node has the live counters of its keys. Any other check is *deferred* to a task,
+//! [`DeferredCheck`]. That task waits for the counters, *relays* the check to the node that has them, or decides on
+//! this node's replica.
 //!
-//! One check can arrive twice. Say node A sends it to B, and B relays it here. A times out, and fails over to this node
-//! as B's standby. Both copies have the same [`Origin`]: A's link to B, and the check's number on that link. The second
-//! copy finds the verdicts of the first in the history of that link, and is not charged.
+//! One check can arrive twice, and must be charged only once. Say that node A sends a check to B, and B relays it here.
+//! A times out, and sends the check here itself. The two copies arrive on different streams.
+//!
+//! So every copy names its [`Origin`]: the *caller* that first sent the check, and that caller's number for it. A
+//! [`Caller`] is one node's channel to one peer, in this case A's channel to B. It consists of the id of A's process
+//! (`boot`) and the channel's number (`link`). This node keeps a *history* of recent verdicts for each caller. The
+//! second copy finds the verdicts of the first in that history, and is not charged.
 
 use std::sync::Arc;
 
@@ -58,7 +63,7 @@ enum Handling {
 }
 
 impl CheckHandler {
-    /// `caller` is the link at the other end of the stream, and `history` is its history.
+    /// `caller` is the peer's channel to this node, and `history` is that caller's history.
     pub(super) fn new(
         peer: NodeId,
         protocol: Protocol,
@@ -69,8 +74,8 @@ impl CheckHandler {
             peer,
             protocol,
             histories: Histories {
-                own_caller: caller,
-                own: history,
+                peer_caller: caller,
+                peer_history: history,
                 last_other: None,
             },
             next_trace: NextTrace::default(),
@@ -84,9 +89,9 @@ impl CheckHandler {
         &self.peer
     }
 
-    /// The history of the link at the other end of the stream.
-    pub(super) fn own_history(&self) -> &CallerHistory {
-        &self.histories.own
+    /// The history of the peer's channel to this node.
+    pub(super) fn peer_history(&self) -> &CallerHistory {
+        &self.histories.peer_history
     }
 
     /// Notes that the next check is part of a trace, if it has this frame id.
@@ -104,7 +109,7 @@ impl CheckHandler {
         check: IncomingCheck<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), StreamError> {
-        let origin = origin_of(check, self.histories.own_caller);
+        let origin = origin_of(check, self.histories.peer_caller);
         match self.decide_now(batch, check, origin) {
             Handling::Verdicts(decider) => {
                 let put = |body: &mut Vec<u8>| put_verdicts(body, decider.as_ref(), &self.verdicts);
@@ -115,6 +120,7 @@ impl CheckHandler {
         }
     }
 
+    /// Decides the check if this node has its counters.
     #[inline]
     fn decide_now(
         &mut self,
@@ -128,7 +134,7 @@ impl CheckHandler {
         verdicts.clear();
         let is_relayed = matches!(check.head.way, Route::Relayed { .. });
         match local.slot_state(check.asks) {
-            // This node has the counters, or has stopped waiting for them and decides on its replica.
+            // This node owns the keys. It has their counters, or has given up waiting for them.
             SlotState::Held | SlotState::Overdue => {
                 let group = AskGroup {
                     asks: check.asks,
@@ -142,10 +148,12 @@ impl CheckHandler {
                         Handling::Verdicts(decider)
                     }
                     Err(Undecided::TooLate) => Handling::Reject(Reply::TooLate),
+                    // The counters have just begun to move to another node.
                     Err(Undecided::SlotClosed) => Handling::Defer,
                 }
             }
-            // A relayed check is never relayed again. Repeat its earlier verdicts, or else reject it.
+            // A task could only relay this check, and no check is relayed twice. So answer now: repeat its earlier
+            // verdicts, or else reject it.
             SlotState::NotHeld if is_relayed => {
                 if let Some(decider) =
                     history.replay(local, origin.number, DecidedBy::Owner, verdicts)
@@ -155,6 +163,7 @@ impl CheckHandler {
                 local.metrics.not_owner.increment();
                 Handling::Reject(server.not_owner())
             }
+            // The counters are on another node, are on their way here, or have just left. The task sorts these out.
             SlotState::NotHeld | SlotState::Awaiting | SlotState::HandedOff(_) => Handling::Defer,
         }
     }
@@ -170,9 +179,6 @@ impl CheckHandler {
     }
 
     /// Hands a check to a task of its own, which responds through the outbox.
-    ///
-    /// If the outbox is full, the reply is `TooLate`, which tells the peer that nothing was charged, and to fail over
-    /// at once. Otherwise a peer that asked this node as owner is first told to wait longer.
     fn defer(
         &mut self,
         batch: Batch<'_>,
@@ -180,19 +186,12 @@ impl CheckHandler {
         origin: Origin,
         out: &mut Vec<u8>,
     ) -> Result<(), StreamError> {
-        let (
-            server,
-            IncomingCheck {
-                frame_id,
-                head,
-                asks,
-            },
-        ) = (batch.server, check);
+        let (server, frame_id, head) = (batch.server, check.frame_id, check.head);
         let budget = Nanos::new(u64::from(head.budget_micros) * 1000);
         let deferred = DeferredCheck {
             server: Arc::clone(server),
             sender: self.peer.clone(),
-            asks: asks.into(),
+            asks: check.asks.into(),
             mode: head.mode,
             is_provisional: head.is_provisional,
             route: head.way,
@@ -203,10 +202,12 @@ impl CheckHandler {
         };
         let outbox = self.outbox.get_or_insert_with(|| Arc::new(Outbox::new()));
         let Some(ticket) = outbox.reserve() else {
+            // Too many checks are deferred. `TooLate` is the reply that means "not charged, so ask another node".
             let history = &deferred.history.checks;
             history.reject(&server.local, batch.now, origin.number);
             return write_reply(out, frame_id, &Reply::TooLate);
         };
+        // A peer that asked this node as the owner would soon time out and ask another node. Tell it to wait longer.
         if head.way == Route::Owner && self.protocol.supports(PENDING_VERSION) {
             frame::put_versioned(out, PENDING_VERSION, frame_id, |body| {
                 put_pending(body);
@@ -220,13 +221,14 @@ impl CheckHandler {
     }
 }
 
-/// Where a check that arrived from `sender` was first sent.
-const fn origin_of(check: IncomingCheck<'_>, sender: Caller) -> Origin {
+/// The origin of a check that arrived on the channel `peer`.
+const fn origin_of(check: IncomingCheck<'_>, peer: Caller) -> Origin {
     let (caller, number) = match check.head.way {
-        // Number 0 means that the sender failed over without sending a request to the owner.
-        Route::Owner | Route::Standby { number: 0, .. } => (sender, check.frame_id),
-        // A failover names the sender's earlier request to the owner.
-        Route::Standby { link, number } => (Caller { link, ..sender }, number),
+        // This is the first copy. `Standby` with number 0 means that the peer skipped the unreachable owner.
+        Route::Owner | Route::Standby { number: 0, .. } => (peer, check.frame_id),
+        // The peer first sent the check to the owner, on another of its channels.
+        Route::Standby { link, number } => (Caller { link, ..peer }, number),
+        // The peer got the check from a third node.
         Route::Relayed { boot, link, number } => (Caller { boot, link }, number),
     };
     Origin { caller, number }
@@ -235,17 +237,17 @@ const fn origin_of(check: IncomingCheck<'_>, sender: Caller) -> Origin {
 /// The histories that a stream has used last, which saves a lookup in the server's table for most checks.
 #[derive(Debug)]
 struct Histories {
-    own_caller: Caller,
-    own: Arc<CallerHistory>,
-    /// The origin of the last relayed or failed-over check.
+    peer_caller: Caller,
+    peer_history: Arc<CallerHistory>,
+    /// The caller of the last check that had another origin.
     last_other: Option<(Caller, Arc<CallerHistory>)>,
 }
 
 impl Histories {
     #[inline]
     fn get(&mut self, server: &PeerServer, caller: Caller) -> &Arc<CallerHistory> {
-        if caller == self.own_caller {
-            return &self.own;
+        if caller == self.peer_caller {
+            return &self.peer_history;
         }
         let (_caller, history) = match self.last_other.take() {
             Some(last) if last.0 == caller => self.last_other.insert(last),

@@ -9,11 +9,11 @@
 //!
 //! - If the slot is on its way to this node, the task waits for the handoff, and then decides as owner.
 //! - Otherwise the task *relays* the check to C, and passes C's response on to A.
-//! - If relaying is impossible or fails, the role in which A asked this node matters. As standby, the task decides on
-//!   the replica. As owner, it replies with a failure.
+//! - If relaying is impossible or fails, the role in which A asked this node matters. As standby, the task decides the
+//!   check itself, normally on the replica. As owner, it replies with a failure, and A then asks another node.
 //!
-//! A failure tells A whether the check may have been charged. After `NotOwner` or `TooLate` it was not, and after
-//! `NoAnswer` it may have been.
+//! That failure tells A whether the check may have been charged. The replies `NotOwner` and `TooLate` mean that it was
+//! not. The reply `NoAnswer` means that it may have been.
 //!
 //! Invariants:
 //! - A check is not charged here after the sender's deadline.
@@ -47,9 +47,6 @@ use crate::{
 /// Allows for timers that fire late at both ends.
 const TIMER_MARGIN: Nanos = Nanos::from_millis(3);
 
-/// The failure for a relay that could not be sent, for whatever reason. As with an open breaker, nothing was charged.
-const NOT_SENT: Failure = Failure::BreakerOpen;
-
 type Verdicts = SmallVec<[Verdict; 1]>;
 
 /// A check that is answered later than the requests that arrived with it.
@@ -76,6 +73,19 @@ pub(super) struct DeferredCheck {
 /// A handoff has just closed one of the check's slots to further decisions on this node.
 struct SlotClosed;
 
+/// Why a relay brought no verdicts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RelayError {
+    /// The other node does not hold the slots either. It charged nothing.
+    NotOwner,
+    /// The relay could not be sent, or the other node rejected it.
+    NotCharged,
+    /// No valid response came in time. The other node may charge the check, and its verdicts may yet arrive.
+    Unanswered,
+    /// The other node may have charged the check, but no verdicts can arrive.
+    ConnectionLost,
+}
+
 /// What this node sends back to the sender.
 #[derive(Debug)]
 enum Answer {
@@ -98,7 +108,7 @@ impl Answer {
 impl DeferredCheck {
     /// Decides or relays the check, and puts the answer into the outbox, where `ticket` has reserved room for it.
     ///
-    /// A check can get two answers: first `NoAnswer`, and later its verdicts. See [`Self::handle_relay_timeout`].
+    /// A check can get two answers: first `NoAnswer`, and later its verdicts. See [`Self::relay`].
     pub(super) async fn respond(self, outbox: Arc<Outbox>, ticket: Ticket, frame_id: u64) {
         let send_no_answer = || {
             // If the outbox is full, the sender times out instead.
@@ -138,8 +148,7 @@ impl DeferredCheck {
                         return Some(self.not_owner());
                     }
                 }
-                // The slot is on its way to this node. If the wait times out, `await_handoff` makes this node stop
-                // expecting the counters and use its replica. So the next round can decide in either case.
+                // Delay the check until its slot arrives here. The next round can decide, even after a timeout.
                 Disposition::Hold => drop(self.await_handoff().await),
                 Disposition::Relay(to, until) => {
                     return self.relay(now, until, &to, send_no_answer).await;
@@ -152,6 +161,8 @@ impl DeferredCheck {
     }
 
     /// Waits for the handoff, but only while an answer can still reach the sender in time. Returns false on a timeout.
+    ///
+    /// After a timeout, this node gives up on the slots that were on their way here, and decides them from its replica.
     async fn await_handoff(&self) -> bool {
         let link = self.server.routes.load().link_to(&self.sender).cloned();
         let round_trip = link.map_or(Nanos::ZERO, |link| link.path_round_trip());
@@ -238,49 +249,36 @@ impl DeferredCheck {
         let link = routes.link_to(to);
         let sent = link.and_then(|link| Some((link, self.send(now, until, link)?)));
         let Some((link, sent)) = sent else {
-            return self.decide_on_replica_or_fail(NOT_SENT);
+            return self.decide_on_replica_or_fail(RelayError::NotCharged);
         };
         let (boot, number) = (sent.boot, sent.number);
-        match self.receive(link, sent).await {
-            Ok(answer) => Some(answer),
-            // A check that only reads the counters leaves no charge to worry about.
-            Err(Failure::Timeout) if self.mode == Mode::Consume => {
-                self.handle_relay_timeout(link, boot, number, send_no_answer)
-                    .await
-            }
-            Err(failure) => self.decide_on_replica_or_fail(failure),
+        let error = match self.receive(link, sent).await {
+            Ok(answer) => return Some(answer),
+            Err(error) => error,
+        };
+        let may_be_charged_late = error == RelayError::Unanswered && self.mode == Mode::Consume;
+        if !may_be_charged_late {
+            return self.decide_on_replica_or_fail(error);
         }
+        // The check is about to be decided without `to`. If `to` charges it as well, that charge must be rolled back.
+        if self.asked_as() == AskedAs::Owner {
+            // The sender does the rollback. `NoAnswer` makes it ask the standby now, without taking this node for
+            // unresponsive. If verdicts still arrive, pass them on, so that the sender learns of the charge.
+            send_no_answer();
+            let (decider, verdicts) = link.await_late_reply(number).await?;
+            return Some(relayed_answer(link, boot, decider, verdicts));
+        }
+        // This node is the standby, so it decides the check and does the rollback itself.
+        let answer = self.decide_on_replica_or_fail(error);
+        self.roll_back_late_charge(link, number);
+        answer
     }
 
-    /// Handles the timeout of relayed request `number`, which the holder at the end of `link` may still charge.
-    ///
-    /// That late charge must not come on top of another charge for the same check. The node that arranges the other
-    /// charge is responsible for rolling the late one back.
-    async fn handle_relay_timeout(
-        &self,
-        link: &Link,
-        holder_boot: BootId,
-        number: u64,
-        send_no_answer: impl Fn(),
-    ) -> Option<Answer> {
-        match self.asked_as() {
-            // The sender will fail over to the standby, so the sender is responsible. It needs the late verdicts.
-            AskedAs::Owner => {
-                // Reply at once too. Otherwise the sender would treat this node as unresponsive for its other keys.
-                send_no_answer();
-                let (decider, verdicts) = link.await_late_reply(number).await?;
-                Some(relayed_answer(link, holder_boot, decider, verdicts))
-            }
-            // This node charges its replica instead, so this node is responsible. `Relayed` does not occur here,
-            // because such a check is not relayed again.
-            AskedAs::Standby | AskedAs::Relayed => {
-                let answer = self.decide_on_replica_or_fail(Failure::Timeout);
-                let charge_to_keep = None;
-                let charges = HandledCharges::new(self.asks.clone(), charge_to_keep);
-                link.roll_back_late_reply(number, link.request_id(number), Arc::new(charges));
-                answer
-            }
-        }
+    /// Makes `link` roll back whatever a late reply to its request `number` has charged.
+    fn roll_back_late_charge(&self, link: &Link, number: u64) {
+        let charge_to_keep = None;
+        let charges = HandledCharges::new(self.asks.clone(), charge_to_keep);
+        link.roll_back_late_reply(number, link.request_id(number), Arc::new(charges));
     }
 
     /// The recorded verdicts, if this node has already decided the check. Relaying it would then charge it twice.
@@ -299,21 +297,17 @@ impl DeferredCheck {
         Some(Answer::Verdicts(Some(decider), verdicts))
     }
 
-    /// Answers after a failed relay. Decides on the replica if this node was asked as standby, and else reports
-    /// `failure`.
-    fn decide_on_replica_or_fail(&self, failure: Failure) -> Option<Answer> {
+    /// Answers after a failed relay. Decides the check if this node was asked as standby, and else reports the error.
+    fn decide_on_replica_or_fail(&self, error: RelayError) -> Option<Answer> {
         let next = Disposition::after_relay(self.asked_as(), self.remote_owner().as_ref());
         if let Disposition::DecideOnCopy { degraded } = next {
             // `NotOwner` means that a third node holds the slots, and the replica lacks what that node counts.
-            return self.decide_as_standby(degraded || failure == Failure::NotOwner);
+            return self.decide_as_standby(degraded || error == RelayError::NotOwner);
         }
-        Some(match failure {
-            Failure::NotOwner => self.not_owner(),
-            // The sender understands `TooLate` as "not charged, so fail over". That also fits a relay that was not
-            // sent.
-            Failure::TooLate | Failure::BreakerOpen => Answer::Failed(Reply::TooLate),
-            // The other node may have charged it.
-            Failure::Timeout | Failure::ConnectionLost => Answer::Failed(Reply::NoAnswer),
+        Some(match error {
+            RelayError::NotOwner => self.not_owner(),
+            RelayError::NotCharged => Answer::Failed(Reply::TooLate),
+            RelayError::Unanswered | RelayError::ConnectionLost => Answer::Failed(Reply::NoAnswer),
         })
     }
 
@@ -335,26 +329,29 @@ impl DeferredCheck {
         link.send(now, check)
     }
 
-    async fn receive(&self, link: &Link, sent: SentRequest) -> Result<Answer, Failure> {
+    async fn receive(&self, link: &Link, sent: SentRequest) -> Result<Answer, RelayError> {
         match sent.response.await {
             Ok(Response::Verdicts(_, decider, verdicts)) if verdicts.len() == self.asks.len() => {
                 Ok(relayed_answer(link, sent.boot, decider, verdicts))
             }
-            // The response does not match the request, so the peer is faulty. It may have charged the check, and
-            // `Timeout` is the failure that says so.
-            Ok(Response::Verdicts(..) | Response::Counter(_)) => Err(Failure::Timeout),
-            Ok(Response::Failed(failure)) => Err(failure),
-            Err(_link_is_gone) => Err(Failure::ConnectionLost),
+            // The response does not match the request, so the peer is faulty.
+            Ok(Response::Verdicts(..) | Response::Counter(_)) => Err(RelayError::Unanswered),
+            Ok(Response::Failed(failure)) => Err(match failure {
+                Failure::NotOwner => RelayError::NotOwner,
+                Failure::TooLate | Failure::BreakerOpen => RelayError::NotCharged,
+                Failure::Timeout => RelayError::Unanswered,
+                Failure::ConnectionLost => RelayError::ConnectionLost,
+            }),
+            Err(_link_is_gone) => Err(RelayError::ConnectionLost),
         }
     }
 
-    /// Decides on the replica. Returns `None` if the deadline has passed.
+    /// Decides on the replica, unless this node has become the holder meanwhile. Returns `None` after the deadline.
     fn decide_as_standby(&self, is_degraded: bool) -> Option<Answer> {
         let now = self.server.local.clock.now();
         if now >= self.deadline {
             return None;
         }
-        // This node may have become the holder meanwhile.
         if self.server.local.slot_state(&self.asks) == SlotState::Held
             && let Ok(answer) = self.decide_as_owner(now)
         {

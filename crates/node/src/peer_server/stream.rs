@@ -246,7 +246,7 @@ impl Stream {
         };
         let arrival = batch.arrival(amend.sequence);
         // Adjustments are never relayed, so they always belong to the history of this stream's own caller.
-        let history = &self.checks.own_history().adjustments;
+        let history = &self.checks.peer_history().adjustments;
         Ok(history.apply_once(batch.server, arrival, &adjustment))
     }
 }
