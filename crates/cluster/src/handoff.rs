@@ -1,52 +1,36 @@
 //! Handoff: how a *slot* (one of 65,536 partitions of the keys) and its counters move from one node to another.
 //!
-//! A node's *view* (its member list and placement) names each slot's *owner*. The node that currently decides the
-//! slot's checks is the *holder*. When the two differ, the holder hands the slot off over the replication stream, on
-//! which it is the *source* and the owner is the *follower*:
+//! Node A *holds* a slot, which means that A has the slot's counters and decides its checks. Then B joins, and the new
+//! placement makes B the slot's *owner*, the node that should hold it. If B simply started deciding, A and B would each
+//! admit the full limit. So they exchange three messages:
 //!
-//! 1. The owner sends `Take` to the holder. If the holder learns of the change before the owner, it sends `Offer`.
-//! 2. The holder *closes* the slot (stops deciding), sends its last changes and `Final`, and relays later checks.
-//! 3. The owner *opens* the slot (starts deciding) and sends `Acked`. Only then may the old holder drop its counters.
-//!
-//! Every message is idempotent, and is repeated until it is answered. If the holder has gone, the owner asks the
-//! next member that may have the counters, and finally opens the slot on its own replica.
-//!
-//! On each node, a slot is in one [`SlotState`]:
-//!
-//! - `Held`: this node holds the slot. `NotHeld`: it does not, and sends checks to the owner.
-//! - `HandedOff`: this node has handed the slot to a member, the *recipient*, and relays checks to it.
-//! - `Awaiting`: this node owns the slot, and checks wait for the handoff.
-//! - `Overdue`: the handoff took too long, so this node decides on its replica meanwhile.
-//!
-//! The actions are [`HandoffAction`]s. `Take`, `Offer` and `Acked` send those messages. `Open` and `Close` act on the
-//! local store. `Give` is step 2. If the holder has crashed, the owner sends `Take` to a node that has only a replica.
-//! That is why a node can give a slot that is `NotHeld`.
-//!
-//! | State | Event | Next state | Action |
+//! | Message | Before it is sent | [`SlotState`] on A | [`SlotState`] on B |
 //! | --- | --- | --- | --- |
-//! | `NotHeld`, `HandedOff` | the view makes this node the owner, and a member has the counters | `Awaiting` | `Take` |
-//! | `NotHeld`, `HandedOff` | the view makes this node the owner, and no member has them | `Held` | `Open` |
-//! | `Awaiting` | a check reaches its deadline | `Overdue` | `Open` |
-//! | `Awaiting`, `Overdue` | `Final` arrives | `Held` | `Open`, `Acked` |
-//! | `Awaiting`, `Overdue` | the source has gone | the same, or `Held` if nobody is left to ask | `Take`, or `Open` |
-//! | `Awaiting`, `Overdue` | the view names another owner | `NotHeld` | `Close` |
-//! | `Held` | the view names another owner | `Held` | `Offer` |
-//! | `Held` | `Take` arrives | `HandedOff` | `Give` |
-//! | `Held` | this node is declared down and joins again | `NotHeld` | `Close` |
-//! | `NotHeld` | `Take` arrives from the owner, and no other member seems to hold the slot | `HandedOff` | `Give` |
-//! | `HandedOff` | `Acked` has arrived, this node is not the owner, and a second has passed | `NotHeld` | |
-//! | `HandedOff` | the recipient has gone | `Held` if this node is the owner, else `NotHeld` | `Open`, or `Offer` |
+//! | B sends `Take` | B makes the slot's checks wait | `Held` | `Awaiting` |
+//! | A sends `Final` | A stops deciding, and sends its last changes | `HandedOff` | `Awaiting` |
+//! | B sends `Acked` | B starts deciding | `HandedOff` | `Held` |
 //!
-//! A member is joining, active or leaving, and only active members own slots. While no member is active, the leaving
-//! members keep deciding. Each offers its slots to all members, which forward checks to it. The first member to become
-//! active takes the slots from them.
+//! While the slot is `HandedOff`, A relays its checks to B. A second after `Acked`, the slot becomes `NotHeld`, and A
+//! treats it like any slot of another node.
 //!
-//! INV-ONE-HOLDER: the old holder stops before the new one starts. Two nodes hold a slot only while their views
-//! differ, or if one of them wrongly considers the other down.
+//! If A learns of the new placement first, A sends `Offer`, which prompts B to send `Take`. Both of these messages are
+//! repeated until they are answered.
 //!
-//! INV-ACK-BEFORE-FORGET: a node drops the counters of a slot that it held only after another node acknowledges them.
+//! INV-ONE-HOLDER: A stops deciding before B starts. There are three exceptions: the nodes disagree on the placement,
+//! one node wrongly considers the other down, or the handoff is late (see below).
 //!
-//! Start reading at `machine`, which receives the events and passes them to the handlers.
+//! INV-ACK-BEFORE-FORGET: A drops the slot's counters only after another node has acknowledged them.
+//!
+//! # When a handoff does not finish
+//!
+//! - The handoff is late, and a waiting check reaches its deadline. The slot becomes `Overdue` on B. B decides on its
+//!   replica until `Final` arrives, although A may still be deciding too.
+//! - A crashes. B sends `Take` to a member that has a replica, and that member answers in A's place. If there is no
+//!   such member, B starts deciding with whatever counters it has.
+//! - B crashes. A still has the counters, and offers them to the next owner. If A is that owner, it resumes deciding.
+//! - The placement changes again. B stops waiting, and sends the slot's checks to the new owner.
+//!
+//! Start reading at `machine`, which receives the events, and `ledger`, which records where each slot stands.
 
 mod action;
 mod by_member;

@@ -1,15 +1,12 @@
 //! Replication: the tasks that copy the counters of *slots* (fixed parts of the key space) between nodes.
 //!
-//! A node subscribes to a peer's slots on one stream (`follower`), and the peer serves the other end (`source`).
-//! The same stream carries *handoffs*, which move a slot from the node that decides its checks to a new owner, and
-//! *reports*, which give an owner the counts that other nodes made while it was unreachable (`reports`).
+//! A node subscribes to a peer's slots on one stream (`follower`), and the peer serves the other end (`source`). This
+//! file has the three jobs that run on timers instead:
 //!
-//! While an owner is unreachable, counts arise in two places. The owner's *standby* charges its replica of the slot. If
-//! the standby is unreachable too, the node that received the check charges a local *fallback counter*. A slot with
-//! such counts is *due* once they may be reported.
-//!
-//! This file has the work that no stream triggers. The maintenance task calls [`ReplicationDriver::send`] and
-//! [`ReplicationDriver::review_unreported`]. A task of its own runs [`ReplicationDriver::run_handoff_timer`].
+//! - It queues changed counters for the peers that subscribe to them.
+//! - It sends *reports*, which give a slot's owner the counts that this node made while the owner was unreachable. This
+//!   node made them either on its replica of the slot, or in a temporary *fallback counter*.
+//! - It fires the timeouts of *handoffs*, which move a slot to a new owner. The same task activates a joining node.
 
 mod follower;
 mod reports;
@@ -31,7 +28,7 @@ use crate::{
     status::StatusBoard,
 };
 
-/// The request number in a replication stream's frames, which are not matched with responses.
+/// The request number that `follower` and `source` put in their frames, which are not matched with responses.
 const UNNUMBERED: u64 = 0;
 /// The most counters that are published under one lock.
 const BATCH_SIZE: usize = 1_024;
@@ -55,7 +52,7 @@ pub(crate) struct ReplicationDriver {
 }
 
 impl ReplicationDriver {
-    /// Queues the changes and reports that are due, with `buffer` as scratch space. Returns whether more are due.
+    /// Queues changes and reports for sending, with `buffer` as scratch space. Returns whether more changes wait.
     pub(crate) fn send(&self, buffer: &mut Vec<Series>) -> bool {
         let has_more = self.publish_changes(buffer);
         let (routes, now) = (self.routes.load(), self.local.clock.now());
@@ -71,8 +68,8 @@ impl ReplicationDriver {
             series.clear();
             let has_more = local.replicator.publish_due(store, now, BATCH_SIZE, series);
             if !series.is_empty() {
-                // If this node does not hold a slot, a change in it is a charge on the replica. The owner needs a
-                // report.
+                // A change in a slot that this node does not decide may be unknown to the owner, so schedule a report.
+                // A needless report is harmless, because merging the same counts twice changes nothing.
                 let slots = series.iter().map(|series| series.key.slot());
                 let not_held = slots.filter(|slot| !local.slot_states.holds(*slot));
                 local.unreported.record_replica_charges(not_held);
@@ -84,23 +81,22 @@ impl ReplicationDriver {
         true
     }
 
-    /// Makes the slots of fallback counters due, so that [`send`](Self::send) reports them. Called about once a second.
+    /// Allows [`send`](Self::send) to report the fallback counters that have waited long enough. Called once a second.
     ///
-    /// A report empties a fallback counter. So a slot must not become due so early that its counter is emptied during
-    /// the outage.
+    /// A report empties a fallback counter. If that happened during the outage, the counter would admit the whole limit
+    /// again. So these counts are held back at first.
     pub(crate) fn review_unreported(&self) {
         let local = &*self.local;
         // Counters that were charged while this node was cut off from the majority wait until the majority is back.
         if !local.degradation.is_minority() {
             local.unreported.release_minority_slots();
         }
-        // Other counters wait for the second call after their charge. By then an owner that is still down is known to
-        // be unresponsive, and no report is sent to such an owner.
+        // Other counters wait for one to two seconds. If the owner is still down by then, enough checks have timed out
+        // to mark it as unresponsive, and `reports` sends nothing to such an owner.
         local.unreported.advance_period();
-        // The handoff state machine drops unused replicas. It must keep those of the due slots, which have yet to be
-        // reported.
-        if let Some(due) = local.unreported.poll_due_slots() {
-            local.handoff_event(|machine, now| machine.handle_unreported(now, &due));
+        // The handoff state machine drops unused replicas. Tell it which ones have yet to be reported.
+        if let Some(slots) = local.unreported.poll_due_slots() {
+            local.handoff_event(|machine, now| machine.handle_unreported(now, &slots));
         }
     }
 
@@ -112,12 +108,12 @@ impl ReplicationDriver {
             local.handoff.set_backoff(driver.handoff_backoff());
             drop(driver);
             let idle_until = local.clock.now().saturating_add(IDLE_WAIT);
-            let due = local.handoff.poll_timeout();
-            let wake = due.map_or(idle_until, |due| due.min(idle_until));
+            let deadline = local.handoff.poll_timeout();
+            let wake = deadline.map_or(idle_until, |at| at.min(idle_until));
             tokio::select! {
                 biased;
                 () = sleep_until(local.clock.instant(wake)) => {
-                    if due.is_some_and(|due| due <= local.clock.now()) {
+                    if deadline.is_some_and(|at| at <= local.clock.now()) {
                         local.handoff_event(|machine, now| machine.handle_timeout(now));
                     }
                 }
@@ -136,26 +132,23 @@ impl ReplicationDriver {
         Nanos::from_millis(BACKOFF_PER_PEER_MS * extra_peers + slack_ms)
     }
 
-    /// Lets a joining node become active, and so own slots, once it is *warm*: it has replicated the slots that it will
-    /// own.
+    /// Lets a joining node become active, and so own slots, once it has replicas of them and every member can reach it.
     fn activate_if_ready(&self) {
         let view = self.control.view();
-        // A member that has no connection to this node could not send it checks, and would turn to the standby. So wait
-        // for each member's status message, which proves that connection. If the placement is empty, no member is
-        // active and no slot has an owner. This node then does not wait.
-        let all_members_are_connected =
-            || view.placement.members().is_empty() || self.statuses.has_heard_from_all(&view);
-        if view.phase() == Phase::Joining
-            && self.local.handoff.is_warm_for(&view)
-            && all_members_are_connected()
-        {
-            // This tells the membership task, which makes the node active unless the view has changed meanwhile.
+        if view.phase() != Phase::Joining || !self.local.handoff.is_warm_for(&view) {
+            return;
+        }
+        // A member's status message proves that the member is connected, and so can send checks here. If no member is
+        // active, no slot has an owner at all, and this node does not wait for that proof.
+        let is_none_active = view.placement.members().is_empty();
+        if is_none_active || self.statuses.has_heard_from_all(&view) {
+            // The membership task then makes this node active, unless the view has changed meanwhile.
             self.control.report_counters_received(&view);
         }
     }
 }
 
-/// Runs a closure when it is dropped: when a stream ends, or its task is cancelled.
+/// Runs a closure when it is dropped. `follower` and `source` use it to clean up, even if their task is cancelled.
 struct OnDrop<F: FnMut()>(F);
 
 impl<F: FnMut()> Drop for OnDrop<F> {

@@ -50,6 +50,7 @@ impl SlotsByMember {
         }
     }
 
+    /// Removes `slots` from every member.
     pub(super) fn remove_slots(&mut self, slots: &SlotSet) {
         self.0.retain(|_, known| {
             known.subtract(slots);

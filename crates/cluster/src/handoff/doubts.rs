@@ -1,30 +1,37 @@
-//! Decides when this node may give away a *slot* (partition of the keys) of which it has only a replica.
+//! Keeps this node from starting a second *holder* of a *slot* (partition of the keys). The holder is the node that
+//! decides the slot's checks.
 //!
-//! A slot's new owner, B, asks for a replica when it believes that the *holder* H, which decides the slot's checks, has
-//! crashed. But B may be wrong. If this node answered at once, B and H would both decide. So if anything suggests that
-//! another member still holds the slot, this node delays its answer:
+//! Say that A holds a slot, and this node has a replica. The placement moves the slot to B. B wrongly believes that A
+//! has crashed, so B sends its `Take` (request for the slot) to this node. B starts deciding as soon as it gets an
+//! answer. If this node answered at once, A and B would both decide.
 //!
-//! 1. At 0 s, B sends `Take`. This node has just learned that H may hold the slot, so it does not answer.
-//! 2. If H is alive, H offers the slot to B meanwhile.
-//! 3. At 1 s, if B is still asking, this node gives its replica.
+//! So this node delays its answer whenever it has a *doubt*: a sign that another member still holds the slot. The delay
+//! gives that member time to contact B and hand the slot over properly.
+//!
+//! | Sign | The answer waits |
+//! | --- | --- |
+//! | this node is itself waiting for the holder to hand it the slot | for as long as this node waits |
+//! | this node has sent its own `Take` for the slot, and has no answer yet | [`TAKE_DELAY`] |
+//! | the placement has just changed, and the old holder may still run ([`HeldElsewhere`]) | [`TAKE_DELAY`] |
+//! | this node has just given the slot to a member other than B | [`TAKE_DELAY`] |
+//!
+//! If a sign disappears, the wait ends early.
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 
 use super::{incoming::Incoming, takes::PendingTake, transfers::Transfers};
 
-/// The longest that this node delays its answer to a `Take` because another member may hold the slot.
-const MAX_TAKE_DELAY: Nanos = Nanos::from_millis(1_000);
+/// How long a doubt delays the answer. It counts from when the requester last added a slot to its `Take`.
+const TAKE_DELAY: Nanos = Nanos::from_millis(1_000);
 
-/// How long a sign that another member holds a slot is believed.
-pub(super) const DOUBT_LIFETIME: Nanos = MAX_TAKE_DELAY;
+/// How long ago an event may be to count as having "just" happened.
+pub(super) const DOUBT_LIFETIME: Nanos = TAKE_DELAY;
 
-/// The slots that another member may still hold, by the reason to think so.
+/// The doubtful slots, with one field for each row of the table.
 pub(super) struct Doubts {
-    /// This node owns these, and waits for their holder to hand them off.
     awaited: SlotSet,
-    /// This node has asked another member for these, or has recently noted them in [`HeldElsewhere`].
-    maybe_held: SlotSet,
-    /// This node has recently given these to some member.
+    requested: SlotSet,
+    recently_moved: SlotSet,
     recently_given: SlotSet,
 }
 
@@ -35,23 +42,19 @@ impl Doubts {
         transfers: &Transfers,
         held_elsewhere: &HeldElsewhere,
     ) -> Self {
-        let mut maybe_held = incoming.all_requested();
-        if held_elsewhere.is_recent(now) {
-            maybe_held.extend(&held_elsewhere.slots);
-        }
         let mut recently_given = SlotSet::new();
         for (_recipient, slots) in transfers.updated_within(now, DOUBT_LIFETIME) {
             recently_given.extend(slots);
         }
         Self {
             awaited: incoming.all_awaited(),
-            maybe_held,
+            requested: incoming.all_requested(),
+            recently_moved: held_elsewhere.recent_slots(now),
             recently_given,
         }
     }
 
-    /// The slots of `requester`'s `take` that may be given now. An awaited slot waits until it arrives. Any other
-    /// doubtful slot waits until [`MAX_TAKE_DELAY`] after the request last gained a slot.
+    /// The slots of `requester`'s `take` that may be given now. `transfers` records to whom this node has given slots.
     pub(super) fn undoubted_slots(
         &self,
         now: Nanos,
@@ -60,11 +63,13 @@ impl Doubts {
         transfers: &Transfers,
     ) -> SlotSet {
         let mut undoubted = take.slots.without(&self.awaited);
-        let has_waited = now >= take.last_slot_added_at.saturating_add(MAX_TAKE_DELAY);
+        let has_waited = now >= take.last_slot_added_at.saturating_add(TAKE_DELAY);
         if !has_waited {
+            // Sending a slot to the same member again cannot create a second holder.
             let given_to_others = self.recently_given.without(&transfers.slots_of(requester));
             undoubted.subtract(&given_to_others);
-            undoubted.subtract(&self.maybe_held);
+            undoubted.subtract(&self.requested);
+            undoubted.subtract(&self.recently_moved);
         }
         undoubted
     }
@@ -74,7 +79,8 @@ impl Doubts {
     }
 }
 
-/// Slots that another member may still hold, although a change of placement means that it does not own them.
+/// Slots that the placement has moved, but whose old holder may not have handed them off yet. This node notes them
+/// whenever it learns of a new placement.
 #[derive(Debug, Default)]
 pub(super) struct HeldElsewhere {
     slots: SlotSet,
@@ -92,7 +98,10 @@ impl HeldElsewhere {
         self.slots.subtract(slots);
     }
 
-    fn is_recent(&self, now: Nanos) -> bool {
-        now < self.noted_at.saturating_add(DOUBT_LIFETIME)
+    fn recent_slots(&self, now: Nanos) -> SlotSet {
+        if now >= self.noted_at.saturating_add(DOUBT_LIFETIME) {
+            return SlotSet::new();
+        }
+        self.slots.clone()
     }
 }

@@ -104,7 +104,7 @@ impl GiveHandler<'_> {
                 self.give(now, &requester, &ready);
                 // Say that this node asked A for a slot, and has now given its replica to B. If A's answer still made
                 // this node the holder, both this node and B would decide the slot. `handle_take` needs no such step,
-                // because it gives only held slots, and no request for a held slot is ever pending.
+                // because it gives only held slots, and this node never has a request of its own pending for those.
                 self.ledger.incoming.cancel_requests(&ready);
             }
             // If the next requester in this loop wants the same slots, it must wait.

@@ -1,22 +1,23 @@
 //! Records where each *slot* (partition of the keys) stands on this node, with one method for each transition.
 //!
-//! The placement names each slot's *owner*. The node that decides the slot's checks *holds* the slot. A *handoff* moves
-//! a slot and its counters from the holder to the owner. Other modules choose the transitions. Each transition updates
-//! the record, and queues its effects in [`Output`]: `push` queues a message or a command for the counter store, and
-//! `publish` queues a change in where the slot's checks go.
+//! The placement names each slot's *owner*. The node that decides the slot's checks *holds* the slot. In a *handoff*,
+//! the owner asks the holder for the slot with a `Take` message. The holder stops deciding, and sends the counters and
+//! then `Final`. The owner starts deciding, and replies `Acked`.
 //!
-//! Say that this node holds a slot, and the placement makes B the owner:
+//! The ledger answers four questions about a slot:
 //!
-//! | Event | Transition | The slot is then in |
-//! | --- | --- | --- |
-//! | this node invites B to take the slot | `mark_offered` | `held` and `offered` |
-//! | B asks for the slot, and this node sends the counters | `give` | `undelivered` and `transfers` |
-//! | B acknowledges the counters | `acknowledge` | `transfers` |
+//! | Question | Set | A slot normally enters when | It normally leaves when |
+//! | --- | --- | --- | --- |
+//! | Does this node decide it? | `held` | `Final` arrives | this node gives it away |
+//! | Is it on its way here? | `incoming` | this node asks for it | `Final` arrives |
+//! | Must its counters still reach another node? | `undelivered` | this node gives it away | `Acked` arrives |
+//! | To whom did it go? | `transfers` | this node gives it away | its counters are dropped |
 //!
-//! On B, the slot is in `incoming` from B's request until `receive_final` moves it to `held`.
+//! A held slot is in none of the other three sets. Those three can overlap, because the placement can change again
+//! before a handoff ends.
 //!
-//! A held slot is never in `undelivered` or `transfers`, and is never pending in `incoming`. A slot that is not held
-//! can be in several of these at once, because the placement can change again before a handoff ends.
+//! The ledger performs no I/O. It queues its effects in [`Output`]: `push` queues a message or a command for the
+//! counter store, and `publish` queues a change in where a slot's checks go.
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
@@ -34,25 +35,17 @@ use crate::sabotage::{self, Sabotage};
 
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// The slots whose checks this node decides.
     held: SlotSet,
-    /// Slots that this node does not hold, but whose counters it must keep until another node acknowledges them.
-    undelivered: SlotSet,
-    /// Held or undelivered slots whose owner has been invited to take them, or will be once it is connected.
-    offered: SlotSet,
-    /// The slots that this node has given away, by recipient. Such a slot can be:
-    ///
-    /// - *in flight*: its counters are sent, and their acknowledgement is still expected;
-    /// - *relayed*: this node passes its checks on to the recipient;
-    /// - *outdated*: more of its counters have reached this node since, so the acknowledgement will not cover them all.
-    pub(super) transfers: Transfers,
-    /// The slots that this node waits for or has asked for.
     pub(super) incoming: Incoming,
-    /// Slots that another member may still hold. This node has at most a replica of them, and an owner that believes
-    /// the holder to be dead may ask for that replica. Such a request is answered only after a delay.
+    undelivered: SlotSet,
+    pub(super) transfers: Transfers,
+    /// Held or undelivered slots that this node has invited their owner to take. This avoids an invitation per event.
+    offered: SlotSet,
+    /// Slots that have just got a new owner, and whose old holder may still be deciding them. If the new owner asks
+    /// this node for its replica of such a slot, the answer is delayed, so that two nodes do not decide at once.
     pub(super) held_elsewhere: HeldElsewhere,
-    /// The members that have offered slots to this node. If all members are joining or leaving, the placement is
-    /// *vacant*: no slot has an owner. Checks then go to these members.
+    /// Which members have said that they hold which slots. Checks go to those members while the placement is *vacant*:
+    /// all members are joining or leaving, so no slot has an owner.
     pub(super) vacancy: Vacancy,
     pub(super) output: Output,
 }
@@ -71,8 +64,8 @@ impl Ledger {
         &self.offered
     }
 
-    /// The slots whose counters this node has yet to send to their owner: those that are held or undelivered, unless
-    /// they are already in flight or this node is the owner.
+    /// The held or undelivered slots that this node has yet to send to another owner. Slots *in flight* (sent, but not
+    /// yet acknowledged) are left out.
     pub(super) fn outgoing(&self, view: Option<&View>) -> SlotSet {
         let mut outgoing = self.undelivered.without(&self.transfers.all_in_flight());
         outgoing.extend(&self.held);
@@ -101,9 +94,13 @@ impl Ledger {
         self.vacancy.remove_slots(slots);
     }
 
-    /// Forgets the requests for slots that this node holds. Call it after sending such a request, which only serves to
-    /// fetch another member's counts. The answer must not open the slot, which this node may have given away by then.
-    pub(super) fn cancel_requests_for_held(&mut self) {
+    /// Sends `Take` to `member`, and records the request, so that the member's `Final` opens the slots.
+    ///
+    /// After a partition, two nodes can hold the same slot. This node then asks for a slot that it holds, only to get
+    /// the other node's counts. That request is not recorded. Otherwise a late `Final` could reopen the slot after this
+    /// node has given it away.
+    pub(super) fn send_take(&mut self, member: &NodeId, slots: &SlotSet) {
+        self.incoming.request(member, slots, &mut self.output);
         self.incoming.cancel_requests(&self.held);
     }
 
@@ -118,6 +115,7 @@ impl Ledger {
         self.open(&requested.without(&self.held));
 
         let to_pass_on = slots.without(&self.held);
+        // C's acknowledgement of the replica will not cover the counters that have just arrived.
         self.transfers.mark_outdated(&to_pass_on);
         self.undelivered.extend(&to_pass_on);
 
@@ -156,17 +154,17 @@ impl Ledger {
         }
     }
 
-    /// `recipient` has received the counters of `slots`, so this node may drop them.
-    pub(super) fn acknowledge(&mut self, now: Nanos, recipient: &NodeId, slots: &SlotSet) {
+    /// Handles `Acked`: `recipient` has received the counters of `slots`.
+    pub(super) fn receive_acked(&mut self, now: Nanos, recipient: &NodeId, slots: &SlotSet) {
         let delivered = self.transfers.acknowledge(now, recipient, slots);
         self.undelivered.subtract(&delivered);
     }
 
-    /// Undoes all handoffs to `recipient`, which has crashed or has stopped deciding. Even the slots that it has
-    /// acknowledged need a new holder, and this node may have their only counters.
+    /// Undoes all handoffs to `recipient`, which no longer decides any slot. That includes acknowledged handoffs, if
+    /// their counters have not been dropped here yet.
     ///
-    /// The slots that another node owns become undelivered, and so will be offered to that node. The slots that are
-    /// `owned` by this node are returned. The caller must either open them or request them from `recipient`.
+    /// The slots that another node owns become undelivered, and so will be offered to that node. The result is the
+    /// other slots, which are `owned` by this node. The caller must arrange for this node to hold them again.
     pub(super) fn cancel_transfer(&mut self, recipient: &NodeId, owned: &SlotSet) -> SlotSet {
         let Some(transfer) = self.transfers.remove(recipient) else {
             return SlotSet::new();
@@ -187,7 +185,6 @@ impl Ledger {
         self.output.push(HandoffAction::Close(held));
     }
 
-    /// Notes that another member may still hold `slots`, so that this node does not give its replicas away at once.
     pub(super) fn note_held_elsewhere(&mut self, now: Nanos, slots: &SlotSet) {
         if !slots.is_empty() {
             self.held_elsewhere.note(now, &slots.without(&self.held));

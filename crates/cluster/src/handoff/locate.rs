@@ -4,21 +4,20 @@
 //! directory says where the counters are. So the node compares the *views* (member list and placement) from before and
 //! after the change. A peer *survives* the change if the same *boot* (run of its process) is in both views.
 //!
-//! A placement names three members for each slot: the owner, and two that keep replicas. These are the *standby*, and
-//! the *successor*, which would own the slot if the owner left. Only *active* members are in a placement; those that
-//! are joining or leaving are not. Where this node looks depends on its own past:
+//! A placement covers only the *active* members, not those that are joining or leaving. It gives each slot:
 //!
-//! - This node was active. Say that the old placement names A, B and C. This node asks the owner A if A survives, else
-//!   the standby B, else the successor C. If it comes to itself in that list, it uses its own copy and asks nobody.
-//! - This node was joining. It asks A if A survives. Otherwise another member may have taken the slot over from A in
-//!   the meantime, and would have newer counters than B or C. That member is the one that would own the slot without
-//!   this node. Since this node is the owner in the new placement, that member is the successor there.
-//! - This node has no earlier view. It asks the successor in the new placement, for the same reason.
+//! - an *owner*;
+//! - a *standby*, which has a replica, and counts on it while the owner is unreachable;
+//! - a *successor*, which also has a replica, and would own the slot if the owner left. This is the standby, unless the
+//!   standby was chosen for being in another zone.
 //!
-//! If no member at all was active in the previous view, its placement is empty and tells nothing. This node then goes
-//! by the last view in which it was active, if there is one.
+//! This node searches in two steps:
 //!
-//! [`moving_from_peers`] makes the same comparison to find the slots that other members have to hand off.
+//! 1. It tries the old owner, the old standby and the old successor, in that order, and picks the first that survives.
+//!    If it comes to itself first, it uses its own copy. A node that was not active tries only the old owner.
+//! 2. A node that was not active has a second guess. Say that the owner A crashed while this node was joining. The slot
+//!    then went to B, the member that owns it in a placement without this node. B has been counting since, so B's copy
+//!    is newer than any replica of A's. The new placement names B as the successor, so this node asks that member.
 
 use tollgate_limit::{NodeId, SlotId, SlotSet};
 
@@ -28,7 +27,8 @@ use crate::placement::MemberIndex;
 /// Picks the member to ask for each of the `newly_owned` slots. A slot is left out if there is nobody to ask: either
 /// this node has the newest copy, or no copy survives.
 ///
-/// `last_active` is the latest view older than `before` in which this node was active.
+/// `before` and `after` are the views on either side of the change. `last_active` is the latest view older than
+/// `before` in which this node was active.
 pub(super) fn sources_of(
     newly_owned: &SlotSet,
     before: Option<&View>,
@@ -36,20 +36,21 @@ pub(super) fn sources_of(
     last_active: Option<&View>,
 ) -> SlotsByMember {
     let Some(before) = before else {
-        return after.successors(newly_owned);
+        // Without an old view, only step 2 is possible.
+        return after.group_by_successor(newly_owned);
     };
-    // A vacant view has no active member. No slot moved during it, so an older view still tells where each slot is.
+    // Step 1. A view is *vacant* if all its members are joining or leaving. Its placement is empty and tells nothing.
+    // But no slot moves during a vacancy, so an older placement still applies.
     let old_view = match last_active {
         Some(last_active) if before.is_vacant() => last_active,
         Some(_) | None => before,
     };
     let locator = Locator::new(old_view, after);
     let mut sources = locator.group_by_peer(newly_owned);
-    // This tests `before` even if `old_view` is an older view. Whenever this node has just been out of the placement,
-    // the new successor may have taken over a slot for which `old_view` leads to no copy.
+    // Step 2.
     if !before.is_this_node_active() {
         let orphans = locator.without_known_copy(newly_owned);
-        sources.add_all(&after.successors(&orphans));
+        sources.add_all(&after.group_by_successor(&orphans));
     }
     sources
 }
@@ -74,7 +75,7 @@ pub(super) fn moving_from_peers(before: &View, after: &View) -> SlotSet {
     })
 }
 
-/// Finds the newest surviving copy of a slot's counters, by the placement of an old view.
+/// Step 1: finds the newest surviving copy of a slot's counters, by the placement of an old view.
 struct Locator<'a> {
     old_view: &'a View,
     survivors: Survivors,
@@ -119,7 +120,7 @@ impl<'a> Locator<'a> {
         let newest_first = if self.old_view.is_this_node_active() {
             [owner, placement.standby(slot), placement.successor(slot)]
         } else {
-            // This node was joining. If the owner is gone, `sources_of` asks the new successor instead of a replica.
+            // Step 2 finds a newer copy than the replicas.
             [owner, None, None]
         };
         for member in newest_first.into_iter().flatten() {

@@ -9,9 +9,9 @@
 //!
 //! If A has crashed, B sends `Take` to a member that has a replica of the slot, and that member answers in A's place.
 //!
-//! Every node opens a replication stream to each peer. The node that opens a stream is its *follower*, and the peer is
-//! its *source*. The source sends counters and `Final`. The follower sends everything else: subscriptions, `Take`,
-//! `Acked` and `Offer`. So the three steps use the stream that B opened, but A's `Offer` uses the stream that A opened.
+//! Every node opens a replication stream to each peer. It sends its requests (`Take`, `Acked`, `Offer`, `Subscribe`) on
+//! that stream, and gets counters and `Final` back. So each peer has two roles. The methods call a peer a *source* when
+//! they mean this node's stream to it, and a *follower* when they mean its stream to this node.
 //!
 //! This file receives the events, repeats unanswered messages, keeps the subscriptions current, and drops counters that
 //! are no longer needed. The [`Ledger`] records where each slot stands. Each other job has a handler that borrows it:
@@ -54,16 +54,12 @@ pub struct Handoff {
     states: Arc<SlotStates>,
     /// `None` until the first view arrives.
     view: Option<View>,
-    /// The latest earlier view in which this node was *active*: neither joining nor leaving. Only active members own
-    /// slots.
+    /// The latest earlier view in which this node could own slots. [`ViewHandler`] may need it to find their counters.
     last_active_view: Option<View>,
-    /// Where each slot stands, and the queue of actions. This file reads these of its sets:
+    /// Where each slot stands, and the queue of actions. Besides being held, a slot can be:
     ///
-    /// - `held`: this node decides the slot.
-    /// - `incoming`: this node waits for the slot, or has asked for it. This part also knows the connected sources.
-    /// - `transfers`: this node has given the slot to a member.
-    /// - `undelivered`: this node does not hold the slot, but has counters of it that no member has acknowledged.
-    /// - `offered`: this node has invited the owner to take the slot.
+    /// - *awaited*: this node is B in the example, and has yet to get `Final`. `ledger.incoming` tracks these.
+    /// - *undelivered*: this node is A in the example, and has yet to get `Acked`. `ledger.transfers` remembers B.
     pub(super) ledger: Ledger,
     /// The `Take`s that this node has yet to answer.
     takes: Takes,
@@ -129,7 +125,7 @@ impl Handoff {
         self.ledger
             .incoming
             .connect(source, boot, &mut self.ledger.output);
-        // Offers travel on this stream too. So this node can now offer the slots that it has for that member.
+        // This node can now send requests to that member, so offer it the slots that it should own.
         if let Some(view) = &self.view {
             let to_offer = view.receivable_by(source, &self.outgoing());
             self.give_handler().offer(&to_offer);
@@ -168,8 +164,8 @@ impl Handoff {
 
     /// Handles `Final`: a source has stopped deciding `slots`, and has sent its last changes.
     ///
-    /// This node starts deciding the slots that it still requests from that source. It may have cancelled its request
-    /// for a slot and not hold it. It then passes that slot's counters on to the owner.
+    /// This node starts deciding the slots, unless it has withdrawn its request because a newer owner has appeared. In
+    /// that case, this node passes the counters on to the newer owner.
     pub fn handle_final(&mut self, now: Nanos, source: &NodeId, slots: &SlotSet) {
         self.ledger.receive_final(source, slots);
         self.finish_event(now);
@@ -180,6 +176,8 @@ impl Handoff {
     /// If this node holds a slot, it hands the slot off at once. If it has only a replica, it delays its answer while
     /// there are signs that another member still holds the slot.
     pub fn handle_take(&mut self, now: Nanos, follower: &NodeId, slots: &SlotSet) {
+        // If the follower has restarted, it has lost the slots that this node gave it earlier. Undo those handoffs
+        // first.
         let boot = self.give_handler().boot_of(follower);
         self.recovery_handler().recover_if_restarted(follower, boot);
         self.give_handler().handle_take(now, follower, slots);
@@ -189,7 +187,7 @@ impl Handoff {
     /// Handles `Acked`: a follower has received the `Final` of `slots`.
     pub fn handle_acked(&mut self, now: Nanos, follower: &NodeId, slots: &SlotSet) {
         if self.ledger.transfers.has_recipient(follower) {
-            self.ledger.acknowledge(now, follower, slots);
+            self.ledger.receive_acked(now, follower, slots);
             self.finish_event(now);
         }
     }
@@ -202,16 +200,14 @@ impl Handoff {
         }
     }
 
-    /// Checks of `slots` have reached their deadline. If a slot's handoff is still awaited, this node starts deciding
-    /// the slot on its replica, so that checks need not wait any longer. Returns those slots.
+    /// Checks of `slots` have reached their deadline. Returns the slots whose checks were waiting for a handoff.
     ///
-    /// Another member may end up owning them, so the caller must report this node's charges in them to their eventual
-    /// owner.
+    /// Until that handoff arrives, this node decides those slots on its replica, as a stopgap. It does not become their
+    /// holder. Another member may end up owning them, so the caller must report these charges to the eventual owner.
     pub fn handle_overdue(&mut self, slots: &SlotSet) -> SlotSet {
         let is_awaited = |slot: &SlotId| self.states.state(*slot) == SlotState::Awaiting;
         let overdue: SlotSet = slots.iter().filter(is_awaited).collect();
-        // `Open` lets the counter store decide the slots. In the ledger they stay awaited and do not become held, so
-        // `finish_event` would have nothing to do.
+        // `Open` lets the counter store decide the slots. No slot changes hands, so `finish_event` is not needed.
         self.ledger
             .output
             .push(HandoffAction::Open(overdue.clone()));
@@ -256,9 +252,9 @@ impl Handoff {
         if view.phase != Phase::Joining {
             return true;
         }
-        // Normally the view tells which slots this node will own. It cannot tell while no member is active and some are
-        // leaving, because those may be handing off to a node that this node has not met. But leaving members offer
-        // their slots to everyone. Once every slot has been offered here, no unknown node holds any.
+        // The view normally tells which slots this node will own. The exception is a cluster whose other members are
+        // all leaving, or joining too. A joiner that this node has not met could then be taking slots over. Leaving
+        // members offer all that they hold to everyone, so this node waits until their offers add up to every slot.
         let knows_slots = view.knows_future_slots || self.ledger.vacancy.is_every_slot_offered();
         knows_slots && self.subscriptions.has_all_replicas(view)
     }
@@ -289,7 +285,7 @@ impl Handoff {
         complete.cloned().unwrap_or_default()
     }
 
-    /// The numbers of incoming and of outgoing slots.
+    /// The numbers of slots that this node awaits, and that it has yet to send.
     #[must_use]
     pub fn moving(&self) -> (usize, usize) {
         (
@@ -298,7 +294,7 @@ impl Handoff {
         )
     }
 
-    /// The held or undelivered slots that this node does not own, and whose counters it has yet to send.
+    /// The slots that another node owns, and whose counters this node has yet to send to it.
     pub(super) fn outgoing(&self) -> SlotSet {
         self.ledger.outgoing(self.view.as_ref())
     }
@@ -333,6 +329,7 @@ impl Handoff {
         let is_unfinished = !outgoing.is_empty()
             || !self.ledger.incoming.awaited().is_empty()
             || !self.takes.is_empty()
+            // A slot that was given away may have to be sent again, or be taken back.
             || self.ledger.transfers.has_pending_timeout(owned);
         if !is_unfinished {
             self.retry_at = None;

@@ -58,14 +58,20 @@ impl OfferHandler<'_> {
     fn accept(&mut self, now: Nanos, member: &NodeId, offered: &SlotSet) -> SlotSet {
         let owned = offered.intersection(&self.view.owned);
         let to_take_over = self.slots_to_take_over(now, member, &owned);
-        // A slot is awaited from one member only. If it is already awaited, that member stays the same.
+        // Checks wait for one member only. If they already wait for a different member, this node still accepts the
+        // offer, to get these counts too. The first answer then ends the wait.
         let newly_awaited = to_take_over.without(&self.ledger.incoming.all_awaited());
         self.ledger.incoming.mark_awaited(member, &newly_awaited);
         self.ledger.make_checks_wait(&newly_awaited);
 
         let mut accepted = owned.intersection(self.ledger.held());
         accepted.extend(&to_take_over);
-        self.send_take(member, &accepted);
+        // A timer already repeats every unanswered `Take` for an awaited slot, so do not send another.
+        let incoming = &self.ledger.incoming;
+        let unanswered = incoming.requested_from(member);
+        let repeated_by_timer = unanswered.intersection(&incoming.awaited().of(member));
+        self.ledger
+            .send_take(member, &accepted.without(&repeated_by_timer));
         offered.without(&accepted)
     }
 
@@ -78,29 +84,13 @@ impl OfferHandler<'_> {
         let mut slots = owned.without(self.ledger.held());
         // If this node has given a slot to a third member within the last second, that member probably holds it, and
         // the offer is out of date. A recipient that is leaving does not count, because it will not keep the slot.
-        for (recipient, given) in self.ledger.transfers.updated_within(now, DOUBT_LIFETIME) {
+        let recently_given = self.ledger.transfers.updated_within(now, DOUBT_LIFETIME);
+        for (recipient, given) in recently_given {
             if recipient != member && !self.view.is_leaving(recipient) {
                 slots.subtract(given);
             }
         }
         slots
-    }
-
-    fn send_take(&mut self, member: &NodeId, slots: &SlotSet) {
-        let ledger = &mut *self.ledger;
-        // An owner also sends `Take` without an offer, as soon as its view changes, so that `Take` may have crossed
-        // this offer. If the slot is awaited from this member, a timer repeats the `Take`, and none is needed here.
-        let unanswered = ledger.incoming.requested_from(member);
-        let repeated_by_timer = unanswered.intersection(&ledger.incoming.awaited().of(member));
-        ledger.incoming.request(
-            member,
-            &slots.without(&repeated_by_timer),
-            &mut ledger.output,
-        );
-        // `request` has queued the `Take`, and has noted that the answer makes this node the holder. For a slot that
-        // this node already holds, erase that note, because this node may give the slot away before the answer comes.
-        // The `Take` is still sent, and the counts in the answer are still merged.
-        ledger.cancel_requests_for_held();
     }
 }
 

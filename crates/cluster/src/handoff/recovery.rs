@@ -1,24 +1,23 @@
 //! Recovers handoffs of *slots* (partitions of the keys) whose other party has crashed, restarted or gone silent.
 //!
-//! This node's *view* (member list and placement) names the *owner* of each slot, which should decide the slot's
-//! checks. A *handoff* moves the counters and the deciding to that owner. The other party is one of these:
+//! This node's *view* (member list and placement) names the *owner* of each slot. A *handoff* moves the slot's counters
+//! from a *source* to a *recipient*. The recipient then *opens* the slot: it starts deciding the slot's checks. If
+//! either party fails halfway, no node decides the slot, unless the other party acts.
 //!
-//! - A *source*, from which this node *awaits* slots. This node repeats its request until the source answers.
-//! - A *recipient*, to which this node has given slots. This node keeps their counters for a while, and *relays* their
-//!   checks to the recipient.
+//! As the recipient, this node *awaits* the slot: it repeats its request until the source answers. If the source is
+//! gone, this node asks another member. If there is none to ask, it opens the slot with its own replica.
 //!
-//! This node can own a slot that it has given away. The recipient may have asked on the basis of a different view, or
-//! the placement may have changed back since.
+//! As the source, this node keeps the counters for a while, and *relays* the slot's checks to the recipient. So it can
+//! undo the handoff. What it does depends on who owns the slot by then:
 //!
-//! | Problem | Remedy |
-//! | --- | --- |
-//! | a source is gone | ask another member; if there is none, decide on the replica that this node has |
-//! | a recipient is gone | resume deciding the slots that this node owns, and offer the rest to their owners |
-//! | a recipient was declared down and joins again | ask it for the slots that this node owns, and offer the rest |
-//! | a recipient does not acknowledge | send the slots again when it repeats its request |
-//! | this node still owns a slot 2 s after giving it away | ask the recipient to give it back |
+//! | Problem | If this node owns the slot | If another node does |
+//! | --- | --- | --- |
+//! | the recipient is gone | open the slot again | offer the slot to that node |
+//! | the recipient was declared down, and joins again | ask for the slot back | offer the slot to that node |
+//! | none, but time has passed | ask for the slot back | stop relaying |
 //!
-//! The timeouts in this file also end the relaying after a handoff that has succeeded.
+//! This node can own a slot that it has given away, because the recipient may have had a different view, or the
+//! placement may have changed back.
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
@@ -49,6 +48,7 @@ impl RecoveryHandler<'_> {
     /// One *boot* (process run) of a member has left the view. Recovers the slots that were moving to or from it.
     pub(super) fn handle_member_gone(&mut self, member: &NodeId, boot: BootId) {
         self.give_up_on_source(member);
+        // A newer boot of the member may already have taken slots. That handoff stands.
         if self.ledger.transfers.boot_of(member) == Some(boot) {
             self.give_up_on_recipient(member);
         }
@@ -67,6 +67,7 @@ impl RecoveryHandler<'_> {
     pub(super) fn handle_member_rejoining(&mut self, member: &NodeId) {
         let to_reclaim = self.cancel_transfer(member);
         let ledger = &mut *self.ledger;
+        // This makes the checks wait. The next two calls fetch the slots.
         ledger.output.publish(&to_reclaim, NewState::Awaiting);
         ledger.incoming.mark_awaited(member, &to_reclaim);
         ledger
@@ -89,6 +90,7 @@ impl RecoveryHandler<'_> {
         let is_member = |node: &NodeId| view.is_some_and(|view| view.boot(node).is_some());
         let mut recipients = Vec::new();
         for (recipient, _slots) in self.ledger.transfers.idle_for(now, MAX_VIEW_LAG) {
+            // `incoming` tracks this node's streams to all members, including recipients.
             if !is_member(recipient) && !self.ledger.incoming.is_connected(recipient) {
                 recipients.push(recipient.clone());
             }
@@ -105,8 +107,7 @@ impl RecoveryHandler<'_> {
         }
     }
 
-    /// Stops relaying the checks of slots whose handoff finished a while ago. Those checks go to the owner from then
-    /// on.
+    /// Stops relaying the checks of slots whose handoff finished a while ago, and sends them to the owner instead.
     ///
     /// Relaying continues for a slot whose counters are not acknowledged yet. It also continues for a slot that this
     /// node owns, because this node would otherwise send the checks to itself.
@@ -117,10 +118,8 @@ impl RecoveryHandler<'_> {
         self.ledger.output.publish(&finished, NewState::NotHeld);
     }
 
-    /// Awaits the slots that this node gave away [`MAX_VIEW_LAG`] ago and still owns. The retry timer then requests
-    /// them, as it does all awaited slots.
-    ///
-    /// Checks need not wait. The recipient still decides these slots, so this node keeps relaying to it.
+    /// Takes back the slots that this node gave away [`MAX_VIEW_LAG`] ago and still owns. Marking them as awaited is
+    /// enough, because the retry timer sends the request. Meanwhile the recipient decides them, so checks do not wait.
     fn reclaim_owned_slots(&mut self, now: Nanos) {
         let reclaimable = self.owned().without(&self.ledger.incoming.all_awaited());
         for (recipient, given) in self.ledger.transfers.idle_for(now, MAX_VIEW_LAG) {
@@ -130,7 +129,7 @@ impl RecoveryHandler<'_> {
         }
     }
 
-    /// Requests the slots that were awaited from `gone` elsewhere, or else decides them on this node's replica.
+    /// Requests the slots that were awaited from `gone` elsewhere, and opens those for which there is nobody to ask.
     fn give_up_on_source(&mut self, gone: &NodeId) {
         let orphans = self.ledger.incoming.remove_source(gone);
         let sources = self.next_sources(&orphans, gone);
@@ -142,8 +141,8 @@ impl RecoveryHandler<'_> {
 
     /// Picks a new source for each of the `orphans`, the slots that this node awaited from `gone`.
     ///
-    /// 1. The first choice is a running member to which this node gave the slot earlier. That member received the
-    ///    counters, and may still be deciding the slot.
+    /// 1. The first choice is a running member to which this node gave the slot earlier. Say that this node gave the
+    ///    slot to B, later became the owner again, and asked C. If C is gone, B may never have passed the slot on.
     /// 2. The second choice is the slot's *successor*, which would own the slot without this node. The successor may
     ///    have received the slot from `gone`, or may have taken it over before this node became the owner.
     fn next_sources(&self, orphans: &SlotSet, gone: &NodeId) -> SlotsByMember {
@@ -158,7 +157,7 @@ impl RecoveryHandler<'_> {
             }
         }
         let without_source = owned.without(&sources.all());
-        for (successor, slots) in view.successors(&without_source).iter() {
+        for (successor, slots) in view.group_by_successor(&without_source).iter() {
             if successor != gone {
                 sources.add(successor, slots);
             }

@@ -119,7 +119,7 @@ impl View {
     }
 
     /// Groups this node's slots by the member that would own them if this node left.
-    pub(super) fn successors(&self, slots: &SlotSet) -> SlotsByMember {
+    pub(super) fn group_by_successor(&self, slots: &SlotSet) -> SlotsByMember {
         SlotsByMember::group(&self.placement, slots, |slot| {
             self.placement.successor(slot)
         })

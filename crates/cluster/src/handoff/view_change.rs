@@ -1,14 +1,15 @@
 //! Applies a new *view* (member list and placement) to the handoffs of *slots* (partitions of the keys).
 //!
 //! A view names each slot's *owner*. The node that decides the slot's checks *holds* the slot. To *open* a slot is to
-//! start deciding it, and to *close* it is to stop. Say that A holds a slot, and a new view makes B the owner:
+//! start deciding it, and to *close* it is to stop. Say that A holds a slot, and a new view makes B the owner. Each
+//! node has something to do:
 //!
-//! - B asks A for the slot and *awaits* it: checks wait until A has sent the counters. If no member has the counters, B
-//!   opens the slot at once.
-//! - A keeps deciding until B asks. In case B's view is behind, A *offers* the slot to B, which prompts B to ask.
+//! - B asks A for the slot and *awaits* it: checks wait until A has sent the counters, or until their deadline. If no
+//!   member has the counters, B opens the slot at once.
+//! - A keeps deciding until B asks. In case B's view is behind, A must *offer* the slot to B, which prompts B to ask.
+//! - Any other node notes that A probably still holds the slot.
 //!
-//! This file does B's part. Before that, it repairs the handoffs that the change of view has interrupted.
-//! [`ViewHandler::apply`] lists the steps.
+//! This node plays all three parts, for different slots. It also repairs the handoffs that the change has interrupted.
 //!
 //! A member is joining, active or leaving, and only active members own slots. A view without an active member is
 //! *vacant*. During a vacancy, the holders keep deciding, and offer their slots to everyone. The other members record
@@ -28,7 +29,8 @@ pub(super) struct ViewHandler<'a> {
     /// The previous view, unless this is the first.
     pub(super) before: Option<&'a View>,
     pub(super) after: &'a View,
-    /// The latest view older than `before` in which this node was active.
+    /// The latest view older than `before` in which this node was active. If `before` is vacant, this view tells where
+    /// the counters are.
     pub(super) last_active: Option<&'a View>,
     /// Records which slots this node holds, awaits or has given away, and queues the messages to send.
     pub(super) ledger: &'a mut Ledger,
@@ -43,13 +45,16 @@ impl ViewHandler<'_> {
         // The new view may assign other replicas to this node, so all subscriptions must be recomputed afterwards.
         self.subscriptions
             .invalidate(self.ledger.incoming.connected_members());
+        // A's part.
         self.clear_outdated_offers();
+        // Repairs. They come before B's part, which skips the slots that they have opened or requested.
         self.close_all_if_joining();
-        // These two come before `acquire_newly_owned`, which skips the slots that they have opened or requested.
         self.forget_departed_members();
         self.reclaim_from_rejoining_members();
         self.stop_awaiting_unowned(now);
+        // The part of any other node.
         self.note_slots_still_on_peers(now);
+        // B's part.
         self.acquire_newly_owned();
         // In a vacant view, there are no owners to send checks to.
         self.ledger.route_to_holders_if_vacant(self.after);
@@ -107,8 +112,7 @@ impl ViewHandler<'_> {
         self.ledger.incoming.stop_awaiting(&unowned);
         self.ledger.route_to_owner(&unowned);
         self.ledger.note_held_elsewhere(now, &unowned);
-        // When a check has waited too long for an awaited slot, the store starts deciding that slot on this node's
-        // replica. That must end too.
+        // If a waiting check reached its deadline, the store has been deciding the slot on a replica since. End that.
         self.ledger.output.push(HandoffAction::Close(unowned));
     }
 
@@ -120,8 +124,8 @@ impl ViewHandler<'_> {
     fn note_slots_still_on_peers(&mut self, now: Nanos) {
         let Some(before) = self.before else { return };
         let moving = locate::moving_from_peers(before, self.after);
-        // An undelivered slot has counters here that no member has acknowledged. This node must pass those on, so its
-        // answer is not delayed.
+        // A slot is *undelivered* if this node gave it away or closed it, and no member has acknowledged its counters.
+        // B needs those counters from this node, so B's request is no mistake, and is not delayed.
         let still_on_peers = moving.without(self.ledger.undelivered());
         self.ledger.note_held_elsewhere(now, &still_on_peers);
     }
@@ -130,24 +134,24 @@ impl ViewHandler<'_> {
     fn acquire_newly_owned(&mut self) {
         let newly_owned = self.newly_owned();
         // After a vacancy, the recorded offers say who holds each slot. Other slots are located by comparing the views.
-        let mut sources = self.end_vacancy();
-        sources.retain_slots(&newly_owned);
+        let mut to_ask = self.end_vacancy();
+        to_ask.retain_slots(&newly_owned);
         // A joining node owns no slots, so it has nothing to locate.
         if self.after.phase != Phase::Joining {
-            let rest = newly_owned.without(&sources.all());
-            sources.add_all(&locate::sources_of(
+            let rest = newly_owned.without(&to_ask.all());
+            to_ask.add_all(&locate::sources_of(
                 &rest,
                 self.before,
                 self.after,
                 self.last_active,
             ));
         }
-        let awaited = sources.all();
+        let awaited = to_ask.all();
         self.ledger.open(&newly_owned.without(&awaited));
         self.ledger.make_checks_wait(&awaited);
         self.ledger
             .incoming
-            .await_and_request(&sources, &mut self.ledger.output);
+            .await_and_request(&to_ask, &mut self.ledger.output);
     }
 
     /// The slots that this node owns and neither holds nor awaits, except those that it owned before and has given

@@ -2,6 +2,7 @@
 //!
 //! The store keeps the newest version of each, so duplicates and reordering are harmless. The caller must pass new
 //! series to the members that replicate this node, through [`Source::handle_changed`](crate::Source::handle_changed).
+//! To learn which series are new, it merges them one at a time.
 
 use tollgate_limit::{MergeOutcome, Nanos, Series, Store};
 
@@ -56,6 +57,7 @@ mod mutants {
         let merged = store.merge(now, series);
         if sabotage::is(Sabotage::MergeTwice) && merged == MergeOutcome::Known {
             let mut duplicate = series.clone();
+            // An invented second writer makes the same counts count again.
             duplicate.writer = WriterId::new(!series.writer.number());
             return store.merge(now, &duplicate);
         }

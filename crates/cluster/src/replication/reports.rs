@@ -1,18 +1,22 @@
 //! Schedules *reports*, which send the owner of a *slot* (partition of the keys) the counts that it missed.
 //!
-//! Say the owner is unreachable for a while, and this node admits 3 requests in its place. It *marks* the slot, which
-//! then waits for a report. Once an owner is reachable, [`ReportScheduler::poll_report`] names the slot, and the caller
-//! reads the 3 and sends them. If no acknowledgement arrives, the slot waits again.
+//! Say that the owner is unreachable for a while, and this node admits 3 requests in its place. The owner must learn of
+//! those 3. The slot goes through three stages:
 //!
-//! Counts in a replica can be read again for that retry. Those in the fallback counters, which decide when no replica
-//! is reachable, cannot: sending *withdraws* (removes) them, so that the next outage starts from the owner's count.
-//! The scheduler therefore keeps withdrawn counts until they are acknowledged. They are stored as *series*, each one
-//! node's part of a counter.
+//! 1. *Marked*: the thread that counted has set the slot's bit in a shared bitmap.
+//! 2. *Waiting*: [`ReportScheduler::poll_report`] has collected the mark. Once the owner is reachable, a poll returns
+//!    the slot. The caller reads the 3, and sends them in one or more numbered frames.
+//! 3. *In flight*: the owner has yet to acknowledge the last frame. If it does not, the slot goes back to waiting.
 //!
-//! INV-OWED-UNTIL-ACKNOWLEDGED: every count made before its slot was marked is in an acknowledged report, is in a
-//! report in flight, or belongs to a slot that is still marked or waiting.
+//! INV-OWED-UNTIL-ACKNOWLEDGED: a slot stays in one of these stages until its counts are acknowledged.
 //!
-//! A slot has at most one report in flight. It gets at most one per [`REPORT_INTERVAL`], unless it had a refund.
+//! A slot has at most one report in flight. It is also *throttled* to one report per [`REPORT_INTERVAL`].
+//!
+//! For a retry, the caller can usually read the counts again. The exception is counts in *fallback counters*, the
+//! temporary counters that a node uses when it can reach no copy of a key. The caller *withdraws* (removes) those
+//! counts when it sends them. So the scheduler keeps the withdrawn counts, and returns them with the retry.
+//!
+//! Counts travel as [`Series`]. A series is one node's part of one counter.
 
 mod in_flight;
 
@@ -68,9 +72,9 @@ pub struct Report {
     pub to: Option<NodeId>,
     /// The slots to be reported.
     pub slots: SlotSet,
-    /// Series withdrawn for an earlier report that failed. Send them too.
+    /// The withdrawn series that the scheduler has kept from a failed report of these slots. Send them again.
     pub kept: Vec<Series>,
-    /// How many more series may be withdrawn. If some do not fit, mark their slots again.
+    /// The most series that the caller may withdraw for this report. If it must leave some, it marks their slots again.
     pub room: usize,
 }
 
@@ -79,7 +83,8 @@ pub struct Report {
 pub struct ReportScheduler {
     /// Slots that other threads have marked. Each poll moves them to `waiting`.
     due_marks: Arc<UnreportedSlots>,
-    /// Marked slots that had a refund, and so bypass the throttle.
+    /// Marked slots that bypass the throttle, because a charge was refunded. Until the owner learns of a refund, it may
+    /// refuse checks that it should admit.
     urgent_marks: Arc<UnreportedSlots>,
     /// Slots that wait for a report.
     waiting: SlotSet,
@@ -273,11 +278,11 @@ impl ReportScheduler {
         }
     }
 
-    fn schedule_retry(&mut self, read_at: Nanos, slots: &SlotSet, withdrawn: Vec<Series>) {
+    fn schedule_retry(&mut self, sent_at: Nanos, slots: &SlotSet, withdrawn: Vec<Series>) {
         self.waiting.extend(slots);
         for series in withdrawn {
             self.waiting.insert(series.key.slot());
-            self.retry_buffer.insert(read_at, series);
+            self.retry_buffer.insert(sent_at, series);
         }
     }
 }
@@ -325,6 +330,7 @@ struct RetryBuffer {
 }
 
 impl RetryBuffer {
+    /// `since` is when the series began to wait. `remove` adds the wait to the age of its counts.
     fn insert(&mut self, since: Nanos, series: Series) {
         let of_slot = self.by_slot_number.entry(series.key.slot().number());
         of_slot.or_default().push(WaitingSeries { since, series });

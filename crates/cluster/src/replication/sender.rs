@@ -1,25 +1,28 @@
 //! Streams this node's counters to one *follower*, a member that keeps replicas of them.
 //!
-//! The follower subscribes to *slots* (partitions of the keys). It gets a full copy of each slot, ended by `Copied`,
-//! and then each changed *series* (one node's part of a counter). Changes wait in a bounded queue, so that a slow
-//! follower cannot exhaust this node's memory. A change that does not fit is dropped, and its slot is copied again.
+//! # Copies and changes
 //!
-//! A slot is *open* in the store while this node decides its checks, and otherwise *closed*. A slot is closed both
-//! before it has been handed to this node and after this node has begun to hand it on. A copy of a closed slot may lack
-//! counts that are still on their way here. So it gets no `Copied`, and is repeated when the slot opens.
+//! The follower subscribes to *slots* (partitions of the keys). It gets a full copy of each slot, and a `Copied`
+//! message to say that the copy is complete. From then on it gets each changed *series* (one node's part of a counter).
 //!
-//! The stream also carries *handoffs*, in which the follower takes over deciding a slot's checks:
+//! A change waits in two places. First the store marks the counter as *unsent*. Later the caller collects the marked
+//! counters and adds them to this sender's queue. The queue is bounded, so that a slow follower cannot exhaust this
+//! node's memory. A change that does not fit is dropped, and its slot is copied again.
 //!
-//! 1. This node closes the slot, and queues the handoff.
-//! 2. When the handoff's turn comes, this node sends the counts that the follower still lacks, and then `Final`. If the
-//!    slot has been reopened meanwhile, the handoff is cancelled, and no `Final` is sent.
+//! # Handoffs
 //!
-//! Invariant: `Final` is never dropped, and is sent only after everything that this node counted in those slots.
-//! Usually the slot is *in sync*: its copy and all later changes went ahead of the handoff. Step 2 then sends only the
-//! counters that the store still marks as unsent. Whenever that is in doubt, step 2 sends all counters of the slot.
+//! The follower can also take over deciding a slot's checks. It starts deciding when it gets the message `Final`. So
+//! `Final` is never dropped, and must follow everything that this node has counted in the slot:
 //!
-//! The branches on `sabotage` and the field `deliberate_bug` are bugs that only tests can switch on, to prove that the
-//! simulator finds them. They do nothing in production.
+//! 1. This node *closes* the slot in the store, which stops its decisions. It queues the handoff behind the changes.
+//! 2. When the handoff's turn comes, this node sends the counters that are still marked as unsent, and then `Final`.
+//!    That is enough if the slot is *in sync*: its copy and all its queued changes have gone ahead. Otherwise this node
+//!    sends all counters of the slot.
+//!
+//! This node may take the slot back and *open* it again between the two steps. The handoff is then cancelled.
+//!
+//! The branches on `sabotage` and the field `deliberate_bug` do nothing in production. They are bugs that tests switch
+//! on, to prove that the simulator finds them.
 
 mod outbox;
 mod progress;
@@ -38,8 +41,7 @@ use self::{
 use super::WaitingSeries;
 use crate::sabotage::{self, Sabotage};
 
-/// Arguments for [`Store::seal`], which exports the counters of closed slots: all of them, or only those with changes
-/// that the store marks as unsent.
+/// Arguments for [`Store::seal`], which exports either all counters of closed slots or only the unsent ones.
 const ALL_COUNTERS: bool = true;
 const UNSENT_COUNTERS: bool = false;
 
@@ -94,8 +96,8 @@ impl ReplicationSender {
         for series in series {
             let slot = series.key.slot();
             if self.handing_off.contains(slot) {
-                // The store can report a charge some time after it was made, and so after the handoff was queued. In
-                // the queue, the change would follow `Final`. So the handoff sends all counters of this slot instead.
+                // The caller has collected this change between steps 1 and 2, so the store no longer marks it as
+                // unsent. In the queue, it would follow `Final`. So step 2 must send all counters of this slot.
                 self.progress.require_full_handoff(slot);
             } else if self.progress.wants_changes(slot) {
                 if self.queue.has_room_for_change() {
@@ -235,6 +237,9 @@ impl ReplicationSender {
     }
 
     /// Prepares a full copy of as many waiting slots as fit one chunk.
+    ///
+    /// A slot that is closed here may be one that another node is still handing to this node, so counts may be missing.
+    /// Its copy therefore gets no `Copied`, and is repeated when the slot opens.
     fn prepare_copy(&mut self, now: Nanos, store: &Store) {
         // Read this before the export, so that a slot opened during it is copied again.
         let open = store.open_subset(self.progress.needs_copy());
@@ -248,7 +253,6 @@ impl ReplicationSender {
         if sabotage::is(Sabotage::NoReplication) {
             self.progress.require_full_handoffs(&chunk.slots);
         }
-        // The copy of a closed slot may be incomplete, so it gets no `Copied`.
         let complete = chunk.slots.intersection(&open);
         if !complete.is_empty() {
             self.outbox.push(Delivery::Copied(complete));

@@ -13,7 +13,7 @@ pub(super) const SLOTS_PER_SHARD: usize = 64;
 #[derive(Debug)]
 pub struct UnreportedSlots {
     words: Box<[AtomicU64]>,
-    /// Whether a bit may be set.
+    /// Set after each mark, so that `words` need not be scanned while no slot is marked.
     any: AtomicBool,
 }
 

@@ -1,30 +1,25 @@
-//! Tells the store when it is safe to merge the parts of a counter.
+//! Tells the store whether the cluster has *settled*, so that a counter can safely be kept in one part.
 //!
 //! A counter is the sum of *series*, one for each node that has charged it. If node A fails and B takes over, B counts
-//! in a second series, which costs memory. B would rather add its counts to A's series and write only that series from
-//! then on. This is called *continuing* A's series.
+//! in a second series, which costs memory. B would rather *continue* A's series: write its own counts there too.
 //!
-//! Continuing is safe only if A has stopped writing. If A is merely partitioned from B, both nodes would write the same
-//! series, and one node's counts would overwrite the other's. So B waits while A is *absent*: A has disappeared without
-//! announcing that it leaves. The absence ends when A returns, when another node appears at A's address, or after a
-//! timeout of an hour or more.
+//! That is safe only if A has stopped writing. If A is merely partitioned from B, both would write the same series, and
+//! one node's counts would overwrite the other's. When A hands its keys to B in an orderly way, the store knows that A
+//! has stopped. For all other keys, the store relies on the [`ClusterState`] that this module chooses.
 //!
-//! A *handoff*, the planned move of a *slot* (partition of the keys) to a new owner, proves that the old owner has
-//! stopped writing. A start, a failover or a partition gives no such proof. The store then relies on the
-//! [`ClusterState`] that this module chooses. The first row that applies wins:
+//! The main danger is an *absent* node: one that has disappeared without announcing that it leaves. An absence ends
+//! when the node returns, when another node appears at its address, or after a timeout, normally an hour.
 //!
-//! | State | Condition | Slots in which the store continues series |
+//! The first row that applies wins:
+//!
+//! | State | Condition | Keys whose series the store continues |
 //! | --- | --- | --- |
-//! | `MixedReleases` | a member is older than [`EXCLUSIVE_VERSION`], and may write after a handoff | none |
+//! | `MixedReleases` | a member is older than [`EXCLUSIVE_VERSION`], and may write after handing keys over | none |
 //! | `CutOff` | this node is in a minority, or a [long partition](LASTING_MINORITY) has not healed | none |
-//! | `Unsettled` | a node is absent, or the cluster [`is_in_transition`] | those already known to be safe |
+//! | `Unsettled` | a node is absent, or the cluster [`is_in_transition`] | those already found safe, as by a handover |
 //! | `Alone` | there is no other member | all that this node decides |
-//! | `Unsettled` | the last change was less than [`STABLE_AFTER`] ago | those already known to be safe |
+//! | `Unsettled` | the last change was less than [`STABLE_AFTER`] ago | those already found safe |
 //! | `Settled` | otherwise | all that this node decides |
-//!
-//! There is one exception. In `Unsettled`, a store that is nearly full continues series without proof, which is a
-//! *forced* continuation. That risks an absent node's last charges, whereas evicting a counter would lose its whole
-//! count.
 
 use std::sync::Arc;
 
@@ -42,10 +37,9 @@ use crate::{absences::AbsentNodes, owner::LocalNode, view::View};
 const STABLE_AFTER: Nanos = Nanos::from_millis(3_000);
 /// How long this node is in a minority before it records that the absent nodes are the majority.
 ///
-/// Only one side of a partition may continue series. Say that C is cut off from A and B. After five minutes, C's
-/// majority test stops counting A and B, so `is_minority` turns false although the partition persists. To bridge that,
-/// C records after four minutes that A and B were the majority. The record keeps C `CutOff` until their absence ends,
-/// which takes 24 hours if they do not return.
+/// Say that C is cut off from A and B. C must not continue series, because A and B will. But `is_minority` only counts
+/// nodes that were lost in the last five minutes, so it turns false while C is still cut off. Shortly before that, C
+/// therefore marks A and B as the majority. C then stays `CutOff` while they are absent, for up to 24 hours.
 const LASTING_MINORITY: Nanos = Nanos::from_millis(240_000);
 
 /// Tracks the [`ClusterState`].
@@ -71,17 +65,33 @@ impl ClusterStateTracker {
     pub(super) fn update(&mut self, node: &Node, now: Nanos) -> ClusterState {
         let (view, local) = (node.view(), &node.local);
         let absences = &node.server.statuses.absences;
-        self.record_absences(node, now, &view);
+        if let Some(persister) = &node.persister {
+            // After a restart, the former members whose saved counters never arrived are absent too.
+            absences.record(now, persister.take_unrestored_members());
+        }
+        if let Some(before) = self.view.replace(Arc::clone(&view))
+            && !Arc::ptr_eq(&before, &view)
+        {
+            self.changed_at = now;
+            // A store that is nearly full continues series even in `Unsettled`, rather than evict counters. It has then
+            // presumed that the absent nodes have stopped. `absences` must know that before it sees the new view, so
+            // that it can warn of lost counts if one of those nodes is back.
+            if local.store.take_forced_continuation() {
+                absences.set_presumed_stopped();
+            }
+            absences.record(now, gone_without_leaving(&before, &view));
+        }
         let is_minority = local.degradation.is_minority();
         let time_in_minority = self.track_minority(now, is_minority);
-        let absent = absences.update(now, &view);
+        // This ends the absences that are over, and tells what kind of nodes remain absent.
+        let still_absent = absences.update(now, &view);
         if time_in_minority >= LASTING_MINORITY {
             absences.mark_absent_as_majority(now);
         }
 
         let conditions = Conditions {
-            is_cut_off: is_minority || absent == AbsentNodes::Majority,
-            is_changing: absent != AbsentNodes::None
+            is_cut_off: is_minority || still_absent == AbsentNodes::Majority,
+            is_changing: still_absent != AbsentNodes::None
                 || is_minority
                 || is_in_transition(local, &view),
         };
@@ -115,28 +125,6 @@ impl ClusterStateTracker {
         }
     }
 
-    /// Records the nodes that have become absent since the last update.
-    fn record_absences(&mut self, node: &Node, now: Nanos, view: &Arc<View>) {
-        let absences = &node.server.statuses.absences;
-        if let Some(persister) = &node.persister {
-            // After a restart, the former members whose saved counters never arrived are absent too.
-            absences.record(now, persister.take_unrestored_members());
-        }
-        let Some(before) = self.view.replace(Arc::clone(view)) else {
-            return;
-        };
-        if Arc::ptr_eq(&before, view) {
-            return;
-        }
-        self.changed_at = now;
-        // A forced continuation has treated the absent nodes as stopped. Record that before the new view is applied to
-        // the absences. If one of those nodes has just returned, `absences` then warns that counts may be lost.
-        if node.local.store.take_forced_continuation() {
-            absences.set_presumed_stopped();
-        }
-        absences.record(now, gone_without_leaving(&before, view));
-    }
-
     /// Returns how long this node has been in a minority.
     fn track_minority(&mut self, now: Nanos, is_minority: bool) -> Nanos {
         if !is_minority {
@@ -157,7 +145,8 @@ struct Conditions {
 fn gone_without_leaving(before: &View, after: &View) -> impl Iterator<Item = Absence> {
     let is_absent = |it: &&Identity| after.peer(&it.node).is_none() && it.phase != Phase::Leaving;
     before.members.iter().filter(is_absent).map(|member| {
-        let mut absence = Absence::new(member.node.clone(), Some(member.address()), Nanos::ZERO);
+        let age = Nanos::ZERO;
+        let mut absence = Absence::new(member.node.clone(), Some(member.address()), age);
         absence.boot = Some(member.boot);
         absence
     })
@@ -168,7 +157,7 @@ fn is_in_transition(local: &LocalNode, view: &View) -> bool {
     let mut members = view.members.iter().chain([&view.identity]);
     members.any(|it| it.phase != Phase::Active)
         || local.degradation.is_recovery_incomplete()
-        // For an active node, this means that the handoff state machine has yet to see this view.
+        // All nodes are active here, so this only asks whether the handoff logic has yet to see this view.
         || !local.handoff.is_warm_for(view)
         || local.handoff.has_moving_slots()
 }

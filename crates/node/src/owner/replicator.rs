@@ -1,18 +1,15 @@
 //! Holds the send queues of this node's replication streams, and feeds changed counters into them.
 //!
-//! Keys are grouped into *slots*. A *follower* is a peer that subscribes to some of this node's slots, to keep replicas
-//! of them. Changes travel as *series*: a series is one node's part of a counter. To *publish* a series is to queue it
-//! for the followers of its slot, and for the *journal*, the log of changes on disk. A series is published when a check
-//! has changed it, and when it is merged in from a peer or from disk.
+//! Keys are grouped into *slots*. A *follower* is a peer that keeps replicas of some of this node's slots. Changes
+//! travel as *series*, each of which is one node's part of a counter. To *publish* a series is to queue it for the
+//! followers of its slot, and for the *journal*, the log of changes on disk.
 //!
-//! When this node hands a slot off to a follower, it sends the slot's last changes, the *final delta*. The follower
-//! then starts deciding the slot's checks, so no earlier change may arrive afterwards. The `followers` lock ensures
-//! that. It is held from when a change is read from the store, or merged into it, until the change is queued. It is
-//! also held throughout [`Replicator::start_handoff`].
+//! This node can hand a slot off to a follower, which then starts deciding the slot's checks. No earlier change may
+//! reach the follower after that. The `followers` lock ensures this. It is held from when a change is read from the
+//! store, or merged into it, until the change is queued. [`Replicator::start_handoff`] takes the same lock.
 //!
-//! This node is a follower too, of peers that are called its *sources*. Its messages to a source are *orders*. An order
-//! is a subscription, a handoff message, or a *report*: counts that this node made while the source was unreachable.
-//! The queues of orders are kept here as well.
+//! This node also follows other peers, its *sources*. The last few methods keep one queue of messages ([`Order`]s) for
+//! each source.
 
 use std::{
     borrow::Cow,
@@ -53,11 +50,11 @@ pub(crate) struct Replicator {
 pub(crate) struct ReplicationTotals {
     /// Series sent to followers.
     pub(crate) sent: AtomicU64,
-    /// Slots whose final delta was sent.
+    /// Slots that this node has handed off.
     pub(crate) handed_off_slots: AtomicU64,
     /// Received series that were new to this node.
     pub(crate) merged: AtomicU64,
-    /// The part of `merged` that came in reports.
+    /// The part of `merged` that peers counted while this node was unreachable.
     pub(crate) merged_from_reports: AtomicU64,
     /// Received series that the store could not keep.
     pub(crate) rejected: AtomicU64,
@@ -98,6 +95,8 @@ impl Replicator {
     }
 
     /// Adds the counters of `slots` that this node saved before its restart to the store.
+    ///
+    /// The followers and the journal need these counters too, so they are normally published like any other change.
     pub(crate) fn restore(&self, store: &Store, now: Nanos, slots: &SlotSet) {
         let Some(persistence) = self.persistence.get() else {
             return;
@@ -105,20 +104,19 @@ impl Replicator {
         // At startup, the counters on disk were read into this staging area.
         let staging = &persistence.staging;
         let followers = self.followers.lock();
-        // Fast path: move counters into the store without publishing them. That requires that nobody needs them
-        // published. There must be no follower, and the journal must still have the counters from before the restart.
-        // The journal no longer has them if this process has since dropped the slot, and logged that with `forget`.
-        if followers.is_empty() && !staging.is_forgotten_in_log(slots) {
+        // The journal still has the saved counters, unless this process has since dropped their slots with `forget`.
+        let is_in_journal = || !staging.is_forgotten_in_log(slots);
+        if followers.is_empty() && is_in_journal() {
+            // Nobody needs them published, so move them in bulk, which is faster. Keys that the store already has stay
+            // staged, and take the normal path below.
             let moved = staging.move_to(store, slots) as u64;
             self.totals.merged.fetch_add(moved, Ordering::Relaxed);
         }
-        // Merge whatever is still staged. Even the fast path leaves some counters, such as keys that the store has.
         let mut series = Vec::new();
         staging.export(now, slots, &mut series);
         self.merge_and_keep_new(store, now, &mut series);
-        // A slot is open if this node decides its checks. The store notes changes in open slots, and `publish_due`
-        // publishes them later. Changes in closed slots must be published here. If there is any closed slot, all the
-        // series are published, since a duplicate is harmless.
+        // The store tracks changes only in *open* slots, whose checks this node decides. `publish_due` will publish
+        // those. If any slot is not open, publish all the series here, since a duplicate is harmless.
         let has_closed_slots = || store.open_subset(slots).len() < slots.len();
         if !series.is_empty() && has_closed_slots() {
             self.publish(&followers, now, &series);
@@ -149,7 +147,7 @@ impl Replicator {
         followers.publish(now, series);
     }
 
-    /// Stops deciding `slots`, and queues their final delta for the new owner.
+    /// Stops deciding `slots`, and queues their last changes for `peer`. Does nothing if `peer` has disconnected.
     pub(super) fn start_handoff(&self, store: &Store, now: Nanos, peer: &NodeId, slots: &SlotSet) {
         let followers = self.followers.lock();
         let Some(stream) = followers.latest(peer) else {
@@ -237,7 +235,7 @@ impl Replicator {
         self.sources.lock().get(source).cloned()
     }
 
-    /// Whether a stream to the source exists and has room for a report.
+    /// Whether a stream to the source exists and has room for counts that this node made in its absence.
     pub(crate) fn can_report_to(&self, source: &NodeId) -> bool {
         let sources = self.sources.lock();
         sources.get(source).is_some_and(|orders| orders.has_room())

@@ -119,7 +119,8 @@ impl Unreported {
         self.slots.lock().in_minority.insert(slot);
     }
 
-    /// Removes the slots with minority charges from a set, since a report would reset their fallback counters.
+    /// Removes the slots with minority charges from those of a report, which would reset their fallback counters. Such
+    /// a slot can be in a report because of its other charges.
     pub(crate) fn without_minority_slots(&self, mut slots: SlotSet) -> SlotSet {
         slots.subtract(&self.slots.lock().in_minority);
         slots

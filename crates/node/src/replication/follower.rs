@@ -1,13 +1,16 @@
 //! The receiving end of a replication stream. This node is the *follower*, and the peer that it copies the *source*.
 //!
-//! The follower sends *orders* (subscriptions, handoff requests, reports) and handles the source's *deliveries* in
-//! sequence. It merges counters into the store. It tells the handoff state machine when a copy of some *slots* (groups
-//! of keys) is complete (`Copied`), and when their *handoff*, which makes this node decide them, is complete (`Final`).
-//! A slot's last changes are therefore in the store before this node decides it.
+//! The follower sends requests, called *orders*. They are about *slots* (groups of keys). The source responds with
+//! *deliveries*:
 //!
-//! Two more kinds of frame can arrive. A [`Status`] says how far the source has restored its counters from disk.
-//! A list of *exclusive* slots precedes `Final`: no earlier owner still writes these, so this node may add to the
-//! source's counts instead of keeping its own beside them.
+//! | The follower | The source responds with |
+//! | --- | --- |
+//! | subscribes to slots | `Batch`es of their counters, `Copied` once the copy is complete, and then further changes |
+//! | asks for a *handoff*, to take over deciding the slots' checks | their last changes, and then `Final` |
+//! | sends a *report* of counts that it made while the source was unreachable | `Reported`, an acknowledgement |
+//!
+//! Deliveries are handled in sequence. So a slot's last changes are in the store before `Final` lets this node decide
+//! it.
 
 use std::sync::Arc;
 
@@ -115,7 +118,8 @@ async fn run_stream(
     }
 }
 
-/// Sends the queued orders. `jitter` varies the delay of unsubscriptions, and differs for each pair of boots.
+/// Sends the queued orders. The queue delays unsubscriptions by an amount that depends on `jitter`, because a join
+/// would otherwise make all members send theirs at once.
 async fn write_orders(orders: &OrderQueue, mut send: SendStream, jitter: u64) {
     let mut bytes = Vec::new();
     while let Some(order) = orders.next(jitter).await {
@@ -158,7 +162,8 @@ struct Receiver<'a> {
     source: &'a NodeId,
     boot: BootId,
     is_status_known: bool,
-    /// The exclusive slots of the next `Final`.
+    /// The slots of the next `Final` that no earlier owner still writes to. The source lists them just before that
+    /// `Final`. The store can keep their counters in a more compact form.
     exclusive: SlotSet,
 }
 
@@ -173,12 +178,13 @@ impl<'a> Receiver<'a> {
         }
     }
 
-    /// Each kind of frame has its own `version`: that of the protocol that introduced it.
+    /// Besides deliveries, there are two newer kinds of frame. A frame has no type tag. Its `version`, the protocol
+    /// version that introduced its kind, serves as one.
     async fn handle_frame(&mut self, version: u8, body: &[u8]) -> Result<(), CodecError> {
         match version {
             STATUS_VERSION => self.handle_status(Status::read(body)?),
             EXCLUSIVE_VERSION => self.exclusive = read_exclusive(body)?,
-            _delivery => {
+            _ => {
                 if !self.is_status_known {
                     self.handle_status(status_without_persistence(self.boot));
                 }
@@ -188,18 +194,22 @@ impl<'a> Receiver<'a> {
         Ok(())
     }
 
+    /// Records how far the source has restored its counters from disk.
     fn handle_status(&mut self, status: Status) {
         self.is_status_known = true;
         let local = self.local;
         if let Some(persistence) = local.replicator.persistence.get() {
-            if persistence.recovery.handle_status(self.source, status) {
+            // A status also lists *departures*: nodes that stopped while the cluster kept running. Save new ones.
+            let has_new_departures = persistence.recovery.handle_status(self.source, status);
+            if has_new_departures {
                 persistence.save_departures(local.clock.now());
             }
             local.activity.wake();
         }
     }
 
-    /// The handoff state machine is slow enough to delay checks, so the deliveries that run it wait for their turn.
+    /// `Copied` and `Final` run the handoff state machine, which is slow. `wait_for_turn` lets the streams do that one
+    /// at a time, and lets checks run in between.
     async fn handle_delivery(&mut self, delivery: Delivery) {
         let (local, source) = (self.local, self.source);
         match delivery {

@@ -1,10 +1,15 @@
-//! Sends the owner of a *slot* (a partition of the keys) the counts that it has not seen.
+//! Sends *reports*, which give the owner of a *slot* (a partition of the keys) the counts that it has not seen.
 //!
-//! When an owner fails, this node counts on its replica or in local fallback counters. It may also have restored counts
-//! from disk. A report carries all three as *series*: one writer's counts for one key.
+//! This node can have such counts in three places. A report sends them as *series*, each one node's part of a counter.
 //!
-//! A report *withdraws* (removes) the series of a fallback counter. Otherwise both that counter and the owner would
-//! count them. Withdrawn series have no other copy, so the [`ReportScheduler`] keeps them until they are acknowledged.
+//! | Place | How the counts got there | Sending them |
+//! | --- | --- | --- |
+//! | the store | this node charged its replica while the owner was unreachable | copies them |
+//! | the staging area | this node read them from disk after a restart | copies them |
+//! | the fallback counters | this node could reach neither the owner nor a replica | *withdraws* (removes) them |
+//!
+//! The [`ReportScheduler`] chooses the slots and the destination of each report, and returns that plan as a [`Report`].
+//! Withdrawn series have no other copy, so the scheduler also keeps them until the owner acknowledges them.
 
 use tollgate_cluster::{Report, ReportScheduler, ReportTo, SlotState};
 use tollgate_limit::{Nanos, NodeId, Series, SlotId};
@@ -18,6 +23,7 @@ use crate::{
 
 const MAX_REPORTS_PER_CALL: usize = 16;
 
+/// Builds and queues the reports that the scheduler has ready.
 pub(super) fn send_due(
     local: &LocalNode,
     fallback: &FallbackCounters,
@@ -33,12 +39,18 @@ pub(super) fn send_due(
         let withdrawn = withdraw(local, fallback, now, &mut report);
         match report.to.clone() {
             Some(owner) => send_to_peer(local, now, &mut scheduler, &owner, report, withdrawn),
-            None => merge_locally(local, now, &mut scheduler, report, withdrawn),
+            // This node has become the owner itself, so its own store gets the counts.
+            None => {
+                local.replicator.restore(&local.store, now, &report.slots);
+                local.replicator.merge(&local.store, now, withdrawn);
+                // With zero frames, the scheduler expects no acknowledgement and considers the report complete.
+                scheduler.handle_sent(now, report, (0, Vec::new()));
+            }
         }
     }
 }
 
-/// Withdraws the fallback counts of a report's slots. Returns them together with those withdrawn for failed reports.
+/// Withdraws the fallback counts of a report's slots. The result includes the series of any failed earlier attempt.
 fn withdraw(
     local: &LocalNode,
     fallback: &FallbackCounters,
@@ -46,18 +58,18 @@ fn withdraw(
     report: &mut Report,
 ) -> Vec<Series> {
     let mut withdrawn = std::mem::take(&mut report.kept);
-    // Fallback counters that enforce limits while this node is cut off from the majority keep their counts. They are
-    // reported once the majority is back.
+    // While this node is cut off from the majority of the cluster, some fallback counters are still enforcing limits.
+    // Skip their slots. `unreported` schedules those again once the majority is back.
     let slots = local
         .unreported
         .without_minority_slots(report.slots.clone());
     // The scheduler can keep only `room` more series. Slots whose series do not fit are left for a later report.
-    let without_room = fallback.withdraw(now, &slots, report.room, &mut withdrawn);
-    local.unreported.mark_due(&without_room);
+    let left_over = fallback.withdraw(now, &slots, report.room, &mut withdrawn);
+    local.unreported.mark_due(&left_over);
     withdrawn
 }
 
-/// Queues a report of the `withdrawn` series, and of the restored and the replica's counts.
+/// Queues a report of the `withdrawn` series, and of the counts in the other two places.
 fn send_to_peer(
     local: &LocalNode,
     now: Nanos,
@@ -74,6 +86,7 @@ fn send_to_peer(
     if let Some(persistence) = local.replicator.persistence.get() {
         persistence.staging.export(now, &report.slots, &mut series);
     }
+    // This exports only what this node has counted, not the rest of the replica.
     local.store.export_local(now, &report.slots, &mut series);
     let frames = split_into_frames(series);
     let frame_count = u64::try_from(frames.len()).unwrap_or(u64::MAX);
@@ -83,30 +96,16 @@ fn send_to_peer(
     }
 }
 
-/// This node has become the owner, so its own store gets the restored counts and the `withdrawn` series.
-fn merge_locally(
-    local: &LocalNode,
-    now: Nanos,
-    scheduler: &mut ReportScheduler,
-    report: Report,
-    withdrawn: Vec<Series>,
-) {
-    local.replicator.restore(&local.store, now, &report.slots);
-    local.replicator.merge(&local.store, now, withdrawn);
-    // A report without frames awaits no acknowledgement.
-    scheduler.handle_sent(now, report, (0, Vec::new()));
-}
-
 fn destination(local: &LocalNode, routes: &Routes, slot: SlotId) -> ReportTo {
     match local.target(routes, slot) {
         // This node owns the slot, but its previous holder is late in handing it off. Wait until
         // that completes, or until another node turns out to hold the slot.
         Target::Local if local.slot_states.state(slot) == SlotState::Overdue => ReportTo::Later,
         Target::Local => ReportTo::Here,
-        // While the owner is unresponsive, checks use the fallback counter, and withdrawing would reset it.
         Target::Peer(link) if link.is_usable() && local.replicator.can_report_to(link.peer()) => {
             ReportTo::Peer(link.peer().clone())
         }
+        // The owner cannot take a report now. Checks may still be using the fallback counters, so leave those intact.
         Target::Peer(_) | Target::Unavailable => ReportTo::Later,
     }
 }

@@ -1,5 +1,5 @@
 //! The *reports* that this node has sent and that await acknowledgement. A report gives the owner of some *slots*
-//! (partitions of the keys) the counts that it missed.
+//! (partitions of the keys) the counts that this node made while the owner was unreachable.
 //!
 //! A report travels as consecutively numbered frames, which the owner acknowledges in order. A slot is in at most one
 //! report at a time.
@@ -13,7 +13,7 @@ pub(super) struct InFlight {
     reports: Vec<SentReport>,
     /// The slots of all `reports`.
     slots: SlotSet,
-    /// The number of withdrawn series in all `reports`.
+    /// The total length of [`SentReport::withdrawn`] over all `reports`.
     withdrawn_count: usize,
 }
 

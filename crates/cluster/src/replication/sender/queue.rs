@@ -14,7 +14,7 @@ use tollgate_limit::{Body, Nanos, Series, SlotSet};
 
 use crate::replication::WaitingSeries;
 
-/// The most queued series per follower. Beyond that, their slots get a full copy later.
+/// The most queued series per follower. Further series are dropped, and their slots get a full copy later.
 pub const MAX_QUEUED: usize = 65_536;
 
 /// The queue accepts no more series once it has this many bytes. One long sliding log can take 240 kB.
@@ -36,6 +36,7 @@ pub(super) struct Queue {
 pub(super) enum Item {
     Change(WaitingSeries),
     Handoff(SlotSet),
+    /// Acknowledges the frame with this number, in which the follower reported counts that this node had missed.
     ReportAck(u64),
 }
 
@@ -44,7 +45,7 @@ pub(super) enum Item {
 pub(super) enum HandoffPosition {
     Last,
     /// In an earlier handoff, and so possibly ahead of queued changes of its slots. The caller must make the handoff
-    /// send all their counters.
+    /// send all counters of these slots, instead of only their latest changes.
     MergedIntoEarlier,
 }
 
