@@ -1,11 +1,12 @@
-//! Applies *adjustments* on one shard: refunds, forced charges, resets, and failures that may start a ban.
+//! Applies *adjustments*: the changes to a counter that are not checks. They are refunds, forced charges, resets, and
+//! reported failures, which may start a ban. [`set_baseline`] is here too, because it is a forced charge.
 //!
-//! Like a check, an adjustment writes the counter's *total*: this store's counts plus those that it has received. A
-//! counter that has only received counts first gets a total, from [`sum::materialize`].
+//! An adjustment writes the counter's *total*, the sum of this store's counts and read-only counts from other stores.
+//! If a counter has only read-only counts, [`sum::materialize`] first creates a total from them.
 //!
-//! A rule with a ban gives a key two more counters: its reported failures, and the ban itself.
-//!
-//! [`set_baseline`] is here too, because it starts a counter with a forced charge.
+//! Say a check charged 10 units to the third time slice of a sliding window. The check reports that slice as the
+//! charge's *position*. A refund that names the position subtracts from exactly that slice. Without a position, a
+//! window subtracts from its oldest counts. A bucket then refunds the 10 units minus what may have drained meanwhile.
 
 use super::{
     Ask, Change, ban,
@@ -30,44 +31,34 @@ use crate::{
 /// The permit number of a charge that grants no permit of a concurrency limit.
 pub(super) const NO_PERMIT: u64 = 0;
 
-/// What a refund knows about the charge that it takes back.
-#[derive(Clone, Copy, Debug)]
-enum ChargeLocation {
-    /// The charge is still at the `position` in the counter that its verdict reported, such as a time slice.
-    AtPosition { position: u64, age: Nanos },
-    /// Only the charge's age is known. A window subtracts from its oldest counts, and a bucket subtracts what cannot
-    /// have drained in that time.
-    ByAge(Nanos),
-}
-
 /// Applies an adjustment. Returns false if a refund found nothing to subtract. A forced charge of a concurrency limit
 /// gives the number `permit` to the permit that it grants.
 pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, permit: u64) -> bool {
-    let at = shard.clock(now);
-    // When keys move to another node, that node takes over their counts and adds to them. This store must then *retire*
-    // its copies: make them read-only. It puts that work off until its next write, which may be this one.
+    let clock = shard.clock(now);
+    // If the key was handed to another node, that node now writes the counts that this store had. This call makes them
+    // read-only here. The adjustment then goes into a new total on top of them.
     retirement::run_if_pending(shard, now, SlotMask::of(ask.key));
     match change {
-        Change::GiveBack { slice, age } if !may_have_moved(shard, now, ask, age) => {
-            let position = slice;
-            refund(shard, at, ask, ChargeLocation::AtPosition { position, age })
+        // This store made the charge, and `slice` is the position that the check reported.
+        Change::GiveBack { slice, age } => {
+            let position = is_position_valid(shard, now, ask, age).then_some(slice);
+            refund(shard, clock, ask, position, age)
         }
-        Change::GiveBack { age, .. } | Change::RefundOf { age } => {
-            refund(shard, at, ask, ChargeLocation::ByAge(age))
-        }
-        // The refund is not of any particular charge, so nothing has drained and the whole cost is subtracted.
-        Change::Refund => refund(shard, at, ask, ChargeLocation::ByAge(Nanos::ZERO)),
+        // Another store made the charge, so only its age is known.
+        Change::RefundOf { age } => refund(shard, clock, ask, None, age),
+        // The caller names no charge and wants the whole cost back. At an age of zero, nothing has drained.
+        Change::Refund => refund(shard, clock, ask, None, Nanos::ZERO),
         Change::Charge => {
             let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
-            force_charge(shard, at, id, &ask.rule, ask.cost.units(), permit);
+            force_charge(shard, clock, id, &ask.rule, ask.cost.units(), permit);
             true
         }
         Change::Failure => {
-            record_failure(shard, at, ask);
+            record_failure(shard, clock, ask);
             true
         }
         Change::Reset => {
-            deletion::delete_key(shard, at, ask.key);
+            deletion::delete_key(shard, clock, ask.key);
             true
         }
     }
@@ -83,35 +74,45 @@ pub(super) fn set_baseline(shard: &mut Shard, now: Nanos, key: KeyHash, rule: &R
     }
 }
 
-/// Whether a charge that is at most `age` old may have left the position that its verdict reported.
+/// Whether a refund can rely on the position of a charge that is at most `max_age` old.
 ///
-/// A position is relative to one total. A handoff or a failover replaces the total, and `moved_charges` records when.
-/// An expired charge does not count as moved. Its refund then finds nothing, instead of subtracting from newer charges.
-fn may_have_moved(shard: &Shard, now: Nanos, ask: &Ask, age: Nanos) -> bool {
-    let may_still_count = match ask.rule.algorithm {
-        // These positions are Unix times and permit numbers, which mean the same everywhere.
-        Algorithm::FixedWindow(_) | Algorithm::Concurrency(_) => return false,
-        Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) => age < ask.rule.window().span(),
-        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => true,
-    };
-    let charged_at = now.saturating_sub(age);
-    may_still_count && shard.slots.moved_charges.may_include(ask.key, charged_at)
+/// When a key moves between stores, its total is rebuilt, and a charge can end up in another slice. The shard's
+/// `moved_charges` remembers when that last happened.
+fn is_position_valid(shard: &Shard, now: Nanos, ask: &Ask, max_age: Nanos) -> bool {
+    let charged_at = now.saturating_sub(max_age);
+    let may_have_moved = || shard.slots.moved_charges.may_include(ask.key, charged_at);
+    match ask.rule.algorithm {
+        // These positions are Unix times and permit numbers, which mean the same in every total.
+        Algorithm::FixedWindow(_) | Algorithm::Concurrency(_) => true,
+        Algorithm::SlidingWindow(_) | Algorithm::SlidingLog(_) => {
+            // An expired charge must refund nothing. A refund by position does that, because it finds no charge there.
+            // A refund without a position would subtract from newer charges.
+            let has_expired = max_age >= ask.rule.window().span();
+            has_expired || !may_have_moved()
+        }
+        // A bucket's position is a slice too. Without it, the refund still allows for the charge's age.
+        Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => !may_have_moved(),
+    }
 }
 
-/// Takes `ask.cost` back from a counter, if it exists. Returns whether anything was subtracted.
-fn refund(shard: &mut Shard, at: ClockReading, ask: &Ask, location: ChargeLocation) -> bool {
+/// Takes back a charge of `ask.cost` that is at most `age` old. Returns whether anything was subtracted.
+fn refund(
+    shard: &mut Shard,
+    clock: ClockReading,
+    ask: &Ask,
+    position: Option<u64>,
+    age: Nanos,
+) -> bool {
     let (rule, cost) = (&ask.rule, ask.cost);
     let id = CounterId::new(ask.key, rule, Part::Charges);
-    sum::materialize(shard, at, id, rule);
+    sum::materialize(shard, clock, id, rule);
     let mut has_subtracted = false;
-    write::update_total(shard, at.now, id, rule, |state, at| {
-        has_subtracted = match location {
-            ChargeLocation::AtPosition { position, age } => {
-                counter::refund_by_position(rule, state, at, (position, age, cost))
+    write::update_total(shard, clock.now, id, rule, |state, total_clock| {
+        has_subtracted = match position {
+            Some(position) => {
+                counter::refund_by_position(rule, state, total_clock, (position, age, cost))
             }
-            ChargeLocation::ByAge(age) => {
-                counter::refund_without_position(rule, state, at, (cost, age))
-            }
+            None => counter::refund_without_position(rule, state, total_clock, (cost, age)),
         };
         if has_subtracted {
             Written::Adjustment(cost.units())
@@ -125,7 +126,7 @@ fn refund(shard: &mut Shard, at: ClockReading, ask: &Ask, location: ChargeLocati
 /// Charges units without checking the limit.
 fn force_charge(
     shard: &mut Shard,
-    at: ClockReading,
+    clock: ClockReading,
     id: CounterId,
     rule: &Rule,
     units: u64,
@@ -134,53 +135,56 @@ fn force_charge(
     if units == 0 {
         return;
     }
-    sum::materialize(shard, at, id, rule);
-    // A sliding log or a concurrency limit keeps its entries in a ring buffer.
+    sum::materialize(shard, clock, id, rule);
     if length::uses_ring(rule) {
-        write::grow_ring_if_full(shard, at, id, rule);
+        // A sliding log or a concurrency limit keeps its entries in a ring buffer.
+        write::grow_ring_if_full(shard, clock, id, rule);
     }
     let is_new = shard.table.total(id).is_none();
     if is_new {
-        write::create_counter(shard, at.now, id, rule);
+        write::create_counter(shard, clock.now, id, rule);
     }
-    // An adjustment may carry an outdated rule, so it must not overwrite the limit that the counter has recorded. The
-    // exceptions are a new counter, which has none yet, and a failure counter, which no check ever updates.
+    // A total records its limit, so that eviction can tell how full it is. An adjustment carries the rule of an earlier
+    // check, and the limit may have been edited since. So it leaves the recorded limit alone, with two exceptions: a
+    // new counter has no limit yet, and a counter of failures is never written by a check.
     let records_limit = is_new || id.identity.part() == Part::Failures;
-    write::update_total(shard, at.now, id, rule, |state, at| {
+    write::update_total(shard, clock.now, id, rule, |state, total_clock| {
         if records_limit {
-            counter::charge(rule, state, at, (units, permit));
+            counter::charge(rule, state, total_clock, (units, permit));
             Written::Charge(units)
         } else {
-            counter::charge_adjustment(rule, state, at, (units, permit));
+            // This is the same charge, except that a bucket keeps its stored limit.
+            counter::charge_adjustment(rule, state, total_clock, (units, permit));
             Written::Adjustment(units)
         }
     });
 }
 
 /// Counts a reported failure, and bans the key if its failures reach the limit. Failures during a ban are ignored.
-fn record_failure(shard: &mut Shard, at: ClockReading, ask: &Ask) {
+/// A key's charges, its failures and its ban are three separate counters.
+fn record_failure(shard: &mut Shard, clock: ClockReading, ask: &Ask) {
     let (key, rule) = (ask.key, &ask.rule);
     let Some(terms) = rule.ban else { return };
-    if ban::remaining_for_key(&shard.table, at.now, key) > Nanos::ZERO {
+    if ban::remaining_for_key(&shard.table, clock.now, key) > Nanos::ZERO {
         return;
     }
     let id = CounterId::new(key, rule, Part::Failures);
-    force_charge(shard, at, id, rule, ask.cost.units(), NO_PERMIT);
+    force_charge(shard, clock, id, rule, ask.cost.units(), NO_PERMIT);
     let cell = shard.table.total(id).unwrap_or_default();
     let failures = total::read(cell).map_or(0, |state| {
-        CounterUsage::at(rule, state, total::clock(cell, at)).used()
+        CounterUsage::at(rule, state, total::clock(cell, clock)).used()
     });
     if failures >= rule.capacity() {
-        begin_ban(shard, at, key, rule, &terms);
+        begin_ban(shard, clock, key, rule, &terms);
     }
 }
 
 /// Deletes a key's charges and failures and bans it, escalating from its earlier bans in any store.
-fn begin_ban(shard: &mut Shard, at: ClockReading, key: KeyHash, rule: &Rule, terms: &Ban) {
+fn begin_ban(shard: &mut Shard, clock: ClockReading, key: KeyHash, rule: &Rule, terms: &Ban) {
     for part in [Part::Charges, Part::Failures] {
-        deletion::delete_counter(shard, at, CounterId::new(key, rule, part));
+        deletion::delete_counter(shard, clock, CounterId::new(key, rule, part));
     }
-    let (now, id) = (at.now, CounterId::ban(key));
+    let (now, id) = (clock.now, CounterId::ban(key));
     let earlier_bans = ban::of_key(&shard.table, now, key).unwrap_or_default();
     if shard.table.total(id).is_none() {
         let new = NewTotal {
@@ -188,7 +192,7 @@ fn begin_ban(shard: &mut Shard, at: ClockReading, key: KeyHash, rule: &Rule, ter
             recorded_capacity: rule.capacity(),
             updated_at: now,
             body_len: ban::WORDS,
-            // A standby replicates the ban under a special writer id.
+            // This is set if the store stands in for the key's owner. It tells the other stores whose ban this is.
             explicit_writer: shard.failover_writer(key),
         };
         insert::empty_total(shard, now, new);
@@ -199,6 +203,7 @@ fn begin_ban(shard: &mut Shard, at: ClockReading, key: KeyHash, rule: &Rule, ter
         }
         ban::begin(state.words, terms, now);
         *state.updated_at = now.max(*state.updated_at);
-        Written::URGENT
+        // A large charge is sent to the other stores at once, so report the largest. No count changes.
+        Written::Charge(u64::MAX)
     });
 }

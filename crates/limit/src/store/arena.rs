@@ -28,7 +28,7 @@ const CHUNK_LIST_ENTRY_BYTES: usize = size_of::<Vec<u64>>();
 
 /// A cell's location: its arena's number (6 bits) and its index there (20 bits). A removal may invalidate it.
 ///
-/// The hash index uses the other 6 bits for a tag. Cell lengths are rounded so that there are fewer than 64 arenas.
+/// The `u32` has 6 bits left, which the hash index uses. Cell lengths are rounded so that under 64 arenas suffice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Handle(u32);
 

@@ -2,10 +2,10 @@
 //!
 //! Any shard may use any free memory, and records its size here after it allocates or frees. The last 1/64 of the
 //! budget is *headroom*. Once that is in use, the next write first *reclaims* it: it visits the shards in rotation, and
-//! each evicts its least used counters. The headroom lets a write allocate without locking a second shard.
+//! each evicts its least used counters. The write itself then allocates from the headroom, under one lock.
 //!
-//! Counters at their limit are spared until the store is *saturated*: [`SATURATED_AFTER`] shards in a
-//! row held nothing else. Keyed hashing spreads keys evenly, so those shards are a sample of the whole store.
+//! Evicting a counter at its rate limit unblocks its key. Such counters are spared until the store is *saturated*:
+//! [`SATURATED_AFTER`] shards in a row held nothing else. Keys spread evenly, so those shards are a fair sample.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -84,7 +84,7 @@ impl Budget {
         }
         // Adding the wrapped difference subtracts if the shard has shrunk.
         let used_before = self.used.fetch_add(after.wrapping_sub(before), Relaxed);
-        // Saturation ends if, before this change, a second headroom's worth was free below the headroom itself.
+        // Saturation ends if more than twice the headroom was free before this change.
         if self.is_saturated() && used_before.saturating_add(self.headroom()) < self.reclaim_above {
             self.reset_saturation();
         }

@@ -5,27 +5,26 @@
 //! *series*, which has a *writer id* and a version. Say this store has charged 4 units, store B has sent a series of 5,
 //! and the series of store C was deleted by a reset. The counter then has three cells here, one in each [`Role`]:
 //!
-//! | Word | The [`total`]: 9 units | A [`foreign`] series: B's 5 | A [`tombstone`] for C's series |
+//! | Role | Holds | Its time is | Its role word is |
 //! | --- | --- | --- | --- |
-//! | 0, 1 | the key's high and low half | the same | the same |
-//! | 2 | `meta`: the bit fields listed below | the same | the same |
-//! | 3 | the rule's window | the same | the same |
-//! | 4 | the rule's capacity | the same | the same |
-//! | 5 | the time of the last charge | the same, on B's clock | the expiry |
-//! | 6 | the number of units not yet sent, and a clock offset | B's writer id | C's writer id |
-//! | body | the algorithm's words | the algorithm's words | none |
+//! | The [`total`] | The sum, 9 | That of the last charge | Bookkeeping, which [`total`] describes |
+//! | A [`foreign`] series | A read-only copy of B's 5 | That of B's last charge | B's writer id |
+//! | A [`tombstone`] | No counts, and so no body | Its expiry | C's writer id |
 //!
-//! # The extra field
+//! # Layouts
 //!
-//! Two kinds of cell need one more value, which is called the *extra field*:
+//! Some cells need one more value than the header has words for. This is the *extra field*. Every foreign series has
+//! one, for the offset of its writer's clock. A total has one if it must store a writer id, because it is not sent
+//! under this store's usual id. That gives three layouts. The window and the capacity are those of the counter's rule.
 //!
-//! - Every foreign series stores the offset between its writer's clock and the local clock.
-//! - A total stores a writer id, if its counts are not sent under this store's usual id.
+//! | Layout | Words 0, 1 | 2 | 3 | 4 | 5 | 6 | From 7 |
+//! | --- | --- | --- | --- | --- | --- | --- | --- |
+//! | *Plain* | key | meta | window | capacity | time | role word | body |
+//! | *Packed* | key | meta | window, capacity | extra field | time | role word | body |
+//! | *Wide* | key | meta | window | capacity | time | role word | extra field, body |
 //!
-//! Such a cell has one of two layouts. Normally it is *packed*: word 3 holds both the window and the capacity, and
-//! word 4 holds the extra field. A packed cell is no longer than a plain total, so counters that fitted in memory still
-//! fit when they arrive as foreign series. If the window and the capacity do not fit into one word, the cell is *wide*.
-//! Its extra field is then an additional word, between the header and the body.
+//! A cell with an extra field is normally packed. It is then no longer than a plain cell, so counters that fitted in
+//! one store's memory also fit in another's. It is wide only if the window and the capacity do not fit into one word.
 //!
 //! Invariant: a cell's [`CounterId`] and [`Role`] never change.
 
@@ -57,19 +56,13 @@ const KEY_LOW: usize = 1;
 const META: usize = 2;
 const WINDOW: usize = 3;
 const RECORDED_CAPACITY: usize = 4;
+const PACKED_EXTRA_FIELD: usize = 4;
 const TIME: usize = 5;
-/// The meaning of this word depends on the role. See the table above.
 const ROLE_WORD: usize = 6;
 
-// Fields of the `meta` word, from the lowest bit. Bits 0x80 and 0x8000 have a different meaning in each role.
+// The fields of the `meta` word that mean the same in every role.
 /// The number of slices of a sliding window.
 const SLICES_MASK: u64 = 0x7f;
-/// In a total: the cell has an extra field, which holds a writer id.
-const EXPLICIT_WRITER_FLAG: u64 = 0x80;
-/// In a foreign series: this store wrote the series, and has stopped writing it.
-const RETIRED_FLAG: u64 = 0x80;
-/// In a tombstone: it is of the short-lived kind.
-const BRIEF_FLAG: u64 = 0x80;
 /// A sliding window's oldest slice counts in full instead of being weighted.
 const FULL_SLICE_FLAG: u64 = 0x100;
 /// The kind of algorithm.
@@ -80,12 +73,20 @@ const SLIDING_WINDOW_KIND: u64 = 0;
 const FAILURES_FLAG: u64 = 0x1000;
 const FOREIGN_FLAG: u64 = 0x2000;
 const TOMBSTONE_FLAG: u64 = 0x4000;
-/// In a total: other stores may hold counts that affect it.
-const INCLUDES_FOREIGN_FLAG: u64 = 0x8000;
-/// In a foreign series or a tombstone: the cell must still be sent. A total counts its unsent units instead.
-const UNSENT_FLAG: u64 = 0x8000;
 /// The version takes the upper 48 bits, so an overflow cannot reach the other fields.
 const VERSION_SHIFT: u32 = 16;
+
+// Two bits are left, 0x80 and 0x8000. Each role uses them for its own flags.
+/// A total has an extra field.
+const EXPLICIT_WRITER_FLAG: u64 = 0x80;
+/// A total includes counts from other stores.
+const INCLUDES_FOREIGN_FLAG: u64 = 0x8000;
+/// A foreign series holds this store's own former counts, which became read-only when the key moved away.
+const RETIRED_FLAG: u64 = 0x80;
+/// A tombstone is normally kept for only 30 s, instead of for as long as the deleted counts could matter.
+const BRIEF_FLAG: u64 = 0x80;
+/// A foreign series or a tombstone must still be sent. A total counts its unsent units instead.
+const UNSENT_FLAG: u64 = 0x8000;
 
 /// The fields of `meta` that tell the counters of one key apart. With the window, they form a counter's [`Identity`].
 const IDENTITY_MASK: u64 = SLICES_MASK | KIND_MASK << KIND_SHIFT | FAILURES_FLAG;
@@ -199,28 +200,29 @@ pub(super) fn body_mut(cell: &mut [u64]) -> &mut [u64] {
 
 /// The positions of the algorithm's words.
 ///
-/// Long cells are rounded up to a few standard lengths, so a cell may end in padding. The range includes the padding,
-/// except in the two cases where that would do harm.
+/// A long cell is padded to one of a few standard lengths. The body normally runs to the end, and includes the padding.
 #[inline]
 fn body_range(cell: &[u64]) -> Range<usize> {
     let meta = word(cell, META);
-    let is_sliding_window = (meta >> KIND_SHIFT) & KIND_MASK == SLIDING_WINDOW_KIND;
-    let may_have_extra_field = meta & (FOREIGN_FLAG | EXPLICIT_WRITER_FLAG) != 0;
-    let is_wide = may_have_extra_field && !is_packed(cell);
-
+    // A tombstone's `BRIEF_FLAG` passes this test too. That is harmless, because a tombstone ends with its header.
+    let has_extra_field = meta & (FOREIGN_FLAG | EXPLICIT_WRITER_FLAG) != 0;
+    let is_wide = has_extra_field && !is_packed(cell);
     let start = if is_wide {
         HEADER_WORDS + 1
     } else {
         HEADER_WORDS
     };
+
+    // Two algorithms take their size from the length of the body, so they must not see the padding.
+    let is_sliding_window = (meta >> KIND_SHIFT) & KIND_MASK == SLIDING_WINDOW_KIND;
     let end = if is_sliding_window {
-        // A sliding window cycles through its words, so it needs exactly `slices + 1` of them.
+        // A sliding window cycles through exactly `slices + 1` words.
         let slices = usize::try_from(meta & SLICES_MASK).unwrap_or(0);
         cell.len()
             .min(start.saturating_add(slices).saturating_add(1))
     } else if is_wide && role(cell) == Role::Total {
-        // The body may be the ring buffer of a sliding log or a concurrency limit. A total doubles its ring when it is
-        // full, and doubling the padding too would lead to non-standard lengths.
+        // A ring buffer of entries, as in a sliding log, would fill the padding with one entry too many. Only a wide
+        // cell pads a ring. The call leaves the other algorithms unchanged, because their cells are short.
         length::without_wide_ring_padding(cell.len())
     } else {
         cell.len()
@@ -269,7 +271,7 @@ fn extra_field(cell: &[u64]) -> u64 {
 
 fn extra_field_position(cell: &[u64]) -> usize {
     if is_packed(cell) {
-        RECORDED_CAPACITY
+        PACKED_EXTRA_FIELD
     } else {
         HEADER_WORDS
     }

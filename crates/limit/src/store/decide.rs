@@ -6,7 +6,7 @@
 //! [`Shard::decide`] is the only entry point that charges. It takes these steps:
 //!
 //! 1. If the key is banned, refuse.
-//! 2. If the key has just moved to another node, freeze the counts that were handed over.
+//! 2. If the key has just moved to another node, make the counts that were handed over read-only.
 //! 3. Find the total, and make it ready for a write.
 //! 4. Run the algorithm on the total. If there is no total, create one only if the check charges.
 //! 5. After a charge, queue the key for replication.
@@ -37,7 +37,7 @@ use crate::{
     verdict::{Mode, Outcome, Reason, Verdict},
 };
 
-/// The *pending* cost is what earlier limits of the same check will charge to the same counter.
+/// Says that no earlier limit of the same check is about to charge the same counter.
 const NOTHING_PENDING: Cost = Cost::ZERO;
 
 impl Shard {

@@ -3,14 +3,16 @@
 //! Evicting a counter lets its key start again from zero. A client at its limit must not get a fresh start by flooding
 //! the store with new keys. So eviction starts where the least is lost.
 //!
-//! The unit of eviction is the *cell*, a stored record. A key can have several cells. If this node has charged 4 units
-//! and node B 5, one cell holds the *total* of 9. Another holds B's 5, a *foreign series*, and is evicted together with
-//! the total. A third kind of cell, the *tombstone*, records that counts were deleted. Cells go in this order:
+//! The unit of eviction is the *cell*, a stored record. A key can have several cells, such as one for its charges and
+//! one for its ban. [`EvictionClass`] puts each cell into one of three groups, which are evicted in this order:
 //!
-//! 1. Empty cells and tombstones. ([`EvictionClass`] puts a tombstone in group 3 while replicas urgently need it.)
+//! 1. Cells without usage: empty counters, and most *tombstones* (records that counts were deleted).
 //! 2. Cells below their limit, by the smallest fraction used and then the oldest last charge.
 //! 3. Cells at their limit, only when no others are left. They go one at a time, starting with the first to *recover*:
 //!    to have room for one more unit.
+//!
+//! A counter's *total* may include counts from other nodes. Copies of those counts, the *foreign series*, are cells
+//! too. They belong to no group while the total needs them, and are removed together with it.
 //!
 //! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of group 1, and then cells of group 2 until the
 //! batch is 1/16 of the shard.
@@ -18,14 +20,14 @@
 //! # The victim cache
 //!
 //! Group 3 would need a scan for each victim. So a scan that leaves only group 3 saves the first keys to recover in a
-//! [`VictimCache`], and later evictions use the cache instead of scanning. A key that is written after the scan is
-//! *dirty*. It may be new or refunded, and so below its limit. The cache lists the dirty keys, which are tried first.
+//! [`VictimCache`]. At that moment every key is at its limit. Only two things can change that:
 //!
-//! The cache is dropped, so that the next eviction scans again, when:
+//! - A write, which may add a key or refund one. The cache lists the written keys as *dirty*. Each eviction first
+//!   *refreshes* the cache: it ranks the dirty keys that are at their limit, and takes them off the list. The keys that
+//!   stay dirty are below their limit, so they are evicted first.
+//! - Time. The cache is dropped as soon as its first key recovers.
 //!
-//! - A cached key has recovered, and so belongs in group 2.
-//! - No cached victim is left.
-//! - The dirty keys that are below their limit would fill a batch.
+//! The cache is also dropped when it runs out of victims, or when its dirty list overflows.
 
 pub(super) mod class;
 pub(super) mod victims;
@@ -82,14 +84,13 @@ impl Evictor<'_> {
     pub(super) fn evict_below_limit(&mut self) -> bool {
         self.refresh_or_drop_cache();
         if self.cache.is_some() {
-            // While there is a cache, only dirty keys can be below their limit.
             self.evict_from_dirty_keys()
         } else {
             self.scan_and_evict_batch() > 0
         }
     }
 
-    /// Removes the empty cells, and returns their number. This is routine cleanup, so tombstones in use stay.
+    /// Removes the empty cells, and returns their number. This is routine cleanup, which loses nothing.
     pub(super) fn remove_empty(&mut self) -> usize {
         let empty = self.table.cells().filter_map(|(handle, cell)| {
             EvictionClass::is_empty(self.table, cell, self.at).then_some(handle)
@@ -99,23 +100,6 @@ impl Evictor<'_> {
         add(&mut self.dropped.expired, removed);
         self.table.remove_all(empty);
         removed
-    }
-
-    /// Marks a key as dirty in the victim cache, because a write may have taken it below its limit.
-    pub(super) fn mark_dirty(&mut self, key: KeyHash) {
-        let Some(cache) = self.cache.as_deref_mut() else {
-            return;
-        };
-        if cache.is_dirty_list_full() {
-            // This takes every key off the list that is not below its limit.
-            cache.refresh(|key| key_state(self.table, self.at, key));
-        }
-        if cache.is_dirty_list_full() {
-            // A whole batch of keys is below its limit, so a scan is worthwhile again.
-            *self.cache = None;
-        } else {
-            cache.mark_dirty(key);
-        }
     }
 
     // Evicting by a scan.
@@ -135,7 +119,8 @@ impl Evictor<'_> {
         add(&mut self.dropped.evicted, evicted);
 
         let handles = below_limit.iter().map(|candidate| candidate.handle);
-        // A removal invalidates handles, so the counters with foreign series are looked up first.
+        // A handle is a cell's location, and a removal moves other cells.
+        // So the counters with foreign series are looked up first.
         let with_foreign: Vec<_> = handles
             .clone()
             .filter_map(|handle| self.id_if_has_foreign(handle))
@@ -145,8 +130,8 @@ impl Evictor<'_> {
         for id in with_foreign {
             self.table.remove_foreign(id);
         }
-        let only_at_limit = spared == 0 && !at_limit.is_empty();
-        *self.cache = only_at_limit.then(|| Box::new(VictimCache::new(at_limit, batch)));
+        let only_group_3_is_left = spared == 0 && !at_limit.is_empty();
+        *self.cache = only_group_3_is_left.then(|| Box::new(VictimCache::new(at_limit, batch)));
         removed
     }
 
@@ -173,6 +158,23 @@ impl Evictor<'_> {
     }
 
     // Evicting from the cache.
+
+    /// Marks a key as dirty in the victim cache, because a write may have taken it below its limit.
+    pub(super) fn mark_dirty(&mut self, key: KeyHash) {
+        let Some(cache) = self.cache.as_deref_mut() else {
+            return;
+        };
+        if cache.is_dirty_list_full() {
+            // This takes every key off the list that is not below its limit.
+            cache.refresh(|key| key_state(self.table, self.at, key));
+        }
+        if cache.is_dirty_list_full() {
+            // A whole batch of keys is below its limit, so a scan is worthwhile again.
+            *self.cache = None;
+        } else {
+            cache.mark_dirty(key);
+        }
+    }
 
     /// Drops the cache if it is empty or one of its keys has recovered. Otherwise, moves the dirty keys that have
     /// reached their limit into its ranking.
@@ -218,7 +220,7 @@ impl Evictor<'_> {
         };
         add(&mut self.dropped.evicted_at_limit, 1);
         self.remove_with_foreign(victim);
-        // A key that was once dirty is ranked only by its first cell to recover. Any other cell must be ranked now.
+        // The key's other cells may have no entry in the cache. If the key is dirty, the next refresh ranks it again.
         if self.table.any_handle_of_key(key).is_some() {
             self.mark_dirty(key);
         }
@@ -270,7 +272,6 @@ fn pop_victim(
 /// Sums up a key's cells for the cache. The key is below its limit if any of its cells is. Otherwise the key recovers
 /// when its first cell does.
 fn key_state(table: &Table, at: ClockReading, key: KeyHash) -> KeyState {
-    // This is the result if the key has no cells.
     let mut state = KeyState::Removed;
     visit_classes(table, at, key, |_, class| {
         let EvictionClass::AtLimit { recovers_after } = class else {

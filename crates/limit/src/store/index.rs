@@ -1,11 +1,11 @@
 //! A shard's hash index: maps the low 64 bits of a key to the *handles* (locations) of the key's stored cells.
 //!
 //! It uses open addressing with linear probing from a hash's *home*: its low bits, taken as a position. An entry has
-//! four bytes: a handle and a *tag*, the top six bits of the hash. A lookup therefore touches one cache line, where a
-//! table with separate control bytes would touch two, on two pages. Removal shifts later entries back instead of
-//! leaving a marker. Full hashes are not stored, so callers pass a function from a handle to its hash.
+//! 32 bits: a handle in the upper 26, and a *tag* in the lower 6. The tag is a copy of the hash's top bits. A lookup
+//! thus touches one cache line, where separate control bytes would take two. Removal shifts later entries back instead
+//! of leaving a marker. Full hashes are not stored, so callers pass a function from a handle to its hash.
 //!
-//! Invariants: the number of entries is a power of two, and at most three quarters are occupied.
+//! Invariants: the number of entries, empty or not, is zero or a power of two. At most three quarters are occupied.
 //! There is no empty entry between a hash's home position and the entry that holds it.
 
 use smallvec::SmallVec;
@@ -15,7 +15,7 @@ use super::arena::Handle;
 /// The hash bits kept in an entry. They rule out most other keys without reading their cells.
 const TAG_BITS: u32 = 6;
 const TAG_MASK: u32 = (1 << TAG_BITS) - 1;
-/// Marks an empty entry. No real entry has all bits set: its top six are an arena's number, which is below 63.
+/// Marks an empty entry. No handle has all of its bits set, so no real entry has this value.
 const EMPTY: u32 = u32::MAX;
 const MIN_ENTRIES: usize = 8;
 /// A resize moves this many entries at a time.

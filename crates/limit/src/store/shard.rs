@@ -12,14 +12,17 @@
 //! This file has the operations that span those parts: steps of the wall clock, closing slots, removing cells, queueing
 //! changed keys and accounting for memory. [`insert`] adds cells, and [`room`] evicts so that they fit into the budget.
 //!
-//! # When a slot moves
+//! # When a slot needs a new writer id
 //!
-//! Say store A has counted 50 for a key under writer id 7, and its slot moves to store B. B takes over the id along
-//! with the count, and sends its first charge as "id 7: 51". Every store keeps only the latest count under each id. If
-//! A charged under id 7 again, A and B would overwrite each other's charges.
+//! Every store keeps only the latest count under each writer id. Say this store has sent "id 7: 50" for a key. It must
+//! stop using id 7 in two cases:
 //!
-//! So A *retires* the slot: it makes its counts there read-only, and takes a new writer id. This file only marks a slot
-//! for retirement. The work is done before the next write to the slot.
+//! - It removes the count. Its next charge would be sent as "id 7: 1", and would overwrite the 50 in other stores.
+//! - Another store takes over the slot, and goes on with "id 7: 51". The two would overwrite each other's charges.
+//!
+//! In the first case, the slot gets a new id at once. In the second, the slot is *retired*: its counts become
+//! read-only, and it gets a new id. That is slow, so this file only marks the slot. The `retirement` module does the
+//! work before the next write to the slot.
 
 pub(super) mod insert;
 pub(super) mod room;
@@ -39,7 +42,7 @@ use super::{
     replication::outbox::{Outbox, QueueBounds, Urgency},
     slot_mask::SlotMask,
     table::Table,
-    wall_clock::Corrections,
+    wall_clock::ClockSteps,
 };
 use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
 
@@ -54,8 +57,8 @@ const MAX_SHARD_BYTES: usize = 64 << 20;
 pub(super) struct Shard {
     /// The Unix time of the monotonic clock's origin.
     unix_origin: Nanos,
-    /// The next counters to evict. It exists only while nearly all counters are at their limit. Those are evicted one
-    /// at a time, and the cache saves scanning the table for each.
+    /// The next counters to evict, which saves scanning the table for each. It exists only while memory is full and
+    /// nearly all counters have reached their rate limit.
     victim_cache: Option<Box<VictimCache>>,
     pub(super) table: Table,
     pub(super) slots: Slots,
@@ -67,9 +70,9 @@ pub(super) struct Shard {
     bytes_in_budget: usize,
     pub(super) dropped: DropCounts,
     /// The past steps of the wall clock, which fixed windows must allow for.
-    pub(super) corrections: Corrections,
+    pub(super) clock_steps: ClockSteps,
     pub(super) writer_ids: WriterIds,
-    /// When this store first counted in the shard, as opposed to receiving counts.
+    /// When this store first counted in the shard, as opposed to receiving counts. [`insert`] sets this once.
     first_counted_at: Option<Nanos>,
     /// How often the counts of two writer ids were merged under one. For statistics only.
     pub(super) compactions: u64,
@@ -96,7 +99,7 @@ impl Shard {
             budget,
             bytes_in_budget: size_of::<Self>(),
             dropped: DropCounts::default(),
-            corrections: Corrections::NONE,
+            clock_steps: ClockSteps::NONE,
             writer_ids: WriterIds::starting_at(first_writer),
             first_counted_at: None,
             compactions: 0,
@@ -128,19 +131,19 @@ impl Shard {
         let old_origin = std::mem::replace(&mut self.unix_origin, origin);
         // The cached victims were ranked by when their windows end, which has now changed.
         self.victim_cache = None;
-        let at = self.clock(now);
-        // After a step back, it matters whether the shard was already counting in the window that the clock returns to.
-        self.corrections
-            .record(at, old_origin, self.first_counted_at);
-        let corrections = self.corrections;
-        for (key, urgency) in corrections.carry_counts(&mut self.table, at, old_origin) {
+        let clock = self.clock(now);
+        let moved_keys =
+            self.clock_steps
+                .apply(&mut self.table, clock, old_origin, self.first_counted_at);
+        for (key, urgency) in moved_keys {
             self.schedule_send(now, key, urgency);
         }
     }
 
     // Slots.
 
-    /// The special writer id for charging a key in place of its unreachable owner. `None` if the key's slot is open.
+    /// A store charges a key in a closed slot only when it stands in for the key's unreachable owner. It then uses this
+    /// separate writer id, which other stores can tell from an owner's. Returns `None` if the key's slot is open.
     pub(super) fn failover_writer(&self, key: KeyHash) -> Option<u64> {
         (!self.slots.is_open(key)).then(|| self.writer_ids.as_standby(key))
     }
@@ -156,10 +159,9 @@ impl Shard {
     /// A node that is cut off from the majority keeps deciding its slots. But the majority may give the same slots to
     /// new owners, which take over the writer ids. So the node retires its slots at the moment when it is cut off.
     pub(super) fn set_cluster_state(&mut self, now: Nanos, state: ClusterState) {
-        // This reads the previous state. It is false if the node was already cut off, or if the cluster runs mixed
-        // releases, in which case no store takes over another's ids.
-        let could_ids_be_taken_over = self.slots.is_continuation_allowed();
-        if state == ClusterState::CutOff && could_ids_be_taken_over {
+        // `slots` still has the previous state, and *continuation* means taking over ids. There is nothing to do if the
+        // node was already cut off, or if the cluster runs mixed releases, in which case no store takes over ids.
+        if state == ClusterState::CutOff && self.slots.is_continuation_allowed() {
             self.schedule_retirement(self.slots.open_slots());
         }
         self.slots.set_cluster_state(now, state);
@@ -174,7 +176,7 @@ impl Shard {
 
     // Removal.
 
-    /// Removes all cells of `slots`. Returns the number removed.
+    /// Removes all cells of `slots`, and gives new writer ids to the slots that had any. Returns the number removed.
     pub(super) fn forget(&mut self, slots: SlotMask) -> usize {
         let mut handles = Vec::new();
         let mut occupied_slots = SlotMask::NONE;
@@ -189,7 +191,6 @@ impl Shard {
         let removed = handles.len();
         if removed > 0 {
             self.table.remove_all(handles);
-            // Counts that restart at zero need a new writer id, or they would overwrite the copies in other stores.
             self.writer_ids.advance(occupied_slots);
             self.trim();
         }
@@ -218,7 +219,7 @@ impl Shard {
         removed
     }
 
-    /// Replaces the table with one that holds the same cells and more.
+    /// Installs a table that was restored from saved counters. The caller has copied the current cells into it.
     pub(super) fn replace_table(&mut self, table: Table) {
         self.table = table;
         self.victim_cache = None;
@@ -234,9 +235,9 @@ impl Shard {
         }
     }
 
-    // After a write.
+    // Telling the evictor and the replicas about a write.
 
-    /// Tells the evictor that a key's usage has changed, so its cached rank is out of date.
+    /// Tells the evictor that a key was written, so the key's place in the order of eviction is out of date.
     #[inline]
     pub(super) fn mark_dirty(&mut self, now: Nanos, key: KeyHash) {
         if self.victim_cache.is_some() {

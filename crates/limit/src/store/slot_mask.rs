@@ -23,7 +23,7 @@ impl SlotMask {
         Self(1_u64.unbounded_shl(u32::try_from(position).unwrap_or(0)))
     }
 
-    /// The number and the mask of each shard that has a slot in `slots`.
+    /// The index and the mask of each shard that has a slot in `slots`.
     pub(super) fn per_shard(slots: &SlotSet) -> impl Iterator<Item = (usize, Self)> {
         slots
             .shards()

@@ -2,7 +2,7 @@
 //!
 //! A *cell* is a slice of words that stores one piece of a counter, in one of three [`Role`]s. If this store has
 //! charged 4 units and store B has sent 5, the counter has a *total* of 9 and a *foreign series* with B's 5. If B's
-//! counts are deleted, a *tombstone* takes the place of that series. Both of these carry B's *writer* id.
+//! counts are deleted, a *tombstone* takes the place of that series. Either carries B's *writer* id.
 //!
 //! All cells of a key have the same hash, so one probe sequence finds them all. The table counts its bytes, and the
 //! shard enforces the budget.

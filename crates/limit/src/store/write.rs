@@ -4,13 +4,6 @@
 //! Each step works on the counter's *total*: the sum of this store's counts and those that it has received. The total
 //! is stored in a *cell*, a slice of words. This store sends its own counts to the replicas under a *writer id* and a
 //! version. For each id, every store keeps only the highest version.
-//!
-//! # Creating a counter after a reset
-//!
-//! Say a key is reset while its counts have writer id 7 and version 50. The reset leaves a *tombstone*, a cell that
-//! rejects late copies of id 7 up to that version. If the key is charged again, it would need a second cell for the new
-//! total. To save that memory, the total takes the tombstone's place where that is safe. It uses id 7 and a version
-//! above 50, so it rejects the same late copies.
 
 use super::{
     cell::{
@@ -36,75 +29,26 @@ pub(super) fn create_counter<'a>(
     id: CounterId,
     rule: &Rule,
 ) -> &'a mut [u64] {
-    let new = NewTotal {
+    // A fixed window normally starts in the current window. Just after the wall clock was set back, it starts in the
+    // window that the clock has left, so that the key does not get the earlier window's allowance twice.
+    let later_window = shard.clock_steps.later_window(shard.clock(now), rule);
+    let new = |explicit_writer| NewTotal {
         id,
         recorded_capacity: rule.recorded_capacity(),
         updated_at: now,
         body_len: counter::word_count(&rule.algorithm),
-        // This is `None` unless the store charges the key in place of an unreachable owner, under a special id.
-        explicit_writer: shard.failover_writer(id.key),
+        explicit_writer,
     };
-    // Say the wall clock was set back from 12:01:10 to 12:00:50. The key may already have used up the fixed window of
-    // 12:00, so its new counter starts in the window of 12:01. Normally there was no such step, and this is `None`.
-    let later_window = shard
-        .corrections
-        .window_after_rewind(shard.clock(now), rule);
-    let cell = match replaceable_tombstone(shard, id) {
-        Some(tombstone) => replace_tombstone(shard, now, new, &tombstone),
-        None => insert::empty_total(shard, now, new),
+    let cell = if let Some(tombstone) = replaceable_tombstone(shard, id) {
+        replace_tombstone(shard, now, new(Some(tombstone.writer)), &tombstone)
+    } else {
+        // `None` selects the store's usual writer id. A store that stands in for the key's owner uses a separate id.
+        let writer = shard.failover_writer(id.key);
+        insert::empty_total(shard, now, new(writer))
     };
     if let Some(window) = later_window {
         fixed_window::set_window(cell::body_mut(cell), window);
     }
-    cell
-}
-
-/// A tombstone of the counter whose writer id a new total can safely take over.
-fn replaceable_tombstone(shard: &Shard, id: CounterId) -> Option<Tombstone> {
-    if shard.table.tombstone_count() == 0 {
-        return None;
-    }
-    // Two stores must never write under one id. So all earlier owners of the key must be known to have stopped (it is
-    // *exclusive*), and this store must be deciding it now (it is *open*).
-    let is_only_writer = shard.slots.is_exclusive(id.key) && shard.slots.is_open(id.key);
-    if !is_only_writer {
-        return None;
-    }
-    let mut chosen: Option<Tombstone> = None;
-    shard.table.visit_counter(id, |_, cell| {
-        let Some(tombstone) = Tombstone::read(cell) else {
-            return;
-        };
-        // A reset leaves the lasting kind. The other kind soon expires, so there is little memory to save.
-        let is_lasting = tombstone.kind == TombstoneKind::Lasting;
-        // The id must be an owner's, not a standby's, and must have enough version numbers left for further writes.
-        let is_id_reusable = is_holder_series(tombstone.writer, tombstone.version);
-        // Any such tombstone would do. Taking the highest id makes the choice independent of the table's order.
-        let is_highest = chosen.is_none_or(|chosen| tombstone.writer > chosen.writer);
-        if is_lasting && is_id_reusable && is_highest {
-            chosen = Some(tombstone);
-        }
-    });
-    chosen
-}
-
-/// Removes a tombstone, and inserts a total under its writer id at a higher version.
-fn replace_tombstone<'a>(
-    shard: &'a mut Shard,
-    now: Nanos,
-    mut new: NewTotal,
-    tombstone: &Tombstone,
-) -> &'a mut [u64] {
-    shard.table.remove_writer(new.id, tombstone.writer);
-    // An earlier owner may have sent a replica later versions than this store has seen. `VERSION_STEP` is large enough
-    // to skip them all. A new total starts above the table's version floor.
-    let above_all_sent = tombstone.version.saturating_add(VERSION_STEP);
-    shard.table.raise_version_floor(above_all_sent);
-    new.explicit_writer = Some(tombstone.writer);
-    let cell = insert::empty_total(shard, now, new);
-    // A total that is refunded to zero is normally dropped. This total must stay, because nothing else now rejects the
-    // deleted counts. The flag tells the evictor that other stores' counts are involved, so that it keeps the total.
-    total::set_includes_foreign(cell);
     cell
 }
 
@@ -118,8 +62,10 @@ pub(super) fn grow_ring_if_full(shard: &mut Shard, at: ClockReading, id: Counter
     }
 }
 
-/// Runs `update` on a counter's total, if it has one. `update` also gets the current time on the total's clock, which
-/// is shifted if the total took over another store's sliding window.
+/// Runs `update` on a counter's total, if it has one.
+///
+/// `update` also gets the current time on the total's own clock. That is the store's clock, unless the total holds a
+/// sliding window from another store. The clock is then shifted, so that the window's slices keep their boundaries.
 pub(super) fn update_total(
     shard: &mut Shard,
     now: Nanos,
@@ -128,13 +74,13 @@ pub(super) fn update_total(
     update: impl FnOnce(CounterMut<'_>, ClockReading) -> Written,
 ) {
     let store_clock = shard.clock(now);
-    // The write may record the rule's capacity in the cell, and a very large capacity needs a longer cell.
+    // A charge stores the rule's capacity in the cell, and a very large capacity needs a longer cell.
     insert::widen_for(shard, id, rule.recorded_capacity());
     let Some(cell) = shard.table.total_mut(id) else {
         return;
     };
-    let at = total::clock(cell, store_clock);
-    let urgency = total::update(cell, rule, |state| update(state, at));
+    let total_clock = total::clock(cell, store_clock);
+    let urgency = total::update(cell, rule, |state| update(state, total_clock));
     notify_evictor_and_replicas(shard, now, id.key, urgency.unwrap_or(Urgency::None));
 }
 
@@ -148,4 +94,58 @@ pub(super) fn notify_evictor_and_replicas(
 ) {
     shard.mark_dirty(now, key);
     shard.schedule_send(now, key, urgency);
+}
+
+/// Saves a cell when a key is charged again after a reset.
+///
+/// Say the key's counts had writer id 7 and version 50. The reset left a *tombstone*, a cell that rejects late copies
+/// of id 7 up to version 50. A total with id 7 and a higher version rejects the same copies. So this function removes
+/// the tombstone, and inserts such a total. `new` must have the tombstone's writer id.
+fn replace_tombstone<'a>(
+    shard: &'a mut Shard,
+    now: Nanos,
+    new: NewTotal,
+    tombstone: &Tombstone,
+) -> &'a mut [u64] {
+    shard.table.remove_writer(new.id, tombstone.writer);
+    // A replica may have seen versions above 50 that never reached this store. `VERSION_STEP` skips them: it is more
+    // writes than a store makes between two updates of its replicas.
+    let above_all_sent = tombstone.version.saturating_add(VERSION_STEP);
+    // Every new total starts above the table's *version floor*. A higher start does the other counters no harm.
+    shard.table.raise_version_floor(above_all_sent);
+    let cell = insert::empty_total(shard, now, new);
+    // Only this total now rejects the late copies, so it must stay even if it is refunded to zero.
+    total::keep_at_zero(cell);
+    cell
+}
+
+/// Finds a tombstone of the counter for [`replace_tombstone`].
+fn replaceable_tombstone(shard: &Shard, id: CounterId) -> Option<Tombstone> {
+    if shard.table.tombstone_count() == 0 {
+        return None;
+    }
+    // If two stores wrote under id 7 at once, they would overwrite each other's counts.
+    let earlier_owners_have_stopped = shard.slots.is_exclusive(id.key);
+    let decides_key_now = shard.slots.is_open(id.key);
+    if !(earlier_owners_have_stopped && decides_key_now) {
+        return None;
+    }
+    let mut chosen: Option<Tombstone> = None;
+    shard.table.visit_counter(id, |_, cell| {
+        // If there are several, taking the highest id makes the choice independent of the table's order.
+        if let Some(tombstone) = Tombstone::read(cell)
+            && is_reusable(&tombstone)
+            && chosen.is_none_or(|chosen| tombstone.writer > chosen.writer)
+        {
+            chosen = Some(tombstone);
+        }
+    });
+    chosen
+}
+
+/// Whether the tombstone is of the kind that a reset leaves, and its id can be written again. The id must come from a
+/// *holder* (a store that decided the key's checks, not a stand-in), and its version must leave room for more writes.
+fn is_reusable(tombstone: &Tombstone) -> bool {
+    tombstone.kind == TombstoneKind::Lasting
+        && is_holder_series(tombstone.writer, tombstone.version)
 }

@@ -1,15 +1,16 @@
 //! Chooses the length of a *cell*: a stored slice of words, with a header and a body that holds the algorithm's counts.
 //!
-//! Cells of each length need their own *arena* (allocator), and a hash table can address fewer than 64 arenas. Two
-//! rules keep the number of different lengths that small:
+//! Cells of each length need their own allocator, and a hash table can address fewer than 64 allocators. So there must
+//! be few different lengths. A body of up to 34 words keeps its length, and a longer one is padded to 38, 42, 46, ...
+//! words. Only two kinds of body are that long:
 //!
-//! - A body of more than 34 words is rounded up to 38, 42, 46, ... words. Only sliding windows with many slices, and
-//!   rings, are that long.
-//! - A *ring*, the circular buffer of a sliding log or a concurrency limit, grows only by doubling. It has 3, 6, 12,
-//!   ... entries, up to 10,000. So although a ring can be very long, it has one of only 13 sizes.
+//! - A sliding window has at most 61 words, so it needs only the 7 padded lengths up to 62.
+//! - A *ring* is the circular buffer of a sliding log or a concurrency limit. It grows by doubling, through 3, 6, 12,
+//!   ... entries up to 10,000, so it has only 13 sizes. It takes 3 words for each entry, plus 2. The long rings thus
+//!   have 38, 74, 146, ... words, and need no padding.
 //!
-//! Some cells store an *extra field*: a writer id or a clock offset, for replication. The field normally fits into the
-//! header. If it does not, the cell is *wide*. The field then takes one word before the body, and is rounded with it.
+//! Some cells store an *extra field* for replication. The field normally fits into the header. If it does not, the cell
+//! is *wide*, and the field counts as one more word of the body.
 
 use super::{CounterId, HEADER_WORDS, packed};
 use crate::{
@@ -17,12 +18,11 @@ use crate::{
     rule::{Algorithm, MAX_LOG_LIMIT, Rule},
 };
 
-/// The longest body that is not rounded.
+/// The longest body that is never padded. A longer body is this plus a multiple of [`LENGTH_STEP`].
 const MAX_EXACT_BODY: usize = 34;
 const LENGTH_STEP: usize = 4;
-/// A rounded body is this much shorter than a multiple of [`LENGTH_STEP`], so that rings need no padding. A ring takes
-/// 3 words for each entry, plus 2. Rings of 12, 24 and 48 entries therefore take 38, 74 and 146 words.
-const STEP_OFFSET: usize = 2;
+/// A long ring needs no padding by itself. The extra field starts another step, and padding fills the rest of it.
+const WIDE_RING_PADDING: usize = LENGTH_STEP - 1;
 
 const MIN_RING_ENTRIES: usize = 3;
 const MAX_RING_ENTRIES: usize = 10_000;
@@ -41,15 +41,15 @@ pub(super) const fn for_body(body_len: usize) -> usize {
     if body_len <= MAX_EXACT_BODY {
         return body_len.saturating_add(HEADER_WORDS);
     }
-    let rounded = body_len
-        .saturating_add(STEP_OFFSET)
-        .next_multiple_of(LENGTH_STEP)
-        .saturating_sub(STEP_OFFSET);
-    rounded.saturating_add(HEADER_WORDS)
+    let excess = body_len.saturating_sub(MAX_EXACT_BODY);
+    let padded_excess = excess.next_multiple_of(LENGTH_STEP);
+    padded_excess.saturating_add(HEADER_WORDS + MAX_EXACT_BODY)
 }
 
-/// The length of a cell that has an extra field. The header has room for the field if the rule's window and capacity
-/// can be packed into one word. Otherwise the cell is wide.
+/// The length of a cell that has an extra field.
+///
+/// The header has one word for the rule's window and one for its capacity. If both values can be packed into the first
+/// word, the extra field takes the second. Otherwise the cell is wide.
 pub(in crate::store) const fn with_extra_field(
     id: CounterId,
     recorded_capacity: u64,
@@ -61,23 +61,19 @@ pub(in crate::store) const fn with_extra_field(
     }
 }
 
-/// The length of a wide cell without the padding behind its ring. The result includes the header and the extra field.
+/// Where the body of a wide cell ends. The cell must not hold a sliding window, so a long body is a ring.
 ///
-/// A ring of 38 words and the extra field take 39 words, which are rounded up to 42. Every longer ring gets the same 3
-/// words of padding. A ring that used them would double to a size that needs a further arena.
-///
-/// A short cell has no padding, so its length is returned unchanged. Do not pass the cell of a sliding window, which
-/// can be long without being a ring.
+/// A ring of 12 entries and the extra field take 39 words, which are padded to 42. The ring would use the 3 spare words
+/// as a 13th entry. It would then double to 26, 52, ... entries, and each of those sizes would need another allocator.
 #[inline]
 pub(super) const fn without_wide_ring_padding(cell_len: usize) -> usize {
     if cell_len > for_body(MAX_EXACT_BODY) {
-        cell_len.saturating_sub(LENGTH_STEP - 1)
+        cell_len.saturating_sub(WIDE_RING_PADDING)
     } else {
         cell_len
     }
 }
 
-/// Whether the rule's counter is a ring.
 #[inline]
 pub(in crate::store) fn uses_ring(rule: &Rule) -> bool {
     matches!(

@@ -1,4 +1,4 @@
-//! Packs a rule's window and capacity into one word of a *cell* (a stored record). Its header then has room
+//! Packs a rule's window and capacity into one word of a *cell* (a stored record). The cell's header then has room
 //! for another field: the offset of another node's clock, or the id of a series.
 //!
 //! | Bits | Content |
@@ -18,8 +18,8 @@ const SECONDS_FLAG: u64 = 1 << 25;
 const MAX_WINDOW: u64 = SECONDS_FLAG - 1;
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
-/// `window` is nanoseconds or a code. Packs a capacity of up to 137 billion with a code, a length under 33 ms, or whole
-/// seconds up to 388 days. Returns `None` for anything else.
+/// Returns `None` if either value does not fit. The capacity fits up to 137 billion. The window fits if it is a code,
+/// is under 33 ms, or is whole seconds up to 388 days. It is passed as nanoseconds or as a code.
 pub(super) const fn pack(window: u64, capacity: u64) -> Option<u64> {
     let seconds = window / NANOS_PER_SECOND;
     let window_bits = if window <= MAX_WINDOW {

@@ -1,24 +1,27 @@
 //! Reads and writes a *total*: the stored counter on which checks are decided.
 //!
-//! If this store has charged 4 units and has received 5 from store B, the total holds 9. This store sends its own 4 to
-//! its replicas, labelled with a *writer id* and a version.
+//! If this store has charged 4 units and has received 5 from store B, the total holds 9. B's 5 are also stored apart,
+//! so the store can subtract them. It sends the remaining 4 to its replicas, under a *writer id* and a version.
 //!
-//! A total is a *cell*: a slice of words, with a header and then the algorithm's counts. The parent module has the full
-//! layout. This file uses these parts of the header:
+//! A total is a *cell*: a slice of words, with a header and then the algorithm's counts. The central function is
+//! [`write()`], which lets an algorithm change the counts and then updates the header. The rest are accessors.
 //!
-//! | Word | Field | Meaning |
-//! | --- | --- | --- |
-//! | `META` | version, flags | Each local write raises the version. A replica keeps the highest that it has seen. |
-//! | `WINDOW` | window | The window of the counter's rule |
-//! | `RECORDED_CAPACITY` | capacity | That of the rule that last charged, for code that has no rule at hand |
-//! | `TIME` | last charge | When the counter was last charged |
-//! | `ROLE_WORD` | unsent units | The units written since the counter was last sent. Many make sending urgent. |
-//! | `ROLE_WORD` | clock lead | How far the total's clock runs ahead of the store's. See [`clock_lead()`]. |
+//! | Header word | Holds |
+//! | --- | --- |
+//! | `META` | Flags, and the version. Each local write raises the version, and replicas keep the highest. |
+//! | `WINDOW`, `RECORDED_CAPACITY` | Those of the rule that last charged, for code that has no rule at hand |
+//! | `TIME` | When the counter was last charged |
+//! | `ROLE_WORD`, lower half | The *unsent units*, written since the counter was last sent. Many make sending urgent. |
+//! | `ROLE_WORD`, upper half | How far the total's clock runs ahead of the store's. See [`clock_lead()`]. |
 //!
-//! Most totals are sent under the store's current writer id. Any other id is an *explicit writer*, and is stored in the
-//! cell's *extra field*. To make room for that field, the cell is normally *packed*: the capacity moves into the
-//! `WINDOW` word, and the field takes its place. If the capacity and the window do not fit into one word, the cell is
-//! *wide* instead: the field is an additional word after the header.
+//! Most totals are sent under the store's usual writer id. A total with any other id, an *explicit writer*, must store
+//! that id as an *extra field*. It is then packed if the window and the capacity fit into one word, and otherwise wide:
+//!
+//! | Layout | `WINDOW` | `RECORDED_CAPACITY` | After the header |
+//! | --- | --- | --- | --- |
+//! | *Plain* | window | capacity | counts |
+//! | *Packed* | window, capacity | writer id | counts |
+//! | *Wide* | window | capacity | writer id, counts |
 
 use super::{
     ClockLead, CounterId, EXPLICIT_WRITER_FLAG, FULL_SLICE_FLAG, HEADER_WORDS, Header,
@@ -35,7 +38,6 @@ use crate::{
 
 const VERSION_INCREMENT: u64 = 1 << VERSION_SHIFT;
 
-// The lower half of `ROLE_WORD` holds the unsent units, and the upper half the clock lead.
 const UNSENT_MASK: u64 = outbox::MAX_UNSENT;
 const CLOCK_LEAD_SHIFT: u32 = UNSENT_MASK.count_ones();
 
@@ -48,7 +50,7 @@ pub(in crate::store) struct NewTotal {
     pub(in crate::store) updated_at: Nanos,
     /// The number of words that the algorithm needs.
     pub(in crate::store) body_len: usize,
-    /// `None` for the store's current writer id.
+    /// `None` for the store's usual writer id.
     pub(in crate::store) explicit_writer: Option<u64>,
 }
 
@@ -80,8 +82,6 @@ impl NewTotal {
     }
 }
 
-// The counts.
-
 /// The counter in the form that the algorithms read.
 #[inline]
 pub(in crate::store) fn read(total: &[u64]) -> Option<CounterRef<'_>> {
@@ -102,26 +102,23 @@ pub(in crate::store) enum Written {
     Nothing,
 }
 
-impl Written {
-    /// A charge so large that it is sent at once under any limit. Like every charge, it records the rule's capacity.
-    pub(in crate::store) const URGENT: Self = Self::Charge(u64::MAX);
-}
-
-/// Runs a local check or adjustment. If `update` wrote, this raises the version and adds to the unsent units (at least
-/// one). Returns the result of `update` and how soon the counter must be sent, or `None` if the cell is malformed.
+/// Runs a local check or adjustment. If `change` wrote, this raises the version and adds to the unsent units (at least
+/// one). Returns the result of `change` and how soon the counter must be sent, or `None` if the cell is malformed.
 ///
 /// If the rule's capacity [`needs_wide_cell`], the caller must first replace a packed total with its [`widened`] copy.
 #[inline]
 pub(in crate::store) fn write<T>(
     total: &mut [u64],
     rule: &Rule,
-    update: impl FnOnce(CounterMut<'_>) -> (T, Written),
+    change: impl FnOnce(CounterMut<'_>) -> (T, Written),
 ) -> Option<(T, Urgency)> {
-    // This spares the accessors below their bounds checks.
-    total.first_chunk::<HEADER_WORDS>()?;
+    // After this test, the compiler can omit the bounds checks for the header's words.
+    if total.len() < HEADER_WORDS {
+        return None;
+    }
     let mut capacity = recorded_capacity(total);
     let mut updated_at = Nanos::new(word(total, TIME));
-    let (result, written) = update(CounterMut {
+    let (result, written) = change(CounterMut {
         recorded_capacity: capacity,
         updated_at: &mut updated_at,
         words: total.get_mut(body_range(total))?,
@@ -168,10 +165,10 @@ pub(in crate::store) fn update(
 /// Applies another store's change. This store's own counts stay the same, and so does the version.
 pub(in crate::store) fn write_unversioned<T>(
     total: &mut [u64],
-    update: impl FnOnce(CounterMut<'_>) -> T,
+    change: impl FnOnce(CounterMut<'_>) -> T,
 ) -> T {
     let mut updated_at = Nanos::new(word(total, TIME));
-    let result = update(CounterMut {
+    let result = change(CounterMut {
         recorded_capacity: recorded_capacity(total),
         updated_at: &mut updated_at,
         words: body_mut(total),
@@ -230,7 +227,7 @@ pub(in crate::store) fn widened(total: &[u64]) -> Option<Vec<u64>> {
 
 // Replication state.
 
-/// The writer id of the total, unless that is the store's current id. A total has another id if it took over the id of
+/// The writer id of the total, unless that is the store's usual id. A total has another id if it took over the id of
 /// the key's previous owner, or if this store charges the key in place of an unreachable owner.
 pub(in crate::store) fn explicit_writer(total: &[u64]) -> Option<u64> {
     has_flag(total, EXPLICIT_WRITER_FLAG).then(|| extra_field(total))
@@ -281,17 +278,20 @@ pub(in crate::store) fn clock(total: &[u64], store_clock: ClockReading) -> Clock
     store_clock.ahead_by(clock_lead(total))
 }
 
-/// Whether other stores may hold counts that affect this total. The total must then stay stored even if it is zero,
-/// until those counts have expired. The flag is set in two cases:
+/// Whether counts from other stores were added to this total.
 ///
-/// - Another store's counts were added to the total. Its zero may be B's charge of 5 and this store's refund of 5.
-///   Without the total, the refund would be lost and B's charge would count again.
-/// - The total replaced the record of a reset. Its version is now what rejects late copies of the deleted counts.
+/// The evictor keeps such a total even at zero, until its charges have expired. The zero may be B's charge of 5 and
+/// this store's refund of 5. Without the total, the refund would be lost and B's charge would count again.
 pub(in crate::store) fn includes_foreign(total: &[u64]) -> bool {
     has_flag(total, INCLUDES_FOREIGN_FLAG)
 }
 
 pub(in crate::store) fn set_includes_foreign(total: &mut [u64]) {
+    set_flag(total, INCLUDES_FOREIGN_FLAG);
+}
+
+/// Gives any total the same protection at zero. `META` has no spare bit, so this shares the flag above.
+pub(in crate::store) fn keep_at_zero(total: &mut [u64]) {
     set_flag(total, INCLUDES_FOREIGN_FLAG);
 }
 

@@ -2,14 +2,14 @@
 //!
 //! Say this store has charged a counter 4 units, and store B has charged it 5. There are three kinds of cell:
 //!
-//! | Cell | Holds | Its times are on |
-//! | --- | --- | --- |
-//! | The *total* | The sum of 9, on which checks are decided | This store's clock, possibly shifted |
-//! | A *foreign series* | A copy of B's 5 | The clock of B, its *writer* |
-//! | A *tombstone* | A record that B's series is deleted, which rejects late copies of it | This store's clock |
+//! - The *total* holds the sum of 9, on which checks are decided.
+//! - A *foreign series* holds a copy of B's 5. B is its *writer*.
+//! - A *tombstone* records that B's series is deleted, and rejects late copies of it.
 //!
-//! A cell records the rule that last charged it, and is judged under that rule. A total or a foreign series can also
-//! hold a ban instead of counts. Such a cell has no rule.
+//! A cell records the rule that last charged it, and is judged under that rule. A cell without a rule holds a ban.
+//!
+//! The parameter `local` is the current time on this store's clock. A total or a foreign series may keep its times on
+//! another clock. Its usage is then computed on that clock, but the times in the resulting class are local.
 
 use crate::{
     algorithm::admission::Usage as _,
@@ -51,14 +51,15 @@ pub(in crate::store) enum EvictionClass {
 
 impl EvictionClass {
     /// The class of any cell, or `None` if it cannot be evicted on its own.
-    pub(in crate::store) fn of(table: &Table, cell: &[u64], at: ClockReading) -> Option<Self> {
+    pub(in crate::store) fn of(table: &Table, cell: &[u64], local: ClockReading) -> Option<Self> {
         match cell::role(cell) {
-            Role::Total => Some(Self::of_total(cell, at)),
-            Role::Tombstone => Some(Self::of_tombstone(cell, at.now)),
+            Role::Total => Some(Self::of_total(cell, local)),
+            Role::Tombstone => Some(Self::of_tombstone(cell, local.now)),
             Role::Foreign => {
-                let class = Self::of_foreign(cell, at);
+                let class = Self::of_foreign(cell, local);
                 let id = CounterId::of_cell(cell)?;
-                // A total includes the counts of its foreign series, so they are evicted together.
+                // A total includes the counts of its foreign series, so they are evicted together. An empty series adds
+                // nothing to the total any more, so it may go alone.
                 let goes_with_total = class != Self::Empty && table.total(id).is_some();
                 (!goes_with_total).then_some(class)
             }
@@ -70,42 +71,42 @@ impl EvictionClass {
             return Self::Empty;
         };
         match tombstone.kind {
-            // A reset leaves a lasting tombstone. Its expiry is so late that the deleted counts have expired by then.
+            // A reset deleted the series. The tombstone expires after the deleted counts, so it is then of no use.
             TombstoneKind::Lasting if tombstone.expiry <= now => Self::Empty,
             TombstoneKind::Lasting => Self::Tombstone,
-            // A brief tombstone is left when this store moves B's 5 units into its own counts, and then sends 9 instead
-            // of 4. A replica that received the 9 without the tombstone would keep B's 5 too, and count 14.
+            // To save memory, this store took B's 5 units into its own counts, and now sends 9 instead of 4. A replica
+            // that received the 9 without the tombstone would keep B's 5 too, and count 14.
             TombstoneKind::Brief if cell::is_unsent(cell) => Self::AtLimit {
                 recovers_after: tombstone.expiry.saturating_sub(now),
             },
-            // A brief tombstone expires after only 30 s, when a node that is down may still return with B's series.
-            // So expiry does not make it empty. A background task drops it once no node is missing.
+            // This kind expires after 30 s, long before B's counts would. A node that is down could still bring them
+            // back. Only a background task knows whether a node is down, so that task removes the expired tombstone.
             TombstoneKind::Brief => Self::Tombstone,
         }
     }
 
     /// Whether [`of`](Self::of) gives `Empty`. This is faster for a foreign series, where only the expiry matters.
-    pub(in crate::store) fn is_empty(table: &Table, cell: &[u64], at: ClockReading) -> bool {
+    pub(in crate::store) fn is_empty(table: &Table, cell: &[u64], local: ClockReading) -> bool {
         if let Some(series) = foreign::read(cell)
             && let Some(rule) = cell::rule_of(cell)
         {
-            return merge::expires_at(&rule, at, series) <= at.now;
+            return merge::expires_at(&rule, local, series) <= local.now;
         }
-        Self::of(table, cell, at) == Some(Self::Empty)
+        Self::of(table, cell, local) == Some(Self::Empty)
     }
 
-    pub(in crate::store) fn of_total(cell: &[u64], at: ClockReading) -> Self {
+    pub(in crate::store) fn of_total(cell: &[u64], local: ClockReading) -> Self {
         let Some(state) = total::read(cell) else {
             return Self::Empty;
         };
         let Some(rule) = cell::rule_of(cell) else {
-            return Self::of_ban(state.words, at.now);
+            return Self::of_ban(state.words, local.now);
         };
-        // A total that took over another store's sliding window keeps that window's slice boundaries. It does so by
-        // running its clock ahead of this store's, by its *clock lead*. For all other totals the lead is zero.
-        let total_at = total::clock(cell, at);
-        let usage = CounterUsage::at(&rule, state, total_at);
-        if usage.used() == 0 && !may_hide_a_refund(cell, &rule, state, total_at) {
+        // A total that holds a sliding window from another store runs its clock ahead, by its *clock lead*. That keeps
+        // the boundaries of the window's slices. For all other totals the lead is zero.
+        let total_clock = total::clock(cell, local);
+        let usage = CounterUsage::at(&rule, state, total_clock);
+        if usage.used() == 0 && !may_hide_a_refund(cell, &rule, state, total_clock) {
             return Self::Empty;
         }
         let clock_lead = Nanos::new(total::clock_lead(cell));
@@ -113,21 +114,20 @@ impl EvictionClass {
         Self::of_usage(&usage, rule.capacity(), local_updated_at)
     }
 
-    /// The class of a foreign series, ignoring the other series of its counter.
-    pub(in crate::store) fn of_foreign(cell: &[u64], at: ClockReading) -> Self {
+    /// The class of a foreign series, ignoring the counter's other series. Counts are `Empty` only once expired.
+    pub(in crate::store) fn of_foreign(cell: &[u64], local: ClockReading) -> Self {
         let Some(series) = foreign::read(cell) else {
             return Self::Empty;
         };
-        let writer_now = to_writer_clock(series, at.now);
+        let writer_now = to_writer_clock(series, local.now);
         let Some(rule) = cell::rule_of(cell) else {
             return Self::of_ban(series.words, writer_now);
         };
-        if merge::expires_at(&rule, at, series) <= at.now {
+        if merge::expires_at(&rule, local, series) <= local.now {
             return Self::Empty;
         }
         let local_updated_at = to_local_clock(series, series.updated_at);
-        // If B refunds a charge that C made, B's series has a negative count. Its usage means nothing without C's
-        // series. It ranks as unused, but not as empty, so that it stays until memory is full.
+        // If B refunds a charge that C made, B's series has a negative count. That is no usage, so it ranks lowest.
         if has_negative_count(&rule, series) {
             return Self::BelowLimit {
                 used: 0,
@@ -135,10 +135,10 @@ impl EvictionClass {
                 updated_at: local_updated_at,
             };
         }
-        // Most algorithms store times on the writer's clock, so they need the writer's `now`. A fixed window stores
-        // Unix times instead. It needs the local `now`, because `at` can convert only local times to Unix time.
         let (updated_at, now) = match &rule.algorithm {
-            Algorithm::FixedWindow(_) => (local_updated_at, at.now),
+            // A fixed window is aligned to Unix time, which can be derived only from local times.
+            Algorithm::FixedWindow(_) => (local_updated_at, local.now),
+            // The other algorithms store times on the writer's clock.
             Algorithm::SlidingWindow(_)
             | Algorithm::SlidingLog(_)
             | Algorithm::TokenBucket(_)
@@ -146,12 +146,11 @@ impl EvictionClass {
             | Algorithm::Concurrency(_) => (series.updated_at, writer_now),
         };
         let state = CounterRef {
-            // This is the number as the cell stores it. For a bucket, it can exceed the rule's `capacity`.
             recorded_capacity: rule.recorded_capacity(),
             updated_at,
             words: series.words,
         };
-        let usage = CounterUsage::at(&rule, state, ClockReading { now, ..at });
+        let usage = CounterUsage::at(&rule, state, ClockReading { now, ..local });
         Self::of_usage(&usage, rule.capacity(), local_updated_at)
     }
 
@@ -197,11 +196,11 @@ fn may_hide_a_refund(
     cell: &[u64],
     rule: &Rule,
     state: CounterRef<'_>,
-    total_at: ClockReading,
+    total_clock: ClockReading,
 ) -> bool {
     let counts = SeriesRef::from_total(state.updated_at, state.words);
     (total::includes_foreign(cell) || cell::is_unsent(cell))
-        && total_at.now < merge::expires_at(rule, total_at, counts)
+        && total_clock.now < merge::expires_at(rule, total_clock, counts)
 }
 
 /// Converts a local time to the clock of the store that wrote a series. The offset may be negative, so this wraps.
@@ -213,8 +212,7 @@ const fn to_local_clock(series: SeriesRef<'_>, writer_time: Nanos) -> Nanos {
     Nanos::new(writer_time.as_nanos().wrapping_add(series.clock_offset))
 }
 
-/// Whether a window's series has refunded another writer's charge, which leaves a count below zero. False for logs and
-/// buckets, whose words are not plain counts.
+/// Whether a series has a count below zero. Only the words of a window are plain counts that can be tested.
 fn has_negative_count(rule: &Rule, series: SeriesRef<'_>) -> bool {
     let counts: &[u64] = match &rule.algorithm {
         Algorithm::SlidingWindow(_) => series.words,

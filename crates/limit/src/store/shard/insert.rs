@@ -85,8 +85,8 @@ pub(in crate::store) fn immutable_series(
 
 /// Moves a total's *ring* (the entries of a sliding log or a concurrency limit) to a cell with a longer body.
 ///
-/// Growth is optional, so it is not worth evicting a counter at its limit. If there is no other way to make room, the
-/// ring keeps its size. The next charge then merges the two oldest entries.
+/// Growth is optional, so it is not worth evicting a counter at its rate limit. If there is no other way to make room,
+/// the ring keeps its size. The next charge then merges the two oldest entries.
 pub(in crate::store) fn grow_ring(shard: &mut Shard, now: Nanos, id: CounterId, body_len: usize) {
     let Some(old_total) = shard.table.total(id) else {
         return;

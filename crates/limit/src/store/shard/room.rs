@@ -7,7 +7,7 @@
 //! Once the headroom is in use, the store calls [`reclaim`] on its shards in rotation before a write. If a new cell
 //! still does not fit, the writing shard evicts its own cells, as far as the cell's [`Priority`] allows:
 //!
-//! | Priority | Examples | Function | Evicts counters at their limit |
+//! | Priority | Examples | Function | Evicts counters at their rate limit |
 //! | --- | --- | --- | --- |
 //! | `Required` | A new counter, received counts | [`make`] | If there are no others |
 //! | `Optional` | The record of a reset, a longer sliding log | [`make_for_optional`] | Never |
