@@ -51,7 +51,7 @@ pub struct LimitDecision {
     pub key: KeyHash,
     /// The rule that was applied.
     pub rule: Rule,
-    /// The units that remain charged; [`Cost::ZERO`] if the check was refused.
+    /// The units that the check has added to the counter; [`Cost::ZERO`] if the check was refused.
     pub charged: Cost,
     /// The verdict.
     pub verdict: Verdict,
@@ -141,14 +141,14 @@ impl Decision {
         self.longest_refusal().or_else(|| self.tightest_limit())
     }
 
-    /// Of equal limits, the first wins.
+    /// The refusing limit with the longest wait; the first of them if several are equal.
     fn longest_refusal(&self) -> Option<&LimitDecision> {
         let refusing = self.limits.iter().filter(|limit| limit.refuses());
         // `None`, which means never, sorts first. The waits follow in descending order.
         refusing.min_by_key(|limit| limit.verdict.retry_after.map(Reverse))
     }
 
-    /// Of equal limits, the first wins.
+    /// The enforced limit with the fewest units left. The later reset breaks a tie, and then the earlier position.
     fn tightest_limit(&self) -> Option<&LimitDecision> {
         self.enforced()
             .min_by_key(|limit| (limit.verdict.remaining, Reverse(limit.verdict.reset_after)))

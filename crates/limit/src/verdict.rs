@@ -87,7 +87,7 @@ pub struct Verdict {
     pub delay: Nanos,
     /// The charge's position, which [`Store::adjust`](crate::Store::adjust) needs for a refund: a sliding
     /// window's slice, a fixed window's start, a log entry's instant, a bucket's cumulative charges or a
-    /// permit's number. If nothing was charged, it can only mark that the client will report the cost later.
+    /// permit's number. If nothing was charged, `u64::MAX` here means that the client will report the cost later.
     pub charged_slice: u64,
 }
 
@@ -101,12 +101,12 @@ impl Verdict {
         matches!(self.outcome, Outcome::Allow)
     }
 
-    /// Only for a verdict that has charged nothing.
+    /// Records that the client will report the cost later. The verdict must have charged nothing.
     pub(crate) const fn mark_cost_pending(&mut self) {
         self.charged_slice = Self::COST_PENDING;
     }
 
-    /// Meaningful only for a verdict that has charged nothing.
+    /// Whether the client will report the cost later. Meaningful only if the verdict has charged nothing.
     pub(crate) const fn is_cost_pending(&self) -> bool {
         self.charged_slice == Self::COST_PENDING
     }

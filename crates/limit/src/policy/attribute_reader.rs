@@ -3,16 +3,14 @@
 //! A limit on the host `example.org` must also catch `Example.org:8080`. A value becomes canonical in two steps:
 //!
 //! 1. It is *normalised*: `Example.org:8080` becomes `example.org`. Attributes that are extracted from an HTTP request
-//!    have been through this step already. Attributes that a caller passes to the check API go through it only if the
-//!    policy sets `normalize_checks`.
+//!    arrive normalised. Those that a caller passes to the check API are normalised here, if the policy sets
+//!    `normalize_checks`.
 //! 2. It is *folded* by the policy's optional settings, such as `ignore_case` and `trim`.
 //!
-//! A check's value is compared with values that an operator wrote, in the policy file or in an *override* (a change
-//! made at run time). This file normalises those values too.
+//! The values in the policy file go through the same steps, so that they can be compared with those of a check.
 //!
-//! Paths need more care. Some servers read `/a%2Fb` as one segment, and others as `/a/b`. Such a path is *ambiguous*,
-//! and the second reading is its *alternative*. Conditions on a path look at both readings. A counter's key can hold
-//! only one reading, which [`AttributeReader::value_for_key`] chooses.
+//! One canonical form is not enough for some paths. `/a%2Fb` is one segment to some servers, and `/a/b` to others. The
+//! first reading is the canonical value, and the second is called the path's *alternative*.
 
 use std::borrow::Cow;
 
@@ -29,7 +27,7 @@ pub(super) struct AttributeReader {
     pub(super) kind: ValueKind,
     /// `None` if the attribute has no normal form.
     normal_form: Option<NormalForm>,
-    /// Whether step 1 applies to a check's values. It always applies to values in the policy file.
+    /// Whether a check's values are normalised here. Values in the policy file always are.
     normalizes_checks: bool,
     /// In the order in which they apply.
     folds: Vec<Fold>,
@@ -79,14 +77,14 @@ impl AttributeReader {
     #[inline]
     pub(super) fn canonicalize<'a>(&self, value: &'a str) -> Cow<'a, str> {
         let normalized = match self.normal_form {
-            Some(form) if self.normalizes_checks => form.normalize_check_value(value),
+            Some(form) if self.normalizes_checks => form.normalize(value, Source::Check),
             Some(_) | None => Cow::Borrowed(value),
         };
         self.apply_folds(normalized)
     }
 
     #[inline]
-    fn apply_folds<'a>(&self, mut value: Cow<'a, str>) -> Cow<'a, str> {
+    pub(super) fn apply_folds<'a>(&self, mut value: Cow<'a, str>) -> Cow<'a, str> {
         for fold in &self.folds {
             value = map_cow(value, |text| fold.apply(text));
         }
@@ -96,7 +94,7 @@ impl AttributeReader {
     /// The forms in which a value from the policy file matches. The value may have `*` wildcards.
     pub(super) fn spellings(&self, written: &str) -> Spellings {
         let mut normalized = match self.normal_form {
-            Some(form) => form.normalize_policy_value(written),
+            Some(form) => form.normalize(written, Source::PolicyFile),
             None => Cow::Borrowed(written),
         };
         // Decoding `%2A` would turn a literal star into a wildcard.
@@ -109,8 +107,7 @@ impl AttributeReader {
         }
     }
 
-    /// The alternative of an ambiguous path, in canonical form. `None` for any other path or attribute, and for a
-    /// path that was never normalised.
+    /// The alternative of the check's path, in canonical form. `None` if there is none, or if this is not a path.
     pub(super) fn alternative_path<'a>(
         &self,
         attributes: &'a Attributes<'_>,
@@ -122,6 +119,7 @@ impl AttributeReader {
         if let Some(extracted) = attributes.value(AMBIGUOUS_PATH) {
             return Some(self.canonicalize(extracted));
         }
+        // Without `normalize_checks`, a caller's path is taken as given, and gets no second reading.
         if !self.normalizes_checks {
             return None;
         }
@@ -131,7 +129,7 @@ impl AttributeReader {
         Some(self.canonicalize(&alternative).into_owned().into())
     }
 
-    /// Whether the attribute is a path that a server may read differently than this reader does.
+    /// Whether a server may serve another path than the canonical value. Such a path must not earn an exemption.
     pub(super) fn is_ambiguous_path(&self, attributes: &Attributes<'_>) -> bool {
         if self.kind != ValueKind::Path {
             return false;
@@ -139,43 +137,40 @@ impl AttributeReader {
         let Some(given) = attributes.value(&self.name) else {
             return false;
         };
-        if self.alternative_path(attributes).is_some() {
-            return true;
-        }
-        // Without step 1, `/public/../admin` is compared as written, although a server would serve `/admin`.
-        !self.normalizes_checks && path::may_escape_directory(given)
+        // Besides a path with an alternative, there is one that nobody has normalised. `/public/../admin` is then
+        // compared as written, although a server would serve `/admin`.
+        self.alternative_path(attributes).is_some()
+            || (!self.normalizes_checks && path::may_escape_directory(given))
     }
 
-    /// The value that selects the check's counter. The caller must still [canonicalize](Self::canonicalize) it.
+    /// The value that selects the check's counter, *before* it is [made canonical](Self::canonicalize).
     ///
     /// This is the check's own value, with one exception. Some servers serve `/b` for `/x%2F..%2Fb`, whatever `x` is.
     /// A client could get a fresh counter for every `x`, so such a path is counted as `/b`.
     #[inline]
-    pub(super) fn value_for_key<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
+    pub(super) fn raw_value_for_key<'a>(
+        &self,
+        attributes: &'a Attributes<'_>,
+    ) -> Option<Cow<'a, str>> {
         let value = attributes.value(&self.name)?;
-        if self.kind == ValueKind::Path
-            && self.alternative_path(attributes).is_some()
-            && let Some(resolved) = resolve_hidden_segments(value)
-        {
+        let has_two_readings =
+            self.kind == ValueKind::Path && self.alternative_path(attributes).is_some();
+        // Not every such path has a part that the client can vary. `/a%2Fb` has none, and keeps its own counter.
+        if has_two_readings && let Some(resolved) = path::without_ignored_parts(value) {
             return Some(resolved.into());
         }
         Some(value.into())
     }
 }
 
-/// The path that the most lenient server would serve: it decodes slashes and backslashes, drops `;` parameters and
-/// resolves `..`. For example, `/x%2F..%2Fb` becomes `/b`.
-///
-/// `None` if that server would only decode slashes. `/a%2Fb` has no part that a client can vary freely, so it keeps a
-/// counter of its own.
-fn resolve_hidden_segments(url: &str) -> Option<String> {
-    let normalized = path::normalize_url_path(url);
-    let resolved = path::resolve_leniently(&normalized);
-    let only_slashes_decoded = normalized.replace("%2F", "/");
-    (resolved != only_slashes_decoded).then_some(resolved)
+/// Where a value comes from.
+#[derive(Clone, Copy)]
+enum Source {
+    Check,
+    PolicyFile,
 }
 
-/// Step 1: the ways in which attributes are normalised.
+/// The ways in which attributes are normalised.
 #[derive(Clone, Copy, Debug)]
 enum NormalForm {
     Path,
@@ -201,32 +196,28 @@ impl NormalForm {
         }
     }
 
-    /// Normalises a value that a caller passed in a check. A path loses its query, and a host loses its port.
-    fn normalize_check_value(self, value: &str) -> Cow<'_, str> {
-        match self {
-            Self::Path => path::normalize_url_path(value),
-            Self::Host => headers::host(value),
-            Self::Method => headers::method(value),
-            Self::Authorization => headers::authorization(value),
-            // The value has been decoded already, and decoding it twice would change it.
-            Self::PercentDecoded => value.into(),
-        }
-    }
-
-    /// Normalises a value from the policy file. Here a path keeps its query, and a host keeps its port. Otherwise a
-    /// condition on `/search?q=1` would silently match every request for `/search`.
-    fn normalize_policy_value(self, value: &str) -> Cow<'_, str> {
-        match self {
-            Self::Path => path::normalize(value),
-            Self::Host => ascii_lowercase(value.trim_end_matches('.')),
-            Self::Method => headers::method(value),
-            Self::Authorization => headers::authorization(value),
-            Self::PercentDecoded => percent_decode_str(value).decode_utf8_lossy(),
+    #[inline]
+    fn normalize(self, value: &str, source: Source) -> Cow<'_, str> {
+        match (self, source) {
+            (Self::Method, _) => headers::method(value),
+            (Self::Authorization, _) => headers::authorization(value),
+            // A check's path loses its query, and its host loses the port.
+            (Self::Path, Source::Check) => path::normalize_url_path(value),
+            (Self::Host, Source::Check) => headers::host(value),
+            // The policy file's values keep them. A condition on `/search?q=1` thus does not match a normalised check.
+            // That is safer than letting it match every request for `/search`.
+            (Self::Path, Source::PolicyFile) => path::normalize(value),
+            (Self::Host, Source::PolicyFile) => ascii_lowercase(value.trim_end_matches('.')),
+            // Whoever took a check's value out of its request has decoded it. Decoding it again would change it.
+            (Self::PercentDecoded, Source::Check) => value.into(),
+            (Self::PercentDecoded, Source::PolicyFile) => {
+                percent_decode_str(value).decode_utf8_lossy()
+            }
         }
     }
 }
 
-/// Step 2: a setting by which a policy ignores a difference between values.
+/// A setting by which a policy ignores a difference between values.
 #[derive(Clone, Copy, Debug)]
 enum Fold {
     Trim,
@@ -261,37 +252,5 @@ impl Fold {
             Self::DropTrailingSlash => path::without_trailing_slash(value),
             Self::Lowercase => value.to_lowercase().into(),
         }
-    }
-}
-
-/// Normalises a value from an override, so that it equals the attribute that is extracted from an HTTP request.
-///
-/// This differs from [`NormalForm::normalize_policy_value`] in three ways:
-///
-/// - A host loses its port, because an extracted host never has one. The operator is warned about that elsewhere.
-/// - Every header is trimmed.
-/// - A route parameter, such as `route.name` for the template `/users/{name}`, is encoded: `josé` becomes `jos%C3%A9`.
-pub(super) fn normalize_override_value(
-    name: &str,
-    written: &str,
-    rules: &AttributeRules,
-) -> String {
-    match name.split_once('.') {
-        // The path keeps its query. Otherwise the override would extend to other requests.
-        None if name == "path" && !rules.raw_path => path::normalize(written).into_owned(),
-        None if name == "host" => headers::host(written).into_owned(),
-        None if name == "method" => headers::method(written).into_owned(),
-        // A check's route parameter is cut out of its canonical path, so treat this value as a path of one segment.
-        Some(("route", _)) => {
-            let normalized = normalize_override_value("path", &format!("/{written}"), rules);
-            let folded = AttributeReader::new("path", rules).apply_folds(normalized.into());
-            folded.strip_prefix('/').unwrap_or(&folded).to_owned()
-        }
-        Some(("header", _)) if headers::is_authorization(name) => {
-            headers::authorization(written).into_owned()
-        }
-        Some(("header", _)) => written.trim().to_owned(),
-        Some(("query" | "cookie", _)) => percent_decode_str(written).decode_utf8_lossy().into(),
-        Some(_) | None => written.to_owned(),
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 
-use super::tiers::{ReservedShare, Tier, TierRules, Tiers};
+use super::tiers::{SetAsideShare, Tier, TierRules, Tiers};
 use crate::{
     calendar::Zone,
     policy::{
@@ -33,11 +33,7 @@ pub(super) fn compile_tiers(spec: &LimitSpec, options: &LimitOptions) -> Result<
     let compiler = TierCompiler {
         algorithm: &spec.algorithm,
         ban: spec.ban.as_ref().map(compile_ban).transpose()?,
-        reserved: spec
-            .set_aside
-            .as_ref()
-            .map(compile_reserved_share)
-            .transpose()?,
+        set_aside: spec.set_aside.as_ref().map(compile_set_aside).transpose()?,
         enforcement: if spec.shadow {
             Enforcement::Shadow
         } else {
@@ -72,18 +68,20 @@ pub(super) fn compile_tiers(spec: &LimitSpec, options: &LimitOptions) -> Result<
     }
 }
 
+pub(super) fn validate_attribute_name(field: &str, name: &str) -> Result<(), SpecError> {
+    if name.is_empty() {
+        let expected = "the name of an attribute";
+        return Err(SpecError::new(field, "is empty", expected));
+    }
+    Ok(())
+}
+
 pub(super) fn validate_tiers(
     field: &str,
     attribute: &str,
     values: &[(String, TierNumber)],
 ) -> Result<(), SpecError> {
-    if attribute.is_empty() {
-        return Err(SpecError::new(
-            &format!("{field}.by"),
-            "is empty",
-            "the name of an attribute",
-        ));
-    }
+    validate_attribute_name(&format!("{field}.by"), attribute)?;
     let field = format!("{field}.values");
     if values.len() > MAX_VALUES {
         return Err(SpecError::new(&field, "too many values", "at most 1024"));
@@ -101,9 +99,8 @@ pub(super) fn validate_tiers(
 
 /// The rule of the counter that bans a key for its refusals; `None` if the limit has no such ban.
 ///
-/// With `ban.after = 10`, the result is a sliding log of 10. Each refusal is recorded in it like a failure that a
-/// client reports, and filling it starts the ban. A ban belongs to the key and not to a rule, so the limit itself then
-/// refuses.
+/// With `ban.after = 10`, the result is a sliding log of 10, which counts the key's refusals. When the log is full, the
+/// key is banned, and the limit refuses all its checks.
 pub(super) fn compile_refusal_ban(
     tiers: &Tiers,
     options: &LimitOptions,
@@ -141,7 +138,8 @@ pub(super) fn compile_refusal_ban(
 struct TierCompiler<'a> {
     algorithm: &'a AlgorithmSpec,
     ban: Option<Ban>,
-    reserved: Option<ReservedShare>,
+    /// The share of the capacity that only listed callers may use.
+    set_aside: Option<SetAsideShare>,
     enforcement: Enforcement,
 }
 
@@ -156,14 +154,11 @@ impl TierCompiler<'_> {
     fn rules(&self, limit: u64, field: &str) -> Result<TierRules, SpecError> {
         let algorithm = compile_algorithm(self.algorithm, limit, field)?;
         let rule = Rule {
-            algorithm,
-            set_aside: 0,
             enforcement: self.enforcement,
             ban: self.ban,
-            // `Tiers::by_attribute` raises this to the largest capacity of all tiers.
-            ceiling: algorithm.capacity(),
+            ..Rule::new(algorithm)
         };
-        Ok(TierRules::new(rule, self.reserved))
+        Ok(TierRules::new(rule, self.set_aside))
     }
 }
 
@@ -436,7 +431,7 @@ fn compile_ban(spec: &BanSpec) -> Result<Ban, SpecError> {
     clippy::float_arithmetic,
     reason = "converts a share between 0 and 1 to millionths"
 )]
-pub(super) fn compile_reserved_share(spec: &SetAsideSpec) -> Result<ReservedShare, SpecError> {
+pub(super) fn compile_set_aside(spec: &SetAsideSpec) -> Result<SetAsideShare, SpecError> {
     if spec.attribute.is_empty() {
         return Err(SpecError::new(
             "set_aside.by",
@@ -459,9 +454,9 @@ pub(super) fn compile_reserved_share(spec: &SetAsideSpec) -> Result<ReservedShar
             "above 0 and at most 1",
         ));
     }
-    let millionths = (spec.share * ReservedShare::MILLION as f64).round() as u64;
-    Ok(ReservedShare {
-        millionths: millionths.clamp(1, ReservedShare::MILLION),
+    let millionths = (spec.share * SetAsideShare::MILLION as f64).round() as u64;
+    Ok(SetAsideShare {
+        millionths: millionths.clamp(1, SetAsideShare::MILLION),
     })
 }
 

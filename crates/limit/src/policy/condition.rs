@@ -38,7 +38,7 @@ impl Condition {
         for text in condition.exact.extract_if(.., |text| text.contains('*')) {
             patterns.push(Pattern::new(&text));
             match kind {
-                // `/v1/*` matches `/v1/`, which is read as `/v1`.
+                // `/v1/*` must match `/v1/`. That path loses its trailing slash, so add `/v1` as a pattern.
                 ValueKind::Path if rules.ignore_trailing_slash => {
                     patterns.extend(text.strip_suffix("/*").map(Pattern::new));
                 }
@@ -74,7 +74,7 @@ impl Condition {
         &self.reader.name
     }
 
-    /// That attribute, and `path` if there are templates.
+    /// The attributes that the condition reads: the named one, and `path` if there are route templates.
     pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {
         let path = self.routes().map(|routes| routes.path.name.as_str());
         std::iter::once(self.attribute()).chain(path)

@@ -392,7 +392,7 @@ impl Limit {
 
     /// The key in readable form: the names and values that [`key_of`](Self::key_of) hashes.
     pub fn counted_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
-        self.shared.key_builder.values(attributes)
+        self.shared.key_builder.canonical_values(attributes)
     }
 
     /// [`counted_key`](Self::counted_key) for reports: credentials are masked.
@@ -447,7 +447,7 @@ impl Limit {
         let rule = match self.rules.rule_for_check(tier, attributes) {
             Ok(rule) => rule,
             Err(invalid) => {
-                let error = invalid.in_limit(self.name()).into();
+                let error = invalid.to_error(self.name()).into();
                 return self.on_invalid_value(error, tier, attributes);
             }
         };

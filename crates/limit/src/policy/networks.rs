@@ -18,6 +18,7 @@ pub fn parse_network(text: &str) -> Option<IpNet> {
     };
     let address = parse_address(written)?;
     let mut length: u8 = length.parse().ok()?;
+    // `::ffff:10.0.0.0/104` has been parsed as IPv4, but its length still includes the 96 bits of the IPv6 prefix.
     if address.is_ipv4() && written.contains(':') {
         length = length.checked_sub(96)?;
     }
@@ -78,6 +79,7 @@ impl Ranges {
         let ranges: Vec<_> = networks.iter().map(range).collect();
         let base = ranges.first().map_or(0, |range| range.first);
         let span = ranges.last().map_or(0, |it| it.last.saturating_sub(base));
+        // Choose the width of a bucket so that there are about as many buckets as ranges.
         let shift = span
             .max(1)
             .ilog2()

@@ -126,8 +126,8 @@ impl Override {
         self.policy.as_deref().is_none_or(|it| it == policy)
     }
 
-    /// Its policy, or all policies for a block that names none. Policies with equal attribute rules treat a block
-    /// alike, so only the first of them is returned.
+    /// The policy that it names. For a block that names none, one policy for each distinct way of comparing attribute
+    /// values, as set by `ignore_case` and the like.
     fn distinct_policies<'p>(&self, policies: &'p Policies) -> Result<Vec<&'p Policy>, SpecError> {
         if let Some(name) = &self.policy {
             let policy = policies.policy(name).ok_or_else(|| {

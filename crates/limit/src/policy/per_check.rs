@@ -1,15 +1,18 @@
-//! Builds the rule of a limit that takes its number, its burst or the start of its calendar periods from each check.
+//! Lets each check state its own limit, token bucket burst or start of calendar periods.
 //!
 //! With `limit = { from = "quota", default = 60, max = 1000 }`, a check with the attribute `quota = 200` is decided
-//! against 200, and a check without it against 60. None of these values is part of the key, so usage is kept when they
-//! change.
+//! against 200, and a check without it against 60. Both checks use the same counter, so the usage is kept.
+//!
+//! [`PerCheckRule::compile`] validates these settings once. [`PerCheckRule::resolve`] then builds each check's rule.
 
 use super::{
     attribute_reader::AttributeReader,
+    ceiling,
     compile::{
-        compile_algorithm, compile_token_bucket, compile_zone, validate_tiers, validate_units,
+        compile_algorithm, compile_token_bucket, compile_zone, validate_attribute_name,
+        validate_tiers, validate_units,
     },
-    tiers::{TierMap, ceiling_for_several_rates},
+    tiers::TierMap,
 };
 use crate::{
     calendar::{CalendarUnit, PeriodStart, Zone},
@@ -33,9 +36,8 @@ pub(super) struct PerCheckRule {
     bucket_size: Option<u64>,
     starts_from: Option<String>,
     default_start: PeriodStart,
-    /// The largest capacity that a check can ask for; 0 if checks cannot change it. Each rule's [`Rule::ceiling`] is at
-    /// least this, so that a check with a small capacity does not erase usage that a larger one left in the same
-    /// bucket.
+    /// A bucket forgets usage when its rule's `ceiling` falls. So every check gets at least this ceiling, which is high
+    /// enough for the largest numbers that any check can state.
     ceiling: u64,
 }
 
@@ -50,8 +52,8 @@ impl PerCheckRule {
         if !has_start && !has_burst && options.limit_from.is_none() {
             return Ok(None);
         }
-        let largest_by_limit = match &options.limit_from {
-            Some(source) => capacity_at_max_limit(spec, source)?,
+        let capacity_at_max_limit = match &options.limit_from {
+            Some(source) => compile_max_limit(spec, source)?.capacity(),
             None => 0,
         };
         let bursts = if has_burst {
@@ -66,16 +68,11 @@ impl PerCheckRule {
         };
 
         let bucket_size = configured_bucket_size(&spec.algorithm);
-        let largest_capacity = largest_by_limit.max(bursts.largest);
-        let has_one_rate =
-            options.limit_from.is_none() && matches!(spec.limit, LimitNumber::One(_));
-        // If the size does not follow the limit, checks with different rates can have the same capacity. A bucket would
-        // mistake a change between those rates for an edit of the limit, unless its ceiling is above that capacity.
-        let ceiling = if bucket_size.is_some() && !has_one_rate {
-            ceiling_for_several_rates(largest_capacity)
-        } else {
-            largest_capacity
-        };
+        let largest_capacity = capacity_at_max_limit.max(bursts.largest);
+        let limit_varies =
+            options.limit_from.is_some() || !matches!(spec.limit, LimitNumber::One(_));
+        // With `burst = 100`, checks that state limits of 60 and 600 get the same capacity at different rates.
+        let has_several_rates = bucket_size.is_some() && limit_varies;
         Ok(Some(Box::new(Self {
             limit_from: options.limit_from.clone(),
             burst_from: options.burst_from.clone(),
@@ -83,7 +80,7 @@ impl PerCheckRule {
             bucket_size,
             starts_from: options.starts_from.clone(),
             default_start,
-            ceiling,
+            ceiling: ceiling::for_largest_capacity(largest_capacity, has_several_rates),
         })))
     }
 
@@ -227,8 +224,8 @@ pub(super) struct InvalidValue<'a> {
 }
 
 impl InvalidValue<'_> {
-    /// The value is left out, because an end user may have written it.
-    pub(super) fn in_limit(&self, limit: &str) -> SpecError {
+    /// The error for the caller. It leaves out the value, because an end user may have written that.
+    pub(super) fn to_error(&self, limit: &str) -> SpecError {
         let Self {
             attribute,
             field,
@@ -256,11 +253,8 @@ impl Bursts {
             burst: Some(default),
         } = spec.algorithm
         else {
-            return Err(SpecError::new(
-                "burst",
-                "has no default",
-                "a token bucket with a default burst",
-            ));
+            let expected = "a token bucket with a default burst";
+            return Err(SpecError::new("burst", "has no default", expected));
         };
         let mut bursts = Self::default();
         if let Some(source) = &options.burst_from {
@@ -269,6 +263,7 @@ impl Bursts {
         }
         if let Some(tiers) = &options.burst_tiers {
             bursts.add_tiers(tiers, window, &options.rules)?;
+            // The default is the tier of all unlisted values, so it must pass the same test as the others.
             validate_burst(window, default)?;
         }
         Ok(bursts)
@@ -285,20 +280,15 @@ impl Bursts {
         for (value, number) in &tiers.values {
             let TierNumber::Units(burst @ 1..) = *number else {
                 let field = format!("burst.values.{value}");
-                return Err(SpecError::new(
-                    &field,
-                    "is not a burst",
-                    "a whole number from 1 to 2^53",
-                ));
+                let expected = "a whole number from 1 to 2^53";
+                return Err(SpecError::new(&field, "is not a burst", expected));
             };
             validate_burst(window, burst)?;
             self.largest = self.largest.max(burst);
             listed.push((value.clone(), burst));
         }
-        self.tiers = Some(TierMap::new(
-            AttributeReader::new(&tiers.attribute, rules),
-            listed,
-        ));
+        let reader = AttributeReader::new(&tiers.attribute, rules);
+        self.tiers = Some(TierMap::new(reader, listed));
         Ok(())
     }
 }
@@ -320,8 +310,8 @@ const fn configured_bucket_size(algorithm: &AlgorithmSpec) -> Option<u64> {
     }
 }
 
-/// Validates `limit.from`, and returns the capacity that a check gets with the largest limit that it can state.
-fn capacity_at_max_limit(spec: &LimitSpec, source: &NumberSource) -> Result<u64, SpecError> {
+/// Validates `limit.from`, and returns the algorithm with the largest limit that a check can state.
+fn compile_max_limit(spec: &LimitSpec, source: &NumberSource) -> Result<Algorithm, SpecError> {
     let LimitNumber::One(default) = spec.limit else {
         return Err(SpecError::new(
             "limit.from",
@@ -330,24 +320,15 @@ fn capacity_at_max_limit(spec: &LimitSpec, source: &NumberSource) -> Result<u64,
         ));
     };
     validate_source("limit", source, default)?;
-    Ok(compile_algorithm(&spec.algorithm, source.max, "limit.max")?.capacity())
+    compile_algorithm(&spec.algorithm, source.max, "limit.max")
 }
 
 fn validate_source(field: &str, source: &NumberSource, default: u64) -> Result<(), SpecError> {
-    if source.attribute.is_empty() {
-        return Err(SpecError::new(
-            &format!("{field}.from"),
-            "is empty",
-            "the name of an attribute",
-        ));
-    }
+    validate_attribute_name(&format!("{field}.from"), &source.attribute)?;
     let max = format!("{field}.max");
     if source.max < default {
-        return Err(SpecError::new(
-            &max,
-            "is below `default`",
-            "at least as much as `default`",
-        ));
+        let expected = "at least as much as `default`";
+        return Err(SpecError::new(&max, "is below `default`", expected));
     }
     validate_units(&max, source.max)
 }
@@ -371,12 +352,8 @@ fn compile_default_start(
     if unit == CalendarUnit::Hour {
         return Err(not_a_calendar());
     }
-    if options.starts_from.as_ref().is_some_and(String::is_empty) {
-        return Err(SpecError::new(
-            "starts.from",
-            "is empty",
-            "the name of an attribute",
-        ));
+    if let Some(attribute) = &options.starts_from {
+        validate_attribute_name("starts.from", attribute)?;
     }
     let Some(text) = &options.starts else {
         return Ok(PeriodStart::default());

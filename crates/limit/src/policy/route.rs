@@ -99,7 +99,7 @@ impl Routes {
     /// 3. The path as a lenient server reads it: `/users%2F7` matches only as `/users/7`.
     pub(super) fn derive(&self, attribute: &str, attributes: &Attributes<'_>) -> Option<String> {
         let wanted = RouteAttribute::parse(attribute)?;
-        let resolved = self.path.value_for_key(attributes)?;
+        let resolved = self.path.raw_value_for_key(attributes)?;
         let as_given = || self.path.canonical_value(attributes);
         let lenient = || self.path.alternative_path(attributes);
         self.derive_from_path(wanted, &self.path.canonicalize(&resolved))

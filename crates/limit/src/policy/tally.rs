@@ -9,6 +9,7 @@ use crate::verdict::{DecidedBy, Outcome, Reason, Verdict};
 /// The outcome counts of one limit.
 #[derive(Debug, Default)]
 pub struct Tally {
+    /// By who decided, as numbered by `decider_index`.
     allowed: [AtomicU64; 5],
     refused: [AtomicU64; 5],
     reasons: [AtomicU64; Reason::ALL.len()],

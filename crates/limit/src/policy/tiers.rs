@@ -5,14 +5,10 @@
 //!
 //! - An IP address selects the tier with the longest network prefix that contains it.
 //! - Any other value selects the tier with an equal value.
-//! - A path is *ambiguous* if servers read it in two ways, as they read `/a%2Fb` as either one segment or `/a/b`. Such
-//!   a path selects a tier by either reading. But if that tier is unlimited, the check gets the default tier instead.
+//! - A path is *ambiguous* if servers disagree about it: `/a%2Fb` is one segment to some, and `/a/b` to others. Either
+//!   reading can select a tier. If that tier is unlimited, the check gets the default tier instead.
 //!
-//! The tier does not select the counter. A user who moves from `pro` to `free` keeps the same counter, and only the
-//! rule changes. For token and leaky buckets, this requires all tiers to agree on a [ceiling](common_ceiling).
-//!
-//! A limit may also reserve a share of its capacity for listed callers. Each tier therefore has [two rules](TierRules):
-//! one for those callers, and one for all others.
+//! The tier does not select the counter. A user who moves from `pro` to `free` keeps the same counter and its usage.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -21,11 +17,10 @@ use ipnet::IpNet;
 use crate::{
     policy::{
         attribute_reader::{AttributeReader, ValueKind},
-        parse_network,
+        ceiling, parse_network,
     },
     request::{Attributes, parse_address},
     rule::Rule,
-    units::MAX_UNITS,
 };
 
 /// All tiers of a limit.
@@ -40,32 +35,28 @@ pub(super) enum Tiers {
         /// The listed tier with the highest rate, not counting unlimited tiers.
         largest: Option<Box<TierRules>>,
     },
-    /// No rules: a matching check is exempt from the whole policy.
+    /// The whole limit is `unlimited`, so it has no rules.
     Exempt,
 }
 
 impl Tiers {
-    /// Builds tiers selected by an attribute, and gives all their rules one [ceiling](common_ceiling).
+    /// Builds the tiers that the attribute of `reader` selects.
     pub(super) fn by_attribute(
         reader: AttributeReader,
         mut listed: Vec<(String, Tier)>,
         mut default: Tier,
     ) -> Self {
         let tiers = listed.iter().map(|(_, tier)| tier).chain([&default]);
-        let ceiling = common_ceiling(tiers.filter_map(Tier::rules).map(|rules| &rules.full));
+        // A bucket forgets usage when its rule's `ceiling` falls. So all tiers get the same ceiling.
+        let ceiling = ceiling::for_rules(tiers.filter_map(Tier::rules).map(|rules| &rules.full));
         default.set_ceiling(ceiling);
         for (_, tier) in &mut listed {
             tier.set_ceiling(ceiling);
         }
         let limited = listed.iter().filter_map(|(_, tier)| tier.rules());
-        let largest = limited
-            .max_by_key(|rules| {
-                (
-                    rules.full.algorithm.units_per_window(),
-                    rules.full.capacity(),
-                )
-            })
-            .map(|rules| Box::new(*rules));
+        let size = |rule: &Rule| (rule.algorithm.units_per_window(), rule.capacity());
+        let largest = limited.max_by_key(|rules| size(&rules.full));
+        let largest = largest.copied().map(Box::new);
         Self::ByAttribute {
             listed: TierMap::new(reader, listed),
             default,
@@ -73,7 +64,7 @@ impl Tiers {
         }
     }
 
-    /// The rules of the check's tier; `None` if that tier is unlimited.
+    /// The rules of the check's tier; `None` if that tier or the whole limit is unlimited.
     pub(super) fn select(&self, attributes: &Attributes<'_>) -> Option<&TierRules> {
         match self {
             Self::One(rules) => Some(rules),
@@ -82,8 +73,11 @@ impl Tiers {
             } => match listed.find(attributes) {
                 Some(Tier::Limited(rules)) => Some(rules),
                 // With an ambiguous path, a client could claim an unlimited tier and be served a limited resource.
-                Some(Tier::Unlimited) if !listed.reader.is_ambiguous_path(attributes) => None,
-                Some(Tier::Unlimited) | None => default.rules(),
+                Some(Tier::Unlimited) if listed.reader.is_ambiguous_path(attributes) => {
+                    default.rules()
+                }
+                Some(Tier::Unlimited) => None,
+                None => default.rules(),
             },
             Self::Exempt => None,
         }
@@ -109,39 +103,6 @@ impl Tiers {
     }
 }
 
-/// The *ceiling* of all these rules, which is the level at which a bucket's usage is capped when its limit is lowered.
-///
-/// A bucket remembers the ceiling of its last charge, and takes a lower one to mean that the limit was lowered. If
-/// `free` had a ceiling of 60 and `pro` one of 600, a single check as `free` would cut a usage of 600 down to 60. So
-/// all tiers get the largest capacity as their ceiling, or [one unit more](ceiling_for_several_rates).
-fn common_ceiling<'a>(rules: impl Iterator<Item = &'a Rule> + Clone) -> u64 {
-    let largest = rules.clone().map(Rule::capacity).max().unwrap_or(0);
-    // The extra unit only serves to put capacities below the ceiling. Those of the smaller tiers are below it anyway.
-    let largest_rules = rules.filter(|rule| rule.capacity() == largest);
-    let rates = largest_rules.map(|rule| rule.algorithm.units_per_window());
-    let has_one_rate = rates.clone().min() == rates.max();
-    if has_one_rate {
-        largest
-    } else {
-        ceiling_for_several_rates(largest)
-    }
-}
-
-/// The ceiling for tiers that have the same, largest `capacity` but different rates. It is one more than that capacity.
-///
-/// When a check's rate differs from that of the last charge, a bucket must work out why:
-///
-/// - If the last charge's capacity equals the ceiling, the bucket assumes that an operator edited the limit. It drains
-///   the existing usage at the new rate.
-/// - If that capacity is below the ceiling, the bucket assumes that the caller switched tiers. It drains the existing
-///   usage at the slower rate, so that switching gains nothing.
-///
-/// Say `free` and `pro` both have a burst of 100. With a ceiling of 100, a switch between them would pass for an edit.
-/// With a ceiling of 101, it is recognised as a switch.
-pub(super) fn ceiling_for_several_rates(capacity: u64) -> u64 {
-    capacity.saturating_add(1).min(MAX_UNITS)
-}
-
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Tier {
     Limited(TierRules),
@@ -164,22 +125,20 @@ impl Tier {
     }
 }
 
-/// The two rules of one tier. The two are equal unless the limit has a [`ReservedShare`].
+/// The rule of one tier, in two versions. A limit may *set aside* a share of its capacity for listed callers, such as
+/// 20% for `role = admin`. If it sets nothing aside, the two versions are equal.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TierRules {
     /// For the listed callers, who may use the whole capacity.
     pub(super) full: Rule,
-    /// For all other callers. Its `set_aside` field holds the reserved units, which these callers must leave free.
+    /// For all other callers. These must leave the share unused.
     pub(super) restricted: Rule,
 }
 
 impl TierRules {
-    pub(super) fn new(full: Rule, reserved: Option<ReservedShare>) -> Self {
-        let set_aside = reserved.map_or(0, |share| share.units_of(full.capacity()));
-        Self {
-            full,
-            restricted: Rule { set_aside, ..full },
-        }
+    pub(super) fn new(full: Rule, share: Option<SetAsideShare>) -> Self {
+        let restricted = share.map_or(full, |share| share.withhold_from(full));
+        Self { full, restricted }
     }
 
     /// Whether the limit is in shadow mode, in which it counts checks but refuses none.
@@ -188,20 +147,21 @@ impl TierRules {
     }
 }
 
-/// The share of a limit's capacity that its `set_aside` setting reserves for listed callers.
+/// The share of a limit's capacity that is set aside for listed callers.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ReservedShare {
+pub(super) struct SetAsideShare {
     pub(super) millionths: u64,
 }
 
-impl ReservedShare {
+impl SetAsideShare {
     pub(super) const MILLION: u64 = 1_000_000;
 
-    /// The reserved part of `capacity`, rounded up to whole units.
-    fn units_of(self, capacity: u64) -> u64 {
-        let product = u128::from(capacity).saturating_mul(self.millionths.into());
+    /// `rule` with this share of its capacity set aside, rounded up to whole units.
+    pub(super) fn withhold_from(self, mut rule: Rule) -> Rule {
+        let product = u128::from(rule.capacity()).saturating_mul(self.millionths.into());
         let units = u64::try_from(product.div_ceil(Self::MILLION.into())).unwrap_or(u64::MAX);
-        units.min(capacity)
+        rule.set_aside = units.min(rule.capacity());
+        rule
     }
 }
 
@@ -228,13 +188,11 @@ impl<T: Copy> TierMap<T> {
             if reader.kind == ValueKind::Address
                 && let Some(network) = parse_network(&value)
             {
-                by_length
-                    .entry(network.prefix_len())
-                    .or_default()
-                    .insert(network, tier);
+                let of_length = by_length.entry(network.prefix_len()).or_default();
+                of_length.insert(network, tier);
             }
-            // The tier `Example.org` of a host matches both that spelling and the normalised `example.org`. If another
-            // tier is written `example.org`, that tier keeps its own spelling.
+            // A host that is listed as `Example.org` also matches the normalised `example.org`. If both are listed,
+            // the exact spelling wins.
             let spellings = reader.spellings(&value);
             by_value.insert(spellings.written, tier);
             by_value.entry(spellings.normalized).or_insert(tier);

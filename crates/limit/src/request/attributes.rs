@@ -75,7 +75,7 @@ impl<'a> Attributes<'a> {
         Ok(())
     }
 
-    /// Adds an attribute of a proxied request. Any value is accepted, and `match` sees it unchanged. An
+    /// Adds an attribute of a proxied request. Any value is accepted, and is stored unchanged. An
     /// invalid name, a repeated name or an attribute beyond [`MAX_ATTRIBUTES`] is ignored.
     pub fn insert_proxied(
         &mut self,

@@ -24,7 +24,7 @@ const FRAGMENTS: [&str; 13] = [
     "signature",
     "token",
 ];
-/// Words that indicate a credential only on their own: `auth`, but not `author`.
+/// Words that indicate a credential only on their own: `auth`, but not `author`. So does any word that ends in `key`.
 const WORDS: [&str; 6] = ["auth", "otp", "pass", "pwd", "sid", "sig"];
 
 /// Whether the name of an attribute suggests a credential, as `header.authorization`, `api_key`,

@@ -77,7 +77,7 @@ pub(crate) fn alternative(path: &str) -> Option<String> {
     (strict != normalize(&encoded)).then(|| strict.into_owned())
 }
 
-/// Whether a path that is not normalised could escape its directory, by a dot segment or by hidden structure.
+/// Whether a raw path could escape its directory, by a dot segment or by hidden structure.
 pub(crate) fn may_escape_directory(path: &str) -> bool {
     let encoded = encode(before(path, '?'));
     has_hidden_structure(&encoded) || encoded.split('/').any(is_dot)
@@ -87,6 +87,14 @@ pub(crate) fn may_escape_directory(path: &str) -> bool {
 pub(crate) fn resolve_leniently(encoded: &str) -> String {
     let path = encoded.replace("%2F", "/").replace("%5C", "/");
     resolve(&without_parameters(&path), Slashes::Merge).into_owned()
+}
+
+/// A URL's path without the parts that a lenient server ignores: `/x%2F..%2Fb` and `/b;x` both become `/b`. `None` if
+/// that server would at most decode slashes, as in `/a%2Fb`.
+pub(crate) fn without_ignored_parts(url: &str) -> Option<String> {
+    let normalized = normalize_url_path(url);
+    let resolved = resolve_leniently(&normalized);
+    (resolved != normalized.replace("%2F", "/")).then_some(resolved)
 }
 
 /// Removes `;name=value` from every segment, as servlet containers do. Dot segments and repeated slashes that this

@@ -118,7 +118,7 @@ impl KeyBuilder {
     }
 
     /// The name and canonical value of each key attribute. A missing value is empty.
-    pub(super) fn values(
+    pub(in crate::policy) fn canonical_values(
         &self,
         attributes: &Attributes<'_>,
     ) -> impl Iterator<Item = (&str, String)> {
@@ -130,7 +130,7 @@ impl KeyBuilder {
     }
 
     /// The form in which a value enters the key, whatever its spelling. An address becomes its network.
-    pub(super) fn canonicalize<'v>(&self, name: &str, value: &'v str) -> Cow<'v, str> {
+    pub(in crate::policy) fn canonicalize<'v>(&self, name: &str, value: &'v str) -> Cow<'v, str> {
         self.canonicalize_with(&AttributeReader::new(name, &self.attribute_rules), value)
     }
 
@@ -152,7 +152,7 @@ impl KeyBuilder {
         reader: &AttributeReader,
         attributes: &'a Attributes<'_>,
     ) -> Option<Cow<'a, str>> {
-        reader.value_for_key(attributes).or_else(|| {
+        reader.raw_value_for_key(attributes).or_else(|| {
             let derived = self.routes.as_ref()?.derive(&reader.name, attributes)?;
             Some(derived.into())
         })
@@ -173,12 +173,12 @@ impl KeyBuilder {
         Mask::of(secret, &self.hash_key).short().to_string()
     }
 
-    /// As [`values`](Self::values), with each credential masked.
+    /// As [`Self::canonical_values`], with each credential masked.
     pub(super) fn masked_values(
         &self,
         attributes: &Attributes<'_>,
     ) -> impl Iterator<Item = (&str, String)> {
-        self.values(attributes).map(|(name, value)| {
+        self.canonical_values(attributes).map(|(name, value)| {
             let is_credential = self.credentials.iter().any(|it| it == name);
             if is_credential {
                 (name, self.mask(&value))
@@ -196,7 +196,7 @@ impl KeyBuilder {
         }
         let mut hasher = self.common_part.hasher.clone();
         // As in `counters_id`, the first name is hashed twice. An alias is only compared with other aliases.
-        for (name, value) in self.values(attributes) {
+        for (name, value) in self.canonical_values(attributes) {
             hasher.part(name.as_bytes());
             if self.attribute_rules.is_masked(name) {
                 // In an operator's query, the value may be a mask already.
@@ -247,7 +247,7 @@ impl PartialKey {
         mask.write_to(&mut self.hasher);
     }
 
-    /// Leaves out an attribute that the caller compares in another way, such as an address with a network. If it is
+    /// Leaves out an attribute that the caller compares in another way, as it compares an address by prefix. If it is
     /// the first attribute, its name stays in the hash. That is harmless, because rows and lookups skip alike.
     pub(in crate::policy) const fn skip_attribute(&mut self) {
         self.is_at_first_attribute = false;

@@ -1,21 +1,24 @@
-//! Chooses the rule (the algorithm and its numbers) by which a limit decides one check, in three steps:
+//! Works out the *rule* (the algorithm and its numbers) by which a limit decides one check.
 //!
-//! 1. An attribute selects a *tier*, such as 600 a minute for `plan = pro`.
-//! 2. The check may state numbers itself, as with `limit = { from = "quota" }`.
-//! 3. The `set_aside` setting may *reserve* a share of the capacity for listed callers. Other callers lose that share.
+//! The starting point is the check's *tier*, such as 600 a minute for `plan = pro`, which the caller has looked up in
+//! [`RuleSelector::tiers`]. The tier's number can then be replaced:
 //!
-//! An operator's override then replaces the number, here 600, in the chosen rule.
+//! - by the check itself, if the limit has a setting such as `limit = { from = "quota" }`;
+//! - by an *override*, which is a number that an operator sets at run time.
+//!
+//! A limit may also *set aside* a share of its capacity for listed callers. With a share of 20%, all other callers can
+//! use only 480 of the 600. Whenever the number is replaced, that share is computed anew.
 
 use crate::{
     policy::{
         compile::{
-            compile_reserved_share, compile_tiers, validate_log_limit, validate_permit_limit,
+            compile_set_aside, compile_tiers, validate_log_limit, validate_permit_limit,
             validate_units,
         },
         condition::Condition,
         per_check::{InvalidValue, PerCheckRule, set_limit},
         spec::{LimitOptions, LimitSpec, SpecError},
-        tiers::{ReservedShare, TierRules, Tiers},
+        tiers::{SetAsideShare, TierRules, Tiers},
     },
     request::Attributes,
     rule::{Algorithm, Rule},
@@ -24,37 +27,33 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct RuleSelector {
     pub(super) tiers: Tiers,
+    /// `None` unless checks may state their own numbers.
     pub(super) per_check: Option<Box<PerCheckRule>>,
-    reserve: Option<Box<Reserve>>,
+    set_aside: Option<Box<SetAside>>,
 }
 
-/// The compiled `set_aside` setting.
 #[derive(Debug)]
-struct Reserve {
-    share: ReservedShare,
-    /// Selects the checks that may use the share.
-    callers: Condition,
+struct SetAside {
+    share: SetAsideShare,
+    /// Matches the checks that may use the share.
+    listed_callers: Condition,
 }
 
 impl RuleSelector {
     pub(super) fn compile(spec: &LimitSpec, options: &LimitOptions) -> Result<Self, SpecError> {
         let tiers = compile_tiers(spec, options)?;
         let per_check = PerCheckRule::compile(spec, options)?;
-        let reserve = match &spec.set_aside {
-            Some(set_aside) => Some(Box::new(Reserve {
-                share: compile_reserved_share(set_aside)?,
-                callers: Condition::literal(
-                    &set_aside.attribute,
-                    &set_aside.values,
-                    &options.rules,
-                ),
+        let set_aside = match &spec.set_aside {
+            Some(it) => Some(Box::new(SetAside {
+                share: compile_set_aside(it)?,
+                listed_callers: Condition::literal(&it.attribute, &it.values, &options.rules),
             })),
             None => None,
         };
         Ok(Self {
             tiers,
             per_check,
-            reserve,
+            set_aside,
         })
     }
 
@@ -67,11 +66,11 @@ impl RuleSelector {
                 restricted: rule,
             }),
             per_check: None,
-            reserve: None,
+            set_aside: None,
         }
     }
 
-    /// The rule that describes the limit outside a check, with nothing reserved. `None` if every tier is unlimited.
+    /// The rule that describes the limit outside a check, with nothing set aside. `None` if every tier is unlimited.
     pub(super) fn representative(&self) -> Option<&Rule> {
         self.tiers.representative().map(|tier| &tier.full)
     }
@@ -79,12 +78,15 @@ impl RuleSelector {
     /// The attributes that the choice depends on.
     pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {
         let of_tiers = self.tiers.attribute().into_iter();
-        let of_reserve = self.reserve.iter().map(|it| it.callers.attribute());
+        let of_callers = self
+            .set_aside
+            .iter()
+            .map(|it| it.listed_callers.attribute());
         let of_per_check = self.per_check.iter().flat_map(|it| it.attributes());
-        of_tiers.chain(of_reserve).chain(of_per_check)
+        of_tiers.chain(of_callers).chain(of_per_check)
     }
 
-    /// The rule of a check in this tier: steps 2 and 3.
+    /// The tier's rule, with any numbers that the check states.
     #[inline]
     pub(super) fn rule_for_check(
         &self,
@@ -95,31 +97,34 @@ impl RuleSelector {
             return Ok(self.configured_rule(tier, attributes));
         };
         let rule = per_check.resolve(&tier.full, attributes)?;
-        Ok(self.apply_reserve(rule, attributes))
+        Ok(self.apply_set_aside(rule, attributes))
     }
 
-    /// The tier's rule with its configured numbers: step 3 without step 2. A caller whose path servers read in two ways
-    /// does not *certainly* match a listed path, and so does not get the reserved share.
+    /// The tier's rule, ignoring any numbers that the check states. The tier holds it ready in two versions: `full` for
+    /// listed callers, and `restricted`, with the share set aside, for the others.
     #[inline]
     pub(super) fn configured_rule(&self, tier: &TierRules, attributes: &Attributes<'_>) -> Rule {
-        match &self.reserve {
-            Some(reserve) if !reserve.callers.certainly_holds(attributes) => tier.restricted,
-            Some(_) | None => tier.full,
+        match self.share_denied_to(attributes) {
+            Some(_) => tier.restricted,
+            None => tier.full,
         }
     }
 
-    /// Step 3 for a rule whose numbers were not known when the limit was compiled.
     #[inline]
-    fn apply_reserve(&self, rule: Rule, attributes: &Attributes<'_>) -> Rule {
-        match &self.reserve {
-            Some(reserve) => {
-                self.configured_rule(&TierRules::new(rule, Some(reserve.share)), attributes)
-            }
-            None => rule,
-        }
+    fn apply_set_aside(&self, rule: Rule, attributes: &Attributes<'_>) -> Rule {
+        let share = self.share_denied_to(attributes);
+        share.map_or(rule, |share| share.withhold_from(rule))
     }
 
-    /// `rule` with an override's number, of which the same share is reserved. `None` if the algorithm cannot take it.
+    /// The share that this check may not use. `None` if nothing is set aside, or if the check is clearly listed.
+    #[inline]
+    fn share_denied_to(&self, attributes: &Attributes<'_>) -> Option<SetAsideShare> {
+        let set_aside = self.set_aside.as_ref()?;
+        let is_listed = set_aside.listed_callers.certainly_holds(attributes);
+        (!is_listed).then_some(set_aside.share)
+    }
+
+    /// A check's `rule`, with an override's number as its limit. `None` if the algorithm cannot take that number.
     #[inline]
     pub(super) fn overridden_rule(
         &self,
@@ -128,13 +133,16 @@ impl RuleSelector {
         attributes: &Attributes<'_>,
     ) -> Option<Rule> {
         let overridden = rule_with_limit(rule, limit).ok()?;
-        Some(self.apply_reserve(overridden, attributes))
+        Some(self.apply_set_aside(overridden, attributes))
     }
 }
 
-/// `rule` with an override's number as its `limit`, and nothing reserved. A burst or queue of the default size follows
-/// that number. One of another size is kept, except that a `limit` of 0 has no burst.
+/// `rule` with an override's number as its `limit`, and nothing set aside.
+///
+/// By default, a bucket's burst equals its limit, and its queue is one less. A burst or queue of that default size
+/// follows the new limit. Any other size is kept, except that a limit of 0 has no burst.
 pub(in crate::policy) fn rule_with_limit(rule: &Rule, limit: u64) -> Result<Rule, SpecError> {
+    // Errors name the override's field that holds the number.
     const FIELD: &str = "value";
     validate_units(FIELD, limit)?;
     let mut algorithm = rule.algorithm;
@@ -157,7 +165,8 @@ pub(in crate::policy) fn rule_with_limit(rule: &Rule, limit: u64) -> Result<Rule
     Ok(Rule {
         algorithm,
         set_aside: 0,
-        // Only buckets use the ceiling. A lower one would make a bucket forget the usage above it, so it never falls.
+        // The ceiling is the largest capacity that any check may give this bucket. An override must not lower it,
+        // because the bucket would then forget its usage above the new ceiling.
         ceiling: rule.ceiling.max(algorithm.capacity()),
         ..*rule
     })

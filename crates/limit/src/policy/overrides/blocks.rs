@@ -1,11 +1,15 @@
 //! Finds the *block* that refuses a check. A block is an operator's order to refuse all checks with certain attributes.
 //!
-//! Blocks with the same attribute names and [`Scope`] share a hash table. Say there are 1,000 blocks on `ip` and 50 on
-//! `user` and `method`. They fill two tables, so a check searches only those two. Blocks that compare an attribute in
-//! different ways ([`Column`]) are in different tables. If several blocks match, the one that lasts longest applies.
+//! Blocks with the same attribute names share a hash table. Say there are 1,000 blocks on `ip`, and 50 on `user` and
+//! `method`. They fill two tables, so a check searches only those two. If several blocks match, the one that lasts
+//! longest applies.
 //!
-//! A block belongs to no limit, but responses and metrics report refusals by limit. So each table has a *placeholder*:
-//! a limit of 0 called `blocked`, whose key is the table's attribute names.
+//! A table reads a check's values in one way only, but policies differ: one may ignore the case of `user`, while
+//! another does not. A block that covers both is therefore stored in two tables, each with its own [`Scope`].
+//!
+//! A block belongs to no configured limit. But it takes a [`Limit`] to read and hash a check's attributes, and a
+//! response must name the limit that refused. So each table has a *placeholder* limit for both jobs. The placeholder is
+//! called `blocked`, allows 0, and counts by the table's attributes.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -26,19 +30,17 @@ use crate::{
     verdict::{Outcome, Reason, Verdict},
 };
 
-/// The name of the limit that stands for a block in responses and metrics.
-const BLOCKED: &str = "blocked";
-/// The policy of that limit in metrics. No configured policy can have this name.
+const PLACEHOLDER_NAME: &str = "blocked";
+/// The policy under which metrics report blocked checks. No configured policy can have this name.
 const METRICS_POLICY: &str = "(overrides)";
-/// A new block is refused if it would raise the number of tables above this, not counting those for route templates.
-/// A check searches each table that applies to its policy.
+/// Every table costs a check a lookup, so [`TableBudget`] refuses new kinds of blocks beyond about this many tables.
 const MAX_BLOCK_TABLES: usize = 256;
 
 /// All blocks of a node.
 #[derive(Debug)]
 pub(super) struct Blocks {
     hash_key: HashKey,
-    /// The limit under which metrics report blocked checks. Every placeholder shares its counts.
+    /// One more placeholder, without a table. All the others add their refusals to its metrics.
     pub(super) metrics_limit: Arc<Limit>,
     tables: Vec<BlockTable>,
     /// The attributes that the tables use.
@@ -48,7 +50,19 @@ pub(super) struct Blocks {
 #[derive(Debug)]
 struct BlockTable {
     scope: Scope,
+    /// Its `limit` is the placeholder.
     table: OverrideTable,
+}
+
+/// Which checks a table is for, and how it reads their attributes.
+#[derive(Debug, PartialEq, Eq)]
+struct Scope {
+    /// The policy's name, or `None` for all policies that have these `attribute_rules`.
+    policy: Option<String>,
+    /// The policy's settings for comparing values, such as `ignore_case`.
+    attribute_rules: Arc<AttributeRules>,
+    /// A route template such as `/users/{id}`, by which the table derives `route.id` from a check's path.
+    template: Option<String>,
 }
 
 impl Blocks {
@@ -74,7 +88,7 @@ impl Blocks {
         self.tables.iter().map(|it| &it.table)
     }
 
-    /// The refusal of a check, if a block matches it.
+    /// The refusal of a check, if a block matches it. The verdict is *fixed*, which means that no counter is consulted.
     #[inline]
     pub(super) fn find(
         &self,
@@ -83,22 +97,22 @@ impl Blocks {
         attributes: &Attributes<'_>,
         unix_ms: u64,
     ) -> Option<FixedVerdict> {
-        let mut longest: Option<Match<'_>> = None;
+        // The id breaks a tie, so that all nodes choose the same block.
+        let rank = |row: &Row| (row.expires_at_ms, row.id);
+        let mut longest: Option<(&Row, &Limit)> = None;
         for BlockTable { scope, table } in &self.tables {
             if !scope.includes(policy_name, policy) {
                 continue;
             }
-            table.for_each_match(attributes, None, unix_ms, |row| {
-                let found = Match {
-                    row,
-                    placeholder: &table.limit,
-                };
-                if longest.is_none_or(|longest| found.outlasts(longest)) {
-                    longest = Some(found);
+            let known_key = None;
+            table.for_each_match(attributes, known_key, unix_ms, |row| {
+                if longest.is_none_or(|(longest, _)| rank(row) > rank(longest)) {
+                    longest = Some((row, &table.limit));
                 }
             });
         }
-        longest?.refusal(policy_name, attributes, unix_ms)
+        let (block, placeholder) = longest?;
+        refusal(block, placeholder, policy_name, attributes, unix_ms)
     }
 
     /// Applies `change` to each table that a block belongs in. Creates missing tables, and drops empty ones.
@@ -142,17 +156,17 @@ impl Blocks {
             rules: Arc::clone(&scope.attribute_rules),
             ..LimitOptions::default()
         };
+        // The policy's name stays empty here. Each refusal fills in that of its check.
         let mut placeholder = Limit::with_options("", spec, options, &self.hash_key)?;
         placeholder.share_tally_of(&self.metrics_limit);
-        Ok(OverrideTable::new(
-            Arc::new(placeholder),
-            scope.columns_of(block),
-            self.hash_key,
-        ))
+        let (placeholder, columns) = (Arc::new(placeholder), scope.columns_of(block));
+        Ok(OverrideTable::new(placeholder, columns, self.hash_key))
     }
 }
 
 impl BlockTable {
+    /// Equal names and scope are not enough, because one attribute can be compared in several ways. For example, a
+    /// credential is compared by either a short or a full hash. The `columns` say which way a table uses.
     fn is_for(&self, block: &Override, scope: &Scope) -> bool {
         self.has_names_of(block)
             && self.scope == *scope
@@ -167,28 +181,17 @@ impl BlockTable {
 fn placeholder_spec() -> LimitSpec {
     let window = Nanos::from_millis(1_000);
     LimitSpec::new(
-        BLOCKED,
+        PLACEHOLDER_NAME,
         LimitNumber::One(0),
         AlgorithmSpec::FixedWindow { window },
     )
 }
 
-/// Which checks a table is for, and how it reads their attributes.
-#[derive(Debug, PartialEq, Eq)]
-struct Scope {
-    /// The policy's name, or `None` for all policies that have these attribute rules.
-    policy: Option<String>,
-    /// How values are compared. One policy may ignore the case of `user` while another does not.
-    attribute_rules: Arc<AttributeRules>,
-    /// A route template such as `/users/{id}`, by which the table derives `route.id` from a check's path.
-    template: Option<String>,
-}
-
 impl Scope {
-    /// The scopes of the tables that a block belongs in: one for each distinct set of attribute rules among its
-    /// policies, and one for each route template that supplies its attributes.
+    /// The scopes of all the tables that a block is stored in.
     fn all_of(block: &Override, policies: &Policies) -> Result<Vec<Self>, SpecError> {
         let mut scopes = Vec::new();
+        // One table for each distinct value of `attribute_rules` among the policies that the block covers.
         for policy in block.distinct_policies(policies)? {
             scopes.push(Self {
                 policy: block.policy.clone(),
@@ -196,6 +199,8 @@ impl Scope {
                 template: None,
             });
         }
+        // A block on `route.id` also needs a table for each template that yields an `id`. A template belongs to one
+        // policy, so that table is for this policy alone.
         for (name, policy) in policies.iter().filter(|(name, _)| block.covers(name)) {
             for template in templates_for(block, policy) {
                 scopes.push(Self {
@@ -237,42 +242,33 @@ fn templates_for<'p>(block: &Override, policy: &'p Policy) -> BTreeSet<&'p str> 
     policy.route_templates().filter(supplies_all).collect()
 }
 
-/// A block that matches a check, and the placeholder of its table.
-#[derive(Clone, Copy)]
-struct Match<'a> {
-    row: &'a Row,
-    placeholder: &'a Limit,
+/// Builds the refusal of a check that `block` matches. The `?`s never return early: a placeholder has a rule, and a
+/// matching check has all the attributes of its key.
+fn refusal(
+    block: &Row,
+    placeholder: &Limit,
+    policy_name: &str,
+    attributes: &Attributes<'_>,
+    unix_ms: u64,
+) -> Option<FixedVerdict> {
+    let rule = *placeholder.representative_rule()?;
+    let key = placeholder.key_of(attributes).ok().flatten()?;
+    let ms_left = block
+        .entry
+        .expires_at_ms
+        .map(|at| at.saturating_sub(unix_ms));
+    let verdict = blocked_verdict(&rule, ms_left.map(Nanos::from_millis));
+    let limit = Arc::new(placeholder.with_fixed_verdict(policy_name, block.id, rule, verdict));
+    let applied = AppliedLimit {
+        limit,
+        key,
+        rule,
+        cost: Cost::ONE,
+    };
+    Some(FixedVerdict { applied, verdict })
 }
 
-impl Match<'_> {
-    /// The id breaks a tie, so that all nodes choose the same block.
-    fn outlasts(self, other: Self) -> bool {
-        (self.row.expires_at_ms, self.row.id) > (other.row.expires_at_ms, other.row.id)
-    }
-
-    fn refusal(
-        self,
-        policy_name: &str,
-        attributes: &Attributes<'_>,
-        unix_ms: u64,
-    ) -> Option<FixedVerdict> {
-        let Self { row, placeholder } = self;
-        let rule = *placeholder.representative_rule()?;
-        let key = placeholder.key_of(attributes).ok().flatten()?;
-        let ms_left = row.entry.expires_at_ms.map(|at| at.saturating_sub(unix_ms));
-        let verdict = blocked_verdict(&rule, ms_left.map(Nanos::from_millis));
-        let limit = Arc::new(placeholder.with_fixed_verdict(policy_name, row.id, rule, verdict));
-        let applied = AppliedLimit {
-            limit,
-            key,
-            rule,
-            cost: Cost::ONE,
-        };
-        Some(FixedVerdict { applied, verdict })
-    }
-}
-
-/// `time_left` is `None` for a permanent block.
+/// Clients see a block as a ban. `time_left` is `None` for a permanent block.
 fn blocked_verdict(rule: &Rule, time_left: Option<Nanos>) -> Verdict {
     Verdict {
         outcome: Outcome::Refuse(Reason::Banned),
@@ -287,6 +283,9 @@ fn blocked_verdict(rule: &Rule, time_left: Option<Nanos>) -> Verdict {
 }
 
 /// Keeps a batch of new blocks within [`MAX_BLOCK_TABLES`], before any of them is inserted.
+///
+/// The count is only an estimate. It leaves out the tables for route templates, and assumes that each new combination
+/// of policy and attribute names adds one table.
 pub(super) struct TableBudget<'a> {
     existing: &'a Blocks,
     /// The tables that the admitted blocks will add.
@@ -309,15 +308,11 @@ impl<'a> TableBudget<'a> {
 
     /// Refuses a block that would need one table too many.
     pub(super) fn admit(&mut self, block: &Override) -> Result<(), SpecError> {
-        let existing = self
-            .existing
-            .tables
-            .iter()
-            .filter(|it| it.scope.template.is_none());
-        let has_table = existing
-            .clone()
-            .any(|it| it.scope.policy == block.policy && it.has_names_of(block));
-        if has_table {
+        let tables = self.existing.tables.iter();
+        let existing = tables.filter(|it| it.scope.template.is_none());
+        let is_like_block =
+            |it: &BlockTable| it.scope.policy == block.policy && it.has_names_of(block);
+        if existing.clone().any(is_like_block) {
             return Ok(());
         }
         let table = PlannedTable {

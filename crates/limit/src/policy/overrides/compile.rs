@@ -4,16 +4,16 @@
 //! An override either changes a limit's number, or is a *block*, which refuses all checks with certain attributes. It
 //! never stores a credential, only its *mask*: a short suffix and a keyed hash, such as `***0001#fbaafe90c1d2e3f4`.
 
+use percent_encoding::percent_decode_str;
+
 use super::{Override, OverrideAttribute, OverrideId, OverrideSpec, mistakes};
 use crate::{
     key::{HashKey, KeyHasher},
     policy::{
-        DEFAULT_POLICY, Limit, Policies, Policy,
-        attribute_reader::{AttributeReader, normalize_override_value},
-        parse_network,
+        DEFAULT_POLICY, Limit, Policies, Policy, attribute_reader::AttributeReader, parse_network,
         spec::SpecError,
     },
-    request::{AttributeRules, Attributes, credentials::Mask, same_name},
+    request::{AttributeRules, Attributes, credentials::Mask, headers, path, same_name},
 };
 
 /// The longest note, in bytes.
@@ -207,7 +207,31 @@ fn stored_form(
         let canonicalize = |value: &str| reader.canonicalize(value).into_owned();
         return masked_attribute(name, value, rules, canonicalize, hash_key);
     }
+    // Other text is stored as written. The table that holds the block makes it canonical.
     plain_attribute(name, value.to_owned())
+}
+
+/// Respells an operator's value as it would be extracted from an HTTP request: `Example.org:80` becomes `example.org`.
+pub(super) fn http_spelling(name: &str, written: &str, rules: &AttributeRules) -> String {
+    match name.split_once('.') {
+        // The path keeps its query. Otherwise the override would extend to other requests.
+        None if name == "path" && !rules.raw_path => path::normalize(written).into_owned(),
+        None if name == "host" => headers::host(written).into_owned(),
+        None if name == "method" => headers::method(written).into_owned(),
+        // A check's route parameter is cut out of its canonical path, so treat this value as a path of one segment.
+        // `josé` becomes `jos%C3%A9`.
+        Some(("route", _)) => {
+            let normalized = http_spelling("path", &format!("/{written}"), rules);
+            let folded = AttributeReader::new("path", rules).apply_folds(normalized.into());
+            folded.strip_prefix('/').unwrap_or(&folded).to_owned()
+        }
+        Some(("header", _)) if headers::is_authorization(name) => {
+            headers::authorization(written).into_owned()
+        }
+        Some(("header", _)) => written.trim().to_owned(),
+        Some(("query" | "cookie", _)) => percent_decode_str(written).decode_utf8_lossy().into(),
+        Some(_) | None => written.to_owned(),
+    }
 }
 
 fn plain_attribute(name: &str, value: String) -> OverrideAttribute {
@@ -228,7 +252,7 @@ fn masked_attribute(
     canonicalize: impl Fn(&str) -> String,
     hash_key: &HashKey,
 ) -> OverrideAttribute {
-    let credential = canonicalize(&normalize_override_value(name, given, rules));
+    let credential = canonicalize(&http_spelling(name, given, rules));
     let mask = Mask::parse(given).unwrap_or_else(|| Mask::of(&credential, hash_key));
     OverrideAttribute {
         name: name.to_owned(),

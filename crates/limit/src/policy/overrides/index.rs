@@ -167,11 +167,11 @@ impl OverrideIndex {
         }
     }
 
-    /// Adds an override of the index that this one replaces after a reload.
+    /// Copies an override from `replaced`, the index that was in use before a reload.
     pub fn carry_over(&mut self, entry: &Arc<Override>, replaced: &Self) {
         self.insert(entry);
-        let earlier = replaced.stale_masks.get(&entry.id);
-        let earlier = earlier.unwrap_or(&replaced.policies);
+        let last_fitting = replaced.stale_masks.get(&entry.id);
+        let earlier = last_fitting.unwrap_or(&replaced.policies);
         if mistakes::has_stale_mask(entry, earlier, &self.policies) {
             self.stale_masks.insert(entry.id, Arc::clone(earlier));
         }
@@ -280,7 +280,9 @@ impl OverrideIndex {
             };
             let Some(selected) = selected else {
                 if is_only_unlimited_by_tier(policy, limit, attributes, call) {
-                    applied.extend(apply_to_unlimited(limit, &row.entry, attributes, cost)?);
+                    applied.extend(apply_to_unlimited_tier(
+                        limit, &row.entry, attributes, cost,
+                    )?);
                 }
                 continue;
             };
@@ -292,7 +294,7 @@ impl OverrideIndex {
                     }
                 }
                 TierNumber::Unlimited => {
-                    unlimited.push(make_unlimited(selected, row.id));
+                    unlimited.push(admit_as_unlimited(selected, row.id));
                     applied.retain(|it| !Arc::ptr_eq(&it.limit, limit));
                 }
             }
@@ -316,7 +318,7 @@ fn is_only_unlimited_by_tier(
 }
 
 /// Applies an override's number to a check whose tier is unlimited.
-fn apply_to_unlimited(
+fn apply_to_unlimited_tier(
     limit: &Limit,
     entry: &Override,
     attributes: &Attributes<'_>,
@@ -357,7 +359,7 @@ fn precedence(row: &Row) -> (bool, u64, OverrideId) {
 }
 
 /// Admits a check on a selected limit. The limit is reported as not enforced, so that it is in no rate limit header.
-fn make_unlimited(selected: &AppliedLimit, id: OverrideId) -> FixedVerdict {
+fn admit_as_unlimited(selected: &AppliedLimit, id: OverrideId) -> FixedVerdict {
     let rule = Rule {
         enforcement: Enforcement::Shadow,
         ..selected.rule

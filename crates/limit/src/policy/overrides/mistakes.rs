@@ -14,11 +14,11 @@
 //!
 //! No message quotes a value, because the value may be a credential.
 
-use super::{Override, OverrideAttribute, OverrideSpec, one_of};
+use super::{Override, OverrideAttribute, OverrideSpec, compile::http_spelling, one_of};
 use crate::{
     policy::{
         DEFAULT_POLICY, Policies, Policy,
-        attribute_reader::{AttributeReader, normalize_override_value},
+        attribute_reader::AttributeReader,
         parse_network,
         route::{self, ROUTE},
         spec::SpecError,
@@ -182,7 +182,7 @@ fn doubtful_credential(name: &str, value: &str, rules: &AttributeRules) -> Optio
 /// Whether the stored mask would miss a caller who passes the credential exactly as the operator typed it. The mask is
 /// made from the spelling that a proxied request would have.
 fn is_respelled_before_masking(name: &str, typed: &str, rules: &AttributeRules) -> bool {
-    let as_proxied = normalize_override_value(name, typed, rules);
+    let as_proxied = http_spelling(name, typed, rules);
     // `canonicalize` is what a limit does to any check's value, such as applying `ignore_case`.
     let reader = AttributeReader::new(name, rules);
     reader.canonicalize(typed) != reader.canonicalize(&as_proxied)

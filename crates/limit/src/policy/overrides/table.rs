@@ -1,12 +1,14 @@
-//! A hash table of an operator's overrides that have the same attribute names, such as all blocks on `user` and `ip`.
+//! A hash table that finds the *overrides* that match a check.
 //!
-//! Each attribute is a *column*. Each override is a row, stored under a hash of its values, and a check hashes its own
-//! values in the same way to find the rows that match. The hash has two parts:
+//! An override is an operator's run-time order about checks with certain attributes, such as "allow `user = alice` 500"
+//! or "refuse `user = bob` from `ip = 10.0.0.0/8`". All overrides in one table have the same attribute names, which are
+//! the table's *columns*. An override is stored under a hash of its values. A check hashes its own values in the same
+//! way, and looks that hash up. There are two complications:
 //!
-//! 1. The *value hash* covers all columns except a network. It is computed like the key of a counter, so a check that
-//!    already has its key need not hash again.
-//! 2. A network is mixed into that. The address `10.1.2.3` does not say whether to look for `10.0.0.0/8` or
-//!    `10.1.2.0/24`, so a check does one lookup for each prefix length that the table contains.
+//! - A check may spell a value as the operator did (`Example.com`), or as it is extracted from an HTTP request
+//!   (`example.com`). If the two spellings differ, the override is stored twice, with one row for each.
+//! - The address `10.1.2.3` does not say whether to look for `10.0.0.0/8` or `10.1.2.0/24`. So the *value hash* covers
+//!   only the other columns. A check mixes its network into that hash once for each prefix length in the table.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -17,10 +19,10 @@ use hashbrown::HashTable;
 use ipnet::IpNet;
 use smallvec::{SmallVec, smallvec};
 
-use super::{Override, OverrideAttribute, OverrideId};
+use super::{Override, OverrideAttribute, OverrideId, compile::http_spelling};
 use crate::{
     key::{HashKey, KeyHash},
-    policy::{Limit, attribute_reader::normalize_override_value, parse_network, spec::TierNumber},
+    policy::{Limit, parse_network, spec::TierNumber},
     request::{
         AttributeRules, Attributes,
         credentials::{Mask, MaskLength},
@@ -35,8 +37,7 @@ const NEVER: u64 = u64::MAX;
 
 #[derive(Debug)]
 pub(super) struct OverrideTable {
-    /// The limit whose key attributes name the columns, and which brings values into their canonical form. *Blocks*,
-    /// which refuse checks outright, belong to no limit. Their tables have a placeholder limit for this purpose.
+    /// The attributes that this limit counts by (its *key*) name the columns. The limit also hashes their values.
     pub(super) limit: Arc<Limit>,
     /// Empty for an override without attributes, which applies to every key.
     pub(super) columns: Vec<Column>,
@@ -50,14 +51,15 @@ pub(super) struct OverrideTable {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Column {
     Text,
-    /// A credential is compared by its *mask*, the redacted form that overrides store.
+    /// An override never stores a credential, only its *mask*: a few characters and a hash. That hash is short if the
+    /// operator copied the mask from a report, and full if the operator gave the credential.
     Mask(MaskLength),
     /// An address matches a network that contains it. A table has at most one such column.
     Network,
 }
 
 impl Column {
-    /// The column for an attribute of a limit's key.
+    /// The column for an override that changes a limit's number. Such an override names exact values.
     pub(super) fn for_key(attribute: &OverrideAttribute) -> Self {
         match Mask::parse(&attribute.value) {
             Some(mask) if attribute.is_masked => Self::Mask(mask.length()),
@@ -65,7 +67,7 @@ impl Column {
         }
     }
 
-    /// The column for an attribute of a block, which can also be a network.
+    /// The column for a *block*, an override that refuses checks. A block can also name a network.
     pub(super) fn for_block(attribute: &OverrideAttribute, rules: &AttributeRules) -> Self {
         match Self::for_key(attribute) {
             Self::Text if rules.is_address(&attribute.name) => Self::Network,
@@ -79,6 +81,7 @@ impl Column {
 pub(super) struct Row {
     hash: u64,
     pub(super) id: OverrideId,
+    /// What the override allows: a number of units, or unlimited.
     pub(super) number: TierNumber,
     /// In Unix milliseconds, or [`NEVER`].
     pub(super) expires_at_ms: u64,
@@ -91,12 +94,9 @@ struct PrefixLength {
     bits: u8,
 }
 
-/// The two ways in which a check may spell an override's value.
 #[derive(Clone, Copy)]
 enum Spelling {
-    /// As the operator wrote it, such as `Example.com`. A caller of the check API may pass that.
     Written,
-    /// As it is extracted from an HTTP request, such as `example.com`.
     Http,
 }
 
@@ -146,10 +146,8 @@ impl OverrideTable {
 
     pub(super) fn remove(&mut self, entry: &Override) {
         for hash in self.row_hashes(entry) {
-            if let Ok(row) = self
-                .rows
-                .find_entry(hash, |row| row.hash == hash && row.id == entry.id)
-            {
+            let is_its_row = |row: &Row| row.hash == hash && row.id == entry.id;
+            if let Ok(row) = self.rows.find_entry(hash, is_its_row) {
                 row.remove();
             }
         }
@@ -180,7 +178,7 @@ impl OverrideTable {
         for length in lengths.filter(|it| it.is_ipv4 == address.is_ipv4()) {
             let hash = mix_network(value_hash, address, length.bits);
             for row in self.unexpired_rows(hash, unix_ms) {
-                // The mix is cheap and can collide.
+                // The value hash is a keyed SipHash, and is trusted. The cheap mix can collide, so test the network.
                 let network = self.network_of(&row.entry);
                 if network.is_some_and(|it| it.contains(&address)) {
                     visit(row);
@@ -210,22 +208,22 @@ impl OverrideTable {
         hashes
     }
 
+    /// Must equal [`Self::hash_attributes`] of a matching check. Both add each column's canonical value or its mask.
     fn value_hash_of_override(&self, entry: &Override, spelling: Spelling) -> u64 {
         if !self.has_value_columns() {
             return NO_VALUES;
         }
-        let mut key = self.limit.key_builder().start_key();
+        let (builder, rules) = (self.limit.key_builder(), self.limit.attribute_rules());
+        let mut key = builder.start_key();
         for (name, column) in self.limit.key().iter().zip(&self.columns) {
             let written = entry.attribute(name).map_or("", |it| &it.value);
             match column {
                 Column::Text => {
                     let value = match spelling {
                         Spelling::Written => written,
-                        Spelling::Http => {
-                            &normalize_override_value(name, written, self.limit.attribute_rules())
-                        }
+                        Spelling::Http => &http_spelling(name, written, rules),
                     };
-                    key.add_value(name, &self.limit.counted_value(name, value));
+                    key.add_value(name, &builder.canonicalize(name, value));
                 }
                 Column::Mask(_) => match Mask::parse(written) {
                     Some(mask) => key.add_mask(name, mask),
@@ -248,21 +246,23 @@ impl OverrideTable {
             return Some(NO_VALUES);
         }
         match known_key {
+            // If all columns are text, the value hash is part of the counter's key, and need not be computed again.
             Some(key) if self.columns.iter().all(|it| *it == Column::Text) => Some(key.low()),
             Some(_) | None => self.hash_attributes(attributes),
         }
     }
 
     fn hash_attributes(&self, attributes: &Attributes<'_>) -> Option<u64> {
-        let mut key = self.limit.key_builder().start_key();
-        for ((name, value), column) in self.limit.counted_key(attributes).zip(&self.columns) {
+        let builder = self.limit.key_builder();
+        let mut key = builder.start_key();
+        for ((name, value), column) in builder.canonical_values(attributes).zip(&self.columns) {
             if value.is_empty() {
                 return None;
             }
             match column {
                 Column::Text => key.add_value(name, &value),
                 Column::Mask(length) => {
-                    // An operator's query may have the mask in place of the credential.
+                    // A real check has the credential. An operator who inspects a key may pass its mask instead.
                     let given = attributes.mask(name);
                     let mask = given.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
                     match length {

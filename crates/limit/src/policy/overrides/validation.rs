@@ -47,8 +47,8 @@ fn validate_number(number: TierNumber, limit: &Limit) -> Result<(), SpecError> {
     Ok(())
 }
 
-/// An override has either no attributes, or exactly those that its limit counts by. That was so when the override was
-/// set, so a difference means that the limit has been edited since.
+/// An override has either no attributes, or exactly those that its limit counts by. Compiling a new override ensures
+/// that, so this fails only if the limit has been edited since.
 fn validate_key(entry: &Override, limit: &Limit) -> Result<(), SpecError> {
     let is_whole_key = entry.attributes.len() == limit.key().len()
         && entry
@@ -66,7 +66,7 @@ fn validate_key(entry: &Override, limit: &Limit) -> Result<(), SpecError> {
 }
 
 /// An override of a limit is for one counter. So it may hold a network only if the limit counts by that very network,
-/// such as an IPv6 /64. The test is whether the network's first address is counted under the same text.
+/// such as an IPv6 /64. The limit must then turn the network's first address back into that network.
 fn validate_key_network(attribute: &OverrideAttribute, limit: &Limit) -> Result<(), SpecError> {
     let OverrideAttribute { name, value, .. } = attribute;
     if limit.attribute_rules().is_address(name)
