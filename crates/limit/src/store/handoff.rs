@@ -4,9 +4,9 @@
 //! closed slot. A standby, which decides while the owner is unreachable, uses the plain calls. Those also charge a
 //! closed slot.
 //!
-//! To save memory, the new owner goes on writing the old owner's counts, instead of keeping its own beside them. That
-//! is safe in an *exclusive* slot, where all earlier owners are known to have stopped writing. A handoff from A to B
-//! therefore passes on both the counts and the exclusivity:
+//! A counter has a separate *series* of counts for each store that has charged it. To save memory, the new owner goes
+//! on writing the old owner's series. That is safe in an *exclusive* slot, where all earlier owners are known to have
+//! stopped writing. A handoff from A to B therefore passes on both the counts and the exclusivity:
 //!
 //! 1. A calls `close` to stop writing. It then calls `seal`, which only exports the *final delta*: the counters that B
 //!    still lacks.
@@ -128,7 +128,7 @@ impl Store {
     }
 
     /// Records that the final delta of `slots` has been merged, and that its sender has
-    /// [released](Self::release_exclusive) `exclusive`. Call it before opening the slots.
+    /// [released](Self::release_exclusive) `exclusive`. The others become non-exclusive. Call it before `open`.
     ///
     /// A slot that is already open is skipped: either two nodes held it at once, or the delta is a duplicate.
     pub fn accept_exclusive(&self, slots: &SlotSet, exclusive: &SlotSet) {

@@ -10,12 +10,16 @@
 //! Every series costs memory, so background work brings a counter back to one series. Say the owner A has admitted 7
 //! units, and the standby B has admitted 2 during a failover:
 //!
-//! 1. B *retires* its series: it stops writing the series for good, and sends the last version to A.
+//! 1. B *retires* its series, which means that B never writes it again. B sends it to A, marked as final.
 //! 2. A adds B's 2 units to its own series, which then has 9.
 //! 3. A replaces B's series with a *tombstone*, a marker that rejects late copies of that series.
 //!
-//! When the key moves to a new owner, A retires its series too. The new owner then *continues* that series: it writes
-//! the next versions under the same id, instead of starting a second series.
+//! When the key moves to a new owner, A retires its series too, but does not mark it as final. The new owner
+//! *continues* that series: it writes the next versions under the same id, instead of starting a second series.
+//!
+//! These steps are unsafe while an unreachable node may be writing the same keys. The node therefore tells the store
+//! the [`ClusterState`]. All steps run if it is `Settled` or `Alone`, which mean that no such node exists. Some steps
+//! wait while it is `Unsettled`. No series is continued or added to another in the remaining states.
 //!
 //! | Job | Module | Responsibility |
 //! | --- | --- | --- |
@@ -99,6 +103,7 @@ impl Store {
         }
         let may_have_more = remaining == 0;
         if may_have_more && was_urgent {
+            // An urgent counter may be among those left, so `has_urgent` must stay true.
             self.signals.set_any_urgent();
         }
         may_have_more
@@ -133,16 +138,14 @@ impl Store {
 
     // Background work.
 
-    /// Tells the store whether other nodes may still be writing its keys, which determines the series that it may
-    /// continue. Until the first call, the store continues no series.
+    /// Tells the store the cluster's state. Until the first call, the store continues no series.
     pub fn set_cluster_state(&self, now: Nanos, state: ClusterState) {
         for number in 0..SHARD_COUNT {
             self.lock(number).set_cluster_state(now, state);
         }
     }
 
-    /// Does the background work of the next `shards` shards. That reduces each counter to one series, as far as the
-    /// cluster's `state` allows.
+    /// Does all background work of the next `shards` shards. If `state` allows, that leaves each counter one series.
     pub fn compact(&self, now: Nanos, shards: usize, state: ClusterState) {
         let shards = shards.min(SHARD_COUNT);
         let first = self.compact_cursor.fetch_add(shards, Ordering::Relaxed);
@@ -152,10 +155,10 @@ impl Store {
         }
     }
 
-    /// Retires all series that this store has written as a standby, and queues them to be sent. The keys' owners can
-    /// then add them to their own series. Call it before the node stops.
+    /// Retires all series that this store has written as a standby, and queues them to be sent to the keys' owners.
     ///
-    /// Does nothing while the cluster's state forbids continuing series.
+    /// Call it before the node stops. A stopping node cannot wait for a settled cluster, so this also works while the
+    /// state is `Unsettled`. It does nothing in the states that forbid adding one series to another.
     pub fn end_failovers(&self, now: Nanos) {
         // No charge is later than this, so every counter counts as idle.
         let idle_cutoff = Nanos::MAX;
@@ -181,18 +184,16 @@ impl Store {
 /// Does a shard's background work, as far as `state` allows.
 fn maintain_shard(shard: &mut Shard, now: Nanos, state: ClusterState) {
     shard.set_cluster_state(now, state);
-    // A handoff only schedules the retirement of its series. Carry out any that are still waiting.
+    // When keys move away, the retirement of their series is put off until here.
     retirement::run_if_pending(shard, now, SlotMask::ALL);
     continuation::continue_all(shard, now, room::pressure(shard));
 
-    // The next two steps are safe only when no missing node can come back with old data.
-    let is_no_node_missing = matches!(state, ClusterState::Settled | ClusterState::Alone);
-    if is_no_node_missing {
-        // A missing node might have reset the counter. Its reset could not delete a standby's series after retirement,
-        // which gives that series the highest version.
+    if matches!(state, ClusterState::Settled | ClusterState::Alone) {
+        // Step 1 of the example. It waits for unreachable nodes, because one of them may have reset the counter. A
+        // final series has the highest possible version, so it would survive that reset.
         let idle_cutoff = now.saturating_sub(FAILOVER_ENDS_AFTER);
         retirement::retire_standby_series(shard, now, idle_cutoff);
-        // These are the tombstones of step 3 in the module's example. A missing node might have a copy to reject.
+        // The tombstones of step 3 wait too, because an unreachable node may have a copy that they must reject.
         deletion::drop_expired_brief_tombstones(shard, now);
     }
     if shard.needs_trim {

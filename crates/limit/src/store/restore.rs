@@ -27,10 +27,10 @@ use crate::{key::KeyHash, series::Series, slot_set::SlotSet, units::Nanos};
 
 impl Store {
     /// Fills the saved store. Like [`merge`](Self::merge) for each series, but faster for new keys in closed slots.
-    /// The saved store decides no checks, so [`close`](Self::close) all its slots first.
+    /// A closed slot decides no checks, as is true of the whole saved store. So [`close`](Self::close) all slots first.
     ///
-    /// It preallocates until three quarters of the memory limit are used. It then frees the spare capacity, so that it
-    /// evicts no sooner than `merge`.
+    /// Loading reserves memory in advance until three quarters of the limit are used. It then frees the spare capacity,
+    /// so that it evicts no sooner than `merge`.
     pub fn load(&mut self, now: Nanos, batch: &[Series]) {
         // The keys come from disk in random order. Prefetch them all, so that the cache misses overlap.
         for series in batch {

@@ -25,7 +25,6 @@ pub(in crate::store) fn mark_as_baseline(shard: &mut Shard, now: Nanos, id: Coun
         return;
     };
     cell::mark_sent(total);
-    // Record that part of the total now comes from a foreign series.
     total::set_includes_foreign(total);
     let Some(state) = total::read(total) else {
         return;
@@ -34,20 +33,19 @@ pub(in crate::store) fn mark_as_baseline(shard: &mut Shard, now: Nanos, id: Coun
         writer: BASELINE_WRITER,
         version: 1,
         recorded_capacity: state.recorded_capacity,
-        // This sliding window option need not match the rule. Checks read the total, and the baseline is never sent.
+        // Unused here: checks read the total, and the baseline is never sent.
         has_full_oldest_slice: false,
         updated_at: state.updated_at,
         // The difference between the writer's clock and this store's. The baseline uses this store's clock.
         clock_offset: 0,
     };
     let words = SeriesWords::from_slice(state.words);
-    // A bucket also records how much of its usage this store has charged. That is now nothing. Clearing the record is
-    // not a charge that peers need to receive, so the write leaves the total's version as it is.
+    // Token and leaky buckets drain, so they cannot find this store's share by subtraction, and record it instead. That
+    // share is now nothing. Peers need not learn of this, so the write leaves the total's version as it is.
     if let Some(rule) = cell::rule_of(total) {
         total::write_unversioned(total, |state| {
             merge::clear_local_charges(&rule, state.words);
         });
     }
-    // Store the copy. No later version will replace it.
     insert::immutable_series(shard, now, id, &header, &words);
 }

@@ -1,19 +1,22 @@
-//! Compaction: bounds the number of series in a counter by replacing two old ones with their sum.
+//! Caps the number of series in a counter, by replacing two old series with their sum.
 //!
-//! A *series* is the versioned counts of one *writer* (a store that charges the counter). A key's new *owner* (the node
-//! that decides its checks) normally goes on writing the previous owner's series. During a partition, or in a cluster
-//! with older releases, it starts a new series instead. Once a counter has eight series, the owner makes room:
+//! A *series* is the versioned counts of one *writer*, a store that charges the counter. During a long partition, each
+//! new *owner* of a key (the node that decides its checks) starts another series. Without a cap, they would pile up.
 //!
-//! 1. It drops the expired series. If there were any, it is done.
-//! 2. It picks two *foreign* series (those of other writers), and prefers the ones that have been idle longest.
-//! 3. It compacts them if both have been idle for an hour, or if the counter is full (8 series for a bucket, else 24).
-//! 4. It leaves a *tombstone* for each compacted input, so that a delayed copy is rejected.
+//! Say the owner has old series of 3 units from A and 4 from B. It *compacts* them: it stores a new series of 7 units,
+//! and replaces the two with *tombstones*, which reject late copies. Only an owner does this, and never its replicas.
 //!
-//! During a partition, two owners may compact the same pair. If each added the pair to its own series, the pair would
-//! later count twice. So the sum is a new series that never changes, and its writer id is derived from the ids of the
-//! pair. Both owners produce the same id and version, so every store keeps only one of the two sums.
+//! An owner across the partition may compact A and B too, and the two sums must not add up to 14. So a sum never
+//! changes, and its writer id is derived from the ids of the pair. Both owners produce the same series, which every
+//! store keeps once.
 //!
-//! Invariants: compaction adds no count that was not in its inputs. Replicas never compact.
+//! Compaction can still count too much, in two cases:
+//!
+//! - The other owner picks an overlapping pair, such as A and C. Both sums then include A.
+//! - A is still writing. Its next version overrides the tombstone, and counts in addition to the sum.
+//!
+//! Both are unlikely if the pair has long been idle. So the owner accepts the risk of compacting recent series only
+//! when the counter is full.
 
 use super::deletion;
 use crate::{
@@ -35,126 +38,122 @@ use crate::{
     units::Nanos,
 };
 
-/// The number of series, including the local one, at which an owner starts to compact idle ones. It is also a bucket's
-/// maximum, because each series of a bucket needs an entry for every other writer.
+/// The number of series, including its own, at which an owner starts to compact idle ones.
 pub(super) const COMPACT_THRESHOLD: usize = 8;
-/// The most series that an owner keeps for any algorithm but a bucket.
+/// The number of series at which an owner's counter is full.
 pub(super) const MAX_OWNER_SERIES: usize = 24;
+/// The same for a token or leaky bucket. Its series also record how much they have seen of each other writer's charges,
+/// and have room for only a few writers.
+const MAX_BUCKET_SERIES: usize = 8;
+const _: () = assert!(MAX_BUCKET_SERIES <= bucket::merge::encoding::MAX_OTHER_WRITERS);
 /// The most series that a replica keeps: the owner's, plus some that the owner has just compacted
 /// and whose tombstones have not arrived.
 pub(super) const MAX_REPLICA_SERIES: usize = 32;
-const _: () = assert!(
-    COMPACT_THRESHOLD <= bucket::merge::encoding::MAX_OTHER_WRITERS,
-    "a bucket's series has room for an entry for every writer that its owner keeps"
-);
 
 /// After this time without a charge, a series is assumed to be final and equal on all stores.
 const IDLE_AFTER: Nanos = Nanos::from_millis(3_600_000);
 
 /// Makes room for one more series in a counter. Returns false if that is impossible.
 pub(super) fn make_room_for_series(shard: &mut Shard, at: ClockReading, id: CounterId) -> bool {
-    let is_replica = !shard.slots.is_open(id.key);
+    let is_owner = shard.slots.is_open(id.key);
     let count = shard.table.series_count(id);
-    let threshold = if is_replica {
-        MAX_REPLICA_SERIES
-    } else {
-        COMPACT_THRESHOLD
-    };
-    if count < threshold {
+    if count < COMPACT_THRESHOLD || (!is_owner && count < MAX_REPLICA_SERIES) {
         return true;
     }
-    let ForeignSeries {
-        mut candidates,
-        expired_writers,
-    } = ForeignSeries::of(&shard.table, at, id);
-    if !expired_writers.is_empty() {
-        for writer in expired_writers {
-            shard.table.remove_writer(id, writer);
-        }
-        return true;
+    let mut candidates = candidates(&shard.table, at, id);
+    let mut has_dropped = false;
+    let is_expired = |it: &&Candidate| it.activity == Activity::Expired;
+    for expired in candidates.iter().filter(is_expired) {
+        shard.table.remove_writer(id, expired.writer);
+        has_dropped = true;
     }
-    if is_replica {
-        return false;
+    // A replica can make room only by dropping expired series.
+    if has_dropped || !is_owner {
+        return has_dropped;
     }
 
-    let max = if id.identity.is_bucket() {
-        COMPACT_THRESHOLD
+    let is_full = if id.identity.is_bucket() {
+        count >= MAX_BUCKET_SERIES
     } else {
-        MAX_OWNER_SERIES
+        count >= MAX_OWNER_SERIES
     };
-    let has_room = count < max;
-    candidates.sort_unstable();
-    match *candidates.as_slice() {
-        // There is room without compacting, so leave recent series alone. Concurrent owners may know different recent
-        // series, and would pick different pairs.
-        [first, second, ..] if has_room && (first.is_recent || second.is_recent) => true,
-        [first, second, ..] => compact(shard, at, id, [first.writer, second.writer]),
-        [] | [_] => has_room,
+    candidates.sort_unstable_by_key(|it| (it.activity, it.updated_at, it.writer));
+    let [first, second, ..] = *candidates.as_slice() else {
+        return !is_full;
+    };
+    let are_idle = first.activity == Activity::Idle && second.activity == Activity::Idle;
+    if are_idle || is_full {
+        return compact(shard, at, id, [first.writer, second.writer]);
     }
+    true
 }
 
-/// A foreign series that can be compacted. The lowest candidates are compacted first, and `false` sorts before `true`.
-/// So idle series come first, then recent ones that cannot grow, and within each group the oldest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// Another writer's series, which may be dropped or compacted.
+#[derive(Clone, Copy, Debug)]
 struct Candidate {
-    is_recent: bool,
-    /// The writer may still be charging. A newer version would override the tombstone and count in
-    /// addition to the compacted series.
-    may_grow: bool,
+    activity: Activity,
     updated_at: Nanos,
     writer: u64,
 }
 
-/// A counter's foreign series, by what can be done with them.
-#[derive(Default)]
-struct ForeignSeries {
-    candidates: Vec<Candidate>,
-    expired_writers: Vec<u64>,
+/// How active a series is, from the safest to remove to the riskiest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Activity {
+    Expired,
+    /// Not charged for [`IDLE_AFTER`].
+    Idle,
+    /// Charged recently, but at [`FINAL_VERSION`], so no newer version can follow.
+    Ended,
+    /// Charged recently, and may be charged again.
+    Active,
 }
 
-impl ForeignSeries {
-    fn of(table: &Table, at: ClockReading, id: CounterId) -> Self {
-        let mut found = Self::default();
-        table.visit_counter(id, |_, cell| {
-            let Some(series) = foreign::read(cell) else {
-                return;
-            };
-            // A baseline (usage that the counter started with) must never be sent, not even as part of a sum.
-            let is_baseline = series.writer == BASELINE_WRITER;
-            if EvictionClass::of_foreign(cell, at) == EvictionClass::Empty {
-                found.expired_writers.push(series.writer);
-            } else if !is_baseline {
-                let updated_at = series.local_updated_at(at.now);
-                let is_recent = updated_at.saturating_add(IDLE_AFTER) > at.now;
-                found.candidates.push(Candidate {
-                    is_recent,
-                    may_grow: is_recent && cell::version(cell) < FINAL_VERSION,
-                    updated_at,
-                    writer: series.writer,
-                });
-            }
+fn candidates(table: &Table, at: ClockReading, id: CounterId) -> Vec<Candidate> {
+    let mut found = Vec::new();
+    table.visit_counter(id, |_, cell| {
+        let Some(series) = foreign::read(cell) else {
+            return;
+        };
+        let updated_at = series.local_updated_at(at.now);
+        let activity = if EvictionClass::of_foreign(cell, at) == EvictionClass::Empty {
+            Activity::Expired
+        } else if series.writer == BASELINE_WRITER {
+            // This reserved id holds usage that another node reported, and still counts in its own series. A sum is
+            // sent to other nodes, so including that usage would count it twice.
+            return;
+        } else if updated_at.saturating_add(IDLE_AFTER) <= at.now {
+            Activity::Idle
+        } else if cell::version(cell) >= FINAL_VERSION {
+            Activity::Ended
+        } else {
+            Activity::Active
+        };
+        found.push(Candidate {
+            activity,
+            updated_at,
+            writer: series.writer,
         });
-        found
-    }
+    });
+    found
 }
 
-/// Replaces two writers' series with their sum, under the second's rule. Returns false if either is missing.
+/// Replaces two writers' series with their sum. Returns false if either is missing.
 fn compact(shard: &mut Shard, at: ClockReading, id: CounterId, pair: [u64; 2]) -> bool {
     let [Some(first_cell), Some(second_cell)] =
         pair.map(|writer| shard.table.writer_cell(id, writer))
     else {
         return false;
     };
-    let (rule, recorded_capacity) = (
-        cell::rule_of(second_cell),
-        cell::recorded_capacity(second_cell),
-    );
+    // Each series records the rule and capacity under which it was last charged. The sum can record only one of each.
+    let rule = cell::rule_of(second_cell);
+    let recorded_capacity = cell::recorded_capacity(second_cell);
     let [Some(first), Some(second)] = [first_cell, second_cell].map(OwnedSeries::of) else {
         return false;
     };
     let inputs = [first.borrowed(), second.borrowed()];
     let sum = sum_pair(&shard.table, at, id, rule.as_ref(), inputs);
     for input in [&first, &second] {
+        // The tombstone lasts until every copy of the input has expired.
         let tombstone = Tombstone {
             writer: input.writer,
             version: input.version,
@@ -162,7 +161,7 @@ fn compact(shard: &mut Shard, at: ClockReading, id: CounterId, pair: [u64; 2]) -
             expiry: deletion::lasting_expiry(at, rule.as_ref(), Some(input.borrowed())),
             kind: TombstoneKind::Lasting,
         };
-        deletion::delete_series(shard, at.now, id, &tombstone);
+        deletion::store_tombstone(shard, at.now, id, &tombstone);
     }
     let header = SeriesHeader {
         writer: sum.writer,
@@ -187,6 +186,7 @@ fn sum_pair(
 ) -> OwnedSeries {
     let writer = compacted_writer(inputs.map(|series| series.writer));
     let (updated_at, words) = if let Some(rule) = rule {
+        // Only a bucket uses the writer ids, for its record of each writer's charges.
         let deleted = table.deleted_writers(id);
         merge::compact(rule, at, inputs, BucketWriters::new(writer, &deleted))
     } else {

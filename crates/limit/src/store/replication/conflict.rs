@@ -1,20 +1,18 @@
 //! Handles a received series that has one of this store's own writer ids.
 //!
 //! A *series* is one store's counts for a counter, with a writer id and a version. Every store keeps only the highest
-//! version under each id. When a key moves to another node, that node goes on writing the old series under the same id.
+//! version under each id. A series that comes back to its writer is usually just an echo, and is ignored.
 //!
-//! Say this store, A, decides a key and has written version 10 of its series. A partition makes node B believe that A
-//! has stopped, so B takes the series over. A is still running, and goes on writing too. That is a *conflict*: only
-//! one version of the series can survive, so the charges of one side are lost.
+//! But say this store, A, is a key's *holder*: it decides the key's checks. A partition makes node B believe that A has
+//! stopped, so B becomes the holder too. To save memory, B does one of two things with A's series:
 //!
-//! When A receives counts under its own id, there are two cases:
+//! - B goes on writing the series, under A's id. A later receives counts at a higher version than its own. Only one of
+//!   the two versions can survive, and the one with more units wins.
+//! - B adds A's units to another series, and deletes A's series. A later receives a *tombstone* (a deletion marker) for
+//!   its own id. A deletes its counts, unless they have a higher version than the tombstone.
 //!
-//! - They are a copy of what A has sent, which is the usual case. A rejects them.
-//! - They are B's continuation, at a higher version. That is a conflict, and the side with more units wins.
-//!
-//! A may also receive a *tombstone*, which deletes a series up to a version. A rejects a tombstone that is older than
-//! its series. Otherwise A deletes its own counts. That is a conflict only if B has added those counts to another
-//! series while A was deciding the key, because B may have missed A's last charges.
+//! Either way, charges that were made during the partition may be lost. That is a *conflict*, and it is counted for the
+//! operator. A reset of the key also sends A a tombstone, but that is no conflict.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -26,7 +24,7 @@ use super::{
 };
 use crate::{
     counter::{ClockReading, merge},
-    series::SeriesRef,
+    series::{MergeOutcome, SeriesRef},
     store::{
         cell::{
             self, CounterId,
@@ -39,82 +37,82 @@ use crate::{
     units::Nanos,
 };
 
-/// What became of a received series.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Resolution {
-    /// The series belongs to another store, possibly because this store has just lost a conflict over it. The caller
-    /// must merge it like any other.
-    Foreign,
-    /// The received series is discarded, and the local counts stay.
-    Rejected,
-    /// The received series was a tombstone, and has deleted the local counts.
-    DeletedLocal,
-}
-
-/// Handles `incoming` if it has a writer id of this store. Adds any conflict to `conflicts`.
+/// Handles `incoming` if it has a writer id of this store, and adds any conflict to `conflicts`.
+///
+/// Returns `Own` if the series was ignored, and `Taken` if it was stored. Returns `None` if the series belongs to
+/// another store, so that the caller must merge it.
 #[inline]
 pub(super) fn resolve(
     shard: &mut Shard,
     at: ClockReading,
     incoming: &Incoming<'_>,
     conflicts: &AtomicU64,
-) -> Resolution {
+) -> Option<MergeOutcome> {
     let (id, writer, version) = (incoming.id, incoming.header.writer, incoming.header.version);
-    // A counter's *total* is the stored sum of the local counts and the series received from other stores. The total
-    // also carries the writer id and version of the local series.
-    let local_version = match shard.table.total(id) {
-        Some(total) if shard.writer_ids.of_total(id.key, total) == writer => cell::version(total),
-        // A copy of counts that this store has since dropped.
-        _ if shard.writer_ids.is_local(id.key, writer) => return Resolution::Rejected,
-        _ => return Resolution::Foreign,
+    // A counter's *total* is the stored sum of this store's series and all received ones. It carries the writer id and
+    // version of this store's series.
+    let total = shard.table.total(id);
+    let Some(total) = total.filter(|total| shard.writer_ids.of_total(id.key, total) == writer)
+    else {
+        // This store is not writing the series. Under one of its current ids, this is an echo of dropped counts.
+        let is_echo = shard.writer_ids.is_local(id.key, writer);
+        return is_echo.then_some(MergeOutcome::Own);
     };
-
+    let local_version = cell::version(total);
     let Some(received) = incoming.counts() else {
-        if version < local_version {
-            return Resolution::Rejected;
-        }
-        // The peer's version may be higher than the local one. A tombstone at that version would also delete this
-        // store's next writes, so store it at the local version.
-        let tombstone = Tombstone {
-            version: local_version,
-            ..incoming.to_tombstone(at, None)
-        };
-        delete_local(shard, at.now, id, &tombstone);
-        // A brief tombstone means that the peer has added the counts to another series. (A reset leaves a lasting one.)
-        // That is a conflict only for a series written as the key's *holder*, the store that decides its checks. It is
-        // the normal end of any other series, such as one written while standing in for the holder.
-        if tombstone.kind == TombstoneKind::Brief && is_holder_series(writer, version) {
-            conflicts.fetch_add(1, Ordering::Relaxed);
-        }
-        return Resolution::DeletedLocal;
+        let outcome = resolve_tombstone(shard, at, incoming, local_version, conflicts);
+        return Some(outcome);
     };
 
-    // A peer can only take over a holder's series, and raises the version when it does. Anything else is a copy.
+    // A peer can only go on writing a holder's series, and raises the version when it does. Anything else is an echo.
     if !incoming.is_from_holder() || version <= local_version {
-        return Resolution::Rejected;
+        return Some(MergeOutcome::Own);
     }
     conflicts.fetch_add(1, Ordering::Relaxed);
     if has_more_units_than(shard, at.now, id, received) {
         overrule(shard, at.now, id, version);
-        Resolution::Rejected
+        Some(MergeOutcome::Own)
     } else {
         give_up(shard, at.now, id);
-        Resolution::Foreign
+        None
     }
 }
 
-/// Deletes the local counts, and stores `tombstone` in their place.
-///
-/// The local counts exist only as part of the total, so the whole total is removed. The received series are also stored
-/// separately, and the next check sums them into a new total.
-fn delete_local(shard: &mut Shard, now: Nanos, id: CounterId, tombstone: &Tombstone) {
-    shard.table.remove_total(id);
-    if tombstone.kind == TombstoneKind::Brief {
-        // The charges live on in the peer's series, so a refund must not look for them in their old position.
-        shard.slots.moved_charges.record(now, id.key);
+/// Handles a tombstone for the series that this store is writing.
+fn resolve_tombstone(
+    shard: &mut Shard,
+    at: ClockReading,
+    incoming: &Incoming<'_>,
+    local_version: u64,
+    conflicts: &AtomicU64,
+) -> MergeOutcome {
+    let (id, writer, version) = (incoming.id, incoming.header.writer, incoming.header.version);
+    if version < local_version {
+        return MergeOutcome::Own;
     }
-    deletion::delete_series(shard, now, id, tombstone);
-    shard.mark_dirty(now, id.key);
+    // Use the local version. At the peer's higher one, the tombstone would also delete this store's next writes.
+    let tombstone = Tombstone {
+        version: local_version,
+        ..incoming.to_tombstone(at, None)
+    };
+    // Adding a series to another leaves a brief tombstone, whereas a reset leaves a lasting one.
+    let was_added_to_other_series = tombstone.kind == TombstoneKind::Brief;
+
+    // The local counts exist only as part of the total. The next check rebuilds the total from the received series.
+    shard.table.remove_total(id);
+    if was_added_to_other_series {
+        // The charges live on in the peer's series. Refunds need to know that.
+        shard.slots.moved_charges.record(at.now, id.key);
+    }
+    deletion::store_tombstone(shard, at.now, id, &tombstone);
+    shard.mark_dirty(at.now, id.key);
+
+    // A store that only stood in for the holder expects its series to be added to another, so that is no conflict. It
+    // marks its series with a tag in the id, or with the highest possible version.
+    if was_added_to_other_series && is_holder_series(writer, version) {
+        conflicts.fetch_add(1, Ordering::Relaxed);
+    }
+    MergeOutcome::Taken
 }
 
 /// Whether this store's series has more units than `received`. False for a ban, which has no units.
@@ -136,8 +134,9 @@ fn overrule(shard: &mut Shard, now: Nanos, id: CounterId, peer_version: u64) {
     continuation::resend(shard, now, id);
 }
 
-/// *Retires* the local series: turns it into a read-only copy, which the peer's version can replace. This store then
-/// needs a new writer id. All keys of a slot (range of keys) share that id, so the whole slot is retired.
+/// Loses a conflict. This *retires* the local series: it becomes a read-only copy, which the peer's version can
+/// replace. The store then needs a new writer id. All keys of a slot (range of keys) share that id, so the whole slot
+/// is retired.
 fn give_up(shard: &mut Shard, now: Nanos, id: CounterId) {
     shard.slots.pending_retirement.insert(SlotMask::of(id.key));
     retirement::run_pending(shard, now);

@@ -1,28 +1,26 @@
-//! Keeps a counter at one series, however often its key moves to another node.
+//! Lets a key's new holder go on writing the previous holder's series, instead of starting another.
 //!
-//! A *series* is one store's counts for a counter, with a writer id and a version. Every store keeps only the highest
-//! version under each id. A key's *holder* is the store that currently decides its checks.
+//! A key's *holder* is the store that decides its checks. It counts in a *series*: counts with a writer id and a
+//! version. Every store keeps the highest version under each id, so every further id costs memory on every replica.
 //!
-//! Say A hands a key off to B, with a series of 7 units. B could start a second series for its own charges, but that
-//! costs memory. So B *continues* A's series: B's first charge makes it 8 units, under the same id and at a higher
-//! version. That version replaces A's copy everywhere. This is safe only if A has stopped writing the series.
+//! Say A hands a key off to B, with a series of 7 units. B *continues* that series: its first charge makes it 8 units,
+//! under A's id and at a higher version. This is safe only if A has stopped writing.
 //! [`Slots::continuable`](crate::store::shard::slots::Slots::continuable) names the *slots* (ranges of keys) in which
 //! the store may assume that.
 //!
-//! A failure can leave a counter with several series. Some come from a *standby*, a store that charged the key while
-//! the holder was unreachable. B then continues one series, the *base*. It *absorbs* the other stopped series: it adds
-//! their units to the base, and replaces each with a *tombstone*, which rejects late copies. For example:
+//! After a failure, B may find several series. Some come from a *standby*, a store that charged the key while the
+//! holder was unreachable. B then combines all series whose writers have stopped into one, the *base*:
 //!
-//! | Series | Units before | Afterwards |
+//! | Series | Before | After |
 //! | --- | --- | --- |
-//! | A's, from before it crashed | 7 | The base, which B now writes. It has 7 + 2 + 4 = 13 units. |
-//! | B's own | 2 | Absorbed |
-//! | That of a standby which has stopped | 4 | Absorbed |
-//! | That of a standby which is still charging | 5 | Kept as it is |
+//! | A's, from before it crashed | 7 | 13. This is the base, which B now writes. |
+//! | B's own | 2 | *Absorbed* into the base. A *tombstone* (deletion marker) rejects late copies. |
+//! | That of a standby which has stopped | 4 | Absorbed too |
+//! | That of a standby which is still charging | 5 | 5. It is *kept*. |
+//! | Total | 18 | 18 |
 //!
-//! B does not store the series that it writes separately. It stores the *total* of all series, on which it decides
-//! checks, and a read-only copy of each *foreign* series, one that it does not write. The total also carries the id
-//! and version of B's series. So B continues the base by building a new total, here 18 again, with the base's id.
+//! B stores the total and a copy of each other store's series. Its own series is the difference, and takes its id and
+//! version from the total. So B makes this change by removing three series, and giving a new total the base's id.
 //!
 //! Invariant: a continuation does not change a counter's usage, or make any of it expire earlier.
 
@@ -53,7 +51,8 @@ use crate::{
 /// If a standby's series has not been charged for this long, the standby is assumed to have stopped writing it.
 const FAILOVER_IDLE: Nanos = Nanos::from_millis(3_600_000);
 
-/// More writes than a key's holder makes between two updates of its replicas.
+/// Raising a version by this much overtakes every copy of a series, even one that this store has not received. A holder
+/// makes far fewer writes between two updates of its replicas.
 pub(in crate::store) const VERSION_STEP: u64 = 1 << 20;
 
 type SeriesList = SmallVec<[OwnedSeries; 2]>;
@@ -115,21 +114,18 @@ fn newest_rule(table: &Table, now: Nanos, id: CounterId) -> Option<Rule> {
     rule
 }
 
-/// Replaces a counter's total and its stopped series with a new total, which continues the base. Returns whether it
-/// did.
-///
-/// Only a holder's series can be the base. If all stopped series are from standbys, they are absorbed into a series
-/// under this store's own writer id.
+/// Makes the change that the module's table shows. Returns false if the counter stays as it is.
 fn continue_counter(shard: &mut Shard, at: ClockReading, id: CounterId, rule: &Rule) -> bool {
     let Some(plan) = Plan::new(shard, at, id, rule) else {
         return false;
     };
     let base = choose_base(rule, at, &plan.combined);
+    // If no holder's series is among them, the series are combined under this store's own id.
     let writer = base.map_or_else(|| shard.writer_ids.as_holder(id.key), |base| base.writer);
     let (sum, clock_lead) = plan.sum(&shard.table, at, id, rule, base);
     let cell_len = sum.new_total(id, Some(writer)).cell_len();
-    // If the new total does not fit, inserting it could evict a kept series. The units of that series would stay in the
-    // total, and be mistaken for this store's own.
+    // Inserting into a full store evicts. An evicted kept series would leave its units in the total, where they would
+    // pass for this store's own. So with kept series, insist on free room while it is still possible to back out.
     if !plan.kept.is_empty() && !room::fits(shard, cell_len, Priority::Required) {
         return false;
     }
@@ -153,7 +149,7 @@ fn continue_counter(shard: &mut Shard, at: ClockReading, id: CounterId, rule: &R
         delete_absorbed(shard, at.now, id, rule, absorbed);
     }
     if plan.includes_local {
-        // This store's charges may now be in other time slices. A refund must not look for them in the old ones.
+        // This store's charges are now in another series. Refunds need to know that.
         shard.slots.moved_charges.record(at.now, id.key);
     }
     shard.mark_dirty(at.now, id.key);
@@ -164,7 +160,7 @@ fn continue_counter(shard: &mut Shard, at: ClockReading, id: CounterId, rule: &R
 struct Plan {
     /// The series that become one: the base and the series to absorb.
     combined: SeriesList,
-    /// The series that stay foreign.
+    /// The series that stay as they are.
     kept: SeriesList,
     /// Whether this store has a series of its own, which is then among the `combined`.
     includes_local: bool,
@@ -174,13 +170,12 @@ impl Plan {
     /// Returns `None` if the counter must stay as it is.
     fn new(shard: &Shard, at: ClockReading, id: CounterId, rule: &Rule) -> Option<Self> {
         let (mut combined, mut kept) = (SeriesList::new(), SeriesList::new());
-        shard
-            .table
-            .visit_counter(id, |_, cell| match OwnedSeries::of(cell) {
-                Some(series) if can_combine(&series, at.now) => combined.push(series),
-                Some(series) => kept.push(series),
-                None => {}
-            });
+        let table = &shard.table;
+        table.visit_counter(id, |_, cell| match OwnedSeries::of(cell) {
+            Some(series) if can_combine(&series, at.now) => combined.push(series),
+            Some(series) => kept.push(series),
+            None => {}
+        });
         // Bans and counters with very short windows are never continued.
         if combined.is_empty() || !id.identity.is_continuable() {
             return None;
@@ -189,36 +184,40 @@ impl Plan {
         let includes_local = local.is_some();
         combined.extend(local);
 
-        // In a token or leaky bucket, each series also lists what the other writers have charged. A kept series would
-        // go on listing the charges of an absorbed one. Those charges would count twice, because the base includes them
-        // too. So a bucket that keeps any series may continue the base, but must absorb nothing.
-        if id.identity.is_bucket() && !kept.is_empty() {
-            if includes_local {
-                // A total writes only one series. Continuing another would mean absorbing this store's own.
-                return None;
-            }
-            let base_writer = choose_base(rule, at, &combined)?.writer;
-            for series in std::mem::take(&mut combined) {
-                if series.writer == base_writer {
-                    combined.push(series);
-                } else {
-                    kept.push(series);
-                }
-            }
-        }
-        Some(Self {
+        let plan = Self {
             combined,
             kept,
             includes_local,
-        })
+        };
+        if id.identity.is_bucket() && !plan.kept.is_empty() {
+            return plan.without_absorbing(rule, at);
+        }
+        Some(plan)
     }
 
-    /// Sums all series for the new total. Also returns the total's *clock lead*, which is zero except in a sliding
-    /// window.
+    /// Reduces the plan to continuing the base, and keeps all other series. Returns `None` if that is impossible.
     ///
-    /// A sliding window counts in time slices, and each store cuts slices by its own clock. Say the base's 10 s slices
-    /// begin at 7 s, 17 s and so on by this store's clock. The new total then uses a clock that is 3 s ahead, on which
-    /// they begin at 10 s and 20 s. The base's counts thus stay in their slices, and expire on time.
+    /// A token or leaky bucket needs this if it keeps any series. Its series overlap, because each includes the charges
+    /// that its writer had seen from others, listed by writer id. Say kept series K lists 4 units from C. If C were
+    /// absorbed, the base would list the same 4 units under its own id, and they would count twice.
+    fn without_absorbing(mut self, rule: &Rule, at: ClockReading) -> Option<Self> {
+        // A store writes only one series of a counter. It cannot keep its own and continue another.
+        if self.includes_local {
+            return None;
+        }
+        let base_writer = choose_base(rule, at, &self.combined)?.writer;
+        let is_base = |it: &OwnedSeries| it.writer == base_writer;
+        let others: SeriesList;
+        (self.combined, others) = self.combined.into_iter().partition(is_base);
+        self.kept.extend(others);
+        Some(self)
+    }
+
+    /// Sums all series for the new total. Also returns the total's *lead*: how far its clock runs ahead of the store's.
+    ///
+    /// The lead is zero except in a sliding window, which counts in time slices. Say the base's 10 s slices begin at 7
+    /// s, 17 s and so on by this store's clock. Moving their counts into slices that begin at 10 s and 20 s would make
+    /// them expire late. So the total gets a lead of 3 s, and its slices begin exactly where the base's do.
     fn sum(
         &self,
         table: &Table,
@@ -229,13 +228,13 @@ impl Plan {
     ) -> (Sum, ClockLead) {
         let base = base.map(OwnedSeries::borrowed);
         let exact_lead = base.map_or(0, |base| merge::grid_offset(rule, base));
-        // A total has only 32 bits for its lead, so the lead is rounded down.
+        // A total has only 32 bits for its lead, so it may have to store 2.999 s instead of 3 s.
         let stored_lead = ClockLead::at_most(exact_lead);
 
         let mut all: SmallVec<[SeriesRef<'_>; 2]> = SmallVec::new();
         for series in self.combined.iter().chain(&self.kept) {
-            // With the rounded lead, each slice of the base would overlap two slices of the total. The exact lead lines
-            // them up. The other series have unrelated boundaries, and simply use the total's clock.
+            // Convert each series to the total's clock. Shifted by 2.999 s, the base's slices would miss the total's by
+            // 1 ms, and so straddle two of them. The base is therefore shifted by the full 3 s.
             let is_base = base.is_some_and(|base| base.writer == series.writer);
             let lead = if is_base {
                 exact_lead
@@ -252,7 +251,12 @@ impl Plan {
     }
 }
 
-/// Whether a foreign series may be continued or absorbed, which requires that its writer has stopped.
+/// Whether a holder wrote the series. A standby marks its series with a tag in the id, or with [`FINAL_VERSION`].
+const fn is_of_holder(series: &OwnedSeries) -> bool {
+    is_holder_series(series.writer, series.version)
+}
+
+/// Whether another store's series may be continued or absorbed, which requires that its writer has stopped.
 fn can_combine(series: &OwnedSeries, now: Nanos) -> bool {
     // This reserved id holds the usage that another node reported when the counter was created. That node still counts
     // the usage, so this store must never send it as its own.
@@ -260,7 +264,7 @@ fn can_combine(series: &OwnedSeries, now: Nanos) -> bool {
         return false;
     }
     // The slot is continuable, so every earlier holder is taken to have stopped.
-    if is_holder_series(series.writer, series.version) {
+    if is_of_holder(series) {
         return true;
     }
     // A standby announces that it has stopped by sending the final version. A standby that crashed just goes idle.
@@ -278,9 +282,7 @@ fn choose_base<'a>(
     at: ClockReading,
     series: &'a [OwnedSeries],
 ) -> Option<&'a OwnedSeries> {
-    let of_holders = series
-        .iter()
-        .filter(|it| is_holder_series(it.writer, it.version));
+    let of_holders = series.iter().filter(|it| is_of_holder(it));
     of_holders.max_by_key(|candidate| {
         let series = candidate.borrowed();
         let is_unexpired = merge::expires_at(rule, at, series) > at.now;
@@ -293,8 +295,10 @@ fn choose_base<'a>(
 /// A version above that of any copy of a stopped series.
 ///
 /// Say A crashed at version 105, and this store has only received version 100. A replica that has 105 would ignore 101,
-/// so the version rises by [`VERSION_STEP`]. Another store may have taken the same step from 100 and then crashed too.
-/// The step therefore grows by one for each millisecond of idleness, so that the later continuation is the higher one.
+/// so the version rises by [`VERSION_STEP`].
+///
+/// Store C may already have taken that step from 100, a second after A's last charge, and then crashed too. This store
+/// comes later, say after five seconds. Each adds the elapsed milliseconds, so this store's 5,000 beats C's 1,000.
 fn version_above_copies(stopped: &OwnedSeries, now: Nanos) -> u64 {
     let idle_for = now.saturating_sub(stopped.borrowed().local_updated_at(now));
     let step = VERSION_STEP.saturating_add(idle_for.ceil_millis());
@@ -326,8 +330,8 @@ fn delete_absorbed(
 ) {
     // Another holder never writes its series again, so the tombstone also covers versions that have not arrived here.
     // A standby, or this store, may write under the same id again, and the tombstone must not delete those writes.
-    let is_of_other_holder = is_holder_series(absorbed.writer, absorbed.version)
-        && absorbed.writer != shard.writer_ids.as_holder(id.key);
+    let is_of_other_holder =
+        is_of_holder(absorbed) && absorbed.writer != shard.writer_ids.as_holder(id.key);
     let tombstone = Tombstone {
         writer: absorbed.writer,
         version: if is_of_other_holder {
@@ -339,9 +343,8 @@ fn delete_absorbed(
         expiry: now.saturating_add(BRIEF_LIFETIME),
         kind: TombstoneKind::Brief,
     };
-    // The tombstone can use the memory of the absorbed series.
     room::reuse_removed(shard, Tombstone::CELL_LEN);
-    deletion::delete_series(shard, now, id, &tombstone);
+    deletion::store_tombstone(shard, now, id, &tombstone);
     // The statistics count every series that is added to another as a compaction.
     shard.compactions = shard.compactions.saturating_add(1);
 }

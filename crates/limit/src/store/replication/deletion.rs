@@ -1,19 +1,17 @@
 //! Deletes counters by leaving *tombstones*, and decides how long those are kept.
 //!
-//! A counter has one *series* (versioned counts) for each store that has charged it. Simply removing a series would let
-//! a delayed copy bring it back. A tombstone takes its place and rejects every version up to the deleted one.
+//! A counter has one *series* (versioned counts) for each store that has charged it. Say a reset simply removed B's
+//! series at version 5. A delayed copy would bring the counts back. So a tombstone takes the place of the series, and
+//! rejects B's versions up to 5.
 //!
-//! | Kind | Left by | Kept |
-//! | --- | --- | --- |
-//! | Lasting | A reset, the start of a ban, or replacing two old series by their sum | Until all copies have expired |
-//! | Brief | A key's owner, when it moves a series' counts into its own | 30 s, or while a node may be absent |
+//! The tombstones that this file creates are *lasting*: they stay until every copy of the counts has expired.
 //!
-//! Brief tombstones exist because the crash of a node can leave one for every key. Month-long tombstones would then
-//! multiply the memory of a monthly quota.
+//! This file also stores and drops the *brief* tombstones that `continuation` creates. That module tidies up after a
+//! crash, and may delete a series of every key that the crashed node decided. For a monthly quota, so many lasting
+//! tombstones would take too much memory. A brief tombstone stays only for 30 s, and then until no node is unreachable.
 //!
-//! A tombstone can be lost early in two ways. A counter has at most [`MAX_TOMBSTONES`], and a new one replaces the one
-//! that expires first. A tombstone is also not stored if that would evict a counter that is refusing checks. In both
-//! cases a delayed copy may count again, which can only cause extra refusals.
+//! If a tombstone is gone too early, a delayed copy may count again, which can only cause extra refusals. The store
+//! accepts the same risk to bound its memory: see [`store_tombstone`].
 
 use smallvec::SmallVec;
 
@@ -63,16 +61,14 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: ClockReading, id: 
     for tombstone in &tombstones {
         if Some(tombstone.writer) == local_writer {
             shard.table.remove_total(id);
-            // The next total must start above the tombstone.
+            // The next total must start at a higher version, or the tombstone would delete it too.
             shard.table.raise_version_floor(tombstone.version);
         } else {
-            // `delete_series` would do this too, but is skipped for a baseline.
             shard.table.remove_writer(id, tombstone.writer);
         }
-        // A baseline (usage that the counter started with) is never sent, so no copy of it can return.
+        // Leave the tombstone. The series under the reserved baseline id needs none, because it is never sent.
         if tombstone.writer != BASELINE_WRITER {
-            delete_series(shard, at.now, id, tombstone);
-            // `delete_series` at most queues the tombstone for the next regular send.
+            store_tombstone(shard, at.now, id, tombstone);
             shard.schedule_if_replicated(at.now, id, Urgency::Urgent);
         }
     }
@@ -83,6 +79,7 @@ fn tombstone_for(shard: &Shard, at: ClockReading, key: KeyHash, cell: &[u64]) ->
     let rule = cell::rule_of(cell);
     let lasting = |writer, version: u64, counts| Tombstone {
         writer,
+        // Peers refuse any version above the final one.
         version: version.min(FINAL_VERSION),
         recorded_capacity: rule.map_or(0, |rule| rule.recorded_capacity()),
         expiry: lasting_expiry(at, rule.as_ref(), counts),
@@ -90,27 +87,26 @@ fn tombstone_for(shard: &Shard, at: ClockReading, key: KeyHash, cell: &[u64]) ->
     };
     match cell::role(cell) {
         Role::Total => {
+            let writer = shard.writer_ids.of_total(key, cell);
             let counts = total::read(cell).map(|it| SeriesRef::from_total(it.updated_at, it.words));
             // Deleting this store's own series is a write, so the version rises.
             let version = cell::version(cell).saturating_add(1);
-            Some(lasting(
-                shard.writer_ids.of_total(key, cell),
-                version,
-                counts,
-            ))
+            Some(lasting(writer, version, counts))
         }
-        Role::Foreign => Some(lasting(
-            cell::writer(cell),
-            cell::version(cell),
-            foreign::read(cell),
-        )),
+        Role::Foreign => {
+            let (writer, version) = (cell::writer(cell), cell::version(cell));
+            Some(lasting(writer, version, foreign::read(cell)))
+        }
         Role::Tombstone => None,
     }
 }
 
-/// Removes a writer's received series or earlier tombstone, and stores `tombstone` if there is room. If this store
-/// decides the key, it passes the tombstone on to its replicas.
-pub(super) fn delete_series(shard: &mut Shard, now: Nanos, id: CounterId, tombstone: &Tombstone) {
+/// Stores `tombstone` in place of its writer's received series or earlier tombstone. If this store decides the key, it
+/// passes the tombstone on to its replicas.
+///
+/// A counter keeps at most [`MAX_TOMBSTONES`], and drops the one that expires first. The tombstone is not stored at all
+/// if that would evict a counter that is refusing checks.
+pub(super) fn store_tombstone(shard: &mut Shard, now: Nanos, id: CounterId, tombstone: &Tombstone) {
     let was_queued = shard.table.has_unsent_copy(id);
     shard.table.remove_writer(id, tombstone.writer);
     drop_earliest_if_full(&mut shard.table, id);
@@ -147,7 +143,7 @@ fn drop_earliest_if_full(table: &mut Table, id: CounterId) {
     }
 }
 
-/// Drops the expired brief tombstones. The caller knows that no node with a copy of their series is absent.
+/// Drops the expired brief tombstones. Call it only while no node is unreachable.
 pub(super) fn drop_expired_brief_tombstones(shard: &mut Shard, now: Nanos) {
     if shard.table.tombstone_count() == 0 {
         return;
@@ -165,22 +161,21 @@ pub(super) fn drop_expired_brief_tombstones(shard: &mut Shard, now: Nanos) {
     shard.table.remove_all(expired);
 }
 
-/// When a lasting tombstone may be dropped: after `max(2 * window, refill time)`, and not before the `deleted` series
-/// expires, if this store has it. No copy can count by then. `rule` is `None` for a ban, whose series expires once it
-/// no longer lengthens the key's next ban.
+/// The time by which every copy of a deleted series has expired. `deleted` is this store's copy, if it has one. `rule`
+/// is `None` if the series records a ban.
 pub(super) fn lasting_expiry(
     at: ClockReading,
     rule: Option<&Rule>,
     deleted: Option<SeriesRef<'_>>,
 ) -> Nanos {
     let Some(rule) = rule else {
+        // A ban's series outlives the ban. It records a level, which lengthens the key's next ban and falls with time.
         let earliest = at.now.saturating_add(BAN_TOMBSTONE_LIFETIME);
         return deleted.map_or(earliest, |series| {
-            // Repeated bans raise a key's level, which lengthens its next ban. The level falls again with time.
             earliest.max(ban::level_zero_at(series.words, series.clock_offset))
         });
     };
-    // A count lasts a window plus a slice, which is at most two windows, or until a bucket refills.
+    // A charge counts for at most two windows, or until a token bucket has refilled.
     let window = rule.window().span();
     let lifetime = window
         .saturating_add(window)

@@ -15,8 +15,8 @@
 //! The counters to export are either those in given *slots* (ranges of keys), or those in the *outbox*, the queue of
 //! changed counters. Only an export from the outbox marks them as sent.
 //!
-//! Stores share no clock. A series is sent with the current reading of the clock that its times refer to, so that the
-//! receiver can work out their age.
+//! Stores share no clock, so each series has its own. If its last charge was at 50 s and its clock now reads 53 s, both
+//! numbers are sent. The receiver concludes that the charge is 3 s old.
 //!
 //! Invariant: a counter's tombstones are exported last. A deleted series may have been added to another series. The
 //! receiver then gets the sum before it deletes the part, and never counts too little in between.
@@ -45,8 +45,7 @@ use crate::{
     units::Nanos,
 };
 
-/// A scan visits every cell of a shard. To keep scans rare, each exports up to this many counters, even if the caller
-/// asked for fewer.
+/// A scan visits every cell of a shard. To keep scans rare, a caller's smaller batch size is raised to this.
 const MIN_SCAN_BATCH: usize = 256;
 
 /// Which counters to export.
@@ -65,7 +64,7 @@ pub(in crate::store) enum CounterFilter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) enum Scope {
     AllWriters,
-    /// The local series, and those that this store wrote before it gave up the key.
+    /// The local series, and the *retired* ones: former local series, which this store now keeps as foreign series.
     LocalWriter,
 }
 
@@ -96,19 +95,12 @@ pub(super) fn export_queued(
         && let Some(work) = shard.outbox.pop(now)
     {
         let batch = most.saturating_sub(sent).max(MIN_SCAN_BATCH);
+        let scan_shard = |filter| scan(&shard.table, SlotMask::ALL, filter, batch).into();
         // The outbox names single keys. If it has overflowed, it asks for a scan of the shard instead.
         let ids = match work {
             Work::Key { hash } => unsent_with_hash(&shard.table, hash),
-            Work::ScanUrgent => {
-                scan(&shard.table, SlotMask::ALL, CounterFilter::Urgent, batch).into()
-            }
-            Work::ScanDue => scan(
-                &shard.table,
-                SlotMask::ALL,
-                CounterFilter::UnsentReplicated,
-                batch,
-            )
-            .into(),
+            Work::ScanUrgent => scan_shard(CounterFilter::Urgent),
+            Work::ScanDue => scan_shard(CounterFilter::UnsentReplicated),
         };
         sent = sent.saturating_add(ids.len());
         for id in &ids {
@@ -219,14 +211,7 @@ impl<'a> StoredCounter<'a> {
         }
         let local_writer = total.map(|total| self.shard.writer_ids.of_total(self.key, total));
         for cell in self.cells(Role::Foreign).chain(self.cells(Role::Tombstone)) {
-            // When this store gives up a key, it *retires* its local series: it stores that series as a foreign one.
-            let is_in_scope = scope == Scope::AllWriters || foreign::is_retired(cell);
-            // A baseline is the usage that the key's owner reported when this store created the counter. The owner
-            // still has that usage in its own series, so sending the baseline would count it twice.
-            let is_baseline = cell::writer(cell) == BASELINE_WRITER;
-            // A tombstone under the local writer id is from an earlier reset. The local series above is newer.
-            let is_superseded = Some(cell::writer(cell)) == local_writer;
-            if is_in_scope && !is_baseline && !is_superseded {
+            if must_export(cell, scope, local_writer) {
                 out.extend(self.read_only_cell_to_series(now, cell));
             }
         }
@@ -236,32 +221,29 @@ impl<'a> StoredCounter<'a> {
     fn local_series(&self, now: Nanos, total: &[u64]) -> Option<OwnedSeries> {
         let state = total::read(total)?;
         let writer = self.shard.writer_ids.of_total(self.key, total);
-        // A total may have its own clock, which runs `lead` nanoseconds ahead of the store's. (That lets a sliding
-        // window keep its slice boundaries when it moves between stores.) The subtraction is done on the total's clock.
-        let lead = total::clock_lead(total);
-        // Every counter has a rule, except one that records a ban.
         let words = match cell::rule_of(total) {
             Some(rule) => {
+                // Subtract on the total's clock. A sliding window that came from another store keeps its own clock.
+                let at = total::clock(total, self.shard.clock(now));
+                let lead = total::clock_lead(total);
                 let foreign = self.cells(Role::Foreign).filter_map(foreign::read);
                 let foreign: SmallVec<[SeriesRef<'_>; INLINE_CELLS]> =
                     foreign.map(|series| series.ahead_by(lead)).collect();
-                // Besides its own charges, the series of a token or leaky bucket notes how much it has seen of each
-                // other writer's. It must leave out the writers whose series are deleted.
+                // Only a token or leaky bucket uses the writer ids, for its record of each live writer's charges.
                 let deleted: SmallVec<[u64; 2]> =
                     self.cells(Role::Tombstone).map(cell::writer).collect();
                 let writers = BucketWriters::new(writer, &deleted);
-                let at = self.shard.clock(now).ahead_by(lead);
                 merge::local_series(&rule, state, at, &foreign, writers)
             }
-            // Foreign series are never added to the total of a ban, so there is nothing to subtract.
+            // Only a ban has no rule. Bans do not add up, so this total includes no foreign series.
             None => SeriesWords::from_slice(state.words),
         };
         Some(OwnedSeries {
             writer,
             version: cell::version(total),
             updated_at: state.updated_at,
-            // The offset is the store's clock minus the series' clock, and the series' clock is ahead.
-            clock_offset: lead.wrapping_neg(),
+            // A clock that leads the store's by 3 s has an offset of -3 s.
+            clock_offset: total::clock_lead(total).wrapping_neg(),
             words,
         })
     }
@@ -270,12 +252,12 @@ impl<'a> StoredCounter<'a> {
         let local = self.local_series(now, total)?;
         Some(Series {
             key: self.key,
-            counter: counter_of(total)?,
+            counter: counter_kind(total)?,
             writer: WriterId::new(local.writer),
             version: local.version,
             clock: writer_clock(now, local.clock_offset),
             body: Body::Counts {
-                // `seen` is the wire format's name for the capacity of the rule that last charged the counter.
+                // The capacity of the rule that last charged the counter, and the time of that charge.
                 seen: cell::recorded_capacity(total),
                 latest: local.updated_at,
                 words: local.words,
@@ -294,11 +276,12 @@ impl<'a> StoredCounter<'a> {
                 };
                 (writer_clock(now, series.clock_offset), counts)
             }
+            // A tombstone is sent as `Void`. It has no times, so its clock field can tell how long to keep it.
             None => (Tombstone::read(cell)?.encode_clock(now), Body::Void),
         };
         Some(Series {
             key: self.key,
-            counter: counter_of(cell)?,
+            counter: counter_kind(cell)?,
             writer: WriterId::new(cell::writer(cell)),
             version: cell::version(cell),
             clock,
@@ -307,7 +290,21 @@ impl<'a> StoredCounter<'a> {
     }
 }
 
-/// The reading of a series' clock. `clock_offset` is the store's clock minus that one, in two's complement.
+/// Whether to export a foreign series or a tombstone. `local_writer` is the id of the local series, if there is one.
+fn must_export(cell: &[u64], scope: Scope, local_writer: Option<u64>) -> bool {
+    let writer = cell::writer(cell);
+    // This reserved id holds usage that another node reported. That node still counts it, so it must not be sent back.
+    if writer == BASELINE_WRITER {
+        return false;
+    }
+    // A tombstone from an earlier reset. The local series is newer, and is exported instead.
+    if Some(writer) == local_writer {
+        return false;
+    }
+    scope == Scope::AllWriters || foreign::is_retired(cell)
+}
+
+/// The current reading of a series' clock. With `now` at 50 s and an offset of -3 s (in two's complement), it is 53 s.
 const fn writer_clock(now: Nanos, clock_offset: u64) -> u64 {
     now.as_nanos().wrapping_sub(clock_offset)
 }
@@ -318,8 +315,8 @@ fn without_padding(cell: &[u64], words: &[u64]) -> SeriesWords {
     SeriesWords::from_slice(words.get(..in_use).unwrap_or(words))
 }
 
-/// Which of its key's counters a cell belongs to.
-fn counter_of(cell: &[u64]) -> Option<CounterKind> {
+/// Whether a cell counts its key's charges, counts its reported failures, or records its ban.
+fn counter_kind(cell: &[u64]) -> Option<CounterKind> {
     Some(match Identity::of_cell(cell)?.part() {
         Part::Charges => CounterKind::Charges(cell::rule_of(cell)?.algorithm),
         Part::Failures => CounterKind::Failures(cell::rule_of(cell)?.algorithm),

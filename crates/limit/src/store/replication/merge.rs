@@ -21,9 +21,7 @@ use std::sync::atomic::AtomicU64;
 use smallvec::SmallVec;
 
 use super::{
-    compact,
-    conflict::{self, Resolution},
-    deletion,
+    compact, conflict, deletion,
     incoming::{Incoming, Payload},
     outbox::Urgency,
     retirement,
@@ -57,15 +55,12 @@ pub(in crate::store) fn merge_series(
         return refuse(shard);
     };
     let at = shard.clock(now);
-    // After a handoff, the new holder goes on writing this store's series, under the same id. This store turns its own
-    // copy into a foreign series lazily. Do that now, or the new holder's version would look like a conflict.
+    // If this store has just given the key up, its own counts must first become a foreign series. The next holder may
+    // reuse their writer id, and this could be its update.
     retirement::run_if_pending(shard, now, SlotMask::of(series.key));
-    // A series under this store's own writer id needs special handling.
-    match conflict::resolve(shard, at, &incoming, conflicts) {
-        Resolution::Foreign => merge_foreign(shard, at, &incoming),
-        Resolution::Rejected => MergeOutcome::Own,
-        Resolution::DeletedLocal => MergeOutcome::Taken,
-    }
+    // A series under this store's own writer id may be a conflict. All others are foreign.
+    conflict::resolve(shard, at, &incoming, conflicts)
+        .unwrap_or_else(|| merge_foreign(shard, at, &incoming))
 }
 
 const fn refuse(shard: &mut Shard) -> MergeOutcome {
@@ -84,29 +79,28 @@ fn merge_foreign(shard: &mut Shard, at: ClockReading, incoming: &Incoming<'_>) -
     let old = old_copy.as_ref().map(OwnedSeries::borrowed);
 
     let adds_series = !incoming.is_tombstone() && old.is_none();
-    // The number of series in a counter is capped.
     if adds_series && !compact::make_room_for_series(shard, at, id) {
         return refuse(shard);
     }
+    // Background work later combines a counter's series to save memory. Tell it whether another holder may still be
+    // writing, which makes that unsafe, and whether there is anything to combine.
     if incoming.is_from_holder() {
-        // That holder may still be writing, so this store must not take over its series for now.
         shard.slots.record_other_holder(now, id.key);
     }
-    // If memory runs short, this hint makes the store look for series that it can add up.
     shard.slots.may_have_multiple_series |= adds_series && shard.slots.is_open(id.key);
 
-    update_total(shard, at, incoming, old);
+    replace_share(shard, at, incoming, old);
     match incoming.payload {
         Payload::Counts(words) => store_counts(shard, now, incoming, words),
         Payload::Tombstone | Payload::BriefTombstone { .. } => {
-            deletion::delete_series(shard, now, id, &incoming.to_tombstone(at, old));
+            deletion::store_tombstone(shard, now, id, &incoming.to_tombstone(at, old));
         }
     }
     shard.mark_dirty(now, id.key);
     MergeOutcome::Taken
 }
 
-/// Stores counts in place of their writer's previous series or tombstone.
+/// Steps 2 and 3: stores counts in place of their writer's previous series or tombstone.
 fn store_counts(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &[u64]) {
     let (id, header) = (incoming.id, &incoming.header);
     let cell_len = foreign::cell_len(id, header, incoming.rule.as_ref(), words.len());
@@ -119,7 +113,6 @@ fn store_counts(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &
     };
     let was_queued = shard.table.has_unsent_copy(id);
     let stored = shard.table.writer_handle(id, header.writer);
-    // Overwrite the writer's old cell if it has the right kind and length. Otherwise replace it.
     match stored.and_then(|handle| shard.table.cell_mut(handle)) {
         Some(cell) if cell::role(cell) == Role::Foreign && cell.len() == cell_len => init(cell),
         _ => {
@@ -142,8 +135,8 @@ struct Replacement<'a> {
     others: SmallVec<[SeriesRef<'a>; 2]>,
 }
 
-/// Replaces the writer's `old` share in the total with the incoming one, if the counter has a total.
-fn update_total(
+/// Step 1: replaces the writer's `old` share in the total with the incoming one, if the counter has a total.
+fn replace_share(
     shard: &mut Shard,
     at: ClockReading,
     incoming: &Incoming<'_>,
@@ -162,8 +155,7 @@ fn update_total(
     };
     let local_writer = shard.writer_ids.of_total(id.key, cell);
 
-    // A total may have its own clock, which runs `lead` nanoseconds ahead of the store's. (That lets a sliding window
-    // keep its slice boundaries when it moves between stores.) Convert every series to the total's clock.
+    // Convert every series to the total's clock, which in a sliding window may run ahead of the store's.
     let lead = total::clock_lead(cell);
     let others = series_except(&shard.table, id, incoming.header.writer);
     let replacement = Replacement {
@@ -175,15 +167,9 @@ fn update_total(
             .collect(),
     };
 
-    // The total may need a longer cell: for more log entries, or for a capacity too large for the usual header.
-    if length::uses_ring(&rule) {
-        let body_len = ring_words_needed(cell, &rule, at, &replacement);
-        insert::grow_ring(shard, at.now, id, body_len);
-    }
+    grow_total(shard, at, incoming, &rule, &replacement);
     let deleted = DeletedWriters::new(&shard.table, incoming, local_writer);
-    insert::widen_for(shard, id, incoming.header.recorded_capacity);
-
-    // Look the total up again, because it may have moved.
+    // Look the total up again, because growing moves it.
     let Some(cell) = shard.table.total_mut(id) else {
         return;
     };
@@ -193,16 +179,10 @@ fn update_total(
         deleted: &deleted.after,
         deleted_before: &deleted.before,
     };
+    let total_clock = at.ahead_by(lead);
     // The total's version is that of this store's own counts. Those do not change, so the write is unversioned.
     let has_adopted_rule = total::write_unversioned(cell, |state| {
-        merge::update_total(
-            &rule,
-            state,
-            at.ahead_by(lead),
-            &others,
-            (old, new),
-            writers,
-        )
+        merge::update_total(&rule, state, total_clock, &others, (old, new), writers)
     });
     // A token or leaky bucket adopts the rate and capacity of a series that was charged more recently than the total.
     if has_adopted_rule {
@@ -211,8 +191,29 @@ fn update_total(
     total::set_includes_foreign(cell);
 }
 
-/// The writers that have a tombstone, before and after a merge. Only a token or leaky bucket needs them. Each of its
-/// series also notes the charges of the other writers, and the notes on a deleted writer must not count.
+/// Moves the total to a longer cell if the replacement would not fit.
+fn grow_total(
+    shard: &mut Shard,
+    at: ClockReading,
+    incoming: &Incoming<'_>,
+    rule: &Rule,
+    replacement: &Replacement<'_>,
+) {
+    // A sliding log or a concurrency limit has one entry per charge, in a *ring* buffer. Its clock is the store's.
+    if length::uses_ring(rule)
+        && let Some(total) = shard.table.total(incoming.id)
+    {
+        let body_len = ring_words_needed(total, rule, at, replacement);
+        insert::grow_ring(shard, at.now, incoming.id, body_len);
+    }
+    // A total records its rule's capacity, and a very large one needs an extra word.
+    insert::widen_for(shard, incoming.id, incoming.header.recorded_capacity);
+}
+
+/// The writers that have a tombstone, before and after a merge.
+///
+/// Only a token or leaky bucket needs them. The level that B sends for a bucket includes the charges that B has
+/// received from C. If C's counts are then deleted, those charges must not come back through B's series.
 struct DeletedWriters {
     before: SmallVec<[u64; 2]>,
     after: SmallVec<[u64; 2]>,
@@ -221,7 +222,7 @@ struct DeletedWriters {
 impl DeletedWriters {
     fn new(table: &Table, incoming: &Incoming<'_>, local_writer: u64) -> Self {
         let mut before = table.deleted_writers(incoming.id);
-        // The local writer is live despite any tombstone, because its total is newer.
+        // A tombstone under the local id is out of date. Its deletion removed the total, so this total came later.
         before.retain(|writer| *writer != local_writer);
         let mut after = before.clone();
         after.retain(|writer| *writer != incoming.header.writer);
@@ -243,8 +244,7 @@ fn series_except(table: &Table, id: CounterId, writer: u64) -> SmallVec<[OwnedSe
     others
 }
 
-/// Enough words for a total's ring after a replacement. A *ring* is the buffer in which a sliding log or a concurrency
-/// limit keeps one entry for each charge.
+/// Enough words for a total's ring after a replacement.
 fn ring_words_needed(
     cell: &[u64],
     rule: &Rule,

@@ -84,7 +84,7 @@ pub(in crate::store) const fn is_replicated(window_word: u64) -> bool {
     window_word < Window::MIN.as_nanos() || window_word >= MIN_REPLICATED_WINDOW.as_nanos()
 }
 
-/// One shard's queues of changed keys. An entry is the low half of a key, its hash in the table.
+/// One shard's queues of changed keys. A key is a 128-bit hash, and an entry is its low 64 bits.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Outbox {
     due: Vec<u64>,
@@ -111,7 +111,7 @@ pub(in crate::store) struct QueueBounds {
 /// What the sender should export next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Work {
-    /// The due counters of one key.
+    /// The unsent counters of one key, from either queue.
     Key { hash: u64 },
     /// All urgent counters of the shard.
     ScanUrgent,

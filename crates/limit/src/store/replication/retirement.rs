@@ -5,8 +5,8 @@
 //! decides its checks, and a new holder goes on writing the series of the previous one.
 //!
 //! Say A hands off a series at version 10, and B charges it, which makes version 11. If A then charged the same series,
-//! there would be two versions 11, and one charge would be lost. So A *retires* the series first. It turns the series
-//! into a read-only copy, as if another store had sent it, and takes a new writer id for any later charges in the slot.
+//! there would be two versions 11, and one charge would be lost. So before A charges the slot again, it *retires* the
+//! series. It turns the series into a read-only copy, as if another store had sent it, and takes a new writer id.
 //!
 //! Retiring visits every counter of the slot, which would delay a handoff. The handoff therefore only marks the slot's
 //! retirement as *pending*. The work runs before the next write to the slot, or in the background.
@@ -60,8 +60,9 @@ fn retire_series(shard: &mut Shard, now: Nanos, id: CounterId) {
     let Some(total) = shard.table.total(id) else {
         return;
     };
-    // A standby gives its series the final version, which tells the holder that it may add the series to its own. Bans
-    // and counters with very short windows are not "continuable": the holder never adds those up.
+    // A standby gives its series the final version, which tells the holder that it may add the series to its own. That
+    // is pointless for bans and very short windows, whose series a holder neither continues nor adds to.
+    // (A standby's id has a tag. A holder's series with too few versions left for a next holder is treated the same.)
     let is_of_standby = !is_holder_series(series.writer, series.version);
     let must_finalize = is_of_standby && id.identity.is_continuable();
     if must_finalize {
@@ -74,14 +75,13 @@ fn retire_series(shard: &mut Shard, now: Nanos, id: CounterId) {
     let cell_len = foreign::cell_len(id, &header, rule.as_ref(), series.words.len());
 
     shard.table.remove_total(id);
-    // If the counter was once reset, a tombstone (deletion marker) may remain under this writer id. A counter has only
-    // one read-only record for each id, and the copy is newer.
+    // An earlier reset may have left a deletion marker under this writer id. The copy is newer, and replaces it.
     shard.table.remove_writer(id, series.writer);
-    // Store the copy in a new cell (record), using the memory that was just freed.
+    // Release the removed records' memory now if necessary, so that storing the copy need not evict a counter.
     room::reuse_removed(shard, cell_len);
     insert::cell_with(shard, now, id.key, cell_len, |cell| {
         foreign::init(cell, id, &header, &series.words);
-        // Remember that this store wrote the series, for exports of only its own counts.
+        // The mark lets an export of only this store's counts find the copy.
         foreign::mark_retired(cell);
         if must_send {
             cell::mark_unsent(cell);
@@ -90,7 +90,7 @@ fn retire_series(shard: &mut Shard, now: Nanos, id: CounterId) {
     if must_send {
         shard.schedule_if_replicated(now, id, Urgency::Due);
     }
-    // A later total may put these charges in other time slices. A refund must not look for them in the old ones.
+    // A refund normally undoes its charge in the total. Tell refunds that this total is gone.
     shard.slots.moved_charges.record(now, id.key);
 }
 
@@ -99,7 +99,7 @@ fn retire_series(shard: &mut Shard, now: Nanos, id: CounterId) {
 /// All keys of a slot share a writer id, so one idle counter retires its whole slot. A counter that is still in use
 /// loses nothing: its next charge starts a series under the new id.
 pub(super) fn retire_standby_series(shard: &mut Shard, now: Nanos, idle_cutoff: Nanos) {
-    // This store is the holder of its open slots, so it can have been a standby only in the others.
+    // A slot is *open* while this store is its holder. A total in any other slot is taken to be a standby's.
     let open_slots = shard.slots.open_slots();
     if open_slots == SlotMask::ALL || shard.table.total_count() == 0 {
         return;

@@ -36,8 +36,8 @@ impl Signals {
     ///
     /// `shard` must come from [`Self::pending`]. Any other shard has a stale deadline, and would seem ready.
     pub(super) fn take_if_ready(&self, now: Nanos, shard: usize) -> bool {
-        let is_due = |at: &AtomicU64| at.load(Ordering::Relaxed) <= now.as_nanos();
-        let is_ready = self.urgent.take(shard) || self.due_at.get(shard).is_some_and(is_due);
+        let has_passed = |at: &AtomicU64| at.load(Ordering::Relaxed) <= now.as_nanos();
+        let is_ready = self.urgent.take(shard) || self.due_at.get(shard).is_some_and(has_passed);
         if is_ready {
             self.due.take(shard);
         }
@@ -73,15 +73,15 @@ impl Signals {
             *word = due.load(Ordering::Relaxed) | urgent.load(Ordering::Relaxed);
         }
         // Yields the set bits of the snapshot in ascending order: `word & (word - 1)` clears the lowest.
-        let mut at: usize = 0;
+        let mut index: usize = 0;
         let shards = std::iter::from_fn(move || {
-            while *words.get(at)? == 0 {
-                at = at.checked_add(1)?;
+            while *words.get(index)? == 0 {
+                index = index.checked_add(1)?;
             }
-            let word = words.get_mut(at)?;
+            let word = words.get_mut(index)?;
             let bit = usize::try_from(word.trailing_zeros()).ok()?;
             *word &= word.wrapping_sub(1);
-            at.checked_mul(SHARDS_PER_WORD)?.checked_add(bit)
+            index.checked_mul(SHARDS_PER_WORD)?.checked_add(bit)
         });
         let before = shards.clone().take_while(move |shard| *shard < first);
         shards.skip_while(move |shard| *shard < first).chain(before)

@@ -34,8 +34,8 @@ use crate::{
 
 /// Calls `read` with the key's total, or `None` if it has no counts. Stores nothing.
 ///
-/// `read` also gets the time on that total's clock. A sliding window that came from another store uses a clock that
-/// runs ahead of this store's, to keep its slice boundaries.
+/// `read` also gets the time on that total's clock. That is the store's clock, except in a sliding window that this
+/// store has taken over from another. Such a total keeps the other store's slice boundaries by running ahead.
 #[inline]
 pub(in crate::store) fn with_total<T>(
     table: &Table,
@@ -69,12 +69,14 @@ pub(in crate::store) fn materialize(
     id: CounterId,
     rule: &Rule,
 ) {
-    if shard.table.look_up(id) != Lookup::ForeignOnly
-        || continuation::try_continue(shard, at, id, rule)
-    {
+    if shard.table.look_up(id) != Lookup::ForeignOnly {
         return;
     }
-    // A store that only stands in for the key's owner counts under a separate writer id. `None` means its usual id.
+    let has_taken_over = continuation::try_continue(shard, at, id, rule);
+    if has_taken_over {
+        return;
+    }
+    // `writer` is a separate id if this store only stands in for the key's owner, and `None` for its usual id.
     let writer = shard.failover_writer(id.key);
     let Some(sum) = sum_with_room(shard, at, id, rule, writer) else {
         return;

@@ -1,24 +1,22 @@
-//! Tracks what this store may write in each of a shard's 64 *slots* (ranges of keys).
+//! Tracks, for each of a shard's 64 *slots* (ranges of keys), whether this store may write another store's counts.
 //!
-//! A slot's *holder* is the store that decides its checks. The slot is *open* in that store, and *closed* in others.
+//! A slot is *open* in the store that decides its checks, its *holder*, and *closed* in all others. The holder counts
+//! each key in a *series*: counts with a writer id and a version. Stores keep only the highest version of a series.
 //!
-//! The holder counts each key in a *series*: counts with a writer id and a version. Each series costs memory. So when a
-//! slot moves from A to B, B *continues* A's series: it writes the next versions under the same id. Stores keep only
-//! the highest version of a series. If A were still writing too, the charges of A or of B would be lost.
+//! Each series costs memory. So when a slot moves from A to B, B *continues* A's series: it writes the next versions
+//! under the same id. If A were still writing too, the charges of A or of B would be lost. B must therefore know that
+//! the slot is *exclusive*, which means that all earlier holders have stopped writing.
 //!
-//! B therefore tracks whether the slot is *exclusive*, which means that all earlier holders have stopped writing:
+//! A planned handoff passes exclusivity on like a token, while the slot is closed in both stores:
 //!
-//! | Event | Effect |
-//! | --- | --- |
-//! | A closes a slot and hands it off to B | The slot is exclusive at B if it was at A. |
-//! | B takes over because A is unreachable | The slot is not exclusive, as A may still be running. |
-//! | B receives a change to another holder's series | The slot is no longer exclusive. |
-//! | The cluster is [settled](ClusterState::Settled), and no such change came for 3 s | All open slots are exclusive. |
+//! 1. A calls `close`, and then `release_exclusive`. A will *retire* its series (make them read-only, and take a new
+//!    writer id) before it writes in the slot again.
+//! 2. B calls `accept_exclusive`, and then `open`.
 //!
-//! B continues series in the slots that are open and exclusive. There is one exception: a nearly full store may also
-//! continue them in an open slot that is not exclusive. That is a *forced* continuation.
+//! If B takes over because A is unreachable, it gets no token. The slot becomes exclusive only once the cluster is
+//! [settled](ClusterState::Settled). It stops being exclusive whenever another holder's counts arrive.
 //!
-//! For refunds, this file also remembers the slots in which charges have changed position; see [`MovedCharges`].
+//! [`Slots::continuable`] draws the conclusion. The slots also carry a note for refunds; see [`MovedCharges`].
 
 use crate::{key::KeyHash, store::slot_mask::SlotMask, units::Nanos};
 
@@ -50,20 +48,19 @@ pub(in crate::store) enum MemoryPressure {
     NearlyFull,
 }
 
-/// The state of one shard's slots. The two fields that every check reads come first.
+/// The state of one shard's slots. Every check reads `open` and `pending_retirement`, so `repr(C)` keeps them first.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]
 pub(in crate::store) struct Slots {
     open: SlotMask,
-    /// The slots in which another store may now continue this store's series. Before its next write there, this store
-    /// must *retire* those series: make them read-only, and take a new writer id. The shard adds a slot here when it
-    /// closes the slot or becomes [`ClusterState::CutOff`], for example.
+    /// The slots whose series this store must retire before its next write there, because another store may now
+    /// continue them. The shard and the replication code add slots, and `retirement::run_pending` removes them.
     pub(in crate::store) pending_retirement: SlotMask,
-    /// Closing a slot leaves it exclusive, so that the handoff can pass the exclusivity on to the next holder.
+    /// A closed slot is in here while it waits for the next step of a handoff.
     exclusive: SlotMask,
     pub(in crate::store) moved_charges: MovedCharges,
     /// The end of the [`QUIET_PERIOD`] after another holder's counts last arrived for an open slot.
-    contested_until: Nanos,
+    quiet_period_end: Nanos,
     /// Whether a continuation was forced since [`Self::take_forced_continuation`] was last called.
     has_forced_continuation: bool,
     /// False while the cluster is [`ClusterState::MixedReleases`], or this store is [`ClusterState::CutOff`].
@@ -79,8 +76,6 @@ impl Slots {
             ..Self::default()
         }
     }
-
-    // Opening and closing.
 
     pub(in crate::store) const fn open_slots(&self) -> SlotMask {
         self.open
@@ -106,20 +101,18 @@ impl Slots {
         self.open.remove(slots);
     }
 
-    // Exclusivity.
-
     pub(in crate::store) fn is_exclusive(&self, key: KeyHash) -> bool {
         self.exclusive.contains(key)
     }
 
-    /// Ends the exclusivity of the closed slots among `slots`, and returns those that had it.
+    /// Step 1 of a handoff: ends the exclusivity of the closed slots among `slots`, and returns those that had it.
     pub(in crate::store) const fn release_exclusive(&mut self, slots: SlotMask) -> SlotMask {
         let released = slots.intersection(self.exclusive).without(self.open);
         self.exclusive.remove(released);
         released
     }
 
-    /// Makes each closed slot among `slots` exclusive if its previous holder has `released` it, and otherwise not.
+    /// Step 2: makes each closed slot among `slots` exclusive if its previous holder has `released` it, and else not.
     pub(in crate::store) const fn accept_exclusive(&mut self, slots: SlotMask, released: SlotMask) {
         let closed = slots.without(self.open);
         self.exclusive.remove(closed);
@@ -136,36 +129,33 @@ impl Slots {
     pub(in crate::store) fn record_other_holder(&mut self, now: Nanos, key: KeyHash) {
         self.exclusive.remove(SlotMask::of(key));
         if self.is_open(key) {
-            self.contested_until = now.saturating_add(QUIET_PERIOD);
+            self.quiet_period_end = now.saturating_add(QUIET_PERIOD);
         }
     }
 
     pub(super) fn set_cluster_state(&mut self, now: Nanos, state: ClusterState) {
         self.is_continuation_allowed =
             !matches!(state, ClusterState::MixedReleases | ClusterState::CutOff);
-        // `Settled` and `Alone` also end the exclusivity of closed slots. No handoff is under way to pass it on.
-        self.exclusive = match state {
-            ClusterState::MixedReleases | ClusterState::CutOff => SlotMask::NONE,
-            ClusterState::Settled if now >= self.contested_until => self.open,
-            ClusterState::Alone => self.open,
-            ClusterState::Unsettled | ClusterState::Settled => self.exclusive,
-        };
+        let is_only_holder = state == ClusterState::Alone
+            || (state == ClusterState::Settled && now >= self.quiet_period_end);
+        if !self.is_continuation_allowed {
+            self.exclusive = SlotMask::NONE;
+        } else if is_only_holder {
+            // All open slots become exclusive. No closed slot stays so, because no handoff is under way.
+            self.exclusive = self.open;
+        }
     }
-
-    // Continuation.
 
     pub(in crate::store) const fn is_continuation_allowed(&self) -> bool {
         self.is_continuation_allowed
     }
 
-    /// The slots in which this store may continue series: normally those that are open and exclusive. A slot must also
-    /// have no retirement pending.
+    /// The slots in which this store may continue series: those that are open and exclusive, with no retirement
+    /// pending.
     ///
-    /// A nearly full store does not require exclusivity. Its alternative is to evict a counter, which loses the whole
-    /// count. A forced continuation loses at most the last charges of an unreachable holder.
-    ///
-    /// Such a loss is also unlikely. In a partition, the nodes on the minority side become [`ClusterState::CutOff`].
-    /// They then stop writing their old series and continue none, which leaves those series to the majority.
+    /// A nearly full store does without exclusivity, unless the cluster's state forbids all continuation. Such a
+    /// *forced* continuation loses at most the last charges of an unreachable holder. The alternative is to evict a
+    /// counter, which loses the whole count.
     pub(in crate::store) const fn continuable(&self, pressure: MemoryPressure) -> SlotMask {
         let permitted = match pressure {
             MemoryPressure::NearlyFull if self.is_continuation_allowed => SlotMask::ALL,

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The top 16 bits of a failover series' writer id. A holder's id may have these bits by chance. Its series is then
-/// treated as a failover series, which takes memory for longer but loses no counts.
+/// treated as a failover series. The next holder keeps it beside its own for a while, and no counts are lost.
 const FAILOVER_TAG: u64 = 0xfa11 << 48;
 const TAG_MASK: u64 = 0xffff << 48;
 /// The highest version at which another store may go on writing a series. The margin leaves that store 2^40 versions
@@ -90,7 +90,7 @@ impl WriterIds {
     }
 }
 
-/// Whether a series was written by a slot's holder, so that the next holder can go on writing it.
+/// Whether the next holder can go on writing a series: a holder wrote it, and it has enough versions left.
 pub(in crate::store) const fn is_holder_series(writer: u64, version: u64) -> bool {
     writer & TAG_MASK != FAILOVER_TAG && version <= MAX_CONTINUED_VERSION
 }
