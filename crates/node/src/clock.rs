@@ -18,7 +18,7 @@ use tollgate_limit::Nanos;
 /// The time from a clock's origin to its start: 11 years, which exceeds the longest window of a limit.
 pub(crate) const ORIGIN_OFFSET: Duration = Duration::from_secs(11 * 366 * 24 * 3600);
 
-/// A smaller difference from the system's wall clock is taken for measurement error.
+/// A difference from the system's wall clock that is smaller than this is taken for measurement error.
 const TOLERANCE_MILLIS: u64 = 20;
 
 /// A source of monotonic time and wall time.

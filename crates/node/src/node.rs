@@ -329,7 +329,7 @@ impl Node {
             .track(self.now(), limits.chain([self.blocked_limit()]));
     }
 
-    /// Replaces one part of the fingerprint by which members compare their policies, which is the XOR of all parts. A
+    /// Members compare their policies by a fingerprint, the XOR of several parts. This replaces one of the parts. A
     /// front end with limits of its own can add a new part by passing 0 as `old`.
     pub fn replace_fingerprint_part(&self, old: u64, new: u64) {
         let fingerprint = &self.server.policies_fingerprint;

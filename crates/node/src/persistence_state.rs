@@ -26,13 +26,13 @@ pub(crate) struct PersistenceState {
 
 impl PersistenceState {
     /// Saves the known *departures*, replacing the previous list. A departure records that the cluster kept running
-    /// after some node stopped. When that node restarts, the record tells it that its saved counters are stale.
+    /// after some node stopped. That node is sent the record when it returns, and learns that its counters are stale.
     pub(crate) fn save_departures(&self, now: Nanos) {
         let record = Record::Departures(self.recovery.departures().into());
         self.journal.push(now, &record);
     }
 
-    /// Saves the current time. Every record has a timestamp, so this repeats a record that changes nothing else.
+    /// Saves the current time, from which the next start measures its downtime. Any record has a timestamp.
     pub(crate) fn save_timestamp(&self, now: Nanos) {
         self.save_departures(now);
     }

@@ -1,14 +1,13 @@
-//! Graceful shutdown. A node that simply stopped would lose its counts, so it leaves in three steps:
+//! Graceful shutdown. A node that simply stopped would lose two kinds of counts:
 //!
-//! 1. [`Node::hand_over`] transfers its *slots* (key partitions) to other members. The node then relays checks for a
-//!    while, for peers that have an old view.
-//! 2. [`Node::depart`] delivers pending refunds and counts to their owners, and ends the node's membership.
-//! 3. [`Node::save`] saves its counters, if it has persistence.
+//! - The counts in its own *slots*, the partitions of the keys for which it decides checks.
+//! - *Failover counts*. The node made these for another member's keys, while that member was unreachable.
 //!
-//! The last node has no member to hand off to. If it also has no persistence, its counts would be lost. DNS seeds
-//! suggest that a replacement may start soon, so with such seeds the node waits briefly for that *newcomer*.
+//! So [`Node::leave`] takes three steps. Each step has a timeout, after which the shutdown continues.
 //!
-//! Each wait in [`Node::leave`] is bounded. After a timeout, the node continues with the shutdown.
+//! 1. [`Node::hand_over`] transfers the node's slots to other members.
+//! 2. [`Node::depart`] delivers failover counts and pending refunds to the keys' owners, and ends the membership.
+//! 3. [`Node::save`] writes the last changes to disk, if the node has persistence.
 
 use std::time::Duration;
 
@@ -22,11 +21,11 @@ use crate::{
 
 /// The longest wait for the handoff of all slots.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
-/// How much of that time the last node waits for a newcomer.
-const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the node relays checks after the handoff.
+/// How much of that time the last node of a cluster waits for a replacement to join.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(4);
+/// After the handoff, peers with an old member list still send checks here. The node passes them on for this long.
 const RELAY_PERIOD: Duration = Duration::from_secs(1);
-/// The longest wait for owners to acknowledge adjustments (such as refunds) and counts made on their behalf.
+/// The longest wait for owners to acknowledge failover counts and adjustments (such as refunds).
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a stopping node waits for its disk.
@@ -42,80 +41,76 @@ impl Node {
         }
     }
 
-    /// Saves the last changes, if the node has persistence. Call it once, when it serves no more
-    /// checks. It waits for as long as the disk takes.
-    pub async fn save(&self) {
-        // Evictions are logged once a minute, and no later line would report the last ones.
-        let stats = self.local.store.stats();
-        self.local.memory.lock().log_evictions(&stats);
-        if let Some(persister) = &self.persister {
-            // The writer logs its own failures.
-            let counters = persister.close(&self.fallback);
-            let (_flushed, ()) =
-                tokio::join!(biased; self.operator_state.wait_until_saved(), counters);
-        }
-    }
-
     /// Hands off this node's slots while it keeps serving, and again if more arrive meanwhile. Takes at most 6.3
-    /// seconds (0.3 for the journal, 5 for the handoff, 1 of relaying), or 7.3 if more slots arrive near the end.
+    /// seconds, or 7.3 if more slots arrive near the end.
     pub async fn hand_over(&self) {
-        // Mark the counts that this node made as standby as final, so that their owners can compact them.
+        // Mark the failover counts as finished, so that the keys' owners can merge them into their own counts.
         self.local.store.end_failovers(self.clock.now());
-        if self.persister.is_some() && !self.view().members.is_empty() {
-            // Let the peers' journals save the latest replicated changes. If all nodes stop at
-            // once, this is the last chance for those to reach a second disk.
+        if self.persister.is_some() && self.has_peers() {
+            // The peers presumably have disks too. Allow 0.3 s for this node's latest changes to reach them. If all
+            // nodes are stopping at once, this is the last chance to get those changes onto a second disk.
             sleep(JOURNAL_LAG.into()).await;
         }
-        // Announce that this node is leaving, so that its slots get new owners.
+        // Announce that this node is leaving. Its slots get new owners, and the handoff starts in the background.
         self.control.leave().await;
-        self.report_counts_now();
+        self.send_failover_counts_now();
         self.await_handoff().await;
     }
 
-    /// Waits until other members hold all of this node's slots, and relays checks for a while afterwards. Repeats that
-    /// if more slots arrive meanwhile, or if a newcomer is needed again.
+    /// Waits until other members have all of this node's slots and failover counts, and then for [`RELAY_PERIOD`].
+    ///
+    /// One round is usually enough. All rounds share the same deadlines. At worst, a round hands off its slots just
+    /// in time and the next round times out, which takes [`HANDOFF_TIMEOUT`] plus two relay periods.
     async fn await_handoff(&self) {
         let handoff = &self.local.handoff;
         let started = self.now_instant();
-        let newcomer_deadline = started + NEWCOMER_TIMEOUT;
+        let replacement_deadline = started + REPLACEMENT_TIMEOUT;
         let handoff_deadline = started + HANDOFF_TIMEOUT;
         loop {
-            drop(timeout_at(newcomer_deadline, self.await_newcomer()).await);
-            // `members` excludes this node. Without peers, there is nothing to hand off or to relay.
-            if self.view().members.is_empty() {
+            // This returns at once, unless this node is the last one.
+            drop(timeout_at(replacement_deadline, self.await_replacement()).await);
+            if !self.has_peers() {
                 return;
             }
-            let drained = handoff.drained(|| self.view());
-            let has_timed_out = timeout_at(handoff_deadline, drained).await.is_err();
-            if has_timed_out {
+            let all_handed_off = handoff.drained(|| self.view());
+            if timeout_at(handoff_deadline, all_handed_off).await.is_err() {
                 warn!("leaving before all slots were handed over");
-            }
-            // Peers with an old view may still send checks or hand off slots to this node.
-            sleep(RELAY_PERIOD).await;
-            if has_timed_out {
+                sleep(RELAY_PERIOD).await;
                 return;
             }
-            let must_repeat = !handoff.is_drained_for(&self.view())
-                || (self.now_instant() < newcomer_deadline && self.needs_newcomer());
-            if !must_repeat {
+            sleep(RELAY_PERIOD).await;
+
+            // During the sleep, a peer with an old member list may have handed more slots to this node.
+            let has_more_slots = !handoff.is_drained_for(&self.view());
+            // Or the peers may turn out to be leaving too, which makes this node the last one.
+            let is_now_last =
+                || self.now_instant() < replacement_deadline && self.needs_replacement();
+            if !has_more_slots && !is_now_last() {
                 return;
             }
         }
+    }
+
+    /// `View::members` excludes this node.
+    fn has_peers(&self) -> bool {
+        !self.view().members.is_empty()
     }
 
     fn now_instant(&self) -> Instant {
         self.clock.instant(self.clock.now())
     }
 
-    /// Makes the maintenance task send the counts that this node made on behalf of other owners, without the usual
-    /// delay.
-    fn report_counts_now(&self) {
+    /// Makes the background task send the failover counts to their owners, without the usual delay.
+    fn send_failover_counts_now(&self) {
         self.local.unreported.flush();
+        // No counter has changed, but this is the signal that wakes the task to send.
         self.local.activity.mark_counter_changed();
     }
 
-    /// Whether this node has state that neither a disk nor a member can take, and DNS seeds suggest a new node.
-    fn needs_newcomer(&self) -> bool {
+    /// Whether to wait for a new node to join. With no disk and no member to take its slots, this node would lose its
+    /// counters and the operators' overrides. Waiting is worthwhile only if the node finds its peers through a DNS
+    /// name, which suggests that a replacement may start soon.
+    fn needs_replacement(&self) -> bool {
         let is_dns_name = |seed: &Seed| matches!(seed, Seed::Name { .. });
         self.persister.is_none()
             && self.config.seeds.iter().any(is_dns_name)
@@ -130,21 +125,21 @@ impl Node {
         stats.keys + stats.foreign > 0
     }
 
-    async fn await_newcomer(&self) {
+    async fn await_replacement(&self) {
         let mut views = self.view_changes();
-        while self.needs_newcomer() && views.changed().await.is_ok() {}
+        while self.needs_replacement() && views.changed().await.is_ok() {}
     }
 
-    /// Delivers pending adjustments and reports, announces the departure and closes all connections. Takes at
-    /// most one second plus the timeouts of the control task and the transport.
+    /// Delivers pending adjustments and failover counts, tells the peers that this node is gone, and closes all
+    /// connections. Takes at most one second, plus the timeouts for telling the peers and for closing.
     pub async fn depart(&self) {
-        self.report_counts_now();
+        self.send_failover_counts_now();
         let delivered = timeout(DELIVERY_TIMEOUT, self.await_deliveries());
         if delivered.await.is_err() {
             warn!("leaving before all changes of counters were told");
         }
         if let Some(persister) = &self.persister {
-            // Save which members have this node's counters now, for the next start.
+            // Save the member list, from which the next start learns which members took this node's counters.
             persister.save_roster_after_handoff(&self.view());
         }
         self.control.depart().await;
@@ -157,12 +152,25 @@ impl Node {
         }
     }
 
-    /// Whether adjustments, or counts made on behalf of other owners, are still on their way. The last node ignores the
-    /// counts, which have no recipient.
+    /// Whether adjustments or failover counts are still on their way. The last node has nobody to send the counts to.
     fn has_undelivered_changes(&self) -> bool {
         let routes = self.routes.load();
         self.adjuster.backlog.waiting() > 0
             || routes.links().any(|link| link.has_pending_adjustments())
             || (routes.view.has_handoff_target() && !self.local.unreported.is_empty())
+    }
+
+    /// Saves the last changes, if the node has persistence. Call it once, when it serves no more
+    /// checks. It waits for as long as the disk takes.
+    pub async fn save(&self) {
+        // Evictions are logged once a minute, and no later line would report the last ones.
+        let stats = self.local.store.stats();
+        self.local.memory.lock().log_evictions(&stats);
+        if let Some(persister) = &self.persister {
+            let save_counters = persister.close(&self.fallback);
+            let save_overrides = self.operator_state.wait_until_saved();
+            // The tasks that write to disk log their own failures.
+            let (_saved, ()) = tokio::join!(biased; save_overrides, save_counters);
+        }
     }
 }

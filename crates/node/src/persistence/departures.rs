@@ -151,7 +151,7 @@ pub(super) fn announce_after_recovery(
     for boot in &missing {
         departures.push(departure(*boot, grace_ends_ms));
     }
-    departures.push(departure(former.own_boot(), EFFECTIVE_AT_ONCE));
+    departures.push(departure(former.previous_boot(), EFFECTIVE_AT_ONCE));
     announce_and_save(now, departures, persistence);
 }
 

@@ -1,6 +1,8 @@
-//! Reads the log that the previous run left on disk, and passes its contents to the running node.
+//! Reads the log that the previous run saved on disk, and passes its contents to the running node.
 //!
-//! This normally happens on the disk writer's thread before its first write, while the node already serves checks.
+//! [`Loader::load`] reads the log into memory, as a [`Replay`], while the node already serves checks. It then calls
+//! [`Loader::install`], which gives each piece of the `Replay` to the part of the node that needs it. If the program
+//! has read the log before starting the node, only `install` runs.
 
 use std::sync::{Arc, Weak};
 
@@ -24,8 +26,10 @@ const RETRY_PAUSE: Nanos = Nanos::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct Loader {
+    /// Weak, so that the retries end when the node is dropped.
     local: Weak<LocalNode>,
     persistence: Arc<PersistenceState>,
+    /// What the node shares with its disk task, on which `load` runs.
     writer_state: Arc<Mutex<WriterState>>,
     clock: TokioClock,
     started_at: Nanos,
@@ -62,6 +66,7 @@ impl Loader {
         while let Err(error) = storage.read(&mut replay).await {
             let error = error.to_string();
             self.writer_state.lock().health.record_failure(error);
+            // A node that shuts down leaves its final changes here, to be saved.
             let is_shutting_down = self.writer_state.lock().final_changes.is_some();
             if is_shutting_down || self.local.strong_count() == 0 {
                 return Err(NodeStopped);
@@ -70,44 +75,56 @@ impl Loader {
         }
         self.writer_state.lock().health.error = None;
         self.install(replay);
-        // Wake the maintenance task, which runs the recovery.
+        // Wake the node's background task, which continues with what was installed.
         if let Some(local) = self.local.upgrade() {
             local.activity.wake();
         }
         Ok(())
     }
 
-    /// Passes the contents of a log that has been read to the node.
     pub(super) fn install(&self, replay: Replay) {
         let now = self.clock.now();
-        // Records are stamped with a clock that continues across restarts, and so is ahead of this process's clock.
-        // Advancing that clock by the downtime ages the counters, and yields the offset between the two clocks.
-        let clock_offset = replay.age_by_downtime(self.started_at, self.clock.unix_origin());
-        self.persistence.journal.resume(clock_offset);
-
+        let clock_offset = self.continue_log_time(&replay);
+        // The state machine that will send the saved counters to the nodes that own them now.
         let recovery = Recovery::new(now, &replay, self.save_interval);
         self.install_departures(now, replay.departures);
         let summary = ReplaySummary {
             stats: replay.store.stats(),
             is_damaged: replay.is_damaged,
         };
-        // The counters may be stale, so they wait apart from the live store until recovery sends or discards them.
+        // The counters may be stale, so checks must not use them yet. They wait in `staging`, a separate store, until
+        // `recovery` sends or discards them.
         self.persistence.staging.fill(replay.store, clock_offset);
 
         let mut writer_state = self.writer_state.lock();
         writer_state.replayed = summary;
         writer_state.new_recovery = Some(recovery);
+        // The member list that the previous run saved last.
         writer_state.roster = replay.rosters.latest;
     }
 
-    /// Announces the saved departures: the processes that the cluster has continued without.
-    fn install_departures(&self, now: Nanos, saved: Vec<Departure>) {
+    /// Makes the log's timestamps continue where the previous run stopped. Returns how far they are ahead of this
+    /// process's monotonic clock.
+    ///
+    /// Say that the last record is stamped 500 s, and the node was down for 60 s. This run then starts at 560 s in *log
+    /// time*. Counters that expired in those 60 s are removed from `replay`.
+    fn continue_log_time(&self, replay: &Replay) -> Nanos {
+        let offset = replay.expire_and_find_offset(self.started_at, self.clock.unix_origin());
+        // The journal stamps new records and queues them for the disk. It adds the offset to each timestamp.
+        self.persistence.journal.resume(offset);
+        offset
+    }
+
+    /// Sends the saved departures to the peers. A [`Departure`] is a notice for a member that stopped while the cluster
+    /// kept counting. When that member returns, the notice tells it that the counters on its disk are stale.
+    fn install_departures(&self, now: Nanos, from_disk: Vec<Departure>) {
+        // Members exchange departures in their status messages.
         let statuses = &self.persistence.recovery;
-        let has_departures_from_peers = !statuses.departures().is_empty();
-        statuses.announce_departures(saved);
-        if has_departures_from_peers {
-            // Those arrived, and were saved, while the log was being read. Each saved list replaces the previous one,
-            // so save one that has both.
+        let from_peers = statuses.departures();
+        statuses.announce_departures(from_disk);
+        if !from_peers.is_empty() {
+            // These arrived while the log was being read, and a list of them is already queued for the disk. That list
+            // will replace the one on disk, so queue another list that has both.
             self.persistence.save_departures(now);
         }
     }

@@ -1,22 +1,22 @@
-//! [`Persister`] connects a node to the *writer*, the task that saves its counters to a log on disk. It starts and
-//! stops the writer, reports the writer's health, and does the work that needs no I/O.
+//! [`Persister`] is a node's handle on its persistence. It starts and stops the *writer*, the task that saves counters
+//! to a log on disk, and it reports the writer's health. It also takes the node through the stages of a restart.
 //!
-//! Most of that work follows a restart. The node serves checks at once, although its earlier counts are still in the
-//! *old log*, the log of the previous run. Regular calls of [`Persister::advance`] take the node through these steps:
+//! Say that nodes A, B and C all stop, and A starts again. A serves checks at once, but its earlier counts are still
+//! in the *old log*, the log of its previous run. [`Persister::advance`] runs regularly, and moves A through:
 //!
-//! 1. The writer reads the old log.
-//! 2. A [`Recovery`] sends the saved counters to the nodes that own them now. This node is then *restored*.
-//! 3. Two things follow, in either order:
-//!    - The other members that stopped send their saved counters too, or the recovery stops waiting for them. The
-//!      recovery is then *complete*.
-//!    - The owners have had time to save the counters from step 2. The writer then deletes the old log.
-//! 4. The node saves a new *roster*, the list of the current members, and drops the `Recovery`.
+//! 1. `Loading`: the writer reads the old log.
+//! 2. `Recovering`: A sends its saved counters to the nodes that own them now, and waits for B and C to do the same.
+//!    When that wait ends, A's recovery is *complete*. The writer deletes the old log once the owners have had time to
+//!    save A's counters.
+//! 3. `Running`: the recovery is complete, the old log is gone, and A has saved the current member list.
 //!
 //! Counts may be too low until every member's recovery is complete, so responses are marked as degraded until then.
 //!
-//! A restarted node must not restore counters of which other members have newer copies. `advance` keeps saving two
-//! kinds of records for that purpose. The roster tells the next run of this node which members had copies. A
-//! *departure* tells a peer, when it restarts, that the cluster kept counting without it.
+//! `advance` also prepares for later restarts. If B stops while A keeps counting, the counters on B's disk go stale,
+//! and B must not restore them. Two records let B find that out:
+//!
+//! - The *roster* is the member list that each node saves. B's roster tells B that A had copies of its counters.
+//! - A *departure* is a notice that A saves when B vanishes, and sends when B returns. It says that A kept counting.
 
 use std::{io, sync::Arc};
 
@@ -47,35 +47,31 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Persister {
     local: Arc<LocalNode>,
-    /// The state that replication and checks also use.
-    shared: Arc<PersistenceState>,
-    /// Lock this before `state` if both are needed.
+    /// The queue of records for the disk (`journal`), and the members' news of their recoveries (`recovery`).
+    persistence: Arc<PersistenceState>,
+    /// The mailbox between this node and the writer. Lock it before `restart` if both are needed.
     writer_state: Arc<Mutex<WriterState>>,
     /// The channel closes once the writer has stopped and dropped its storage.
     writer_stopped: watch::Receiver<()>,
-    state: Mutex<State>,
+    restart: Mutex<RestartState>,
 }
 
+/// How far this restart has come, and what is needed to prepare for the next one.
 #[derive(Debug, Default)]
-struct State {
+struct RestartState {
     stage: Stage,
+    unrestored_members: Vec<Absence>,
+    is_starting_without_roster: bool,
     last_view: Option<Arc<View>>,
     departures: DepartureTracker,
     roster_schedule: RosterSchedule,
-    /// The former members that had not sent their saved counters when the recovery stopped waiting.
-    unrestored_members: Vec<Absence>,
-    /// Set at a start without a saved roster. See [`Persister::poll_unannounced_recovery`].
-    is_unsure_of_peers: bool,
 }
 
 #[derive(Debug, Default)]
 enum Stage {
-    /// Step 1: the writer is reading the old log.
     #[default]
     Loading,
-    /// Steps 2 and 3. The `Recovery` stays even when it is complete, because step 4 needs its list of former members.
     Recovering(Box<Recovery>),
-    /// After step 4.
     Running,
 }
 
@@ -95,14 +91,14 @@ impl Persister {
         local: &Arc<LocalNode>,
         host: ControlHost,
     ) -> io::Result<Self> {
-        let shared = attach_shared_state(local, settings.min_window.into());
+        let persistence = attach_persistence_state(local, settings.min_window.into());
         let writer_state = Arc::default();
         let save_interval = settings.interval.into();
-        let loader = Loader::new(local, &shared, &writer_state, save_interval);
+        let loader = Loader::new(local, &persistence, &writer_state, save_interval);
         let writer = Writer::new(
             settings.storage,
             local,
-            &shared,
+            &persistence,
             &writer_state,
             save_interval,
         );
@@ -124,70 +120,67 @@ impl Persister {
         }
         Ok(Self {
             local: Arc::clone(local),
-            shared,
+            persistence,
             writer_state,
             writer_stopped,
-            state: Mutex::default(),
+            restart: Mutex::default(),
         })
     }
 
-    /// Takes the steps that are due, and saves changes of membership. `view` is the current member list.
+    /// Moves through the stages, and saves rosters and departures. `view` is the current member list.
     pub(crate) fn advance(&self, now: Nanos, view: &Arc<View>) {
         let mut writer_state = self.writer_state.lock();
         writer_state.health.detect_stall(now);
-        let mut state = self.state.lock();
-        self.follow_membership(now, view, &mut state);
+        let mut restart = self.restart.lock();
+        self.follow_membership(now, view, &mut restart);
         // The writer leaves a `Recovery` here once it has read the old log.
         if let Some(recovery) = writer_state.new_recovery.take() {
-            state.stage = Stage::Recovering(Box::new(recovery));
-            state.is_unsure_of_peers = writer_state.roster.is_none();
+            restart.stage = Stage::Recovering(Box::new(recovery));
+            restart.is_starting_without_roster = writer_state.roster.is_none();
         }
-        self.advance_recovery(now, view, &mut state, &mut writer_state);
-        self.save_roster_if_due(now, view, &mut state, &mut writer_state);
-        self.update_degradation(view, &mut state);
+        self.advance_recovery(now, view, &mut restart, &mut writer_state);
+        self.save_roster_if_due(now, view, &mut restart, &mut writer_state);
+        self.update_degradation(view, &mut restart);
     }
 
     /// Notes any change of the member list, and announces departures for the peers that have been gone for a while.
-    fn follow_membership(&self, now: Nanos, view: &Arc<View>, state: &mut State) {
-        let last_view = state.last_view.as_ref();
-        let is_unchanged = last_view.is_some_and(|last| Arc::ptr_eq(last, view));
-        if !is_unchanged {
-            if let Some(previous) = state.last_view.replace(Arc::clone(view)) {
-                state.departures.handle_view_change(now, &previous, view);
+    fn follow_membership(&self, now: Nanos, view: &Arc<View>, restart: &mut RestartState) {
+        let last_view = restart.last_view.as_ref();
+        if last_view.is_none_or(|last| !Arc::ptr_eq(last, view)) {
+            if let Some(previous) = restart.last_view.replace(Arc::clone(view)) {
+                restart.departures.handle_view_change(now, &previous, view);
             }
-            state.roster_schedule.handle_view_change(now);
-            self.statuses()
-                .retain_peers(|node| view.peer(node).is_some());
+            restart.roster_schedule.handle_view_change(now);
+            self.statuses().retain_peers(|it| view.peer(it).is_some());
         }
-        let departures = &mut state.departures;
-        departures.announce_due(now, view, &self.local, &self.shared);
+        let departures = &mut restart.departures;
+        departures.announce_due(now, view, &self.local, &self.persistence);
     }
 
     fn advance_recovery(
         &self,
         now: Nanos,
         view: &View,
-        state: &mut State,
+        restart: &mut RestartState,
         writer_state: &mut WriterState,
     ) {
-        match &mut state.stage {
+        match &mut restart.stage {
             Stage::Loading => {
-                // This asks the peers to mark their responses as degraded. The missing counts matter to them only once
-                // this node is active, and so decides checks.
+                // The peers lack this node's saved counts. That matters only once this node has joined (is `Active`).
                 let should_peers_degrade = view.phase() == Phase::Active;
                 self.statuses()
                     .announce_progress(Progress::Restoring, should_peers_degrade);
             }
             Stage::Recovering(recovery) => {
                 let was_complete = recovery.is_complete();
-                recovery.advance(now, view, &self.local, &self.shared);
+                recovery.advance(now, view, &self.local, &self.persistence);
                 if recovery.is_complete() && !was_complete {
-                    state.unrestored_members = recovery.missing_members();
+                    restart.unrestored_members = recovery.missing_members();
                 }
                 // Once the owners have had time to save the counters, wake the writer to replace the old log.
                 if writer_state.old_log == OldLog::Needed && recovery.may_delete_log(now) {
                     writer_state.old_log = OldLog::Obsolete;
-                    self.shared.journal.wake.notify_one();
+                    self.persistence.journal.wake.notify_one();
                 }
             }
             Stage::Running => {}
@@ -199,30 +192,30 @@ impl Persister {
         &self,
         now: Nanos,
         view: &View,
-        state: &mut State,
+        restart: &mut RestartState,
         writer_state: &mut WriterState,
     ) {
-        let is_due = may_replace_roster(state, writer_state)
-            && state.roster_schedule.is_due(now, view, &self.local);
+        let is_due = may_replace_roster(restart, writer_state)
+            && restart.roster_schedule.is_due(now, view, &self.local);
         if !is_due {
             return;
         }
         self.save_roster(now, view, writer_state);
-        state.roster_schedule.mark_saved();
-        // The first roster is step 4. What the members saved before the restart is stale from now on. Departures say so
-        // to any former member that returns later.
-        if let Stage::Recovering(recovery) = &state.stage
+        restart.roster_schedule.mark_saved();
+        // The first roster ends the restart, and the cluster now counts on from the restored values. A member that
+        // returns much later must not bring back what it saved before the restart, so announce departures.
+        if let Stage::Recovering(recovery) = &restart.stage
             && let Some(former) = recovery.former_cluster()
         {
-            departures::announce_after_recovery(now, former, &self.local, &self.shared);
+            departures::announce_after_recovery(now, former, &self.local, &self.persistence);
         }
-        state.stage = Stage::Running;
+        restart.stage = Stage::Running;
     }
 
     /// Called when this node leaves. If it has handed off all its counters, saves which members hold them now.
     pub(crate) fn save_roster_after_handoff(&self, view: &View) {
         let mut writer_state = self.writer_state.lock();
-        let may_replace = may_replace_roster(&self.state.lock(), &writer_state);
+        let may_replace = may_replace_roster(&self.restart.lock(), &writer_state);
         if may_replace
             && !view.placement.members().is_empty()
             && self.local.handoff.is_drained_for(view)
@@ -233,62 +226,53 @@ impl Persister {
 
     fn save_roster(&self, now: Nanos, view: &View, writer_state: &mut WriterState) {
         let roster = Roster::new(now, view, &self.local);
-        writer_state.save_roster(now, roster, &self.shared.journal);
+        roster.save(now, &self.persistence.journal);
+        writer_state.roster = Some(roster);
     }
 
-    /// What this node and its peers have told each other about their recoveries.
+    /// The messages in which members tell each other how far their recoveries have come.
     fn statuses(&self) -> &RecoveryStatuses {
-        &self.shared.recovery
+        &self.persistence.recovery
     }
 
     /// Marks responses as degraded while the recovery of this node or of a peer is incomplete.
-    fn update_degradation(&self, view: &View, state: &mut State) {
-        let may_be_unannounced = self.poll_unannounced_recovery(view, state);
-        let is_incomplete = self.statuses().is_any_peer_incomplete()
-            || !state.stage.is_recovery_complete()
-            || may_be_unannounced;
-        let degradation = &self.local.degradation;
-        degradation.set_recovery_incomplete(is_incomplete);
+    fn update_degradation(&self, view: &View, restart: &mut RestartState) {
+        // Say that a whole cluster restarts, and this node has lost its disk. Without a roster it knows of no member to
+        // wait for, so its own recovery completes at once. Its peers do have counters to send, but they ask it to
+        // degrade only once they have joined. So this node looks out for such peers itself, until its start is over.
+        let expects_counters = restart.is_starting_without_roster && self.may_peers_restore(view);
+        let is_own_complete = restart.stage.is_recovery_complete();
+        let owns_slots = view.own.is_some();
+        if owns_slots && is_own_complete && !expects_counters {
+            // Stop looking, or every node that joins later would degrade this one.
+            restart.is_starting_without_roster = false;
+        }
+        let incomplete =
+            self.statuses().is_any_peer_incomplete() || !is_own_complete || expects_counters;
+        self.local.degradation.set_recovery_incomplete(incomplete);
     }
 
-    /// Returns whether a peer may have saved counters to send, although it has not asked this node to degrade yet.
-    ///
-    /// Say that a whole cluster restarts, and this node has lost its disk. Without a roster it knows of no member to
-    /// wait for, so its own recovery completes at once. Its peers ask it to degrade only once they are active. This
-    /// function covers the time in between.
-    fn poll_unannounced_recovery(&self, view: &View, state: &mut State) -> bool {
-        if !state.is_unsure_of_peers {
-            return false;
-        }
-        let is_active = view.own.is_some();
-        let is_looking_for_peers = !is_active && view.members.is_empty();
-        if is_looking_for_peers || self.statuses().may_be_restoring(&view.members) {
-            return true;
-        }
-        if is_active && state.stage.is_recovery_complete() {
-            // The start is over. Stop checking, or every node that joins later would degrade this one.
-            state.is_unsure_of_peers = false;
-        }
-        false
+    /// Whether a peer may have saved counters to send. A node that has yet to find its cluster assumes so.
+    fn may_peers_restore(&self, view: &View) -> bool {
+        let is_looking_for_cluster = view.own.is_none() && view.members.is_empty();
+        is_looking_for_cluster || self.statuses().may_any_peer_be_restoring(&view.members)
     }
 
     /// Whether saved counters are being sent, so that [`advance`](Self::advance) should run again at once.
     pub(crate) fn is_sending_saved_counters(&self) -> bool {
-        matches!(&self.state.lock().stage, Stage::Recovering(recovery) if recovery.is_sending())
+        matches!(&self.restart.lock().stage, Stage::Recovering(recovery) if recovery.is_sending())
     }
 
-    /// Returns the former members that had not sent their saved counters when the recovery became complete. Each is
-    /// returned only once.
+    /// Returns, only once, the members that had not sent their saved counters when the recovery stopped waiting.
     pub(crate) fn take_unrestored_members(&self) -> Vec<Absence> {
-        std::mem::take(&mut self.state.lock().unrestored_members)
+        std::mem::take(&mut self.restart.lock().unrestored_members)
     }
 
-    /// Whether this node's own saved counters, if any, have reached their owners.
+    /// Whether this node has sent its own saved counters, if any. Its recovery may still be waiting for other members.
     pub(crate) fn is_restored(&self) -> bool {
         self.statuses().own.borrow().progress != Progress::Restoring
     }
 
-    /// Waits until [`is_restored`](Self::is_restored) is true.
     pub(crate) async fn restored(&self) {
         let mut status = self.statuses().own.subscribe();
         let restored = status.wait_for(|it| it.progress != Progress::Restoring);
@@ -300,24 +284,25 @@ impl Persister {
     /// `fallback` has the counts that this node made while a key's owner was unreachable. Those are saved too.
     pub(crate) async fn close(&self, fallback: &FallbackCounters) {
         let (store, all_slots) = (&self.local.store, SlotSet::all());
+        // From here on, no check changes a counter.
         store.close(&all_slots);
         let now = self.local.clock.now();
-        let mut series = Vec::new();
-        // `seal` appends the last changes to `series`. The unchanged counters have already been saved.
-        let include_unchanged = false;
-        store.seal(now, &all_slots, include_unchanged, &mut series);
-        fallback.withdraw(now, &all_slots, usize::MAX, &mut series);
+        // Collect the store's last changes and all of `fallback`. The unchanged counters have already been saved.
+        let mut changes = Vec::new();
+        let (include_unchanged, max_changes) = (false, usize::MAX);
+        store.seal(now, &all_slots, include_unchanged, &mut changes);
+        fallback.withdraw(now, &all_slots, max_changes, &mut changes);
         self.writer_state.lock().final_changes = Some(FinalChanges {
             stopped_at: now,
-            series,
+            series: changes,
         });
-        self.shared.journal.wake.notify_one();
+        self.persistence.journal.wake.notify_one();
         let _closed = self.writer_stopped.clone().changed().await;
     }
 
     /// Saves a record with the corrected wall time, from which the next start measures its downtime.
     pub(crate) fn handle_clock_change(&self, now: Nanos) {
-        self.shared.save_timestamp(now);
+        self.persistence.save_timestamp(now);
     }
 
     /// The statistics of the temporary store into which the old log was read.
@@ -351,14 +336,15 @@ impl Persister {
     }
 }
 
-/// Whether step 3 is over. If the node crashed before then, its next run would need the old roster to tell which of the
-/// old log's counters are stale.
-fn may_replace_roster(state: &State, writer_state: &WriterState) -> bool {
-    state.stage.is_recovery_complete() && writer_state.old_log == OldLog::Deleted
+/// Whether the roster from before the restart is no longer needed. If the node crashed during its recovery, the next
+/// run would need that roster again, to tell which of the old log's counters are stale.
+fn may_replace_roster(restart: &RestartState, writer_state: &WriterState) -> bool {
+    restart.stage.is_recovery_complete() && writer_state.old_log == OldLog::Deleted
 }
 
-/// Creates the shared state, and gives it to replication and to the check path.
-fn attach_shared_state(local: &LocalNode, min_window: Nanos) -> Arc<PersistenceState> {
+/// Creates the [`PersistenceState`] and gives it to its other users. Replication queues changed counters in it.
+/// `Degradation` reads from it which limits are saved, because a recovery degrades only those.
+fn attach_persistence_state(local: &LocalNode, min_window: Nanos) -> Arc<PersistenceState> {
     // A receipt entitles a caller to one refund, and a special counter marks it as used. Those counters are saved
     // however short their window is, or a restart would allow a second refund.
     let receipt_rules = local.degradation.receipt_rules.get().into_iter().flatten();
@@ -366,7 +352,7 @@ fn attach_shared_state(local: &LocalNode, min_window: Nanos) -> Arc<PersistenceS
         min_window,
         receipts: receipt_rules.map(|rule| rule.algorithm).collect(),
     };
-    let shared = Arc::new(PersistenceState {
+    let persistence = Arc::new(PersistenceState {
         journal: Journal::new(filter, local.clock.clone()),
         staging: Staging::default(),
         recovery: RecoveryStatuses::new(local.boot),
@@ -374,10 +360,10 @@ fn attach_shared_state(local: &LocalNode, min_window: Nanos) -> Arc<PersistenceS
     local
         .replicator
         .persistence
-        .get_or_init(|| Arc::clone(&shared));
+        .get_or_init(|| Arc::clone(&persistence));
     local
         .degradation
         .persistence
-        .get_or_init(|| Arc::clone(&shared));
-    shared
+        .get_or_init(|| Arc::clone(&persistence));
+    persistence
 }

@@ -1,11 +1,11 @@
-//! The state machine that, after a restart, sends this node's saved counters to their current owners.
+//! The state machine that, after a restart, sends the counters in this node's log on disk to their current owners.
 //!
 //! Saved counters may be stale. Say that a key is at 90 when this node stops, and another node then resets it. Sending
 //! the 90 could undo the reset. Recovery therefore discards the counters of which a *survivor* had a copy: a member
 //! that kept running after this node stopped.
 //!
 //! A member that stopped too is *missing* until it has sent its own saved counters. Counts may be too low until then,
-//! so recovery also waits for missing members. [`Stage`] lists the steps; responses are degraded until the last one.
+//! so recovery also waits for missing members. [`Stage`] lists the stages; responses are degraded until the last one.
 
 use std::collections::BTreeMap;
 
@@ -59,8 +59,7 @@ enum Stage {
     Complete,
 }
 
-/// The inputs of one call of [`Recovery::advance`].
-struct Step<'a> {
+struct Inputs<'a> {
     now: Nanos,
     view: &'a View,
     local: &'a LocalNode,
@@ -102,57 +101,56 @@ impl Recovery {
         local: &LocalNode,
         persistence: &PersistenceState,
     ) {
-        let step = Step {
+        let statuses = &persistence.recovery;
+        let input = Inputs {
             now,
             view,
             local,
             persistence,
-            peer_statuses: persistence.recovery.peers(),
+            peer_statuses: statuses.peers(),
         };
-        self.discard_stale_counters(&step);
+        self.discard_stale_counters(&input);
         if let Stage::AwaitingStatuses { active_since } = self.stage {
-            self.stage = self.await_statuses(&step, active_since);
+            self.stage = self.await_statuses(&input, active_since);
         }
         if self.stage == Stage::Sending {
-            self.stage = self.send_counters(&step);
+            self.stage = self.send_counters(&input);
         }
         if self.stage == Stage::AwaitingMissing {
-            self.stage = self.await_missing(&step);
+            self.stage = self.await_missing(&input);
         }
         // Peers mark their responses as degraded while this is true.
         let is_incomplete = view.phase() == Phase::Active && !self.is_complete();
-        persistence
-            .recovery
-            .announce_progress(self.progress(), is_incomplete);
+        statuses.announce_progress(self.progress(), is_incomplete);
     }
 
     /// Looks for new survivors, and discards the unsent counters that they held.
-    fn discard_stale_counters(&mut self, step: &Step<'_>) {
+    fn discard_stale_counters(&mut self, input: &Inputs<'_>) {
         let Some(former) = &mut self.former else {
             return;
         };
-        let unix_ms = step.local.clock.unix_millis(step.now);
-        // If the cluster continued without this node, it has a record of that, which lists the members that crashed at
-        // the same time. All other members are survivors, even if they have stopped since.
-        let departure = former.own_departure(unix_ms, &step.persistence.recovery);
-        let has_new_survivor =
-            former.classify_members(&step.view.members, &step.peer_statuses, departure.as_ref());
-        if has_new_survivor {
+        let unix_ms = input.local.clock.unix_millis(input.now);
+        // If the cluster continued without this node, it has recorded a `departure`, which lists the members that
+        // crashed at the same time. All other members count as survivors, even if they have stopped since.
+        let departure = former.own_departure(unix_ms, &input.persistence.recovery);
+        let (peers, statuses) = (&input.view.members, &input.peer_statuses);
+        if former.classify_members(peers, statuses, departure.as_ref()) {
+            // There is a new survivor.
             let stale = former.held_by_survivors(self.queue.unsent());
             self.queue.discard(&stale);
         }
     }
 
-    fn await_statuses(&mut self, step: &Step<'_>, active_since: Option<Nanos>) -> Stage {
+    fn await_statuses(&mut self, input: &Inputs<'_>, active_since: Option<Nanos>) -> Stage {
         if self.queue.is_finished() {
-            self.finish_sending(step, Nanos::ZERO);
+            self.finish_sending(input, Nanos::ZERO);
             return Stage::AwaitingMissing;
         }
-        if step.view.phase() != Phase::Active {
+        if input.view.phase() != Phase::Active {
             return Stage::AwaitingStatuses { active_since: None };
         }
-        let active_since = active_since.unwrap_or(step.now);
-        if self.may_start_sending(step, active_since) {
+        let active_since = active_since.unwrap_or(input.now);
+        if self.may_start_sending(input, active_since) {
             return Stage::Sending;
         }
         Stage::AwaitingStatuses {
@@ -161,41 +159,42 @@ impl Recovery {
     }
 
     /// Whether every peer has sent its status, or the wait for them has timed out.
-    fn may_start_sending(&self, step: &Step<'_>, active_since: Nanos) -> bool {
-        let has_timed_out = |since| step.now.saturating_sub(since) >= STATUS_TIMEOUT;
-        let peers = &step.view.members;
+    fn may_start_sending(&self, input: &Inputs<'_>, active_since: Nanos) -> bool {
+        let has_timed_out = |since| input.now.saturating_sub(since) >= STATUS_TIMEOUT;
+        let peers = &input.view.members;
         if peers.is_empty() {
             // A node without seeds is active before the cluster has found it, so wait unless it had no peers before.
             let former = self.former.as_ref();
             let had_peers =
-                former.is_some_and(|it| it.had_members_besides(&step.view.identity.node));
+                former.is_some_and(|it| it.had_members_besides(&input.view.identity.node));
             return !had_peers || has_timed_out(self.started_at);
         }
         let has_all_statuses = peers
             .iter()
-            .all(|it| step.peer_statuses.contains_key(&it.node));
+            .all(|it| input.peer_statuses.contains_key(&it.node));
         has_all_statuses || has_timed_out(active_since)
     }
 
-    fn send_counters(&mut self, step: &Step<'_>) -> Stage {
-        // `staging` holds the saved counters, apart from the live store.
-        self.queue.send_more(step.local, &step.persistence.staging);
+    fn send_counters(&mut self, input: &Inputs<'_>) -> Stage {
+        // `staging` is the separate store that holds the saved counters.
+        self.queue
+            .send_more(input.local, &input.persistence.staging);
         if !self.queue.is_finished() {
             return Stage::Sending;
         }
         // The log must stay until the owners have saved its counters. A node that is alone need not wait, because it
         // writes all its counters to the new log before it deletes the old one.
-        let keep_log_for = match step.view.members.is_empty() {
+        let keep_log_for = match input.view.members.is_empty() {
             true => Nanos::ZERO,
             false => self.save_interval.saturating_add(WRITE_TIME),
         };
-        self.finish_sending(step, keep_log_for);
+        self.finish_sending(input, keep_log_for);
         Stage::AwaitingMissing
     }
 
-    fn finish_sending(&mut self, step: &Step<'_>, keep_log_for: Nanos) {
-        step.persistence.staging.clear();
-        self.log_needed_until = Some(step.now.saturating_add(keep_log_for));
+    fn finish_sending(&mut self, input: &Inputs<'_>, keep_log_for: Nanos) {
+        input.persistence.staging.clear();
+        self.log_needed_until = Some(input.now.saturating_add(keep_log_for));
         if !self.is_log_empty {
             let stale_slots = self.queue.discarded_slots();
             info!(stale_slots, "restored saved counters");
@@ -203,17 +202,17 @@ impl Recovery {
         if self.is_log_intact()
             && let Some(former) = &mut self.former
         {
-            former.mark_restored(&step.local.node);
+            former.mark_restored(&input.local.node);
         }
     }
 
-    fn await_missing(&self, step: &Step<'_>) -> Stage {
-        let waited = step.now.saturating_sub(self.started_at);
+    fn await_missing(&self, input: &Inputs<'_>) -> Stage {
+        let waited = input.now.saturating_sub(self.started_at);
         let has_enough_counters = match &self.former {
-            Some(former) => former.can_do_without_missing(waited, &step.peer_statuses),
+            Some(former) => former.can_do_without_missing(waited, &input.peer_statuses),
             // Without a member list, no member is known to be missing. But a damaged log may have lost its list, so
             // wait until some peer shows that this node has found its cluster.
-            None => !self.is_log_damaged || !step.peer_statuses.is_empty(),
+            None => !self.is_log_damaged || !input.peer_statuses.is_empty(),
         };
         if has_enough_counters {
             return Stage::Complete;

@@ -99,7 +99,7 @@ impl Replay {
 
     /// Ages the counters by the time since the last record. Returns how far log time is ahead of `now`, which is this
     /// process's monotonic time. `unix_origin` is the wall time at which `now` was zero.
-    pub(super) fn age_by_downtime(&self, now: Nanos, unix_origin: Nanos) -> Nanos {
+    pub(super) fn expire_and_find_offset(&self, now: Nanos, unix_origin: Nanos) -> Nanos {
         let Some(stopped_at) = self.last_record_at else {
             return Nanos::ZERO;
         };

@@ -59,8 +59,7 @@ impl RestoreQueue {
 
     /// Drops the slots that their owners have acknowledged, and releases more in their place.
     pub(super) fn send_more(&mut self, local: &LocalNode, staging: &Staging) {
-        // Replication sends the counters as *reports*, its messages from a non-owner to an owner. A slot counts as
-        // unreported until the owner acknowledges it.
+        // Replication calls a slot "unreported" until its owner has acknowledged the counters.
         let unacknowledged = local.unreported.reports().unreported_slots();
         let still_in_flight = staging.drop_acknowledged(&unacknowledged);
         let batch = self.take_batch(self.max_slots_in_flight.saturating_sub(still_in_flight));

@@ -31,7 +31,7 @@ pub(super) const MISSING_TIMEOUT: Nanos = MINORITY_TIMEOUT;
 /// The wait for a single missing member. It is short because only its unreplicated counts are lost.
 const ONE_MISSING_MEMBER_TIMEOUT: Nanos = Nanos::from_millis(15_000);
 
-/// The cluster as this node last saved it. A member that is in neither of the two sets is missing.
+/// The cluster as this node last saved it. A member that is in neither `survivors` nor `restored` is missing.
 #[derive(Debug)]
 pub(super) struct FormerCluster {
     /// The Unix time of the last record that this node saved.
@@ -54,8 +54,7 @@ impl FormerCluster {
         }
     }
 
-    /// This node's previous boot.
-    pub(super) const fn own_boot(&self) -> BootId {
+    pub(super) const fn previous_boot(&self) -> BootId {
         self.manifest.boot
     }
 
@@ -69,7 +68,7 @@ impl FormerCluster {
         unix_ms: u64,
         recovery: &RecoveryStatuses,
     ) -> Option<Departure> {
-        let departure = recovery.departure_of(self.own_boot())?;
+        let departure = recovery.departure_of(self.previous_boot())?;
         // A departure says that the boot was gone by `saved_before_ms`. If the boot saved a manifest after that, it had
         // only been cut off and has rejoined, so the departure is out of date.
         let has_rejoined_since = self.manifest.saved_at_ms >= departure.saved_before_ms;
@@ -87,10 +86,10 @@ impl FormerCluster {
         peer_statuses: &BTreeMap<NodeId, PeerRecovery>,
         own_departure: Option<&Departure>,
     ) -> bool {
-        let own_boot = self.own_boot();
+        let previous_boot = self.previous_boot();
         let mut has_new_survivor = false;
         let members = self.manifest.members.iter();
-        for SavedMember { node, boot, .. } in members.filter(|it| it.boot != own_boot) {
+        for SavedMember { node, boot, .. } in members.filter(|it| it.boot != previous_boot) {
             let status = peer_statuses.get(node);
             // The member list can still show a boot that has just crashed. A status proves that the boot was running
             // after this node restarted.

@@ -7,7 +7,6 @@ use tollgate_limit::{Nanos, Series, StoreStats};
 use tracing::{error, info};
 
 use super::{recovery::Recovery, roster::Roster};
-use crate::persistence_state::Journal;
 
 /// A write that makes no progress for this long counts as a failure.
 const STALLED_AFTER: Nanos = Nanos::from_millis(5_000);
@@ -20,8 +19,7 @@ pub(super) struct WriterState {
     /// log. The node takes it from here and runs it.
     pub(super) new_recovery: Option<Recovery>,
     pub(super) old_log: OldLog,
-    /// How many of the old log's counters did not fit in memory. If any did not, the writer backs up the old log, and
-    /// sets this number afterwards.
+    /// How many of the old log's counters did not fit in memory. Zero until the writer has backed up that log.
     pub(super) evicted_during_restore: u64,
     /// The last saved member list, which the writer repeats in each snapshot.
     pub(super) roster: Option<Roster>,
@@ -30,16 +28,8 @@ pub(super) struct WriterState {
     pub(super) health: WriterHealth,
 }
 
-impl WriterState {
-    pub(super) fn save_roster(&mut self, now: Nanos, roster: Roster, journal: &Journal) {
-        roster.save(now, journal);
-        self.roster = Some(roster);
-    }
-}
-
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReplaySummary {
-    /// The statistics of the store into which the old log was read.
     pub(super) stats: StoreStats,
     pub(super) is_damaged: bool,
 }
@@ -57,7 +47,7 @@ pub(super) enum OldLog {
     /// It may hold the only copy of a counter, so the writer deletes nothing.
     #[default]
     Needed,
-    /// The node has restored its counters, so the writer replaces it with a snapshot.
+    /// The node has restored the counters, so the writer replaces the old log with a snapshot of all counters.
     Obsolete,
     Deleted,
 }

@@ -1,11 +1,15 @@
-//! What the members tell each other about their recovery from their logs on disk. A node's [`Status`] has:
+//! Holds what the members tell each other about the counters on their disks: this node's [`Status`], and the latest
+//! status of each peer. A status travels on the replication stream to each peer, and has three parts.
 //!
-//! - Its progress in *restoring* its saved counters, that is, in sending them to their current owners.
-//! - Whether its recovery is *incomplete*: it still waits for its own saved counters, or for another node's.
-//! - The [`Departure`]s that it knows. A departure records that the cluster has continued without some *boot* (one run
-//!   of a node process). When that node restarts, the departure tells it that its saved counters are stale.
+//! Say that nodes A and B crash while C keeps running, and that only A restarts.
 //!
-//! Each replication stream carries the sender's status. This module holds this node's own, and the latest of each peer.
+//! 1. **Progress** is about the sender's own disk. A is `Restoring` until it has sent its saved counters to the nodes
+//!    that own them now. It is then `Restored`, or `Unavailable` if its saved data was missing or damaged.
+//! 2. **`is_incomplete`** asks the peers to mark their responses as degraded, because counts may be too low. A sets it
+//!    once it has joined the cluster. A keeps it set while it restores, and afterwards while it waits for B to restore.
+//! 3. **Departures** are notices for nodes that stopped. C creates a [`Departure`] for A's crashed *boot* (one run of a
+//!    process), and lists B's boot in its `lost_with`. The restarted A concludes that every member except B kept
+//!    running. So A discards the saved counters of which C had a copy, because C's copies are newer.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -25,17 +29,16 @@ pub(crate) struct RecoveryStatuses {
     peers: Mutex<BTreeMap<NodeId, PeerRecovery>>,
 }
 
+/// A peer's [`Status`] without its departures, which this node adds to its own.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerRecovery {
     pub(crate) boot: BootId,
-    /// The state of the peer's own log: `Restoring`, `Restored`, or `Unavailable` if it was missing or damaged.
     pub(crate) progress: Progress,
-    /// Whether the peer's recovery is still waiting for any log: its own, or that of another node that stopped.
     pub(crate) is_incomplete: bool,
 }
 
 impl RecoveryStatuses {
-    /// The statuses at the start of `boot`, which has yet to restore its counters.
+    /// The statuses at the start of `boot`, which has neither restored its counters nor joined the cluster.
     pub(crate) fn new(boot: BootId) -> Self {
         let status = Status {
             boot,
@@ -79,15 +82,14 @@ impl RecoveryStatuses {
 
     /// Adds departures to this node's status, and sends it if any was new.
     pub(crate) fn announce_departures(&self, mut departures: Vec<Departure>) {
-        // `lost_with` lists the boots that crashed together with the departed one. The restarted node assumes that all
-        // other members kept running, and discards the counters of which they had a copy. Cutting a list that is too
-        // long could therefore lose the only copy. Dropping the whole departure at worst brings old counts back.
+        // A status has no room for a longer list. Shortening the list would make a crashed member look as if it had
+        // kept running, and the restarted node would discard counters that nobody else has. So drop the departure.
         departures.retain(|it| it.lost_with.len() <= MAX_LOST_WITH);
         self.own
             .send_if_modified(|own| merge_departures(&mut own.departures, departures));
     }
 
-    /// Sends this node's status if it has changed. [`PeerRecovery`] describes the arguments.
+    /// Sends this node's status if it has changed.
     pub(crate) fn announce_progress(&self, progress: Progress, is_incomplete: bool) {
         self.own.send_if_modified(|own| {
             let is_new = (own.progress, own.is_incomplete) != (progress, is_incomplete);
@@ -96,23 +98,23 @@ impl RecoveryStatuses {
         });
     }
 
-    /// A copy of the peers' latest statuses.
     pub(crate) fn peers(&self) -> BTreeMap<NodeId, PeerRecovery> {
         self.peers.lock().clone()
     }
 
+    /// Whether some peer asks this node to mark its responses as degraded.
     pub(crate) fn is_any_peer_incomplete(&self) -> bool {
         self.peers.lock().values().any(|it| it.is_incomplete)
     }
 
-    /// Whether any node, this one included, has announced saved counters that have not reached their owners.
+    /// Whether this node or a peer is `Restoring`, so that saved counts are about to arrive.
     pub(crate) fn is_any_node_restoring(&self) -> bool {
         let own = self.own.borrow().progress;
         let peers = self.peers.lock();
         own == Progress::Restoring || peers.values().any(|it| it.progress == Progress::Restoring)
     }
 
-    /// Whether this boot of `member`, which may be this node, has restored its saved counters.
+    /// Whether `member`, a peer or this node, is `Restored`. A status from another boot of that node does not count.
     pub(crate) fn has_restored(&self, member: &Identity) -> bool {
         let is_restored = |boot, progress| boot == member.boot && progress == Progress::Restored;
         let peer = self.peers.lock().get(&member.node).copied();
@@ -123,8 +125,8 @@ impl RecoveryStatuses {
         is_restored(own.boot, own.progress)
     }
 
-    /// Whether one of these members is restoring, or might be: it is joining and has not sent its status yet.
-    pub(crate) fn may_be_restoring(&self, members: &[Identity]) -> bool {
+    /// Whether one of these peers is `Restoring`. A joining peer is assumed to be, until its first status arrives.
+    pub(crate) fn may_any_peer_be_restoring(&self, members: &[Identity]) -> bool {
         let peers = self.peers.lock();
         members.iter().any(|member| match peers.get(&member.node) {
             Some(status) => status.progress == Progress::Restoring,
@@ -142,10 +144,11 @@ impl RecoveryStatuses {
     }
 }
 
-/// Keeps the latest departure of each boot, and of those the latest [`MAX_DEPARTURES`]. Returns whether any changed.
+/// Adds `more` to `known`, keeping one departure per boot and the latest [`MAX_DEPARTURES`]. Returns true on a change.
 ///
-/// A departure applies to logs from before its `saved_before_ms`, so the latest one covers the most. On a tie, the one
-/// with the shorter `lost_with` wins, because it shows more members to have kept running.
+/// A boot can have several departures, because each member that sees it vanish may create one. Each declares stale
+/// what the boot saved before the Unix time `saved_before_ms`, so the latest departure covers the most and is kept. On
+/// a tie, the shorter `lost_with` wins, because it shows more members to have kept running.
 fn merge_departures(known: &mut Vec<Departure>, more: Vec<Departure>) -> bool {
     let mut all: Vec<_> = known.iter().cloned().chain(more).collect();
     all.sort_by_key(|it| (it.boot, Reverse(it.saved_before_ms), it.lost_with.len()));

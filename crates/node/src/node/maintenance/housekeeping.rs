@@ -32,14 +32,13 @@ impl Housekeeping {
         follow_wall_clock(node);
         node.traffic.sample(now);
         node.operator_state.expire();
-        // Record whether this node has received the operators' overrides from its peers. A yes is final. Without this
-        // call, it would be recorded only when a client happens to ask whether the node has caught up.
+        // A node has "caught up" once it has received the operators' overrides from its peers. Record that promptly.
         node.operator_state.update_caught_up();
         retract_losses(node, now);
         sweep_counters(node, now, elapsed, cluster_state);
 
         let is_cache_sweep_due = now >= self.next_cache_sweep;
-        // The update locks every shard, so it is frequent only while usage is high enough for a warning to last.
+        // The update locks every shard, so it is frequent only above the usage at which a warning is cleared.
         if is_cache_sweep_due || is_memory_usage_high(node) {
             update_memory_warning(node, now);
         }
@@ -71,7 +70,7 @@ fn follow_wall_clock(node: &Node) {
 }
 
 /// Nodes announce a *loss* when a member disappears with the only copy of some counters. This reviews the known losses,
-/// and tells the peers about those whose member has returned.
+/// and tells the peers about those whose member has returned, or has restored the counters from its disk.
 fn retract_losses(node: &Node, now: Nanos) {
     let (degradation, routes) = (&node.local.degradation, node.routes.load());
     let retractions = degradation.lost.update(now, &routes.view, |member| {
