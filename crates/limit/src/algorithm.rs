@@ -10,8 +10,8 @@
 //! | `log` | `sliding-log`, `concurrency` |
 //! | `bucket` | `token-bucket`, `leaky-bucket` |
 //!
-//! Each module only reports usage. `admission` turns usage into a verdict. `grid` counts per slice of time, for the
-//! sliding window and the bucket.
+//! No algorithm decides by itself: it computes the usage, and `admission` turns that into a verdict. `grid` counts per
+//! slice of time, for the sliding window and for a bucket's history of recent charges.
 
 pub(crate) mod admission;
 pub(crate) mod bucket;
@@ -41,6 +41,11 @@ impl CounterRef<'_> {
             updated_at: now,
             words: &[],
         }
+    }
+
+    /// A bucket's [ceiling](Rule::ceiling) at its last write.
+    const fn last_ceiling(self) -> u64 {
+        self.recorded_capacity
     }
 }
 

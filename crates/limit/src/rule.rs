@@ -36,16 +36,15 @@ pub struct Rule {
     pub enforcement: Enforcement,
     /// The ban for too many reported failures, if the limit has one.
     pub ban: Option<Ban>,
-    /// For a token or leaky bucket, the usage up to which the bucket remembers charges when its rule changes.
+    /// For a token or leaky bucket, the largest capacity of all rules that share it. Lowering this cuts the usage down.
     ///
     /// A limit can have *tiers*: different numbers for different callers, such as 60 on a free plan and 600 on a paid
     /// one. A caller that changes plans keeps its bucket. Both rules therefore have the largest capacity, 600, as their
     /// ceiling, so that the free rule does not cut the paid usage down to 60.
     ///
     /// Two special values also serve as markers:
-    /// - The largest capacity plus one means that several tiers have that capacity, at different rates. A bucket needs
-    ///   to know this when its rate changes while its capacity stays the largest. With the marker, the caller has
-    ///   switched tiers. Without it, an operator has edited the limit.
+    /// - If tiers with different rates tie for the largest capacity, the ceiling is one higher, here 601. A bucket can
+    ///   then tell a switch between those tiers from an edit of the rate, after which it drains differently.
     /// - In a fixed window, `u64::MAX` marks [an overdraft](Self::with_overdraft).
     pub ceiling: u64,
 }

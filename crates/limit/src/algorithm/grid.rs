@@ -167,7 +167,7 @@ pub(super) fn update_count(ring: &mut [u64], slice: u64, change: impl FnOnce(i64
     }
 }
 
-pub(super) fn index_of(slice: u64, ring_length: usize) -> usize {
+fn index_of(slice: u64, ring_length: usize) -> usize {
     let length = NonZeroU64::new(to_u64(ring_length)).unwrap_or(NonZeroU64::MIN);
     usize::try_from(slice % length).unwrap_or(0)
 }

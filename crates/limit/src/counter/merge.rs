@@ -17,8 +17,9 @@
 //! 2. B's series arrives at A. Adding 14 and 12 would count the first 8 twice.
 //! 3. B's list shows that A lacks only B's 4. So A's total becomes 14 + 4 = 18.
 //!
-//! Only buckets use the [`BucketWriters`] parameter, which holds the writer ids needed to read that list. When charges
-//! change hands, [`inherit_charges`], [`finalize`] and [`clear_local_charges`] correct the list.
+//! Only buckets use the [`BucketWriters`] parameter: this node's writer id, and the ids of deleted writers. When a key
+//! moves to another node, [`inherit_charges`], [`finalize`] and [`clear_local_charges`] correct a bucket's list, so
+//! that each charge still counts exactly once.
 //!
 //! For every algorithm:
 //! - Foreign times are converted to the local clock as if the series had arrived the moment it was sent. So counts
@@ -98,9 +99,8 @@ pub(crate) fn local_series(
 
 /// Updates a total when one writer's series changes from `old` to `new`. `others` are the remaining foreign series.
 ///
-/// Returns whether a bucket has taken over the drain rate and capacity stored in `new`. It does so if they differ from
-/// its own and `new` was charged last. The caller must then record the new capacity. For other algorithms the result is
-/// always false.
+/// A bucket's series also carries a drain rate and a capacity, and the total adopts those that were charged last.
+/// Returns whether that changed them, in which case the caller must record the new capacity.
 pub(crate) fn update_total(
     rule: &Rule,
     total: CounterMut<'_>,
@@ -171,7 +171,8 @@ pub(crate) fn charged_units(rule: &Rule, series: SeriesRef<'_>) -> u64 {
 /// other algorithms.
 ///
 /// When a key moves to this node, this node replaces the series of the earlier owners with a single series. It may
-/// reuse the writer id of one of the `inherited` series. That series is then also passed as `continued`.
+/// reuse the writer id of one of the `inherited` series. That series is then also passed as `continued`, so that
+/// receivers see its charges grow and do not take them all for new.
 pub(crate) fn inherit_charges<'a>(
     rule: &Rule,
     words: &mut [u64],

@@ -5,11 +5,7 @@
 //! offset* is 430 s, and its charge at 97 s is dated 527 s. This ignores the time in transit, so counts expire late by
 //! the delivery delay, and never early.
 
-use super::BASELINE_WRITER;
 use crate::units::Nanos;
-
-/// The writer id of words that have no writer. It is never looked at.
-const NO_WRITER: u64 = BASELINE_WRITER;
 
 /// A borrowed series, with times on its writer's clock.
 #[derive(Clone, Copy, Debug)]
@@ -20,6 +16,7 @@ pub(crate) struct SeriesRef<'a> {
     pub(crate) updated_at: Nanos,
     /// The local clock minus the writer's, in two's complement.
     pub(crate) clock_offset: u64,
+    /// The counts, encoded by the counter's algorithm.
     pub(crate) words: &'a [u64],
 }
 
@@ -27,7 +24,8 @@ impl<'a> SeriesRef<'a> {
     /// Wraps the words of a *total*, the sum of a counter's series, as a series on the local clock.
     pub(crate) const fn from_total(updated_at: Nanos, words: &'a [u64]) -> Self {
         Self {
-            writer: NO_WRITER,
+            // A total has no writer, and this id is never read.
+            writer: super::BASELINE_WRITER,
             updated_at,
             clock_offset: 0,
             words,
@@ -96,10 +94,8 @@ impl<'a> SeriesUpdate<'a> {
     }
 }
 
-/// The writer ids that the merge of a token or leaky bucket must recognise.
-///
-/// A bucket drains as a whole, so each of its series holds all the usage that its writer knows of. To keep the merge
-/// from counting a charge twice, the series also lists, by id, whose charges that usage includes.
+/// The writer ids that the merge of a token or leaky bucket must recognise. A bucket's `words` also list the charges
+/// that its writer has heard of from other writers. Those can include this node's own charges, or deleted ones.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BucketWriters<'a> {
     /// The id under which this node writes.

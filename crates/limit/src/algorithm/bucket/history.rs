@@ -4,9 +4,11 @@
 //! Refunding all 10 would now erase the 5 too. The refund must stop at the level that the later charges alone would
 //! have left. Here that is 5, so only 2 units are refunded.
 //!
-//! The history lets a refund compute that level. It covers a length of time called its *span*, which is about the time
-//! that a full bucket takes to drain. The span is cut into seven *slices*, numbered from the clock's origin. A ring
-//! holds the units charged in each of those slices, and in the slice that is in progress.
+//! A refund first removes its own charge from the history, and then calls [`History::level_from_charges_since`] to
+//! compute that level. It finds its charge by the *position*, a number in the check's receipt, or else by its age.
+//!
+//! The history covers a length of time called its *span*, which is about the time that a full bucket takes to drain.
+//! The span is cut into seven *slices*. A ring holds the units charged in each, and in the slice that is in progress.
 //!
 //! The history does not know when in its slice a charge was made, and assumes the latest possible time. The computed
 //! level can therefore be too high by what drains in one slice. Levels are measured in [`Parts`], which are fractions
@@ -117,8 +119,7 @@ impl<'a> History<'a> {
 
     /// Removes a charge from its slice, and returns that slice's number.
     ///
-    /// `position` is the number that the bucket returned for the charge. It contains the low 8 bits of the slice's
-    /// number. Returns `None` if those bits do not identify the slice, as when the charge is very old.
+    /// `position` holds only the low 8 bits of that number, so the result is `None` for a very old charge.
     pub(super) fn remove_by_position(
         &mut self,
         charge: Charge,

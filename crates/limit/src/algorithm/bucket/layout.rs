@@ -3,7 +3,7 @@
 //! | Word | Field | Used by |
 //! | --- | --- | --- |
 //! | 0, 1 | The level (used capacity) at the last write, as 128 bits | Checks |
-//! | 2, 3 | The limit and capacity at the last write, together called a [`Tier`] | Checks |
+//! | 2, 3 | The [`Tier`] at the last write: the limit (drain rate) and the capacity | Checks |
 //! | 4 | The *charge sum*, described below | Refunds |
 //! | 5 to 7 | This node's [`Progress`]: what it has charged and refunded | Merges, to tell new charges from old |
 //! | 8 to 17 | The [`history`]: the units charged in each recent time slice | Refunds, to avoid erasing later charges |
@@ -13,14 +13,15 @@
 //!
 //! # The charge sum
 //!
-//! The charge sum works like an odometer: every charge, by any node, advances it by the charged units. The caller keeps
+//! The charge sum is a running sum. Every charge, by any node, advances it by the charged units. The caller keeps
 //! the reading after its charge, say 1,010. If the sum is 1,015 when the caller asks for a refund, then 5 units were
 //! charged later. Only such differences matter, so the sum may start at any number.
 //!
 //! An idle bucket is dropped, and the key's next charge creates a new bucket. A caller may still hold a reading from
 //! the old bucket, and the new bucket must not mistake that for one of its own. So each bucket needs a starting number
 //! above all readings of its predecessors. The clock, in nanoseconds, supplies that number, because it advances faster
-//! than units are charged.
+//! than units are charged. The first charge from any node sets the sum to the clock. This node's own first write raises
+//! the sum to the clock again, and stores that number, so that a refund can tell how far the sum has come since.
 
 use super::{
     history,
@@ -41,7 +42,7 @@ pub(super) const HEADER_WORDS: usize = 8;
 pub(crate) const WORDS: usize = HEADER_WORDS + history::WORDS;
 
 /// Refunds are counted in `1 / REFUND_SCALE` of a unit, rounded down, so a replica may miss that fraction of a refund.
-pub(super) const REFUND_SCALE: u128 = 1024;
+const REFUND_SCALE: u128 = 1024;
 
 /// How much one node has charged to a bucket and refunded from it. Both counts only grow, and wrap on overflow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -114,8 +115,7 @@ pub(super) fn subtract_from_charge_sum(words: &mut [u64], units: u64) {
 /// An upper bound on the units that were charged since this node first wrote to the bucket; `None` if it never has. A
 /// reading of the charge sum that lies further back than this comes from a predecessor of the bucket.
 pub(super) fn charged_since_first_write(words: &[u64]) -> Option<u64> {
-    // The first write stored the clock in `OWN_STARTED_AT`, and raised the sum to that same number. If merged charges
-    // had already taken the sum higher, the result includes that surplus.
+    // The start time is also the number to which the first write raised the sum.
     let initial_sum = read(words, OWN_STARTED_AT);
     (initial_sum > 0).then(|| charge_sum_of(words).wrapping_sub(initial_sum))
 }
@@ -143,8 +143,14 @@ pub(super) fn record_own_charge(words: &mut [u64], now: Nanos, units: u64) {
 /// Adds a refund to this node's progress. `window` is needed to convert from parts to units.
 pub(super) fn record_own_refund(words: &mut [u64], now: Nanos, refund: Parts, window: Window) {
     start_progress(words, now);
-    let scaled = Parts(refund.0.saturating_mul(REFUND_SCALE));
-    wrapping_add(words, OWN_REFUNDED, scaled.floor_units(window));
+    let count = Parts(refund.0.saturating_mul(REFUND_SCALE)).floor_units(window);
+    wrapping_add(words, OWN_REFUNDED, count);
+}
+
+/// Converts an amount that was counted like [`Progress::refunded`] back to parts.
+pub(super) fn refund_count_to_parts(count: u128, window: Window) -> Parts {
+    let Parts(one_unit) = Parts::from_units(1, window);
+    Parts(one_unit.saturating_mul(count) / REFUND_SCALE)
 }
 
 /// On this node's first charge or refund, records `now` as the start of its progress. Also raises the charge sum to at

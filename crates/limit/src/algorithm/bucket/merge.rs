@@ -7,7 +7,7 @@
 //!
 //! Levels cannot be added, because they overlap. Say A and B both have level 8 when a partition begins. A charges 6, B
 //! charges 4, and each drains 3, which leaves 11 and 9. The progress shows that A misses only B's 4, so the merged
-//! level is 11 + 4. [`estimate`] does that calculation.
+//! level is 11 + 4. A single bucket would hold the same: 8 + 6 + 4 - 3. [`estimate`] does that calculation.
 //!
 //! This file builds a total ([`build_total`]), updates it when one series changes ([`update_total`]), and makes the
 //! series that this node sends ([`local_series`]). Besides the level, a merge maintains these fields of the total:
@@ -73,8 +73,8 @@ fn write_merged(
     series: &[SeriesRef<'_>],
     deleted: &[u64],
 ) {
-    // Drain each series from its last write until now. The series that were written since then show which limits have
-    // applied in that time.
+    // Drain each series from its last write until now. A series that was written later may show that the limit was
+    // lowered in that time. So drain at the lowest limit of this series and all later ones.
     let estimates = series.iter().map(|source| {
         let since = source.local_updated_at(now);
         let written_since = series.iter().filter(|it| it.local_updated_at(now) >= since);
@@ -90,7 +90,7 @@ fn write_merged(
     // Histories cannot be merged. Copy that of the series that misses the fewest charges, and add the missed charges as
     // if they were made now. A history that was recorded under another limit is of no use.
     let units_missed_by =
-        |it: SeriesRef<'_>| estimates.missing_units(Estimate::new(it, now).included());
+        |it: SeriesRef<'_>| estimates.units_missing_from(Estimate::new(it, now).included());
     let all = series.iter().copied();
     if let Some(most_complete) = all.min_by_key(|it| (units_missed_by(*it), it.writer))
         && layout::limit_of(most_complete.words) == tier.limit
@@ -199,21 +199,22 @@ impl TotalChange {
         // If the tier changes, it is unknown when it did. So the levels drain at no more than the lower of both limits.
         let rate_cap = lowest_limit([stored.tier].into_iter().chain(adopted_tier));
         // The series that brings the new tier needs no cap: the new limit has applied ever since its last charge.
-        let changed_rate_cap = rate_cap.filter(|_| adopted_tier.is_none());
+        let cap_for_new_series = rate_cap.filter(|_| adopted_tier.is_none());
 
         // 1. Describe the total before the update: its level now, and the progress that this level includes.
+        // `update.before()` is all series until now, and `deleted_before` the writers that were deleted until now.
         let old_series: SmallVec<[Estimate; 2]> =
             update.before().map(|it| Estimate::new(it, now)).collect();
-        let merged_progress =
+        let others_progress =
             estimate::foreign_progress(&old_series, writers.local, writers.deleted_before);
         let elapsed = now.saturating_sub(total.updated_at);
         let old_level = stored.level_after(elapsed, stored.capped_limit(rate_cap));
         let old_total = Estimate {
             level: old_level,
             own: WriterProgress::new(writers.local, stored.progress),
-            others: merged_progress.iter().collect(),
+            others: others_progress.iter().collect(),
         };
-        // `merged_progress` omits what the old series reported about this node. Those charges are not new either.
+        // The old series may list this node's own charges, which `foreign_progress` skips. They are not new either.
         let mut already_known = old_total.included();
         for estimate in &old_series {
             already_known.merge(estimate.others_without_deleted(writers.deleted_before));
@@ -224,15 +225,15 @@ impl TotalChange {
         let unchanged = unchanged.map(|it| Estimate::with_rate_cap(*it, now, rate_cap));
         let changed = update
             .new
-            .map(|it| Estimate::with_rate_cap(it, now, changed_rate_cap));
+            .map(|it| Estimate::with_rate_cap(it, now, cap_for_new_series));
         let all = unchanged.chain(changed).chain([old_total]);
         let estimates = Estimates::new(window, all, writers.deleted);
         let level = estimates.merged_level();
 
         // 3. Measure the charges that the update brought. If the level rose, at least that much of them is undrained.
-        let new_units = estimates.missing_units(already_known.clone());
+        let new_units = estimates.units_missing_from(already_known.clone());
         let rise = level.saturating_sub(old_level);
-        let new_undrained = estimates.max_left_of_missing(already_known).max(rise);
+        let new_undrained = estimates.missing_from(already_known).remaining.max(rise);
 
         let has_new_charges = new_units > 0 || new_undrained > Parts::ZERO;
         (level != old_level || has_new_charges || adopted_tier.is_some()).then_some(Self {

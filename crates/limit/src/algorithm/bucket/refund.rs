@@ -5,10 +5,10 @@
 //!
 //! 1. The cost, minus all that can have drained since the charge.
 //! 2. The level, minus all later charges, because older charges drain first.
-//! 3. The level, minus the level that the unrefunded later charges alone would have left. The [`History`] knows that.
+//! 3. The level, minus what it would be if the bucket had received only the later charges that were not refunded.
 //!
 //! Say 1 unit drains per second, and the bucket is charged 10 at 0 s and 5 at 2 s. At 12 s its level is 3, and the 10
-//! are refunded. The first two bounds are 0. The 5 alone would have drained by now, so the third bound is 3.
+//! are refunded. The first two bounds are 0. Without the 10, the bucket would be empty, so the third bound is 3.
 //!
 //! The bucket keeps two records for this purpose. The *charge sum* is a running sum of all charges. The *history*
 //! counts the recent charges per *slice*, a short interval of time. Each charge is given a *position*: one number that
@@ -21,7 +21,7 @@
 //! It never removes a later charge, so unrefunded admissions stay within the limit.
 
 use super::{
-    BucketParams, WriteBase, history::History, layout, params::Parts, position::charged_after,
+    BucketParams, StartingPoint, history::History, layout, params::Parts, position::charged_after,
 };
 use crate::{
     algorithm::CounterMut,
@@ -48,20 +48,18 @@ pub(crate) fn by_position(
     let words = &*refund.counter.words;
     // An invalid position, beyond the sum of all charges, wraps to a huge difference, so the second bound is zero.
     let charged_later = charged_after(position, layout::charge_sum_of(words));
-    // An idle counter is dropped, and created again by the key's next charge. If more was charged after this charge
-    // than since the counter's first write, the charge was made to such an earlier counter.
+    // An idle counter is dropped, and created again by the key's next charge. The charge may thus belong to an earlier
+    // counter. In that case `charged_later` exceeds all that this counter has ever been charged.
     let is_from_this_counter =
         layout::charged_since_first_write(words).is_some_and(|all| charged_later <= all);
 
-    // The second bound always holds. The other two assume that the charge is in this counter's level and history.
+    // For a charge of an earlier counter, the second bound counts all of this counter's charges as later, and so spares
+    // them. The other two bounds assume that the charge is in this counter's level and history.
     let mut refundable = refund.level_minus(charged_later);
     if is_from_this_counter {
         refundable = refundable.max(refund.cost_minus_drain());
-        let refunded_at = refund.base.recorded_at;
-        if let Some(slice) = refund
-            .history()
-            .remove_by_position(charge, position, refunded_at)
-        {
+        let date = refund.start.date;
+        if let Some(slice) = refund.history().remove_by_position(charge, position, date) {
             refundable = refundable.max(refund.level_minus_history_since(slice));
         }
     }
@@ -80,12 +78,12 @@ pub(crate) fn by_age(
     charge: Charge,
 ) -> bool {
     let mut refund = Refund::new(params, counter, now, charge);
-    let refunded_at = refund.base.recorded_at;
+    let date = refund.start.date;
     let mut refundable = refund.cost_minus_drain();
     // If the first bound already covers the cost, the history is not needed. The charge then stays in the history,
     // which can only make later refunds smaller.
     if refundable < refund.cost()
-        && let Some(slice) = refund.history().remove_by_age(charge, refunded_at)
+        && let Some(slice) = refund.history().remove_by_age(charge, date)
     {
         refundable = refundable.max(refund.level_minus_history_since(slice));
     }
@@ -95,23 +93,22 @@ pub(crate) fn by_age(
 /// A refund in progress.
 struct Refund<'a> {
     counter: CounterMut<'a>,
-    /// The bucket's level and parameters before the refund, and the time to which the refund is dated. That time is
-    /// the present, except that it can be earlier for a caller that has moved to a smaller plan.
-    base: WriteBase,
+    /// The bucket's level and parameters before the refund, and the `date` under which the refund is written.
+    start: StartingPoint,
     charge: Charge,
 }
 
 impl<'a> Refund<'a> {
     fn new(params: BucketParams, counter: CounterMut<'a>, now: Nanos, charge: Charge) -> Self {
         Self {
-            base: WriteBase::for_refund(params, counter.view(), now),
+            start: StartingPoint::for_adjustment(params, counter.view(), now, 0),
             counter,
             charge,
         }
     }
 
     fn cost(&self) -> Parts {
-        self.base.params.to_parts(self.charge.cost.units())
+        self.start.params.to_parts(self.charge.cost.units())
     }
 
     fn history(&mut self) -> History<'_> {
@@ -120,42 +117,42 @@ impl<'a> Refund<'a> {
 
     /// The first bound.
     fn cost_minus_drain(&self) -> Parts {
-        let drained = self.base.params.drained_in(self.charge.max_age);
+        let drained = self.start.params.drained_in(self.charge.max_age);
         self.cost().saturating_sub(drained)
     }
 
     /// The second bound.
     fn level_minus(&self, charged_later: u64) -> Parts {
-        let charged_later = self.base.params.to_parts(charged_later);
-        self.base.level.saturating_sub(charged_later)
+        let charged_later = self.start.params.to_parts(charged_later);
+        self.start.level.saturating_sub(charged_later)
     }
 
     /// The third bound, once the charge has been removed from `slice` of the history. Zero if that slice has expired.
     fn level_minus_history_since(&mut self, slice: u64) -> Parts {
-        let (params, refunded_at) = (self.base.params, self.base.recorded_at);
+        let (params, date) = (self.start.params, self.start.date);
         match self
             .history()
-            .level_from_charges_since(slice, &params, refunded_at)
+            .level_from_charges_since(slice, &params, date)
         {
-            Some(from_later_charges) => self.base.level.saturating_sub(from_later_charges),
+            Some(from_later_charges) => self.start.level.saturating_sub(from_later_charges),
             None => Parts::ZERO,
         }
     }
 
     /// Lowers the level by `refundable`, or by the cost if that is less. Returns whether the level fell.
     fn lower_level(mut self, refundable: Parts) -> bool {
-        let WriteBase {
+        let StartingPoint {
             params,
             level,
-            recorded_at,
-        } = self.base;
+            date,
+        } = self.start;
         let refunded = refundable.min(self.cost()).min(level);
         if refunded == Parts::ZERO {
             return false;
         }
         // `updated_at` is the time of the counter's last write. The history takes its newest slice from that time, so
         // the two must advance together.
-        let updated_at = recorded_at.max(*self.counter.updated_at);
+        let updated_at = date.max(*self.counter.updated_at);
         self.history().advance(params.window, updated_at);
         *self.counter.updated_at = updated_at;
 
@@ -164,7 +161,7 @@ impl<'a> Refund<'a> {
         // Store the limit and capacity with which the level was read.
         layout::set_tier(words, params.tier());
         // Replicas learn of the refund from this count.
-        layout::record_own_refund(words, recorded_at, refunded, params.window);
+        layout::record_own_refund(words, date, refunded, params.window);
         true
     }
 }

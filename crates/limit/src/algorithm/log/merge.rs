@@ -68,8 +68,8 @@ pub(crate) fn update_total(
     if let (Some(old), Some(new)) = (update.old, update.new) {
         local.move_refunds_with_charges(old, new, now);
     }
-    // A refund may still miss its charge by a few milliseconds, so let it also cancel a charge nearby. That is not
-    // needed if no instant was converted, as when this node built all the series itself by compacting others.
+    // That move needs a refund at exactly its charge's old instant. Let any other refund cancel a charge nearby, unless
+    // no instant was converted from another clock.
     if update.after().any(|series| !series.is_on_local_clock()) {
         local.mark_refunds_approximate();
     }
@@ -84,7 +84,7 @@ pub(crate) fn update_total(
 
 fn write_total(mut total: CounterMut<'_>, now: Nanos, mut entries: Entries) {
     entries.drop_expired(now);
-    // After a refund of its last charge, a series' `updated_at` may precede one of its entries.
+    // `updated_at` must not precede any entry of the total.
     if let Some(newest) = entries.newest_instant() {
         total.advance_to(newest);
     }
@@ -93,8 +93,8 @@ fn write_total(mut total: CounterMut<'_>, now: Nanos, mut entries: Entries) {
 
 /// The series that this node sends, as a ring buffer that does not wrap and has no spare capacity.
 ///
-/// A series holds at most [`MAX_LOG_LIMIT`] entries. A longer one loses refunds, and then has its oldest charges merged
-/// into a newer one. Both steps can only make the receiver count more.
+/// A series holds at most [`MAX_LOG_LIMIT`] entries. To fit, it first drops refunds, and then adds its oldest charges
+/// to a newer one. Both steps can only make the receiver count more.
 pub(crate) fn local_series(
     kind: EntryKind,
     total: CounterRef<'_>,

@@ -1,26 +1,18 @@
 //! Merges the replicas of a sliding window by adding their counts, time slice by time slice.
 //!
 //! A sliding window is a *ring* with one count for each recent *slice* of time. The ring's newest slice is that of its
-//! last charge, made at `updated_at`. A `Grid` says where the slices begin.
+//! last charge, made at `updated_at`. A `Grid` says where the slices begin. Counts are `i64`s, stored as `u64`s.
 //!
 //! A *series* is one node's ring, and is *foreign* if that is another node. Checks are decided on the *total*, the ring
 //! that holds the sum of all series. The local series is not stored: it is the total minus the [`ForeignSum`]. So when
 //! a foreign series changes, [`update_total`] subtracts the old sum and adds the new one.
 //!
-//! Each node cuts time into slices by its own clock. A [`SliceMapper`] finds the local slice for each foreign slice. It
-//! converts the foreign times to the local clock, and moves any that are later than a given time back to that time.
+//! A count can be negative. Say node B charges 5, the key moves to this node, and the caller asks for a refund. The
+//! total falls to 0 while B's series still says 5, so the local series now holds -5 in that slice.
 //!
-//! A negative count in a series is a refund of another node's charge. Because the clocks differ, the refund and the
-//! charge can land in different slices of the total. Three functions bring them together:
-//!
-//! | Refund | Charge | Function |
-//! | --- | --- | --- |
-//! | foreign | foreign | [`ForeignSum::new`] |
-//! | foreign | local | [`ForeignSum::cancel_local_charges`] |
-//! | local | foreign | [`LocalRefunds::follow_charges`] |
-//!
-//! Invariant: `cancel_local_charges` and `follow_charges` only move local counts between slices. They never create a
-//! charge or a refund.
+//! Each node cuts time into slices by its own clock, so a [`SliceMapper`] finds the local slice for each foreign one.
+//! The result depends on the network delay, so B's 5 may land in another local slice when B's series arrives again.
+//! The -5 must then move with the 5. Otherwise the refunded charge would count again.
 
 mod foreign_sum;
 
@@ -31,14 +23,14 @@ use super::{grid_of, sum_units};
 use crate::{
     algorithm::{
         CounterMut, CounterRef,
-        grid::{index_of, update_count},
+        grid::{count_at, update_count},
     },
     rule::SlidingWindow,
     series::{SeriesRef, SeriesUpdate, SeriesWords, last_update},
     units::Nanos,
 };
 
-/// Builds a total from all `series` of a counter. They hold every charge, so there are no local charges to cancel.
+/// Builds a total from all `series` of a counter.
 pub(crate) fn build_total(
     params: &SlidingWindow,
     total: CounterMut<'_>,
@@ -64,8 +56,8 @@ pub(crate) fn local_series(
     let mut local = SeriesWords::from_slice(total.words);
     if !foreign.is_empty() {
         let grid = grid_of(params);
-        // Each foreign count must be subtracted from the slice to which it was added. Adding it advanced `updated_at`
-        // to at least the count's time, so `updated_at` can stand in for the current time here.
+        // A mapper needs the current time only to keep counts out of the future. No count in the total is later than
+        // `updated_at`, so passing that time finds the same slices to which the counts were added.
         let mapper = SliceMapper::new(grid, total.updated_at);
         let in_ring = SliceRange::of_ring(grid, total.updated_at);
         ForeignSum::new(mapper, foreign.iter().copied()).subtract_from(&mut local, in_ring);
@@ -73,8 +65,7 @@ pub(crate) fn local_series(
     local
 }
 
-/// Updates a total when one foreign series changes from `update.old` to `update.new`. `update.before()` yields all
-/// foreign series before that change, and `update.after()` yields all of them after it.
+/// Updates a total when one foreign series changes from `update.old` to `update.new`.
 pub(crate) fn update_total(
     params: &SlidingWindow,
     total: CounterMut<'_>,
@@ -86,103 +77,75 @@ pub(crate) fn update_total(
     let now = now.max(*updated_at);
     let mapper = SliceMapper::new(grid, now);
 
-    // 1. Subtract the foreign series, which leaves the local series in the ring.
+    // 1. Subtract all foreign series as they were before the update. That leaves the local series in the ring.
     let in_old_ring = SliceRange::of_ring(grid, *updated_at);
     ForeignSum::new(mapper, update.before()).subtract_from(ring, in_old_ring);
-    let local_refunds = LocalRefunds::find(ring, in_old_ring);
 
-    // 2. Advance the ring to the last charge of the new version, and move the local refunds.
+    // 2. Advance the ring to the new version's last charge, if that is later. Advancing erases the oldest slices, so
+    // the refunds that must move are taken out first, and put into their new slices afterwards.
+    let mut in_new_ring = in_old_ring;
     if let Some(new) = update.new {
         let cursor = grid.cursor(*updated_at, new.local_updated_at(now));
-        cursor.advance(ring);
-        // This is the later of the two times, so the ring never goes back.
         *updated_at = cursor.clamped_now;
-    }
-    let in_new_ring = SliceRange::of_ring(grid, *updated_at);
-    local_refunds.follow_charges(mapper, update, ring, in_new_ring);
+        in_new_ring = SliceRange::of_ring(grid, *updated_at);
 
-    // 3. Add the foreign series back, which makes the ring a total again.
-    let foreign = ForeignSum::new(mapper, update.after());
-    foreign.add_to(ring, in_new_ring);
-    foreign.cancel_local_charges(ring, in_new_ring);
-}
-
-/// This node's refunds of foreign charges: the negative counts of the local series.
-struct LocalRefunds {
-    /// The refunded units of each slice, indexed like the ring.
-    units: SmallVec<[i64; 12]>,
-    /// The slices that the ring held when the refunds were found.
-    slices: SliceRange,
-}
-
-impl LocalRefunds {
-    fn find(local_ring: &[u64], slices: SliceRange) -> Self {
-        let units = local_ring.iter().map(|count| deficit(count.cast_signed()));
-        Self {
-            units: units.collect(),
-            slices,
-        }
-    }
-
-    /// Moves the refunds in `ring` along with the charges that they cancel. Otherwise those charges would count again.
-    ///
-    /// Say a foreign 5 was in local slice 1, and this node refunded it there. If the next version of the foreign series
-    /// puts the 5 in local slice 2, the -5 must move to slice 2 as well. A foreign count can move for two reasons:
-    /// - The conversion between the clocks includes the network delay, which differs for each delivery.
-    /// - The newest foreign slice is mapped by the time of its last charge, and a further charge makes that time later.
-    ///
-    /// `ring` has been advanced since the refunds were found. It held `self.slices` then, and holds `in_ring` now.
-    fn follow_charges(
-        mut self,
-        mapper: SliceMapper,
-        update: SeriesUpdate<'_>,
-        ring: &mut [u64],
-        in_ring: SliceRange,
-    ) {
-        let (Some(old), Some(new)) = (update.old, update.new) else {
-            return;
-        };
-        if self.units.iter().all(|units| *units == 0) {
-            return;
-        }
-        for old_slice in mapper.slices_of(old) {
-            let from = old_slice.local_slice();
-            // The charge had already expired, so the ring held no refund of it.
-            if !self.slices.contains(from) {
-                continue;
-            }
-            let mut new_slices = mapper.slices_of(new);
-            let Some(new_slice) = new_slices.find(|it| it.foreign_slice == old_slice.foreign_slice)
-            else {
-                continue;
-            };
-            let to = new_slice.local_slice();
-            // The charge has not moved, or it has now expired.
-            if from == to || !in_ring.contains(to) {
-                continue;
-            }
-            // Only units that are in both versions have moved, so no more than that may be moved of the refund.
-            let charged_in_both = old_slice.count.min(new_slice.count).max(0);
-            let units = self.take(from, charged_in_both);
-            // A refund is a negative count, so adding removes it from `from`, and subtracting puts it in `to`. If
-            // `from` has left the ring, advancing the ring has already erased the refund there.
-            if in_ring.contains(from) {
-                update_count(ring, from, |count| count.saturating_add(units));
-            }
+        let moves = update
+            .old
+            .into_iter()
+            .flat_map(|old| moved_charges(mapper, old, new));
+        let unexpired =
+            moves.filter(|it| in_old_ring.contains(it.from) && in_new_ring.contains(it.to));
+        let refunds = take_refunds(ring, unexpired);
+        cursor.advance(ring);
+        for Move { to, units, .. } in refunds {
             update_count(ring, to, |count| count.saturating_sub(units));
         }
     }
 
-    /// Takes up to `max_units` of the refunds in `slice`, so that none is moved twice. Returns the units taken.
-    fn take(&mut self, slice: u64, max_units: i64) -> i64 {
-        let index = index_of(slice, self.units.len());
-        let Some(refunded) = self.units.get_mut(index) else {
-            return 0;
-        };
-        let taken = max_units.min(*refunded);
-        *refunded = refunded.saturating_sub(taken);
-        taken
+    // 3. Add all foreign series as they are after the update. That makes the ring a total again.
+    let foreign = ForeignSum::new(mapper, update.after());
+    foreign.add_to(ring, in_new_ring);
+    // Other nodes can refund this node's charges too, and such a refund may have landed one slice before its charge.
+    foreign.move_local_charges_to_refunds(ring, in_new_ring);
+}
+
+/// Units that move from one local slice to another.
+#[derive(Clone, Copy)]
+struct Move {
+    from: u64,
+    to: u64,
+    units: i64,
+}
+
+/// The charges that land in another local slice in the `new` version of a foreign series than in the `old` one.
+fn moved_charges(
+    mapper: SliceMapper,
+    old: SeriesRef<'_>,
+    new: SeriesRef<'_>,
+) -> impl Iterator<Item = Move> {
+    mapper.slices_of(old).filter_map(move |before| {
+        let mut new_slices = mapper.slices_of(new);
+        let after = new_slices.find(|it| it.foreign_slice == before.foreign_slice)?;
+        let (from, to) = (before.local_slice(), after.local_slice());
+        // If the count has changed, only the units that are in both versions have moved.
+        let units = before.count.min(after.count).max(0);
+        (from != to).then_some(Move { from, to, units })
+    })
+}
+
+/// Removes the refunds of the `moved` charges from the local series. Returns where those refunds must go.
+fn take_refunds(local: &mut [u64], moved: impl Iterator<Item = Move>) -> SmallVec<[Move; 12]> {
+    let mut refunds = SmallVec::new();
+    if local.iter().all(|count| count.cast_signed() >= 0) {
+        return refunds;
     }
+    for charge in moved {
+        // If 5 units have moved and their old slice holds -3, a refund of 3 moves too, and the slice returns to 0.
+        let units = deficit(count_at(local, charge.from)).min(charge.units);
+        update_count(local, charge.from, |count| count.saturating_add(units));
+        refunds.push(Move { units, ..charge });
+    }
+    refunds
 }
 
 /// What to add to the local clock so that its slices begin where those of `series` do. Less than one slice.

@@ -2,22 +2,18 @@
 //!
 //! Each writer's level is only an *estimate*, because it misses the charges and refunds that have not reached that
 //! writer. The estimates cannot be summed, because they include many of the same charges. Instead, each estimate is
-//! corrected by what it misses, which gives an upper bound on the true level. The smallest bound is the result.
+//! corrected by what it misses, which gives an upper bound on the true level. The smallest bound is the result:
 //!
 //! | Writer | Level | Misses | Upper bound |
 //! | --- | --- | --- | --- |
 //! | A | 11 | 4 units that B charged | 11 + 4 = 15 |
 //! | B | 9 | 7 units that A charged | 9 + 7 = 16 |
 //!
-//! The merged level is 15. Two things can lower a bound, shown here for A's:
-//!
-//! - Missed charges may have drained. If B's level were 1, at most 1 of its 4 units could be left, giving 11 + 1.
-//! - Refunds can be missed too. If B had refunded 2 units that A has not seen, A's bound would be 11 + 4 - 2.
-//!
 //! To show what it misses, each estimate comes with the *progress* of every writer: the running totals of that writer's
 //! charges and refunds that the level includes. A [`VersionVector`] holds one progress per writer.
 //!
-//! Progress counts units. Levels are in [`Parts`]: a unit has as many parts as the window has nanoseconds.
+//! A reset of the key *deletes* the writers so far. An estimate that was made before the reset still lists their
+//! progress. That progress is ignored, or the merge would add their charges again.
 
 use std::{cmp::Reverse, iter};
 
@@ -28,7 +24,7 @@ use super::{
     progress::{VersionVector, WriterProgress},
 };
 use crate::{
-    algorithm::bucket::{layout::REFUND_SCALE, params::Parts},
+    algorithm::bucket::{layout, params::Parts},
     series::SeriesRef,
     units::{Nanos, Window},
 };
@@ -67,8 +63,6 @@ impl Estimate {
         included
     }
 
-    /// [`Self::others`] without the `deleted` writers. This estimate may predate a reset, and would otherwise report
-    /// the deleted charges as missing, which would bring them back.
     pub(super) fn others_without_deleted(
         &self,
         deleted: &[u64],
@@ -78,8 +72,8 @@ impl Estimate {
     }
 }
 
-/// The newest progress of each writer other than `local`. It may come from that writer's own estimate (first-hand), or
-/// from another writer's (second-hand).
+/// The newest progress of each writer other than `local`, given the `estimates` of such writers. It may come from a
+/// writer's own estimate (first-hand), or from another writer's (second-hand).
 pub(super) fn foreign_progress(
     estimates: &[Estimate],
     local: u64,
@@ -96,18 +90,16 @@ pub(super) fn foreign_progress(
 
 /// The charges and refunds that a level does not include.
 #[derive(Default)]
-struct Missing {
+pub(super) struct Missing {
     charged: Parts,
-    /// The most of `charged` that can still be in the bucket.
-    undrained: Parts,
+    /// How much of `charged` can still be in the bucket. The rest has drained or was refunded.
+    pub(super) remaining: Parts,
     refunded: Parts,
 }
 
 /// All estimates of one bucket.
 pub(super) struct Estimates<'a> {
-    /// Sorted by level.
     highest_first: SmallVec<[Estimate; 2]>,
-    /// The writers whose counts have been deleted, for example by a reset of the key.
     deleted: &'a [u64],
     window: Window,
 }
@@ -130,70 +122,52 @@ impl<'a> Estimates<'a> {
     /// The smallest of the estimates' upper bounds.
     pub(super) fn merged_level(&self) -> Parts {
         let estimates = self.highest_first.iter();
-        let bounds = estimates.map(|it| self.upper_bound(it.level, it.included()));
-        // Every level may still hold a deleted writer's charges. So add one more bound, which starts from an empty
-        // bucket and counts only the charges of the remaining writers.
+        let bounds = estimates.map(|it| self.upper_bound(it));
+        // Every level may still hold a deleted writer's charges. So add one more bound: that of an empty bucket, which
+        // misses all charges of the other writers.
         let has_deleted = !self.deleted.is_empty();
-        let from_empty = has_deleted.then(|| self.max_left_of_missing(VersionVector::default()));
+        let from_empty = has_deleted.then(|| self.missing_from(VersionVector::default()).remaining);
         bounds.chain(from_empty).min().unwrap_or(Parts::ZERO)
     }
 
-    /// The most that can still be in the bucket of the charges that `included` misses.
-    pub(super) fn max_left_of_missing(&self, included: VersionVector) -> Parts {
-        self.upper_bound(Parts::ZERO, included)
+    /// The estimate's level, minus the refunds that it misses, plus what remains of the charges that it misses.
+    fn upper_bound(&self, estimate: &Estimate) -> Parts {
+        let missing = self.missing_from(estimate.included());
+        // Say A's level is 11. A misses that B charged 4 and refunded 5, and at most 1 of the 4 remains. The other 3
+        // are gone, perhaps by that refund. So only 5 - 3 = 2 were surely refunded from A's 11, and the bound is 9 + 1.
+        let gone = missing.charged.saturating_sub(missing.remaining);
+        let refunded_from_level = missing.refunded.saturating_sub(gone);
+        let level = estimate.level.saturating_sub(refunded_from_level);
+        level.saturating_add(missing.remaining)
     }
 
-    /// The charged units that `included` misses, whether or not they have drained.
-    pub(super) fn missing_units(&self, mut included: VersionVector) -> u64 {
-        let estimates = self.highest_first.iter();
-        let reports = estimates.flat_map(|estimate| self.reported_by(estimate));
-        included.merge_and_measure(reports).charged
-    }
-
-    /// Corrects `level`, which includes the progress in `included`, by the charges and refunds that it misses.
-    ///
-    /// The result is the smaller of two bounds:
-    /// - `level + undrained`, which ignores the missing refunds.
-    /// - `level + charged - refunded`, which ignores that the missing charges drain.
-    ///
-    /// The second bound can subtract too much, because a refunded charge may already have drained from `level`. Say
-    /// `level` has drained to 0. B refunds an old charge of 3, and then charges 4. The formula gives 0 + 4 - 3 = 1, but
-    /// all 4 may remain. So the second bound is raised to at least `undrained`.
-    fn upper_bound(&self, level: Parts, included: VersionVector) -> Parts {
-        let Missing {
-            charged,
-            undrained,
-            refunded,
-        } = self.missing_from(included);
-        let ignoring_refunds = level.saturating_add(undrained);
-        let ignoring_drain = level.saturating_add(charged).saturating_sub(refunded);
-        ignoring_refunds.min(ignoring_drain.max(undrained))
-    }
-
-    /// Adds up the charges and refunds that the estimates report and `included` misses.
-    fn missing_from(&self, mut included: VersionVector) -> Missing {
+    /// Adds up the charges and refunds that the estimates report beyond the progress that is already `counted`.
+    pub(super) fn missing_from(&self, mut counted: VersionVector) -> Missing {
         let mut missing = Missing::default();
-        // A refund can be a fraction of a unit, so progress counts refunds multiplied by `REFUND_SCALE`.
-        let mut scaled_refunds = 0_u128;
-        // An estimate's level holds all that is left of the charges that it reports. So that level caps how much of
-        // them can be undrained. If several estimates report a charge, their caps differ. To be cautious, the charge is
-        // counted with the highest of them, which comes first.
+        let mut refund_count = 0_u128;
+        // Each charge is counted once, with the first estimate that reports it.
         for estimate in &self.highest_first {
-            // This also adds the reports to `included`, so that later estimates do not count the same charges again.
-            let missed = included.merge_and_measure(self.reported_by(estimate));
-            let charged = Parts::from_units(missed.charged, self.window);
-            let Parts(scaled_refund) = Parts::from_units(missed.refunded, self.window);
+            let new = counted.merge_and_measure(self.reported_by(estimate));
+            let charged = Parts::from_units(new.charged, self.window);
+            // If B reports 4 new units but has a level of 1, at most 1 of them remains. Taking the highest level first
+            // makes this cut as small as possible, which is the safe side for an upper bound.
+            let remaining = charged.min(estimate.level);
             missing.charged = missing.charged.saturating_add(charged);
-            missing.undrained = missing
-                .undrained
-                .saturating_add(charged.min(estimate.level));
-            scaled_refunds = scaled_refunds.saturating_add(scaled_refund);
+            missing.remaining = missing.remaining.saturating_add(remaining);
+            refund_count = refund_count.saturating_add(new.refunded.into());
         }
-        missing.refunded = Parts(scaled_refunds / REFUND_SCALE);
+        missing.refunded = layout::refund_count_to_parts(refund_count, self.window);
         missing
     }
 
-    /// All progress in `estimate`, except what it has heard of deleted writers.
+    /// The charges of [`Self::missing_from`] in whole units, whether or not they remain in the bucket.
+    pub(super) fn units_missing_from(&self, mut counted: VersionVector) -> u64 {
+        let estimates = self.highest_first.iter();
+        let reports = estimates.flat_map(|estimate| self.reported_by(estimate));
+        counted.merge_and_measure(reports).charged
+    }
+
+    /// The progress in `estimate` that counts. Its own always does, because deleted buckets are not passed in.
     fn reported_by(&self, estimate: &Estimate) -> impl Iterator<Item = WriterProgress> {
         iter::once(estimate.own).chain(estimate.others_without_deleted(self.deleted))
     }

@@ -2,7 +2,7 @@
 //!
 //! A writer replicates its copy of a bucket as a *series*. The series holds the *level* (the used capacity) and the
 //! writer's [`Progress`]. The progress is the running totals of what that writer has charged and refunded, and the time
-//! at which those totals started.
+//! at which those totals started. The series also lists the progress of other writers whose charges the level includes.
 //!
 //! A receiver finds new charges by comparing progress. If A reported 7 charged units before and reports 10 now, the
 //! receiver adds 3. If the receiver has never heard of A, or if A reports a later start time, the receiver takes all 10
@@ -31,7 +31,7 @@ use crate::{
 ///
 /// A receiver that has never heard of this writer takes all its charges for new, and ignores its refunds. So the
 /// progress is cut down to what is still in the bucket. If the writer charged 100, of which 90 have drained and 7 were
-/// refunded, it reports 3 as charged.
+/// refunded, it reports 3 as charged. A receiver that already saw 100 ignores the lower number.
 pub(crate) fn finalize(window: Window, words: &mut [u64], elapsed: Nanos) {
     // If the level includes other writers' charges, this writer's share of it is unknown, and the progress stays. The
     // receiver may then count too much, but never too little.
@@ -39,7 +39,8 @@ pub(crate) fn finalize(window: Window, words: &mut [u64], elapsed: Nanos) {
         return;
     }
     let bucket = BucketState::decode(words);
-    let undrained = bucket.level_after(elapsed, bucket.tier.limit);
+    let drain_rate = bucket.tier.limit;
+    let undrained = bucket.level_after(elapsed, drain_rate);
     let progress = Progress {
         started_at: bucket.progress.started_at,
         charged: undrained.ceil_units(window),
@@ -61,9 +62,8 @@ pub(crate) fn inherit_charges<'a>(
 ) {
     let started_at = continued.map_or(now, |it| progress_of(it).started_at);
     layout::set_progress(words, sum_progress(inherited, started_at));
-    // Refunds rely on a running sum of all charges, whose arbitrary first value is a clock reading. They subtract
-    // `started_at` from that sum, so the sum must not begin below `started_at`. An inherited start time is on another
-    // node's clock, and can be later than `now`.
+    // The bucket's running sum of all charges starts at an arbitrary number, for which it borrows a clock reading.
+    // Refunds assume that this number is at least `started_at`, which may be on another node's clock and exceed `now`.
     layout::start_charge_sum(words, now.max(started_at));
 }
 

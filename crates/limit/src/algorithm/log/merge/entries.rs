@@ -9,7 +9,7 @@
 //!   depends on the network delay. So +5 at 1,000 ms may meet its refund as -5 at 1,003 ms. Such an *approximate*
 //!   refund lowers the nearest older charges, then the nearest newer ones, within [`REFUND_TOLERANCE`].
 //!
-//! Invariant: an unmatched refund is kept, and counts as zero, until its charge arrives.
+//! Invariant: an unmatched refund is kept until its charge arrives.
 
 use std::num::NonZeroU64;
 
@@ -108,7 +108,7 @@ impl Entries {
         self.cancel_refunds();
     }
 
-    /// Subtracts entries that were added before. They have the same converted instants as then, so they match exactly.
+    /// Subtracts the same version of a series that was added before, so the instants match exactly.
     pub(super) fn subtract(&mut self, other: Self) {
         let negated = other.list.into_iter().map(|entry| MergeEntry {
             cost: entry.cost.saturating_neg(),
@@ -136,7 +136,7 @@ impl Entries {
     /// Moves this node's refunds along with the foreign charges that they cancel. `old` and `new` are two versions of
     /// one foreign series. The list must be sorted.
     ///
-    /// Each delivery converts instants to the local clock anew. Say a charge of 5 was converted to 1,000 ms in `old`,
+    /// Each version is converted to the local clock anew. Say a charge of 5 was converted to 1,000 ms in `old`,
     /// and this node refunded 3 of it, so the list holds -3 at 1,000 ms. In `new`, the same charge is converted to
     /// 1,040 ms. This function takes the -3 away from 1,000 ms, and appends -3 at 1,040 ms. Left behind, the refund
     /// could cancel a different charge, or none.
@@ -179,8 +179,8 @@ impl Entries {
         self.list.extend(moved);
     }
 
-    /// Cuts the list to `max_entries`: drops the oldest refunds, then merges the oldest charges into one. Dropping a
-    /// refund is an exception to the invariant, but it can only make the count too high.
+    /// Cuts the list to `max_entries`: drops the oldest refunds, then adds the oldest charges to the first entry that
+    /// stays. Dropping a refund is an exception to the invariant, but it can only make the count too high.
     pub(super) fn shrink_to(&mut self, max_entries: usize) {
         let mut surplus = self.len().saturating_sub(max_entries);
         self.list.retain(|entry| {
@@ -270,9 +270,9 @@ impl MergeEntry {
 
     /// Adds a matching entry, which is dated no earlier than this one.
     const fn absorb(&mut self, later: &Self) {
-        // The sum takes the later instant, with one exception: a permit followed by its release. What remains of that
-        // permit keeps its own instant, so that the release does not extend its life.
-        if later.is_charge() || self.is_refund() {
+        // Only a permit's entries can differ in their instants. A release must not extend the permit's life.
+        let is_release = self.cost >= 0 && later.cost <= 0;
+        if !is_release {
             self.instant = later.instant;
         }
         self.cost = self.cost.saturating_add(later.cost);

@@ -1,19 +1,20 @@
 //! Adds up other nodes' sliding windows (*foreign series*) in this node's time slices.
 //!
+//! This node decides checks on a *ring* with one signed count for each recent slice. The ring holds the local charges
+//! plus this sum. When a foreign series changes, the node subtracts the old sum from the ring and adds the new one. The
+//! old sum is computed anew for that, so it must depend on the series alone: not on their order, nor on the ring.
+//!
 //! Each node cuts time into slices by its own clock, so a foreign slice can overlap two local slices. Its whole count
-//! goes to the newer one. The count thus expires at most one slice late, and never early. If the clocks agree, sums are
-//! exact. A series' newest slice is taken to end at its last charge.
+//! goes to the newer one, and thus never expires early. Say slices last 10 s, and a foreign slice covers 13..23 s on
+//! the local clock. Its count goes to 20..30. But if the series' last charge was at 17 s, the count goes to 10..20.
 //!
-//! Example: slices last 10 s, and a foreign slice covers 13..23 s on the local clock. Its count goes to the local slice
-//! 20..30. If the series' last charge was at 17 s, the count goes to 10..20 instead.
+//! A negative count is a refund of a charge that a different node made. That charge may be in either of the two
+//! overlapped slices. The refund lowers the older slice first, because what remains then expires later: if the slices
+//! hold 2 and 4, a refund of 5 leaves 0 and 1. The charge is sought in two steps:
 //!
-//! A negative count is a refund of another node's charge. That charge may be in either of the two overlapped local
-//! slices, so the refund lowers the older slice first and takes the rest from the newer one. That is the strict choice,
-//! because what remains expires later. If the slices hold 2 and 4, a refund of 5 leaves 0 and 1.
-//!
-//! A *ring* is the array in which a sliding window stores the counts of its recent slices.
-//!
-//! Invariant: a slice's sum depends neither on the order of the series, nor on which slices the local ring holds.
+//! 1. [`ForeignSum::new`] takes the refund from the foreign charges. Any rest is *unmatched*, and stays in the sum as a
+//!    negative count in the older slice. There it cancels local charges when the sum is added to the ring.
+//! 2. [`ForeignSum::move_local_charges_to_refunds`] then looks for local charges in the newer slice.
 
 use smallvec::SmallVec;
 
@@ -88,25 +89,26 @@ impl ForeignSum {
         }
     }
 
-    /// The inverse of [`Self::add_to`].
     pub(super) fn subtract_from(&self, ring: &mut [u64], in_ring: SliceRange) {
         for foreign in self.counts_within(in_ring) {
             update_count(ring, foreign.slice, |it| it.saturating_sub(foreign.count));
         }
     }
 
-    /// Call this after [`Self::add_to`], which takes each unmatched refund wholly from its older slice. If that made
-    /// the slice negative, the refunded local charge may be in the newer slice. So counts of -3 and 4 become 0 and 1.
+    /// Moves local charges one slice back, to the unmatched refunds that cancel them. Call this after [`Self::add_to`].
     ///
-    /// [`Self::subtract_from`] does not undo this move, which thus becomes part of the local series.
-    pub(super) fn cancel_local_charges(&self, ring: &mut [u64], in_ring: SliceRange) {
+    /// If the older slice holds -3 and the newer one 4, then 3 units move, which leaves 0 and 1. Only the local charges
+    /// change, and not this sum. So the sum can still be subtracted later.
+    pub(super) fn move_local_charges_to_refunds(&self, ring: &mut [u64], in_ring: SliceRange) {
         for refund in &self.unmatched_refunds {
             let SliceRange { oldest, newest } = refund.overlap;
             if oldest == newest || !in_ring.contains(oldest) || !in_ring.contains(newest) {
                 continue;
             }
-            let left_to_refund = deficit(count_at(ring, oldest)).min(deficit(refund.count));
-            let units = left_to_refund.min(count_at(ring, newest).max(0));
+            // Move no more than the older slice lacks, than this refund is worth, or than the newer slice holds.
+            let lacking = deficit(count_at(ring, oldest));
+            let available = count_at(ring, newest).max(0);
+            let units = lacking.min(deficit(refund.count)).min(available);
             update_count(ring, oldest, |count| count.saturating_add(units));
             update_count(ring, newest, |count| count.saturating_sub(units));
         }
