@@ -138,6 +138,9 @@ class Release:
         if not isinstance(node, dict):
             return node
         ignored = {"id", "const", "is_const", "has_body"}
+        if isinstance(node.get("kind"), dict) and node["kind"].get("type", {}).get("is_synthetic"):
+            # The parameter behind an `impl Trait` argument is named by its source text.
+            ignored.add("name")
         if "is_c_variadic" in node:
             node = node | {"inputs": [kind for _name, kind in node["inputs"]]}
         result = {key: self.canonical(crate, value, name) for key, value in node.items() if key not in ignored}

@@ -64,6 +64,12 @@ class Renames(unittest.TestCase):
         for user in (USER, USER.replace("Old", "New")):
             self.assertEqual(breaks({"a": STRUCT, "b": USER}, {"a": renamed(STRUCT), "b": user}), set())
 
+    def test_an_impl_trait_argument_may_use_either_name_but_not_another_type(self):
+        old = "pub struct Old; pub fn take(_: impl IntoIterator<Item = Old>) {}"
+        new = old.replace("Old", "New") + "pub use New as Old;"
+        self.assertEqual(breaks(old, new), set())
+        self.assertEqual(breaks(old, new.replace("Item = New", "Item = u8")), {"a::take"})
+
     def test_a_rename_needs_an_alias(self):
         self.assertIn("a::Old", breaks(STRUCT, STRUCT.replace("Old", "New")))
 
