@@ -72,8 +72,7 @@ impl DedupRing {
     }
 
     /// Whether the request is recorded as rejected.
-    #[must_use]
-    pub fn was_rejected(&self, number: u64) -> bool {
+    fn was_rejected(&self, number: u64) -> bool {
         self.find(number)
             .is_some_and(|entry| entry.verdicts.is_empty())
     }

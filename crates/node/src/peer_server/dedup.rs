@@ -138,8 +138,8 @@ impl CheckHistory {
         if let Some(earlier) = copy_earlier_verdicts(&ring, number, verdicts) {
             return Ok(earlier);
         }
-        if is_late || ring.was_rejected(number) {
-            ring.record_rejection(now, number);
+        // This also records the rejection, so that a copy of the request is rejected too.
+        if ring.is_too_late(now, number, is_late) {
             local.metrics.too_late.increment();
             return Err(Undecided::TooLate);
         }
