@@ -1,8 +1,15 @@
-//! Turns an operator's request into an [`Override`]: checks its bounds, brings its attributes into the form in which
-//! checks are compared, and derives its id.
+//! Validates an operator's request, and turns it into an [`Override`] with an id.
 //!
-//! An override either changes a limit's number, or is a *block*, which refuses all checks with certain attributes. It
-//! never stores a credential, only its *mask*: a short suffix and a keyed hash, such as `***0001#fbaafe90c1d2e3f4`.
+//! An override either changes the number of one limit, or names no limit and is a *block*. A block refuses all *checks*
+//! (rate limit requests) with certain attributes, such as `user = bob`.
+//!
+//! An operator's value can differ from a check's value and still mean the same. Two conversions close that gap:
+//!
+//! 1. [`http_spelling`] does what reading an HTTP request would do: the host `Example.org:80` becomes `example.org`.
+//! 2. *Canonicalizing* applies the policy's settings, such as `ignore_case`, as is done to every check's value.
+//!
+//! Plain text goes through both in `OverrideTable`, which matches it with and without the first. A credential is
+//! converted here, because only its *mask* is stored: a suffix and a keyed hash, such as `***0001#fbaafe90c1d2e3f4`.
 
 use percent_encoding::percent_decode_str;
 
@@ -16,10 +23,10 @@ use crate::{
     request::{AttributeRules, Attributes, credentials::Mask, headers, path, same_name},
 };
 
-/// The longest note, in bytes.
 const MAX_NOTE_BYTES: usize = 500;
 /// The most bytes in the names and values of one override's attributes.
 const MAX_ATTRIBUTE_BYTES: usize = 2_048;
+/// About ten years.
 const MAX_LIFETIME_MS: u64 = 3_660 * 86_400_000;
 
 pub(super) fn compile_override(
@@ -36,15 +43,15 @@ pub(super) fn compile_override(
         value: spec.value,
         set_at_ms: unix_ms,
         note: checked_note(spec.note)?,
-        // The attributes and the id follow below.
         ..Override::new(OverrideId(0))
     };
     if entry.is_block() {
-        let policies = entry.distinct_policies(policies)?;
+        // Of the policies that the block covers, one for each way of comparing values.
+        let covered = entry.distinct_policies(policies)?;
         for (name, value) in given.iter() {
             entry
                 .attributes
-                .push(block_attribute(name, value, &policies, hash_key)?);
+                .push(block_attribute(name, value, &covered, hash_key)?);
         }
     } else {
         entry
@@ -59,7 +66,8 @@ pub(super) fn compile_override(
     Ok(entry)
 }
 
-/// Hashes the policy, limit and sorted attributes. A second override of the same checks thus replaces the first.
+/// Hashes the policy, limit and sorted attributes. An override replaces an earlier one that has the same id. The values
+/// are hashed as stored, so blocks on `Bob` and `bob` are two overrides, even under `ignore_case`.
 fn id_of(entry: &Override, hash_key: &HashKey) -> OverrideId {
     let mut hasher = KeyHasher::new(hash_key);
     hasher.part(b"override");
@@ -138,7 +146,9 @@ fn key_attributes(
     for name in limit.key() {
         let missing = || SpecError::in_attribute(name, "key attribute is missing", &expected);
         let value = given.value(name).ok_or_else(missing)?;
+        // Refuses values that are surely mistakes, such as a path with a wildcard.
         mistakes::check_value(name, value, rules)?;
+        // Store the value that the limit counts by: canonicalized, and with an address turned into its network.
         let canonicalize = |value: &str| limit.counted_value(name, value).into_owned();
         attributes.push(if rules.is_masked(name) {
             masked_attribute(name, value, rules, canonicalize, hash_key)
@@ -157,23 +167,21 @@ fn key_attributes(
     }
 }
 
-/// One attribute of a block. The block stores one value for all its policies, so they must agree on its form. A mask is
-/// a hash, and cannot be adapted to each policy afterwards.
+/// One attribute of a block. The block stores one value for all its policies, so they must all yield the same value.
 fn block_attribute(
     name: &str,
     value: &str,
     policies: &[&Policy],
     hash_key: &HashKey,
 ) -> Result<OverrideAttribute, SpecError> {
-    let mut forms = Vec::new();
+    let mut candidates = Vec::new();
     for policy in policies {
         let rules = policy.attribute_rules();
         mistakes::check_value(name, value, rules)?;
-        forms.push(stored_form(name, value, rules, hash_key));
+        candidates.push(block_attribute_under(name, value, rules, hash_key));
     }
-    // Exactly one form remains if all are equal.
-    forms.dedup();
-    let Ok([agreed]) = <[_; 1]>::try_from(forms) else {
+    candidates.dedup();
+    let Ok([agreed]) = <[_; 1]>::try_from(candidates) else {
         let problem = "the policies compare or mask this attribute differently";
         return Err(SpecError::in_attribute(
             name,
@@ -184,8 +192,8 @@ fn block_attribute(
     Ok(agreed)
 }
 
-/// The form in which a block stores an attribute under one policy's rules.
-fn stored_form(
+/// What a block stores under one policy's rules. An address or network is never masked: matching needs its bits.
+fn block_attribute_under(
     name: &str,
     value: &str,
     rules: &AttributeRules,
@@ -207,23 +215,22 @@ fn stored_form(
         let canonicalize = |value: &str| reader.canonicalize(value).into_owned();
         return masked_attribute(name, value, rules, canonicalize, hash_key);
     }
-    // Other text is stored as written. The table that holds the block makes it canonical.
     plain_attribute(name, value.to_owned())
 }
 
-/// Respells an operator's value as it would be extracted from an HTTP request: `Example.org:80` becomes `example.org`.
+/// Spells a value as it would be read from an HTTP request. Used for credentials here, and for text by `OverrideTable`.
 pub(super) fn http_spelling(name: &str, written: &str, rules: &AttributeRules) -> String {
     match name.split_once('.') {
-        // The path keeps its query. Otherwise the override would extend to other requests.
+        // A request's path loses its query, but this value keeps it. Otherwise `/a?x=1` would match all of `/a`.
         None if name == "path" && !rules.raw_path => path::normalize(written).into_owned(),
         None if name == "host" => headers::host(written).into_owned(),
         None if name == "method" => headers::method(written).into_owned(),
-        // A check's route parameter is cut out of its canonical path, so treat this value as a path of one segment.
-        // `josé` becomes `jos%C3%A9`.
+        // A route parameter, such as `id` in `/users/{id}`, is cut out of the path after the path's own settings have
+        // been applied (`apply_folds`: lowercasing and the like). So convert it as a path: `josé` becomes `jos%C3%A9`.
         Some(("route", _)) => {
             let normalized = http_spelling("path", &format!("/{written}"), rules);
-            let folded = AttributeReader::new("path", rules).apply_folds(normalized.into());
-            folded.strip_prefix('/').unwrap_or(&folded).to_owned()
+            let path = AttributeReader::new("path", rules).apply_folds(normalized.into());
+            path.strip_prefix('/').unwrap_or(&path).to_owned()
         }
         Some(("header", _)) if headers::is_authorization(name) => {
             headers::authorization(written).into_owned()
@@ -242,9 +249,7 @@ fn plain_attribute(name: &str, value: String) -> OverrideAttribute {
     }
 }
 
-/// Masks a credential, unless the `given` text is a mask already. `bearer x` and `Bearer x` have different masks. So
-/// the credential is first spelled as in an HTTP request, and `canonicalize` then applies settings such as
-/// `ignore_case`.
+/// Converts and masks a credential, so that `bearer x` and `Bearer x` get one mask. A `given` mask is kept as it is.
 fn masked_attribute(
     name: &str,
     given: &str,

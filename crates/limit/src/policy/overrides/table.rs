@@ -299,7 +299,7 @@ fn mix_network(hash: u64, address: IpAddr, length: u8) -> u64 {
     hash ^ mixed ^ (mixed >> 32)
 }
 
-/// The first `length` bits of an address. More than 64 are folded together.
+/// The first `length` bits of an address. If there are more than 64, XOR combines the two halves.
 #[inline]
 fn network_bits(address: IpAddr, length: u8) -> u64 {
     match address {

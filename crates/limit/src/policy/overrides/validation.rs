@@ -1,7 +1,7 @@
 //! Tests whether an operator's override can apply under a node's policies.
 //!
-//! A new override that cannot is refused. One that no longer can, as after a reload renamed its limit, stays stored but
-//! is inactive. An override either changes a limit's number, or is a *block*, which refuses checks outright.
+//! An override either changes a limit's number, or is a *block*, which refuses checks outright. A new override is
+//! refused if it cannot apply. A stored override becomes inactive instead, as when a reload renames its limit.
 
 use super::{Override, OverrideAttribute, table::Column};
 use crate::policy::{

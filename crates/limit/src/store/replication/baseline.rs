@@ -40,8 +40,8 @@ pub(in crate::store) fn mark_as_baseline(shard: &mut Shard, now: Nanos, id: Coun
         clock_offset: 0,
     };
     let words = SeriesWords::from_slice(state.words);
-    // Token and leaky buckets drain, so they cannot find this store's share by subtraction, and record it instead. That
-    // share is now nothing. Peers need not learn of this, so the write leaves the total's version as it is.
+    // A token or leaky bucket drains, so subtraction cannot find this store's share. The bucket records that share
+    // instead, and it is now zero. Peers need not learn of this, so the write leaves the total's version as it is.
     if let Some(rule) = cell::rule_of(total) {
         total::write_unversioned(total, |state| {
             merge::clear_local_charges(&rule, state.words);

@@ -54,7 +54,7 @@ pub(super) fn resolve(
     let total = shard.table.total(id);
     let Some(total) = total.filter(|total| shard.writer_ids.of_total(id.key, total) == writer)
     else {
-        // This store is not writing the series. Under one of its current ids, this is an echo of dropped counts.
+        // This store is not writing the series. If the id is still its own, these are counts that it has dropped.
         let is_echo = shard.writer_ids.is_local(id.key, writer);
         return is_echo.then_some(MergeOutcome::Own);
     };
@@ -90,7 +90,7 @@ fn resolve_tombstone(
     if version < local_version {
         return MergeOutcome::Own;
     }
-    // Use the local version. At the peer's higher one, the tombstone would also delete this store's next writes.
+    // Store the tombstone at the local version. The peer's higher version would also delete this store's next writes.
     let tombstone = Tombstone {
         version: local_version,
         ..incoming.to_tombstone(at, None)
@@ -107,8 +107,7 @@ fn resolve_tombstone(
     deletion::store_tombstone(shard, at.now, id, &tombstone);
     shard.mark_dirty(at.now, id.key);
 
-    // A store that only stood in for the holder expects its series to be added to another, so that is no conflict. It
-    // marks its series with a tag in the id, or with the highest possible version.
+    // A store that only stood in for the holder expects its series to be added to another, so that is no conflict.
     if was_added_to_other_series && is_holder_series(writer, version) {
         conflicts.fetch_add(1, Ordering::Relaxed);
     }

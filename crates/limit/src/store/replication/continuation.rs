@@ -251,7 +251,7 @@ impl Plan {
     }
 }
 
-/// Whether a holder wrote the series. A standby marks its series with a tag in the id, or with [`FINAL_VERSION`].
+/// Whether a holder wrote the series. A standby's series has special bits in its writer id, or [`FINAL_VERSION`].
 const fn is_of_holder(series: &OwnedSeries) -> bool {
     is_holder_series(series.writer, series.version)
 }

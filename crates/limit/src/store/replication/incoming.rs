@@ -117,10 +117,7 @@ impl<'a> Incoming<'a> {
         !matches!(self.payload, Payload::Counts(_))
     }
 
-    /// Whether these counts were written by a *holder*, a store that decided the key's checks.
-    ///
-    /// The other writers are stores that only stood in for an unreachable holder. Their series are recognised by a tag
-    /// in the writer id, or by the final version, which they give a series when they stop writing it.
+    /// Whether these counts were written by a *holder*, a store that decided the key's checks, and not a stand-in.
     pub(in crate::store) const fn is_from_holder(&self) -> bool {
         !self.is_tombstone() && is_holder_series(self.header.writer, self.header.version)
     }

@@ -1,18 +1,17 @@
 //! Merges a series that another store has sent.
 //!
 //! Each store that charges a counter is a *writer* of that counter. It sends its counts as a *series*, with a writer id
-//! and a version. In place of counts, a series may carry a *tombstone*, which deletes that writer's counts.
+//! and a version. This store keeps the highest version from each other writer, as a read-only *foreign series*.
 //!
-//! This store keeps the highest version from each other writer, as a read-only *foreign series*. If it has charged the
-//! counter itself, it also has a *total*: its own counts plus all foreign series. Checks are decided on the total. Each
-//! total, foreign series or tombstone is stored as one *cell*, a slice of words.
-//!
-//! Say the total is 9, of which 5 are B's, and B now sends 7. The merge takes three steps:
+//! If this store has charged the counter itself, it also has a *total*: its own counts plus all foreign series. Checks
+//! are decided on the total. Say the total is 9, of which 5 are B's, and B now sends 7. The merge takes three steps:
 //!
 //! 1. The total becomes 9 - 5 + 7 = 11.
 //! 2. B's foreign series becomes 7.
 //! 3. If this store is the key's *holder*, the store that decides its checks, it queues the series for its replicas.
-//!    The key's *slot* (range of keys) is then said to be *open* in this store.
+//!
+//! A reset of a key leaves a *tombstone* for each writer, which deletes that writer's counts. A tombstone is merged in
+//! the same three steps, with no new counts. Each total, series or tombstone is stored in a *cell*, a slice of words.
 //!
 //! Invariant: merging is idempotent and commutative, so duplicated or reordered updates give the same state.
 
@@ -43,8 +42,7 @@ use crate::{
     units::Nanos,
 };
 
-/// Stores a received series if it is newer than the stored one of the same writer. If a peer turns out to have written
-/// this store's own series, that is counted in `conflicts`.
+/// Stores a series if it is its writer's newest. Adds to `conflicts` if a peer has written this store's own series.
 pub(in crate::store) fn merge_series(
     shard: &mut Shard,
     now: Nanos,
@@ -55,10 +53,10 @@ pub(in crate::store) fn merge_series(
         return refuse(shard);
     };
     let at = shard.clock(now);
-    // If this store has just given the key up, its own counts must first become a foreign series. The next holder may
-    // reuse their writer id, and this could be its update.
+    // When a key moves from this store to B, B goes on writing this store's series, under the same writer id. So first
+    // *retire* any series that has moved: turn it into a foreign series, which B's updates can replace.
     retirement::run_if_pending(shard, now, SlotMask::of(series.key));
-    // A series under this store's own writer id may be a conflict. All others are foreign.
+    // `resolve` handles only a series that has this store's own writer id.
     conflict::resolve(shard, at, &incoming, conflicts)
         .unwrap_or_else(|| merge_foreign(shard, at, &incoming))
 }
@@ -68,7 +66,6 @@ const fn refuse(shard: &mut Shard) -> MergeOutcome {
     MergeOutcome::Refused
 }
 
-/// Merges the series of another writer.
 fn merge_foreign(shard: &mut Shard, at: ClockReading, incoming: &Incoming<'_>) -> MergeOutcome {
     let (now, id) = (at.now, incoming.id);
     let stored = shard.table.writer_cell(id, incoming.header.writer);
@@ -82,16 +79,17 @@ fn merge_foreign(shard: &mut Shard, at: ClockReading, incoming: &Incoming<'_>) -
     if adds_series && !compact::make_room_for_series(shard, at, id) {
         return refuse(shard);
     }
-    // Background work later combines a counter's series to save memory. Tell it whether another holder may still be
-    // writing, which makes that unsafe, and whether there is anything to combine.
+    // A holder combines a counter's series to save memory, but not while a partition has a second holder writing.
     if incoming.is_from_holder() {
         shard.slots.record_other_holder(now, id.key);
     }
+    // Tell the shard that it may have series to combine. Only keys that this store holds (*open* ones) are combined.
     shard.slots.may_have_multiple_series |= adds_series && shard.slots.is_open(id.key);
 
     replace_share(shard, at, incoming, old);
     match incoming.payload {
-        Payload::Counts(words) => store_counts(shard, now, incoming, words),
+        Payload::Counts(words) => store_and_queue(shard, now, incoming, words),
+        // Steps 2 and 3 for a tombstone. A brief one is merely kept for a shorter time.
         Payload::Tombstone | Payload::BriefTombstone { .. } => {
             deletion::store_tombstone(shard, now, id, &incoming.to_tombstone(at, old));
         }
@@ -101,13 +99,13 @@ fn merge_foreign(shard: &mut Shard, at: ClockReading, incoming: &Incoming<'_>) -
 }
 
 /// Steps 2 and 3: stores counts in place of their writer's previous series or tombstone.
-fn store_counts(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &[u64]) {
+fn store_and_queue(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &[u64]) {
     let (id, header) = (incoming.id, &incoming.header);
     let cell_len = foreign::cell_len(id, header, incoming.rule.as_ref(), words.len());
-    let must_pass_on = shard.slots.is_open(id.key);
+    let is_holder = shard.slots.is_open(id.key);
     let init = |cell: &mut [u64]| {
         foreign::init(cell, id, header, words);
-        if must_pass_on {
+        if is_holder {
             cell::mark_unsent(cell);
         }
     };
@@ -120,16 +118,14 @@ fn store_counts(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &
             insert::cell_with(shard, now, id.key, cell_len, init);
         }
     }
-    if must_pass_on && !was_queued {
+    if is_holder && !was_queued {
         shard.schedule_if_replicated(now, id, Urgency::Due);
     }
 }
 
-/// A change of one writer's share in a total.
+/// A change of one writer's counts. `old` is `None` if it had no counts, and `new` is `None` for a tombstone.
 struct Replacement<'a> {
-    /// `None` if the writer had no counts.
     old: Option<SeriesRef<'a>>,
-    /// `None` for a tombstone.
     new: Option<SeriesRef<'a>>,
     /// The foreign series of all other writers.
     others: SmallVec<[SeriesRef<'a>; 2]>,
@@ -155,7 +151,8 @@ fn replace_share(
     };
     let local_writer = shard.writer_ids.of_total(id.key, cell);
 
-    // Convert every series to the total's clock, which in a sliding window may run ahead of the store's.
+    // A sliding window that was taken over from another store keeps its slice boundaries, by running its clock `lead`
+    // ahead of this store's. Convert every series to that clock.
     let lead = total::clock_lead(cell);
     let others = series_except(&shard.table, id, incoming.header.writer);
     let replacement = Replacement {
@@ -167,9 +164,9 @@ fn replace_share(
             .collect(),
     };
 
+    // Growing depends on the time only for algorithms that have no lead, so `at` needs no conversion.
     grow_total(shard, at, incoming, &rule, &replacement);
     let deleted = DeletedWriters::new(&shard.table, incoming, local_writer);
-    // Look the total up again, because growing moves it.
     let Some(cell) = shard.table.total_mut(id) else {
         return;
     };
@@ -180,14 +177,15 @@ fn replace_share(
         deleted_before: &deleted.before,
     };
     let total_clock = at.ahead_by(lead);
-    // The total's version is that of this store's own counts. Those do not change, so the write is unversioned.
-    let has_adopted_rule = total::write_unversioned(cell, |state| {
+    // The write is unversioned because the version covers only this store's own counts, which do not change.
+    // A bucket's series carries a rate and a capacity. The total adopts them if that series was charged more recently.
+    let has_adopted_capacity = total::write_unversioned(cell, |state| {
         merge::update_total(&rule, state, total_clock, &others, (old, new), writers)
     });
-    // A token or leaky bucket adopts the rate and capacity of a series that was charged more recently than the total.
-    if has_adopted_rule {
+    if has_adopted_capacity {
         total::set_recorded_capacity(cell, incoming.header.recorded_capacity);
     }
+    // Protects the total from eviction at zero, since a zero may now be a foreign charge and a local refund.
     total::set_includes_foreign(cell);
 }
 
@@ -199,7 +197,7 @@ fn grow_total(
     rule: &Rule,
     replacement: &Replacement<'_>,
 ) {
-    // A sliding log or a concurrency limit has one entry per charge, in a *ring* buffer. Its clock is the store's.
+    // A sliding log or a concurrency limit has one entry per charge, in a *ring* buffer.
     if length::uses_ring(rule)
         && let Some(total) = shard.table.total(incoming.id)
     {
@@ -210,10 +208,11 @@ fn grow_total(
     insert::widen_for(shard, incoming.id, incoming.header.recorded_capacity);
 }
 
-/// The writers that have a tombstone, before and after a merge.
+/// The writers that have a tombstone, before and after a merge. The difference is what the merge deletes.
 ///
-/// Only a token or leaky bucket needs them. The level that B sends for a bucket includes the charges that B has
-/// received from C. If C's counts are then deleted, those charges must not come back through B's series.
+/// Only a token or leaky bucket needs them. A bucket drains as a whole, so its shares do not simply add up as in the
+/// example above: B sends a level that includes the charges it has received from C. If C's counts are deleted, those
+/// charges must not come back through B's series.
 struct DeletedWriters {
     before: SmallVec<[u64; 2]>,
     after: SmallVec<[u64; 2]>,
@@ -222,7 +221,7 @@ struct DeletedWriters {
 impl DeletedWriters {
     fn new(table: &Table, incoming: &Incoming<'_>, local_writer: u64) -> Self {
         let mut before = table.deleted_writers(incoming.id);
-        // A tombstone under the local id is out of date. Its deletion removed the total, so this total came later.
+        // Ignore a tombstone that a reset left for this store. The reset removed the total, so this total is newer.
         before.retain(|writer| *writer != local_writer);
         let mut after = before.clone();
         after.retain(|writer| *writer != incoming.header.writer);
@@ -256,8 +255,7 @@ fn ring_words_needed(
     };
     let old_foreign: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(*old).collect();
 
-    // First try a cheap overestimate: the entries of the total, plus those of every old and new foreign series. This
-    // counts the old foreign entries twice, because the total includes them. If even that fits, the ring need not grow.
+    // First try a cheap overestimate, which counts the old foreign entries twice: in the total, and on their own.
     let all_foreign: SmallVec<[SeriesRef<'_>; 4]> =
         old_foreign.iter().copied().chain(*new).collect();
     let overestimate = merge::words_needed(rule, Some(state.words), &all_foreign);
@@ -265,10 +263,9 @@ fn ring_words_needed(
         return overestimate;
     }
 
-    // Otherwise count exactly: this store's own entries, plus those of the foreign series after the replacement.
-    // Only a bucket uses the writer ids, so any value will do here.
-    let unused_writers = BucketWriters::new(BASELINE_WRITER, &[]);
-    let local = merge::local_series(rule, state, at, &old_foreign, unused_writers);
+    // Otherwise count exactly: this store's own entries, plus the new foreign ones. A ring ignores the writer ids.
+    let dummy_writers = BucketWriters::new(BASELINE_WRITER, &[]);
+    let local = merge::local_series(rule, state, at, &old_foreign, dummy_writers);
     let new_foreign: SmallVec<[SeriesRef<'_>; 4]> = others.iter().copied().chain(*new).collect();
     length::round_up_ring(merge::words_needed(rule, Some(&local), &new_foreign))
 }

@@ -11,8 +11,8 @@
 //! Retiring visits every counter of the slot, which would delay a handoff. The handoff therefore only marks the slot's
 //! retirement as *pending*. The work runs before the next write to the slot, or in the background.
 //!
-//! A *standby* is a store that charges a key while the holder is unreachable. It retires its series too, once they are
-//! idle. The holder can then add them to its own series, which saves memory.
+//! A *standby* is a store that charges a key while the holder is unreachable. It retires its idle series too, at the
+//! *final version*, which promises no more changes. The holder can then add them to its own series, which saves memory.
 
 use super::{export, outbox::Urgency};
 use crate::{
@@ -25,7 +25,8 @@ use crate::{
     units::Nanos,
 };
 
-/// Runs all of the shard's pending retirements if one of them is in `slots`. Call it before every write.
+/// Call this before every write to `slots`. A *shard* is one part of a store, and contains a few slots. If any of
+/// `slots` is pending, all pending slots of the shard are retired together.
 #[inline]
 pub(in crate::store) fn run_if_pending(shard: &mut Shard, now: Nanos, slots: SlotMask) {
     if shard.slots.pending_retirement.overlaps(slots) {
@@ -37,34 +38,32 @@ pub(in crate::store) fn run_if_pending(shard: &mut Shard, now: Nanos, slots: Slo
 #[cold]
 pub(super) fn run_pending(shard: &mut Shard, now: Nanos) {
     let slots = std::mem::take(&mut shard.slots.pending_retirement);
-    let ids = shard.table.counters_with(Role::Total, slots);
-    for id in &ids {
-        retire_series(shard, now, *id);
+    let counters = shard.table.counters_with(Role::Total, slots);
+    for counter in &counters {
+        retire_series(shard, now, *counter);
     }
     shard.writer_ids.advance(slots);
-    if !ids.is_empty() {
-        // Return the memory of the removed totals to the budget.
+    if !counters.is_empty() {
         shard.trim();
     }
 }
 
-/// Replaces a counter's total with a read-only copy of this store's series.
+/// Replaces a counter's total with a read-only copy of this store's series. Does nothing if there is no total.
 ///
-/// The *total* is the record that checks write to. It holds the sum of this store's series and all *foreign* series,
-/// the read-only copies from other stores. With a total of 9 and a foreign series of 5, this store's series is 4. The
-/// counter is then left with two foreign series, of 5 and 4.
-fn retire_series(shard: &mut Shard, now: Nanos, id: CounterId) {
-    let Some(mut series) = export::local_series(shard, now, id) else {
+/// The *total* is what checks write to. It is the sum of this store's series and all *foreign* series, the read-only
+/// copies from other stores. With a total of 9 and a foreign series of 5, this store's series is 4. The counter is then
+/// left with two foreign series, of 5 and 4. Each total or foreign series is stored in a *cell*, a slice of words.
+fn retire_series(shard: &mut Shard, now: Nanos, counter: CounterId) {
+    let Some(mut series) = export::local_series(shard, now, counter) else {
         return;
     };
-    let Some(total) = shard.table.total(id) else {
+    let Some(total) = shard.table.total(counter) else {
         return;
     };
-    // A standby gives its series the final version, which tells the holder that it may add the series to its own. That
-    // is pointless for bans and very short windows, whose series a holder neither continues nor adds to.
-    // (A standby's id has a tag. A holder's series with too few versions left for a next holder is treated the same.)
-    let is_of_standby = !is_holder_series(series.writer, series.version);
-    let must_finalize = is_of_standby && id.identity.is_continuable();
+    // Finalize a series that the next holder will not go on writing, such as a standby's, so that the holder can add it
+    // to its own. Skip counters that are never added up: bans have no sum, and windows under 2 s expire too soon.
+    let next_holder_can_write = is_holder_series(series.writer, series.version);
+    let must_finalize = !next_holder_can_write && counter.identity.is_continuable();
     if must_finalize {
         series.version = FINAL_VERSION;
     }
@@ -72,32 +71,33 @@ fn retire_series(shard: &mut Shard, now: Nanos, id: CounterId) {
     let must_send = must_finalize || cell::is_unsent(total);
     let header = series.header(total);
     let rule = cell::rule_of(total);
-    let cell_len = foreign::cell_len(id, &header, rule.as_ref(), series.words.len());
+    let cell_len = foreign::cell_len(counter, &header, rule.as_ref(), series.words.len());
 
-    shard.table.remove_total(id);
-    // An earlier reset may have left a deletion marker under this writer id. The copy is newer, and replaces it.
-    shard.table.remove_writer(id, series.writer);
-    // Release the removed records' memory now if necessary, so that storing the copy need not evict a counter.
+    shard.table.remove_total(counter);
+    // If the key was once reset, a record of that deletion may remain under this writer id. The copy replaces it.
+    shard.table.remove_writer(counter, series.writer);
+    // Release the removed cells' memory now if necessary, so that storing the copy need not evict a counter.
     room::reuse_removed(shard, cell_len);
-    insert::cell_with(shard, now, id.key, cell_len, |cell| {
-        foreign::init(cell, id, &header, &series.words);
-        // The mark lets an export of only this store's counts find the copy.
+    insert::cell_with(shard, now, counter.key, cell_len, |cell| {
+        foreign::init(cell, counter, &header, &series.words);
+        // Unlike other foreign series, this copy must be included when the store exports only its own counts.
         foreign::mark_retired(cell);
         if must_send {
             cell::mark_unsent(cell);
         }
     });
     if must_send {
-        shard.schedule_if_replicated(now, id, Urgency::Due);
+        shard.schedule_if_replicated(now, counter, Urgency::Due);
     }
-    // A refund normally undoes its charge in the total. Tell refunds that this total is gone.
-    shard.slots.moved_charges.record(now, id.key);
+    // A refund looks for its charge at a remembered position in the total. Record that those positions are now stale.
+    shard.slots.moved_charges.record(now, counter.key);
 }
 
-/// Retires the series that this store has written as a standby and has not charged after `idle_cutoff`.
+/// Retires each slot in which this store, as a standby, has a counter that was not charged after `idle_cutoff`. Also
+/// runs the retirements that handoffs have left pending.
 ///
-/// All keys of a slot share a writer id, so one idle counter retires its whole slot. A counter that is still in use
-/// loses nothing: its next charge starts a series under the new id.
+/// The whole slot is retired because its keys share a writer id. A busy counter in that slot loses nothing: its next
+/// charge starts a series under the new id.
 pub(super) fn retire_standby_series(shard: &mut Shard, now: Nanos, idle_cutoff: Nanos) {
     // A slot is *open* while this store is its holder. A total in any other slot is taken to be a standby's.
     let open_slots = shard.slots.open_slots();
@@ -107,7 +107,7 @@ pub(super) fn retire_standby_series(shard: &mut Shard, now: Nanos, idle_cutoff: 
     let mut idle_slots = SlotMask::NONE;
     for (_, cell) in shard.table.cells() {
         if cell::role(cell) == Role::Total
-            && total::read(cell).is_some_and(|counter| counter.updated_at <= idle_cutoff)
+            && total::read(cell).is_some_and(|state| state.updated_at <= idle_cutoff)
             && let Some(key) = cell::key_of(cell)
         {
             idle_slots.insert(SlotMask::of(key));
