@@ -24,7 +24,7 @@ use tollgate_limit::{NodeId, SlotId, SlotSet};
 use super::{by_member::SlotsByMember, view::View};
 use crate::placement::MemberIndex;
 
-/// Picks the member to ask for each of the `newly_owned` slots. A slot is left out if there is nobody to ask: either
+/// Picks the member to ask for each of the `newly_owned` slots. A slot is left out if there is no member to ask: either
 /// this node has the newest copy, or no copy survives.
 ///
 /// `before` and `after` are the views on either side of the change. `last_active` is the latest view older than

@@ -129,7 +129,7 @@ impl RecoveryHandler<'_> {
         }
     }
 
-    /// Requests the slots that were awaited from `gone` elsewhere, and opens those for which there is nobody to ask.
+    /// Requests the slots that were awaited from `gone` elsewhere, and opens those for which there is no member to ask.
     fn give_up_on_source(&mut self, gone: &NodeId) {
         let orphans = self.ledger.incoming.remove_source(gone);
         let sources = self.next_sources(&orphans, gone);

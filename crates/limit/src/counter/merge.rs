@@ -9,7 +9,7 @@
 //!
 //! Any order of deliveries therefore gives the same total, and no delivery loses a local count.
 //!
-//! Token and leaky buckets merge differently. A bucket has one *level* (used capacity), and once that drains, nobody
+//! Token and leaky buckets merge differently. A bucket has one *level* (used capacity), and once that drains, no node
 //! can say whose charges are left. So a bucket's series holds the whole level that its writer knows of, and lists how
 //! much each writer has charged. For example:
 //!

@@ -137,7 +137,7 @@ impl AttributeReader {
         let Some(given) = attributes.value(&self.name) else {
             return false;
         };
-        // Besides a path with an alternative, there is one that nobody has normalised. `/public/../admin` is then
+        // Besides a path with an alternative, there is one that was never normalised. `/public/../admin` is then
         // compared as written, although a server would serve `/admin`.
         self.alternative_path(attributes).is_some()
             || (!self.normalizes_checks && path::may_escape_directory(given))
@@ -208,7 +208,7 @@ impl NormalForm {
             // That is safer than letting it match every request for `/search`.
             (Self::Path, Source::PolicyFile) => path::normalize(value),
             (Self::Host, Source::PolicyFile) => ascii_lowercase(value.trim_end_matches('.')),
-            // Whoever took a check's value out of its request has decoded it. Decoding it again would change it.
+            // The caller decoded a check's value when reading the request. Decoding it again would change it.
             (Self::PercentDecoded, Source::Check) => value.into(),
             (Self::PercentDecoded, Source::PolicyFile) => {
                 percent_decode_str(value).decode_utf8_lossy()
