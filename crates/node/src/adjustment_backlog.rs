@@ -89,7 +89,7 @@ impl AdjustmentBacklog {
     }
 
     /// Queues a *rollback*, an adjustment that undoes a charge. The process `charged_by` made that charge at most `age`
-    /// ago. If the backlog is full, the charge stays, which errs towards refusing.
+    /// ago. If the backlog is full, the charge stays, which can only over-count.
     pub(crate) fn queue_rollback(
         &self,
         now: Nanos,

@@ -81,7 +81,7 @@ impl Discovery {
         ever_known: &BTreeSet<SocketAddr>,
         up: BTreeSet<SocketAddr>,
     ) {
-        // Every known peer serves as a seed too. A node that has nobody to dial finishes joining at once.
+        // Every known peer serves as a seed too. A node that has no peer to dial finishes joining at once.
         let has_nobody_to_dial = ever_known.is_empty() && self.rounds.seeds.is_empty();
         let seeds = if has_nobody_to_dial {
             Seeds::None
@@ -110,7 +110,7 @@ impl Discovery {
         match self.join.handle_timeout(now, slack, &self.rounds.attempts) {
             // The node keeps searching.
             Some(JoinTimeoutOutcome::Refused) => self.log.refused(now, &self.rounds),
-            // The search found nobody, so the node becomes active alone.
+            // The search found no peer, so the node becomes active alone.
             Some(JoinTimeoutOutcome::Alone) => self.log.starting_alone(now, &self.rounds),
             // The counters did not arrive, so the node becomes active without them.
             Some(JoinTimeoutOutcome::Cold) => {

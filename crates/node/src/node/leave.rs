@@ -152,7 +152,7 @@ impl Node {
         }
     }
 
-    /// Whether adjustments or failover counts are still on their way. The last node has nobody to send the counts to.
+    /// Whether adjustments or failover counts are still on their way. The last node has no peer to send the counts to.
     fn has_undelivered_changes(&self) -> bool {
         let routes = self.routes.load();
         self.adjuster.backlog.waiting() > 0

@@ -107,7 +107,7 @@ impl Replicator {
         // The journal still has the saved counters, unless this process has since dropped their slots with `forget`.
         let is_in_journal = || !staging.is_forgotten_in_log(slots);
         if followers.is_empty() && is_in_journal() {
-            // Nobody needs them published, so move them in bulk, which is faster. Keys that the store already has stay
+            // No peer needs them published, so move them in bulk, which is faster. Keys that the store already has stay
             // staged, and take the normal path below.
             let moved = staging.move_to(store, slots) as u64;
             self.totals.merged.fetch_add(moved, Ordering::Relaxed);

@@ -83,7 +83,7 @@ impl RecoveryStatuses {
     /// Adds departures to this node's status, and sends it if any was new.
     pub(crate) fn announce_departures(&self, mut departures: Vec<Departure>) {
         // A status has no room for a longer list. Shortening the list would make a crashed member look as if it had
-        // kept running, and the restarted node would discard counters that nobody else has. So drop the departure.
+        // kept running, and the restarted node would discard counters that no other node has. So drop the departure.
         departures.retain(|it| it.lost_with.len() <= MAX_LOST_WITH);
         self.own
             .send_if_modified(|own| merge_departures(&mut own.departures, departures));

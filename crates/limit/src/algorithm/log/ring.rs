@@ -11,7 +11,7 @@
 //! Invariants:
 //! - Entries are in order of time.
 //! - No entry has a zero cost, so a refunded entry frees its place.
-//! - If the ring is full, its two oldest entries become one that expires with the younger. This errs towards refusing,
+//! - If the ring is full, its two oldest entries become one that expires with the younger. This can only over-count,
 //!   so a lack of memory cannot reset a limit (P7 in `docs/guarantees.md`).
 
 use std::num::NonZeroU64;

@@ -71,7 +71,7 @@ impl JoinProgress {
         }
     }
 
-    /// Goes back to the search, for a rejoin. [`Seeds::None`] means nobody to dial, so the join is done at once.
+    /// Goes back to the search, for a rejoin. [`Seeds::None`] means no peer to dial, so the join is done at once.
     pub(super) fn restart(&mut self, now: Nanos, seeds: Seeds, former_peers: BTreeSet<SocketAddr>) {
         self.joining = Joining::new(now, seeds, self.search_timeout);
         self.accepted_by.clear();

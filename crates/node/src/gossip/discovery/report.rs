@@ -149,7 +149,7 @@ impl DiscoveryLog {
         }
     }
 
-    /// This node has finished joining, and another round has found nobody.
+    /// This node has finished joining, and another round has found no peer.
     pub(super) fn still_alone(&mut self, now: Nanos, rounds: &Rounds) {
         if !rounds.seeds.is_empty()
             && let Some(errors) = errors(rounds)

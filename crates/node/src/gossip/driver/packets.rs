@@ -2,7 +2,7 @@
 //! identities sent outside gossip.
 //!
 //! An [`Identity`] has a node id, a *boot* (one run of the process) and a *generation* (the identity's version).
-//! While a *duplicate* (another process with this node's id) runs, this node stays out of the cluster and adds nobody.
+//! While a *duplicate* (another process with this node's id) runs, this node stays out of the cluster and adds no peer.
 //!
 //! Invariant: a packet whose sender does not match the connection's certificate changes nothing.
 

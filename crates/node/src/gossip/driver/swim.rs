@@ -3,7 +3,7 @@
 //! A member that is wrongly declared down must rejoin the cluster, and its keys move twice. So SWIM is restrained here:
 //! - A suspect is declared down only if it is also silent on the *data plane*, the connections that carry checks.
 //! - While this node is overloaded and runs late, its timers get extra time, the *slack*.
-//! - A node that hears no gossip at all is probably *isolated* itself, so it tells nobody that others are down.
+//! - A node that hears no gossip at all is probably *isolated* itself, so it tells no peer that others are down.
 
 use std::sync::Arc;
 
