@@ -119,6 +119,8 @@ pub struct ControlError(#[from] std::io::Error);
 pub struct Control {
     published: Published,
     commands: mpsc::Sender<Command>,
+    /// A change of address is requested only once, so it bypasses the command queue, which could drop it.
+    new_ip: watch::Sender<IpAddr>,
 }
 
 /// Passes identities that the data plane learns from peers to the control task, without keeping that task alive.
@@ -150,7 +152,9 @@ impl Control {
     ) -> Result<Self, ControlError> {
         let host = start.host;
         let (commands_tx, commands) = mpsc::channel(COMMAND_QUEUE);
-        let (driver, published) = Driver::new(start, dns_ttl.map(Nanos::from), commands);
+        let new_ip = watch::Sender::new(start.identity.address().ip());
+        let dns_ttl = dns_ttl.map(Nanos::from);
+        let (driver, published) = Driver::new(start, dns_ttl, commands, new_ip.subscribe());
         match host {
             ControlHost::Shared => {
                 tokio::spawn(driver.run());
@@ -168,6 +172,7 @@ impl Control {
         Ok(Self {
             published,
             commands: commands_tx,
+            new_ip,
         })
     }
 
@@ -200,7 +205,7 @@ impl Control {
 
     /// Rejoins at another IP address.
     pub(crate) fn change_address(&self, ip: IpAddr) {
-        self.command(Command::ChangeAddress(ip));
+        self.new_ip.send_replace(ip);
     }
 
     /// Fetches the member list of a peer whose view differs from this node's, unless that fetch is already running.

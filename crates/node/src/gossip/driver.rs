@@ -17,9 +17,11 @@ mod member_sync;
 mod packets;
 mod swim;
 
+use std::net::IpAddr;
+
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{mpsc, oneshot, watch},
     time::sleep_until,
 };
 use tollgate_cluster::cluster_fingerprint;
@@ -48,6 +50,7 @@ const EVENT_BATCH: usize = 256;
 pub(super) struct Driver {
     clock: TokioClock,
     commands: mpsc::Receiver<Command>,
+    new_ip: watch::Receiver<IpAddr>,
     accepted: mpsc::Receiver<NodeConnection>,
     events: mpsc::Receiver<Event>,
     local: LocalMember,
@@ -69,6 +72,7 @@ struct Departure {
 
 /// Why the loop woke up.
 enum Wake {
+    NewIp(IpAddr),
     Event(Event),
     Command(Command),
     /// Every [`Control`](super::Control) has been dropped.
@@ -82,6 +86,7 @@ impl Driver {
         start: ControlStart,
         dns_ttl: Option<Nanos>,
         commands: mpsc::Receiver<Command>,
+        new_ip: watch::Receiver<IpAddr>,
     ) -> (Self, Published) {
         let now = start.clock.now();
         let (events_tx, events) = mpsc::channel(EVENT_QUEUE);
@@ -107,6 +112,7 @@ impl Driver {
         let driver = Self {
             clock: start.clock,
             commands,
+            new_ip,
             accepted: start.accepted,
             events,
             local,
@@ -163,6 +169,7 @@ impl Driver {
     async fn wait(&mut self, deadline: Nanos) -> Wake {
         tokio::select! {
             biased;
+            Ok(()) = self.new_ip.changed() => Wake::NewIp(*self.new_ip.borrow_and_update()),
             Some(event) = self.events.recv() => Wake::Event(event),
             command = self.commands.recv() => command.map_or(Wake::Abandoned, Wake::Command),
             Some(accepted) = self.accepted.recv() => Wake::Accepted(accepted),
@@ -186,6 +193,7 @@ impl Driver {
 
     fn handle(&mut self, now: Nanos, wake: Wake) {
         match wake {
+            Wake::NewIp(ip) => self.local.change_address(now, ip),
             Wake::Event(event) => self.handle_event(now, event),
             Wake::Command(command) => self.handle_command(now, command),
             Wake::Accepted(accepted) => self.local.pool.add(now, accepted),
@@ -225,7 +233,6 @@ impl Driver {
         match command {
             Command::FetchMemberList(node) => self.member_sync.start_fetch(&self.local, &node),
             Command::Rejoin => self.local.rejoin(now, "requested"),
-            Command::ChangeAddress(ip) => self.local.change_address(now, ip),
             Command::Introduce(identity) => {
                 packets::handle_introduction(&mut self.local, *identity);
             }

@@ -1,10 +1,7 @@
 //! The inputs of the *control task*, which runs gossip: commands from its handle,
 //! [`Control`](super::Control), and events from its own I/O tasks.
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
-};
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use bytes::Bytes;
 use quinn::{ConnectionError, SendStream};
@@ -24,8 +21,6 @@ pub(super) enum Command {
     FetchMemberList(NodeId),
     /// Rejoin under a new identity.
     Rejoin,
-    /// Rejoin at another IP address.
-    ChangeAddress(IpAddr),
     /// Pass on a peer's identity that arrived outside gossip, on the connection for rate limit checks.
     Introduce(Box<Identity>),
     /// The counters that this node will own have arrived, for this view of the membership. If the view is still the
