@@ -9,6 +9,10 @@
 //! keep announcing the loss. So a node that sees A rejoin announces a *retraction*: a `Loss` without slots, which
 //! overrides the original. A's *generation* rises each time it rejoins, which tells one loss of A from the next.
 //!
+//! The table and a status message have room for 32 losses. Further ones are combined in one *overflow* loss, which has
+//! all their slots and the age of the newest. No member's return cancels it, so it may mark too much but never too
+//! little.
+//!
 //! This file has the table of known losses. `detector` finds new ones.
 
 mod detector;
@@ -19,7 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use tollgate_cluster::{MINORITY_TIMEOUT, SlotStates};
 use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
 use tollgate_wire::{
-    identity::{Identity, Phase},
+    identity::{BootId, Identity, Phase},
     peer::{Loss, MemberStatus},
 };
 
@@ -31,6 +35,8 @@ const MARKED_FOR: Nanos = MINORITY_TIMEOUT;
 /// A peer may see a crash before this node does. If this node still sees the process after this long, it drops the
 /// loss.
 const DETECTION_SKEW: Nanos = Nanos::from_millis(10_000);
+/// The `boot` of the overflow loss. Real boot ids are random.
+const OVERFLOW_BOOT: BootId = BootId(u64::MAX);
 
 /// The losses that this node has detected or received from its peers.
 #[derive(Debug, Default)]
@@ -87,9 +93,16 @@ impl LostSlots {
             after,
             states,
         };
-        self.detector
+        let mut losses = self
+            .detector
             .lock()
-            .detect(&change, awaited_from, copied_from)
+            .detect(&change, awaited_from, copied_from);
+        while losses.len() > MemberStatus::MAX_ENTRIES
+            && let Some(excess) = losses.pop()
+        {
+            losses[0] = overflow(losses[0].clone(), &excess);
+        }
+        losses
     }
 
     /// Records losses and retractions that this node has detected or received.
@@ -99,7 +112,7 @@ impl LostSlots {
             let marked_until = now.saturating_add(MARKED_FOR.saturating_sub(loss.age));
             self.marked_until
                 .fetch_max(marked_until.as_nanos(), Ordering::Relaxed);
-            insert(&mut entries, Entry::new(now, loss));
+            insert(&mut entries, now, loss);
         }
         for entry in entries.iter_mut() {
             entry.update_status(view);
@@ -133,18 +146,28 @@ impl LostSlots {
     }
 }
 
-/// Adds an entry, or merges it into the one for the same boot.
-fn insert(entries: &mut Vec<Entry>, new: Entry) {
+/// Adds a loss or a retraction, or merges it into the entry for the same boot.
+fn insert(entries: &mut Vec<Entry>, now: Nanos, loss: Loss) {
+    let new = Entry::new(now, loss);
     if let Some(known) = entries.iter_mut().find(|it| it.loss.boot == new.loss.boot) {
-        known.merge(new);
+        known.merge(now, new);
     } else if entries.len() < MemberStatus::MAX_ENTRIES {
         entries.push(new);
     } else if let Some(retraction) = entries.iter_mut().find(|it| it.is_retracted()) {
         *retraction = new;
-    } else if let Some(last) = entries.last_mut() {
-        // The table is full of losses. Marking the slots matters more than naming the right member.
-        last.loss.slots.extend(&new.loss.slots);
+    } else if !new.is_retracted() {
+        // The table is full of losses. If none is the overflow loss yet, the first one becomes it.
+        let at = entries.iter().position(Entry::is_overflow).unwrap_or(0);
+        entries[at] = Entry::new(now, overflow(entries[at].to_loss(now), &new.loss));
     }
+}
+
+/// Combines two losses in the overflow loss. Its `node` serves only for warnings.
+fn overflow(mut loss: Loss, other: &Loss) -> Loss {
+    loss.boot = OVERFLOW_BOOT;
+    loss.age = loss.age.min(other.age);
+    loss.slots.extend(&other.slots);
+    loss
 }
 
 #[derive(Debug)]
@@ -190,6 +213,10 @@ impl Entry {
         self.status == Status::Retracted
     }
 
+    fn is_overflow(&self) -> bool {
+        self.loss.boot == OVERFLOW_BOOT
+    }
+
     fn age(&self, now: Nanos) -> Nanos {
         let since_recorded = now.saturating_sub(self.recorded_at);
         self.loss.age.saturating_add(since_recorded)
@@ -208,7 +235,7 @@ impl Entry {
     }
 
     fn fate(&self, now: Nanos, view: &View, has_restored: impl Fn(&Identity) -> bool) -> Fate {
-        if self.is_retracted() {
+        if self.is_retracted() || self.is_overflow() {
             return Fate::Keep;
         }
         let Some(member) = self.joined_member(view) else {
@@ -233,10 +260,12 @@ impl Entry {
     }
 
     /// Merges news about the same boot. A higher generation wins, and within a generation a retraction wins.
-    fn merge(&mut self, new: Self) {
+    fn merge(&mut self, now: Nanos, new: Self) {
         let is_newer = new.loss.generation > self.loss.generation;
         let retracts_this = new.is_retracted() && new.loss.generation == self.loss.generation;
-        if is_newer || retracts_this {
+        if self.is_overflow() {
+            *self = Self::new(now, overflow(self.to_loss(now), &new.loss));
+        } else if is_newer || retracts_this {
             *self = new;
         } else if !self.is_retracted() {
             self.loss.slots.extend(&new.loss.slots);
@@ -262,5 +291,85 @@ impl Entry {
         self.loss.age = self.age(now);
         self.recorded_at = now;
         self.status = Status::Retracted;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_cluster::Placement;
+
+    use super::*;
+    use crate::gossip::tests::identity;
+
+    /// The member whose loss is the first that does not fit in the table.
+    const EXCESS: u16 = 32;
+    const WINDOW: Nanos = Nanos::from_millis(60_000);
+
+    fn member(number: u16, generation: u64) -> Identity {
+        Identity {
+            boot: BootId(u64::from(number) + 1),
+            ..identity(&format!("n{number:02}"), generation)
+        }
+    }
+
+    /// Each member has one slot, with its own number.
+    fn slots_of(member: &NodeId) -> SlotSet {
+        SlotSet::from_iter([SlotId::new(member.as_str()[1..].parse().unwrap())])
+    }
+
+    fn loss(number: u16) -> Loss {
+        let member = member(number, 1);
+        Loss::new(&member, slots_of(&member.node))
+    }
+
+    fn view(members: impl IntoIterator<Item = Identity>) -> View {
+        View {
+            placement: Placement::new(&[]).into(),
+            own: None,
+            identity: member(99, 1),
+            members: members.into_iter().collect(),
+        }
+    }
+
+    /// Whether the excess slot is marked, on this node and on a peer that gets this node's losses.
+    fn is_marked(lost: &LostSlots, now: Nanos, view: &View) -> [bool; 2] {
+        let (peer, announced) = (LostSlots::default(), lost.all(now));
+        assert!(announced.len() <= MemberStatus::MAX_ENTRIES);
+        peer.merge(now, announced, view);
+        [lost, &peer].map(|table| {
+            table.update(now, view, |_| true);
+            table.affects(now, SlotId::new(EXCESS), || WINDOW)
+        })
+    }
+
+    #[test]
+    fn a_loss_that_overflows_the_table_is_marked_for_its_own_window() {
+        let (lost, alone) = (LostSlots::default(), view([]));
+        lost.merge(Nanos::ZERO, (0..EXCESS).map(loss).collect(), &alone);
+        let at = |second: u64| Nanos::from_millis(second * 1_000);
+        lost.merge(at(290), vec![loss(EXCESS)], &alone);
+        assert_eq!(is_marked(&lost, at(349), &alone), [true; 2]);
+        assert_eq!(is_marked(&lost, at(350), &alone), [false; 2]);
+    }
+
+    #[test]
+    fn an_excess_loss_outlasts_the_return_of_the_other_members() {
+        let (before, alone) = (view((0..=EXCESS).map(|it| member(it, 1))), view([]));
+        let states = SlotStates::default();
+        let detected =
+            LostSlots::default().detect(&before, &alone, &states, slots_of, |_| SlotSet::new());
+        assert!(detected.len() <= MemberStatus::MAX_ENTRIES);
+        let rejoined = view((0..EXCESS).map(|it| member(it, 2)));
+        let restarted = view((0..EXCESS).map(|it| Identity {
+            boot: BootId(1_000),
+            ..member(it, 2)
+        }));
+        for losses in [detected, (0..=EXCESS).map(loss).collect()] {
+            for returned in [&rejoined, &restarted] {
+                let lost = LostSlots::default();
+                lost.merge(Nanos::ZERO, losses.clone(), &alone);
+                assert_eq!(is_marked(&lost, Nanos::ZERO, returned), [true; 2]);
+            }
+        }
     }
 }

@@ -16,10 +16,7 @@
 
 use tollgate_cluster::{SlotState, SlotStates};
 use tollgate_limit::{NodeId, SlotId, SlotSet};
-use tollgate_wire::{
-    identity::Identity,
-    peer::{Loss, MemberStatus},
-};
+use tollgate_wire::{identity::Identity, peer::Loss};
 
 use crate::view::View;
 
@@ -80,7 +77,6 @@ impl LossDetector {
             .iter()
             .filter(|slot| change.depends_on_peer(*slot));
         self.rescued = still_at_risk.collect();
-        fit_into_status_message(&mut losses);
         losses
     }
 }
@@ -137,18 +133,5 @@ impl ViewChange<'_> {
 
     fn is_new_owner(&self, slot: SlotId) -> bool {
         self.after.own.is_some() && self.after.placement.owner(slot) == self.after.own
-    }
-}
-
-/// Losses are announced in a status message, which has limited room. So the first loss takes over the slots of any
-/// excess losses.
-///
-/// This has a price. Responses for a lost slot are marked as inexact, and the mark is lifted early if the member that
-/// the loss names comes back. For the moved slots, that is now the wrong member.
-fn fit_into_status_message(losses: &mut Vec<Loss>) {
-    while losses.len() > MemberStatus::MAX_ENTRIES
-        && let Some(excess) = losses.pop()
-    {
-        losses[0].slots.extend(&excess.slots);
     }
 }
