@@ -7,7 +7,6 @@
 //! part of the key is hashed. A check therefore looks up only its policy by name.
 
 mod attribute_reader;
-mod ceiling;
 mod compile;
 mod condition;
 pub(crate) mod cost;

@@ -14,6 +14,7 @@
 //! Invariant: a rule's parameters are within their bounds. The policy compiler and the wire decoder validate them.
 
 mod algorithm_kind;
+pub(crate) mod ceiling;
 
 pub use self::algorithm_kind::AlgorithmKind;
 use crate::{

@@ -13,11 +13,12 @@
 //!   bucket, and [`tier_switch`] computes the level that the new tier sees.
 //! - An operator lowers the *ceiling*, the largest capacity of all tiers. The level is then cut to the new ceiling.
 
+mod charge_sum;
 mod history;
 mod layout;
 pub(crate) mod merge;
 mod params;
-mod position;
+
 pub(crate) mod refund;
 mod starting_point;
 mod tier_switch;
@@ -152,7 +153,7 @@ fn write_charge(start: StartingPoint, mut counter: CounterMut<'_>, units: u64) -
     layout::record_own_charge(words, charged_at, units);
     // A refund finds its charge by the slice, and learns from the running sum how much was charged afterwards.
     let charge_sum = layout::add_to_charge_sum(words, charged_at, units);
-    position::encode(slice, charge_sum)
+    charge_sum::encode(slice, charge_sum)
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@
 
 use super::{
     attribute_reader::AttributeReader,
-    ceiling,
     compile::{
         compile_algorithm, compile_token_bucket, compile_zone, validate_attribute_name,
         validate_tiers, validate_units,
@@ -21,7 +20,7 @@ use crate::{
         TierNumber,
     },
     request::{AttributeRules, Attributes},
-    rule::{Algorithm, Alignment, Rule},
+    rule::{Algorithm, Alignment, Rule, ceiling},
     units::Nanos,
 };
 

@@ -17,10 +17,10 @@ use ipnet::IpNet;
 use crate::{
     policy::{
         attribute_reader::{AttributeReader, ValueKind},
-        ceiling, parse_network,
+        parse_network,
     },
     request::{Attributes, parse_address},
-    rule::Rule,
+    rule::{Rule, ceiling},
 };
 
 /// All tiers of a limit.

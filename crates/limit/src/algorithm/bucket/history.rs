@@ -20,7 +20,7 @@
 
 use smallvec::SmallVec;
 
-use super::{BucketParams, layout, params::Parts, position, refund::Charge};
+use super::{BucketParams, charge_sum, layout, params::Parts, refund::Charge};
 use crate::{
     algorithm::grid::{Cursor, Grid, units_at},
     series::SeriesRef,
@@ -131,7 +131,7 @@ impl<'a> History<'a> {
             return None;
         }
         let cursor = recorded.cursor(now);
-        let slice = position::slice(position, cursor.current_slice)?;
+        let slice = charge_sum::slice(position, cursor.current_slice)?;
         cursor.take_from_slice(self.ring_mut(), slice, charge.cost.units());
         Some(slice)
     }
@@ -230,7 +230,7 @@ impl<'a> Recorded<'a> {
     /// The slice numbers in positions repeat every 256 slices, which is 36 whole spans. This stops one span short of
     /// that, as a margin.
     fn may_slice_number_have_wrapped(self, age: Nanos) -> bool {
-        let spans_per_period = position::SLICE_PERIOD.div_euclid(SLICES_PER_SPAN.into());
+        let spans_per_period = charge_sum::SLICE_PERIOD.div_euclid(SLICES_PER_SPAN.into());
         let age_in_spans = age.as_nanos().div_euclid(self.valid_span().as_nanos());
         age_in_spans >= spans_per_period.saturating_sub(1)
     }

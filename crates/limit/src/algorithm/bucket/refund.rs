@@ -21,7 +21,7 @@
 //! It never removes a later charge, so unrefunded admissions stay within the limit.
 
 use super::{
-    BucketParams, StartingPoint, history::History, layout, params::Parts, position::charged_after,
+    BucketParams, StartingPoint, charge_sum::charged_after, history::History, layout, params::Parts,
 };
 use crate::{
     algorithm::CounterMut,

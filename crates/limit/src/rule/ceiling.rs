@@ -19,7 +19,7 @@
 use crate::{rule::Rule, units::MAX_UNITS};
 
 /// The ceiling for all these rules of one limit.
-pub(super) fn for_rules<'a>(rules: impl Iterator<Item = &'a Rule> + Clone) -> u64 {
+pub(crate) fn for_rules<'a>(rules: impl Iterator<Item = &'a Rule> + Clone) -> u64 {
     let largest = rules.clone().map(Rule::capacity).max().unwrap_or(0);
     let largest_rules = rules.filter(|rule| rule.capacity() == largest);
     let rates = largest_rules.map(|rule| rule.algorithm.units_per_window());
@@ -27,7 +27,7 @@ pub(super) fn for_rules<'a>(rules: impl Iterator<Item = &'a Rule> + Clone) -> u6
 }
 
 /// The ceiling for a limit's largest capacity. Like any number in a rule, it never exceeds [`MAX_UNITS`].
-pub(super) fn for_largest_capacity(capacity: u64, has_several_rates: bool) -> u64 {
+pub(crate) fn for_largest_capacity(capacity: u64, has_several_rates: bool) -> u64 {
     if has_several_rates {
         capacity.saturating_add(1).min(MAX_UNITS)
     } else {
