@@ -1,13 +1,12 @@
 //! Rules: an algorithm and its parameters, which is all that a node needs to decide a limit on a counter.
 //!
-//! A rule has no name, key or policy. A limit of 0 is a *block*, which refuses all. Four numbers describe its size:
+//! A rule has no name, key or policy. A limit of 0 is a *block*, which refuses all. Three numbers describe its size:
 //!
 //! | Number | Meaning | Token bucket of 60 a minute, burst 10 |
 //! | --- | --- | --- |
 //! | limit | The units for each window | 60 |
 //! | [capacity](Rule::capacity) | The most units admitted at once | 10 |
 //! | [open capacity](Rule::open_capacity) | The capacity that this check may use | 8, if 2 are set aside |
-//! | [ceiling](Rule::ceiling) | The largest capacity of the rules that share a bucket | 100, if a paid plan has that |
 //!
 //! Only a token or leaky bucket can have a capacity that differs from its limit.
 //!
@@ -23,9 +22,6 @@ use crate::{
     verdict::{Outcome, Reason, Verdict},
 };
 
-/// The value of [`Rule::ceiling`] that marks [an overdraft](Rule::with_overdraft). It is above every valid capacity.
-const OVERDRAFT_MARKER: u64 = u64::MAX;
-
 /// An algorithm with its parameters, and the settings that apply to any algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Rule {
@@ -37,16 +33,13 @@ pub struct Rule {
     pub enforcement: Enforcement,
     /// The ban for too many reported failures, if the limit has one.
     pub ban: Option<Ban>,
-    /// For a token or leaky bucket, the largest capacity of all rules that share it. Lowering this cuts the usage down.
+    /// For a token or leaky bucket, an upper bound on the capacities of all rules that share the bucket.
     ///
-    /// A limit can have *tiers*: different numbers for different callers, such as 60 on a free plan and 600 on a paid
-    /// one. A caller that changes plans keeps its bucket. Both rules therefore have the largest capacity, 600, as their
-    /// ceiling, so that the free rule does not cut the paid usage down to 60.
+    /// A caller that moves from a paid plan of 600 to a free plan of 60 keeps its bucket. Both rules have a ceiling of
+    /// 600, so the bucket remembers up to 600 used units. If the ceiling falls, the bucket forgets the units above it.
     ///
-    /// Two special values also serve as markers:
-    /// - If tiers with different rates tie for the largest capacity, the ceiling is one higher, here 601. A bucket can
-    ///   then tell a switch between those tiers from an edit of the rate, after which it drains differently.
-    /// - In a fixed window, `u64::MAX` marks [an overdraft](Self::with_overdraft).
+    /// The constructors and the policy compiler choose the value. For other algorithms, copy it unchanged, because it
+    /// may hold a marker and not a size.
     pub ceiling: u64,
 }
 
@@ -64,7 +57,7 @@ impl Rule {
     }
 
     /// An epoch-aligned fixed window with an *overdraft*: it also counts the checks that it refuses, as Envoy expects.
-    /// The count stops at 2^53.
+    /// The count stops at [`MAX_UNITS`](crate::MAX_UNITS), like every number of units.
     ///
     /// Elsewhere, a refused check is never charged. To keep that true for the store that holds the counter, the store
     /// admits and charges every check of this rule. The node that received the check then turns the store's verdict
@@ -72,7 +65,7 @@ impl Rule {
     #[must_use]
     pub fn with_overdraft(limit: u32, window: Window) -> Self {
         Self {
-            ceiling: OVERDRAFT_MARKER,
+            ceiling: ceiling::OVERDRAFT_MARKER,
             ..Self::new(Algorithm::FixedWindow(FixedWindow {
                 limit: limit.into(),
                 alignment: Alignment::Epoch(window),
@@ -83,11 +76,12 @@ impl Rule {
     /// Whether the rule was made by [`with_overdraft`](Self::with_overdraft).
     #[must_use]
     pub const fn has_overdraft(&self) -> bool {
-        self.ceiling == OVERDRAFT_MARKER && matches!(self.algorithm, Algorithm::FixedWindow(_))
+        self.ceiling == ceiling::OVERDRAFT_MARKER
+            && matches!(self.algorithm, Algorithm::FixedWindow(_))
     }
 
-    /// Applies an overdraft rule's limit to a store's verdict on `cost`: the result refuses if `used` exceeds the
-    /// limit. Idempotent. Returns the verdict of any other rule unchanged.
+    /// Turns a store's verdict on `cost` into a refusal if [`Verdict::used`] exceeds an overdraft rule's limit. A
+    /// refusal stays a refusal, so this is idempotent. Returns the verdict of any other rule unchanged.
     #[must_use]
     #[inline]
     pub fn enforce_overdraft(&self, cost: Cost, verdict: Verdict) -> Verdict {
@@ -113,14 +107,14 @@ impl Rule {
         }
     }
 
-    /// Whether the rule is a calendar window whose periods start on another day or at another time than usual.
+    /// Whether the rule is a calendar window with a custom [`PeriodStart`](crate::PeriodStart), such as months that
+    /// begin on the 15th and not on the 1st.
     #[must_use]
     #[inline]
     pub fn has_period_start(&self) -> bool {
         let Algorithm::FixedWindow(window) = &self.algorithm else {
             return false;
         };
-        // Besides the time zone, a `Zone` holds the custom start of the periods, such as the 15th of the month.
         match window.alignment {
             Alignment::Calendar(_, zone) => zone.period_start().is_some(),
             Alignment::Epoch(_) => false,
@@ -137,11 +131,8 @@ impl Rule {
         Some(end.saturating_sub(unix))
     }
 
-    /// The size that is stored with a counter when this rule charges it: the ceiling for a bucket, and the capacity
-    /// otherwise.
-    ///
-    /// Eviction and replication have no rule at hand, so they read the counter's size from there. A bucket also
-    /// compares the stored ceiling with the rule's, to notice that an edit has changed it.
+    /// The most that a counter of this rule holds: the ceiling for a bucket, and the capacity otherwise. Each charge
+    /// records this number in the counter, because eviction and replication have no rule at hand.
     pub(crate) const fn recorded_capacity(&self) -> u64 {
         match &self.algorithm {
             Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => self.ceiling,
@@ -299,7 +290,7 @@ pub struct SlidingWindow {
 /// The maximum number of slices in a window.
 pub const MAX_SLICES: u8 = 60;
 
-/// How to count the slice that is only partly inside the window.
+/// How to count the slice that is only partly inside the window. A policy file selects this with `hard`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OldestSlice {
     /// By the share still inside (`hard = false`). Admits at most the limit in any span of `window * (1 - 1/slices)`.
@@ -317,7 +308,7 @@ pub struct SlidingLog {
     pub window: Window,
 }
 
-/// The largest limit of a sliding log: it keeps an entry for each admitted check.
+/// The largest limit of a sliding log or a concurrency limit. Both keep an entry for each admitted check.
 pub const MAX_LOG_LIMIT: u64 = 10_000;
 
 /// The parameters of a fixed window.
@@ -344,7 +335,7 @@ impl FixedWindow {
 pub enum Alignment {
     /// At whole multiples of the window since 1970-01-01T00:00:00Z.
     Epoch(Window),
-    /// With the calendar of a time zone.
+    /// With the calendar of a time zone. The [`Zone`] also holds any custom start of the periods.
     Calendar(CalendarUnit, Zone),
 }
 

@@ -1,22 +1,29 @@
-//! Chooses the *ceiling* of a limit's rules. A token or leaky bucket uses that number to tell why its rule has changed.
+//! Chooses a rule's *ceiling*, and uses it to tell why the rule of a token or leaky bucket has changed.
 //!
-//! Each check hands the bucket a rule: a rate, a capacity and a ceiling. The rule can differ from the previous check's
-//! for two reasons:
+//! A limit can have several *tiers*, such as a free and a paid plan, each with its own rate and capacity. Each check
+//! hands the bucket the rule of its tier. That rule can differ from the previous check's for two reasons:
 //!
-//! - A *switch*: the limit has several rules, such as one for each plan, and the user has changed plans. The bucket
-//!   then drains the old usage so that the user gains nothing by switching.
-//! - An *edit*: an operator has changed the limit. The bucket then applies the new numbers to the old usage at once.
+//! - A *switch*: the caller has changed tiers. The bucket then drains the old usage so that switching gains nothing.
+//! - An *edit*: an operator has changed the limit. The bucket then applies the new numbers at once, and forgets any
+//!   usage above a lowered ceiling.
 //!
-//! The bucket is not told the reason, and infers it. So the ceiling must meet two requirements:
+//! The bucket is not told the reason, so [`is_switch`] infers it. For that, all tiers of a limit have the same ceiling,
+//! which is the capacity of its *top tier*: the one tier that is larger than all others. If tiers with different rates
+//! tie for the largest capacity, the limit has no top tier, and its ceiling is one above that capacity.
 //!
-//! 1. All rules of a limit have the same ceiling, at least as large as any of their capacities. A bucket takes a lower
-//!    ceiling for an edit, and forgets the usage above it. If the free plan had a ceiling of 60 and the paid plan one
-//!    of 600, a single free check would cut a usage of 600 down to 60.
-//! 2. At most one rate has a capacity that equals the ceiling. If the rate changes while the capacity stays equal to
-//!    the ceiling, a bucket takes that for an edit too. So if two plans have different rates and both have a capacity
-//!    of 100, their ceiling is 101.
+//! | Tiers | Ceiling | Top tier |
+//! | --- | --- | --- |
+//! | One, which holds 60 | 60 | That one |
+//! | `free` holds 60, and `pro` holds 600 | 600 | `pro` |
+//! | Both hold 600, at different rates | 601 | None |
+//!
+//! Other algorithms need no ceiling, so a fixed window can use the field for [`OVERDRAFT_MARKER`].
 
-use crate::{rule::Rule, units::MAX_UNITS};
+use super::Rule;
+use crate::units::MAX_UNITS;
+
+/// The ceiling that marks [an overdraft](Rule::with_overdraft). It is above every real ceiling.
+pub(super) const OVERDRAFT_MARKER: u64 = u64::MAX;
 
 /// The ceiling for all these rules of one limit.
 pub(crate) fn for_rules<'a>(rules: impl Iterator<Item = &'a Rule> + Clone) -> u64 {
@@ -33,4 +40,34 @@ pub(crate) fn for_largest_capacity(capacity: u64, has_several_rates: bool) -> u6
     } else {
         capacity
     }
+}
+
+/// The numbers that a bucket compares between one check's rule and the next.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BucketRule {
+    pub(crate) rate: u64,
+    pub(crate) capacity: u64,
+    pub(crate) ceiling: u64,
+}
+
+impl BucketRule {
+    const fn is_top_tier(self) -> bool {
+        self.capacity >= self.ceiling
+    }
+}
+
+/// Whether a bucket must drain as after a switch from `last` to `current`.
+///
+/// The numbers cannot always tell. An edit of a tier below the top can pass for a switch, and an upgrade that coincides
+/// with a new ceiling passes for an edit. Either affects only how the usage from before the change drains.
+#[inline]
+pub(crate) const fn is_switch(last: BucketRule, current: BucketRule) -> bool {
+    if current.capacity < last.capacity {
+        // A downgrade never ends in the top tier, so a smaller top tier comes from an edit.
+        return !current.is_top_tier();
+    }
+    // An upgrade never starts from the top tier, and never changes the ceiling.
+    let may_be_upgrade = !last.is_top_tier() && current.ceiling == last.ceiling;
+    // At an unchanged rate, an upgrade drains just as an edit does.
+    may_be_upgrade && current.rate != last.rate
 }

@@ -4,7 +4,7 @@
 //! window has nanoseconds. At 5 per second, a unit is 10^9 parts, and exactly 5 parts drain per nanosecond.
 
 use crate::{
-    rule::Rule,
+    rule::{Rule, ceiling::BucketRule},
     units::{Nanos, Window},
 };
 
@@ -70,6 +70,14 @@ impl Tier {
     /// False for the stored tier of a bucket that was never charged, but created by a refund.
     pub(super) const fn is_set(self) -> bool {
         self.limit > 0 || self.capacity > 0
+    }
+
+    pub(super) const fn under_ceiling(self, ceiling: u64) -> BucketRule {
+        BucketRule {
+            rate: self.limit,
+            capacity: self.capacity,
+            ceiling,
+        }
     }
 }
 

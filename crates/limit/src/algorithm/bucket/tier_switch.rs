@@ -1,28 +1,32 @@
 //! Computes the *level* (used capacity) that a caller sees in its bucket after it has switched tiers.
 //!
-//! A *tier* is the capacity and drain rate of a plan. Say `pro` holds 600 units and drains 10 a second, and `free`
-//! holds 60 and drains 1 a second. A caller fills `pro` and moves to `free`, keeping its bucket. Cutting the level to
-//! 60 would let the caller switch back and regain 540. Draining all 600 at `free`'s rate would take ten minutes.
+//! A *tier* is the capacity and the drain rate (`limit` units per window) of a plan. A caller keeps its bucket when it
+//! switches. Cutting the level to a smaller capacity would let the caller switch back and regain the difference.
+//! Draining all of it at the smaller rate would block the caller for long. So until the next write, and whichever way
+//! the caller has switched, the level drains in two steps:
 //!
-//! So the level drains in two steps. The *excess*, the part above the smaller capacity, drains at the larger rate: 540
-//! units in 54 s. The rest then drains at the smaller rate: 60 units in 60 s. A move from `free` to `pro` drains in the
-//! same way until the next write, so that time spent on `free` is not credited at `pro`'s rate.
+//! 1. The *excess*, the part above the smaller capacity, drains at the larger rate.
+//! 2. The rest then drains at the smaller rate.
 //!
-//! A large excess could still block `free` for long. So `free` sees the excess for at most one window, here 60 s. After
-//! that the excess is *hidden*: it still counts if the caller returns to `pro`, but `free` goes on to the second step.
-//! If `pro` holds 6,000 units, at the same rate, and was full:
+//! After a downgrade, the first step lasts at most one window. Any excess that is left is then *hidden*: the smaller
+//! tier goes on to the second step, but the excess still counts if the caller returns to the larger tier.
+//!
+//! Say the window is 60 s. `pro` holds 1,000 units and drains 10 a second, and `free` holds 20 and drains 1 a second. A
+//! caller fills `pro` and moves to `free`:
 //!
 //! | Time since the last write | Full level, for a return to `pro` | Visible level, for `free` |
 //! | --- | --- | --- |
-//! | 30 s | 5,700 | 5,700 |
-//! | 60 s | 5,400 | 60 |
-//! | 70 s | 5,300 | 50 |
+//! | 30 s | 700 | 700 |
+//! | 60 s | 400 | 20, because the excess is now hidden |
+//! | 70 s | 300 | 10 |
+//!
+//! Levels are measured in [`Parts`], which are fractions of a unit.
 
 use super::{
     BucketParams, layout,
     params::{Parts, Tier},
 };
-use crate::{algorithm::CounterRef, units::Nanos};
+use crate::{algorithm::CounterRef, rule::ceiling, units::Nanos};
 
 /// A bucket that was last written under another tier than the caller's current one.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +43,8 @@ pub(super) struct TierSwitch {
 }
 
 impl TierSwitch {
-    /// `None` unless the caller has switched to its `current` tier since the last write to `counter`, `elapsed` ago.
+    /// `None` unless the caller has switched to its `current` tier since the last write to `counter`, `elapsed` ago. An
+    /// operator's edit of the tier is not a switch.
     #[inline]
     pub(super) fn detect(
         current: &BucketParams,
@@ -48,13 +53,15 @@ impl TierSwitch {
         elapsed: Nanos,
     ) -> Option<Self> {
         let mut last = layout::tier_of(counter.words);
-        // The *ceiling* is a configured bound on the capacities of all tiers. If an operator edits the only capacity
-        // from 100 to 50, the ceiling falls to 50 too. This clamp keeps that edit from looking like a switch.
-        last.capacity = last.capacity.min(current.ceiling);
-        if !has_switched(current, last, counter.last_ceiling()) {
+        let is_new_bucket = last.limit == 0;
+        let last_rule = last.under_ceiling(counter.last_ceiling());
+        let current_rule = current.tier().under_ceiling(current.ceiling);
+        if is_new_bucket || !ceiling::is_switch(last_rule, current_rule) {
             return None;
         }
 
+        // No tier may hold more than the ceiling, which an operator may have lowered since the last write.
+        last.capacity = last.capacity.min(current.ceiling);
         let smaller = current.with_tier(Tier {
             limit: last.limit.min(current.limit),
             capacity: last.capacity.min(current.capacity),
@@ -67,9 +74,10 @@ impl TierSwitch {
             larger.time_to_drain(level_at_last_write.saturating_sub(larger.to_parts(units)))
         };
         let mut excess_visible_for = time_to_drain_to(smaller.capacity);
-        if current.capacity < last.capacity {
-            // Hide the excess after one window. If late charges have overfilled even the larger capacity, that window
-            // begins only when the level is back at the larger capacity.
+        let is_downgrade = current.capacity < last.capacity;
+        if is_downgrade {
+            // A request that cost more than it had reserved can overfill even the larger capacity. That debt is never
+            // hidden, so the window begins only when the debt has drained.
             let hidden_after =
                 time_to_drain_to(larger.capacity).saturating_add(current.window.span());
             excess_visible_for = excess_visible_for.min(hidden_after);
@@ -111,37 +119,17 @@ impl TierSwitch {
     /// The time until the caller sees a level of at most `target`.
     pub(super) fn wait_until_level(&self, target: Parts) -> Nanos {
         let (level, smaller_capacity) = (self.visible_level(), self.smaller_capacity());
-        let excess = level.saturating_sub(smaller_capacity.max(target));
-        let rest = level.min(smaller_capacity).saturating_sub(target);
+        let excess_to_drain = level.saturating_sub(smaller_capacity.max(target));
+        let rest_to_drain = level.min(smaller_capacity).saturating_sub(target);
         let excess_hidden_in = self.excess_visible_for.saturating_sub(self.elapsed);
-        let wait_for_excess = self.larger.time_to_drain(excess).min(excess_hidden_in);
-        wait_for_excess.saturating_add(self.smaller.time_to_drain(rest))
+        let wait_for_excess = self
+            .larger
+            .time_to_drain(excess_to_drain)
+            .min(excess_hidden_in);
+        wait_for_excess.saturating_add(self.smaller.time_to_drain(rest_to_drain))
     }
 
     fn smaller_capacity(&self) -> Parts {
         self.smaller.to_parts(self.smaller.capacity)
     }
-}
-
-/// Whether the caller has switched tiers, as opposed to an operator having edited the `last` tier. A tier's `limit` is
-/// its drain rate, in units per window.
-#[inline]
-const fn has_switched(current: &BucketParams, last: Tier, last_ceiling: u64) -> bool {
-    let is_new_bucket = last.limit == 0;
-    if is_new_bucket {
-        return false;
-    }
-    if current.capacity < last.capacity {
-        return true;
-    }
-    // Only an edit changes the ceiling.
-    if current.ceiling != last_ceiling {
-        return false;
-    }
-    // A capacity reaches the ceiling only if all tiers of that size have the same rate; see `Rule::ceiling`. The
-    // caller's capacity has not fallen, so a new rate must come from an edit.
-    if last.capacity >= current.ceiling {
-        return false;
-    }
-    current.limit != last.limit
 }
