@@ -272,7 +272,7 @@ pub(crate) fn refund_by_position(
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_) => {
             let params = BucketParams::from_rule(rule);
             let charge = bucket::refund::Charge { cost, max_age };
-            bucket::refund::by_position(params, counter, now, charge, position)
+            bucket::refund::by_position(params, counter, now, charge, bucket::Position(position))
         }
     }
 }

@@ -23,12 +23,13 @@ pub(crate) mod refund;
 mod starting_point;
 mod tier_switch;
 
-use self::{
-    history::History, params::Parts, starting_point::StartingPoint, tier_switch::TierSwitch,
-};
 pub(crate) use self::{
+    charge_sum::Position,
     layout::{WORDS, capacity_of, limit_of},
     params::BucketParams,
+};
+use self::{
+    history::History, params::Parts, starting_point::StartingPoint, tier_switch::TierSwitch,
 };
 use super::{CounterMut, CounterRef, admission};
 use crate::units::{Cost, Nanos};
@@ -72,8 +73,8 @@ impl BucketUsage {
 
     /// The time for the level plus `pending` to drain.
     pub(crate) fn backlog(&self, pending: Cost) -> Nanos {
-        let backlog = self.after_charge(pending.units()).level;
-        let wait = self.params.time_to_drain(backlog);
+        let level = self.after_charge(pending.units()).level;
+        let wait = self.params.time_to_drain(level);
         wait.saturating_add(self.clock_regression)
     }
 
@@ -114,10 +115,10 @@ fn stored_level_under_ceiling(params: &BucketParams, counter: CounterRef<'_>) ->
     level.min(params.to_parts(params.ceiling).saturating_add(debt))
 }
 
-/// Adds `units` without checking the limit. Returns the charge's [`position`], a number by which a refund finds it.
+/// Adds `units` without checking the limit. Returns the charge's [`Position`], a number by which a refund finds it.
 pub(crate) fn charge(params: BucketParams, counter: CounterMut<'_>, now: Nanos, units: u64) -> u64 {
     let start = StartingPoint::for_check(params, counter.view(), now, units);
-    write_charge(start, counter, units)
+    write_charge(start, counter, units).0
 }
 
 /// Adds `units` for an earlier check that turned out to cost more. `params` date from that check and may be outdated,
@@ -132,11 +133,14 @@ pub(crate) fn charge_adjustment(
     write_charge(start, counter, units);
 }
 
-/// Stores the level `start.level + units`, and returns the charge's position.
-fn write_charge(start: StartingPoint, mut counter: CounterMut<'_>, units: u64) -> u64 {
-    let (params, previous_write) = (start.params, *counter.updated_at);
+/// Stores the level `start.level + units`, dated `start.date`, and returns the charge's position.
+fn write_charge(start: StartingPoint, mut counter: CounterMut<'_>, units: u64) -> Position {
+    let params = start.params;
+    let previous_write = *counter.updated_at;
+    // If the clock has gone back, the charge gets the time of the previous write.
     counter.advance_to(start.date);
-    let (words, charged_at) = (counter.words, *counter.updated_at);
+    let charged_at = *counter.updated_at;
+    let words = counter.words;
 
     // A refund must not erase later charges, so the history counts the recent charges per slice of time.
     let has_new_rate = limit_of(words) != params.limit;
@@ -150,10 +154,10 @@ fn write_charge(start: StartingPoint, mut counter: CounterMut<'_>, units: u64) -
     layout::set_level(words, start.level.saturating_add(params.to_parts(units)));
     layout::set_tier(words, params.tier());
     // Replicas learn from this count how much this node has charged.
-    layout::record_own_charge(words, charged_at, units);
-    // A refund finds its charge by the slice, and learns from the running sum how much was charged afterwards.
-    let charge_sum = layout::add_to_charge_sum(words, charged_at, units);
-    charge_sum::encode(slice, charge_sum)
+    layout::record_own_charge(words, units);
+    // A refund finds its charge by the slice, and learns from the charge sum exactly how much was charged afterwards.
+    charge_sum::record_first_write(words, charged_at);
+    Position::new(slice, charge_sum::add(words, charged_at, units))
 }
 
 #[cfg(test)]

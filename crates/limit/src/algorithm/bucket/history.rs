@@ -20,7 +20,9 @@
 
 use smallvec::SmallVec;
 
-use super::{BucketParams, charge_sum, layout, params::Parts, refund::Charge};
+use super::{
+    BucketParams, Position, charge_sum::SLICE_PERIOD, layout, params::Parts, refund::Charge,
+};
 use crate::{
     algorithm::grid::{Cursor, Grid, units_at},
     series::SeriesRef,
@@ -119,11 +121,12 @@ impl<'a> History<'a> {
 
     /// Removes a charge from its slice, and returns that slice's number.
     ///
-    /// `position` holds only the low 8 bits of that number, so the result is `None` for a very old charge.
+    /// `position` holds only the low 8 bits of that number, so the result is `None` for a very old charge. It is also
+    /// `None` if those bits match no slice so far.
     pub(super) fn remove_by_position(
         &mut self,
         charge: Charge,
-        position: u64,
+        position: Position,
         now: Nanos,
     ) -> Option<u64> {
         let recorded = self.recorded();
@@ -131,7 +134,7 @@ impl<'a> History<'a> {
             return None;
         }
         let cursor = recorded.cursor(now);
-        let slice = charge_sum::slice(position, cursor.current_slice)?;
+        let slice = position.slice(cursor.current_slice)?;
         cursor.take_from_slice(self.ring_mut(), slice, charge.cost.units());
         Some(slice)
     }
@@ -230,7 +233,7 @@ impl<'a> Recorded<'a> {
     /// The slice numbers in positions repeat every 256 slices, which is 36 whole spans. This stops one span short of
     /// that, as a margin.
     fn may_slice_number_have_wrapped(self, age: Nanos) -> bool {
-        let spans_per_period = charge_sum::SLICE_PERIOD.div_euclid(SLICES_PER_SPAN.into());
+        let spans_per_period = SLICE_PERIOD.div_euclid(SLICES_PER_SPAN.into());
         let age_in_spans = age.as_nanos().div_euclid(self.valid_span().as_nanos());
         age_in_spans >= spans_per_period.saturating_sub(1)
     }

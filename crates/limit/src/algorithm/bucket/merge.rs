@@ -39,6 +39,7 @@ use self::{
     progress::WriterProgress,
 };
 use super::{
+    charge_sum,
     history::History,
     layout,
     params::{Parts, Tier},
@@ -252,7 +253,7 @@ impl TotalChange {
             layout::set_tier(words, tier);
         }
         if self.new_undrained > Parts::ZERO {
-            layout::add_to_charge_sum(words, now, self.new_undrained.ceil_units(window));
+            charge_sum::add(words, now, self.new_undrained.ceil_units(window));
         }
         *total.updated_at = now;
     }

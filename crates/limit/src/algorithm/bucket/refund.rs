@@ -11,7 +11,7 @@
 //! are refunded. The first two bounds are 0. Without the 10, the bucket would be empty, so the third bound is 3.
 //!
 //! The bucket keeps two records for this purpose. The *charge sum* is a running sum of all charges. The *history*
-//! counts the recent charges per *slice*, a short interval of time. Each charge is given a *position*: one number that
+//! adds up the recent charges per *slice*, a short interval of time. Each charge is given a *position*: one number that
 //! holds the charge's slice, and the charge sum just after the charge. A refund that presents the position can use all
 //! three bounds. A refund that knows only the charge's age cannot use the second.
 //!
@@ -21,7 +21,7 @@
 //! It never removes a later charge, so unrefunded admissions stay within the limit.
 
 use super::{
-    BucketParams, StartingPoint, charge_sum::charged_after, history::History, layout, params::Parts,
+    BucketParams, Position, StartingPoint, charge_sum, history::History, layout, params::Parts,
 };
 use crate::{
     algorithm::CounterMut,
@@ -42,21 +42,14 @@ pub(crate) fn by_position(
     counter: CounterMut<'_>,
     now: Nanos,
     charge: Charge,
-    position: u64,
+    position: Position,
 ) -> bool {
     let mut refund = Refund::new(params, counter, now, charge);
-    let words = &*refund.counter.words;
-    // An invalid position, beyond the sum of all charges, wraps to a huge difference, so the second bound is zero.
-    let charged_later = charged_after(position, layout::charge_sum_of(words));
-    // An idle counter is dropped, and created again by the key's next charge. The charge may thus belong to an earlier
-    // counter. In that case `charged_later` exceeds all that this counter has ever been charged.
-    let is_from_this_counter =
-        layout::charged_since_first_write(words).is_some_and(|all| charged_later <= all);
-
-    // For a charge of an earlier counter, the second bound counts all of this counter's charges as later, and so spares
-    // them. The other two bounds assume that the charge is in this counter's level and history.
-    let mut refundable = refund.level_minus(charged_later);
-    if is_from_this_counter {
+    let charged_later = position.charged_later(refund.counter.words);
+    let mut refundable = refund.level_minus_later_charges(charged_later);
+    // The charge may belong to an earlier bucket of the key, which was dropped. The second bound then counts all of
+    // this bucket's charges as later, and so spares them. The other two need the charge to be in this bucket.
+    if position.is_from_this_bucket(refund.counter.words) {
         refundable = refundable.max(refund.cost_minus_drain());
         let date = refund.start.date;
         if let Some(slice) = refund.history().remove_by_position(charge, position, date) {
@@ -64,8 +57,7 @@ pub(crate) fn by_position(
         }
     }
     if charged_later == 0 && refundable >= refund.cost() {
-        // Undo the newest charge completely, so that it does not count as a later charge for older ones.
-        layout::subtract_from_charge_sum(refund.counter.words, charge.cost.units());
+        charge_sum::remove_newest(refund.counter.words, charge.cost.units());
     }
     refund.lower_level(refundable)
 }
@@ -122,7 +114,7 @@ impl<'a> Refund<'a> {
     }
 
     /// The second bound.
-    fn level_minus(&self, charged_later: u64) -> Parts {
+    fn level_minus_later_charges(&self, charged_later: u64) -> Parts {
         let charged_later = self.start.params.to_parts(charged_later);
         self.start.level.saturating_sub(charged_later)
     }
@@ -160,8 +152,9 @@ impl<'a> Refund<'a> {
         layout::set_level(words, level.saturating_sub(refunded));
         // Store the limit and capacity with which the level was read.
         layout::set_tier(words, params.tier());
-        // Replicas learn of the refund from this count.
-        layout::record_own_refund(words, date, refunded, params.window);
+        // Replicas learn of the refund from this node's running total.
+        layout::record_own_refund(words, refunded, params.window);
+        charge_sum::record_first_write(words, date);
         true
     }
 }

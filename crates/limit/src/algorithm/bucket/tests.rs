@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::{
-    BucketParams, BucketUsage, WORDS, charge,
+    BucketParams, BucketUsage, Position, WORDS, charge,
     refund::{self, Charge},
 };
 use crate::{
@@ -78,7 +78,8 @@ impl Bucket {
             cost: cost(units),
             max_age: now,
         };
-        let wrote = refund::by_position(self.params, self.counter(), now, charge, position);
+        let wrote =
+            refund::by_position(self.params, self.counter(), now, charge, Position(position));
         if wrote {
             self.stored_ceiling = self.params.ceiling;
         }

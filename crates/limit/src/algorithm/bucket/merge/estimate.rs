@@ -12,8 +12,10 @@
 //! To show what it misses, each estimate comes with the *progress* of every writer: the running totals of that writer's
 //! charges and refunds that the level includes. A [`VersionVector`] holds one progress per writer.
 //!
-//! A reset of the key *deletes* the writers so far. An estimate that was made before the reset still lists their
-//! progress. That progress is ignored, or the merge would add their charges again.
+//! The charges of a *deleted* writer no longer count, as after a reset of the key. Its own estimate is never passed in.
+//! But other estimates may still list its progress, which is ignored, and their levels may still hold its charges.
+//!
+//! Levels are measured in [`Parts`], which are fractions of a unit. The size of a part depends on the bucket's window.
 
 use std::{cmp::Reverse, iter};
 
@@ -39,7 +41,7 @@ pub(super) struct Estimate {
 }
 
 impl Estimate {
-    /// Decodes a writer's replicated bucket, and drains it until `now` at the limit stored in it.
+    /// Decodes a *series*, a writer's replicated bucket, and drains it until `now` at the limit stored in it.
     pub(super) fn new(series: SeriesRef<'_>, now: Nanos) -> Self {
         Self::with_rate_cap(series, now, None)
     }
@@ -72,8 +74,8 @@ impl Estimate {
     }
 }
 
-/// The newest progress of each writer other than `local`, given the `estimates` of such writers. It may come from a
-/// writer's own estimate (first-hand), or from another writer's (second-hand).
+/// The newest progress of each writer other than `local`, whose own estimate must not be among the `estimates`. A
+/// writer's progress may come from its own estimate (first-hand), or from another writer's (second-hand).
 pub(super) fn foreign_progress(
     estimates: &[Estimate],
     local: u64,
@@ -92,13 +94,28 @@ pub(super) fn foreign_progress(
 #[derive(Default)]
 pub(super) struct Missing {
     charged: Parts,
-    /// How much of `charged` can still be in the bucket. The rest has drained or was refunded.
+    /// The most of `charged` that can still be in the bucket. The rest has drained or was refunded.
     pub(super) remaining: Parts,
     refunded: Parts,
 }
 
+impl Missing {
+    /// An upper bound on the true level, given the `level` that misses these charges and refunds.
+    fn upper_bound(&self, level: Parts) -> Parts {
+        let with_charges = level.saturating_add(self.charged);
+        let corrected = with_charges.saturating_sub(self.refunded);
+        // The charges add no more than what remains of them. If 1 of 4 missed units remains, a level of 6 becomes 7.
+        let at_most = level.saturating_add(self.remaining);
+        // A refund may cancel an older charge that has already drained from `level`. It must not erase the missed
+        // charges instead.
+        let at_least = self.remaining;
+        corrected.min(at_most).max(at_least)
+    }
+}
+
 /// All estimates of one bucket.
 pub(super) struct Estimates<'a> {
+    /// Sorted by level, which [`Self::missing_from`] relies on.
     highest_first: SmallVec<[Estimate; 2]>,
     deleted: &'a [u64],
     window: Window,
@@ -119,44 +136,35 @@ impl<'a> Estimates<'a> {
         }
     }
 
-    /// The smallest of the estimates' upper bounds.
+    /// The smallest of the upper bounds on the true level.
     pub(super) fn merged_level(&self) -> Parts {
         let estimates = self.highest_first.iter();
-        let bounds = estimates.map(|it| self.upper_bound(it));
-        // Every level may still hold a deleted writer's charges. So add one more bound: that of an empty bucket, which
-        // misses all charges of the other writers.
+        let bounds = estimates.map(|it| self.missing_from(it.included()).upper_bound(it.level));
+        // If every level holds a deleted writer's charges, all those bounds are too high. An empty bucket holds none,
+        // so it gives one more bound: what remains of all charges that still count.
         let has_deleted = !self.deleted.is_empty();
         let from_empty = has_deleted.then(|| self.missing_from(VersionVector::default()).remaining);
         bounds.chain(from_empty).min().unwrap_or(Parts::ZERO)
     }
 
-    /// The estimate's level, minus the refunds that it misses, plus what remains of the charges that it misses.
-    fn upper_bound(&self, estimate: &Estimate) -> Parts {
-        let missing = self.missing_from(estimate.included());
-        // Say A's level is 11. A misses that B charged 4 and refunded 5, and at most 1 of the 4 remains. The other 3
-        // are gone, perhaps by that refund. So only 5 - 3 = 2 were surely refunded from A's 11, and the bound is 9 + 1.
-        let gone = missing.charged.saturating_sub(missing.remaining);
-        let refunded_from_level = missing.refunded.saturating_sub(gone);
-        let level = estimate.level.saturating_sub(refunded_from_level);
-        level.saturating_add(missing.remaining)
-    }
-
     /// Adds up the charges and refunds that the estimates report beyond the progress that is already `counted`.
+    ///
+    /// An estimate's level includes all charges that it reports, so no more than that level can remain of them. If B
+    /// reports 4 missing units and has a level of 1, at most 1 remains. A charge that several estimates report is
+    /// counted once, with the highest of their levels, so that the result errs on the high side.
     pub(super) fn missing_from(&self, mut counted: VersionVector) -> Missing {
         let mut missing = Missing::default();
-        let mut refund_count = 0_u128;
-        // Each charge is counted once, with the first estimate that reports it.
+        // Progress has its own scale for refunds. Converting only their sum avoids rounding each.
+        let mut scaled_refunds = 0_u128;
         for estimate in &self.highest_first {
-            let new = counted.merge_and_measure(self.reported_by(estimate));
-            let charged = Parts::from_units(new.charged, self.window);
-            // If B reports 4 new units but has a level of 1, at most 1 of them remains. Taking the highest level first
-            // makes this cut as small as possible, which is the safe side for an upper bound.
+            let uncounted = counted.merge_and_measure(self.reported_by(estimate));
+            let charged = Parts::from_units(uncounted.charged, self.window);
             let remaining = charged.min(estimate.level);
             missing.charged = missing.charged.saturating_add(charged);
             missing.remaining = missing.remaining.saturating_add(remaining);
-            refund_count = refund_count.saturating_add(new.refunded.into());
+            scaled_refunds = scaled_refunds.saturating_add(uncounted.refunded.into());
         }
-        missing.refunded = layout::refund_count_to_parts(refund_count, self.window);
+        missing.refunded = layout::scaled_refunds_to_parts(scaled_refunds, self.window);
         missing
     }
 
@@ -167,7 +175,7 @@ impl<'a> Estimates<'a> {
         counted.merge_and_measure(reports).charged
     }
 
-    /// The progress in `estimate` that counts. Its own always does, because deleted buckets are not passed in.
+    /// The progress in `estimate`, except that of deleted writers.
     fn reported_by(&self, estimate: &Estimate) -> impl Iterator<Item = WriterProgress> {
         iter::once(estimate.own).chain(estimate.others_without_deleted(self.deleted))
     }

@@ -22,7 +22,10 @@ use super::{
     write_merged,
 };
 use crate::{
-    algorithm::bucket::layout::{self, Progress, WORDS},
+    algorithm::bucket::{
+        charge_sum,
+        layout::{self, Progress, WORDS},
+    },
     series::{BucketWriters, SeriesRef, SeriesWords},
     units::{Nanos, Window},
 };
@@ -62,9 +65,7 @@ pub(crate) fn inherit_charges<'a>(
 ) {
     let started_at = continued.map_or(now, |it| progress_of(it).started_at);
     layout::set_progress(words, sum_progress(inherited, started_at));
-    // The bucket's running sum of all charges starts at an arbitrary number, for which it borrows a clock reading.
-    // Refunds assume that this number is at least `started_at`, which may be on another node's clock and exceed `now`.
-    layout::start_charge_sum(words, now.max(started_at));
+    charge_sum::seed_inherited(words, now, started_at);
 }
 
 /// Combines two series into one, which gets the new writer id `writers.local`. Returns its words as of `updated_at`.
