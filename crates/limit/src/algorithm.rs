@@ -20,7 +20,11 @@ mod grid;
 pub(crate) mod log;
 pub(crate) mod sliding_window;
 
-use crate::{rule::Rule, units::Nanos};
+use crate::{
+    rule::Rule,
+    series::{SeriesRef, last_update},
+    units::Nanos,
+};
 
 /// A counter's state, borrowed for reading.
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +75,13 @@ impl CounterMut<'_> {
             recorded_capacity: self.recorded_capacity,
             updated_at: self.updated_at,
             words: self.words,
+        }
+    }
+
+    /// Dates a new total by the last charge in `series`, the replicas from which it is built.
+    fn date_by_last_charge<'s>(&mut self, series: impl Iterator<Item = SeriesRef<'s>>, now: Nanos) {
+        if let Some(last_charge) = last_update(series, now) {
+            *self.updated_at = last_charge;
         }
     }
 

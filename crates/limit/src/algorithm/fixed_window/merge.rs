@@ -11,7 +11,7 @@ use crate::{
     algorithm::{CounterMut, units_in},
     calendar::{CalendarUnit, epoch_window_at},
     rule::{Alignment, FixedWindow},
-    series::{SeriesRef, SeriesUpdate, SeriesWords, last_update},
+    series::{SeriesRef, SeriesUpdate, SeriesWords},
     units::Nanos,
 };
 
@@ -20,13 +20,11 @@ const CLOCK_CHANGE: Nanos = CalendarUnit::Day.nominal().span();
 
 /// Builds a total from all `series` of a counter. No charge is dated later than `now`.
 pub(crate) fn build_total<'a>(
-    total: CounterMut<'_>,
+    mut total: CounterMut<'_>,
     now: Nanos,
     series: impl Iterator<Item = SeriesRef<'a>> + Clone,
 ) {
-    if let Some(updated_at) = last_update(series.clone(), now) {
-        *total.updated_at = updated_at;
-    }
+    total.date_by_last_charge(series.clone(), now);
     sum_newest_window(series).write_to(total.words);
 }
 

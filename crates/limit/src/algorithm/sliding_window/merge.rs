@@ -26,21 +26,19 @@ use crate::{
         grid::{count_at, update_count},
     },
     rule::SlidingWindow,
-    series::{SeriesRef, SeriesUpdate, SeriesWords, last_update},
+    series::{SeriesRef, SeriesUpdate, SeriesWords},
     units::Nanos,
 };
 
 /// Builds a total from all `series` of a counter.
 pub(crate) fn build_total(
     params: &SlidingWindow,
-    total: CounterMut<'_>,
+    mut total: CounterMut<'_>,
     now: Nanos,
     series: &[SeriesRef<'_>],
 ) {
     let series = series.iter().copied();
-    if let Some(updated_at) = last_update(series.clone(), now) {
-        *total.updated_at = updated_at;
-    }
+    total.date_by_last_charge(series.clone(), now);
     let grid = grid_of(params);
     let in_ring = SliceRange::of_ring(grid, *total.updated_at);
     total.words.fill(0);

@@ -1,15 +1,18 @@
 //! Adds and subtracts the log entries of several nodes, and cancels refunds against their charges.
 //!
 //! An entry is a charge of a sliding log, or a permit of a concurrency limit. A *series* is the entries of one node,
-//! dated by its clock. If a node refunds another node's entry, it records a negative entry, which must cancel the
-//! original when the two meet:
+//! dated by its clock. After a key has moved, its new node may refund a charge, or release a permit, that the old node
+//! made. It records that *refund* as a negative entry, which must cancel the original when the two meet.
 //!
-//! - Permits have unique ids, so they match exactly.
-//! - Charges have only their instant. An instant from another node is converted to the local clock, with an error that
-//!   depends on the network delay. So +5 at 1,000 ms may meet its refund as -5 at 1,003 ms. Such an *approximate*
-//!   refund lowers the nearest older charges, then the nearest newer ones, within [`REFUND_TOLERANCE`].
+//! Permits have unique ids, so they match exactly. Charges have only their instant. An instant from another node is
+//! converted to the local clock on each delivery, with an error that depends on the network delay. Two rules make up
+//! for that:
 //!
-//! Invariant: an unmatched refund is kept until its charge arrives.
+//! 1. If a new delivery shifts a charge from 1,000 ms to 1,040 ms, this node's refund of it moves to 1,040 ms too.
+//! 2. A refund that finds no charge at its own instant may be *approximate*: +5 at 1,000 ms can meet its refund as -5
+//!    at 1,003 ms. It then lowers the nearest older charges, then the nearest newer ones, within [`REFUND_TOLERANCE`].
+//!
+//! Invariant: an unmatched refund is kept until its charge arrives, or until it expires as that charge would.
 
 use std::num::NonZeroU64;
 
@@ -17,7 +20,7 @@ use smallvec::SmallVec;
 
 use crate::{
     algorithm::log::ring::{Entry, Ring},
-    series::SeriesRef,
+    series::{SeriesRef, SeriesUpdate},
     units::{Nanos, Window},
 };
 
@@ -47,7 +50,7 @@ impl EntryKind {
 /// Entries of any nodes, all on the local clock.
 ///
 /// [`Self::sum_of`], [`Self::add`] and [`Self::subtract`] leave the list sorted by time. [`Self::read`] and
-/// [`Self::move_refunds_with_charges`] do not, so their result must go through an addition or a subtraction next.
+/// [`Self::realign_refunds`] do not, so their result must go through an addition or a subtraction next.
 #[derive(Debug)]
 pub(super) struct Entries {
     kind: EntryKind,
@@ -125,27 +128,25 @@ impl Entries {
             .retain(|entry| now.saturating_sub(entry.instant) < lifetime);
     }
 
-    /// Lets every refund cancel nearby charges in the next addition. This node's own refunds need that when they are
-    /// added to series from other clocks, because there the charge's instant may have shifted.
-    pub(super) fn mark_refunds_approximate(&mut self) {
-        for refund in self.list.iter_mut().filter(|entry| entry.is_refund()) {
-            refund.is_approximate = true;
+    /// Prepares this node's own entries for being added to the other nodes' series after `update`, in which the charges
+    /// that it has refunded may have other instants. The list must be sorted.
+    pub(super) fn realign_refunds(&mut self, update: SeriesUpdate<'_>, now: Nanos) {
+        // Rule 1 applies if the update replaces one version of a series with another.
+        if let (Some(old), Some(new)) = (update.old, update.new) {
+            self.move_refunds_with_charges(old, new, now);
+        }
+        // Rule 2 covers any other shift. It is needed only if some instants are converted.
+        let converts_instants = update.after().any(|series| !series.is_on_local_clock());
+        if converts_instants {
+            for refund in self.list.iter_mut().filter(|entry| entry.is_refund()) {
+                refund.is_approximate = true;
+            }
         }
     }
 
-    /// Moves this node's refunds along with the foreign charges that they cancel. `old` and `new` are two versions of
-    /// one foreign series. The list must be sorted.
-    ///
-    /// Each version is converted to the local clock anew. Say a charge of 5 was converted to 1,000 ms in `old`,
-    /// and this node refunded 3 of it, so the list holds -3 at 1,000 ms. In `new`, the same charge is converted to
-    /// 1,040 ms. This function takes the -3 away from 1,000 ms, and appends -3 at 1,040 ms. Left behind, the refund
-    /// could cancel a different charge, or none.
-    pub(super) fn move_refunds_with_charges(
-        &mut self,
-        old: SeriesRef<'_>,
-        new: SeriesRef<'_>,
-        now: Nanos,
-    ) {
+    /// Moves this node's refunds from their charges' instants in `old` to those in `new`. Left behind, a refund could
+    /// cancel a different charge, or none.
+    fn move_refunds_with_charges(&mut self, old: SeriesRef<'_>, new: SeriesRef<'_>, now: Nanos) {
         // Permits match by id, wherever they are. With an equal clock offset, no charge has shifted.
         if !self.kind.matches_by_instant() || old.clock_offset == new.clock_offset {
             return;
@@ -270,9 +271,10 @@ impl MergeEntry {
 
     /// Adds a matching entry, which is dated no earlier than this one.
     const fn absorb(&mut self, later: &Self) {
-        // Only a permit's entries can differ in their instants. A release must not extend the permit's life.
-        let is_release = self.cost >= 0 && later.cost <= 0;
-        if !is_release {
+        // Only a permit's entries can differ in their instants. The later instant is the safe one, because the permit
+        // then counts for longer. But a release must not extend the permit's life.
+        let later_releases_this = self.cost >= 0 && later.cost <= 0;
+        if !later_releases_this {
             self.instant = later.instant;
         }
         self.cost = self.cost.saturating_add(later.cost);
