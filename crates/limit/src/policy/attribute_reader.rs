@@ -84,7 +84,7 @@ impl AttributeReader {
     }
 
     #[inline]
-    pub(super) fn apply_folds<'a>(&self, mut value: Cow<'a, str>) -> Cow<'a, str> {
+    fn apply_folds<'a>(&self, mut value: Cow<'a, str>) -> Cow<'a, str> {
         for fold in &self.folds {
             value = map_cow(value, |text| fold.apply(text));
         }

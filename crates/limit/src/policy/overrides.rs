@@ -2,8 +2,8 @@
 //!
 //! An override either gives a limit another number, for one key or for all, or is a *block*, which refuses every check
 //! with certain attributes. This file defines the types. `compile` turns an operator's [`OverrideSpec`] into an
-//! [`Override`], and `validation` tests whether the policies allow it. `mistakes` looks for values that the operator
-//! probably mistyped. An [`OverrideIndex`] applies overrides to checks.
+//! [`Override`], `values` converts its values, and `validation` tests whether the policies allow it. `mistakes` looks
+//! for values that the operator probably mistyped. An [`OverrideIndex`] applies overrides to checks.
 //!
 //! Invariants:
 //! - An override's id depends only on its *target*: its policy, limit and attributes. A second override of the same
@@ -18,6 +18,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod validation;
+mod values;
 
 use std::{fmt, sync::Arc};
 

@@ -130,7 +130,7 @@ impl KeyBuilder {
     }
 
     /// The form in which a value enters the key, whatever its spelling. An address becomes its network.
-    pub(in crate::policy) fn canonicalize<'v>(&self, name: &str, value: &'v str) -> Cow<'v, str> {
+    pub(super) fn canonicalize<'v>(&self, name: &str, value: &'v str) -> Cow<'v, str> {
         self.canonicalize_with(&AttributeReader::new(name, &self.attribute_rules), value)
     }
 

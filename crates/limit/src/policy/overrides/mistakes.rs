@@ -14,12 +14,12 @@
 //!
 //! No message quotes a value, because the value may be a credential.
 
-use super::{Override, OverrideAttribute, OverrideSpec, compile::http_spelling, one_of};
+use super::{
+    Override, OverrideAttribute, OverrideSpec, one_of, values::is_respelled_before_masking,
+};
 use crate::{
     policy::{
-        DEFAULT_POLICY, Policies, Policy,
-        attribute_reader::AttributeReader,
-        parse_network,
+        DEFAULT_POLICY, Policies, Policy, parse_network,
         route::{self, ROUTE},
         spec::SpecError,
     },
@@ -177,15 +177,6 @@ fn doubtful_credential(name: &str, value: &str, rules: &AttributeRules) -> Optio
     } else {
         None
     }
-}
-
-/// Whether the stored mask would miss a caller who passes the credential exactly as the operator typed it. The mask is
-/// made from the spelling that a proxied request would have.
-fn is_respelled_before_masking(name: &str, typed: &str, rules: &AttributeRules) -> bool {
-    let as_proxied = http_spelling(name, typed, rules);
-    // `canonicalize` is what a limit does to any check's value, such as applying `ignore_case`.
-    let reader = AttributeReader::new(name, rules);
-    reader.canonicalize(typed) != reader.canonicalize(&as_proxied)
 }
 
 /// Whether one of an override's masks may have stopped matching when the `old` policies were replaced by the `new`.

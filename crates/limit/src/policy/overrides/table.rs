@@ -19,7 +19,10 @@ use hashbrown::HashTable;
 use ipnet::IpNet;
 use smallvec::{SmallVec, smallvec};
 
-use super::{Override, OverrideAttribute, OverrideId, compile::http_spelling};
+use super::{
+    Override, OverrideAttribute, OverrideId,
+    values::{Spelling, lookup_form},
+};
 use crate::{
     key::{HashKey, KeyHash},
     policy::{Limit, parse_network, spec::TierNumber},
@@ -37,10 +40,11 @@ const NEVER: u64 = u64::MAX;
 
 #[derive(Debug)]
 pub(super) struct OverrideTable {
-    /// The attributes that this limit counts by (its *key*) name the columns. The limit also hashes their values.
+    /// Reads and hashes a check's values. The columns are the attributes that this limit counts by, `limit.key()`.
     pub(super) limit: Arc<Limit>,
     /// Empty for an override without attributes, which applies to every key.
     pub(super) columns: Vec<Column>,
+    /// The secret with which a credential is masked.
     hash_key: HashKey,
     /// The lengths that its networks have or have had.
     prefix_lengths: Vec<PrefixLength>,
@@ -92,12 +96,6 @@ pub(super) struct Row {
 struct PrefixLength {
     is_ipv4: bool,
     bits: u8,
-}
-
-#[derive(Clone, Copy)]
-enum Spelling {
-    Written,
-    Http,
 }
 
 impl OverrideTable {
@@ -203,7 +201,7 @@ impl OverrideTable {
             }
         };
         let mut hashes: SmallVec<_> =
-            smallvec![row_hash(Spelling::Written), row_hash(Spelling::Http)];
+            smallvec![row_hash(Spelling::Stored), row_hash(Spelling::Http)];
         hashes.dedup();
         hashes
     }
@@ -213,20 +211,16 @@ impl OverrideTable {
         if !self.has_value_columns() {
             return NO_VALUES;
         }
-        let (builder, rules) = (self.limit.key_builder(), self.limit.attribute_rules());
-        let mut key = builder.start_key();
+        let mut key = self.limit.key_builder().start_key();
         for (name, column) in self.limit.key().iter().zip(&self.columns) {
-            let written = entry.attribute(name).map_or("", |it| &it.value);
+            let stored = entry.attribute(name).map_or("", |it| &it.value);
             match column {
                 Column::Text => {
-                    let value = match spelling {
-                        Spelling::Written => written,
-                        Spelling::Http => &http_spelling(name, written, rules),
-                    };
-                    key.add_value(name, &builder.canonicalize(name, value));
+                    key.add_value(name, &lookup_form(name, stored, spelling, &self.limit));
                 }
-                Column::Mask(_) => match Mask::parse(written) {
+                Column::Mask(_) => match Mask::parse(stored) {
                     Some(mask) => key.add_mask(name, mask),
+                    // Unreachable: an override gets a mask column only if its mask parses.
                     None => key.skip_attribute(),
                 },
                 Column::Network => key.skip_attribute(),
