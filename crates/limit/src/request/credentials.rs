@@ -53,7 +53,7 @@ pub(crate) struct Mask<'a> {
 }
 
 /// How much of its hash a mask has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum MaskLength {
     /// The upper 32 bits, which reports show.
     Short,

@@ -11,7 +11,10 @@
 //! response must name the limit that refused. So each table has a *placeholder* limit for both jobs. The placeholder is
 //! called `blocked`, allows 0, and counts by the table's attributes.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashSet},
+    sync::Arc,
+};
 
 use super::{
     FixedVerdict, Override,
@@ -33,8 +36,8 @@ use crate::{
 const PLACEHOLDER_NAME: &str = "blocked";
 /// The policy under which metrics report blocked checks. No configured policy can have this name.
 const METRICS_POLICY: &str = "(overrides)";
-/// Every table costs a check a lookup, so [`TableBudget`] refuses new kinds of blocks beyond about this many tables.
-const MAX_BLOCK_TABLES: usize = 256;
+/// Bounds the lookups of a check. See [`Combination`].
+const MAX_COMBINATIONS: usize = 256;
 
 /// All blocks of a node.
 #[derive(Debug)]
@@ -168,13 +171,9 @@ impl BlockTable {
     /// Equal names and scope are not enough, because one attribute can be compared in several ways. For example, a
     /// credential is compared by either a short or a full hash. The `columns` say which way a table uses.
     fn is_for(&self, block: &Override, scope: &Scope) -> bool {
-        self.has_names_of(block)
+        self.table.limit.key().iter().eq(block.attribute_names())
             && self.scope == *scope
             && self.table.columns == scope.columns_of(block)
-    }
-
-    fn has_names_of(&self, block: &Override) -> bool {
-        self.table.limit.key().iter().eq(block.attribute_names())
     }
 }
 
@@ -282,49 +281,44 @@ fn blocked_verdict(rule: &Rule, time_left: Option<Nanos>) -> Verdict {
     }
 }
 
-/// Keeps a batch of new blocks within [`MAX_BLOCK_TABLES`], before any of them is inserted.
-///
-/// The count is only an estimate. It leaves out the tables for route templates, and assumes that each new combination
-/// of policy and attribute names adds one table.
-pub(super) struct TableBudget<'a> {
-    existing: &'a Blocks,
-    /// The tables that the admitted blocks will add.
-    planned: Vec<PlannedTable>,
-}
-
-#[derive(PartialEq, Eq)]
-struct PlannedTable {
+/// What blocks must have in common to share their tables. Each combination costs a check at most one lookup, plus one
+/// for each route template. It may have more tables than that, but a check skips those that are for other policies.
+#[derive(PartialEq, Eq, Hash)]
+struct Combination {
     policy: Option<String>,
-    attribute_names: Vec<String>,
+    /// Each attribute's name, and whether it holds text, a short mask or a full mask.
+    attributes: Vec<(String, Column)>,
 }
 
-impl<'a> TableBudget<'a> {
-    pub(super) const fn new(existing: &'a Blocks) -> Self {
+impl Combination {
+    fn of(block: &Override) -> Self {
+        let attributes = block.attributes.iter();
+        let attributes = attributes.map(|it| (it.name.clone(), Column::for_key(it)));
         Self {
-            existing,
-            planned: Vec::new(),
+            policy: block.policy.clone(),
+            attributes: attributes.collect(),
         }
     }
+}
 
-    /// Refuses a block that would need one table too many.
+/// The combinations in use. It keeps a batch of new blocks within [`MAX_COMBINATIONS`], before any of them is inserted.
+pub(super) struct BlockBudget(HashSet<Combination>);
+
+impl BlockBudget {
+    pub(super) fn new(existing: &Blocks) -> Self {
+        // Every block is in a table without a template, and all blocks in such a table have the same combination.
+        let tables = existing.tables.iter();
+        let tables = tables.filter(|it| it.scope.template.is_none());
+        let one_of_each = tables.filter_map(|it| it.table.overrides().next());
+        Self(one_of_each.map(Combination::of).collect())
+    }
+
+    /// Refuses a block that would add one combination too many.
     pub(super) fn admit(&mut self, block: &Override) -> Result<(), SpecError> {
-        let tables = self.existing.tables.iter();
-        let existing = tables.filter(|it| it.scope.template.is_none());
-        let is_like_block =
-            |it: &BlockTable| it.scope.policy == block.policy && it.has_names_of(block);
-        if existing.clone().any(is_like_block) {
-            return Ok(());
-        }
-        let table = PlannedTable {
-            policy: block.policy.clone(),
-            attribute_names: block.attribute_names().cloned().collect(),
-        };
-        if !self.planned.contains(&table) {
-            self.planned.push(table);
-        }
-        if existing.count().saturating_add(self.planned.len()) > MAX_BLOCK_TABLES {
+        let is_new = self.0.insert(Combination::of(block));
+        if is_new && self.0.len() > MAX_COMBINATIONS {
             let problem = "too many combinations of policy and attribute names";
-            let expected = format!("at most {MAX_BLOCK_TABLES} among all blocks");
+            let expected = format!("at most {MAX_COMBINATIONS} among all blocks");
             return Err(SpecError::new("attributes", problem, expected));
         }
         Ok(())

@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     FixedVerdict, Override, OverrideError, OverrideId, OverrideSpec,
-    blocks::{Blocks, TableBudget},
+    blocks::{BlockBudget, Blocks},
     compile::compile_override,
     mistakes,
     table::{Column, OverrideTable, Row},
@@ -121,7 +121,7 @@ impl OverrideIndex {
         specs: Vec<OverrideSpec>,
         unix_ms: u64,
     ) -> Result<Vec<Override>, OverrideError> {
-        let mut budget = TableBudget::new(&self.blocks);
+        let mut budget = BlockBudget::new(&self.blocks);
         let mut compiled = Vec::new();
         for (index, spec) in specs.into_iter().enumerate() {
             match self.compile_one(spec, unix_ms, &mut budget) {
@@ -139,7 +139,7 @@ impl OverrideIndex {
         &self,
         spec: OverrideSpec,
         unix_ms: u64,
-        budget: &mut TableBudget<'_>,
+        budget: &mut BlockBudget,
     ) -> Result<Override, SpecError> {
         let entry = compile_override(spec, &self.policies, &self.hash_key, unix_ms)?;
         self.validate(&entry)?;

@@ -52,7 +52,7 @@ pub(super) struct OverrideTable {
 }
 
 /// How a table compares one attribute.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Column {
     Text,
     /// An override never stores a credential, only its *mask*: a few characters and a hash. That hash is short if the
@@ -113,9 +113,14 @@ impl OverrideTable {
         self.rows.is_empty()
     }
 
+    /// Its overrides, possibly repeated.
+    pub(super) fn overrides(&self) -> impl Iterator<Item = &Override> {
+        self.rows.iter().map(|row| &*row.entry)
+    }
+
     /// The masks that its overrides store.
     pub(super) fn masks(&self) -> impl Iterator<Item = &str> {
-        let attributes = self.rows.iter().flat_map(|row| &row.entry.attributes);
+        let attributes = self.overrides().flat_map(|entry| &entry.attributes);
         let masked = attributes.filter(|it| it.is_masked);
         masked.map(|it| it.value.as_str())
     }

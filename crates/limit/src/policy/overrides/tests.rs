@@ -43,8 +43,12 @@ impl Fixture {
     }
 
     fn ignoring_case_of(attribute: &str, spec: &LimitSpec) -> Self {
+        Self::ignoring_case_by_policy([attribute; 2], spec)
+    }
+
+    fn ignoring_case_by_policy(attributes: [&str; 2], spec: &LimitSpec) -> Self {
         let mut policies = Policies::new();
-        for name in ["default", "other"] {
+        for (name, attribute) in ["default", "other"].into_iter().zip(attributes) {
             let rules = AttributeRules {
                 ignore_case: vec![attribute.to_owned()],
                 ..AttributeRules::default()
@@ -282,6 +286,36 @@ fn an_override_that_could_never_apply_is_refused_or_inactive() {
     );
     reloaded.remove(&set);
     assert_eq!(reloaded.inactive_count(), 0);
+}
+
+#[test]
+fn a_block_that_needs_several_tables_counts_as_one_combination() {
+    let mut fixture = Fixture::ignoring_case_by_policy(["user", "path"], &spec(&["ip"]));
+    let block = |number| OverrideSpec::block().with_attributes(&[(&format!("a{number}"), "x")]);
+    for number in 0..256 {
+        fixture.set(block(number));
+    }
+    assert!(fixture.refusal(block(256)).contains("at most 256"));
+    assert!(fixture.1.compile(vec![block(0)], 0).is_ok());
+}
+
+/// A credential and its short mask are in different tables, so nine credentials could fill 512.
+#[test]
+fn each_mix_of_credentials_and_short_masks_counts_as_a_combination() {
+    let block = |mix: u32| {
+        let value = |bit: u32| [SECRET, "***0001#fbaafe90"][(mix >> bit) as usize % 2].to_owned();
+        let attributes = (0..9).map(|bit| (format!("token{bit}"), value(bit)));
+        OverrideSpec {
+            attributes: Some(attributes.collect()),
+            ..OverrideSpec::block()
+        }
+    };
+    let mut fixture = Fixture::new(&spec(&["ip"]));
+    assert!(fixture.1.compile((0..257).map(block).collect(), 0).is_err());
+    for mix in 0..256 {
+        fixture.set(block(mix));
+    }
+    assert!(fixture.refusal(block(256)).contains("at most 256"));
 }
 
 fn routed(key: &[&str]) -> LimitSpec {
