@@ -318,6 +318,19 @@ fn each_mix_of_credentials_and_short_masks_counts_as_a_combination() {
     assert!(fixture.refusal(block(256)).contains("at most 256"));
 }
 
+#[test]
+fn two_spellings_of_a_blocked_value_are_two_blocks() {
+    let mut fixture = Fixture::new(&spec(&["user"]));
+    let block = |user| OverrideSpec::block().with_attributes(&[("user", user)]);
+    let blocks = ["Bob", "bob"].map(|user| fixture.set(block(user)));
+    assert_ne!(blocks[0].id, blocks[1].id);
+    for block in blocks {
+        assert!(fixture.is_blocked(&[("user", "BOB")]));
+        fixture.1.remove(&block);
+    }
+    assert!(!fixture.is_blocked(&[("user", "BOB")]));
+}
+
 fn routed(key: &[&str]) -> LimitSpec {
     let templates = ["/users/{id}/orders", "/{any}/{id}/*"].map(str::to_owned);
     LimitSpec {
