@@ -14,7 +14,8 @@ mod view;
 use smallvec::SmallVec;
 
 pub(crate) use self::view::{
-    BucketWriters, SeriesRef, SeriesUpdate, add_clock_offset, clock_offset, last_update,
+    BucketWriters, OwnedBucketWriters, SeriesRef, SeriesUpdate, add_clock_offset, clock_offset,
+    last_update,
 };
 use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 

@@ -20,6 +20,7 @@
 //! | `handoff`, `restore` | The store's methods for moving slots between nodes, and for loading saved counters |
 //! | `decide`, `adjust`, `write` | Checks and adjustments on one shard, and the steps that they share |
 //! | `replication` | Exporting, merging, combining and deleting series |
+//! | `maintenance` | Background work that frees surplus series, and the cluster states that allow it |
 //! | `shard` | The state behind one lock, and insertion within the budget |
 //! | `budget` | The memory that all shards share, and which of them evicts next |
 //! | `eviction`, `wall_clock` | Which counters to drop; fixed windows after a clock correction |
@@ -37,6 +38,7 @@ mod decide;
 mod eviction;
 mod handoff;
 mod index;
+mod maintenance;
 mod replication;
 mod restore;
 mod shard;
@@ -57,14 +59,14 @@ use self::{
     adjust::NO_PERMIT,
     ask::pending_before,
     budget::{Budget, ReclaimOutcome},
-    replication::{continuation, outbox::Outbox, retirement, signals::Signals},
+    replication::{outbox::Outbox, retirement, signals::Signals},
     shard::{Shard, room},
     slot_mask::SlotMask,
 };
 pub use self::{
     ask::{Ask, Change},
+    maintenance::ClusterState,
     replication::outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER},
-    shard::slots::ClusterState,
 };
 use crate::{
     key::{KeyHash, SLOT_COUNT},
@@ -389,7 +391,7 @@ impl Store {
             self.budget.reclaim(|number, victims| {
                 let mut shard = self.lock(number);
                 // Adding up the series of a counter loses no counts, so try that before evicting.
-                if continuation::combine_series_to_free_memory(&mut shard, now) {
+                if maintenance::continue_to_free_memory(&mut shard, now) {
                     // The outcome tells the budget whether a shard has only counters at their limit. No eviction was
                     // tried, so that is still unknown.
                     return ReclaimOutcome::Inconclusive;

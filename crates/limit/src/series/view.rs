@@ -5,6 +5,8 @@
 //! offset* is 430 s, and its charge at 97 s is dated 527 s. This ignores the time in transit, so counts expire late by
 //! the delivery delay, and never early.
 
+use smallvec::SmallVec;
+
 use crate::units::Nanos;
 
 /// A borrowed series, with times on its writer's clock.
@@ -113,6 +115,44 @@ impl<'a> BucketWriters<'a> {
             local,
             deleted,
             deleted_before: deleted,
+        }
+    }
+}
+
+/// Owns the lists of the [`BucketWriters`] for one update.
+pub(crate) struct OwnedBucketWriters {
+    local: u64,
+    deleted: SmallVec<[u64; 2]>,
+    deleted_before: SmallVec<[u64; 2]>,
+}
+
+impl OwnedBucketWriters {
+    /// For an `update` of the series of `writer`. `deleted_before` are the writers that have a tombstone so far.
+    pub(crate) fn new(
+        local: u64,
+        mut deleted_before: SmallVec<[u64; 2]>,
+        writer: u64,
+        update: SeriesUpdate<'_>,
+    ) -> Self {
+        // A reset may have left a tombstone under this node's id. The node's current charges came after that reset.
+        deleted_before.retain(|it| *it != local);
+        let mut deleted = deleted_before.clone();
+        deleted.retain(|it| *it != writer);
+        if update.new.is_none() {
+            deleted.push(writer);
+        }
+        Self {
+            local,
+            deleted,
+            deleted_before,
+        }
+    }
+
+    pub(crate) fn borrowed(&self) -> BucketWriters<'_> {
+        BucketWriters {
+            local: self.local,
+            deleted: &self.deleted,
+            deleted_before: &self.deleted_before,
         }
     }
 }

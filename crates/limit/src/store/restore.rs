@@ -128,7 +128,7 @@ impl<'a> NewKey<'a> {
         insert::cell_with(shard, now, id.key, self.cell_len, |cell| {
             foreign::init(cell, id, &self.series.header, self.counts);
         });
-        shard.mark_dirty(now, id.key);
+        shard.notify_evictor(now, id.key);
     }
 }
 

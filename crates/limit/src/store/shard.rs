@@ -31,13 +31,10 @@ pub(super) mod writer_ids;
 
 use std::sync::Arc;
 
-use self::{
-    slots::{ClusterState, Slots},
-    writer_ids::WriterIds,
-};
+use self::{slots::Slots, writer_ids::WriterIds};
 use super::{
     budget::{Budget, Priority},
-    cell::{self, CounterId},
+    cell::{self, CounterId, total},
     eviction::{DropCounts, Evictor, victims::VictimCache},
     replication::outbox::{Outbox, QueueBounds, Urgency},
     slot_mask::SlotMask,
@@ -154,21 +151,8 @@ impl Shard {
         self.slots.close(slots);
     }
 
-    /// Applies what the node now knows about the rest of the cluster.
-    ///
-    /// A node that is cut off from the majority keeps deciding its slots. But the majority may give the same slots to
-    /// new owners, which take over the writer ids. So the node retires its slots at the moment when it is cut off.
-    pub(super) fn set_cluster_state(&mut self, now: Nanos, state: ClusterState) {
-        // `slots` still has the previous state, and *continuation* means taking over ids. There is nothing to do if the
-        // node was already cut off, or if the cluster runs mixed releases, in which case no store takes over ids.
-        if state == ClusterState::CutOff && self.slots.is_continuation_allowed() {
-            self.schedule_retirement(self.slots.open_slots());
-        }
-        self.slots.set_cluster_state(now, state);
-    }
-
     /// Marks slots for retirement. A shard that has never counted has nothing to retire.
-    const fn schedule_retirement(&mut self, slots: SlotMask) {
+    pub(super) const fn schedule_retirement(&mut self, slots: SlotMask) {
         if self.first_counted_at.is_some() {
             self.slots.pending_retirement.insert(slots);
         }
@@ -239,7 +223,7 @@ impl Shard {
 
     /// Tells the evictor that a key was written, so the key's place in the order of eviction is out of date.
     #[inline]
-    pub(super) fn mark_dirty(&mut self, now: Nanos, key: KeyHash) {
+    pub(super) fn notify_evictor(&mut self, now: Nanos, key: KeyHash) {
         if self.victim_cache.is_some() {
             self.evictor(now).mark_dirty(key);
         }
@@ -258,6 +242,20 @@ impl Shard {
         if id.identity.is_replicated() {
             self.schedule_send(now, id.key, urgency);
         }
+    }
+
+    /// Queues a counter whose version has changed without a write, so that the replicas receive that version.
+    pub(super) fn resend(&mut self, now: Nanos, id: CounterId) {
+        let Some(cell) = self.table.total_mut(id) else {
+            return;
+        };
+        cell::mark_unsent(cell);
+        let urgency = if total::is_urgent(cell) {
+            Urgency::Urgent
+        } else {
+            Urgency::Due
+        };
+        self.schedule_if_replicated(now, id, urgency);
     }
 
     fn push_to_outbox(&mut self, now: Nanos, key: KeyHash, urgency: Urgency) {

@@ -13,11 +13,14 @@ use smallvec::SmallVec;
 
 use super::{
     arena::{Arena, Handle},
-    cell::{self, CounterId, Role, foreign},
+    cell::{
+        self, CounterId, Role,
+        foreign::{self, OwnedSeries},
+    },
     index::Index,
     slot_mask::SlotMask,
 };
-use crate::{key::KeyHash, series::SeriesRef};
+use crate::{key::KeyHash, rule::Rule, series::SeriesRef, units::Nanos};
 
 /// Lists of a counter's cells hold this many without allocating.
 pub(super) const INLINE_CELLS: usize = 8;
@@ -219,6 +222,35 @@ impl Table {
         let handles = self.handles_of(id);
         let cells = handles.iter().filter_map(|handle| self.cell(*handle));
         cells.filter_map(foreign::read).collect()
+    }
+
+    /// Copies the foreign series of all writers but `writer`.
+    pub(super) fn series_except(&self, id: CounterId, writer: u64) -> SmallVec<[OwnedSeries; 1]> {
+        let mut others = SmallVec::new();
+        self.visit_counter(id, |_, cell| {
+            if cell::writer(cell) != writer {
+                others.extend(OwnedSeries::of(cell));
+            }
+        });
+        others
+    }
+
+    /// The rule of a counter's total, or else that of its most recently charged series. Returns `None` if the counter
+    /// records a ban, which has no rule.
+    pub(super) fn newest_rule(&self, now: Nanos, id: CounterId) -> Option<Rule> {
+        if let Some(total) = self.total(id) {
+            return cell::rule_of(total);
+        }
+        let (mut newest_charge, mut rule) = (None, None);
+        self.visit_counter(id, |_, cell| {
+            if let Some(series) = foreign::read(cell)
+                && newest_charge.is_none_or(|newest| series.local_updated_at(now) > newest)
+            {
+                newest_charge = Some(series.local_updated_at(now));
+                rule = cell::rule_of(cell);
+            }
+        });
+        rule
     }
 
     /// The number of a counter's series. The total counts as one, since it holds this store's own.

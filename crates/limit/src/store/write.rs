@@ -11,8 +11,11 @@ use super::{
         tombstone::{Tombstone, TombstoneKind},
         total::{self, NewTotal, Written},
     },
-    replication::{continuation::VERSION_STEP, outbox::Urgency},
-    shard::{Shard, insert, writer_ids::is_holder_series},
+    replication::outbox::Urgency,
+    shard::{
+        Shard, insert,
+        writer_ids::{VERSION_STEP, is_holder_series},
+    },
 };
 use crate::{
     algorithm::fixed_window,
@@ -92,7 +95,7 @@ pub(super) fn notify_evictor_and_replicas(
     key: KeyHash,
     urgency: Urgency,
 ) {
-    shard.mark_dirty(now, key);
+    shard.notify_evictor(now, key);
     shard.schedule_send(now, key, urgency);
 }
 

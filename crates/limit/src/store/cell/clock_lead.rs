@@ -1,10 +1,15 @@
-//! Stores a *clock lead* in 32 bits: how far the clock of one sliding window runs ahead of the store's.
+//! A *clock lead*: how far the clock of one sliding window runs ahead of the store's.
 //!
-//! Each store cuts time into slices by its own clock. A store that takes over another's counts uses a lead to keep that
-//! store's slice boundaries. Otherwise, each change of owner would delay the counts by up to a slice.
+//! Each store cuts time into slices by its own clock. Say this store takes over another's counts, whose 10 s slices
+//! begin at 7 s, 17 s and so on by this store's clock. Moving the counts into slices that begin at 10 s and 20 s would
+//! make them expire late, again at each change of owner. With a lead of 3 s, the slices keep their boundaries.
+//!
+//! A lead is stored in 32 bits, as a count of milliseconds or of a coarser unit.
 //!
 //! Invariant: a lead is rounded down. The window's clock is then slightly slow, so counts never expire early. They are
 //! late by less than one unit: 1 ms for a lead of up to 12 days, and at most a hundred-millionth of a longer lead.
+
+use crate::{counter::merge, rule::Rule, series::SeriesRef};
 
 /// The upper two bits select a unit, in nanoseconds. The last reaches 34 years, which exceeds any window.
 const UNITS: [u64; 4] = [1_000_000, 10_000_000, 100_000_000, 1_000_000_000];
@@ -18,8 +23,26 @@ pub(in crate::store) struct ClockLead {
 }
 
 impl ClockLead {
+    /// Chooses the lead that keeps the slices of `base`, the *series* (one store's counts) that is being taken over. It
+    /// is zero unless the rule is a sliding window. Also converts `all` series of the counter to the leading clock.
+    pub(in crate::store) fn align_with(
+        rule: &Rule,
+        base: SeriesRef<'_>,
+        all: &mut [SeriesRef<'_>],
+    ) -> Self {
+        let exact = merge::grid_offset(rule, base);
+        let lead = Self::at_most(exact);
+        for series in all {
+            // Say 3.0004 s was rounded to 3 s. Shifted by only 3 s, each of the base's slices would straddle two of the
+            // window's. The exact shift maps them one to one, and the rounding only makes the window's clock slow.
+            let is_base = series.writer == base.writer;
+            *series = series.ahead_by(if is_base { exact } else { lead.as_nanos() });
+        }
+        lead
+    }
+
     /// Rounds `nanos` down to the finest unit in which it fits. A value beyond 34 years becomes zero.
-    pub(in crate::store) fn at_most(nanos: u64) -> Self {
+    fn at_most(nanos: u64) -> Self {
         let bits = (0_u64..).zip(UNITS).find_map(|(selector, unit)| {
             let count = nanos.checked_div(unit)?;
             (count <= MAX_COUNT).then_some(selector << COUNT_BITS | count)

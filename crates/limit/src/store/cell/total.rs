@@ -23,6 +23,8 @@
 //! | *Packed* | window, capacity | writer id | counts |
 //! | *Wide* | window | capacity | writer id, counts |
 
+use smallvec::SmallVec;
+
 use super::{
     ClockLead, CounterId, EXPLICIT_WRITER_FLAG, FULL_SLICE_FLAG, HEADER_WORDS, Header,
     INCLUDES_FOREIGN_FLAG, META, RECORDED_CAPACITY, ROLE_WORD, TIME, VERSION_SHIFT, WINDOW,
@@ -30,8 +32,9 @@ use super::{
     is_packed, length, packed, recorded_capacity, set_flag, set_word, word,
 };
 use crate::{
-    counter::{ClockReading, CounterMut, CounterRef},
+    counter::{ClockReading, CounterMut, CounterRef, merge},
     rule::Rule,
+    series::{BucketWriters, SeriesUpdate},
     store::replication::outbox::{self, Urgency},
     units::Nanos,
 };
@@ -162,7 +165,32 @@ pub(in crate::store) fn update(
     Some(urgency)
 }
 
-/// Applies another store's change. This store's own counts stay the same, and so does the version.
+/// Replaces one other store's counts in the total. `capacity` is that of the rule that last charged the new counts.
+pub(in crate::store) fn apply_update(
+    total: &mut [u64],
+    rule: &Rule,
+    store_clock: ClockReading,
+    update: SeriesUpdate<'_>,
+    writers: BucketWriters<'_>,
+    capacity: u64,
+) {
+    // Convert all times to the total's clock.
+    let (at, lead) = (clock(total, store_clock), clock_lead(total));
+    let others: SmallVec<[_; 4]> = update.others.iter().map(|it| it.ahead_by(lead)).collect();
+    let old = update.old.map(|it| it.ahead_by(lead));
+    let new = update.new.map(|it| it.ahead_by(lead));
+
+    let has_adopted_rule = write_unversioned(total, |state| {
+        merge::update_total(rule, state, at, &others, (old, new), writers)
+    });
+    // A token or leaky bucket follows the rule of its latest charge in any store. The header must then follow too.
+    if has_adopted_rule {
+        set_recorded_capacity(total, capacity);
+    }
+    set_includes_foreign(total);
+}
+
+/// Runs a change that leaves this store's own counts as they are, and so keeps the version.
 pub(in crate::store) fn write_unversioned<T>(
     total: &mut [u64],
     change: impl FnOnce(CounterMut<'_>) -> T,
@@ -193,7 +221,7 @@ pub(in crate::store) fn record_oldest_slice(total: &mut [u64], rule: &Rule) {
 
 /// Overwrites the recorded capacity. If `capacity` [`needs_wide_cell`], the total must not be packed.
 #[cold]
-pub(in crate::store) fn set_recorded_capacity(total: &mut [u64], capacity: u64) {
+fn set_recorded_capacity(total: &mut [u64], capacity: u64) {
     if is_packed(total) {
         let packed = packed::with_capacity(word(total, WINDOW), capacity);
         set_word(total, WINDOW, packed);
@@ -256,11 +284,7 @@ pub(in crate::store) fn is_urgent(total: &[u64]) -> bool {
 }
 
 /// How far the total's clock runs ahead of the store's, in nanoseconds. It is zero unless the total has taken over
-/// another store's sliding window.
-///
-/// Slices begin at multiples of the slice length, and each store has its own clock. Say the other store's 10 s slices
-/// begin when this store's clock reads 7 s, 17 s and so on. With a lead of 3 s, the total's clock reads 10 s and 20 s
-/// at those moments. The slices thus keep their boundaries.
+/// another store's sliding window, whose time slices then keep their boundaries. See [`ClockLead`].
 #[inline]
 pub(in crate::store) fn clock_lead(total: &[u64]) -> u64 {
     let bits = word(total, ROLE_WORD) >> CLOCK_LEAD_SHIFT;

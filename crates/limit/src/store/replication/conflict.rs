@@ -16,12 +16,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{
-    continuation::{self, VERSION_STEP},
-    deletion, export,
-    incoming::Incoming,
-    retirement,
-};
+use super::{deletion, export, incoming::Incoming, retirement};
 use crate::{
     counter::{ClockReading, merge},
     series::{MergeOutcome, SeriesRef},
@@ -31,7 +26,10 @@ use crate::{
             tombstone::{Tombstone, TombstoneKind},
             total,
         },
-        shard::{Shard, writer_ids::is_holder_series},
+        shard::{
+            Shard,
+            writer_ids::{VERSION_STEP, is_holder_series},
+        },
         slot_mask::SlotMask,
     },
     units::Nanos,
@@ -49,6 +47,8 @@ pub(super) fn resolve(
     conflicts: &AtomicU64,
 ) -> Option<MergeOutcome> {
     let (id, writer, version) = (incoming.id, incoming.header.writer, incoming.header.version);
+    // After a planned handoff, B is meant to write A's series. Finish giving up the id, so that this is no conflict.
+    retirement::run_if_pending(shard, at.now, SlotMask::of(id.key));
     // A counter's *total* is the stored sum of this store's series and all received ones. It carries the writer id and
     // version of this store's series.
     let total = shard.table.total(id);
@@ -105,7 +105,7 @@ fn resolve_tombstone(
         shard.slots.moved_charges.record(at.now, id.key);
     }
     deletion::store_tombstone(shard, at.now, id, &tombstone);
-    shard.mark_dirty(at.now, id.key);
+    shard.notify_evictor(at.now, id.key);
 
     // A store that only stood in for the holder expects its series to be added to another, so that is no conflict.
     if was_added_to_other_series && is_holder_series(writer, version) {
@@ -130,7 +130,7 @@ fn overrule(shard: &mut Shard, now: Nanos, id: CounterId, peer_version: u64) {
     if let Some(cell) = shard.table.total_mut(id) {
         total::set_version(cell, peer_version.saturating_add(VERSION_STEP));
     }
-    continuation::resend(shard, now, id);
+    shard.resend(now, id);
 }
 
 /// Loses a conflict. This *retires* the local series: it becomes a read-only copy, which the peer's version can

@@ -4,11 +4,11 @@
 //! series at version 5. A delayed copy would bring the counts back. So a tombstone takes the place of the series, and
 //! rejects B's versions up to 5.
 //!
-//! The tombstones that this file creates are *lasting*: they stay until every copy of the counts has expired.
+//! A reset leaves *lasting* tombstones: they stay until every copy of the counts has expired.
 //!
-//! This file also stores and drops the *brief* tombstones that `continuation` creates. That module tidies up after a
-//! crash, and may delete a series of every key that the crashed node decided. For a monthly quota, so many lasting
-//! tombstones would take too much memory. A brief tombstone stays only for 30 s, and then until no node is unreachable.
+//! A series that is *absorbed* (added to another series, to save memory) leaves a *brief* one. After a crash, that may
+//! happen to every key that the crashed node decided. For a monthly quota, so many lasting tombstones would take too
+//! much memory. A brief tombstone stays only for 30 s, and then until no node is unreachable.
 //!
 //! If a tombstone is gone too early, a delayed copy may count again, which can only cause extra refusals. The store
 //! accepts the same risk to bound its memory: see [`store_tombstone`].
@@ -24,11 +24,15 @@ use crate::{
     store::{
         ban,
         cell::{
-            self, CounterId, Role, foreign,
-            tombstone::{Tombstone, TombstoneKind},
+            self, CounterId, Role,
+            foreign::{self, OwnedSeries},
+            tombstone::{BRIEF_LIFETIME, Tombstone, TombstoneKind},
             total,
         },
-        shard::{Shard, insert, room},
+        shard::{
+            Shard, insert, room,
+            writer_ids::{is_holder_series, version_above_copies},
+        },
         table::Table,
     },
     units::Nanos,
@@ -101,6 +105,36 @@ fn tombstone_for(shard: &Shard, at: ClockReading, key: KeyHash, cell: &[u64]) ->
     }
 }
 
+/// Leaves the brief tombstone of an absorbed series, whose cell the caller has removed.
+pub(super) fn delete_absorbed(
+    shard: &mut Shard,
+    now: Nanos,
+    id: CounterId,
+    rule: &Rule,
+    absorbed: &OwnedSeries,
+) {
+    // An earlier *holder* (a store that decided the key's checks) never writes its series again, so the tombstone also
+    // covers versions that have not arrived here. A standby, or this store, may write under the same id again, and the
+    // tombstone must not delete those writes.
+    let is_of_earlier_holder = is_holder_series(absorbed.writer, absorbed.version)
+        && absorbed.writer != shard.writer_ids.as_holder(id.key);
+    let tombstone = Tombstone {
+        writer: absorbed.writer,
+        version: if is_of_earlier_holder {
+            version_above_copies(absorbed, now)
+        } else {
+            absorbed.version
+        },
+        recorded_capacity: rule.recorded_capacity(),
+        expiry: now.saturating_add(BRIEF_LIFETIME),
+        kind: TombstoneKind::Brief,
+    };
+    room::reuse_removed(shard, Tombstone::CELL_LEN);
+    store_tombstone(shard, now, id, &tombstone);
+    // The statistics count every series that is added to another as a compaction.
+    shard.compactions = shard.compactions.saturating_add(1);
+}
+
 /// Stores `tombstone` in place of its writer's received series or earlier tombstone. If this store decides the key, it
 /// passes the tombstone on to its replicas.
 ///
@@ -144,7 +178,7 @@ fn drop_earliest_if_full(table: &mut Table, id: CounterId) {
 }
 
 /// Drops the expired brief tombstones. Call it only while no node is unreachable.
-pub(super) fn drop_expired_brief_tombstones(shard: &mut Shard, now: Nanos) {
+pub(in crate::store) fn drop_expired_brief_tombstones(shard: &mut Shard, now: Nanos) {
     if shard.table.tombstone_count() == 0 {
         return;
     }

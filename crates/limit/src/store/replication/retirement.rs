@@ -63,7 +63,7 @@ fn retire_series(shard: &mut Shard, now: Nanos, counter: CounterId) {
     // Finalize a series that the next holder will not go on writing, such as a standby's, so that the holder can add it
     // to its own. Skip counters that are never added up: bans have no sum, and windows under 2 s expire too soon.
     let next_holder_can_write = is_holder_series(series.writer, series.version);
-    let must_finalize = !next_holder_can_write && counter.identity.is_continuable();
+    let must_finalize = !next_holder_can_write && counter.identity.can_combine_series();
     if must_finalize {
         series.version = FINAL_VERSION;
     }
@@ -98,7 +98,7 @@ fn retire_series(shard: &mut Shard, now: Nanos, counter: CounterId) {
 ///
 /// The whole slot is retired because its keys share a writer id. A busy counter in that slot loses nothing: its next
 /// charge starts a series under the new id.
-pub(super) fn retire_standby_series(shard: &mut Shard, now: Nanos, idle_cutoff: Nanos) {
+pub(in crate::store) fn retire_standby_series(shard: &mut Shard, now: Nanos, idle_cutoff: Nanos) {
     // A slot is *open* while this store is its holder. A total in any other slot is taken to be a standby's.
     let open_slots = shard.slots.open_slots();
     if open_slots == SlotMask::ALL || shard.table.total_count() == 0 {

@@ -10,9 +10,11 @@
 //! Invariant: a total marked `includes_foreign` contains exactly the stored foreign series, so the store can find its
 //! own counts by subtraction: 10 - 4 - 5 = 1.
 
+use smallvec::SmallVec;
+
 use super::{
     compact::{self, COMPACT_THRESHOLD},
-    continuation,
+    continuation::{self, Plan},
 };
 use crate::{
     algorithm::{bucket, log},
@@ -23,7 +25,9 @@ use crate::{
     store::{
         budget::Priority,
         cell::{
-            self, CounterId, Part, length,
+            self, ClockLead, CounterId, Part,
+            foreign::OwnedSeries,
+            length,
             total::{self, NewTotal},
         },
         shard::{Shard, insert, room},
@@ -61,8 +65,8 @@ pub(in crate::store) fn with_total<T>(
 
 /// Stores a total for a counter that has only foreign series; does nothing for any other.
 ///
-/// If the writers of those series are known to have stopped, this store takes one series over and counts its own
-/// charges there, which saves memory. Otherwise it starts a new series.
+/// If the writers of those series are known to have stopped, this store *continues* one series: it takes the series
+/// over and counts its own charges there, which saves memory. Otherwise it starts a new series.
 pub(in crate::store) fn materialize(
     shard: &mut Shard,
     at: ClockReading,
@@ -72,8 +76,8 @@ pub(in crate::store) fn materialize(
     if shard.table.look_up(id) != Lookup::ForeignOnly {
         return;
     }
-    let has_taken_over = continuation::try_continue(shard, at, id, rule);
-    if has_taken_over {
+    let continuable = shard.slots.continuable(room::pressure(shard));
+    if continuable.contains(id.key) && continuation::continue_counter(shard, at, id, rule) {
         return;
     }
     // `writer` is a separate id if this store only stands in for the key's owner, and `None` for its usual id.
@@ -119,11 +123,13 @@ pub(super) struct Sum {
     /// The time of the last charge.
     updated_at: Nanos,
     /// The counts, in the layout of the rule's algorithm.
-    pub(super) words: Vec<u64>,
+    words: Vec<u64>,
+    /// How far the clock of these counts runs ahead of the store's.
+    clock_lead: ClockLead,
 }
 
 impl Sum {
-    pub(super) fn of(
+    fn of(
         table: &Table,
         at: ClockReading,
         id: CounterId,
@@ -154,7 +160,30 @@ impl Sum {
             recorded_capacity,
             updated_at,
             words,
+            clock_lead: ClockLead::default(),
         }
+    }
+
+    /// The sum for a total that continues a series, the plan's *base*. The total keeps the base's time slices.
+    pub(super) fn continuing(
+        table: &Table,
+        at: ClockReading,
+        id: CounterId,
+        rule: &Rule,
+        plan: &Plan,
+    ) -> Self {
+        let base = plan.base().map(OwnedSeries::borrowed);
+        let all = plan.combined.iter().chain(&plan.kept);
+        let mut all: SmallVec<[_; 2]> = all.map(OwnedSeries::borrowed).collect();
+        let lead = base.map(|base| ClockLead::align_with(rule, base, &mut all));
+        let lead = lead.unwrap_or_default();
+
+        let mut sum = Self::of(table, at.ahead_by(lead.as_nanos()), id, rule, &all);
+        sum.clock_lead = lead;
+        // A bucket records which writer made each charge. The series that the plan combines now have one writer.
+        let combined = plan.combined.iter().map(OwnedSeries::borrowed);
+        merge::inherit_charges(rule, &mut sum.words, at.now, base, combined);
+        sum
     }
 
     /// Describes the total that would hold the sum. `writer` is `None` for this store's current writer id.
@@ -168,7 +197,7 @@ impl Sum {
         }
     }
 
-    /// Stores the sum as the counter's total, and returns that.
+    /// Stores the sum as the counter's total, and returns the total's cell (its stored words).
     pub(super) fn insert_as_total<'a>(
         &self,
         shard: &'a mut Shard,
@@ -187,6 +216,7 @@ impl Sum {
         }
         total::set_includes_foreign(total);
         total::record_oldest_slice(total, rule);
+        total::set_clock_lead(total, self.clock_lead);
         total
     }
 

@@ -8,15 +8,20 @@
 //! If the new total started at version 1, the replicas would ignore it. So the table remembers the highest version of
 //! any removed total, its *version floor*, and a new total starts above that floor.
 
+use smallvec::SmallVec;
+
 use super::{Shard, room};
 use crate::{
     algorithm::log,
+    counter::{ClockReading, CounterRef, merge},
     key::KeyHash,
+    rule::Rule,
+    series::{BASELINE_WRITER, BucketWriters, SeriesUpdate},
     store::{
         arena::Handle,
         budget::Priority,
         cell::{
-            self, CounterId,
+            self, CounterId, Role,
             foreign::{self, SeriesHeader},
             length,
             total::{self, NewTotal, ReplicationState},
@@ -68,6 +73,25 @@ pub(in crate::store) fn cell_with(
     add_to_table(shard, key, cell_len, init);
 }
 
+/// Stores a series in place of its writer's previous cell, which it overwrites if it can. `init` fills the cell.
+pub(in crate::store) fn replace_series(
+    shard: &mut Shard,
+    now: Nanos,
+    id: CounterId,
+    writer: u64,
+    cell_len: usize,
+    init: impl FnOnce(&mut [u64]),
+) {
+    let previous = shard.table.writer_handle(id, writer);
+    match previous.and_then(|handle| shard.table.cell_mut(handle)) {
+        Some(cell) if cell::role(cell) == Role::Foreign && cell.len() == cell_len => init(cell),
+        _ => {
+            shard.table.remove_writer(id, writer);
+            cell_with(shard, now, id.key, cell_len, init);
+        }
+    }
+}
+
 /// Adds a series that no later version will overwrite. Unlike other series, it gets no spare room for more entries.
 pub(in crate::store) fn immutable_series(
     shard: &mut Shard,
@@ -81,6 +105,47 @@ pub(in crate::store) fn immutable_series(
     cell_with(shard, now, id.key, cell_len, |cell| {
         foreign::init(cell, id, header, words);
     });
+}
+
+/// Moves a total to a longer cell if it could not take in an update of another store's counts. `capacity` is that of
+/// the rule that last charged those counts.
+pub(in crate::store) fn grow_for_update(
+    shard: &mut Shard,
+    at: ClockReading,
+    id: CounterId,
+    rule: &Rule,
+    update: SeriesUpdate<'_>,
+    capacity: u64,
+) {
+    if length::uses_ring(rule)
+        && let Some(ring) = shard.table.total(id).and_then(total::read)
+    {
+        let body_len = ring_words_after(rule, ring, at, update);
+        grow_ring(shard, at.now, id, body_len);
+    }
+    widen_for(shard, id, capacity);
+}
+
+/// Enough words for a total's ring after an update. The ring has one entry for each charge of any store.
+fn ring_words_after(
+    rule: &Rule,
+    ring: CounterRef<'_>,
+    at: ClockReading,
+    update: SeriesUpdate<'_>,
+) -> usize {
+    // First try a cheap overestimate, which counts the received entries twice: in the ring, and on their own.
+    let old_and_new: SmallVec<[_; 4]> = update.before().chain(update.new).collect();
+    let overestimate = merge::words_needed(rule, Some(ring.words), &old_and_new);
+    if overestimate <= ring.words.len() {
+        return overestimate;
+    }
+
+    // Otherwise count exactly: this store's own entries, plus all other stores' entries after the update.
+    let before: SmallVec<[_; 4]> = update.before().collect();
+    let after: SmallVec<[_; 4]> = update.after().collect();
+    let unused_by_rings = BucketWriters::new(BASELINE_WRITER, &[]);
+    let own = merge::local_series(rule, ring, at, &before, unused_by_rings);
+    length::round_up_ring(merge::words_needed(rule, Some(&own), &after))
 }
 
 /// Moves a total's *ring* (the entries of a sliding log or a concurrency limit) to a cell with a longer body.

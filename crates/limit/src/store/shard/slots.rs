@@ -13,8 +13,8 @@
 //!    writer id) before it writes in the slot again.
 //! 2. B calls `accept_exclusive`, and then `open`.
 //!
-//! If B takes over because A is unreachable, it gets no token. The slot becomes exclusive only once the cluster is
-//! [settled](ClusterState::Settled). It stops being exclusive whenever another holder's counts arrive.
+//! If B takes over because A is unreachable, it gets no token. The slot becomes exclusive only once the cluster has
+//! settled, as the `maintenance` module decides. It stops being exclusive whenever another holder's counts arrive.
 //!
 //! [`Slots::continuable`] draws the conclusion. The slots also carry a note for refunds; see [`MovedCharges`].
 
@@ -22,24 +22,6 @@ use crate::{key::KeyHash, store::slot_mask::SlotMask, units::Nanos};
 
 /// How long a shard must receive no counts from another holder before its slots become exclusive again.
 const QUIET_PERIOD: Nanos = Nanos::from_millis(3_000);
-
-/// What a node knows about the other nodes that may have decided its keys.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ClusterState {
-    /// The members run mixed releases, and an older one keeps writing its series after a handoff. No series is
-    /// continued.
-    #[default]
-    MixedReleases,
-    /// The majority of the cluster is out of reach, and may continue any series that it knows. No series is continued.
-    CutOff,
-    /// Another node may be deciding this node's keys, or may have counts that have not arrived.
-    Unsettled,
-    /// Every node that has decided this node's keys has stopped or is a member, and no slot is moving.
-    Settled,
-    /// Like `Settled`, and there is no other member.
-    Alone,
-}
 
 /// Whether the store will soon have to evict counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,14 +38,14 @@ pub(in crate::store) struct Slots {
     /// The slots whose series this store must retire before its next write there, because another store may now
     /// continue them. The shard and the replication code add slots, and `retirement::run_pending` removes them.
     pub(in crate::store) pending_retirement: SlotMask,
-    /// A closed slot is in here while it waits for the next step of a handoff.
+    /// The slots in which all earlier holders have stopped. A closed slot is in here only during a handoff.
     exclusive: SlotMask,
     pub(in crate::store) moved_charges: MovedCharges,
     /// The end of the [`QUIET_PERIOD`] after another holder's counts last arrived for an open slot.
     quiet_period_end: Nanos,
     /// Whether a continuation was forced since [`Self::take_forced_continuation`] was last called.
     has_forced_continuation: bool,
-    /// False while the cluster is [`ClusterState::MixedReleases`], or this store is [`ClusterState::CutOff`].
+    /// False while the cluster runs mixed releases, or this store is cut off from the majority.
     is_continuation_allowed: bool,
     /// Whether a counter in an open slot may have several series. If so, adding them up could free memory.
     pub(in crate::store) may_have_multiple_series: bool,
@@ -133,17 +115,28 @@ impl Slots {
         }
     }
 
-    pub(super) fn set_cluster_state(&mut self, now: Nanos, state: ClusterState) {
-        self.is_continuation_allowed =
-            !matches!(state, ClusterState::MixedReleases | ClusterState::CutOff);
-        let is_only_holder = state == ClusterState::Alone
-            || (state == ClusterState::Settled && now >= self.quiet_period_end);
-        if !self.is_continuation_allowed {
-            self.exclusive = SlotMask::NONE;
-        } else if is_only_holder {
-            // All open slots become exclusive. No closed slot stays so, because no handoff is under way.
-            self.exclusive = self.open;
-        }
+    /// Whether another holder's counts have arrived within the last [`QUIET_PERIOD`].
+    pub(in crate::store) fn hears_other_holder(&self, now: Nanos) -> bool {
+        now < self.quiet_period_end
+    }
+
+    /// Records that a counter of `key` has received a series from one more writer.
+    pub(in crate::store) fn record_new_series(&mut self, key: KeyHash) {
+        self.may_have_multiple_series |= self.is_open(key);
+    }
+
+    /// Makes all open slots exclusive, and no closed one. Call it only while no handoff is under way.
+    pub(in crate::store) const fn make_open_slots_exclusive(&mut self) {
+        self.exclusive = self.open;
+    }
+
+    pub(in crate::store) const fn allow_continuation(&mut self) {
+        self.is_continuation_allowed = true;
+    }
+
+    pub(in crate::store) const fn forbid_continuation(&mut self) {
+        self.is_continuation_allowed = false;
+        self.exclusive = SlotMask::NONE;
     }
 
     pub(in crate::store) const fn is_continuation_allowed(&self) -> bool {
@@ -153,8 +146,8 @@ impl Slots {
     /// The slots in which this store may continue series: those that are open and exclusive, with no retirement
     /// pending.
     ///
-    /// A nearly full store does without exclusivity, unless the cluster's state forbids all continuation. Such a
-    /// *forced* continuation loses at most the last charges of an unreachable holder. The alternative is to evict a
+    /// A nearly full store does not require exclusivity, unless the cluster's state forbids all continuation. Such
+    /// a *forced* continuation loses at most the last charges of an unreachable holder. The alternative is to evict a
     /// counter, which loses the whole count.
     pub(in crate::store) const fn continuable(&self, pressure: MemoryPressure) -> SlotMask {
         let permitted = match pressure {

@@ -17,9 +17,10 @@ use crate::{
     series::FINAL_VERSION,
     store::{
         SLOTS_PER_SHARD,
-        cell::total,
+        cell::{foreign::OwnedSeries, total},
         slot_mask::{SlotMask, position_in_shard},
     },
+    units::Nanos,
 };
 
 /// The top 16 bits of a failover series' writer id. A holder's id may have these bits by chance. Its series is then
@@ -29,6 +30,9 @@ const TAG_MASK: u64 = 0xffff << 48;
 /// The highest version at which another store may go on writing a series. The margin leaves that store 2^40 versions
 /// for its writes. It also excludes a series at [`FINAL_VERSION`], which has been ended for good.
 const MAX_CONTINUED_VERSION: u64 = FINAL_VERSION - (1 << 40);
+/// Raising a version by this much overtakes every copy of a series, even one that this store has not received. A holder
+/// makes far fewer writes between two updates of its replicas.
+pub(in crate::store) const VERSION_STEP: u64 = 1 << 20;
 
 #[derive(Debug)]
 pub(in crate::store) struct WriterIds {
@@ -93,4 +97,18 @@ impl WriterIds {
 /// Whether the next holder can go on writing a series: a holder wrote it, and it has enough versions left.
 pub(in crate::store) const fn is_holder_series(writer: u64, version: u64) -> bool {
     writer & TAG_MASK != FAILOVER_TAG && version <= MAX_CONTINUED_VERSION
+}
+
+/// A version above that of any copy of a series whose writer has stopped. It is the sum of three numbers:
+///
+/// - The version that this store has, say 100.
+/// - [`VERSION_STEP`]. The writer may have crashed at version 105, and a replica that has 105 would ignore 101.
+/// - The milliseconds since the last charge. Another store may have taken the series over after 1 s, and then crashed
+///   too. If this store comes after 5 s, its 5,000 beats that store's 1,000.
+///
+/// The result is capped at the highest version that exists.
+pub(in crate::store) fn version_above_copies(stopped: &OwnedSeries, now: Nanos) -> u64 {
+    let idle_for = now.saturating_sub(stopped.borrowed().local_updated_at(now));
+    let step = VERSION_STEP.saturating_add(idle_for.ceil_millis());
+    stopped.version.saturating_add(step).min(FINAL_VERSION)
 }
