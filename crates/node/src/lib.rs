@@ -55,8 +55,8 @@ pub use self::{
     check::Checked,
     clock::{Clock, TokioClock},
     config::{
-        Clients, ControlHost, InlineLimits, NodeConfig, NodeOptions, Seed, Surroundings, Timeouts,
-        timeouts::TimeoutAdvice,
+        Clients, ControlHost, InlineLimits, NodeConfig, NodeOptions, Seed, Surroundings,
+        TimeoutAdvice, Timeouts,
     },
     credentials::chain::RoleError,
     deprecated::Did,

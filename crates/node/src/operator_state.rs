@@ -8,7 +8,6 @@
 //! Invariant: a change is acknowledged only once it is on this node's disk, if the node has persistence.
 
 mod disk;
-mod pulls;
 mod sync;
 
 use std::{

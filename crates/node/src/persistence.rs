@@ -8,19 +8,16 @@
 //!
 //! At the next start, while the node already serves checks:
 //!
-//! 1. `loader` reads the log into a [`Replay`].
+//! 1. `replay` reads the log into a [`Replay`].
 //! 2. `survivors` finds the members that kept running, and so have newer counters.
-//! 3. `recovery` discards the saved counters that those members held, and sends the rest through `restore_queue` to
-//!    their owners.
+//! 3. `recovery` discards the saved counters that those members held, and sends the rest to their owners.
 //!
 //! Invariant: the log of the previous run is kept until the current owners have had time to save its counters.
 
 mod departures;
-mod loader;
 mod persister;
 mod recovery;
 mod replay;
-mod restore_queue;
 mod roster;
 mod survivors;
 mod writer;

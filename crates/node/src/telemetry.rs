@@ -1,8 +1,6 @@
 //! Observability: metrics, traffic history, hot keys and the aliases by which masked ones are looked up, memory
 //! warnings, trace spans, and a throttle for repeated log lines.
 
-mod aliases;
-mod history;
 pub(crate) mod hot_keys;
 pub(crate) mod memory;
 pub(crate) mod metrics;

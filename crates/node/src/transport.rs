@@ -10,7 +10,6 @@ mod accept;
 pub(crate) mod clients;
 pub mod close;
 mod detour;
-mod error;
 pub(crate) mod frames;
 pub(crate) mod max_age;
 pub(crate) mod pacer;
@@ -28,7 +27,8 @@ use std::{
     time::Duration,
 };
 
-use quinn::{Connection, Endpoint};
+use quinn::{Connection, ConnectionError, Endpoint, TransportErrorCode};
+use thiserror::Error;
 use tokio::{runtime::Handle, sync::mpsc, time::timeout};
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
@@ -43,20 +43,17 @@ use self::{
     refusal::role_of_connection,
     tls::{TlsConfigs, TlsError},
 };
-pub use self::{
-    clients::Http3Connection,
-    error::{DialError, TransportError},
-    socket::{BindError, SOCKET_BUFFER_BYTES, bind},
-};
-pub(crate) use self::{
-    detour::{DetourSocket, Tunnel},
-    error::may_heal,
-};
 use crate::{
     activity::Activity,
     clock::TokioClock,
     config::{Clients, Surroundings},
     credentials::Credentials,
+};
+
+pub(crate) use self::detour::{DetourSocket, Tunnel};
+pub use self::{
+    clients::Http3Connection,
+    socket::{BindError, SOCKET_BUFFER_BYTES, bind},
 };
 
 /// How long dialling may take. An overloaded node waits longer.
@@ -250,7 +247,7 @@ impl Transport {
             // Unreachable in practice: the verifier accepts only node certificates.
             Ok((_, Role::Client(_))) | Err(_) => {
                 CloseCode::Refused.close(&connection);
-                Err(DialError::Handshake(quinn::ConnectionError::LocallyClosed))
+                Err(DialError::Handshake(ConnectionError::LocallyClosed))
             }
         }
     }
@@ -319,3 +316,76 @@ async fn classify_own_id(connection: &Connection) -> DialError {
         DialError::Itself
     }
 }
+
+/// The endpoint could not be started.
+#[derive(Debug, Error)]
+pub enum TransportError {
+    /// TLS cannot be configured.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The socket does not work.
+    #[error("the UDP socket does not work")]
+    Socket(#[from] std::io::Error),
+}
+
+/// A dial failed. It has no side effects, so a retry is safe, although some causes are permanent.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+pub enum DialError {
+    /// The address cannot be dialled from this socket, or the endpoint is closed.
+    #[error("cannot dial: {0}")]
+    Cannot(#[from] quinn::ConnectError),
+    /// There was no response within [`CONNECT_TIMEOUT`].
+    #[error("the connection attempt timed out")]
+    TimedOut,
+    /// The handshake failed: the CA or cluster differs, or the remote side refused this node.
+    #[error("the handshake failed: {0}")]
+    Handshake(#[from] ConnectionError),
+    /// Another node is at that address.
+    #[error("the node '{found}' answered")]
+    OtherNode {
+        /// The id in its certificate.
+        found: NodeId,
+    },
+    /// This node is at that address.
+    #[error("this node itself answered")]
+    Itself,
+    /// Another process with this node's id is at that address, which is a configuration error.
+    #[error("another node with this node's name answered")]
+    SameName,
+}
+
+impl DialError {
+    /// Whether the error may be transient, as after a network fault, a restart or an overload.
+    #[must_use]
+    pub fn may_heal(&self) -> bool {
+        match self {
+            Self::TimedOut | Self::Cannot(_) => true,
+            Self::Handshake(error) => may_heal(error),
+            Self::OtherNode { .. } | Self::Itself | Self::SameName => false,
+        }
+    }
+}
+
+/// Whether the cause of a closed connection may be transient.
+pub(crate) fn may_heal(error: &ConnectionError) -> bool {
+    match error {
+        ConnectionError::TimedOut
+        | ConnectionError::Reset
+        | ConnectionError::LocallyClosed
+        | ConnectionError::CidsExhausted => true,
+        ConnectionError::ApplicationClosed(_) => {
+            let code = CloseCode::of(error);
+            code != Some(CloseCode::Refused) && code != Some(CloseCode::Malformed)
+        }
+        ConnectionError::ConnectionClosed(closed) => TRANSIENT_CODES.contains(&closed.error_code),
+        ConnectionError::TransportError(_) | ConnectionError::VersionMismatch => false,
+    }
+}
+
+/// The codes with which an overloaded or stopping peer aborts a handshake.
+const TRANSIENT_CODES: [TransportErrorCode; 4] = [
+    TransportErrorCode::NO_ERROR,
+    TransportErrorCode::INTERNAL_ERROR,
+    TransportErrorCode::CONNECTION_REFUSED,
+    TransportErrorCode::APPLICATION_ERROR,
+];

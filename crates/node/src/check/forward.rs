@@ -20,7 +20,7 @@ use super::{
     state::{Asks, CheckParams, Finality, GroupOutcome, Purpose},
 };
 use crate::{
-    config::{Timeouts, timeouts},
+    config::{LOCAL_DECISION_RESERVE, Timeouts},
     fallback::FallbackCounters,
     gossip::Control,
     link::{AskGroup, Link, PeerCheck, RequestId, Response, SentRequest},
@@ -103,7 +103,7 @@ impl Forwarder {
             .min(check_deadline);
         // The link extends the wait if the owner says that it is working on the check. That must leave time to decide
         // on this node.
-        let last_moment = check_deadline.saturating_sub(timeouts::LOCAL_DECISION_RESERVE.into());
+        let last_moment = check_deadline.saturating_sub(LOCAL_DECISION_RESERVE.into());
         let check = PeerCheck {
             group: forward.group(),
             deadline,
@@ -124,7 +124,7 @@ impl Forwarder {
             .link
             .round_trip()
             .max(self.local.activity.hop_delay());
-        timeouts::timeout(&self.timeouts, forward.route, round_trip, budget)
+        self.timeouts.for_route(forward.route, round_trip, budget)
     }
 
     /// Waits for the response to the first attempt, and retries until a node has decided or nothing is left to try.

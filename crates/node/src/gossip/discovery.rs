@@ -21,8 +21,6 @@
 //! - [`JoinProgress`] tracks the two steps, and decides when the node has finished joining.
 //! - [`DiscoveryLog`] tells the operator what went wrong.
 
-mod attempts;
-mod dns_wait;
 mod join_progress;
 mod report;
 mod round_io;
@@ -36,7 +34,7 @@ use tollgate_cluster::{JoinTimeoutOutcome, Seeds};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
-pub(crate) use self::{attempts::list, report::DiscoveryReport};
+pub(crate) use self::report::{DiscoveryReport, list};
 use self::{
     join_progress::JoinProgress,
     report::DiscoveryLog,

@@ -9,24 +9,26 @@
 //! - The reply to a probe is overdue. A connection to a dead process drops datagrams silently until its idle timeout,
 //!   so the probe is resent on a new one.
 //!
-//! Dials and readers run as [`tasks`], which send [`Event`]s to the gossip event loop that owns the pool.
+//! Dials and readers run as tasks, which send [`Event`]s to the gossip event loop that owns the pool.
 //!
 //! Invariants: each peer has a bounded number of connections and at most one dial; the buffer of a dial is bounded and
 //! drops its oldest packets, since gossip is redundant.
 
 mod peer;
-mod tasks;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use quinn::{Connection, ConnectionError};
+use quinn::{Connection, ConnectionError, RecvStream, SendStream};
 use tokio::sync::mpsc;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{BootId, Identity};
 
 use self::peer::{Peer, SendOutcome};
-use super::events::{ConnectionId, ConnectionRef, Event};
+use super::{
+    events::{ConnectionId, ConnectionRef, Event, MemberListRequest},
+    member_list,
+};
 use crate::transport::{
     DialError, NodeConnection, Transport,
     close::CloseCode,
@@ -94,7 +96,7 @@ impl Pool {
         self.next_id = self.next_id.wrapping_add(1);
         let id = ConnectionId(self.next_id);
         peer.add(now, id, connection.clone());
-        tokio::spawn(tasks::read(
+        tokio::spawn(read(
             connection,
             ConnectionRef { id, node },
             self.events.clone(),
@@ -288,7 +290,7 @@ impl Pool {
             }
             peer.begin_dial(now);
             let (transport, events) = (self.transport.clone(), self.events.clone());
-            tokio::spawn(tasks::dial(transport, packet.to.clone(), events));
+            tokio::spawn(dial(transport, packet.to.clone(), events));
         }
         peer.buffer(packet);
     }
@@ -297,5 +299,67 @@ impl Pool {
 impl Drop for Pool {
     fn drop(&mut self) {
         self.close_all(CloseCode::Busy);
+    }
+}
+
+/// Dials a peer, and reports the result.
+async fn dial(transport: Arc<Transport>, to: Identity, events: mpsc::Sender<Event>) {
+    let result = transport.connect_gossip(to.address(), Some(&to.node)).await;
+    let node = to.node;
+    Event::Dialled { node, result }.send(&events).await;
+}
+
+/// Turns a connection's datagrams and streams into events, until it or the event loop ends. A full event queue
+/// slows the reading, and QUIC then drops the oldest datagrams.
+async fn read(connection: Connection, source: ConnectionRef, events: mpsc::Sender<Event>) {
+    if let Err(error) = read_all(&connection, &source, &events).await {
+        Event::Closed { source, error }.send(&events).await;
+    }
+}
+
+/// Returns `Ok` when the event loop has stopped.
+async fn read_all(
+    connection: &Connection,
+    source: &ConnectionRef,
+    events: &mpsc::Sender<Event>,
+) -> Result<(), ConnectionError> {
+    loop {
+        tokio::select! {
+            biased;
+            packet = connection.read_datagram() => {
+                let event = Event::Packet { source: source.clone(), packet: packet? };
+                if events.send(event).await.is_err() {
+                    return Ok(());
+                }
+            }
+            stream = connection.accept_bi() => {
+                // The connection's stream limit bounds the number of these tasks.
+                let (response, request_stream) = stream?;
+                tokio::spawn(read_member_list_request(source.clone(), response, request_stream, events.clone()));
+            }
+        }
+    }
+}
+
+/// Reads a peer's request for the member list from its stream, and passes it to the event loop. The request holds a
+/// *fingerprint*: the hash of the peer's cluster settings.
+async fn read_member_list_request(
+    source: ConnectionRef,
+    response: SendStream,
+    mut request_stream: RecvStream,
+    events: mpsc::Sender<Event>,
+) {
+    match member_list::read_request(&mut request_stream).await {
+        Ok(fingerprint) => {
+            let request = MemberListRequest {
+                source,
+                fingerprint,
+                response,
+            };
+            Event::MemberListRequest(request).send(&events).await;
+        }
+        Err(error) => {
+            tracing::debug!(node_id = %source.node, %error, "cannot read a member list request");
+        }
     }
 }

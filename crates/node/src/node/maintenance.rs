@@ -13,18 +13,19 @@
 //! | 100 ms after the last full run | The node is not idle |
 //! | 500 ms after the last full run | The node is idle: no event woke that run, and no link is in trouble |
 
-mod housekeeping;
-mod pauses;
-
 use std::sync::{Arc, Weak};
 
 use tokio::time::{sleep_until, timeout_at};
 use tollgate_cluster::{PING_INTERVAL, TimeoutSlack};
 use tollgate_limit::{Nanos, Series};
+use tracing::{debug, warn};
 
-use self::{housekeeping::Housekeeping, pauses::PauseTracker};
 use super::{Node, monitor::Monitor, settling::ClusterStateTracker};
-use crate::{clock::Clock as _, owner::LocalNode};
+use crate::{
+    clock::Clock as _,
+    owner::LocalNode,
+    telemetry::{LogThrottle, memory::CLEAR_BELOW_PERCENT},
+};
 
 const MIN_SLEEP: Nanos = Nanos::from_millis(5);
 const FULL_RUN_INTERVAL: Nanos = PING_INTERVAL;
@@ -195,4 +196,208 @@ async fn sleep(local: &LocalNode, window: WakeWindow) -> Nanos {
     local.pause.expect_sleep_until(window.not_before);
     sleep_until(clock.instant(window.not_before)).await;
     window.not_before
+}
+
+/// The sweep covers one of the store's 1,024 shards per this many milliseconds, so a round takes about ten seconds.
+const SWEEP_MS_PER_SHARD: u64 = 9;
+/// How often expired entries are dropped from the caches.
+const CACHE_SWEEP_INTERVAL: Nanos = Nanos::from_millis(10_000);
+
+/// Updates the state that changes with time alone: it follows the wall clock, samples the traffic, watches the memory
+/// and removes whatever has expired. The maintenance task runs it every 100 to 500 ms.
+#[derive(Debug, Default)]
+struct Housekeeping {
+    next_cache_sweep: Nanos,
+}
+
+impl Housekeeping {
+    /// `elapsed` is the time since the previous run.
+    fn run(
+        &mut self,
+        node: &Node,
+        now: Nanos,
+        elapsed: Nanos,
+        cluster_state: &mut ClusterStateTracker,
+    ) {
+        follow_wall_clock(node);
+        node.traffic.sample(now);
+        node.operator_state.expire();
+        // A node has "caught up" once it has received the operators' overrides from its peers. Record that promptly.
+        node.operator_state.update_caught_up();
+        retract_losses(node, now);
+        sweep_counters(node, now, elapsed, cluster_state);
+
+        let is_cache_sweep_due = now >= self.next_cache_sweep;
+        // The update locks every shard, so it is frequent only above the usage at which a warning is cleared.
+        if is_cache_sweep_due || is_memory_usage_high(node) {
+            update_memory_warning(node, now);
+        }
+        if is_cache_sweep_due {
+            self.next_cache_sweep = now.saturating_add(CACHE_SWEEP_INTERVAL);
+            sweep_caches(node, now);
+        }
+    }
+}
+
+/// Realigns fixed windows if the wall clock has changed. Otherwise it costs three clock reads.
+fn follow_wall_clock(node: &Node) {
+    node.clock.follow_system();
+    let (old_origin, origin) = (node.local.store.unix_origin(), node.clock.unix_origin());
+    if origin == old_origin {
+        return;
+    }
+    let now = node.now();
+    node.local.store.set_unix_origin(now, origin);
+    node.fallback.set_unix_origin(now, origin);
+    if let Some(persister) = &node.persister {
+        persister.handle_clock_change(now);
+    }
+    let step_ms = origin
+        .ceil_millis()
+        .wrapping_sub(old_origin.ceil_millis())
+        .cast_signed();
+    warn!(step_ms, "wall clock changed");
+}
+
+/// Nodes announce a *loss* when a member disappears with the only copy of some counters. This reviews the known losses,
+/// and tells the peers about those whose member has returned, or has restored the counters from its disk.
+fn retract_losses(node: &Node, now: Nanos) {
+    let (degradation, routes) = (&node.local.degradation, node.routes.load());
+    let retractions = degradation.lost.update(now, &routes.view, |member| {
+        let persistence = degradation.persistence.get();
+        persistence.is_some_and(|it| it.recovery.has_restored(member))
+    });
+    if !retractions.is_empty() {
+        let mut status = node.statuses.base_status();
+        // A retraction travels in the same list as the loss that it withdraws.
+        status.losses = retractions;
+        routes.announce_status(&status);
+    }
+}
+
+/// Removes expired counters from the next few shards of the store, and compacts counters that are still live.
+///
+/// A counter has one part for each node that has charged it, and compaction merges those parts. That is safe only once
+/// the other nodes have stopped writing, which `cluster_state` tracks.
+fn sweep_counters(
+    node: &Node,
+    now: Nanos,
+    elapsed: Nanos,
+    cluster_state: &mut ClusterStateTracker,
+) {
+    let elapsed_ms = elapsed.min(IDLE_FULL_RUN_INTERVAL).ceil_millis();
+    let shards = usize::try_from(elapsed_ms / SWEEP_MS_PER_SHARD).unwrap_or(1);
+    node.local.store.sweep(now, shards);
+    let state = cluster_state.update(node, now);
+    node.local.store.compact(now, shards, state);
+    node.fallback.sweep(now, shards);
+}
+
+fn is_memory_usage_high(node: &Node) -> bool {
+    node.local.store.used_bytes() >= node.config.max_memory_bytes / 100 * CLEAR_BELOW_PERCENT
+}
+
+fn update_memory_warning(node: &Node, now: Nanos) {
+    let (stats, view) = (node.local.store.stats(), node.view());
+    let mut memory = node.local.memory.lock();
+    memory.observe(now, &stats);
+    if let Some(own_index) = view.own {
+        memory.forecast(now, &stats, &view.placement, own_index);
+    }
+}
+
+/// Drops the expired entries of the caches that are kept beside the store.
+fn sweep_caches(node: &Node, now: Nanos) {
+    node.server.callers.sweep(now);
+    node.fallback.sweep_answers(now);
+    node.checker.pipeline.cache.refusals.sweep(now);
+}
+
+/// A node that is paused again within this time is starved of CPU, and stays degraded for as long.
+const STARVATION_WINDOW: Nanos = Nanos::from_millis(500);
+
+/// Counts and logs the pauses of this process, such as those from a suspend or from CPU starvation.
+///
+/// A pause shows as a gap between two heartbeats of the maintenance task. If pauses follow each other closely, peers
+/// fail over and decide this node's keys too, so this node marks its responses as degraded.
+#[derive(Debug, Default)]
+struct PauseTracker {
+    last_pause_ended_at: Nanos,
+    log: PauseLog,
+}
+
+impl PauseTracker {
+    /// Gives the pause detector its heartbeat, and handles any pause since the previous one.
+    fn heartbeat(&mut self, node: &Node, now: Nanos) {
+        let Some(pause) = node.local.pause.heartbeat(now) else {
+            return;
+        };
+        node.local.metrics.pauses.increment();
+        self.log.record(now, pause.length);
+        let pause_began_at = now.saturating_sub(pause.length);
+        let is_starved =
+            pause_began_at.saturating_sub(self.last_pause_ended_at) < STARVATION_WINDOW;
+        // `members` excludes this node. Without peers, no other node can decide its keys.
+        if is_starved && !node.view().members.is_empty() {
+            let until = now.saturating_add(STARVATION_WINDOW);
+            node.local.degradation.extend_contested(until);
+        }
+        self.last_pause_ended_at = now;
+    }
+}
+
+/// Aggregates pauses into one warning a minute.
+#[derive(Debug, Default)]
+struct PauseLog {
+    throttle: LogThrottle,
+    since_last_warning: PauseSummary,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct PauseSummary {
+    count: u64,
+    longest: Nanos,
+}
+
+impl PauseLog {
+    fn record(&mut self, now: Nanos, length: Nanos) {
+        let length_ms = length.ceil_millis();
+        match self.add(now, length) {
+            Some(summary) => warn!(
+                pauses = summary.count,
+                longest_ms = summary.longest.ceil_millis(),
+                "this process was paused: what waited is answered as too late"
+            ),
+            None => debug!(length_ms, "this process was paused again"),
+        }
+    }
+
+    /// Adds a pause. If a warning is due, returns the pauses since the last one.
+    fn add(&mut self, now: Nanos, length: Nanos) -> Option<PauseSummary> {
+        let summary = &mut self.since_last_warning;
+        summary.count = summary.count.saturating_add(1);
+        summary.longest = summary.longest.max(length);
+        let is_warning_due = self.throttle.try_acquire(now);
+        is_warning_due.then(|| std::mem::take(summary))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_limit::Nanos;
+
+    use super::{PauseLog, PauseSummary};
+
+    #[test]
+    fn the_first_pause_is_logged_at_once_and_later_ones_once_a_minute() {
+        let at = |second: u64| Nanos::from_millis(second * 1_000);
+        let long = Nanos::from_millis;
+        let warning = |count, longest| Some(PauseSummary { count, longest });
+        let mut log = PauseLog::default();
+        assert_eq!(log.add(at(1), long(60)), warning(1, long(60)));
+        assert_eq!(log.add(at(2), long(400)), None);
+        assert_eq!(log.add(at(60), long(70)), None);
+        assert_eq!(log.add(at(61), long(80)), warning(3, long(400)));
+        assert_eq!(log.add(at(130), long(90)), warning(1, long(90)));
+    }
 }

@@ -7,7 +7,7 @@ use tollgate_wire::{identity::Identity, peer::MemberStatus};
 
 use super::Node;
 use crate::{
-    config::timeouts::TimeoutAdvice,
+    config::TimeoutAdvice,
     gossip::list,
     link::Fingerprints,
     owner::{FollowerReport, ReplicaReport},

@@ -28,8 +28,8 @@ use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
 use super::{
     Persistence, PersistenceReport,
     departures::{self, DepartureTracker},
-    loader::Loader,
     recovery::Recovery,
+    replay::Loader,
     roster::{Roster, RosterSchedule},
     spawn_writer,
     writer::Writer,

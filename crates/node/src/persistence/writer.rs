@@ -29,7 +29,7 @@ use tracing::error;
 
 use super::{
     Replay, Storage,
-    loader::Loader,
+    replay::Loader,
     writer_state::{FinalChanges, OldLog, WriterState},
 };
 use crate::{

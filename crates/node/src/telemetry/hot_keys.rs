@@ -12,9 +12,6 @@
 //! counter under an *alias*: a hash that can be computed from either the credential or its mask.
 
 mod key_name;
-mod sketch;
-#[cfg(test)]
-mod tests;
 
 use std::{
     cmp::Reverse,
@@ -31,11 +28,7 @@ use tollgate_limit::{
 };
 use tollgate_wire::peer::{KeyCounts, TrafficReport};
 
-use self::{
-    key_name::{AliasedKey, KeyName},
-    sketch::{KeyCount, Sketch},
-};
-use super::aliases::Aliases;
+use self::key_name::{AliasedKey, Aliases, KeyName};
 
 const PERIOD: Nanos = Nanos::from_millis(10_000);
 /// The target number of samples in a period.
@@ -301,5 +294,182 @@ impl Period {
             started_at: now,
             sketch: Sketch::default(),
         }
+    }
+}
+
+/// The most keys that a sketch tracks.
+const CAPACITY: usize = 128;
+
+#[derive(Clone, Debug)]
+struct KeyCount {
+    key: KeyHash,
+    limit: Arc<Limit>,
+    name: KeyName,
+    checks: u64,
+    /// Never overcounted: unlike `checks`, it is not inherited from an evicted key.
+    refused: u64,
+}
+
+/// A top-k summary of keys in fixed memory: the Space-Saving algorithm of Metwally, Agrawal and El Abbadi (2005).
+///
+/// Any key with more than `1 / CAPACITY` of all checks is present, and no key is overcounted by more than that share.
+#[derive(Clone, Debug, Default)]
+struct Sketch {
+    keys: Vec<KeyCount>,
+    /// The low half of each entry's key. Searching this dense copy avoids most cache misses.
+    hashes: Vec<u64>,
+    /// A dense copy of each entry's `checks`, for the same reason.
+    checks: Vec<u64>,
+    /// The checks of all keys that were ever added, including evicted keys.
+    total: u64,
+}
+
+impl Sketch {
+    /// Adds to a key's counts. If the sketch is full, a new key replaces the rarest one and inherits its checks.
+    fn add(&mut self, entry: KeyCount) {
+        self.total = self.total.saturating_add(entry.checks);
+        let hash = entry.key.low();
+        let mut positions = 0..self.keys.len();
+        if let Some(at) =
+            positions.find(|at| self.hashes[*at] == hash && self.keys[*at].key == entry.key)
+        {
+            let known = &mut self.keys[at];
+            known.checks = known.checks.saturating_add(entry.checks);
+            known.refused = known.refused.saturating_add(entry.refused);
+            known.name = entry.name;
+            self.checks[at] = known.checks;
+        } else if self.keys.len() < CAPACITY {
+            self.hashes.push(hash);
+            self.checks.push(entry.checks);
+            self.keys.push(entry);
+        } else if let Some(at) = (0..CAPACITY).min_by_key(|at| self.checks[*at]) {
+            let checks = self.checks[at].saturating_add(entry.checks);
+            (self.hashes[at], self.checks[at]) = (hash, checks);
+            self.keys[at] = KeyCount { checks, ..entry };
+        }
+    }
+
+    const fn total(&self) -> u64 {
+        self.total
+    }
+
+    /// The tracked keys, unordered.
+    fn keys(&self) -> &[KeyCount] {
+        &self.keys
+    }
+
+    fn into_keys(self) -> Vec<KeyCount> {
+        self.keys
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeMap, sync::Arc};
+
+    use proptest::prelude::*;
+    use tollgate_limit::{
+        Attributes, CallKind, Cost, Fallback, HashKey, KeyHash, Limit, Mode, Nanos, Question,
+        Subject,
+    };
+
+    use super::{CAPACITY, KeyCount, KeyName, PERIOD, SAMPLES_PER_PERIOD, Sketch};
+    use crate::node::{
+        Node,
+        tests::cluster::{Cluster, limit},
+    };
+
+    fn entry(number: u8, limit: &Arc<Limit>) -> KeyCount {
+        KeyCount {
+            key: KeyHash::from_halves(u64::from(number), 0),
+            limit: Arc::clone(limit),
+            name: KeyName {
+                text: number.to_string(),
+                ..KeyName::default()
+            },
+            checks: 1,
+            refused: u64::from(number.is_multiple_of(2)),
+        }
+    }
+
+    proptest! {
+        /// The two guarantees of Space-Saving, on streams of up to 256 keys, some of them frequent.
+        #[test]
+        fn frequent_keys_are_held_and_overcounted_by_a_share_at_most(
+            stream in prop::collection::vec(prop_oneof![0_u8..8, any::<u8>()], 0..4_000)
+        ) {
+            let spec = limit("user", 1, Fallback::Deny);
+            let limit = Arc::new(Limit::new("default", spec, &HashKey::new([1; 16])).unwrap());
+            let mut sketch = Sketch::default();
+            let mut exact = BTreeMap::<String, u64>::new();
+            for number in &stream {
+                sketch.add(entry(*number, &limit));
+                *exact.entry(number.to_string()).or_default() += 1;
+            }
+            let share = sketch.total() / u64::try_from(CAPACITY).unwrap();
+            prop_assert!(sketch.keys().len() <= CAPACITY);
+            let held: BTreeMap<_, _> = sketch.keys().iter().map(|it| (it.name.text.clone(), it)).collect();
+            for (name, count) in exact {
+                match held.get(&name) {
+                    None => prop_assert!(count <= share, "{name} came {count} times of {share}"),
+                    Some(it) => {
+                        prop_assert!((count..=count + share).contains(&it.checks));
+                        prop_assert!(it.refused <= count);
+                    }
+                }
+            }
+        }
+    }
+
+    fn check(node: &Arc<Node>, now: Nanos, user: &str) {
+        let mut attributes = Attributes::new();
+        attributes.insert("user", user).unwrap();
+        let question = Question {
+            subject: Subject::Policy {
+                name: "default",
+                attributes,
+            },
+            cost: Cost::ONE,
+            mode: Mode::Consume,
+            call: CallKind::Check,
+            trace: None,
+        };
+        drop(node.check(now, &question).unwrap());
+    }
+
+    #[tokio::test]
+    async fn keys_are_reported_by_name_with_approximate_counts() {
+        let cluster = Cluster::start(1, vec![limit("user", 1_000, Fallback::Deny)]).await;
+        let node = &cluster.nodes[0];
+        let now = node.now();
+        for _ in 0..300 {
+            check(node, now, "often");
+        }
+        check(node, now, &"x".repeat(100));
+        let seldom = format!("user={}…", "x".repeat(64));
+        let reported = |now| {
+            let report = node.traffic.hot.report(now);
+            let keys = report.keys.into_iter();
+            let keys = keys.map(|key| (key.name, key.checks, key.refused));
+            keys.collect::<Vec<_>>()
+        };
+        assert_eq!(
+            reported(now),
+            [("user=often".to_owned(), 300, 0), (seldom, 1, 0)]
+        );
+        // With far more checks than samples, the counts are estimates.
+        let many = 20 * SAMPLES_PER_PERIOD;
+        for _ in 0..many {
+            check(node, now, "often");
+        }
+        let keys = reported(now);
+        let (name, checks, refused) = &keys[0];
+        assert_eq!(name, "user=often");
+        let close = |reported: u64, exact: u64| reported.abs_diff(exact) < exact / 10;
+        assert!(close(*checks, many + 300), "{checks} of {many}");
+        assert!(close(*refused, many - 700), "{refused} of {many}");
+        // They are forgotten after two periods.
+        let after = |periods: u64| now.saturating_add(Nanos::new(periods * PERIOD.as_nanos()));
+        assert!(reported(after(1)).len() == 2 && reported(after(3)).is_empty());
     }
 }

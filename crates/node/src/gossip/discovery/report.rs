@@ -4,19 +4,19 @@
 //! go unnoticed. Such a seed is either *silent*, which may be temporary, or it *refuses* this node, for example because
 //! its secret differs. The facts come from [`Rounds`], which looks up and dials the seeds, and from [`JoinProgress`].
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{collections::BTreeSet, fmt::Display, net::SocketAddr};
 
 use tollgate_limit::Nanos;
 
-use super::{
-    KnownMembers, join_progress::JoinProgress, list, rounds::Rounds, seed_addresses::name_of,
-};
+use super::{KnownMembers, join_progress::JoinProgress, rounds::Rounds, seed_addresses::name_of};
 use crate::{gossip::member_list::FetchError, telemetry::LogThrottle};
 
 /// The operator is warned of a seed address that has never been a member and has been silent for this long.
 const ADDRESS_GRACE: Nanos = Nanos::from_millis(8_000);
 /// The same if a seed is a DNS name, whose answers may be stale for a while.
 const DNS_GRACE: Nanos = Nanos::from_millis(60_000);
+/// How many items [`list`] names; it counts the others.
+const NAMED: usize = 4;
 
 /// What discovery has found out, for the code that serves checks and for the `status` output.
 #[derive(Debug, Default)]
@@ -188,7 +188,32 @@ fn errors(rounds: &Rounds) -> Option<String> {
     list_if_any(failed_lookups.chain(rounds.attempts.errors()))
 }
 
-fn list_if_any(items: impl Iterator<Item = impl std::fmt::Display>) -> Option<String> {
+fn list_if_any(items: impl Iterator<Item = impl Display>) -> Option<String> {
     let text = list(items);
     (!text.is_empty()).then_some(text)
+}
+
+/// Formats items for a warning. A long list is cut, as in "n1, n2, n3, n4 and 2 more".
+pub(crate) fn list(mut items: impl Iterator<Item = impl Display>) -> String {
+    let named: Vec<_> = items
+        .by_ref()
+        .take(NAMED)
+        .map(|item| item.to_string())
+        .collect();
+    match items.count() {
+        0 => named.join(", "),
+        others => format!("{} and {others} more", named.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::list;
+
+    #[test]
+    fn a_long_list_is_cut() {
+        let all = (1..7_u16).map(|number| format!("n{number}"));
+        assert_eq!(list(all), "n1, n2, n3, n4 and 2 more");
+        assert_eq!(list(std::iter::empty::<u8>()), "");
+    }
 }

@@ -14,9 +14,7 @@ use std::{
 
 use tollgate_wire::identity::{Identity, Phase};
 
-use super::harness::{
-    Member, NodeSpec, TestCluster, any_port, log_lines, wait_for, wait_for_agreement,
-};
+use super::{Member, NodeSpec, TestCluster, any_port, log_lines, wait_for, wait_for_agreement};
 use crate::{
     config::Seed,
     gossip::events::Command,

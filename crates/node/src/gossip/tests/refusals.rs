@@ -7,7 +7,7 @@ use foca::Codec as _;
 use tokio::runtime::Runtime;
 use tollgate_wire::identity::Phase;
 
-use super::harness::{
+use super::{
     Member, NodeSpec, TestCluster, any_port, log_lines, wait_for, wait_for_agreement, wait_for_line,
 };
 use crate::{
