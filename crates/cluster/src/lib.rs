@@ -82,7 +82,7 @@ pub use self::{
     operator_state::{Author, MAX_TOMBSTONES, StateChange, StateMap},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication::{
-        receiver::{MergeCounts, merge_series},
+        MergeCounts, merge_series,
         reports::{
             MAX_REPORTS, MAX_WITHDRAWN, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
             ReportScheduler, ReportTo,

@@ -11,15 +11,13 @@
 //! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every platform and
 //! after any order of events. Hence it uses fixed hash keys and integer arithmetic, and breaks ties by node id.
 
-mod rank;
-mod score;
+mod rendezvous;
 mod zone;
 
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 use tollgate_wire::identity::ZoneId;
 
-use self::rank::{MemberChange, Ranks, rank_all};
-use self::score::{Weighted, fingerprint_of};
+use self::rendezvous::{MemberChange, Ranks, Weighted, fingerprint_of, rank_all};
 pub(crate) use self::zone::ZONES_VERSION;
 pub use self::zone::Zone;
 use self::zone::{effective_zones, standby_of};

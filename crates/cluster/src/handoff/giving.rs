@@ -8,15 +8,38 @@
 //! Say that B asks this node for a slot. There are two cases:
 //!
 //! - This node holds the slot. It gives the slot at once.
-//! - This node has only a replica. B asks because it believes that the holder has crashed, but B may be wrong. B and
-//!   the holder would then both decide the slot. So if there is a sign that another member still holds the slot, this
-//!   node waits for a second, during which that member can offer the slot to B. If this node is itself waiting for a
-//!   handoff of the slot, B's request waits until that handoff ends. [`Doubts`] collects these signs.
+//! - This node has only a replica. B asks because it believes that the holder, A, has crashed, but B may be wrong. B
+//!   starts deciding as soon as it gets an answer, so if this node answered at once, A and B would both decide.
+//!
+//! So this node delays giving a replica whenever it has a *doubt*: a sign that another member still holds the slot. The
+//! delay gives A time to offer the slot to B. If a sign disappears, the wait ends early.
+//!
+//! | Sign | The answer waits |
+//! | --- | --- |
+//! | this node is itself waiting for the holder to hand it the slot | for as long as this node waits |
+//! | this node has sent its own `Take` for the slot, and has no answer yet | [`TAKE_DELAY`] |
+//! | the placement has just changed, and the old holder may still run | [`TAKE_DELAY`] |
+//! | this node has just given the slot to a member other than B | [`TAKE_DELAY`] |
+
+use std::collections::BTreeMap;
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
-use super::{action::HandoffAction, doubts::Doubts, ledger::Ledger, takes::Takes, view::View};
+use super::{HandoffAction, ledger::Ledger, transfers::Transfers, view::View};
+use crate::placement::MAX_MEMBERS;
+
+/// How long a doubt delays the answer. It counts from when the requester last added a slot to its `Take`.
+const TAKE_DELAY: Nanos = Nanos::from_millis(1_000);
+
+/// How long ago an event may be to count as having "just" happened.
+pub(super) const DOUBT_LIFETIME: Nanos = TAKE_DELAY;
+
+/// A request that is not repeated expires after one to two periods. This is a period's length without backoff.
+const EXPIRY_PERIOD: Nanos = Nanos::from_millis(300);
+
+/// The most requesters, and the most pending requests. Further ones are ignored.
+const MAX_REQUESTERS: usize = 2 * MAX_MEMBERS;
 
 /// Stands for the *boot* (process run) of a requester that has no stream to this node and is not in the view.
 const UNKNOWN_BOOT: BootId = BootId(0);
@@ -27,7 +50,7 @@ pub(super) struct GiveHandler<'a> {
     pub(super) view: Option<&'a View>,
     /// Records which slots this node holds, has given away or waits for, and queues the messages to send.
     pub(super) ledger: &'a mut Ledger,
-    /// The requests that this node has yet to answer. A request expires unless its sender keeps repeating it.
+    /// The requests that this node has yet to answer.
     pub(super) takes: &'a mut Takes,
     /// The extra delay between a member's repeated requests under load. Requests expire later to allow for it.
     pub(super) backoff: Nanos,
@@ -85,14 +108,8 @@ impl GiveHandler<'_> {
             return;
         }
         self.takes.expire(now, self.backoff);
-        let ledger = &*self.ledger;
-        let mut doubts = Doubts::collect(
-            now,
-            &ledger.incoming,
-            &ledger.transfers,
-            &ledger.held_elsewhere,
-        );
-        for (requester, take) in self.takes.pending().clone() {
+        let mut doubts = Doubts::collect(now, self.ledger);
+        for (requester, take) in self.takes.pending.clone() {
             let mut ready = doubts.undoubted_slots(now, &requester, &take, &self.ledger.transfers);
             // This node may have become the holder since the request came. No doubt applies to a slot that it holds.
             ready.extend(&take.slots.intersection(self.ledger.held()));
@@ -108,13 +125,13 @@ impl GiveHandler<'_> {
                 self.ledger.incoming.cancel_requests(&ready);
             }
             // If the next requester in this loop wants the same slots, it must wait.
-            doubts.add_recently_given(&ready);
+            doubts.recently_given.extend(&ready);
         }
     }
 
     /// The requester's boot: the one that opened its replication stream to this node, or else the one in the view.
     pub(super) fn boot_of(&self, requester: &NodeId) -> BootId {
-        let on_stream = self.takes.boot_of(requester);
+        let on_stream = self.takes.boots.get(requester).copied();
         let in_view = || self.view?.boot(requester);
         on_stream.or_else(in_view).unwrap_or(UNKNOWN_BOOT)
     }
@@ -133,4 +150,140 @@ impl GiveHandler<'_> {
         self.ledger.give(now, requester, boot, slots);
         self.takes.mark_answered(requester, slots);
     }
+}
+
+/// The doubtful slots, with one field for each row of the table above.
+struct Doubts {
+    awaited: SlotSet,
+    requested: SlotSet,
+    recently_moved: SlotSet,
+    recently_given: SlotSet,
+}
+
+impl Doubts {
+    fn collect(now: Nanos, ledger: &Ledger) -> Self {
+        let mut recently_given = SlotSet::new();
+        for (_recipient, slots) in ledger.transfers.updated_within(now, DOUBT_LIFETIME) {
+            recently_given.extend(slots);
+        }
+        let mut recently_moved = SlotSet::new();
+        if now < ledger.held_elsewhere_at.saturating_add(DOUBT_LIFETIME) {
+            recently_moved.extend(&ledger.held_elsewhere);
+        }
+        Self {
+            awaited: ledger.incoming.all_awaited(),
+            requested: ledger.incoming.all_requested(),
+            recently_moved,
+            recently_given,
+        }
+    }
+
+    /// The slots of `requester`'s `take` that may be given now. `transfers` records to whom this node has given slots.
+    fn undoubted_slots(
+        &self,
+        now: Nanos,
+        requester: &NodeId,
+        take: &PendingTake,
+        transfers: &Transfers,
+    ) -> SlotSet {
+        let mut undoubted = take.slots.without(&self.awaited);
+        let has_waited = now >= take.last_slot_added_at.saturating_add(TAKE_DELAY);
+        if !has_waited {
+            // Sending a slot to the same member again cannot create a second holder.
+            let given_to_others = self.recently_given.without(&transfers.slots_of(requester));
+            undoubted.subtract(&given_to_others);
+            undoubted.subtract(&self.requested);
+            undoubted.subtract(&self.recently_moved);
+        }
+        undoubted
+    }
+}
+
+/// The `Take`s that this node has yet to answer.
+///
+/// A requester repeats its request for as long as it wants the slots. There is no cancel message, so a slot that it
+/// stops requesting expires: time is cut into periods, and a slot that was not requested during a whole period is
+/// dropped at its end.
+#[derive(Debug, Default)]
+pub(super) struct Takes {
+    /// The boot that opened each requester's latest stream.
+    boots: BTreeMap<NodeId, BootId>,
+    pending: BTreeMap<NodeId, PendingTake>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct PendingTake {
+    slots: SlotSet,
+    /// Every slot has been pending at least since this time. A delayed answer is timed from here.
+    last_slot_added_at: Nanos,
+    /// The slots that will outlast the current period.
+    requested_this_period: SlotSet,
+    period_start: Nanos,
+}
+
+impl Takes {
+    /// Records a requester's new stream, and drops the request from its old one. False if there is no room.
+    pub(super) fn connect(&mut self, requester: &NodeId, boot: BootId) -> bool {
+        let has_room = has_room(&self.boots, requester);
+        if has_room {
+            self.boots.insert(requester.clone(), boot);
+            self.pending.remove(requester);
+        }
+        has_room
+    }
+
+    /// Records a new or repeated request. False if it is empty or there is no room. `backoff` is the requester's extra
+    /// delay between requests, which lengthens the period.
+    fn add(&mut self, now: Nanos, backoff: Nanos, requester: &NodeId, slots: &SlotSet) -> bool {
+        if slots.is_empty() || !has_room(&self.pending, requester) {
+            return false;
+        }
+        let entry = self.pending.entry(requester.clone());
+        let take = entry.or_insert_with(|| PendingTake {
+            period_start: now,
+            ..PendingTake::default()
+        });
+        take.expire(now, backoff);
+        if !slots.without(&take.slots).is_empty() {
+            take.last_slot_added_at = now;
+        }
+        take.slots.extend(slots);
+        take.requested_this_period.extend(slots);
+        true
+    }
+
+    fn mark_answered(&mut self, requester: &NodeId, slots: &SlotSet) {
+        if let Some(take) = self.pending.get_mut(requester) {
+            take.slots.subtract(slots);
+            take.requested_this_period.subtract(slots);
+        }
+    }
+
+    /// Drops the slots that are no longer requested, and the requests that have no slots left.
+    fn expire(&mut self, now: Nanos, backoff: Nanos) {
+        self.pending.retain(|_, take| {
+            take.expire(now, backoff);
+            !take.slots.is_empty()
+        });
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+}
+
+impl PendingTake {
+    /// Ends the period once it has lasted `EXPIRY_PERIOD + 2 * backoff`, and drops the slots that were not requested
+    /// during it.
+    fn expire(&mut self, now: Nanos, backoff: Nanos) {
+        let period = EXPIRY_PERIOD.saturating_add(backoff.saturating_add(backoff));
+        if now >= self.period_start.saturating_add(period) {
+            self.slots = std::mem::take(&mut self.requested_this_period);
+            self.period_start = now;
+        }
+    }
+}
+
+fn has_room<V>(map: &BTreeMap<NodeId, V>, requester: &NodeId) -> bool {
+    map.len() < MAX_REQUESTERS || map.contains_key(requester)
 }

@@ -23,13 +23,8 @@ use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    action::{HandoffAction, Output},
-    doubts::HeldElsewhere,
-    incoming::Incoming,
-    slot_states::NewState,
-    transfers::Transfers,
-    vacancy::Vacancy,
-    view::View,
+    HandoffAction, Output, by_member::SlotsByMember, incoming::Incoming, slot_states::NewState,
+    transfers::Transfers, view::View,
 };
 use crate::sabotage::{self, Sabotage};
 
@@ -43,10 +38,11 @@ pub(super) struct Ledger {
     offered: SlotSet,
     /// Slots that have just got a new owner, and whose old holder may still be deciding them. If the new owner asks
     /// this node for its replica of such a slot, the answer is delayed, so that two nodes do not decide at once.
-    pub(super) held_elsewhere: HeldElsewhere,
-    /// Which members have said that they hold which slots. Checks go to those members while the placement is *vacant*:
-    /// all members are joining or leaving, so no slot has an owner.
-    pub(super) vacancy: Vacancy,
+    pub(super) held_elsewhere: SlotSet,
+    /// When slots were last added to `held_elsewhere`. All share this time, so new slots also renew the older ones.
+    pub(super) held_elsewhere_at: Nanos,
+    /// The member that last offered each slot that this node does not own: see [`Self::route_to_holders_if_vacant`].
+    pub(super) holders: SlotsByMember,
     pub(super) output: Output,
 }
 
@@ -88,10 +84,10 @@ impl Ledger {
         self.held.extend(slots);
         self.undelivered.subtract(slots);
         self.offered.subtract(slots);
-        self.held_elsewhere.remove_slots(slots);
+        self.held_elsewhere.subtract(slots);
         self.transfers.remove_slots(slots);
         self.incoming.remove_slots(slots);
-        self.vacancy.remove_slots(slots);
+        self.holders.remove_slots(slots);
     }
 
     /// Sends `Take` to `member`, and records the request, so that the member's `Final` opens the slots.
@@ -145,7 +141,7 @@ impl Ledger {
         self.held.subtract(slots);
         self.undelivered.extend(slots);
         self.offered.subtract(slots);
-        self.held_elsewhere.remove_slots(slots);
+        self.held_elsewhere.subtract(slots);
         self.transfers.record(now, recipient, boot, slots);
         // A deliberate bug that only tests can switch on.
         if sabotage::is(Sabotage::DeleteBeforeAck) {
@@ -187,7 +183,8 @@ impl Ledger {
 
     pub(super) fn note_held_elsewhere(&mut self, now: Nanos, slots: &SlotSet) {
         if !slots.is_empty() {
-            self.held_elsewhere.note(now, &slots.without(&self.held));
+            self.held_elsewhere.extend(&slots.without(&self.held));
+            self.held_elsewhere_at = now;
         }
     }
 }
@@ -207,11 +204,21 @@ impl Ledger {
         self.output.publish(&not_relayed, NewState::NotHeld);
     }
 
-    /// If no slot has an owner in `view`, sends checks to the members that hold the slots.
+    /// Sends checks to the members that hold the slots, if `view` is *vacant*: all members are joining or leaving, so
+    /// no slot has an owner.
+    ///
+    /// Say that the last active member, A, begins to leave while this node is joining. A keeps deciding. It offers its
+    /// slots to all members, so that they know where to send checks. When this node becomes active, the vacancy ends,
+    /// and this node takes the slots from A.
     pub(super) fn route_to_holders_if_vacant(&mut self, view: &View) {
-        if view.is_vacant() {
-            self.vacancy
-                .route_checks(view, &self.held, &mut self.output);
+        if !view.is_vacant() {
+            return;
+        }
+        for (holder, slots) in self.holders.iter() {
+            if let Some(boot) = view.boot(holder) {
+                let relay = NewState::RelayTo(holder.clone(), boot);
+                self.output.publish(&slots.without(&self.held), relay);
+            }
         }
     }
 }

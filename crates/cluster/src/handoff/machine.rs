@@ -31,8 +31,8 @@ use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
 
 use super::{
-    action::HandoffAction,
-    giving::GiveHandler,
+    HandoffAction,
+    giving::{GiveHandler, Takes},
     incoming::RETRY,
     ledger::Ledger,
     offers::{EarlyOffers, OfferHandler},
@@ -40,7 +40,6 @@ use super::{
     retention::Retention,
     slot_states::{NewState, SlotState, SlotStates},
     subscriptions::Subscriptions,
-    takes::Takes,
     view::{HandoffView, View},
     view_change::ViewHandler,
 };
@@ -255,7 +254,7 @@ impl Handoff {
         // The view normally tells which slots this node will own. The exception is a cluster whose other members are
         // all leaving, or joining too. A joiner that this node has not met could then be taking slots over. Leaving
         // members offer all that they hold to everyone, so this node waits until their offers add up to every slot.
-        let knows_slots = view.knows_future_slots || self.ledger.vacancy.is_every_slot_offered();
+        let knows_slots = view.knows_future_slots || self.ledger.holders.all() == SlotSet::all();
         knows_slots && self.subscriptions.has_all_replicas(view)
     }
 

@@ -22,7 +22,7 @@
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 
 use super::{
-    by_member::SlotsByMember, doubts::DOUBT_LIFETIME, incoming::RETRY, ledger::Ledger, view::View,
+    by_member::SlotsByMember, giving::DOUBT_LIFETIME, incoming::RETRY, ledger::Ledger, view::View,
 };
 
 /// Borrows the parts of the handoff state machine that answering an offer needs.
@@ -35,9 +35,10 @@ pub(super) struct OfferHandler<'a> {
 
 impl OfferHandler<'_> {
     pub(super) fn handle_offer(&mut self, now: Nanos, member: &NodeId, slots: &SlotSet) {
-        // Remember who has these slots, in case the view is vacant or is about to be.
+        // Record the holder even if the view is not vacant: the offer may arrive before this node learns that it is.
         let not_owned = slots.without(&self.view.owned);
-        self.ledger.vacancy.record_offer(member, &not_owned);
+        self.ledger.holders.remove_slots(&not_owned);
+        self.ledger.holders.add(member, &not_owned);
         self.ledger.route_to_holders_if_vacant(self.view);
 
         let declined = self.accept(now, member, slots);

@@ -19,8 +19,8 @@ use tollgate_limit::{Nanos, SlotId, SlotSet};
 use tollgate_wire::identity::Phase;
 
 use super::{
-    action::HandoffAction, by_member::SlotsByMember, ledger::Ledger, locate,
-    recovery::RecoveryHandler, slot_states::SlotStates, subscriptions::Subscriptions, view::View,
+    HandoffAction, by_member::SlotsByMember, ledger::Ledger, locate, recovery::RecoveryHandler,
+    slot_states::SlotStates, subscriptions::Subscriptions, view::View,
 };
 use crate::sabotage::{self, Sabotage};
 
@@ -82,7 +82,7 @@ impl ViewHandler<'_> {
         let Some(before) = self.before else { return };
         for (member, boot) in before.peer_boots() {
             if self.after.boot(member) != Some(boot) {
-                self.ledger.vacancy.remove_holder(member);
+                self.ledger.holders.remove(member);
                 self.recovery().handle_member_gone(member, boot);
                 self.subscriptions
                     .handle_source_gone(self.states, member, boot);
@@ -177,7 +177,7 @@ impl ViewHandler<'_> {
         if !has_ended {
             return SlotsByMember::default();
         }
-        let holders = self.ledger.vacancy.end();
+        let holders = std::mem::take(&mut self.ledger.holders);
         let held_by_peers = holders.all().without(self.ledger.held());
         self.ledger.route_to_owner(&held_by_peers);
         holders

@@ -7,8 +7,7 @@ use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 
 use super::{
     MAX_MEMBERS, Member, MemberIndex, Placement, Zone,
-    rank::{Ranks, rank_all, rank_joiners},
-    score::Weighted,
+    rendezvous::{Ranks, Weighted, rank_all, rank_joiners},
 };
 
 fn node(number: usize) -> NodeId {

@@ -13,8 +13,7 @@ use tollgate_wire::identity::ZoneId;
 
 use super::{
     Member, MemberIndex, indexed,
-    rank::Ranks,
-    score::{HashedSlot, Weighted},
+    rendezvous::{HashedSlot, Ranks, Weighted},
 };
 
 /// The first version of the peer protocol whose members place standbys by zone.

@@ -18,8 +18,6 @@
 //!
 //! Counts travel as [`Series`]. A series is one node's part of one counter.
 
-mod in_flight;
-
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Range,
@@ -28,7 +26,6 @@ use std::{
 
 use tollgate_limit::{Nanos, NodeId, Series, SlotId, SlotSet};
 
-use self::in_flight::{InFlight, SentReport};
 use super::{
     WaitingSeries,
     unreported_slots::{SLOTS_PER_SHARD, UnreportedSlots},
@@ -125,7 +122,7 @@ impl ReportScheduler {
         self.collect_marks();
         self.throttle.expire(now);
         self.retry_if(|report| report.sent_at.saturating_add(REPORT_TIMEOUT) <= now);
-        if self.in_flight.report_count() >= MAX_REPORTS || self.waiting.is_empty() {
+        if self.in_flight.reports.len() >= MAX_REPORTS || self.waiting.is_empty() {
             return None;
         }
         let scan = self.scan(destination_of);
@@ -200,7 +197,7 @@ impl ReportScheduler {
     /// Whether no slot is marked, waiting or in flight.
     #[must_use]
     pub fn is_all_acknowledged(&self) -> bool {
-        self.in_flight.report_count() == 0 && self.waiting.is_empty() && self.due_marks.is_empty()
+        self.in_flight.reports.is_empty() && self.waiting.is_empty() && self.due_marks.is_empty()
     }
 
     /// All slots for which [`is_unreported`](Self::is_unreported) is true.
@@ -208,7 +205,7 @@ impl ReportScheduler {
     pub fn unreported_slots(&self) -> SlotSet {
         let mut slots = self.due_marks.snapshot();
         slots.extend(&self.waiting);
-        slots.extend(self.in_flight.slots());
+        slots.extend(&self.in_flight.slots);
         slots
     }
 
@@ -216,16 +213,15 @@ impl ReportScheduler {
     #[must_use]
     pub fn is_unreported(&self, slot: SlotId) -> bool {
         self.waiting.contains(slot)
-            || self.in_flight.slots().contains(slot)
+            || self.in_flight.slots.contains(slot)
             || self.due_marks.contains(slot)
     }
 
     /// The number of withdrawn series that await acknowledgement, whether in flight or waiting for a retry.
     #[must_use]
     pub const fn withdrawn_count(&self) -> usize {
-        self.in_flight
-            .withdrawn_count()
-            .saturating_add(self.retry_buffer.len)
+        let in_flight = self.in_flight.withdrawn_count;
+        in_flight.saturating_add(self.retry_buffer.len)
     }
 
     /// How many slots wait for a report. This omits those in flight, and those marked since the last poll.
@@ -245,7 +241,7 @@ impl ReportScheduler {
     /// `next_shard` and wrapping around.
     fn scan(&self, mut destination_of: impl FnMut(SlotId) -> ReportTo) -> Scan {
         let mut eligible = self.waiting.without(&self.throttle.slots);
-        eligible.subtract(self.in_flight.slots());
+        eligible.subtract(&self.in_flight.slots);
         let shard_of = |slot: &SlotId| slot.index() / SLOTS_PER_SHARD;
         let ahead = eligible.iter().filter(|it| shard_of(it) >= self.next_shard);
         let wrapped = eligible.iter().filter(|it| shard_of(it) < self.next_shard);
@@ -293,6 +289,58 @@ struct Scan {
     destination: ReportTo,
     slots: Vec<SlotId>,
     last_shard: usize,
+}
+
+/// The reports that await acknowledgement. Each travels as consecutively numbered frames.
+#[derive(Debug, Default)]
+struct InFlight {
+    reports: Vec<SentReport>,
+    /// The slots of all `reports`.
+    slots: SlotSet,
+    /// The total length of [`SentReport::withdrawn`] over all `reports`.
+    withdrawn_count: usize,
+}
+
+#[derive(Debug)]
+struct SentReport {
+    to: NodeId,
+    slots: SlotSet,
+    unacked_frames: Range<u64>,
+    sent_at: Nanos,
+    /// The counts in the report that this node has no other copy of. A retry needs them.
+    withdrawn: Vec<Series>,
+}
+
+impl InFlight {
+    fn insert(&mut self, report: SentReport) {
+        self.slots.extend(&report.slots);
+        self.withdrawn_count = self.withdrawn_count.saturating_add(report.withdrawn.len());
+        self.reports.push(report);
+    }
+
+    /// Records that `peer` has received a frame, and removes the report if that was its last.
+    fn acknowledge(&mut self, peer: &NodeId, frame: u64) {
+        let awaits_frame =
+            |it: &&mut SentReport| it.to == *peer && it.unacked_frames.start == frame;
+        let Some(report) = self.reports.iter_mut().find(awaits_frame) else {
+            return;
+        };
+        // Remove the acknowledged frame from the start of the range.
+        report.unacked_frames.next();
+        if report.unacked_frames.is_empty() {
+            self.remove_if(|it| it.unacked_frames.is_empty());
+        }
+    }
+
+    /// Removes and returns the matching reports.
+    fn remove_if(&mut self, matches: impl Fn(&SentReport) -> bool) -> Vec<SentReport> {
+        let removed: Vec<_> = self.reports.extract_if(.., |it| matches(it)).collect();
+        for report in &removed {
+            self.slots.subtract(&report.slots);
+            self.withdrawn_count = self.withdrawn_count.saturating_sub(report.withdrawn.len());
+        }
+        removed
+    }
 }
 
 /// The slots that were reported within the last [`REPORT_INTERVAL`].

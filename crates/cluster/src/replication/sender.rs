@@ -24,19 +24,19 @@
 //! The branches on `sabotage` and the field `deliberate_bug` do nothing in production. They are bugs that tests switch
 //! on, to prove that the simulator finds them.
 
-mod outbox;
 mod progress;
 mod queue;
 
+use std::collections::VecDeque;
+
 use tollgate_limit::{Nanos, Series, SlotSet, Store};
-use tollgate_wire::replica::Delivery;
+use tollgate_wire::replica::{self, BATCH_BYTES, Delivery, MAX_BATCH};
 
 pub use self::queue::{MAX_QUEUED, MAX_QUEUED_BYTES};
 use self::{
     mutants::LateSeries,
-    outbox::{Chunk, Outbox},
     progress::Progress,
-    queue::{HandoffPosition, Item, Queue},
+    queue::{HandoffPosition, Item, Queue, memory_of},
 };
 use super::WaitingSeries;
 use crate::sabotage::{self, Sabotage};
@@ -61,8 +61,8 @@ pub struct ReplicationSender {
     queue: Queue,
     /// The slots of the queued handoffs.
     handing_off: SlotSet,
-    /// The messages that `poll_delivery` returns next.
-    outbox: Outbox,
+    /// The messages that `poll_delivery` returns next. It is drained before it is refilled, which bounds it.
+    outbox: VecDeque<Delivery>,
     last_turn: Turn,
     deliberate_bug: LateSeries,
 }
@@ -138,7 +138,8 @@ impl ReplicationSender {
         // Schedule a second copy of the slots that were copied while closed and have opened since.
         self.progress.recopy_opened(store);
         while self.outbox.is_empty() {
-            self.deliberate_bug.release(now, &mut self.outbox);
+            let late_series = self.deliberate_bug.release(now);
+            self.outbox.extend(batches(late_series));
             self.last_turn = self.next_turn();
             match self.last_turn {
                 Turn::Queue => self.prepare_queued(now, store),
@@ -146,7 +147,7 @@ impl ReplicationSender {
                 Turn::Idle => break,
             }
         }
-        self.outbox.pop()
+        self.outbox.pop_front()
     }
 
     /// When the oldest waiting change was queued.
@@ -177,7 +178,7 @@ impl ReplicationSender {
         match self.queue.pop() {
             Some(Item::Change(first)) => self.prepare_changes(now, first),
             Some(Item::Handoff(slots)) => self.prepare_handoff(now, store, &slots),
-            Some(Item::ReportAck(number)) => self.outbox.push(Delivery::Reported(number)),
+            Some(Item::ReportAck(number)) => self.outbox.push_back(Delivery::Reported(number)),
             None => {}
         }
     }
@@ -186,29 +187,29 @@ impl ReplicationSender {
     fn prepare_changes(&mut self, now: Nanos, first: WaitingSeries) {
         let following = std::iter::from_fn(|| self.queue.pop_change());
         let changes = std::iter::once(first).chain(following);
-        self.outbox
-            .push_batch(changes.map(|change| change.into_series(now)));
+        let series = changes.map(|change| change.into_series(now));
+        self.outbox.extend(batches(series).next());
     }
 
-    /// Prepares the last counts and `Final` for as many of `slots` as fit one *chunk*, a bounded number of series. Puts
-    /// the other slots back at the front of the queue.
+    /// Prepares the last counts and `Final` for as many of `slots` as fit one [`Chunk`]. Puts the other slots back at
+    /// the front of the queue.
     fn prepare_handoff(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
         let mut still_closed = SlotSet::new();
         let chunk = Chunk::export(slots, |slots, series| {
             still_closed.extend(&self.export_last_counts(now, store, slots, series));
         });
         self.handing_off.subtract(&chunk.slots);
-        self.outbox.push_batches(chunk.series);
+        self.outbox.extend(batches(chunk.series));
 
         let reopened = chunk.slots.without(&still_closed);
         self.progress.handle_handoff_cancelled(&reopened);
         // If a slot was waiting for a full copy, the handoff has just sent one. The follower still expects `Copied`.
         let copied = self.progress.handle_handoff_sent(&still_closed);
         if !copied.is_empty() {
-            self.outbox.push(Delivery::Copied(copied));
+            self.outbox.push_back(Delivery::Copied(copied));
         }
         if !still_closed.is_empty() {
-            self.outbox.push(Delivery::Final(still_closed));
+            self.outbox.push_back(Delivery::Final(still_closed));
         }
 
         let rest = slots.without(&chunk.slots);
@@ -248,16 +249,71 @@ impl ReplicationSender {
                 store.export(now, slots, series);
             }
         });
-        self.outbox.push_batches(chunk.series);
+        self.outbox.extend(batches(chunk.series));
         self.progress.handle_copied(&chunk.slots, &open);
         if sabotage::is(Sabotage::NoReplication) {
             self.progress.require_full_handoffs(&chunk.slots);
         }
         let complete = chunk.slots.intersection(&open);
         if !complete.is_empty() {
-            self.outbox.push(Delivery::Copied(complete));
+            self.outbox.push_back(Delivery::Copied(complete));
         }
     }
+}
+
+/// One read of the store covers this many shards, each of which has 64 slots.
+const SHARDS_PER_READ: usize = 64;
+
+/// Reads are repeated until a chunk has this many series or [`CHUNK_BYTES`]. Large chunks save work, because the
+/// receiver runs its handoff state machine once per chunk.
+const CHUNK_SERIES: usize = 4_096;
+const CHUNK_BYTES: usize = 4 << 20;
+
+/// Some slots, and the series that were exported from them. It bounds how much is read from the store at once.
+#[derive(Default)]
+struct Chunk {
+    slots: SlotSet,
+    series: Vec<Series>,
+}
+
+impl Chunk {
+    /// Exports `slots` in ascending order, until the chunk is full. `read` appends the series of the slots that it is
+    /// given. The store locks a *shard*, a run of 64 slots, at a time, so slots are read by shard.
+    fn export(slots: &SlotSet, mut read: impl FnMut(&SlotSet, &mut Vec<Series>)) -> Self {
+        let mut chunk = Self::default();
+        let mut bytes = 0_usize;
+        let mut shards = slots.shards().peekable();
+        while shards.peek().is_some() && chunk.series.len() < CHUNK_SERIES && bytes < CHUNK_BYTES {
+            let mut next_slots = SlotSet::new();
+            for shard in shards.by_ref().take(SHARDS_PER_READ) {
+                next_slots.set_shard(shard, slots.shard_bits(shard));
+            }
+            let old_len = chunk.series.len();
+            read(&next_slots, &mut chunk.series);
+            chunk.slots.extend(&next_slots);
+            for series in chunk.series.iter().skip(old_len) {
+                bytes = bytes.saturating_add(memory_of(series));
+            }
+        }
+        chunk
+    }
+}
+
+/// Packs series into batches that fit a frame. Each batch takes from `series` only until it is full.
+fn batches(series: impl IntoIterator<Item = Series>) -> impl Iterator<Item = Delivery> {
+    let mut remaining = series.into_iter();
+    std::iter::from_fn(move || {
+        let mut batch = Vec::new();
+        let mut bytes = 0_usize;
+        for series in remaining.by_ref() {
+            bytes = bytes.saturating_add(replica::size_of(&series));
+            batch.push(series);
+            if batch.len() >= MAX_BATCH || bytes >= BATCH_BYTES {
+                break;
+            }
+        }
+        (!batch.is_empty()).then_some(Delivery::Batch(batch))
+    })
 }
 
 /// The deliberate bug [`Sabotage::FinalAfterRedirect`], which sends a handoff's last counts long after `Final`.
@@ -266,7 +322,7 @@ mod mutants {
 
     use tollgate_limit::{Nanos, Series, SlotSet, Store};
 
-    use super::{ALL_COUNTERS, Outbox};
+    use super::ALL_COUNTERS;
 
     const DELAY: Nanos = Nanos::from_millis(500);
 
@@ -282,12 +338,12 @@ mod mutants {
             self.0.extend(series.into_iter().map(|it| (release_at, it)));
         }
 
-        pub(super) fn release(&mut self, now: Nanos, outbox: &mut Outbox) {
-            outbox.push_batches(std::iter::from_fn(|| {
+        pub(super) fn release(&mut self, now: Nanos) -> impl Iterator<Item = Series> {
+            std::iter::from_fn(move || {
                 let (_, mut series) = self.0.pop_front_if(|(at, _)| *at <= now)?;
                 series.clock = series.clock.wrapping_add(DELAY.as_nanos());
                 Some(series)
-            }));
+            })
         }
 
         pub(super) fn next_release(&self) -> Option<Nanos> {
