@@ -71,18 +71,13 @@ impl DedupRing {
         }
     }
 
-    /// Whether the request is recorded as rejected.
-    fn was_rejected(&self, number: u64) -> bool {
-        self.find(number)
-            .is_some_and(|entry| entry.verdicts.is_empty())
-    }
-
     /// Records a rejection if the request `is_late`. Returns whether it is late or was rejected before.
     pub fn is_too_late(&mut self, now: Nanos, number: u64, is_late: bool) -> bool {
         if is_late {
             self.record_rejection(now, number);
         }
-        is_late || self.was_rejected(number)
+        let is_rejection = |entry: &Entry| entry.verdicts.is_empty();
+        is_late || self.find(number).is_some_and(is_rejection)
     }
 
     /// Marks a recorded decision as *degraded* (made with counts possibly missing), so that a retry reports the same.

@@ -3,7 +3,7 @@
 //! Say that this node charges a key, and another owner then refuses the same check. The charge is rolled back a round
 //! trip later. Meanwhile it can make this node refuse a check that would have fitted. This node therefore *flags* the
 //! key, and nodes that forward checks cache a flagged key's refusal for only
-//! [`PROVISIONAL_REFUSAL_TTL`](crate::PROVISIONAL_KEPT).
+//! [`PROVISIONAL_REFUSAL_TTL`](crate::PROVISIONAL_REFUSAL_TTL).
 //!
 //! This node never learns that a charge became final, so a key stays flagged for [`PROVISIONAL_CHARGE_TTL`] after its
 //! last provisional charge. Keys share hash buckets; a false positive only makes a cached refusal expire sooner.

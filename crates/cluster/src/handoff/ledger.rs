@@ -92,9 +92,9 @@ impl Ledger {
 
     /// Sends `Take` to `member`, and records the request, so that the member's `Final` opens the slots.
     ///
-    /// After a partition, two nodes can hold the same slot. This node then asks for a slot that it holds, only to get
-    /// the other node's counts. That request is not recorded. Otherwise a late `Final` could reopen the slot after this
-    /// node has given it away.
+    /// After a network partition, two nodes can hold the same slot. This node then asks for a slot that it holds, only
+    /// to get the other node's counts. That record is removed at once. Otherwise a late `Final` could reopen the slot
+    /// after this node has given it away.
     pub(super) fn send_take(&mut self, member: &NodeId, slots: &SlotSet) {
         self.incoming.request(member, slots, &mut self.output);
         self.incoming.cancel_requests(&self.held);
@@ -159,18 +159,18 @@ impl Ledger {
     /// Undoes all handoffs to `recipient`, which no longer decides any slot. That includes acknowledged handoffs, if
     /// their counters have not been dropped here yet.
     ///
-    /// The slots that another node owns become undelivered, and so will be offered to that node. The result is the
+    /// The slots that another node owns become undelivered, and so will be offered to that node. Returns the
     /// other slots, which are `owned` by this node. The caller must arrange for this node to hold them again.
     pub(super) fn cancel_transfer(&mut self, recipient: &NodeId, owned: &SlotSet) -> SlotSet {
         let Some(transfer) = self.transfers.remove(recipient) else {
             return SlotSet::new();
         };
-        let not_owned = transfer.slots().without(owned);
+        let not_owned = transfer.slots.without(owned);
         self.undelivered.extend(&not_owned);
         // Their checks go to the owner again, instead of to `recipient`.
-        let relayed = transfer.relayed().intersection(&not_owned);
+        let relayed = transfer.relayed.intersection(&not_owned);
         self.output.publish(&relayed, NewState::NotHeld);
-        transfer.slots().intersection(owned)
+        transfer.slots.intersection(owned)
     }
 
     /// Stops deciding every slot, and keeps the counters for the next owners.

@@ -7,7 +7,7 @@
 //! A placement covers only the *active* members, not those that are joining or leaving. It gives each slot:
 //!
 //! - an *owner*;
-//! - a *standby*, which has a replica, and counts on it while the owner is unreachable;
+//! - a *standby*, which has a replica, and decides from it while the owner is unreachable;
 //! - a *successor*, which also has a replica, and would own the slot if the owner left. This is the standby, unless the
 //!   standby was chosen for being in another zone.
 //!
@@ -36,7 +36,7 @@ pub(super) fn sources_of(
     last_active: Option<&View>,
 ) -> SlotsByMember {
     let Some(before) = before else {
-        // Without an old view, only step 2 is possible.
+        // This is the first view, so only step 2 is possible.
         return after.group_by_successor(newly_owned);
     };
     // Step 1. A view is *vacant* if all its members are joining or leaving. Its placement is empty and tells nothing.
@@ -45,7 +45,10 @@ pub(super) fn sources_of(
         Some(last_active) if before.is_vacant() => last_active,
         Some(_) | None => before,
     };
-    let locator = Locator::new(old_view, after);
+    let locator = Locator {
+        old_view,
+        survivors: Survivors::between(old_view, after),
+    };
     let mut sources = locator.group_by_peer(newly_owned);
     // Step 2.
     if !before.is_this_node_active() {
@@ -90,15 +93,7 @@ enum Location {
     Unknown,
 }
 
-impl<'a> Locator<'a> {
-    fn new(old_view: &'a View, new_view: &View) -> Self {
-        let survivors = Survivors::between(old_view, new_view);
-        Self {
-            old_view,
-            survivors,
-        }
-    }
-
+impl Locator<'_> {
     /// Groups `slots` by the peer that has their newest copy, and leaves out the others.
     fn group_by_peer(&self, slots: &SlotSet) -> SlotsByMember {
         SlotsByMember::group(&self.old_view.placement, slots, |slot| {

@@ -8,7 +8,7 @@
 //! | This node | Answer |
 //! | --- | --- |
 //! | owns the slot, and does not hold it | accepts, and *awaits* the slot: checks wait until the counters arrive |
-//! | owns and holds the slot, as after a partition | accepts to get the member's counts, and keeps deciding |
+//! | owns and holds the slot, as after a network split | accepts to get the member's counts, and keeps deciding |
 //! | does not own the slot | declines |
 //!
 //! The first row has two exceptions. This node declines if the member is still joining, or if this node has just given
@@ -50,7 +50,7 @@ impl OfferHandler<'_> {
         for (member, slots) in self.early_offers.drain_unexpired(now).iter() {
             if self.ledger.incoming.is_connected(member) {
                 let declined = self.accept(now, member, slots);
-                self.early_offers.put_back(member, &declined);
+                self.early_offers.slots.add(member, &declined);
             }
         }
     }
@@ -59,8 +59,8 @@ impl OfferHandler<'_> {
     fn accept(&mut self, now: Nanos, member: &NodeId, offered: &SlotSet) -> SlotSet {
         let owned = offered.intersection(&self.view.owned);
         let to_take_over = self.slots_to_take_over(now, member, &owned);
-        // Checks wait for one member only. If they already wait for a different member, this node still accepts the
-        // offer, to get these counts too. The first answer then ends the wait.
+        // A slot is awaited from one member only. If that is a different member, this node still sends `Take` to this
+        // one, to get its counts too. Checks then wait until either member has sent its counters.
         let newly_awaited = to_take_over.without(&self.ledger.incoming.all_awaited());
         self.ledger.incoming.mark_awaited(member, &newly_awaited);
         self.ledger.make_checks_wait(&newly_awaited);
@@ -116,10 +116,6 @@ impl EarlyOffers {
     fn drain_unexpired(&mut self, now: Nanos) -> SlotsByMember {
         self.expire(now);
         std::mem::take(&mut self.slots)
-    }
-
-    fn put_back(&mut self, member: &NodeId, slots: &SlotSet) {
-        self.slots.add(member, slots);
     }
 
     /// A member repeats a valid offer at the interval [`RETRY`]. If no offer has come for that long, drops them all.

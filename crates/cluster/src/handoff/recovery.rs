@@ -65,7 +65,7 @@ impl RecoveryHandler<'_> {
     /// Asks a recipient that is joining again for the slots that this node owns. That member still has the newest
     /// counts. But a joining member decides nothing, so checks wait here instead of being relayed to it.
     pub(super) fn handle_member_rejoining(&mut self, member: &NodeId) {
-        let to_reclaim = self.cancel_transfer(member);
+        let to_reclaim = self.ledger.cancel_transfer(member, &self.owned());
         let ledger = &mut *self.ledger;
         // This makes the checks wait. The next two calls fetch the slots.
         ledger.output.publish(&to_reclaim, NewState::Awaiting);
@@ -152,12 +152,12 @@ impl RecoveryHandler<'_> {
         };
         let owned = orphans.intersection(&view.owned);
         for (recipient, transfer) in self.ledger.transfers.iter() {
-            if recipient != gone && view.boot(recipient) == Some(transfer.boot()) {
-                sources.add(recipient, &transfer.slots().intersection(&owned));
+            if recipient != gone && view.boot(recipient) == Some(transfer.boot) {
+                sources.add(recipient, &transfer.slots.intersection(&owned));
             }
         }
-        let without_source = owned.without(&sources.all());
-        for (successor, slots) in view.group_by_successor(&without_source).iter() {
+        let remaining = owned.without(&sources.all());
+        for (successor, slots) in view.group_by_successor(&remaining).iter() {
             if successor != gone {
                 sources.add(successor, slots);
             }
@@ -170,17 +170,10 @@ impl RecoveryHandler<'_> {
         let Some(boot) = self.ledger.transfers.boot_of(gone) else {
             return;
         };
-        let to_reopen = self.cancel_transfer(gone);
+        let to_reopen = self.ledger.cancel_transfer(gone, &self.owned());
         self.ledger.open(&to_reopen);
         // No check may be relayed to that process any more.
         self.states.remove_peer(gone, boot);
-    }
-
-    /// Undoes the handoffs to `recipient`, and returns the slots that this node owns. The other slots will be offered
-    /// to their owners.
-    fn cancel_transfer(&mut self, recipient: &NodeId) -> SlotSet {
-        let owned = self.owned();
-        self.ledger.cancel_transfer(recipient, &owned)
     }
 
     fn owned(&self) -> SlotSet {

@@ -1,4 +1,4 @@
-//! The handoff state of every *slot* (partition of the keys), which checks read. A held slot costs one atomic load.
+//! The handoff state of every *slot* (partition of the keys). Checks read it, and a held slot costs one atomic load.
 //!
 //! Each slot has one 32-bit [`SlotWord`]. It has the [`SlotState`], the member to which checks are relayed (the
 //! *recipient*), and the member from which this node has a complete replica (the *source*). Members are stored as
@@ -43,7 +43,7 @@ pub(super) enum NewState {
     NotHeld,
     Awaiting,
     Overdue,
-    /// Becomes [`SlotState::HandedOff`]. It also names the process, so that relaying stops when that exits.
+    /// Becomes [`SlotState::HandedOff`]. It also names the process, so that relaying stops when it exits.
     RelayTo(NodeId, BootId),
 }
 
@@ -70,7 +70,7 @@ impl SlotStates {
         }
     }
 
-    /// Whether this node has a complete replica of a slot from that process of its owner.
+    /// Whether this node has a complete replica of a slot from that *boot* (process run) of its owner.
     #[must_use]
     pub fn has_complete_replica(&self, slot: SlotId, owner: BootId) -> bool {
         self.peers.boot(self.word(slot).source()) == Some(owner)
@@ -119,11 +119,6 @@ impl SlotStates {
         self.peers.remove(peer);
     }
 
-    #[cfg(test)]
-    pub(super) fn overdue(&self) -> SlotSet {
-        SlotSet::from_fn(|slot| self.state(slot) == SlotState::Overdue)
-    }
-
     fn word(&self, slot: SlotId) -> SlotWord {
         let word = self.words.get(slot.index());
         SlotWord(word.map_or(NOT_HELD, |word| word.load(Ordering::Acquire)))
@@ -157,7 +152,7 @@ impl Default for SlotStates {
     }
 }
 
-/// Skips the store if nothing changes, which keeps the cache line shared with readers.
+/// Skips the write if nothing changes, which keeps the cache line shared with readers.
 fn update_word(word: &AtomicU32, with: impl Fn(SlotWord) -> SlotWord) {
     let old = SlotWord(word.load(Ordering::Acquire));
     let new = with(old);
@@ -191,12 +186,12 @@ impl SlotWord {
 
     const fn with_state(self, state: u32, recipient: PeerIndex) -> Self {
         let rest = self.0 & !(Self::STATE_MASK | Self::RECIPIENT_MASK);
-        Self(rest | state | (recipient.bits() << Self::RECIPIENT_SHIFT))
+        Self(rest | state | (recipient.0 << Self::RECIPIENT_SHIFT))
     }
 
     const fn with_source(self, source: PeerIndex) -> Self {
         let rest = self.0 & !Self::SOURCE_MASK;
-        Self(rest | (source.bits() << Self::SOURCE_SHIFT))
+        Self(rest | (source.0 << Self::SOURCE_SHIFT))
     }
 
     fn without_peer(mut self, peer: PeerIndex) -> Self {
@@ -232,18 +227,9 @@ impl PeerIndex {
         Self(bits & Self::MASK)
     }
 
-    const fn bits(self) -> u32 {
-        self.0
-    }
-
+    /// `position` is below [`MAX_PEERS`].
     fn at(position: usize) -> Self {
-        let number = u32::try_from(position)
-            .ok()
-            .and_then(|at| at.checked_add(1));
-        match number {
-            Some(number) if number <= Self::MASK => Self(number),
-            Some(_) | None => Self::NONE,
-        }
+        u32::try_from(position.saturating_add(1)).map_or(Self::NONE, Self)
     }
 
     fn position(self) -> Option<usize> {
@@ -251,7 +237,7 @@ impl PeerIndex {
     }
 }
 
-/// A member and its *boot*: one run of its process.
+/// One run of a member's process.
 #[derive(Debug)]
 struct Peer {
     node: NodeId,

@@ -24,15 +24,15 @@ pub(super) struct Transfers {
 /// The slots handed to one *boot* (process run) of a recipient. The other sets are subsets of `slots`.
 #[derive(Debug)]
 pub(super) struct Transfer {
-    boot: BootId,
-    slots: SlotSet,
+    pub(super) boot: BootId,
+    pub(super) slots: SlotSet,
     /// Sent on the current stream and not acknowledged yet. A repeated request does not send them again.
     in_flight: SlotSet,
     /// Slots for which a third node delivered counters after this node sent the slots. The recipient's acknowledgement
     /// does not cover those counters.
     outdated: SlotSet,
     /// Slots whose checks this node passes on to the recipient.
-    relayed: SlotSet,
+    pub(super) relayed: SlotSet,
     /// When slots were last sent or acknowledged. All timeouts run from here.
     updated_at: Nanos,
 }
@@ -91,7 +91,7 @@ impl Transfers {
         }
     }
 
-    /// Allows a resend to each recipient that has been silent for [`ACK_TIMEOUT`] plus `backoff`.
+    /// Allows a resend to each recipient whose transfer has been idle for [`ACK_TIMEOUT`] plus `backoff`.
     pub(super) fn expire_in_flight(&mut self, now: Nanos, backoff: Nanos) {
         for transfer in self.by_recipient.values_mut() {
             if transfer.is_idle_for(now, ACK_TIMEOUT.saturating_add(backoff)) {
@@ -107,7 +107,7 @@ impl Transfers {
     }
 
     /// Stops relaying the slots of each transfer that has been idle for [`RELAY_FOR`], and returns those slots. The
-    /// `exempt` slots stay relayed. The caller must include the unacknowledged slots in them.
+    /// `exempt` slots stay relayed. They must include every unacknowledged slot.
     pub(super) fn expire_relays(&mut self, now: Nanos, exempt: &SlotSet) -> SlotSet {
         let mut expired = SlotSet::new();
         for transfer in self.by_recipient.values_mut() {
@@ -152,7 +152,7 @@ impl Transfers {
     }
 
     pub(super) fn boot_of(&self, recipient: &NodeId) -> Option<BootId> {
-        self.by_recipient.get(recipient).map(Transfer::boot)
+        self.by_recipient.get(recipient).map(|it| it.boot)
     }
 
     pub(super) fn slots_of(&self, recipient: &NodeId) -> SlotSet {
@@ -205,7 +205,7 @@ impl Transfers {
             return !self.by_recipient.is_empty();
         };
         self.by_recipient.values().any(|transfer| {
-            // After a timeout, this node asks for the slots back that it has given away and still owns.
+            // If the placement still assigns a slot to this node, it asks for the slot back after a timeout.
             let may_be_reclaimed = !transfer.slots.intersection(owned).is_empty();
             let has_relay_to_end = !transfer.relayed.without(owned).is_empty();
             may_be_reclaimed || has_relay_to_end || !transfer.in_flight.is_empty()
@@ -222,18 +222,6 @@ impl Transfers {
 }
 
 impl Transfer {
-    pub(super) const fn boot(&self) -> BootId {
-        self.boot
-    }
-
-    pub(super) const fn slots(&self) -> &SlotSet {
-        &self.slots
-    }
-
-    pub(super) const fn relayed(&self) -> &SlotSet {
-        &self.relayed
-    }
-
     fn is_idle_for(&self, now: Nanos, time: Nanos) -> bool {
         now >= self.updated_at.saturating_add(time)
     }

@@ -145,15 +145,11 @@ impl View {
     }
 
     pub(super) fn is_joining(&self, peer: &NodeId) -> bool {
-        self.peers
-            .get(peer)
-            .is_some_and(|it| it.phase == Phase::Joining)
+        self.peers.get(peer).map(|it| it.phase) == Some(Phase::Joining)
     }
 
     pub(super) fn is_leaving(&self, peer: &NodeId) -> bool {
-        self.peers
-            .get(peer)
-            .is_some_and(|it| it.phase == Phase::Leaving)
+        self.peers.get(peer).map(|it| it.phase) == Some(Phase::Leaving)
     }
 }
 

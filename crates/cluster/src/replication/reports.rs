@@ -37,7 +37,7 @@ pub const REPORT_SLOTS: usize = 256;
 /// The most reports in flight. Further slots keep waiting.
 pub const MAX_REPORTS: usize = 64;
 
-/// The most withdrawn series. Further series stay in the fallback counters, which evict the least used first.
+/// The most series that may be withdrawn. Further ones stay in the fallback counters, which evict the least used first.
 pub const MAX_WITHDRAWN: usize = 65_536;
 
 /// The least time between two reports of a slot without refunds.
@@ -233,7 +233,7 @@ impl ReportScheduler {
     fn collect_marks(&mut self) {
         let mut urgent = SlotSet::new();
         self.urgent_marks.take_into(&mut urgent);
-        self.throttle.exempt(&urgent);
+        self.throttle.slots.subtract(&urgent);
         self.due_marks.take_into(&mut self.waiting);
     }
 
@@ -356,10 +356,6 @@ impl Throttle {
         self.slots.extend(slots);
         let end = now.saturating_add(REPORT_INTERVAL);
         self.ends.extend(slots.iter().map(|slot| (end, slot)));
-    }
-
-    fn exempt(&mut self, slots: &SlotSet) {
-        self.slots.subtract(slots);
     }
 
     fn expire(&mut self, now: Nanos) {

@@ -195,8 +195,8 @@ impl ReplicationSender {
     /// the front of the queue.
     fn prepare_handoff(&mut self, now: Nanos, store: &Store, slots: &SlotSet) {
         let mut still_closed = SlotSet::new();
-        let chunk = Chunk::export(slots, |slots, series| {
-            still_closed.extend(&self.export_last_counts(now, store, slots, series));
+        let chunk = Chunk::export(slots, |part, series| {
+            still_closed.extend(&self.export_last_counts(now, store, part, series));
         });
         self.handing_off.subtract(&chunk.slots);
         self.outbox.extend(batches(chunk.series));

@@ -12,7 +12,7 @@ use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
 
 use crate::{
-    handoff::{Handoff, HandoffAction, HandoffView},
+    handoff::{Handoff, HandoffAction, HandoffView, SlotState},
     placement::Placement,
 };
 
@@ -403,7 +403,7 @@ impl World {
         let states = node.machine.states();
         let slots = (0..=u16::MAX).map(SlotId::new);
         node.held = slots.filter(|slot| states.holds(*slot)).collect();
-        let mut decides = states.overdue();
+        let mut decides = SlotSet::from_fn(|slot| states.state(slot) == SlotState::Overdue);
         decides.extend(&node.held);
         assert_eq!(
             node.open, decides,
