@@ -227,16 +227,12 @@ mod tests {
                 queue,
             })
         };
+        let log = Algorithm::SlidingLog(SlidingLog { limit, window });
+        let permits = Algorithm::Concurrency(Concurrency { limit, ttl: window });
         for (algorithm, life) in [
             (rollback(0).ask.rule.algorithm, at(1_000)),
-            (
-                Algorithm::SlidingLog(SlidingLog { limit, window }),
-                at(1_000),
-            ),
-            (
-                Algorithm::Concurrency(Concurrency { limit, ttl: window }),
-                at(1_000),
-            ),
+            (log, at(1_000)),
+            (permits, at(1_000)),
             (bucket(10, 10), at(1_000)),
             (bucket(10, 3), at(1_000)),
             (bucket(10, 1_000), at(100_000)),

@@ -447,7 +447,8 @@ mod tests {
                         continue;
                     }
                 };
-                let change = maps[node].write(now, Author::new("n", u64::try_from(node).unwrap()), id, value.clone()).unwrap();
+                let author = Author::new("n", u64::try_from(node).unwrap());
+                let change = maps[node].write(now, author, id, value.clone()).unwrap();
                 prop_assert_eq!(&change.new.value, &value, "a write applies at once");
                 all.merge(100, change.new);
             }

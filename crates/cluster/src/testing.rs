@@ -1,7 +1,8 @@
 //! Values that the unit tests share.
 
 use tollgate_limit::{
-    Algorithm, Ask, Change, Cost, KeyHash, Nanos, NodeId, OldestSlice, Rule, SlidingWindow, Window,
+    Algorithm, Ask, Change, Cost, KeyHash, Nanos, NodeId, OldestSlice, Outcome, Rule,
+    SlidingWindow, SlotId, SlotSet, Verdict, Window,
 };
 
 use crate::Adjustment;
@@ -12,6 +13,46 @@ pub(crate) const fn at(millis: u64) -> Nanos {
 
 pub(crate) fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
+}
+
+/// The node `n0`, `n1` and so on.
+pub(crate) fn nth_node(number: impl std::fmt::Display) -> NodeId {
+    node(&format!("n{number}"))
+}
+
+/// The first `count` nodes, each of weight 1.
+pub(crate) fn equal_members(count: usize) -> Vec<(NodeId, u8)> {
+    (0..count).map(|number| (nth_node(number), 1)).collect()
+}
+
+pub(crate) fn slots(numbers: impl IntoIterator<Item = u16>) -> SlotSet {
+    numbers.into_iter().map(SlotId::new).collect()
+}
+
+pub(crate) fn key_in(slot: u16, number: u64) -> KeyHash {
+    KeyHash::from_halves(u64::from(slot) << 48, number)
+}
+
+/// A cost for the key with this number, under a limit of 10 per minute.
+pub(crate) fn ask(key: u64, cost: u64) -> Ask {
+    Ask {
+        key: KeyHash::from_halves(key << 40, key),
+        rule: rule(10),
+        cost: Cost::new(cost).unwrap(),
+    }
+}
+
+pub(crate) const fn admission(used: u64) -> Verdict {
+    Verdict {
+        outcome: Outcome::Allow,
+        used,
+        remaining: 0,
+        retry_after: Some(Nanos::ZERO),
+        more_after: Nanos::ZERO,
+        reset_after: Nanos::ZERO,
+        delay: Nanos::ZERO,
+        charged_slice: 0,
+    }
 }
 
 pub(crate) fn window(millis: u64) -> Window {

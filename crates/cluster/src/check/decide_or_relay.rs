@@ -160,7 +160,11 @@ mod tests {
     use proptest::prelude::*;
     use tollgate_limit::Nanos;
 
-    use super::{AskedAs, Disposition, OwnerStatus};
+    use super::{
+        AskedAs,
+        Disposition::{self, Decide, DecideOnCopy, Hold, NotOwner, Relay},
+        OwnerStatus,
+    };
     use crate::handoff::SlotState;
     use crate::testing::{at, node};
 
@@ -174,7 +178,7 @@ mod tests {
         }
     }
 
-    fn course(asked_as: AskedAs, hold: &SlotState, route: Option<&OwnerStatus>) -> Disposition {
+    fn choose(asked_as: AskedAs, hold: &SlotState, route: Option<&OwnerStatus>) -> Disposition {
         Disposition::choose(asked_as, hold, (at(100), at(120)), route)
     }
 
@@ -182,16 +186,10 @@ mod tests {
     fn the_holder_decides_in_any_role() {
         for asked_as in ALL {
             for route in [None, Some(&reachable())] {
-                let course = |hold| course(asked_as, &hold, route);
-                assert_eq!(
-                    course(SlotState::Held),
-                    Disposition::Decide { degraded: false }
-                );
-                assert_eq!(
-                    course(SlotState::Overdue),
-                    Disposition::Decide { degraded: true }
-                );
-                assert_eq!(course(SlotState::Awaiting), Disposition::Hold);
+                let choose = |hold| choose(asked_as, &hold, route);
+                assert_eq!(choose(SlotState::Held), Decide { degraded: false });
+                assert_eq!(choose(SlotState::Overdue), Decide { degraded: true });
+                assert_eq!(choose(SlotState::Awaiting), Hold);
             }
         }
     }
@@ -200,28 +198,28 @@ mod tests {
     #[test]
     fn a_non_holder_relays_to_the_owner_in_its_placement() {
         let reachable = reachable();
-        let to_owner = Disposition::Relay(reachable.owner.clone(), at(115));
+        let to_owner = Relay(reachable.owner.clone(), at(115));
         let lost = OwnerStatus {
             is_usable: false,
             ..reachable.clone()
         };
-        let course = |route| course(AskedAs::Owner, &SlotState::NotHeld, route);
-        assert_eq!(course(Some(&reachable)), to_owner);
-        assert_eq!(course(Some(&lost)), Disposition::NotOwner);
-        assert_eq!(course(None), Disposition::NotOwner);
+        let choose = |route| choose(AskedAs::Owner, &SlotState::NotHeld, route);
+        assert_eq!(choose(Some(&reachable)), to_owner);
+        assert_eq!(choose(Some(&lost)), NotOwner);
+        assert_eq!(choose(None), NotOwner);
     }
 
     #[test]
     fn a_non_holder_that_cannot_relay_responds_not_owner() {
         let reachable = reachable();
         assert_eq!(
-            course(AskedAs::Relayed, &SlotState::NotHeld, Some(&reachable)),
-            Disposition::NotOwner
+            choose(AskedAs::Relayed, &SlotState::NotHeld, Some(&reachable)),
+            NotOwner
         );
         for asked_as in [AskedAs::Owner, AskedAs::Relayed] {
             assert_eq!(
                 Disposition::after_relay(asked_as, Some(&reachable)),
-                Disposition::NotOwner
+                NotOwner
             );
         }
     }
@@ -229,21 +227,18 @@ mod tests {
     #[test]
     fn a_check_for_a_handed_off_slot_is_relayed_once() {
         let given = SlotState::HandedOff(node("new-owner"));
-        let to = |until| Disposition::Relay(node("new-owner"), at(until));
-        assert_eq!(course(AskedAs::Owner, &given, None), to(115));
-        assert_eq!(course(AskedAs::Standby, &given, None), to(110));
-        assert_eq!(
-            course(AskedAs::Relayed, &given, None),
-            Disposition::NotOwner
-        );
+        let to = |until| Relay(node("new-owner"), at(until));
+        assert_eq!(choose(AskedAs::Owner, &given, None), to(115));
+        assert_eq!(choose(AskedAs::Standby, &given, None), to(110));
+        assert_eq!(choose(AskedAs::Relayed, &given, None), NotOwner);
     }
 
     #[test]
     fn a_standby_relays_for_half_its_time_or_decides_from_its_replica() {
         let standby =
-            |route: Option<&OwnerStatus>| course(AskedAs::Standby, &SlotState::NotHeld, route);
-        let on_copy = |degraded| Disposition::DecideOnCopy { degraded };
-        let relayed = Disposition::Relay(node("owner"), at(110));
+            |route: Option<&OwnerStatus>| choose(AskedAs::Standby, &SlotState::NotHeld, route);
+        let on_copy = |degraded| DecideOnCopy { degraded };
+        let relayed = Relay(node("owner"), at(110));
         for has_copy in [true, false] {
             let reachable = OwnerStatus {
                 has_copy,
@@ -268,7 +263,7 @@ mod tests {
                 Some(&reachable),
             )
         };
-        assert_eq!(late(at(102)), Disposition::Relay(node("owner"), at(101)));
+        assert_eq!(late(at(102)), Relay(node("owner"), at(101)));
         assert_eq!(
             late(Nanos::new(101_999_999)),
             on_copy(false),
@@ -315,8 +310,8 @@ mod tests {
     fn the_mutant_stops_a_standby_from_relaying() {
         use crate::sabotage::{Sabotage, set};
         set(Some(Sabotage::StandbyNeverRelays));
-        let standby = course(AskedAs::Standby, &SlotState::NotHeld, Some(&reachable()));
-        assert_eq!(standby, Disposition::DecideOnCopy { degraded: false });
+        let standby = choose(AskedAs::Standby, &SlotState::NotHeld, Some(&reachable()));
+        assert_eq!(standby, DecideOnCopy { degraded: false });
         set(None);
     }
 }

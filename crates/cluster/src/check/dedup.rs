@@ -175,25 +175,12 @@ impl DedupRing {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tollgate_limit::{Nanos, Outcome, Verdict};
+    use tollgate_limit::Nanos;
 
     use super::{DedupRing, MAX_RING, MIN_RING};
-    use crate::testing::at;
+    use crate::testing::{admission, at};
 
     const KEEP: Nanos = Nanos::from_millis(100);
-
-    const fn verdict(used: u64) -> Verdict {
-        Verdict {
-            outcome: Outcome::Allow,
-            used,
-            remaining: 0,
-            retry_after: None,
-            more_after: Nanos::ZERO,
-            reset_after: Nanos::ZERO,
-            delay: Nanos::ZERO,
-            charged_slice: 0,
-        }
-    }
 
     fn number(of: usize) -> u64 {
         u64::try_from(of).unwrap()
@@ -203,10 +190,13 @@ mod tests {
     fn a_repeated_number_finds_its_verdicts() {
         let mut ring = DedupRing::new(KEEP);
         assert_eq!(ring.verdicts(0), None);
-        ring.record(at(0), 0, &[verdict(1)]);
-        ring.record(at(0), 1, &[verdict(2), verdict(3)]);
-        assert_eq!(ring.verdicts(0), Some([verdict(1)].as_slice()));
-        assert_eq!(ring.verdicts(1), Some([verdict(2), verdict(3)].as_slice()));
+        ring.record(at(0), 0, &[admission(1)]);
+        ring.record(at(0), 1, &[admission(2), admission(3)]);
+        assert_eq!(ring.verdicts(0), Some([admission(1)].as_slice()));
+        assert_eq!(
+            ring.verdicts(1),
+            Some([admission(2), admission(3)].as_slice())
+        );
         assert_eq!(
             ring.verdicts(number(MIN_RING)),
             None,
@@ -222,7 +212,7 @@ mod tests {
         assert!(ring.is_too_late(at(1), 1, false), "by another route");
         assert_eq!(ring.verdicts(1), None);
         assert!(!ring.is_too_late(at(1), 2, false));
-        ring.record(at(1), 2, &[verdict(1)]);
+        ring.record(at(1), 2, &[admission(1)]);
         assert!(!ring.is_too_late(at(1), 2, false));
     }
 
@@ -230,10 +220,13 @@ mod tests {
     fn the_ring_grows_instead_of_evicting_live_entries() {
         let mut ring = DedupRing::new(KEEP);
         for decided in 0..5_000 {
-            ring.record(at(decided / 100), decided, &[verdict(decided)]);
+            ring.record(at(decided / 100), decided, &[admission(decided)]);
         }
         for decided in 0..5_000 {
-            assert_eq!(ring.verdicts(decided), Some([verdict(decided)].as_slice()));
+            assert_eq!(
+                ring.verdicts(decided),
+                Some([admission(decided)].as_slice())
+            );
         }
         assert_eq!(ring.capacity(), 8_192);
         assert_eq!(ring.overwritten(), 0);
@@ -243,7 +236,7 @@ mod tests {
     fn the_ring_overwrites_expired_entries() {
         let mut ring = DedupRing::new(KEEP);
         for decided in 0..10_000 {
-            ring.record(at(decided), decided, &[verdict(decided)]);
+            ring.record(at(decided), decided, &[admission(decided)]);
         }
         assert_eq!(ring.capacity(), MIN_RING);
     }
@@ -252,7 +245,7 @@ mod tests {
     fn a_full_size_ring_counts_overwritten_entries() {
         let mut ring = DedupRing::new(KEEP);
         for decided in 0..=number(MAX_RING) {
-            ring.record(at(0), decided, &[verdict(decided)]);
+            ring.record(at(0), decided, &[admission(decided)]);
         }
         assert_eq!(ring.capacity(), MAX_RING);
         assert_eq!(ring.overwritten(), 1);
@@ -272,12 +265,12 @@ mod tests {
             for (millis, jump) in steps {
                 now += millis;
                 next += 1 + jump;
-                ring.record(at(now), next, &[verdict(next)]);
+                ring.record(at(now), next, &[admission(next)]);
                 all.push((now, next));
             }
             for (then, decided) in all {
                 if now - then <= 100 {
-                    let expected = [verdict(decided)];
+                    let expected = [admission(decided)];
                     prop_assert_eq!(ring.verdicts(decided), Some(expected.as_slice()));
                 }
             }
@@ -292,10 +285,10 @@ mod tests {
         set(Some(Sabotage::RepeatDecidedTwice));
         for used in 0..2 {
             assert_eq!(ring.verdicts(0), None);
-            ring.record(at(0), 0, &[verdict(used)]);
+            ring.record(at(0), 0, &[admission(used)]);
         }
         set(None);
-        assert_eq!(ring.verdicts(0), Some([verdict(1)].as_slice()));
+        assert_eq!(ring.verdicts(0), Some([admission(1)].as_slice()));
     }
 
     #[test]
@@ -304,12 +297,12 @@ mod tests {
         ring.mark_degraded(0);
         assert!(!ring.is_degraded(0), "nothing was decided");
         for decided in 0..2 {
-            ring.record(at(0), decided, &[verdict(1)]);
+            ring.record(at(0), decided, &[admission(1)]);
         }
         ring.mark_degraded(1);
         assert_eq!((ring.is_degraded(0), ring.is_degraded(1)), (false, true));
-        let size = u64::try_from(MIN_RING).unwrap();
-        ring.record(at(1_000), 1 + size, &[verdict(1)]);
+        let size = number(MIN_RING);
+        ring.record(at(1_000), 1 + size, &[admission(1)]);
         assert!(!ring.is_degraded(1) && !ring.is_degraded(1 + size));
     }
 }

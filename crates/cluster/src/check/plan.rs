@@ -118,15 +118,16 @@ pub(crate) mod tests {
     use std::sync::Arc;
 
     use tollgate_limit::{
-        AlgorithmSpec, AppliedLimit, AppliedLimits, Cost, HashKey, KeyHash, Limit, LimitNumber,
-        LimitSpec, Mode, Nanos, NodeId,
+        AlgorithmSpec, AppliedLimit, AppliedLimits, Cost, HashKey, Limit, LimitNumber, LimitSpec,
+        Mode, Nanos, SlotId,
     };
 
-    use super::{Place, Plan};
+    use super::{Group, Place, Plan};
     use crate::placement::{MemberIndex, Placement};
+    use crate::testing::{equal_members, key_in, nth_node};
 
     /// A limit of 10 per minute.
-    pub(crate) fn limit(name: &str) -> Arc<Limit> {
+    fn limit(name: &str) -> Arc<Limit> {
         let algorithm = AlgorithmSpec::SlidingWindow {
             window: Nanos::from_millis(60_000),
             slices: 10,
@@ -141,7 +142,7 @@ pub(crate) mod tests {
         let applied = slots.iter().enumerate().map(|(number, slot)| {
             let limit = limit(&format!("l{number}"));
             AppliedLimit {
-                key: KeyHash::from_halves(u64::from(*slot) << 48, 0),
+                key: key_in(*slot, 0),
                 rule: *limit.representative_rule().unwrap(),
                 cost: Cost::ONE,
                 limit,
@@ -150,21 +151,18 @@ pub(crate) mod tests {
         applied.collect()
     }
 
-    pub(crate) fn node(number: usize) -> NodeId {
-        NodeId::new(&format!("n{number}")).unwrap()
-    }
-
     pub(crate) fn placement(nodes: usize) -> Placement {
-        let members: Vec<_> = (0..nodes).map(|number| (node(number), 1)).collect();
-        Placement::new(&members)
+        Placement::new(&equal_members(nodes))
     }
 
-    /// The first slot from `from` on that a node owns.
-    pub(crate) fn slot_of(placement: &Placement, owner: usize, from: u16) -> u16 {
-        let index = placement.index_of(&node(owner));
-        (from..)
-            .find(|slot| placement.owner(tollgate_limit::SlotId::new(*slot)) == index)
-            .unwrap()
+    /// Limits in five different slots, which nodes 2, 0, 1, 2 and 0 own.
+    pub(crate) fn five_limits_of_three_owners(placement: &Placement) -> AppliedLimits {
+        let first_slot_of = |(owner, from): (usize, u16)| {
+            let owner = placement.index_of(&nth_node(owner));
+            let is_owned = |slot: &u16| placement.owner(SlotId::new(*slot)) == owner;
+            (from..).find(is_owned).unwrap()
+        };
+        applied_in(&[(2, 0), (0, 0), (1, 0), (2, 500), (0, 500)].map(first_slot_of))
     }
 
     pub(crate) fn plan_at(applied: &AppliedLimits, placement: &Placement, own: usize) -> Plan {
@@ -178,7 +176,7 @@ pub(crate) mod tests {
         placement: &Placement,
         own: usize,
     ) -> Plan {
-        let own = placement.index_of(&node(own));
+        let own = placement.index_of(&nth_node(own));
         Plan::new(applied, mode, |slot| match placement.owner(slot) {
             None => Place::Nobody,
             owner if owner == own => Place::Here,
@@ -189,28 +187,14 @@ pub(crate) mod tests {
     #[test]
     fn limits_are_grouped_by_owner_in_their_order() {
         let placement = placement(3);
-        let slot = |owner, from| slot_of(&placement, owner, from);
-        let applied = applied_in(&[
-            slot(2, 0),
-            slot(0, 0),
-            slot(1, 0),
-            slot(2, 500),
-            slot(0, 500),
-        ]);
+        let applied = five_limits_of_three_owners(&placement);
         let plan = plan_at(&applied, &placement, 0);
         assert_eq!(plan.local(), [1, 4]);
         assert!(plan.ownerless().is_empty());
-        let remote: Vec<_> = plan
-            .remote()
-            .iter()
-            .map(|group| {
-                (
-                    placement.members()[group.owner].node.clone(),
-                    group.limits.to_vec(),
-                )
-            })
-            .collect();
-        assert_eq!(remote, [(node(2), vec![0, 3]), (node(1), vec![2])]);
+        let owner = |group: &Group| placement.members()[group.owner].node.clone();
+        let groups = plan.remote().iter();
+        let remote: Vec<_> = groups.map(|it| (owner(it), it.limits.to_vec())).collect();
+        assert_eq!(remote, [(nth_node(2), vec![0, 3]), (nth_node(1), vec![2])]);
     }
 
     #[test]
@@ -253,7 +237,7 @@ pub(crate) mod tests {
             let placement = placement(nodes);
             let applied = applied_in(&slots);
             let plan = plan_at(&applied, &placement, own);
-            let own = placement.index_of(&node(own));
+            let own = placement.index_of(&nth_node(own));
             let owner = |limit: &usize| placement.owner(applied[*limit].key.slot());
             prop_assert!(plan.local().iter().all(|limit| owner(limit) == own && own.is_some()));
             prop_assert!(plan.ownerless().iter().all(|limit| owner(limit).is_none()));

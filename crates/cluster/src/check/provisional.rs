@@ -85,28 +85,21 @@ impl Default for ProvisionalCharges {
 
 #[cfg(test)]
 mod tests {
-    use tollgate_limit::{Ask, Cost, KeyHash, Nanos};
+    use tollgate_limit::{KeyHash, Nanos};
 
     use super::{BUCKETS, PROVISIONAL_CHARGE_TTL, ProvisionalCharges};
+    use crate::testing::ask;
 
     const NOW: Nanos = Nanos::from_millis(1_000);
 
-    fn key(low: u64) -> KeyHash {
-        KeyHash::from_halves(low, low)
-    }
-
-    fn ask(low: u64) -> Ask {
-        Ask {
-            key: key(low),
-            rule: crate::testing::rule(10),
-            cost: Cost::ONE,
-        }
+    fn key(number: u64) -> KeyHash {
+        ask(number, 1).key
     }
 
     #[test]
     fn a_charge_is_provisional_for_its_time() {
         let charges = ProvisionalCharges::new();
-        charges.flag_while(NOW, &[ask(1), ask(2)], || true);
+        charges.flag_while(NOW, &[ask(1, 1), ask(2, 1)], || true);
         let until = NOW.saturating_add(PROVISIONAL_CHARGE_TTL);
         let last = until.saturating_sub(Nanos::new(1));
         for charged in [1, 2, BUCKETS + 1] {
@@ -120,19 +113,16 @@ mod tests {
     #[test]
     fn an_earlier_clock_reading_does_not_shorten_it() {
         let charges = ProvisionalCharges::new();
-        charges.flag_while(NOW, &[ask(1)], || true);
-        charges.flag_while(
-            NOW.saturating_sub(PROVISIONAL_CHARGE_TTL),
-            &[ask(1)],
-            || true,
-        );
+        charges.flag_while(NOW, &[ask(1, 1)], || true);
+        let earlier = NOW.saturating_sub(PROVISIONAL_CHARGE_TTL);
+        charges.flag_while(earlier, &[ask(1, 1)], || true);
         assert!(charges.is_flagged(NOW, key(1)));
     }
 
     #[test]
     fn a_key_is_flagged_while_it_is_being_charged() {
         let charges = ProvisionalCharges::new();
-        charges.flag_while(NOW, &[ask(1)], || {
+        charges.flag_while(NOW, &[ask(1, 1)], || {
             // At this point another thread could already lock the counter and see the charge.
             assert!(charges.is_flagged(NOW, key(1)));
             true
@@ -142,7 +132,7 @@ mod tests {
     #[test]
     fn a_refused_check_leaves_no_flag() {
         let charges = ProvisionalCharges::new();
-        charges.flag_while(NOW, &[ask(1)], || false);
+        charges.flag_while(NOW, &[ask(1, 1)], || false);
         assert!(!charges.is_flagged(NOW, key(1)));
     }
 }

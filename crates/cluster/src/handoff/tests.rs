@@ -6,7 +6,8 @@ use proptest::prelude::*;
 use tollgate_limit::{Nanos, SlotId, SlotSet};
 use tollgate_wire::identity::Phase;
 
-use self::world::{World, name};
+use self::world::World;
+use crate::testing::nth_node as name;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -30,9 +31,9 @@ const NODES: usize = 5;
 fn apply(world: &mut World, step: Step) {
     let active = world.nodes.values().filter(|n| n.phase == Phase::Active);
     let active = active.count();
-    let in_phase = |world: &World, number: usize, phase| {
-        let node = world.nodes.get(&name(number % NODES));
-        node.filter(|node| node.phase == phase).is_some()
+    let in_phase = |world: &World, which: usize, phase| {
+        let node = world.nodes.get(&name(which % NODES));
+        node.is_some_and(|node| node.phase == phase)
     };
     match step {
         Step::Gossip(which) => drop(world.gossip(which)),

@@ -190,7 +190,9 @@ impl Joining {
 #[cfg(test)]
 mod tests {
     use super::{
-        JOIN_TIMEOUT, JoinTimeoutOutcome, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT,
+        JOIN_TIMEOUT,
+        JoinTimeoutOutcome::{Alone, Cold, Refused},
+        Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT,
     };
     use crate::testing::at;
 
@@ -236,7 +238,7 @@ mod tests {
         assert_eq!(joining.poll_timeout(), Some(end));
         assert_eq!(joining.handle_timeout(at(5_899)), None);
         assert!(!joining.is_done());
-        assert_eq!(joining.handle_timeout(end), Some(JoinTimeoutOutcome::Cold));
+        assert_eq!(joining.handle_timeout(end), Some(Cold));
         assert!(joining.is_done());
     }
 
@@ -246,10 +248,7 @@ mod tests {
         assert_eq!(joining.poll_timeout(), Some(at(3_000)));
         assert_eq!(joining.handle_timeout(at(2_999)), None);
         assert!(!joining.is_done());
-        assert_eq!(
-            joining.handle_timeout(at(3_000)),
-            Some(JoinTimeoutOutcome::Alone)
-        );
+        assert_eq!(joining.handle_timeout(at(3_000)), Some(Alone));
         assert!(joining.is_done());
         assert_eq!(joining.handle_timeout(at(9_000)), None, "reported once");
     }
@@ -276,7 +275,7 @@ mod tests {
             joining.handle_refused();
             events.extend(joining.handle_timeout(at(second * 1_000)));
         }
-        assert_eq!(events, [JoinTimeoutOutcome::Refused; 3]);
+        assert_eq!(events, [Refused; 3]);
         assert_eq!(REFUSED_AGAIN_AFTER, at(60_000));
         assert!(!joining.is_done());
     }
@@ -285,8 +284,7 @@ mod tests {
     fn one_acceptance_overrides_refusals() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         joining.handle_refused();
-        let events = joining.handle_timeout(at(3_000));
-        assert_eq!(events, Some(JoinTimeoutOutcome::Refused));
+        assert_eq!(joining.handle_timeout(at(3_000)), Some(Refused));
         joining.handle_accepted(at(10_000));
         joining.handle_refused();
         assert_eq!(joining.poll_timeout(), Some(at(13_000)));
@@ -298,14 +296,10 @@ mod tests {
     fn the_join_timeout_restarts_when_refusals_stop() {
         let mut joining = Joining::new(at(0), Seeds::Some, JOIN_TIMEOUT);
         joining.handle_refused();
-        let events = joining.handle_timeout(at(3_000));
-        assert_eq!(events, Some(JoinTimeoutOutcome::Refused));
+        assert_eq!(joining.handle_timeout(at(3_000)), Some(Refused));
         joining.handle_refusals_over(at(10_000));
         assert_eq!(joining.handle_timeout(at(12_999)), None);
-        assert_eq!(
-            joining.handle_timeout(at(13_000)),
-            Some(JoinTimeoutOutcome::Alone)
-        );
+        assert_eq!(joining.handle_timeout(at(13_000)), Some(Alone));
     }
 
     #[test]

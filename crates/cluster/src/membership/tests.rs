@@ -8,11 +8,7 @@ use tollgate_wire::identity::{BootId, Identity, Phase};
 
 use super::{Change, MAX_PEERS, MemberState, Membership, RemovalReason};
 use crate::placement::Placement;
-use crate::testing::at;
-
-fn name(number: u16) -> NodeId {
-    NodeId::new(&format!("n{number}")).unwrap()
-}
+use crate::testing::{at, nth_node as name};
 
 /// Node `number` of generation 10 and boot 10, active, at an address of its own.
 fn identity(number: u16) -> Identity {
@@ -36,6 +32,10 @@ fn with_phase(number: u16, phase: Phase) -> Identity {
         phase,
         ..identity(number)
     }
+}
+
+fn gone(was: Identity, why: RemovalReason) -> Change {
+    Change::MemberGone { was, why }
 }
 
 fn restarted(number: u16, phase: Phase) -> Identity {
@@ -135,12 +135,8 @@ fn down_moves_slots_after_the_grace() {
     assert_eq!(changes(&mut membership), []);
     assert_eq!(owners(&membership).len(), 3);
     membership.handle_timeout(at(400));
-    let was = identity(2);
-    let gone = Change::MemberGone {
-        was,
-        why: RemovalReason::Down,
-    };
-    assert_eq!(changes(&mut membership), [gone]);
+    let down = gone(identity(2), RemovalReason::Down);
+    assert_eq!(changes(&mut membership), [down]);
     assert_eq!(owners(&membership), [name(1), name(3)]);
     assert_eq!(membership.poll_timeout(), None);
 }
@@ -156,10 +152,7 @@ fn a_leaving_member_is_removed_without_being_reported_as_doubted() {
     membership.handle_timeout(at(310));
     assert_eq!(changes(&mut membership), []);
     membership.handle_timeout(at(1_010));
-    let left = Change::MemberGone {
-        was: with_phase(2, Phase::Leaving),
-        why: RemovalReason::Left,
-    };
+    let left = gone(with_phase(2, Phase::Leaving), RemovalReason::Left);
     assert_eq!(changes(&mut membership), [left]);
 }
 
@@ -256,10 +249,7 @@ fn an_address_belongs_to_one_node() {
     assert_eq!(changes(&mut membership), [], "the newer one stays");
     membership.handle_up(at(0), at_its_address(11));
     let expected = [
-        Change::MemberGone {
-            was: identity(2),
-            why: RemovalReason::AddressTaken,
-        },
+        gone(identity(2), RemovalReason::AddressTaken),
         Change::MemberUp(at_its_address(11)),
     ];
     assert_eq!(changes(&mut membership), expected);
@@ -279,16 +269,10 @@ fn no_peer_can_take_this_nodes_name_or_address() {
     let mut membership = three_members();
     membership.handle_up(at(0), restarted(1, Phase::Leaving));
     membership.handle_down(at(0), &identity(1));
-    let peer = identity(1).peer;
-    let generation = 99;
-    membership.handle_up(
-        at(0),
-        Identity {
-            peer,
-            generation,
-            ..identity(8)
-        },
-    );
+    let mut at_own_address = identity(8);
+    at_own_address.peer = identity(1).peer;
+    at_own_address.generation = 99;
+    membership.handle_up(at(0), at_own_address);
     membership.handle_timeout(at(10_000));
     assert_eq!(changes(&mut membership), []);
     assert_eq!(membership.own(), &identity(1));
@@ -297,14 +281,9 @@ fn no_peer_can_take_this_nodes_name_or_address() {
 #[test]
 fn a_changed_weight_changes_the_placement() {
     let mut membership = three_members();
-    let weight = 3;
-    membership.handle_up(
-        at(0),
-        Identity {
-            weight,
-            ..restarted(2, Phase::Active)
-        },
-    );
+    let mut heavier = restarted(2, Phase::Active);
+    heavier.weight = 3;
+    membership.handle_up(at(0), heavier);
     assert_eq!(changes(&mut membership).len(), 1);
     let placement = membership.placement();
     let [one, two] = [1, 2].map(|n| placement.slots_owned(placement.index_of(&name(n)).unwrap()));
@@ -341,17 +320,16 @@ struct Event {
     millis: u64,
 }
 
-fn event() -> impl Strategy<Value = Event> {
-    let phase = prop::sample::select(vec![Phase::Joining, Phase::Active, Phase::Leaving]);
-    (0_u8..4, 1_u16..6, 8_u64..12, phase, 0_u64..400).prop_map(
-        |(kind, number, generation, phase, millis)| Event {
-            kind,
-            number,
-            generation,
-            phase,
-            millis,
-        },
-    )
+prop_compose! {
+    fn event()(
+        kind in 0_u8..4,
+        number in 1_u16..6,
+        generation in 8_u64..12,
+        phase in prop::sample::select(vec![Phase::Joining, Phase::Active, Phase::Leaving]),
+        millis in 0_u64..400,
+    ) -> Event {
+        Event { kind, number, generation, phase, millis }
+    }
 }
 
 proptest! {

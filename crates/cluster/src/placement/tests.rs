@@ -6,20 +6,14 @@ use proptest::prelude::*;
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 
 use super::{
-    MAX_MEMBERS, Member, MemberIndex, Placement, Zone,
+    MAX_MEMBERS, Member, MemberIndex, Placement, Zone, all_slots,
     rendezvous::{Ranks, Weighted, rank_all, rank_joiners},
 };
+use crate::testing::{equal_members, nth_node as node};
 
-fn node(number: usize) -> NodeId {
-    NodeId::new(&format!("n{number}")).unwrap()
-}
-
-fn equal_members(count: usize) -> Vec<(NodeId, u8)> {
-    (0..count).map(|number| (node(number), 1)).collect()
-}
-
-fn slots() -> impl Iterator<Item = SlotId> {
-    (0..=u16::MAX).map(SlotId::new)
+/// The placement of `count` members of equal weight.
+fn plain(count: usize) -> Placement {
+    Placement::new(&equal_members(count))
 }
 
 fn owner_name(placement: &Placement, slot: SlotId) -> &NodeId {
@@ -43,28 +37,25 @@ fn an_empty_cluster_has_no_owners() {
     let placement = Placement::new(&[]);
     assert_eq!(placement.owner(SlotId::new(0)), None);
     assert_eq!(placement.standby(SlotId::new(u16::MAX)), None);
-    assert_same(
-        &placement,
-        &Placement::new(&equal_members(1)).without_member(&node(0)),
-    );
+    assert_same(&placement, &plain(1).without_member(&node(0)));
 }
 
 #[test]
 fn one_member_owns_all_and_has_no_standby() {
-    let placement = Placement::new(&equal_members(1));
+    let placement = plain(1);
     let own = placement.index_of(&node(0)).unwrap();
-    assert!(slots().all(|slot| placement.owner(slot) == Some(own)));
-    assert!(slots().all(|slot| placement.standby(slot).is_none()));
+    assert!(all_slots().all(|slot| placement.owner(slot) == Some(own)));
+    assert!(all_slots().all(|slot| placement.standby(slot).is_none()));
     assert_eq!(placement.slots_owned(own), SLOT_COUNT);
 }
 
 #[test]
 fn slots_are_shared_evenly_and_each_has_a_standby() {
     for count in [2, 3, 5, 10] {
-        let placement = Placement::new(&equal_members(count));
+        let placement = plain(count);
         let mean = SLOT_COUNT / count;
         let mut standby_slots = vec![0; count];
-        for slot in slots() {
+        for slot in all_slots() {
             let (owner, standby) = (placement.owner(slot), placement.standby(slot));
             assert_ne!(owner, standby);
             standby_slots[standby.unwrap().index()] += 1;
@@ -95,13 +86,10 @@ fn a_share_is_proportional_to_its_weight() {
 #[test]
 fn names_that_look_alike_are_spread_independently() {
     let names = ["a", "b", "a.a", "aa", "node-1", "node-10"];
-    let members: Vec<_> = names
-        .iter()
-        .map(|name| (NodeId::new(name).unwrap(), 1))
-        .collect();
+    let members = names.map(|name| (NodeId::new(name).unwrap(), 1));
     let placement = Placement::new(&members);
     let mut pairs = BTreeMap::new();
-    for slot in slots() {
+    for slot in all_slots() {
         let pair = (placement.owner(slot), placement.standby(slot));
         *pairs.entry(pair).or_insert(0_usize) += 1;
     }
@@ -112,9 +100,9 @@ fn names_that_look_alike_are_spread_independently() {
 
 #[test]
 fn a_leaver_hands_its_slots_to_the_standby_and_nothing_else_moves() {
-    let before = Placement::new(&equal_members(5));
+    let before = plain(5);
     let after = before.without_member(&node(2));
-    for slot in slots() {
+    for slot in all_slots() {
         let expected = match owner_name(&before, slot) {
             owner if *owner == node(2) => standby_name(&before, slot),
             owner => owner,
@@ -125,10 +113,10 @@ fn a_leaver_hands_its_slots_to_the_standby_and_nothing_else_moves() {
 
 #[test]
 fn a_joiner_takes_its_share_and_nothing_else_moves() {
-    let before = Placement::new(&equal_members(4));
+    let before = plain(4);
     let after = before.with_member(&node(9), 1);
     let mut taken = 0;
-    for slot in slots() {
+    for slot in all_slots() {
         let owner = owner_name(&after, slot);
         if *owner == node(9) {
             taken += 1;
@@ -154,14 +142,9 @@ fn the_placement_never_changes_between_releases() {
 #[test]
 fn the_member_list_is_sorted_cleaned_and_bounded() {
     let twice = Placement::new(&[(node(2), 1), (node(1), 0), (node(2), 7)]);
-    let members: Vec<_> = twice
-        .members()
-        .iter()
-        .map(|member| (member.node.clone(), member.weight))
-        .collect();
-    assert_eq!(members, [(node(1), 1), (node(2), 1)]);
+    assert_eq!(twice.weights(), [(node(1), 1), (node(2), 1)]);
 
-    let full = Placement::new(&equal_members(MAX_MEMBERS + 5));
+    let full = plain(MAX_MEMBERS + 5);
     assert_eq!(full.members().len(), MAX_MEMBERS);
     assert_eq!(full.index_of(&node(99_999)), None);
     assert_same(&full.with_member(&node(99_999), 1), &full);
@@ -186,7 +169,7 @@ fn different_member_sets_have_different_fingerprints() {
 
 /// Node k is in the zone with the k-th letter; `-` is no zone.
 fn zoned(letters: &str) -> Placement {
-    Placement::new(&equal_members(letters.len())).with_zones(|node| {
+    plain(letters.len()).with_zones(|node| {
         let number: usize = node.as_str()[1..].parse().unwrap();
         let letter = &letters[number..=number];
         (letter != "-").then(|| Zone::new(letter).unwrap().id())
@@ -196,13 +179,10 @@ fn zoned(letters: &str) -> Placement {
 #[test]
 fn zones_move_standbys_and_no_owners() {
     for letters in ["aaabbbccc", "aaaab", "aa-"] {
-        let (plain, zoned) = (
-            Placement::new(&equal_members(letters.len())),
-            zoned(letters),
-        );
+        let (plain, zoned) = (plain(letters.len()), zoned(letters));
         assert_ne!(zoned.fingerprint(), plain.fingerprint());
         let zone = |member: Option<MemberIndex>| letters.as_bytes()[member.unwrap().index()];
-        for slot in slots() {
+        for slot in all_slots() {
             let home = zone(plain.owner(slot));
             assert_eq!(zoned.owner(slot), plain.owner(slot));
             assert_eq!(zoned.successor(slot), plain.standby(slot));
@@ -217,7 +197,7 @@ fn zones_move_standbys_and_no_owners() {
 #[test]
 fn the_standby_owns_the_slot_after_the_loss_of_the_owners_zone() {
     let (before, survivors) = (zoned("bbbcccaaa"), zoned("bbbccc"));
-    for slot in slots().filter(|slot| before.owner(*slot).unwrap().index() >= 6) {
+    for slot in all_slots().filter(|slot| before.owner(*slot).unwrap().index() >= 6) {
         assert_eq!(owner_name(&survivors, slot), standby_name(&before, slot));
     }
 }
@@ -225,7 +205,7 @@ fn the_standby_owns_the_slot_after_the_loss_of_the_owners_zone() {
 #[test]
 fn zones_that_make_no_difference_keep_the_fingerprint() {
     for letters in ["aaa", "abc", "---", "a--"] {
-        assert_same(&zoned(letters), &Placement::new(&equal_members(3)));
+        assert_same(&zoned(letters), &plain(3));
     }
 }
 
@@ -305,7 +285,7 @@ proptest! {
 
 #[test]
 fn the_slots_that_a_member_inherits_depend_on_weights_and_zones() {
-    // The weight and zone of each member, and the first member's slots after the worst loss, in percent of those before.
+    // Each member's weight and zone, and the first member's slots after the worst loss, in percent of those before.
     for (layout, percent) in [
         (&[(1, 0), (1, 0)][..], 100),
         (&[(1, 0), (1, 0), (1, 0)], 150),
@@ -314,14 +294,15 @@ fn the_slots_that_a_member_inherits_depend_on_weights_and_zones() {
         (&[(1, 0), (1, 1), (1, 1)], 100),
         (&[(1, 0), (2, 0), (2, 0)], 214),
     ] {
-        let id = |number: usize| NodeId::new(&format!("n{number}")).unwrap();
-        let members: Vec<_> = (0..layout.len()).map(|it| (id(it), layout[it].0)).collect();
+        let members: Vec<_> = (0..layout.len())
+            .map(|it| (node(it), layout[it].0))
+            .collect();
         let zone_of = |node: &NodeId| {
             let number = members.iter().position(|it| it.0 == *node)?;
             Zone::new(&format!("z{}", layout[number].1)).map(|it| it.id())
         };
         let placement = Placement::new(&members).with_zones(zone_of);
-        let first = placement.index_of(&id(0)).unwrap();
+        let first = placement.index_of(&node(0)).unwrap();
         let kept = placement.slots_kept(first);
         let after = kept + placement.most_slots_inherited(first);
         assert!(

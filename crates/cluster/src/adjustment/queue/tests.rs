@@ -78,14 +78,7 @@ fn a_restart_returns_all_adjustments_and_ties_rollbacks_to_the_old_boot() {
     }
     assert_eq!(queue.set_target_boot(BootId(1)), []);
     assert_eq!(queue.len(), 5);
-    let returned = |amendment, boot| {
-        let returned = AdjustmentEnvelope {
-            amendment,
-            expires: at(1_000),
-            boot,
-        };
-        (returned, ())
-    };
+    let returned = |adjustment, boot| (AdjustmentEnvelope::new(adjustment, at(1_000), boot), ());
     let mut expected = vec![returned(rollback(1), Some(BootId(1)))];
     expected.extend(portable.map(|amendment| returned(amendment, None)));
     assert_eq!(queue.set_target_boot(BootId(2)), expected);
@@ -140,12 +133,7 @@ fn a_late_adjustment_is_resent_under_a_new_number() {
         "a duplicate rejection is ignored"
     );
     assert_eq!(queue.len(), 1);
-    assert_eq!(
-        queue
-            .requeue(at(1_000), 1)
-            .map(|(returned, ())| returned.expires),
-        None
-    );
+    assert_eq!(queue.requeue(at(1_000), 1), None);
     queue.expire(at(1_000));
     assert!(queue.is_empty(), "renewing does not extend the expiry");
 }
@@ -208,23 +196,13 @@ fn outstanding_numbers_fit_the_owners_window() {
 
 #[test]
 fn a_rollback_becomes_a_refund_for_another_boot() {
-    let change = |amendment, boot| AdjustmentEnvelope {
-        amendment,
-        expires: at(1_009),
-        boot,
-    };
+    let change = |adjustment, boot| AdjustmentEnvelope::new(adjustment, at(1_009), boot);
     let (charged, other) = (BootId(1), BootId(2));
     let queued = change(rollback(7), Some(charged));
-    let older = |queued: AdjustmentEnvelope| {
-        let age = at(2_591);
-        let change = Change::GiveBack { slice: 7, age };
-        AdjustmentEnvelope {
-            amendment: adjustment(change),
-            ..queued
-        }
-    };
-    assert_eq!(queued.for_owner(at(500), charged), older(queued));
-    let refund = change(adjustment(Change::RefundOf { age: at(2_591) }), None);
+    let age = at(2_591);
+    let older = |boot| change(adjustment(Change::GiveBack { slice: 7, age }), boot);
+    assert_eq!(queued.for_owner(at(500), charged), older(Some(charged)));
+    let refund = change(adjustment(Change::RefundOf { age }), None);
     assert_eq!(queued.for_owner(at(500), other), refund);
     assert_eq!(refund.for_owner(at(500), other), refund);
     assert_eq!(
@@ -232,17 +210,13 @@ fn a_rollback_becomes_a_refund_for_another_boot() {
         "the cost is unchanged"
     );
     let for_any = change(rollback(7), None);
-    assert_eq!(for_any.for_owner(at(500), other), older(for_any));
+    assert_eq!(for_any.for_owner(at(500), other), older(None));
 }
 
 /// A bucket keeps draining while the refund waits in the new owner's queue.
 #[test]
 fn a_rerouted_refund_carries_the_current_age_of_the_charge() {
-    let queued = AdjustmentEnvelope {
-        amendment: rollback(7),
-        expires: at(1_009),
-        boot: Some(BootId(1)),
-    };
+    let queued = AdjustmentEnvelope::new(rollback(7), at(1_009), Some(BootId(1)));
     let refund = queued.for_owner(at(500), BootId(2));
     assert_eq!(refund.amendment.change, Change::RefundOf { age: at(2_591) });
     let mut queue = AdjustmentQueue::new(BootId(2));

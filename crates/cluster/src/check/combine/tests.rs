@@ -2,44 +2,43 @@
 
 use proptest::prelude::*;
 use tollgate_limit::{
-    AppliedLimit, AppliedLimits, Charge, Cost, DecidedBy, Enforcement, Mode, Nanos, NodeId,
-    Outcome, Reason, Verdict,
+    AppliedLimit, AppliedLimits, Charge, Cost, DecidedBy, Enforcement, Mode, Outcome, Reason,
+    Verdict,
 };
 
-use super::{ChargeSite, Combined, Combiner, LimitVerdict, Rollback};
+use super::{
+    ChargeSite::{Fallback, Nowhere, Owner, Peer},
+    Combined, Combiner, LimitVerdict, Rollback,
+};
 use crate::check::plan::{
     Plan,
-    tests::{applied_in, node, placement, plan_at, plan_of, slot_of},
+    tests::{applied_in, five_limits_of_three_owners, placement, plan_at, plan_of},
 };
+use crate::testing::{admission, nth_node};
 
 const BOOT: u64 = 9;
 
-fn answer(outcome: Outcome, node: NodeId, slice: u64) -> LimitVerdict {
+fn answer(outcome: Outcome, by: usize, charged_slice: u64) -> LimitVerdict {
     let verdict = Verdict {
         outcome,
-        used: 1,
-        remaining: 9,
-        retry_after: Some(Nanos::ZERO),
-        more_after: Nanos::ZERO,
-        reset_after: Nanos::ZERO,
-        delay: Nanos::ZERO,
-        charged_slice: slice,
+        charged_slice,
+        ..admission(1)
     };
     LimitVerdict {
         verdict,
         decided_by: DecidedBy::Owner,
-        node,
+        node: nth_node(by),
         boot: BOOT,
         degraded: false,
     }
 }
 
 fn allow(by: usize, slice: u64) -> LimitVerdict {
-    answer(Outcome::Allow, node(by), slice)
+    answer(Outcome::Allow, by, slice)
 }
 
 fn refuse(by: usize) -> LimitVerdict {
-    answer(Outcome::Refuse(Reason::LimitExceeded), node(by), 0)
+    answer(Outcome::Refuse(Reason::LimitExceeded), by, 0)
 }
 
 fn charge(applied: &AppliedLimits, limit: usize, slice: u64) -> Charge {
@@ -55,8 +54,8 @@ fn charge(applied: &AppliedLimits, limit: usize, slice: u64) -> Charge {
     }
 }
 
-fn charged(settled: &Combined) -> Vec<u64> {
-    let limits = settled.limits.iter();
+fn charged(combined: &Combined) -> Vec<u64> {
+    let limits = combined.limits.iter();
     limits.map(|decision| decision.charged.units()).collect()
 }
 
@@ -64,28 +63,25 @@ fn cost(units: u64) -> Cost {
     Cost::new(units).unwrap()
 }
 
-fn names(settled: &Combined) -> Vec<&str> {
-    let limits = settled.limits.iter();
+fn names(combined: &Combined) -> Vec<&str> {
+    let limits = combined.limits.iter();
     limits.map(|decision| decision.limit.name()).collect()
 }
 
-/// Five limits at node 0: two local, two at node 2, one at node 1, interleaved.
+/// The limits of `five_limits` that nodes 2 and 1 decide. Node 0 receives the check, and decides limits 1 and 4.
+const AT_TWO: &[usize] = &[0, 3];
+const AT_ONE: &[usize] = &[2];
+
 fn five_limits() -> (AppliedLimits, Plan) {
     five_limits_in_mode(Mode::Consume)
 }
 
 fn five_limits_in_mode(mode: Mode) -> (AppliedLimits, Plan) {
     let placement = placement(3);
-    let slot = |owner, from| slot_of(&placement, owner, from);
-    let slots = [
-        slot(2, 0),
-        slot(0, 0),
-        slot(1, 0),
-        slot(2, 500),
-        slot(0, 500),
-    ];
-    let applied = applied_in(&slots);
+    let applied = five_limits_of_three_owners(&placement);
     let plan = plan_of(&applied, mode, &placement, 0);
+    let remote = plan.remote().iter().map(|group| group.limits.as_slice());
+    assert_eq!(remote.collect::<Vec<_>>(), [AT_TWO, AT_ONE]);
     (applied, plan)
 }
 
@@ -94,33 +90,31 @@ fn one_limit_that_admits_is_listed_and_keeps_its_charge() {
     let placement = placement(1);
     let applied = applied_in(&[3]);
     let plan = plan_at(&applied, &placement, 0);
-    let mut settlement = Combiner::new(&applied);
-    settlement.record(ChargeSite::Owner, plan.local(), [allow(0, 4)]);
-    assert!(!settlement.is_refused());
-    assert!(!settlement.limits.spilled());
-    let settled = settlement.finish(Mode::Consume, &applied);
-    assert_eq!(names(&settled), ["l0"]);
-    assert_eq!(
-        (&settled.limits[0].node, settled.limits[0].boot),
-        (&node(0), BOOT)
-    );
-    assert_eq!(settled.limits[0].key, applied[0].key);
-    assert_eq!(settled.limits[0].rule, applied[0].rule);
-    assert_eq!(charged(&settled), [1]);
-    assert_eq!(settled.give_back.len(), 0);
+    let mut combiner = Combiner::new(&applied);
+    combiner.record(Owner, plan.local(), [allow(0, 4)]);
+    assert!(!combiner.is_refused());
+    assert!(!combiner.limits.spilled());
+    let combined = combiner.finish(Mode::Consume, &applied);
+    assert_eq!(names(&combined), ["l0"]);
+    let decision = &combined.limits[0];
+    assert_eq!((&decision.node, decision.boot), (&nth_node(0), BOOT));
+    assert_eq!(decision.key, applied[0].key);
+    assert_eq!(decision.rule, applied[0].rule);
+    assert_eq!(charged(&combined), [1]);
+    assert_eq!(combined.give_back.len(), 0);
 }
 
 #[test]
 fn after_a_local_refusal_the_others_are_neither_asked_nor_listed() {
     let (applied, plan) = five_limits();
-    let mut settlement = Combiner::new(&applied);
-    settlement.record(ChargeSite::Owner, plan.local(), [allow(0, 4), refuse(0)]);
-    assert!(settlement.is_refused());
-    let settled = settlement.finish(Mode::Consume, &applied);
-    assert_eq!(names(&settled), ["l1", "l4"]);
-    assert_eq!(charged(&settled), [0, 0]);
+    let mut combiner = Combiner::new(&applied);
+    combiner.record(Owner, plan.local(), [allow(0, 4), refuse(0)]);
+    assert!(combiner.is_refused());
+    let combined = combiner.finish(Mode::Consume, &applied);
+    assert_eq!(names(&combined), ["l1", "l4"]);
+    assert_eq!(charged(&combined), [0, 0]);
     assert_eq!(
-        settled.give_back.len(),
+        combined.give_back.len(),
         0,
         "a step that refuses charges nothing"
     );
@@ -129,56 +123,38 @@ fn after_a_local_refusal_the_others_are_neither_asked_nor_listed() {
 #[test]
 fn a_refusal_rolls_back_the_charges_of_other_steps() {
     let (applied, plan) = five_limits();
-    let mut settlement = Combiner::new(&applied);
-    settlement.record(
-        ChargeSite::Owner,
-        plan.local(),
-        [allow(0, 11), allow(0, 14)],
-    );
-    assert!(!settlement.is_refused());
-    let [at_two, at_one] = plan.remote() else {
-        panic!("two groups")
-    };
-    settlement.record(ChargeSite::Peer, &at_one.limits, [refuse(1)]);
-    settlement.record(
-        ChargeSite::Peer,
-        &at_two.limits,
-        [allow(2, 20), allow(2, 23)],
-    );
-    let settled = settlement.finish(Mode::Consume, &applied);
-    assert_eq!(names(&settled), ["l0", "l1", "l2", "l3", "l4"]);
+    let mut combiner = Combiner::new(&applied);
+    combiner.record(Owner, plan.local(), [allow(0, 11), allow(0, 14)]);
+    assert!(!combiner.is_refused());
+    combiner.record(Peer, AT_ONE, [refuse(1)]);
+    combiner.record(Peer, AT_TWO, [allow(2, 20), allow(2, 23)]);
+    let combined = combiner.finish(Mode::Consume, &applied);
+    assert_eq!(names(&combined), ["l0", "l1", "l2", "l3", "l4"]);
     assert_eq!(
-        charged(&settled),
+        charged(&combined),
         [0; 5],
         "a rolled-back charge is not reported"
     );
     let expected = [
-        Rollback::Peer(node(2), charge(&applied, 0, 20)),
+        Rollback::Peer(nth_node(2), charge(&applied, 0, 20)),
         Rollback::Owner(charge(&applied, 1, 11)),
-        Rollback::Peer(node(2), charge(&applied, 3, 23)),
+        Rollback::Peer(nth_node(2), charge(&applied, 3, 23)),
         Rollback::Owner(charge(&applied, 4, 14)),
     ];
-    assert_eq!(settled.give_back.as_slice(), expected);
+    assert_eq!(combined.give_back.as_slice(), expected);
 }
 
 #[test]
 fn a_fallback_charge_is_rolled_back_locally_and_a_fixed_verdict_is_not() {
     let (applied, plan) = five_limits();
-    let [at_two, at_one] = plan.remote() else {
-        panic!("two groups")
-    };
-    let mut settlement = Combiner::new(&applied);
-    settlement.record(
-        ChargeSite::Nowhere,
-        plan.local(),
-        [allow(0, 0), allow(0, 0)],
-    );
-    settlement.record(ChargeSite::Peer, &at_one.limits, [refuse(1)]);
-    settlement.record(ChargeSite::Fallback, &at_two.limits[..1], [allow(0, 5)]);
-    settlement.record(ChargeSite::Nowhere, &at_two.limits[1..], [allow(0, 5)]);
-    let settled = settlement.finish(Mode::Consume, &applied);
+    let mut combiner = Combiner::new(&applied);
+    combiner.record(Nowhere, plan.local(), [allow(0, 0), allow(0, 0)]);
+    combiner.record(Peer, AT_ONE, [refuse(1)]);
+    combiner.record(Fallback, &AT_TWO[..1], [allow(0, 5)]);
+    combiner.record(Nowhere, &AT_TWO[1..], [allow(0, 5)]);
+    let combined = combiner.finish(Mode::Consume, &applied);
     let expected = [Rollback::Fallback(charge(&applied, 0, 5))];
-    assert_eq!(settled.give_back.as_slice(), expected);
+    assert_eq!(combined.give_back.as_slice(), expected);
 }
 
 #[test]
@@ -186,13 +162,13 @@ fn a_peek_charges_and_rolls_back_nothing() {
     for refusal in [false, true] {
         let (applied, peek) = five_limits_in_mode(Mode::Peek);
         assert_eq!(peek.mode(), Mode::Peek);
-        let mut settlement = Combiner::new(&applied);
-        settlement.record(ChargeSite::Owner, peek.local(), [allow(0, 1), allow(0, 1)]);
+        let mut combiner = Combiner::new(&applied);
+        combiner.record(Owner, peek.local(), [allow(0, 1), allow(0, 1)]);
         let last_answer = if refusal { refuse(1) } else { allow(1, 1) };
-        settlement.record(ChargeSite::Peer, &peek.remote()[1].limits, [last_answer]);
-        let settled = settlement.finish(peek.mode(), &applied);
-        assert_eq!(charged(&settled), [0; 3]);
-        assert_eq!(settled.give_back.len(), 0);
+        combiner.record(Peer, AT_ONE, [last_answer]);
+        let combined = combiner.finish(peek.mode(), &applied);
+        assert_eq!(charged(&combined), [0; 3]);
+        assert_eq!(combined.give_back.len(), 0);
     }
 }
 
@@ -203,23 +179,12 @@ fn each_limit_is_charged_its_own_cost() {
     for (limit, units) in applied.iter_mut().zip([5, 0, 7, 1, 2]) {
         limit.cost = cost(units);
     }
-    let [at_two, at_one] = plan.remote() else {
-        panic!("two groups")
-    };
     let settle = |last_answer| {
-        let mut settlement = Combiner::new(&applied);
-        settlement.record(
-            ChargeSite::Owner,
-            plan.local(),
-            [allow(0, 11), allow(0, 14)],
-        );
-        settlement.record(
-            ChargeSite::Peer,
-            &at_two.limits,
-            [allow(2, 20), allow(2, 23)],
-        );
-        settlement.record(ChargeSite::Peer, &at_one.limits, [last_answer]);
-        settlement.finish(Mode::Consume, &applied)
+        let mut combiner = Combiner::new(&applied);
+        combiner.record(Owner, plan.local(), [allow(0, 11), allow(0, 14)]);
+        combiner.record(Peer, AT_TWO, [allow(2, 20), allow(2, 23)]);
+        combiner.record(Peer, AT_ONE, [last_answer]);
+        combiner.finish(Mode::Consume, &applied)
     };
     let admitted = settle(allow(1, 30));
     assert_eq!(charged(&admitted), [5, 0, 7, 1, 2]);
@@ -227,8 +192,8 @@ fn each_limit_is_charged_its_own_cost() {
     let refused = settle(refuse(1));
     assert_eq!(charged(&refused), [0; 5]);
     let expected = [
-        Rollback::Peer(node(2), charge(&applied, 0, 20)),
-        Rollback::Peer(node(2), charge(&applied, 3, 23)),
+        Rollback::Peer(nth_node(2), charge(&applied, 0, 20)),
+        Rollback::Peer(nth_node(2), charge(&applied, 3, 23)),
         Rollback::Owner(charge(&applied, 4, 14)),
     ];
     assert_eq!(refused.give_back.as_slice(), expected);
@@ -239,17 +204,12 @@ fn each_limit_is_charged_its_own_cost() {
 #[test]
 fn a_verdict_without_a_counter_is_not_charged() {
     let (applied, plan) = five_limits();
-    let mut settlement = Combiner::new(&applied);
-    settlement.record(
-        ChargeSite::Nowhere,
-        plan.local(),
-        [allow(0, 0), allow(0, 0)],
-    );
-    let two = &plan.remote()[0].limits;
-    settlement.record(ChargeSite::Fallback, two, [allow(0, 0), allow(0, 0)]);
-    let settled = settlement.finish(Mode::Consume, &applied);
-    assert_eq!(names(&settled), ["l0", "l1", "l3", "l4"]);
-    assert_eq!(charged(&settled), [1, 0, 1, 0]);
+    let mut combiner = Combiner::new(&applied);
+    combiner.record(Nowhere, plan.local(), [allow(0, 0), allow(0, 0)]);
+    combiner.record(Fallback, AT_TWO, [allow(0, 0), allow(0, 0)]);
+    let combined = combiner.finish(Mode::Consume, &applied);
+    assert_eq!(names(&combined), ["l0", "l1", "l3", "l4"]);
+    assert_eq!(charged(&combined), [1, 0, 1, 0]);
 }
 
 fn in_shadow(applied: &mut AppliedLimits, limits: &[usize]) {
@@ -263,23 +223,16 @@ fn in_shadow(applied: &mut AppliedLimits, limits: &[usize]) {
 fn a_shadow_refusal_neither_blocks_nor_rolls_back() {
     let (mut applied, plan) = five_limits();
     in_shadow(&mut applied, &[1, 2]);
-    let [at_two, at_one] = plan.remote() else {
-        panic!("two groups")
-    };
-    let mut settlement = Combiner::new(&applied);
-    settlement.record(ChargeSite::Owner, plan.local(), [refuse(0), allow(0, 14)]);
-    assert!(!settlement.is_refused(), "the others must be asked");
-    settlement.record(
-        ChargeSite::Peer,
-        &at_two.limits,
-        [allow(2, 20), allow(2, 23)],
-    );
-    settlement.record(ChargeSite::Peer, &at_one.limits, [refuse(1)]);
-    assert!(!settlement.is_refused());
-    let settled = settlement.finish(Mode::Consume, &applied);
-    assert_eq!(names(&settled), ["l0", "l1", "l2", "l3", "l4"]);
-    assert_eq!(charged(&settled), [1, 0, 0, 1, 1]);
-    assert_eq!(settled.give_back.len(), 0);
+    let mut combiner = Combiner::new(&applied);
+    combiner.record(Owner, plan.local(), [refuse(0), allow(0, 14)]);
+    assert!(!combiner.is_refused(), "the others must be asked");
+    combiner.record(Peer, AT_TWO, [allow(2, 20), allow(2, 23)]);
+    combiner.record(Peer, AT_ONE, [refuse(1)]);
+    assert!(!combiner.is_refused());
+    let combined = combiner.finish(Mode::Consume, &applied);
+    assert_eq!(names(&combined), ["l0", "l1", "l2", "l3", "l4"]);
+    assert_eq!(charged(&combined), [1, 0, 0, 1, 1]);
+    assert_eq!(combined.give_back.len(), 0);
 }
 
 /// A shadow limit that refused was not charged, so it has nothing to roll back.
@@ -287,33 +240,30 @@ fn a_shadow_refusal_neither_blocks_nor_rolls_back() {
 fn shadow_charges_are_rolled_back_too() {
     let (mut applied, plan) = five_limits();
     in_shadow(&mut applied, &[0, 1, 3, 4]);
-    let [at_two, at_one] = plan.remote() else {
-        panic!("two groups")
-    };
-    let mut settlement = Combiner::new(&applied);
-    settlement.record(ChargeSite::Owner, plan.local(), [refuse(0), allow(0, 14)]);
-    settlement.record(ChargeSite::Peer, &at_two.limits, [allow(2, 20), refuse(2)]);
-    settlement.record(ChargeSite::Peer, &at_one.limits, [refuse(1)]);
-    assert!(settlement.is_refused());
-    let settled = settlement.finish(Mode::Consume, &applied);
+    let mut combiner = Combiner::new(&applied);
+    combiner.record(Owner, plan.local(), [refuse(0), allow(0, 14)]);
+    combiner.record(Peer, AT_TWO, [allow(2, 20), refuse(2)]);
+    combiner.record(Peer, AT_ONE, [refuse(1)]);
+    assert!(combiner.is_refused());
+    let combined = combiner.finish(Mode::Consume, &applied);
     let expected = [
-        Rollback::Peer(node(2), charge(&applied, 0, 20)),
+        Rollback::Peer(nth_node(2), charge(&applied, 0, 20)),
         Rollback::Owner(charge(&applied, 4, 14)),
     ];
-    assert_eq!(settled.give_back.as_slice(), expected);
-    assert_eq!(charged(&settled), [0; 5]);
+    assert_eq!(combined.give_back.as_slice(), expected);
+    assert_eq!(charged(&combined), [0; 5]);
 }
 
 #[test]
 fn a_refusing_step_does_not_charge_its_shadow_limits() {
     let (mut applied, plan) = five_limits();
     in_shadow(&mut applied, &[1]);
-    let mut settlement = Combiner::new(&applied);
-    settlement.record(ChargeSite::Owner, plan.local(), [allow(0, 4), refuse(0)]);
-    assert!(settlement.is_refused());
-    let settled = settlement.finish(Mode::Consume, &applied);
-    assert_eq!(settled.give_back.len(), 0);
-    assert_eq!(charged(&settled), [0, 0]);
+    let mut combiner = Combiner::new(&applied);
+    combiner.record(Owner, plan.local(), [allow(0, 4), refuse(0)]);
+    assert!(combiner.is_refused());
+    let combined = combiner.finish(Mode::Consume, &applied);
+    assert_eq!(combined.give_back.len(), 0);
+    assert_eq!(charged(&combined), [0, 0]);
 }
 
 proptest! {
@@ -335,21 +285,21 @@ proptest! {
             }
         }
         let blocks = |limit: &usize| refusals[*limit] && !shadows[*limit];
-        let mut settlement = Combiner::new(&applied);
+        let mut combiner = Combiner::new(&applied);
         // What the counters hold, by limit.
         let mut held = [0_u64; 5];
         let mut refused = false;
-        let mut steps = vec![(ChargeSite::Owner, plan.local())];
-        steps.extend(plan.remote().iter().map(|group| (ChargeSite::Peer, group.limits.as_slice())));
+        let mut steps = vec![(Owner, plan.local())];
+        steps.extend(plan.remote().iter().map(|group| (Peer, group.limits.as_slice())));
         for (step, limits) in steps {
-            if step == ChargeSite::Peer && refused && limits.len() == 1 {
+            if step == Peer && refused && limits.len() == 1 {
                 continue;
             }
             let answers = limits.iter().map(|limit| match refusals[*limit] {
                 true => refuse(1),
                 false => allow(1, 0),
             });
-            settlement.record(step, limits, answers);
+            combiner.record(step, limits, answers);
             let step_refuses = limits.iter().any(blocks);
             for limit in limits {
                 if !step_refuses && !refusals[*limit] {
@@ -358,9 +308,9 @@ proptest! {
             }
             refused |= step_refuses;
         }
-        prop_assert_eq!(settlement.is_refused(), refused);
-        let settled = settlement.finish(Mode::Consume, &applied);
-        for back in &settled.give_back {
+        prop_assert_eq!(combiner.is_refused(), refused);
+        let combined = combiner.finish(Mode::Consume, &applied);
+        for back in &combined.give_back {
             let (Rollback::Owner(back) | Rollback::Fallback(back) | Rollback::Peer(_, back)) =
                 back;
             let limit = applied.iter().position(|applied| applied.key == back.key).unwrap();
@@ -370,7 +320,7 @@ proptest! {
         if refused {
             prop_assert_eq!(held, [0; 5]);
         }
-        let reported: u64 = charged(&settled).iter().sum();
+        let reported: u64 = charged(&combined).iter().sum();
         prop_assert_eq!(reported, held.iter().sum::<u64>(), "the response matches the counters");
     }
 }

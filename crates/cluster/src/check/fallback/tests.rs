@@ -91,10 +91,9 @@ fn fair_divides_only_the_limit_and_never_rounds_it_to_zero() {
         (1 << 53, 2, 1 << 52),
     ];
     for (limit, members, share) in shares {
-        let substitute = substitute_for(&rule(limit), Fallback::LocalFair, members);
         assert_eq!(
-            substitute,
-            Substitute::Decide(rule(share)),
+            fair(rule(limit), members),
+            rule(share),
             "{limit} / {members}"
         );
     }
@@ -102,18 +101,8 @@ fn fair_divides_only_the_limit_and_never_rounds_it_to_zero() {
 
 #[test]
 fn fair_divides_the_numbers_of_every_algorithm() {
-    for algorithm in algorithms(12, 24) {
-        let share = fair(Rule::new(algorithm), 4);
-        let [expected] = algorithms(3, 6)
-            .into_iter()
-            .filter(|share| {
-                share.name() == algorithm.name() && share.window() == algorithm.window()
-            })
-            .collect::<Vec<_>>()[..]
-        else {
-            panic!("one of each kind")
-        };
-        assert_eq!(share, Rule::new(expected));
+    for (whole, share) in algorithms(12, 24).into_iter().zip(algorithms(3, 6)) {
+        assert_eq!(fair(Rule::new(whole), 4), Rule::new(share));
     }
     let share = |algorithm, members| fair(Rule::new(algorithm), members).algorithm;
     assert_eq!(share(token_bucket(10, 1), 3), token_bucket(3, 1));
@@ -128,13 +117,9 @@ fn fair_divides_the_numbers_of_every_algorithm() {
 #[test]
 fn fair_keeps_some_capacity_open() {
     let share = |limit, set_aside, members| {
-        let share = fair(
-            Rule {
-                set_aside,
-                ..rule(limit)
-            },
-            members,
-        );
+        let mut whole = rule(limit);
+        whole.set_aside = set_aside;
+        let share = fair(whole, members);
         (share.capacity(), share.set_aside)
     };
     assert_eq!(share(100, 20, 4), (25, 5));
@@ -161,15 +146,12 @@ fn fair_keeps_the_other_terms() {
         }),
         ..rule(10)
     };
-    let share = fair(terms, 5);
-    assert_eq!(
-        share,
-        Rule {
-            algorithm: rule(2).algorithm,
-            ceiling: 2,
-            ..terms
-        }
-    );
+    let share = Rule {
+        algorithm: rule(2).algorithm,
+        ceiling: 2,
+        ..terms
+    };
+    assert_eq!(fair(terms, 5), share);
 }
 
 proptest! {

@@ -3,26 +3,18 @@
 mod model;
 
 use tollgate_limit::{
-    Algorithm, Ask, Concurrency, Cost, Enforcement, KeyHash, Mode, Nanos, Outcome, Reason, Rule,
-    Store, StoreConfig, Verdict,
+    Algorithm, Ask, Concurrency, Enforcement, Mode, Nanos, Outcome, Reason, Rule, Store,
+    StoreConfig, Verdict,
 };
 
 use super::{
-    CacheLookup, MAX_CACHED_REFUSALS, MAX_REFUSAL_TTL, NegativeCache, PROVISIONAL_REFUSAL_TTL,
-    ProbeTicket,
+    CacheLookup::{self, Denied, Nothing, Probe, Wait},
+    MAX_CACHED_REFUSALS, MAX_REFUSAL_TTL, NegativeCache, PROVISIONAL_REFUSAL_TTL, ProbeTicket,
 };
-use crate::testing::{at, rule, window};
+use crate::testing::{admission, ask, at, rule, window};
 
 /// A deadline that no test reaches unless it means to.
 const LATER: Nanos = at(1_000_000);
-
-fn ask(key: u64, cost: u64) -> Ask {
-    Ask {
-        key: KeyHash::from_halves(key << 40, key),
-        rule: rule(10),
-        cost: Cost::new(cost).unwrap(),
-    }
-}
 
 fn refusal(wait: Option<u64>) -> Verdict {
     Verdict {
@@ -37,34 +29,34 @@ fn refusal(wait: Option<u64>) -> Verdict {
     }
 }
 
-fn admission() -> Verdict {
-    Verdict {
-        outcome: Outcome::Allow,
-        retry_after: Some(Nanos::ZERO),
-        ..refusal(None)
-    }
+/// Reports a response that is not provisional, with the milliseconds at which it was requested and received.
+fn respond(cache: &NegativeCache, ask: &Ask, verdict: Verdict, (sent, received): (u64, u64)) {
+    cache.handle_answers(at(sent), at(received), (&[*ask], &[verdict]), false);
 }
 
-/// A cache with one response, sent and received at these milliseconds.
-fn cache_with(ask: &Ask, verdict: Verdict, (sent, received): (u64, u64)) -> NegativeCache {
-    let denials = NegativeCache::new();
-    denials.handle_answers(at(sent), at(received), (&[*ask], &[verdict]), false);
-    denials
+fn lookup(cache: &NegativeCache, now: u64, ask: &Ask) -> CacheLookup {
+    cache.lookup_or_probe(at(now), LATER, ask)
+}
+
+fn cache_with(ask: &Ask, verdict: Verdict, times: (u64, u64)) -> NegativeCache {
+    let cache = NegativeCache::new();
+    respond(&cache, ask, verdict, times);
+    cache
 }
 
 #[track_caller]
-fn expect_hit(denials: &NegativeCache, now: u64, ask: &Ask) -> Verdict {
-    let known = denials.lookup_or_probe(at(now), LATER, ask);
-    let CacheLookup::Denied(verdict) = known else {
+fn expect_hit(cache: &NegativeCache, now: u64, ask: &Ask) -> Verdict {
+    let known = lookup(cache, now, ask);
+    let Denied(verdict) = known else {
         panic!("{known:?}")
     };
     verdict
 }
 
 #[track_caller]
-fn expect_probe(denials: &NegativeCache, now: u64, until: u64, ask: &Ask) -> ProbeTicket {
-    let known = denials.lookup_or_probe(at(now), at(until), ask);
-    let CacheLookup::Probe(ticket) = known else {
+fn expect_probe(cache: &NegativeCache, now: u64, until: u64, ask: &Ask) -> ProbeTicket {
+    let known = cache.lookup_or_probe(at(now), at(until), ask);
+    let Probe(ticket) = known else {
         panic!("{known:?}")
     };
     ticket
@@ -72,9 +64,9 @@ fn expect_probe(denials: &NegativeCache, now: u64, until: u64, ask: &Ask) -> Pro
 
 #[test]
 fn a_refusal_is_cached_for_its_retry_delay_from_when_it_was_sent() {
-    let denials = cache_with(&ask(1, 1), refusal(Some(400)), (100, 120));
-    assert_eq!(expect_hit(&denials, 120, &ask(1, 1)), refusal(Some(400)));
-    let later = expect_hit(&denials, 220, &ask(1, 1));
+    let cache = cache_with(&ask(1, 1), refusal(Some(400)), (100, 120));
+    assert_eq!(expect_hit(&cache, 120, &ask(1, 1)), refusal(Some(400)));
+    let later = expect_hit(&cache, 220, &ask(1, 1));
     assert_eq!(
         later.retry_after,
         Some(at(300)),
@@ -82,70 +74,56 @@ fn a_refusal_is_cached_for_its_retry_delay_from_when_it_was_sent() {
     );
     assert_eq!(later.reset_after, at(8_900));
     assert_eq!(later.more_after, at(300), "no unit is known to come before");
-    assert_eq!(expect_hit(&denials, 219, &ask(1, 1)).more_after, at(1));
-    expect_hit(&denials, 499, &ask(1, 1));
-    let ticket = expect_probe(&denials, 500, 550, &ask(1, 1));
-    denials.finish_probe(ticket);
-    assert!(denials.is_empty());
+    assert_eq!(expect_hit(&cache, 219, &ask(1, 1)).more_after, at(1));
+    expect_hit(&cache, 499, &ask(1, 1));
+    let ticket = expect_probe(&cache, 500, 550, &ask(1, 1));
+    cache.finish_probe(ticket);
+    assert!(cache.is_empty());
 }
 
 #[test]
 fn a_refusal_is_cached_for_at_most_a_second_and_keeps_its_retry_delay() {
     for wait in [Some(60_000), None] {
-        let denials = cache_with(&ask(1, 1), refusal(wait), (100, 120));
-        let last = expect_hit(&denials, 1_099, &ask(1, 1));
+        let cache = cache_with(&ask(1, 1), refusal(wait), (100, 120));
+        let last = expect_hit(&cache, 1_099, &ask(1, 1));
         assert_eq!(last.retry_after, wait.map(|wait| at(wait - 979)));
-        let _ticket = expect_probe(&denials, 1_100, 1_150, &ask(1, 1));
+        let _ticket = expect_probe(&cache, 1_100, 1_150, &ask(1, 1));
     }
 }
 
 /// P9: a provisional charge may be rolled back a round trip later.
 #[test]
 fn a_provisional_refusal_expires_early() {
-    let (denials, ask) = (NegativeCache::new(), ask(1, 1));
+    let (cache, ask) = (NegativeCache::new(), ask(1, 1));
     let answers = (&[ask][..], &[refusal(Some(60_000))][..]);
-    denials.handle_answers(at(100), at(110), answers, true);
-    assert_eq!(
-        expect_hit(&denials, 119, &ask).retry_after,
-        Some(at(59_991))
-    );
+    cache.handle_answers(at(100), at(110), answers, true);
+    assert_eq!(expect_hit(&cache, 119, &ask).retry_after, Some(at(59_991)));
     assert_eq!(PROVISIONAL_REFUSAL_TTL, at(20));
-    let ticket = expect_probe(&denials, 120, 170, &ask);
+    let ticket = expect_probe(&cache, 120, 170, &ask);
     // This refusal is not provisional.
-    denials.handle_answers(at(120), at(130), answers, false);
-    denials.finish_probe(ticket);
-    expect_hit(&denials, 1_119, &ask);
+    cache.handle_answers(at(120), at(130), answers, false);
+    cache.finish_probe(ticket);
+    expect_hit(&cache, 1_119, &ask);
 }
 
 #[test]
 fn an_entry_covers_the_same_key_and_rule_at_equal_or_higher_cost() {
-    let denials = cache_with(&ask(1, 3), refusal(Some(400)), (0, 0));
+    let cache = cache_with(&ask(1, 3), refusal(Some(400)), (0, 0));
+    let mut other_rule = ask(1, 3);
+    other_rule.rule = rule(11);
     for (other, should_hit) in [
         (ask(1, 3), true),
         (ask(1, 9), true),
         (ask(1, 2), false),
         (ask(2, 3), false),
-        (
-            Ask {
-                rule: rule(11),
-                ..ask(1, 3)
-            },
-            false,
-        ),
+        (other_rule, false),
     ] {
-        let known = denials.lookup_or_probe(at(1), LATER, &other);
-        assert_eq!(
-            matches!(known, CacheLookup::Denied(_)),
-            should_hit,
-            "{other:?}: {known:?}"
-        );
+        let known = lookup(&cache, 1, &other);
+        let is_hit = matches!(known, Denied(_));
+        assert_eq!(is_hit, should_hit, "{other:?}: {known:?}");
         // An expired entry makes only the checks that it covers wait.
-        let known = denials.lookup_or_probe(at(400), LATER, &other);
-        assert_eq!(
-            known != CacheLookup::Nothing,
-            should_hit,
-            "{other:?}: {known:?}"
-        );
+        let known = lookup(&cache, 400, &other);
+        assert_eq!(known != Nothing, should_hit, "{other:?}: {known:?}");
     }
 }
 
@@ -163,7 +141,7 @@ fn refusals_that_may_not_repeat_are_not_cached() {
         let ask = Ask { rule, ..ask(1, 1) };
         assert!(cache_with(&ask, refusal(Some(400)), (0, 0)).is_empty());
     }
-    for verdict in [refusal(Some(0)), admission()] {
+    for verdict in [refusal(Some(0)), admission(10)] {
         assert!(cache_with(&ask(1, 1), verdict, (0, 0)).is_empty());
     }
     let late = cache_with(&ask(1, 1), refusal(Some(20)), (100, 120));
@@ -171,105 +149,85 @@ fn refusals_that_may_not_repeat_are_not_cached() {
     let twice = NegativeCache::new();
     let asks = [ask(1, 6), ask(1, 6), ask(2, 6)];
     twice.handle_answers(at(0), at(0), (&asks, &[refusal(Some(400)); 3]), false);
-    assert_eq!(
-        twice.lookup_or_probe(at(1), LATER, &ask(1, 6)),
-        CacheLookup::Nothing
-    );
+    assert_eq!(lookup(&twice, 1, &ask(1, 6)), Nothing);
     expect_hit(&twice, 1, &ask(2, 6));
 }
 
 #[test]
 fn other_checks_wait_for_a_single_probe() {
-    let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let ticket = expect_probe(&denials, 100, 150, &ask(1, 1));
-    assert_eq!(
-        denials.lookup_or_probe(at(101), LATER, &ask(1, 5)),
-        CacheLookup::Wait(at(150))
-    );
+    let cache = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
+    let ticket = expect_probe(&cache, 100, 150, &ask(1, 1));
+    assert_eq!(lookup(&cache, 101, &ask(1, 5)), Wait(at(150)));
     // Refused again.
-    denials.handle_answers(
-        at(100),
-        at(110),
-        (&[ask(1, 1)], &[refusal(Some(100))]),
-        false,
-    );
-    denials.finish_probe(ticket);
-    expect_hit(&denials, 110, &ask(1, 1));
+    respond(&cache, &ask(1, 1), refusal(Some(100)), (100, 110));
+    cache.finish_probe(ticket);
+    expect_hit(&cache, 110, &ask(1, 1));
     // Admitted.
-    let ticket = expect_probe(&denials, 200, 250, &ask(1, 1));
-    denials.handle_answers(at(200), at(210), (&[ask(1, 1)], &[admission()]), false);
-    denials.finish_probe(ticket);
-    assert!(denials.is_empty());
+    let ticket = expect_probe(&cache, 200, 250, &ask(1, 1));
+    respond(&cache, &ask(1, 1), admission(10), (200, 210));
+    cache.finish_probe(ticket);
+    assert!(cache.is_empty());
 }
 
 #[test]
 fn a_failed_probe_releases_the_waiting_checks() {
-    let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let ticket = expect_probe(&denials, 100, 150, &ask(1, 1));
-    denials.finish_probe(ticket);
-    assert_eq!(
-        denials.lookup_or_probe(at(120), LATER, &ask(1, 1)),
-        CacheLookup::Nothing
-    );
+    let cache = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
+    let ticket = expect_probe(&cache, 100, 150, &ask(1, 1));
+    cache.finish_probe(ticket);
+    assert_eq!(lookup(&cache, 120, &ask(1, 1)), Nothing);
 }
 
 #[test]
 fn the_next_check_replaces_a_cancelled_probe() {
-    let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let first = expect_probe(&denials, 100, 150, &ask(1, 1));
-    denials.cancel_probe(first);
-    let second = expect_probe(&denials, 110, 160, &ask(1, 1));
+    let cache = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
+    let first = expect_probe(&cache, 100, 150, &ask(1, 1));
+    cache.cancel_probe(first);
+    let second = expect_probe(&cache, 110, 160, &ask(1, 1));
     // An abandoned probe ends at its deadline.
-    let third = expect_probe(&denials, 160, 210, &ask(1, 1));
+    let third = expect_probe(&cache, 160, 210, &ask(1, 1));
     for stale in [first, second] {
-        denials.cancel_probe(stale);
-        denials.finish_probe(stale);
+        cache.cancel_probe(stale);
+        cache.finish_probe(stale);
         assert_eq!(
-            denials.lookup_or_probe(at(170), LATER, &ask(1, 1)),
-            CacheLookup::Wait(at(210)),
+            lookup(&cache, 170, &ask(1, 1)),
+            Wait(at(210)),
             "a stale ticket does not end the current probe"
         );
     }
-    denials.finish_probe(third);
-    assert!(denials.is_empty());
+    cache.finish_probe(third);
+    assert!(cache.is_empty());
 }
 
 /// An earlier request renews the entry, which expires again before the probe ends.
 #[test]
 fn renewing_an_entry_does_not_start_a_second_probe() {
-    let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
-    let ticket = expect_probe(&denials, 100, 150, &ask(1, 1));
-    denials.handle_answers(at(95), at(101), (&[ask(1, 1)], &[refusal(Some(20))]), false);
-    expect_hit(&denials, 114, &ask(1, 1));
-    assert_eq!(
-        denials.lookup_or_probe(at(115), LATER, &ask(1, 1)),
-        CacheLookup::Wait(at(150))
-    );
+    let cache = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
+    let ticket = expect_probe(&cache, 100, 150, &ask(1, 1));
+    respond(&cache, &ask(1, 1), refusal(Some(20)), (95, 101));
+    expect_hit(&cache, 114, &ask(1, 1));
+    assert_eq!(lookup(&cache, 115, &ask(1, 1)), Wait(at(150)));
     // The probe fails, and the refusal that another check received meanwhile stays.
-    denials.handle_answers(at(95), at(116), (&[ask(1, 1)], &[refusal(Some(90))]), false);
-    denials.finish_probe(ticket);
-    expect_hit(&denials, 184, &ask(1, 1));
-    let _next = expect_probe(&denials, 185, 235, &ask(1, 1));
+    respond(&cache, &ask(1, 1), refusal(Some(90)), (95, 116));
+    cache.finish_probe(ticket);
+    expect_hit(&cache, 184, &ask(1, 1));
+    let _next = expect_probe(&cache, 185, 235, &ask(1, 1));
 }
 
 #[test]
 fn a_local_refund_removes_the_entry() {
-    let denials = cache_with(&ask(1, 1), refusal(Some(400)), (0, 0));
-    denials.forget(ask(2, 1).key);
-    expect_hit(&denials, 1, &ask(1, 1));
-    denials.forget(ask(1, 1).key);
-    assert_eq!(
-        denials.lookup_or_probe(at(1), LATER, &ask(1, 1)),
-        CacheLookup::Nothing
-    );
+    let cache = cache_with(&ask(1, 1), refusal(Some(400)), (0, 0));
+    cache.forget(ask(2, 1).key);
+    expect_hit(&cache, 1, &ask(1, 1));
+    cache.forget(ask(1, 1).key);
+    assert_eq!(lookup(&cache, 1, &ask(1, 1)), Nothing);
 }
 
 #[test]
 fn a_later_admission_removes_the_entry() {
     let answered = |cost, sent| {
-        let denials = cache_with(&ask(1, 2), refusal(Some(400)), (100, 120));
-        denials.handle_answers(at(sent), at(130), (&[ask(1, cost)], &[admission()]), false);
-        denials.is_empty()
+        let cache = cache_with(&ask(1, 2), refusal(Some(400)), (100, 120));
+        respond(&cache, &ask(1, cost), admission(10), (sent, 130));
+        cache.is_empty()
     };
     assert!(answered(2, 100));
     assert!(!answered(2, 99), "it may have been decided before");
@@ -279,16 +237,11 @@ fn a_later_admission_removes_the_entry() {
 #[test]
 fn a_live_entry_is_replaced_only_by_a_stronger_one() {
     let both = |cost, (sent, received)| {
-        let denials = cache_with(&ask(1, 3), refusal(Some(400)), (100, 120));
-        denials.handle_answers(
-            at(sent),
-            at(received),
-            (&[ask(1, cost)], &[refusal(Some(400))]),
-            false,
-        );
+        let cache = cache_with(&ask(1, 3), refusal(Some(400)), (100, 120));
+        respond(&cache, &ask(1, cost), refusal(Some(400)), (sent, received));
         let is_hit = |now, cost| {
-            let known = denials.lookup_or_probe(at(now), LATER, &ask(1, cost));
-            matches!(known, CacheLookup::Denied(_))
+            let known = lookup(&cache, now, &ask(1, cost));
+            matches!(known, Denied(_))
         };
         (is_hit(499, 2), is_hit(499, 3), is_hit(501, 5))
     };
@@ -300,39 +253,33 @@ fn a_live_entry_is_replaced_only_by_a_stronger_one() {
 
 #[test]
 fn a_sweep_removes_entries_long_after_they_expire() {
-    let denials = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
+    let cache = cache_with(&ask(1, 1), refusal(Some(100)), (0, 0));
     let end = at(100).saturating_add(MAX_REFUSAL_TTL);
     let before = end.saturating_sub(Nanos::new(1));
-    denials.sweep(before);
-    assert_eq!(denials.len(), 1);
+    cache.sweep(before);
+    assert_eq!(cache.len(), 1);
     let until = end.saturating_add(at(50));
     assert!(matches!(
-        denials.lookup_or_probe(before, until, &ask(1, 1)),
-        CacheLookup::Probe(_)
+        cache.lookup_or_probe(before, until, &ask(1, 1)),
+        Probe(_)
     ));
-    denials.sweep(end);
-    assert_eq!(denials.len(), 1, "a probe is in flight");
-    assert_eq!(
-        denials.lookup_or_probe(until, LATER, &ask(1, 1)),
-        CacheLookup::Nothing
-    );
-    denials.sweep(until);
-    assert!(denials.is_empty());
+    cache.sweep(end);
+    assert_eq!(cache.len(), 1, "a probe is in flight");
+    assert_eq!(cache.lookup_or_probe(until, LATER, &ask(1, 1)), Nothing);
+    cache.sweep(until);
+    assert!(cache.is_empty());
 }
 
 #[test]
 fn a_full_cache_keeps_its_keys_and_drops_new_ones() {
-    let denials = NegativeCache::new();
+    let cache = NegativeCache::new();
     let most = u64::try_from(MAX_CACHED_REFUSALS).unwrap();
     for key in 0..=most {
-        denials.handle_answers(at(0), at(0), (&[ask(key, 1)], &[refusal(Some(400))]), false);
+        respond(&cache, &ask(key, 1), refusal(Some(400)), (0, 0));
     }
-    assert_eq!(denials.len(), MAX_CACHED_REFUSALS);
-    assert_eq!(
-        denials.lookup_or_probe(at(1), LATER, &ask(most, 1)),
-        CacheLookup::Nothing
-    );
-    expect_hit(&denials, 1, &ask(0, 1));
+    assert_eq!(cache.len(), MAX_CACHED_REFUSALS);
+    assert_eq!(lookup(&cache, 1, &ask(most, 1)), Nothing);
+    expect_hit(&cache, 1, &ask(0, 1));
 }
 
 /// P5: a larger cost is admitted after the stated delay. For buckets and fixed windows the delay is
@@ -354,8 +301,8 @@ fn a_larger_cost_gets_a_sufficient_retry_delay() {
                 }
                 now += 7;
             };
-            let denials = cache_with(&sized(1), refused, (now, now));
-            let cached = expect_hit(&denials, now, &sized(cost));
+            let cache = cache_with(&sized(1), refused, (now, now));
+            let cached = expect_hit(&cache, now, &sized(cost));
             let owner = store.decide(at(now), &sized(cost), Mode::Peek);
             assert_eq!(cached.outcome, owner.outcome, "{rule:?} {cost}");
             let (Some(wait), Some(least)) = (cached.retry_after, owner.retry_after) else {
@@ -381,8 +328,8 @@ fn a_larger_cost_gets_a_sufficient_retry_delay() {
 fn the_mutant_keeps_an_entry_after_a_refund() {
     use crate::sabotage::{Sabotage, set};
     set(Some(Sabotage::DenialsKeptAfterRefund));
-    let denials = cache_with(&ask(1, 1), refusal(Some(60_000)), (0, 0));
-    denials.forget(ask(1, 1).key);
-    expect_hit(&denials, 4_999, &ask(1, 1));
+    let cache = cache_with(&ask(1, 1), refusal(Some(60_000)), (0, 0));
+    cache.forget(ask(1, 1).key);
+    expect_hit(&cache, 4_999, &ask(1, 1));
     set(None);
 }

@@ -14,6 +14,7 @@ use tollgate_wire::identity::{BootId, Phase};
 use crate::{
     handoff::{Handoff, HandoffAction, HandoffView, SlotState},
     placement::Placement,
+    testing::nth_node,
 };
 
 pub(super) type Member = (BootId, Phase);
@@ -77,16 +78,12 @@ pub(super) struct World {
     pub(super) held_twice: usize,
 }
 
-pub(super) fn name(number: usize) -> NodeId {
-    NodeId::new(&format!("n{number}")).unwrap()
-}
-
 impl World {
     /// One active node.
     pub(super) fn new() -> Self {
         let mut world = Self::default();
-        world.join(&name(0));
-        world.set_phase(&name(0), Phase::Active);
+        world.join(&nth_node(0));
+        world.set_phase(&nth_node(0), Phase::Active);
         world
     }
 
@@ -120,10 +117,9 @@ impl World {
         self.nodes.insert(node.clone(), started);
         self.announce(node, Some(member));
         for other in others {
-            self.streams
-                .insert((node.clone(), other.clone()), Stream::default());
-            self.streams
-                .insert((other, node.clone()), Stream::default());
+            for between in [(node.clone(), other.clone()), (other, node.clone())] {
+                self.streams.insert(between, Stream::default());
+            }
         }
         self.update_view(node);
     }
@@ -327,16 +323,15 @@ impl World {
             active = with_it;
         }
         let members = known.seen.iter().map(|(node, m)| (node.clone(), m.0, m.1));
-        let mut view = HandoffView {
-            placement: Arc::new(Placement::new(&[])),
-            own: None,
-            phase: known.phase,
-            prospective: None,
-            members: members.collect(),
+        let (phase, members) = (known.phase, members.collect());
+        let placement = self.placement(active);
+        let view = HandoffView {
+            own: placement.index_of(node),
+            placement,
+            phase,
+            prospective: prospective.map(|members| self.placement(members)),
+            members,
         };
-        view.placement = self.placement(active);
-        view.own = view.placement.index_of(node);
-        view.prospective = prospective.map(|members| self.placement(members));
         let now = self.now;
         self.machine(node).handle_view(now, &view);
         self.execute(node);
@@ -401,8 +396,7 @@ impl World {
     fn observe(&mut self, name: &NodeId) {
         let node = self.nodes.get_mut(name).unwrap();
         let states = node.machine.states();
-        let slots = (0..=u16::MAX).map(SlotId::new);
-        node.held = slots.filter(|slot| states.holds(*slot)).collect();
+        node.held = SlotSet::from_fn(|slot| states.holds(slot));
         let mut decides = SlotSet::from_fn(|slot| states.state(slot) == SlotState::Overdue);
         decides.extend(&node.held);
         assert_eq!(
@@ -433,10 +427,7 @@ impl World {
         let placement = self.placement(active.clone());
         for (name, node) in &self.nodes {
             let own = placement.index_of(name);
-            let slots = (0..=u16::MAX).map(SlotId::new);
-            let own: SlotSet = slots
-                .filter(|slot| own.is_some() && placement.owner(*slot) == own)
-                .collect();
+            let own = SlotSet::from_fn(|slot| own.is_some() && placement.owner(slot) == own);
             let missing = own.without(&node.held).len();
             let extra = node.held.without(&own).len();
             assert_eq!(

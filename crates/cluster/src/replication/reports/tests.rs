@@ -3,19 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use tollgate_limit::{
-    Body, CounterKind, KeyHash, Nanos, NodeId, Series, SlotId, SlotSet, WriterId,
-};
+use tollgate_limit::{Body, CounterKind, Nanos, NodeId, Series, SlotId, SlotSet, WriterId};
 
 use super::{
     MAX_REPORTS, MAX_SCANNED, MAX_WITHDRAWN, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
     ReportScheduler, ReportTo,
 };
-use crate::testing::{at, node};
-
-fn slots(numbers: impl IntoIterator<Item = u16>) -> SlotSet {
-    numbers.into_iter().map(SlotId::new).collect()
-}
+use crate::testing::{at, key_in, node, slots};
 
 fn to(name: &str) -> impl FnMut(SlotId) -> ReportTo + use<> {
     let peer = node(name);
@@ -25,7 +19,7 @@ fn to(name: &str) -> impl FnMut(SlotId) -> ReportTo + use<> {
 /// A series in a slot, identified by its version.
 fn series(slot: u16, version: u64) -> Series {
     Series {
-        key: KeyHash::from_halves(u64::from(slot) << 48, version),
+        key: key_in(slot, version),
         counter: CounterKind::Ban,
         writer: WriterId::new(1),
         version,
@@ -65,11 +59,8 @@ fn a_marked_slot_is_unreported_until_every_frame_is_acknowledged() {
     let numbers = reports.handle_sent(at(0), report, (2, Vec::new()));
     assert_eq!(numbers, 0..2);
     let before = REPORT_TIMEOUT.saturating_sub(Nanos::new(1));
-    assert_eq!(
-        reports.poll_report(before, to("a")),
-        None,
-        "it is in flight"
-    );
+    let repeated = reports.poll_report(before, to("a"));
+    assert_eq!(repeated, None, "it is in flight");
     reports.handle_reported(&node("b"), 0);
     for number in [1, 1, 0, 0] {
         reports.handle_reported(&node("a"), number);
@@ -232,12 +223,9 @@ fn reports_and_withdrawn_series_are_bounded() {
 #[test]
 fn unreachable_owners_do_not_starve_other_slots() {
     let mut reports = marked(0..=u16::MAX);
-    let last = |slot: SlotId| {
-        if slot.number() == u16::MAX {
-            ReportTo::Peer(node("a"))
-        } else {
-            ReportTo::Later
-        }
+    let last = |slot: SlotId| match slot.number() {
+        u16::MAX => ReportTo::Peer(node("a")),
+        _ => ReportTo::Later,
     };
     let mut polls = 0;
     let report = loop {
@@ -402,11 +390,8 @@ impl World {
     }
 
     fn acknowledge(&mut self, peer: &NodeId) {
-        let Some(frames) = self
-            .frames
-            .get_mut(peer)
-            .filter(|frames| !frames.is_empty())
-        else {
+        let frames = self.frames.get_mut(peer);
+        let Some(frames) = frames.filter(|frames| !frames.is_empty()) else {
             return;
         };
         let frame = frames.remove(0);

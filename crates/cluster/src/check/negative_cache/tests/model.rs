@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, HashMap};
 
 use proptest::prelude::*;
 use tollgate_limit::{
-    Algorithm, Alignment, Ask, Cost, FixedWindow, KeyHash, LeakyBucket, Mode, Nanos, OldestSlice,
-    Rule, SlidingLog, SlidingWindow, Store, StoreConfig, TokenBucket,
+    Algorithm, Alignment, Ask, FixedWindow, KeyHash, LeakyBucket, Mode, Nanos, OldestSlice, Rule,
+    SlidingLog, SlidingWindow, Store, StoreConfig, TokenBucket, Verdict,
 };
 
-use super::{MAX_REFUSAL_TTL, at, window};
+use super::{MAX_REFUSAL_TTL, ask, at, window};
 use crate::check::negative_cache::{CacheLookup, NegativeCache, ProbeTicket};
 
 /// One rule of each kind, of ten units in a second or so.
@@ -70,35 +70,22 @@ enum Fate {
     Cancelled,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let fate = prop_oneof![
-        8 => Just(Fate::Answered),
-        1 => Just(Fate::Lost),
-        1 => Just(Fate::Cancelled),
-    ];
-    let elapsed = prop_oneof![3 => 0_u64..2_000, 1 => 0_u64..400_000];
-    let step = (
-        elapsed,
-        0_u64..2,
-        1_u64..12,
-        0_u64..30_000,
-        0_u64..30_000,
-        fate,
-    );
-    let step = step.prop_map(|(elapsed, key, cost, outbound, inbound, fate)| Step {
-        elapsed,
-        key,
-        cost,
-        outbound,
-        inbound,
-        fate,
-    });
-    prop::collection::vec(step, 1..300)
+prop_compose! {
+    fn step()(
+        elapsed in prop_oneof![3 => 0_u64..2_000, 1 => 0_u64..400_000],
+        key in 0_u64..2,
+        cost in 1_u64..12,
+        outbound in 0_u64..30_000,
+        inbound in 0_u64..30_000,
+        fate in prop_oneof![8 => Just(Fate::Answered), 1 => Just(Fate::Lost), 1 => Just(Fate::Cancelled)],
+    ) -> Step {
+        Step { elapsed, key, cost, outbound, inbound, fate }
+    }
 }
 
 enum Event {
     Decide(Request),
-    End(Request, Option<tollgate_limit::Verdict>),
+    End(Request, Option<Verdict>),
 }
 
 struct Request {
@@ -111,7 +98,7 @@ struct Request {
 /// An entry node, the owner of all keys, and the network between them.
 struct World {
     owner: Store,
-    denials: NegativeCache,
+    cache: NegativeCache,
     now: u64,
     events: BTreeMap<(u64, usize), Event>,
     next_event: usize,
@@ -130,7 +117,7 @@ impl World {
     fn new() -> Self {
         Self {
             owner: Store::new(&StoreConfig::default()),
-            denials: NegativeCache::new(),
+            cache: NegativeCache::new(),
             now: 5_000_000,
             events: BTreeMap::new(),
             next_event: 0,
@@ -169,49 +156,34 @@ impl World {
         self.now = end;
     }
 
-    fn end(&mut self, request: &Request, verdict: Option<tollgate_limit::Verdict>) {
+    fn end(&mut self, request: &Request, verdict: Option<Verdict>) {
         let now = self.now();
-        match (request.step.fate, verdict) {
-            (Fate::Answered, Some(verdict)) => {
-                self.denials.handle_answers(
-                    request.sent_at,
-                    now,
-                    (&[request.ask], &[verdict]),
-                    false,
-                );
-                if verdict.is_allowed() {
-                    self.admitted.insert(request.ask.key, now);
-                } else {
-                    let refused = self.refused.entry(request.ask.key).or_default();
-                    *refused = request.sent_at.max(*refused);
-                }
+        if let (Fate::Answered, Some(verdict)) = (request.step.fate, verdict) {
+            let answers = (&[request.ask][..], &[verdict][..]);
+            self.cache
+                .handle_answers(request.sent_at, now, answers, false);
+            if verdict.is_allowed() {
+                self.admitted.insert(request.ask.key, now);
+            } else {
+                let refused = self.refused.entry(request.ask.key).or_default();
+                *refused = request.sent_at.max(*refused);
             }
-            (Fate::Answered, None) | (Fate::Lost | Fate::Cancelled, _) => {}
         }
         let Some(ticket) = request.ticket else { return };
         match request.step.fate {
-            Fate::Answered | Fate::Lost => self.denials.finish_probe(ticket),
-            Fate::Cancelled => self.denials.cancel_probe(ticket),
+            Fate::Answered | Fate::Lost => self.cache.finish_probe(ticket),
+            Fate::Cancelled => self.cache.cancel_probe(ticket),
         }
-        if self
-            .probes
-            .get(&ticket.key)
-            .is_some_and(|probe| probe.0 == ticket)
-        {
-            self.probes.remove(&ticket.key);
-        }
+        self.probes.retain(|_, probe| probe.0 != ticket);
     }
 
     fn ask(&mut self, rule: Rule, step: Step) -> Result<(), TestCaseError> {
-        let ask = Ask {
-            key: KeyHash::from_halves(step.key << 40, step.key),
-            rule,
-            cost: Cost::new(step.cost).unwrap(),
-        };
+        let mut ask = ask(step.key, step.cost);
+        ask.rule = rule;
         let now = self.now();
         let until = now.saturating_add(DEADLINE);
         let probe = self.probes.get(&ask.key).filter(|probe| now < probe.1);
-        let ticket = match self.denials.lookup_or_probe(now, until, &ask) {
+        let ticket = match self.cache.lookup_or_probe(now, until, &ask) {
             CacheLookup::Nothing => None,
             CacheLookup::Denied(verdict) => {
                 self.hits += 1;
@@ -267,15 +239,15 @@ proptest! {
     /// INV-DENIAL-SOUND: under any delays and losses, the owner would refuse whatever the cache
     /// refuses, and each key has at most one probe in flight.
     #[test]
-    fn the_owner_would_refuse_it_too(rule in 0_usize..8, steps in steps()) {
+    fn the_owner_would_refuse_it_too(rule in 0_usize..8, steps in prop::collection::vec(step(), 1..300)) {
         let mut world = World::new();
         for step in steps {
             world.run_until(world.now + step.elapsed);
             world.ask(rules()[rule], step)?;
         }
         world.run_until(world.now + 1_000_000);
-        world.denials.sweep(world.now().saturating_add(at(2_000)));
-        prop_assert!(world.denials.is_empty(), "nothing is kept for ever");
+        world.cache.sweep(world.now().saturating_add(at(2_000)));
+        prop_assert!(world.cache.is_empty(), "nothing is kept for ever");
     }
 }
 
@@ -284,8 +256,8 @@ proptest! {
 fn most_checks_of_a_flood_hit_the_cache() {
     for rule in rules() {
         let mut world = World::new();
-        let mut asked = 0;
-        for _ in 0..3_000 {
+        let asked = 3_000;
+        for _ in 0..asked {
             let step = Step {
                 elapsed: 1_000,
                 key: 1,
@@ -296,7 +268,6 @@ fn most_checks_of_a_flood_hit_the_cache() {
             };
             world.run_until(world.now + step.elapsed);
             world.ask(rule, step).unwrap();
-            asked += 1;
         }
         assert!(world.hits * 10 > asked * 8, "{rule:?}: {}", world.hits);
     }
