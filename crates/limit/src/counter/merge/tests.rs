@@ -1,6 +1,5 @@
 //! A test harness for merging: model nodes that exchange the series of one counter.
 
-mod buckets;
 mod examples;
 mod owners;
 mod properties;
