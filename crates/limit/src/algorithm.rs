@@ -100,3 +100,39 @@ const fn units_in(count: i64) -> u64 {
 fn to_u64(number: usize) -> u64 {
     u64::try_from(number).unwrap_or(u64::MAX)
 }
+
+/// A counter that owns its state, for tests without a store.
+#[cfg(test)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OwnedCounter {
+    pub(crate) recorded_capacity: u64,
+    pub(crate) updated_at: Nanos,
+    pub(crate) words: Vec<u64>,
+}
+
+#[cfg(test)]
+impl OwnedCounter {
+    pub(crate) fn zeroed(length: usize, recorded_capacity: u64) -> Self {
+        Self {
+            recorded_capacity,
+            updated_at: Nanos::ZERO,
+            words: vec![0; length],
+        }
+    }
+
+    pub(crate) fn view(&self) -> CounterRef<'_> {
+        CounterRef {
+            recorded_capacity: self.recorded_capacity,
+            updated_at: self.updated_at,
+            words: &self.words,
+        }
+    }
+
+    pub(crate) fn edit(&mut self) -> CounterMut<'_> {
+        CounterMut {
+            recorded_capacity: self.recorded_capacity,
+            updated_at: &mut self.updated_at,
+            words: &mut self.words,
+        }
+    }
+}

@@ -168,8 +168,7 @@ pub(crate) fn decide(
     let admission = Admission::of(rule);
     // The default algorithm has a fast path that reads its slices only once.
     if let Algorithm::SlidingWindow(params) = &rule.algorithm {
-        let (words, updated_at, now) = (counter.words, counter.updated_at, clock.now);
-        return sliding_window::decide((params, &admission), words, updated_at, now, (cost, mode));
+        return sliding_window::decide(params, &admission, counter, clock.now, cost, mode);
     }
 
     let before = CounterUsage::at(rule, counter.view(), clock);
@@ -208,9 +207,7 @@ pub(crate) fn charge(
 ) -> u64 {
     let now = clock.now;
     match &rule.algorithm {
-        Algorithm::SlidingWindow(params) => {
-            sliding_window::charge(params, counter.words, counter.updated_at, now, units)
-        }
+        Algorithm::SlidingWindow(params) => sliding_window::charge(params, counter, now, units),
         Algorithm::SlidingLog(params) => {
             log::charge(params.window, counter, now, units, None).as_nanos()
         }
@@ -258,10 +255,10 @@ pub(crate) fn refund_by_position(
     clock: ClockReading,
     (position, max_age, cost): (u64, Nanos, Cost),
 ) -> bool {
-    let (updated_at, now) = (*counter.updated_at, clock.now);
+    let now = clock.now;
     match &rule.algorithm {
         Algorithm::SlidingWindow(params) => {
-            sliding_window::refund_at(params, counter.words, updated_at, now, (position, cost))
+            sliding_window::refund_at(params, counter, now, position, cost)
         }
         Algorithm::SlidingLog(_) => log::refund_at(counter.words, Locator::Instant(position), cost),
         Algorithm::Concurrency(_) => log::refund_at(counter.words, Locator::Permit(position), cost),
@@ -285,10 +282,10 @@ pub(crate) fn refund_without_position(
     clock: ClockReading,
     (cost, max_age): (Cost, Nanos),
 ) -> bool {
-    let (updated_at, now) = (*counter.updated_at, clock.now);
+    let now = clock.now;
     match &rule.algorithm {
         Algorithm::SlidingWindow(params) => {
-            sliding_window::refund_oldest(params, counter.words, updated_at, now, cost)
+            sliding_window::refund_oldest(params, counter, now, cost)
         }
         Algorithm::SlidingLog(params) => log::refund_oldest(params.window, counter, now, cost),
         Algorithm::Concurrency(_) => false,

@@ -19,6 +19,7 @@ pub(crate) mod merge;
 use std::num::NonZeroU64;
 
 use super::{
+    CounterMut,
     admission::{self, Admission},
     grid::{Cursor, Grid, LiveCounts, units_at},
     to_u64, units_in,
@@ -29,15 +30,17 @@ use crate::{
     verdict::{Mode, Outcome, Verdict},
 };
 
-/// Decides one check, and charges it if it is admitted and not a peek. `updated_at` is the time of the last charge.
+/// Decides one check, and charges it if it is admitted and not a peek.
 #[inline]
 pub(crate) fn decide(
-    (params, admission): (&SlidingWindow, &Admission),
-    ring: &mut [u64],
-    updated_at: &mut Nanos,
+    params: &SlidingWindow,
+    admission: &Admission,
+    counter: CounterMut<'_>,
     now: Nanos,
-    (cost, mode): (Cost, Mode),
+    cost: Cost,
+    mode: Mode,
 ) -> Verdict {
+    let (ring, updated_at) = (counter.words, counter.updated_at);
     let usage = WindowUsage::at(params, ring, *updated_at, now);
     let outcome = admission.outcome(&usage, cost, Cost::ZERO);
     if outcome != Outcome::Allow || mode == Mode::Peek || cost == Cost::ZERO {
@@ -67,39 +70,37 @@ pub(crate) fn decide(
 /// Adds `units` to the current slice without checking the limit. Returns the slice.
 pub(crate) fn charge(
     params: &SlidingWindow,
-    ring: &mut [u64],
-    updated_at: &mut Nanos,
+    counter: CounterMut<'_>,
     now: Nanos,
     units: u64,
 ) -> u64 {
-    let cursor = grid_of(params).cursor(*updated_at, now);
-    cursor.charge(ring, units);
-    *updated_at = cursor.clamped_now;
+    let cursor = grid_of(params).cursor(*counter.updated_at, now);
+    cursor.charge(counter.words, units);
+    *counter.updated_at = cursor.clamped_now;
     cursor.current_slice
 }
 
 /// Refunds from one slice, down to zero. Returns false if the slice is empty or has left the window.
 pub(crate) fn refund_at(
     params: &SlidingWindow,
-    ring: &mut [u64],
-    updated_at: Nanos,
+    counter: CounterMut<'_>,
     now: Nanos,
-    (slice, cost): (u64, Cost),
+    slice: u64,
+    cost: Cost,
 ) -> bool {
-    let cursor = grid_of(params).cursor(updated_at, now);
-    cursor.take_from_slice(ring, slice, cost.units()) > 0
+    let cursor = grid_of(params).cursor(*counter.updated_at, now);
+    cursor.take_from_slice(counter.words, slice, cost.units()) > 0
 }
 
 /// Refunds from the oldest slices first, down to zero. Returns whether the state changed.
 pub(crate) fn refund_oldest(
     params: &SlidingWindow,
-    ring: &mut [u64],
-    updated_at: Nanos,
+    counter: CounterMut<'_>,
     now: Nanos,
     cost: Cost,
 ) -> bool {
-    let cursor = grid_of(params).cursor(updated_at, now);
-    cursor.take_oldest_first(ring, cursor.oldest_slice(), cost.units()) > 0
+    let cursor = grid_of(params).cursor(*counter.updated_at, now);
+    cursor.take_oldest_first(counter.words, cursor.oldest_slice(), cost.units()) > 0
 }
 
 fn grid_of(params: &SlidingWindow) -> Grid {

@@ -99,7 +99,7 @@ pub(crate) fn local_series(
 
 /// Updates a total when one writer's series changes from `old` to `new`. `others` are the remaining foreign series.
 ///
-/// A bucket's series also carries a drain rate and a capacity, and the total adopts those that were charged last.
+/// A bucket's series also carries a drain rate and a capacity, and the total adopts those of the series charged last.
 /// Returns whether that changed them, in which case the caller must record the new capacity.
 pub(crate) fn update_total(
     rule: &Rule,
@@ -111,20 +111,18 @@ pub(crate) fn update_total(
 ) -> bool {
     let now = clock.now;
     let update = SeriesUpdate { others, old, new };
-    let mut has_new_parameters = false;
     match family(&rule.algorithm) {
         Family::Sliding(params) => sliding_window::merge::update_total(params, total, now, update),
         Family::Fixed(_) => fixed_window::merge::update_total(total, now, update),
         Family::Log(kind) => log::merge::update_total(kind, total, now, update),
         Family::Bucket(window) => {
-            has_new_parameters =
-                bucket::merge::update_total(window, total, now, update, writers).is_some();
+            return bucket::merge::update_total(window, total, now, update, writers);
         }
     }
-    has_new_parameters
+    false
 }
 
-/// Sums two series into one, to bound their number. Returns the local time of its last charge, and its words.
+/// Merges two series into one, to bound their number. Returns the local time of its last charge, and its words.
 pub(crate) fn compact(
     rule: &Rule,
     clock: ClockReading,

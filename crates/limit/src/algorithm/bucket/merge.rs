@@ -66,7 +66,7 @@ pub(crate) fn build_total(
     }
 }
 
-/// Writes the merge of `series`, as of `now`, to zeroed `words`.
+/// Writes the merge of `series`, as of `now`, to zeroed `words`. The charge sum stays unset until the next charge.
 fn write_merged(
     window: Window,
     words: &mut [u64],
@@ -136,7 +136,7 @@ pub(crate) fn local_series(
     let mut estimates: SmallVec<[Estimate; 2]> =
         received.map(|it| Estimate::new(*it, now)).collect();
     if estimates.len() > MAX_OTHER_WRITERS {
-        // Not all writers fit, so list those with the highest levels.
+        // The encoding drops the last writers, so put those with the highest levels first.
         estimates.sort_by_key(|estimate| Reverse(estimate.level));
     }
     let included = estimate::foreign_progress(&estimates, writers.local, writers.deleted);
@@ -160,19 +160,20 @@ fn level_without_baseline(total: CounterRef<'_>, baseline: SeriesRef<'_>, now: N
     rest_now.saturating_add(stored.level.saturating_sub(total_now))
 }
 
-/// Updates a total when one writer's series changes. Returns the limit and capacity of the new version, if the total
-/// has adopted them.
+/// Updates a total when one writer's series changes. Returns whether the total has adopted that series' tier.
 pub(crate) fn update_total(
     window: Window,
     total: CounterMut<'_>,
     now: Nanos,
     update: SeriesUpdate<'_>,
     writers: BucketWriters<'_>,
-) -> Option<Tier> {
+) -> bool {
     let now = now.max(*total.updated_at);
-    let change = TotalChange::compute(window, total.view(), now, update, writers)?;
+    let Some(change) = TotalChange::compute(window, total.view(), now, update, writers) else {
+        return false;
+    };
     change.apply(window, total, now);
-    change.adopted_tier
+    change.adopted_tier.is_some()
 }
 
 /// What an updated series changes in a total.

@@ -60,7 +60,7 @@ impl BucketParams {
 /// The parameters that can differ between the callers of one bucket, such as those on a free and on a paid plan. An
 /// edit of the limit changes them too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tier {
+pub(super) struct Tier {
     /// Units that drain per window.
     pub(super) limit: u64,
     pub(super) capacity: u64,

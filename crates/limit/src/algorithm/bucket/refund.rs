@@ -121,14 +121,10 @@ impl<'a> Refund<'a> {
 
     /// The third bound, once the charge has been removed from `slice` of the history. Zero if that slice has expired.
     fn level_minus_history_since(&mut self, slice: u64) -> Parts {
-        let (params, date) = (self.start.params, self.start.date);
-        match self
-            .history()
-            .level_from_charges_since(slice, &params, date)
-        {
-            Some(from_later_charges) => self.start.level.saturating_sub(from_later_charges),
-            None => Parts::ZERO,
-        }
+        let start = self.start;
+        let history = self.history();
+        let from_later = history.level_from_charges_since(slice, &start.params, start.date);
+        from_later.map_or(Parts::ZERO, |later| start.level.saturating_sub(later))
     }
 
     /// Lowers the level by `refundable`, or by the cost if that is less. Returns whether the level fell.

@@ -7,7 +7,7 @@ use super::{
     refund::{self, Charge},
 };
 use crate::{
-    algorithm::{CounterMut, CounterRef, admission::Usage as _},
+    algorithm::{OwnedCounter, admission::Usage as _},
     units::{Cost, MAX_UNITS, Nanos, Window},
 };
 
@@ -29,45 +29,26 @@ fn cost(units: u64) -> Cost {
 #[derive(Clone, Debug)]
 struct Bucket {
     params: BucketParams,
-    words: [u64; WORDS],
-    stored_ceiling: u64,
-    updated_at: Nanos,
+    state: OwnedCounter,
 }
 
 impl Bucket {
     fn new(params: BucketParams) -> Self {
-        Self {
-            params,
-            words: [0; WORDS],
-            stored_ceiling: params.capacity,
-            updated_at: Nanos::ZERO,
-        }
+        let state = OwnedCounter::zeroed(WORDS, params.capacity);
+        Self { params, state }
     }
 
     fn read(&self, now: u64) -> BucketUsage {
-        let counter = CounterRef {
-            recorded_capacity: self.stored_ceiling,
-            updated_at: self.updated_at,
-            words: &self.words,
-        };
-        BucketUsage::at(self.params, counter, Nanos::new(now))
+        BucketUsage::at(self.params, self.state.view(), Nanos::new(now))
     }
 
     fn used(&self, now: u64) -> u64 {
         self.read(now).used()
     }
 
-    fn counter(&mut self) -> CounterMut<'_> {
-        CounterMut {
-            recorded_capacity: self.stored_ceiling,
-            updated_at: &mut self.updated_at,
-            words: &mut self.words,
-        }
-    }
-
     fn charge(&mut self, now: u64, units: u64) -> u64 {
-        let position = charge(self.params, self.counter(), Nanos::new(now), units);
-        self.stored_ceiling = self.params.ceiling;
+        let position = charge(self.params, self.state.edit(), Nanos::new(now), units);
+        self.state.recorded_capacity = self.params.ceiling;
         position
     }
 
@@ -78,10 +59,15 @@ impl Bucket {
             cost: cost(units),
             max_age: now,
         };
-        let wrote =
-            refund::by_position(self.params, self.counter(), now, charge, Position(position));
+        let wrote = refund::by_position(
+            self.params,
+            self.state.edit(),
+            now,
+            charge,
+            Position(position),
+        );
         if wrote {
-            self.stored_ceiling = self.params.ceiling;
+            self.state.recorded_capacity = self.params.ceiling;
         }
         wrote
     }
@@ -164,7 +150,7 @@ fn a_refund_excludes_what_has_drained() {
         max_age: Nanos::ZERO,
     };
     let now = Nanos::new(10 * SECOND);
-    assert!(refund::by_age(late.params, late.counter(), now, charge));
+    assert!(refund::by_age(late.params, late.state.edit(), now, charge));
     assert_eq!(late.used(10 * SECOND), 6);
 }
 
@@ -198,7 +184,7 @@ fn a_clock_that_goes_back_stands_still() {
     let wait = bucket.read(3 * SECOND).wait_until_within(3);
     assert_eq!(wait, Nanos::new(8 * SECOND), "until 11 s");
     bucket.charge(3 * SECOND, 1);
-    assert_eq!(bucket.updated_at, Nanos::new(10 * SECOND));
+    assert_eq!(bucket.state.updated_at, Nanos::new(10 * SECOND));
     assert_eq!(bucket.used(11 * SECOND), 4);
 }
 

@@ -4,7 +4,10 @@ use proptest::prelude::*;
 
 use super::{WindowUsage, charge, decide, refund_at};
 use crate::{
-    algorithm::admission::{Admission, Usage as _},
+    algorithm::{
+        OwnedCounter,
+        admission::{Admission, Usage as _},
+    },
     rule::{Algorithm, OldestSlice, Rule, SlidingWindow},
     units::{Cost, MAX_UNITS, Nanos, Window},
     verdict::{Mode, Outcome, Reason, Verdict},
@@ -25,30 +28,25 @@ fn rule(limit: u64, window_ns: u64, slices: u8, oldest: OldestSlice) -> SlidingW
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Counter {
     rule: SlidingWindow,
-    words: Vec<u64>,
-    updated_at: Nanos,
+    state: OwnedCounter,
 }
 
 impl Counter {
     fn new(rule: SlidingWindow) -> Self {
-        Self {
-            rule,
-            words: vec![0; usize::from(rule.slices) + 1],
-            updated_at: Nanos::ZERO,
-        }
+        let state = OwnedCounter::zeroed(usize::from(rule.slices) + 1, rule.limit);
+        Self { rule, state }
     }
 
     fn ask(&mut self, now: u64, cost: u64, mode: Mode) -> Verdict {
         let cost = Cost::new(cost).expect("a valid cost");
         let now = Nanos::new(now);
         let admission = Admission::of(&Rule::new(Algorithm::SlidingWindow(self.rule)));
-        decide(
-            (&self.rule, &admission),
-            &mut self.words,
-            &mut self.updated_at,
-            now,
-            (cost, mode),
-        )
+        decide(&self.rule, &admission, self.state.edit(), now, cost, mode)
+    }
+
+    fn refund(&mut self, now: u64, slice: u64, cost: u64) -> bool {
+        let cost = Cost::new(cost).expect("a valid cost");
+        refund_at(&self.rule, self.state.edit(), Nanos::new(now), slice, cost)
     }
 
     fn consume(&mut self, now: u64, cost: u64) -> Verdict {
@@ -60,7 +58,8 @@ impl Counter {
     }
 
     fn used(&self, now: u64) -> u64 {
-        WindowUsage::at(&self.rule, &self.words, self.updated_at, Nanos::new(now)).used()
+        let state = &self.state;
+        WindowUsage::at(&self.rule, &state.words, state.updated_at, Nanos::new(now)).used()
     }
 
     /// How many single units are admitted now.
@@ -204,26 +203,17 @@ fn a_refund_affects_only_its_slice() {
     let mut counter = Counter::new(rule(10, 10 * SECOND, 10, OldestSlice::Full));
     counter.consume(SECOND, 3);
     counter.consume(2 * SECOND, 3);
-    let back = |counter: &mut Counter, now: u64, slice, cost| {
-        let cost = Cost::new(cost).expect("a valid cost");
-        let Counter {
-            rule,
-            words,
-            updated_at,
-        } = counter;
-        refund_at(rule, words, *updated_at, Nanos::new(now), (slice, cost))
-    };
-    assert!(back(&mut counter, 3 * SECOND, 1, 2));
+    assert!(counter.refund(3 * SECOND, 1, 2));
     assert_eq!(counter.used(3 * SECOND), 4);
-    assert!(back(&mut counter, 3 * SECOND, 1, 100), "down to zero");
+    assert!(counter.refund(3 * SECOND, 1, 100), "down to zero");
     assert_eq!(counter.used(3 * SECOND), 3, "the other slice keeps its own");
-    assert!(!back(&mut counter, 3 * SECOND, 3, 1), "never charged");
-    assert!(!back(&mut counter, 3 * SECOND, 12, 1), "not yet");
+    assert!(!counter.refund(3 * SECOND, 3, 1), "never charged");
+    assert!(!counter.refund(3 * SECOND, 12, 1), "not yet");
     assert!(
-        !back(&mut counter, 13 * SECOND, 2, 1),
+        !counter.refund(13 * SECOND, 2, 1),
         "no longer in the window"
     );
-    assert!(!back(&mut counter, u64::MAX, 2, 1));
+    assert!(!counter.refund(u64::MAX, 2, 1));
     assert_eq!(counter.used(3 * SECOND), 3);
 }
 
@@ -235,13 +225,7 @@ fn a_charge_clears_skipped_slices() {
             counter.consume(second * SECOND, 1);
         }
         let now = (10 + pause) * SECOND;
-        charge(
-            &counter.rule,
-            &mut counter.words,
-            &mut counter.updated_at,
-            Nanos::new(now),
-            5,
-        );
+        charge(&counter.rule, counter.state.edit(), Nanos::new(now), 5);
         let kept = 11_u64.saturating_sub(pause);
         assert_eq!(counter.used(now), 5 + kept, "after {pause} s");
     }
@@ -510,7 +494,7 @@ proptest! {
             counter.consume(now, arrival.cost);
         }
         let mut straight = counter.clone();
-        let updated_at = counter.updated_at.as_nanos();
+        let updated_at = counter.state.updated_at.as_nanos();
         let expected = straight.consume(updated_at, cost);
         let verdict = counter.consume(updated_at - back.min(updated_at), cost);
         prop_assert_eq!(verdict.outcome, expected.outcome);
@@ -589,11 +573,8 @@ proptest! {
             let never = cost > counter.rule.limit;
             prop_assert_eq!(verdict.retry_after.is_none(), never);
             prop_assert!(!never || verdict.outcome != Outcome::Allow);
-            let cost = Cost::new(cost).expect("a valid cost");
             counter.rule.limit = limit_later;
-            let slice = verdict.charged_slice;
-            let Counter { rule, words, updated_at } = &mut counter;
-            refund_at(rule, words, *updated_at, Nanos::new(now), (slice, cost));
+            counter.refund(now, verdict.charged_slice, cost);
         }
     }
 }

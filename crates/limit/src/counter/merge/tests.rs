@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use super::{BucketWriters, SeriesRef, build_total, local_series, update_total, words_needed};
 use crate::{
-    algorithm::{admission::Usage as _, log},
+    algorithm::{OwnedCounter, admission::Usage as _, log},
     counter::{
-        ClockReading, CounterMut, CounterRef, CounterUsage, charge, refund_by_position,
+        ClockReading, CounterMut, CounterUsage, charge, refund_by_position,
         refund_without_position, word_count,
     },
     rule::{
@@ -129,7 +129,7 @@ struct Node {
     /// How far its clock is ahead of true time.
     clock_lead: u64,
     version: u64,
-    total: Option<(Nanos, Vec<u64>)>,
+    total: Option<OwnedCounter>,
     foreign: BTreeMap<usize, Foreign>,
 }
 
@@ -160,41 +160,21 @@ impl Node {
     fn write<T>(&mut self, now: u64, change: impl FnOnce(CounterMut<'_>, ClockReading) -> T) -> T {
         let at = self.at(now);
         self.version += 1;
-        let (mut updated_at, mut words) = self.current_total(now);
-        let counter = CounterRef {
-            recorded_capacity: self.rule.recorded_capacity(),
-            updated_at,
-            words: &words,
-        };
-        if let Some(length) = CounterUsage::at(&self.rule, counter, at).words_to_grow() {
-            let mut longer = vec![0; length];
-            log::copy_to(&words, &mut longer);
-            words = longer;
+        let mut total = self.current_total(now);
+        if let Some(length) = CounterUsage::at(&self.rule, total.view(), at).words_to_grow() {
+            grow(&mut total, length);
         }
-        let counter = CounterMut {
-            recorded_capacity: self.rule.recorded_capacity(),
-            updated_at: &mut updated_at,
-            words: &mut words,
-        };
-        let result = change(counter, at);
-        self.total = Some((updated_at, words));
-        result
+        change(self.total.insert(total).edit(), at)
     }
 
     /// The stored total, or else one built from the foreign series.
-    fn current_total(&self, now: u64) -> (Nanos, Vec<u64>) {
+    fn current_total(&self, now: u64) -> OwnedCounter {
         let at = self.at(now);
         self.total.clone().unwrap_or_else(|| {
             let series: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
-            let mut words = vec![0; words_needed(&self.rule, None, &series)];
-            let mut updated_at = at.now;
-            let total = CounterMut {
-                recorded_capacity: self.rule.recorded_capacity(),
-                updated_at: &mut updated_at,
-                words: &mut words,
-            };
-            build_total(&self.rule, total, at, &series, &[]);
-            (updated_at, words)
+            let mut total = empty_total(&self.rule, at, &series);
+            build_total(&self.rule, total.edit(), at, &series, &[]);
+            total
         })
     }
 
@@ -224,14 +204,10 @@ impl Node {
     }
 
     fn own(&self, now: u64) -> SeriesWords {
-        let (updated_at, words) = self.current_total(now);
-        let counter = CounterRef {
-            recorded_capacity: self.rule.recorded_capacity(),
-            updated_at,
-            words: &words,
-        };
+        let total = self.current_total(now);
         let foreign: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
-        local_series(&self.rule, counter, self.at(now), &foreign, self.writers())
+        let (at, writers) = (self.at(now), self.writers());
+        local_series(&self.rule, total.view(), at, &foreign, writers)
     }
 
     /// The sum of its own series.
@@ -250,13 +226,8 @@ impl Node {
     }
 
     fn used(&self, now: u64) -> u64 {
-        let (updated_at, words) = self.current_total(now);
-        let counter = CounterRef {
-            recorded_capacity: self.rule.recorded_capacity(),
-            updated_at,
-            words: &words,
-        };
-        CounterUsage::at(&self.rule, counter, self.at(now)).used()
+        let total = self.current_total(now);
+        CounterUsage::at(&self.rule, total.view(), self.at(now)).used()
     }
 
     /// Exports the foreign series and then its own.
@@ -273,11 +244,11 @@ impl Node {
                 words: series.words.clone(),
             })
             .collect();
-        if let Some((updated_at, _)) = &self.total {
+        if let Some(total) = &self.total {
             sent.push(Sent {
                 writer: self.number,
                 version: self.version,
-                updated_at: *updated_at,
+                updated_at: total.updated_at,
                 clock,
                 words: self.own(now),
             });
@@ -307,24 +278,32 @@ impl Node {
         };
         let old = self.foreign.remove(&sent.writer);
         let writers = self.writers();
-        if let Some((updated_at, words)) = &mut self.total {
-            let length = words_needed(&self.rule, Some(words), &[new.as_series()]);
-            if length > words.len() {
-                let mut longer = vec![0; length];
-                log::copy_to(words, &mut longer);
-                *words = longer;
+        if let Some(total) = &mut self.total {
+            let length = words_needed(&self.rule, Some(&total.words), &[new.as_series()]);
+            if length > total.words.len() {
+                grow(total, length);
             }
             let others: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
-            let total = CounterMut {
-                recorded_capacity: self.rule.recorded_capacity(),
-                updated_at,
-                words,
-            };
             let change = (old.as_ref().map(Foreign::as_series), Some(new.as_series()));
-            update_total(&self.rule, total, at, &others, change, writers);
+            update_total(&self.rule, total.edit(), at, &others, change, writers);
         }
         self.foreign.insert(sent.writer, new);
     }
+}
+
+/// A zeroed total with room for `series`.
+fn empty_total(rule: &Rule, at: ClockReading, series: &[SeriesRef<'_>]) -> OwnedCounter {
+    OwnedCounter {
+        recorded_capacity: rule.recorded_capacity(),
+        updated_at: at.now,
+        words: vec![0; words_needed(rule, None, series)],
+    }
+}
+
+fn grow(log: &mut OwnedCounter, length: usize) {
+    let mut longer = vec![0; length];
+    log::copy_to(&log.words, &mut longer);
+    log.words = longer;
 }
 
 fn cost(units: u64) -> Cost {

@@ -8,6 +8,7 @@ use proptest::{prelude::*, test_runner::TestRunner};
 use super::*;
 use crate::{
     algorithm::{
+        OwnedCounter,
         admission::{Admission, Usage as _},
         sliding_window::{self, WindowUsage},
     },
@@ -294,25 +295,25 @@ fn sliding(rule: &Rule) -> &SlidingWindow {
 /// missing one.
 #[derive(Default)]
 struct Model {
-    counters: HashMap<u64, (Vec<u64>, Nanos)>,
+    counters: HashMap<u64, OwnedCounter>,
 }
 
 impl Model {
-    fn counter(&mut self, number: u64, rule: &SlidingWindow) -> &mut (Vec<u64>, Nanos) {
-        let fresh = || (vec![0; usize::from(rule.slices) + 1], Nanos::ZERO);
+    fn counter(&mut self, number: u64, rule: &SlidingWindow) -> &mut OwnedCounter {
+        let fresh = || OwnedCounter::zeroed(usize::from(rule.slices) + 1, rule.limit);
         self.counters.entry(number).or_insert_with(fresh)
     }
 
     fn used(&mut self, now: Nanos, number: u64, rule: &SlidingWindow) -> u64 {
-        let (words, latest) = self.counter(number, rule);
-        WindowUsage::at(rule, words, *latest, now).used()
+        let counter = self.counter(number, rule);
+        WindowUsage::at(rule, &counter.words, counter.updated_at, now).used()
     }
 
     fn decide(&mut self, now: Nanos, number: u64, cost: u64, mode: Mode) -> Verdict {
         let ask = ask_of(number, cost);
-        let (words, latest) = self.counter(number, sliding(&ask.rule));
-        let rule = (sliding(&ask.rule), &Admission::of(&ask.rule));
-        sliding_window::decide(rule, words, latest, now, (ask.cost, mode))
+        let (rule, admission) = (sliding(&ask.rule), Admission::of(&ask.rule));
+        let counter = self.counter(number, rule).edit();
+        sliding_window::decide(rule, &admission, counter, now, ask.cost, mode)
     }
 }
 
@@ -357,16 +358,16 @@ fn apply(store: &Store, model: &mut Model, now: &mut Nanos, call: Call) {
             let ask = ask_of(key, cost);
             let slice = model.decide(*now, key, 1, Mode::Peek).charged_slice - slices_ago;
             store.adjust(*now, &ask, refund_at(slice));
-            let (words, latest) = model.counter(key, sliding(&ask.rule));
-            sliding_window::refund_at(sliding(&ask.rule), words, *latest, *now, (slice, ask.cost));
+            let counter = model.counter(key, sliding(&ask.rule)).edit();
+            sliding_window::refund_at(sliding(&ask.rule), counter, *now, slice, ask.cost);
         }
         Call::SetBaseline { key, used } => {
             let ask = ask_of(key, 1);
             if store.read(*now, ask.key, &ask.rule).is_none() {
                 store.remove(ask.key);
                 store.set_baseline(*now, ask.key, &ask.rule, used);
-                let (words, latest) = model.counter(key, sliding(&ask.rule));
-                sliding_window::charge(sliding(&ask.rule), words, latest, *now, used);
+                let counter = model.counter(key, sliding(&ask.rule)).edit();
+                sliding_window::charge(sliding(&ask.rule), counter, *now, used);
             }
         }
         Call::Remove { key } => {

@@ -24,18 +24,13 @@ impl WriterProgress {
 }
 
 /// What a merge has added to a [`VersionVector`]. As in [`Progress`], charges are in units and refunds in 1/1024 units.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Growth {
     pub(super) charged: u64,
     pub(super) refunded: u64,
 }
 
 impl Growth {
-    const NONE: Self = Self {
-        charged: 0,
-        refunded: 0,
-    };
-
     /// Of progress that is entirely new, only the charges count. Subtracting the refunds could under-count, because the
     /// charges that they cancel may have drained already.
     const fn from_nothing(new: Progress) -> Self {
@@ -72,7 +67,7 @@ impl VersionVector {
         &mut self,
         reports: impl Iterator<Item = WriterProgress>,
     ) -> Growth {
-        let mut sum = Growth::NONE;
+        let mut sum = Growth::default();
         for report in reports {
             let growth = self.merge_one(report);
             sum.charged = sum.charged.saturating_add(growth.charged);
@@ -88,10 +83,10 @@ impl VersionVector {
         };
         // A writer's progress starts again if it drops its counter and later recreates it.
         match report.progress.started_at.cmp(&known.progress.started_at) {
-            Ordering::Less => Growth::NONE,
+            Ordering::Less => Growth::default(),
             Ordering::Equal => {
                 let growth = Growth::between(known.progress, report.progress);
-                if growth != Growth::NONE {
+                if growth != Growth::default() {
                     *known = report;
                 }
                 growth

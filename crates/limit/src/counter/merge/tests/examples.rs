@@ -5,6 +5,7 @@ use super::{
     length, log, merge_all, permits, sliding, summed, token_bucket, window,
 };
 use crate::{
+    algorithm::OwnedCounter,
     counter::{ClockReading, decide, merge, refund_by_position},
     rule::{Algorithm, MAX_LOG_LIMIT, OldestSlice, Rule},
     series::clock_offset,
@@ -82,7 +83,8 @@ fn a_charge_onto_a_negative_count_reports_the_net_usage() {
     let entry = vec![1 << 32, 0, START, minus(3), 0, 0, 0, 0, 0, 0, 0];
     for (rule, words) in [(sliding(OldestSlice::Full), slices), (log(), entry)] {
         let mut node = Node::new(rule, 0, 0);
-        node.total = Some((Nanos::new(START), words));
+        let empty = node.current_total(START);
+        node.total = Some(OwnedCounter { words, ..empty });
         assert_eq!(node.used(START), 0);
         node.refund(START, 5, Nanos::ZERO);
         for (units, used) in [(2, 0), (4, 3), (1, 4)] {

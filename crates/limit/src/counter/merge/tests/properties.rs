@@ -3,12 +3,12 @@
 use proptest::prelude::*;
 
 use super::{
-    Foreign, Node, SLICE, START, Sent, SeriesRef, UNIX_ORIGIN, WINDOW, leaky_bucket, log, sliding,
-    summed, token_bucket,
+    Foreign, Node, SLICE, START, Sent, SeriesRef, UNIX_ORIGIN, WINDOW, empty_total, leaky_bucket,
+    log, sliding, summed, token_bucket,
 };
 use crate::{
     algorithm::admission::Usage as _,
-    counter::{ClockReading, CounterMut, CounterRef, merge},
+    counter::{ClockReading, merge},
     rule::{Algorithm, OldestSlice, Rule},
     series::SeriesWords,
     units::Nanos,
@@ -268,14 +268,11 @@ proptest! {
                 })
                 .collect();
             let series: Vec<SeriesRef<'_>> = foreign.iter().map(Foreign::as_series).collect();
-            let mut words = vec![0; merge::words_needed(&rule, None, &series)];
-            let (recorded_capacity, mut updated_at) = (rule.recorded_capacity(), at.now);
-            let counter = CounterMut { recorded_capacity, updated_at: &mut updated_at, words: &mut words };
+            let mut total = empty_total(&rule, at, &series);
             let writers = merge::BucketWriters::new(1, &[2]);
-            merge::build_total(&rule, counter, at, &series, writers.deleted);
+            merge::build_total(&rule, total.edit(), at, &series, writers.deleted);
             for change in [(None, Some(series[0])), (Some(series[0]), None), (None, None)] {
-                let counter = CounterMut { recorded_capacity, updated_at: &mut updated_at, words: &mut words };
-                merge::update_total(&rule, counter, at, &series[1..], change, writers);
+                merge::update_total(&rule, total.edit(), at, &series[1..], change, writers);
             }
             let two = [series[0], series[series.len() - 1]];
             let (last, compacted) = merge::compact(&rule, at, two, writers);
@@ -284,10 +281,9 @@ proptest! {
             prop_assert!(!are_valid || merge::is_valid(&rule, &compacted), "{:?}", compacted);
             let _ = merge::expires_at(&rule, at, series[0]);
             let _ = merge::words_in_use(&rule, series[0].words);
-            prop_assert!(updated_at <= at.now);
-            let counter = CounterRef { recorded_capacity, updated_at, words: &words };
-            prop_assert!(merge::local_series(&rule, counter, at, &series, writers).len() <= 2 + 3 * 10_000);
-            let _ = crate::counter::CounterUsage::at(&rule, counter, at).used();
+            prop_assert!(total.updated_at <= at.now);
+            prop_assert!(merge::local_series(&rule, total.view(), at, &series, writers).len() <= 2 + 3 * 10_000);
+            let _ = crate::counter::CounterUsage::at(&rule, total.view(), at).used();
         }
     }
 }
