@@ -11,174 +11,77 @@ fn unix(text: &str) -> Nanos {
     Nanos::new(u64::try_from(at.as_nanosecond()).expect("after 1970"))
 }
 
-fn check(zone: &str, unit: CalendarUnit, at: &str, start: &str, end: &str) {
+/// Each row has an instant, and the start and end of its window.
+fn check(zone: &str, unit: CalendarUnit, rows: &[&str]) {
     let zone = Zone::named(zone).expect("a zone");
-    let found = window_at(unit, zone, unix(at));
-    assert_eq!(
-        found,
-        (unix(start), unix(end)),
-        "{unit:?} of {at} in {zone:?}"
-    );
+    for row in rows {
+        let (at, window) = row.split_once(" in ").expect("a row");
+        let (start, end) = window.split_once("..").expect("a range");
+        let found = window_at(unit, zone, unix(at));
+        assert_eq!(
+            found,
+            (unix(start), unix(end)),
+            "{unit:?} of {at} in {zone:?}"
+        );
+    }
 }
 
 #[test]
 fn months_and_years_end_where_the_calendar_ends_them() {
-    use CalendarUnit::{Month, Year};
-    let utc = "UTC";
-    check(
-        utc,
-        Month,
-        "2023-01-31T23:59:59Z",
-        "2023-01-01T00:00:00Z",
-        "2023-02-01T00:00:00Z",
-    );
-    check(
-        utc,
-        Month,
-        "2024-02-28T12:00:00Z",
-        "2024-02-01T00:00:00Z",
-        "2024-03-01T00:00:00Z",
-    );
-    check(
-        utc,
-        Month,
-        "2024-02-29T23:59:59.999999999Z",
-        "2024-02-01T00:00:00Z",
-        "2024-03-01T00:00:00Z",
-    );
-    check(
-        utc,
-        Month,
-        "2023-02-28T23:59:59Z",
-        "2023-02-01T00:00:00Z",
-        "2023-03-01T00:00:00Z",
-    );
-    check(
-        utc,
-        Year,
-        "2024-12-31T23:59:59Z",
-        "2024-01-01T00:00:00Z",
-        "2025-01-01T00:00:00Z",
-    );
-    let berlin = "Europe/Berlin";
-    check(
-        berlin,
-        Month,
-        "2024-01-31T23:30:00Z",
-        "2024-01-31T23:00:00Z",
-        "2024-02-29T23:00:00Z",
-    );
-    check(
-        berlin,
-        Month,
-        "2024-03-15T00:00:00Z",
-        "2024-02-29T23:00:00Z",
-        "2024-03-31T22:00:00Z",
-    );
+    let months = [
+        "2023-01-31T23:59:59Z in 2023-01-01T00:00Z..2023-02-01T00:00Z",
+        "2024-02-28T12:00:00Z in 2024-02-01T00:00Z..2024-03-01T00:00Z",
+        "2024-02-29T23:59:59.999999999Z in 2024-02-01T00:00Z..2024-03-01T00:00Z",
+        "2023-02-28T23:59:59Z in 2023-02-01T00:00Z..2023-03-01T00:00Z",
+    ];
+    check("UTC", CalendarUnit::Month, &months);
+    let year = "2024-12-31T23:59:59Z in 2024-01-01T00:00Z..2025-01-01T00:00Z";
+    check("UTC", CalendarUnit::Year, &[year]);
+    let months = [
+        "2024-01-31T23:30Z in 2024-01-31T23:00Z..2024-02-29T23:00Z",
+        "2024-03-15T00:00Z in 2024-02-29T23:00Z..2024-03-31T22:00Z",
+    ];
+    check("Europe/Berlin", CalendarUnit::Month, &months);
 }
 
 #[test]
 fn iso_weeks_run_from_monday_over_new_year() {
-    use CalendarUnit::Week;
-    check(
-        "UTC",
-        Week,
-        "2024-12-31T12:00:00Z",
-        "2024-12-30T00:00:00Z",
-        "2025-01-06T00:00:00Z",
-    );
-    check(
-        "UTC",
-        Week,
-        "2025-01-05T23:59:59Z",
-        "2024-12-30T00:00:00Z",
-        "2025-01-06T00:00:00Z",
-    );
-    check(
-        "UTC",
-        Week,
-        "2025-01-06T00:00:00Z",
-        "2025-01-06T00:00:00Z",
-        "2025-01-13T00:00:00Z",
-    );
-    check(
-        "Europe/Berlin",
-        Week,
-        "2021-01-01T00:00:00Z",
-        "2020-12-27T23:00:00Z",
-        "2021-01-03T23:00:00Z",
-    );
+    let weeks = [
+        "2024-12-31T12:00:00Z in 2024-12-30T00:00Z..2025-01-06T00:00Z",
+        "2025-01-05T23:59:59Z in 2024-12-30T00:00Z..2025-01-06T00:00Z",
+        "2025-01-06T00:00:00Z in 2025-01-06T00:00Z..2025-01-13T00:00Z",
+    ];
+    check("UTC", CalendarUnit::Week, &weeks);
+    let week = "2021-01-01T00:00Z in 2020-12-27T23:00Z..2021-01-03T23:00Z";
+    check("Europe/Berlin", CalendarUnit::Week, &[week]);
 }
 
 #[test]
 fn days_are_as_long_as_the_clocks_make_them() {
-    use CalendarUnit::Day;
-    let berlin = "Europe/Berlin";
     // Forward on 2024-03-31: 23 hours. Back on 2024-10-27: 25 hours.
-    check(
-        berlin,
-        Day,
-        "2024-03-31T10:00:00Z",
-        "2024-03-30T23:00:00Z",
-        "2024-03-31T22:00:00Z",
-    );
-    check(
-        berlin,
-        Day,
-        "2024-10-27T10:00:00Z",
-        "2024-10-26T22:00:00Z",
-        "2024-10-27T23:00:00Z",
-    );
+    let days = [
+        "2024-03-31T10:00Z in 2024-03-30T23:00Z..2024-03-31T22:00Z",
+        "2024-10-27T10:00Z in 2024-10-26T22:00Z..2024-10-27T23:00Z",
+    ];
+    check("Europe/Berlin", CalendarUnit::Day, &days);
     // Midnight itself is skipped.
-    check(
-        "America/Sao_Paulo",
-        Day,
-        "2018-11-04T12:00:00Z",
-        "2018-11-04T03:00:00Z",
-        "2018-11-05T02:00:00Z",
-    );
+    let day = "2018-11-04T12:00Z in 2018-11-04T03:00Z..2018-11-05T02:00Z";
+    check("America/Sao_Paulo", CalendarUnit::Day, &[day]);
 }
 
 #[test]
 fn hours_follow_the_local_clock() {
-    use CalendarUnit::Hour;
-    let berlin = "Europe/Berlin";
-    check(
-        berlin,
-        Hour,
-        "2024-10-27T00:30:00Z",
-        "2024-10-27T00:00:00Z",
-        "2024-10-27T01:00:00Z",
-    );
-    check(
-        berlin,
-        Hour,
-        "2024-10-27T01:30:00Z",
-        "2024-10-27T01:00:00Z",
-        "2024-10-27T02:00:00Z",
-    );
-    check(
-        berlin,
-        Hour,
-        "2024-03-31T01:30:00Z",
-        "2024-03-31T01:00:00Z",
-        "2024-03-31T02:00:00Z",
-    );
-    check(
-        "Asia/Kolkata",
-        Hour,
-        "2024-06-01T00:10:00Z",
-        "2024-05-31T23:30:00Z",
-        "2024-06-01T00:30:00Z",
-    );
+    let hours = [
+        "2024-10-27T00:30Z in 2024-10-27T00:00Z..2024-10-27T01:00Z",
+        "2024-10-27T01:30Z in 2024-10-27T01:00Z..2024-10-27T02:00Z",
+        "2024-03-31T01:30Z in 2024-03-31T01:00Z..2024-03-31T02:00Z",
+    ];
+    check("Europe/Berlin", CalendarUnit::Hour, &hours);
+    let hour = "2024-06-01T00:10Z in 2024-05-31T23:30Z..2024-06-01T00:30Z";
+    check("Asia/Kolkata", CalendarUnit::Hour, &[hour]);
     // Half an hour forward at 02:00, 2024-10-06: the local hour from 02:30 is short.
-    check(
-        "Australia/Lord_Howe",
-        Hour,
-        "2024-10-05T15:40:00Z",
-        "2024-10-05T15:30:00Z",
-        "2024-10-05T16:00:00Z",
-    );
+    let hour = "2024-10-05T15:40Z in 2024-10-05T15:30Z..2024-10-05T16:00Z";
+    check("Australia/Lord_Howe", CalendarUnit::Hour, &[hour]);
 }
 
 #[test]

@@ -5,7 +5,7 @@ mod applying;
 mod switching_tiers;
 mod wrong_specs;
 
-use super::{Limit, MAX_LIMITS_PER_POLICY, Policies, PolicyError};
+use super::{Limit, MAX_LIMITS_PER_POLICY, Policies, Policy, PolicyError};
 use crate::{
     key::HashKey,
     policy::{
@@ -42,16 +42,23 @@ fn limit(spec: LimitSpec) -> Limit {
     Limit::new("api", spec, &HASH_KEY).expect("a valid spec")
 }
 
+/// The policy `api`, with these limits.
+fn policy(specs: impl IntoIterator<Item = LimitSpec>) -> Policy {
+    let mut policies = Policies::new();
+    for spec in specs {
+        policies.add("api", limit(spec)).expect("room for it");
+    }
+    assert!(policies.policy("web").is_none());
+    assert_eq!(policies.iter().count(), 1);
+    policies.policies.remove("api").expect("just made")
+}
+
 #[test]
 fn the_matching_limits_apply_in_their_order() {
-    let mut policies = Policies::new();
     let mut free = spec("free", &["user"]);
     let plans = ["free".to_owned(), "trial*".to_owned()];
     free.matches = vec![("plan".to_owned(), plans.to_vec())];
-    for spec in [spec("all", &[]), free, spec("per-ip", &["ip"])] {
-        policies.add("api", limit(spec)).expect("room for it");
-    }
-    let policy = policies.policy("api").expect("just made");
+    let policy = policy([spec("all", &[]), free, spec("per-ip", &["ip"])]);
     let names = |pairs: &[(&str, &str)]| {
         let applied = policy
             .select(&attributes(pairs), Cost::ONE, CallKind::Check)
@@ -70,18 +77,13 @@ fn the_matching_limits_apply_in_their_order() {
         panic!("three limits");
     };
     assert_eq!((free.tally().skipped(), per_ip.tally().skipped()), (1, 3));
-    assert!(policies.policy("web").is_none());
-    assert_eq!(policies.iter().count(), 1);
 }
 
 #[test]
 fn a_required_attribute_must_be_there() {
-    let mut policies = Policies::new();
     let mut per_user = spec("per-user", &["user"]);
     per_user.required = true;
-    policies.add("api", limit(per_user)).expect("room for it");
-    let policy = policies.policy("api").expect("just made");
-    let error = policy
+    let error = policy([per_user])
         .select(&attributes(&[("user", "")]), Cost::ONE, CallKind::Check)
         .expect_err("absent");
     let limit = "per-user".to_owned();

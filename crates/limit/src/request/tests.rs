@@ -178,18 +178,14 @@ fn counter(fields: &[(&str, &str)]) -> KeyHash {
 
 /// Percent-encodes the characters that the bits of `choice` select, in either case.
 fn respell(text: &str, choice: u32) -> String {
-    let spell = |(at, it): (usize, char)| match (choice >> (2 * at)) & 3 {
-        0 => it
-            .to_string()
-            .bytes()
-            .map(|byte| format!("%{byte:02x}"))
-            .collect(),
-        1 => it
-            .to_string()
-            .bytes()
-            .map(|byte| format!("%{byte:02X}"))
-            .collect(),
-        _ => it.to_string(),
+    let spell = |(at, it): (usize, char)| {
+        let plain = it.to_string();
+        let escapes: Vec<_> = plain.bytes().map(|byte| format!("%{byte:02x}")).collect();
+        match (choice >> (2 * at)) & 3 {
+            0 => escapes.concat(),
+            1 => escapes.concat().to_uppercase(),
+            _ => plain,
+        }
     };
     text.chars().enumerate().map(spell).collect()
 }

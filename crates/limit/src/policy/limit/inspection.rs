@@ -102,6 +102,7 @@ impl Limit {
 mod tests {
     use crate::{
         AlgorithmSpec, Attributes, HashKey, Limit, LimitNumber, LimitSpec, Nanos, TierNumber,
+        policy::tests::attributes,
     };
 
     const SECRET: &str = "sk_live_0123456789abcdef";
@@ -121,25 +122,22 @@ mod tests {
         Limit::new("p", spec, &HashKey::new([1; 16])).unwrap()
     }
 
-    fn attributes<'a>(api_key: &'a str, route: &'a str) -> Attributes<'a> {
-        let mut attributes = Attributes::new();
-        attributes.insert("api_key", api_key).unwrap();
-        attributes.insert("route", route).unwrap();
-        attributes
+    fn check<'a>(api_key: &'a str, route: &'a str) -> Attributes<'a> {
+        attributes(&[("api_key", api_key), ("route", route)])
     }
 
     #[test]
     fn a_mask_has_the_alias_of_its_credential_only_in_an_operators_query() {
         let limit = limit();
-        let alias = limit.alias_of(&attributes(SECRET, "/a")).unwrap();
+        let alias = limit.alias_of(&check(SECRET, "/a")).unwrap();
         let mask = limit.mask(SECRET);
-        let mut query = attributes(&mask, "/a");
+        let mut query = check(&mask, "/a");
         assert_ne!(limit.alias_of(&query), Some(alias));
         assert_eq!(limit.masked_attribute(&query), None);
         query.accept_masks();
         assert_eq!(limit.alias_of(&query), Some(alias));
         assert_eq!(limit.masked_attribute(&query), Some("api_key"));
-        assert_ne!(limit.alias_of(&attributes(SECRET, "/b")), Some(alias));
+        assert_ne!(limit.alias_of(&check(SECRET, "/b")), Some(alias));
     }
 
     #[test]

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{Override, OverrideIndex, OverrideSpec};
 use crate::{
-    AlgorithmSpec, AppliedLimit, AttributeRules, Attributes, CallKind, Cost, HashKey, Limit,
-    LimitNumber, LimitOptions, LimitSpec, Nanos, Policies, SetAsideSpec, TierNumber,
+    AlgorithmSpec, AppliedLimit, AttributeRules, CallKind, Cost, HashKey, Limit, LimitNumber,
+    LimitOptions, LimitSpec, Nanos, Policies, SetAsideSpec, TierNumber, policy::tests::attributes,
 };
 
 const KEY: HashKey = HashKey::new([1; 16]);
@@ -20,14 +20,6 @@ fn spec(key: &[&str]) -> LimitSpec {
         key: key.iter().map(|it| (*it).to_owned()).collect(),
         ..LimitSpec::new("l", LimitNumber::One(10), algorithm)
     }
-}
-
-fn attributes(pairs: Pairs<'_>) -> Attributes<'_> {
-    let mut attributes = Attributes::new();
-    for (name, value) in pairs {
-        attributes.insert(*name, *value).unwrap();
-    }
-    attributes
 }
 
 fn raise(units: u64) -> OverrideSpec {
@@ -46,9 +38,9 @@ impl Fixture {
         Self::ignoring_case_by_policy([attribute; 2], spec)
     }
 
-    fn ignoring_case_by_policy(attributes: [&str; 2], spec: &LimitSpec) -> Self {
+    fn ignoring_case_by_policy(ignored: [&str; 2], spec: &LimitSpec) -> Self {
         let mut policies = Policies::new();
-        for (name, attribute) in ["default", "other"].into_iter().zip(attributes) {
+        for (name, attribute) in ["default", "other"].into_iter().zip(ignored) {
             let rules = AttributeRules {
                 ignore_case: vec![attribute.to_owned()],
                 ..AttributeRules::default()
@@ -205,25 +197,14 @@ fn the_longest_block_of_the_policy_gives_the_wait() {
 #[test]
 fn the_rule_is_the_one_that_the_file_would_give_with_that_number() {
     let window = MINUTE;
-    for algorithm in [
-        AlgorithmSpec::SlidingLog { window },
-        AlgorithmSpec::TokenBucket {
-            window,
-            burst: None,
-        },
-        AlgorithmSpec::TokenBucket {
-            window,
-            burst: Some(3),
-        },
-        AlgorithmSpec::LeakyBucket {
-            window,
-            queue: None,
-        },
-        AlgorithmSpec::LeakyBucket {
-            window,
-            queue: Some(3),
-        },
-    ] {
+    let buckets = [None, Some(3)].into_iter().flat_map(|size| {
+        let (burst, queue) = (size, size);
+        [
+            AlgorithmSpec::TokenBucket { window, burst },
+            AlgorithmSpec::LeakyBucket { window, queue },
+        ]
+    });
+    for algorithm in buckets.chain([AlgorithmSpec::SlidingLog { window }]) {
         for (units, priority) in [(0, "low"), (4, "low"), (1_000, "low"), (1_000, "high")] {
             let mut spec = spec(&[]);
             spec.algorithm = algorithm.clone();

@@ -2,11 +2,11 @@
 
 use std::collections::HashSet;
 
-use super::{attributes, limit, spec};
+use super::{attributes, limit, policy, spec};
 use crate::{
     key::KeyHash,
     policy::{
-        CallKind, CheckError, CounterSelection, Limit, Policies,
+        CallKind, CheckError, CounterSelection, Limit, Policy,
         spec::{AlgorithmSpec, CostSource, LimitNumber, LimitSpec, SetAsideSpec, TierNumber},
     },
     request::Attributes,
@@ -150,11 +150,7 @@ fn an_exempt_check_has_no_limits_and_no_required_attributes() {
         if exempting_first {
             specs.reverse();
         }
-        let mut policies = Policies::new();
-        for spec in specs {
-            policies.add("api", limit(spec)).expect("room for it");
-        }
-        let policy = policies.policy("api").expect("just made");
+        let policy = policy(specs);
         let select =
             |pairs: &[(&str, &str)]| policy.select(&attributes(pairs), Cost::ONE, CallKind::Check);
         let staff = select(&[("plan", "staff")]).expect("nothing is asked of them");
@@ -239,40 +235,30 @@ fn only_acquires_use_concurrency_limits() {
     permits.algorithm = AlgorithmSpec::Concurrency {
         ttl: Nanos::from_millis(1000),
     };
-    let mut policies = Policies::new();
-    policies
-        .add("api", limit(permits.clone()))
-        .expect("room for it");
-    policies
-        .add("api", limit(spec("rate", &["user"])))
-        .expect("room for it");
-    policies
-        .add("permits", limit(permits))
-        .expect("room for it");
-    let names = |policy: &str, call| {
-        let policy = policies.policy(policy).expect("just made");
+    let mixed = policy([permits.clone(), spec("rate", &["user"])]);
+    let only_permits = policy([permits]);
+    let names = |policy: &Policy, call| {
         let applied = policy.select(&attributes(&[("user", "7")]), Cost::ONE, call)?;
         let names = applied.iter().map(|one| one.limit.name().to_owned());
         Ok(names.collect::<Vec<_>>())
     };
-    assert_eq!(names("api", CallKind::Check), Ok(vec!["rate".to_owned()]));
+    assert_eq!(names(&mixed, CallKind::Check), Ok(vec!["rate".to_owned()]));
     let both = vec!["permits".to_owned(), "rate".to_owned()];
-    assert_eq!(names("api", CallKind::Acquire), Ok(both));
+    assert_eq!(names(&mixed, CallKind::Acquire), Ok(both));
     assert_eq!(
-        names("permits", CallKind::Check),
+        names(&only_permits, CallKind::Check),
         Err(CheckError::OnlyConcurrency)
     );
     // Without its key attribute the other limit is skipped too. That is an error unless the request is
     // proxied.
-    let select = |policy: &str, attributes: &Attributes<'_>| {
-        let policy = policies.policy(policy).expect("just made");
+    let select = |policy: &Policy, attributes: &Attributes<'_>| {
         let applied = policy.select(attributes, Cost::ONE, CallKind::Check)?;
         Ok(applied.len())
     };
     let only = Err(CheckError::OnlyConcurrency);
-    assert_eq!(select("api", &Attributes::new()), only);
+    assert_eq!(select(&mixed, &Attributes::new()), only);
     let mut proxied = Attributes::new();
     proxied.insert_proxied("path", "/");
-    assert_eq!(select("api", &proxied), Ok(0));
-    assert_eq!(select("permits", &proxied), only);
+    assert_eq!(select(&mixed, &proxied), Ok(0));
+    assert_eq!(select(&only_permits, &proxied), only);
 }

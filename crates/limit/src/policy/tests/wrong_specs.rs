@@ -14,151 +14,103 @@ use crate::{
     units::{MAX_UNITS, Nanos},
 };
 
-/// A change that makes a spec invalid.
-type Spoil = Box<dyn Fn(&mut LimitSpec)>;
-
-fn set(spoil: impl Fn(&mut LimitSpec) + 'static) -> Spoil {
-    Box::new(spoil)
+/// Asserts that `change` makes a valid spec invalid, and that the error names `field`.
+#[track_caller]
+fn refused(field: &str, change: impl FnOnce(&mut LimitSpec)) {
+    let mut spec = spec("n", &["user"]);
+    change(&mut spec);
+    let error = Limit::new("api", spec.clone(), &HASH_KEY).expect_err(field);
+    assert_eq!(error.field, field, "{spec:?}");
+    assert!(!error.wrong.is_empty() && !error.right.is_empty());
 }
 
-fn algorithm(algorithm: AlgorithmSpec) -> Spoil {
-    set(move |spec| spec.algorithm = algorithm.clone())
+fn ban(spec: &mut LimitSpec, length: u64, escalate: f64, longest: Option<u64>) {
+    spec.count = Counted::Failures;
+    spec.ban = Some(BanSpec {
+        length: Nanos::from_millis(length),
+        escalate,
+        longest: longest.map(Nanos::from_millis),
+    });
 }
 
-fn banning(length: u64, escalate: f64, longest: Option<u64>) -> Spoil {
-    set(move |spec| {
-        spec.count = Counted::Failures;
-        spec.ban = Some(BanSpec {
-            length: Nanos::from_millis(length),
-            escalate,
-            longest: longest.map(Nanos::from_millis),
-        });
-    })
+fn set_aside(spec: &mut LimitSpec, attribute: &str, values: usize, share: f64) {
+    spec.set_aside = Some(SetAsideSpec {
+        attribute: attribute.to_owned(),
+        values: (0..values).map(|value| value.to_string()).collect(),
+        share,
+    });
 }
 
-fn sharing(attribute: &'static str, values: usize, share: f64) -> Spoil {
-    set(move |spec| {
-        spec.set_aside = Some(SetAsideSpec {
-            attribute: attribute.to_owned(),
-            values: (0..values).map(|value| value.to_string()).collect(),
-            share,
-        });
-    })
-}
-
-fn by(attribute: &'static str, values: Vec<(&'static str, u64)>) -> Spoil {
-    set(move |spec| {
-        let values = values.iter();
-        let values = values.map(|(value, units)| ((*value).to_owned(), TierNumber::Units(*units)));
-        spec.limit = LimitNumber::By {
-            attribute: attribute.to_owned(),
-            values: values.collect(),
-            default: TierNumber::Units(1),
-        };
-    })
-}
-
-/// Fields, each with a change that makes it invalid.
-type Case = (&'static str, Vec<Spoil>);
-
-fn wrong_terms() -> Vec<Case> {
-    vec![
-        (
-            "ban",
-            vec![
-                banning(1000, 1.0, None),
-                set(|spec| spec.count = Counted::Requests),
-            ],
-        ),
-        ("ban.for", vec![banning(0, 1.0, None)]),
-        ("ban.max", vec![banning(1000, 1.0, Some(999))]),
-        ("ban.max", vec![banning(1000, 1.0, Some(u64::MAX))]),
-        ("ban.escalate", vec![banning(1000, 0.99, None)]),
-        ("ban.escalate", vec![banning(1000, 1000.1, None)]),
-        ("ban.escalate", vec![banning(1000, f64::NAN, None)]),
-        ("set_aside.by", vec![sharing("", 1, 0.5)]),
-        ("set_aside.values", vec![sharing("a", 0, 0.5)]),
-        ("set_aside.values", vec![sharing("a", 1025, 0.5)]),
-        ("set_aside.share", vec![sharing("a", 1, 0.0)]),
-        ("set_aside.share", vec![sharing("a", 1, 1.1)]),
-        ("set_aside.share", vec![sharing("a", 1, f64::NAN)]),
-        ("limit.by", vec![by("", vec![])]),
-        (
-            "limit.values",
-            vec![by("plan", vec![("a", 1), ("b", 2), ("a", 3)])],
-        ),
-        (
-            "limit.values.b",
-            vec![by("plan", vec![("a", 1), ("b", MAX_UNITS + 1)])],
-        ),
-    ]
-}
-
-fn wrong_numbers() -> Vec<Case> {
-    let (window, zone) = (Nanos::from_millis(1000), Some("Europe/Atlantis".to_owned()));
-    let unit = CalendarUnit::Day;
-    let many = |spec: &mut LimitSpec| spec.limit = LimitNumber::One(10_001);
-    let permits = AlgorithmSpec::Concurrency { ttl: window };
-    let (burst, queue) = (Some(0), Some(MAX_UNITS));
-    vec![
-        (
-            "burst",
-            vec![algorithm(AlgorithmSpec::TokenBucket { window, burst })],
-        ),
-        (
-            "queue",
-            vec![algorithm(AlgorithmSpec::LeakyBucket { window, queue })],
-        ),
-        (
-            "limit",
-            vec![algorithm(AlgorithmSpec::SlidingLog { window }), set(many)],
-        ),
-        ("limit", vec![algorithm(permits.clone()), set(many)]),
-        (
-            "ttl",
-            vec![algorithm(AlgorithmSpec::Concurrency { ttl: Nanos::ZERO })],
-        ),
-        (
-            "count",
-            vec![
-                algorithm(permits),
-                set(|spec| spec.count = Counted::Failures),
-            ],
-        ),
-        (
-            "time_zone",
-            vec![algorithm(AlgorithmSpec::CalendarWindow {
-                unit,
-                time_zone: zone,
-            })],
-        ),
-        (
-            "cost",
-            vec![set(|spec| spec.cost = CostSource::Attribute(String::new()))],
-        ),
-        ("ipv6_prefix", vec![set(|spec| spec.ipv6_prefix = 0)]),
-        ("ipv6_prefix", vec![set(|spec| spec.ipv6_prefix = 129)]),
-        (
-            "window",
-            vec![
-                set(|spec| spec.limit = LimitNumber::Unlimited),
-                algorithm(AlgorithmSpec::SlidingLog {
-                    window: Nanos::ZERO,
-                }),
-            ],
-        ),
-    ]
+fn tiers(spec: &mut LimitSpec, attribute: &str, values: &[(&str, u64)]) {
+    let tier = |&(value, units): &(&str, u64)| (value.to_owned(), TierNumber::Units(units));
+    spec.limit = LimitNumber::By {
+        attribute: attribute.to_owned(),
+        values: values.iter().map(tier).collect(),
+        default: TierNumber::Units(1),
+    };
 }
 
 #[test]
-fn an_invalid_spec_names_the_field() {
-    for (field, spoils) in wrong_terms().into_iter().chain(wrong_numbers()) {
-        let mut spec = spec("n", &["user"]);
-        spoils.iter().for_each(|spoil| spoil(&mut spec));
-        let error = Limit::new("api", spec.clone(), &HASH_KEY).expect_err(field);
-        assert_eq!(error.field, field, "{spec:?}");
-        assert!(!error.wrong.is_empty() && !error.right.is_empty());
+fn an_invalid_option_names_the_field() {
+    refused("ban", |it| {
+        ban(it, 1000, 1.0, None);
+        it.count = Counted::Requests;
+    });
+    refused("ban.for", |it| ban(it, 0, 1.0, None));
+    for longest in [999, u64::MAX] {
+        refused("ban.max", |it| ban(it, 1000, 1.0, Some(longest)));
     }
+    for escalate in [0.99, 1000.1, f64::NAN] {
+        refused("ban.escalate", |it| ban(it, 1000, escalate, None));
+    }
+    refused("set_aside.by", |it| set_aside(it, "", 1, 0.5));
+    for values in [0, 1025] {
+        refused("set_aside.values", |it| set_aside(it, "a", values, 0.5));
+    }
+    for share in [0.0, 1.1, f64::NAN] {
+        refused("set_aside.share", |it| set_aside(it, "a", 1, share));
+    }
+    refused("limit.by", |it| tiers(it, "", &[]));
+    let twice = [("a", 1), ("b", 2), ("a", 3)];
+    refused("limit.values", |it| tiers(it, "plan", &twice));
+    let too_large = [("a", 1), ("b", MAX_UNITS + 1)];
+    refused("limit.values.b", |it| tiers(it, "plan", &too_large));
+    refused("cost", |it| it.cost = CostSource::Attribute(String::new()));
+    for prefix in [0, 129] {
+        refused("ipv6_prefix", |it| it.ipv6_prefix = prefix);
+    }
+}
+
+#[test]
+fn an_invalid_algorithm_names_the_field() {
+    use AlgorithmSpec::{CalendarWindow, Concurrency, LeakyBucket, SlidingLog, TokenBucket};
+    let window = Nanos::from_millis(1000);
+    let (burst, queue) = (Some(0), Some(MAX_UNITS));
+    let (unit, time_zone) = (CalendarUnit::Day, Some("Europe/Atlantis".to_owned()));
+    for (field, algorithm) in [
+        ("burst", TokenBucket { window, burst }),
+        ("queue", LeakyBucket { window, queue }),
+        ("ttl", Concurrency { ttl: Nanos::ZERO }),
+        ("time_zone", CalendarWindow { unit, time_zone }),
+    ] {
+        refused(field, |it| it.algorithm = algorithm);
+    }
+    for algorithm in [SlidingLog { window }, Concurrency { ttl: window }] {
+        refused("limit", |it| {
+            it.algorithm = algorithm;
+            it.limit = LimitNumber::One(10_001);
+        });
+    }
+    refused("count", |it| {
+        it.algorithm = Concurrency { ttl: window };
+        it.count = Counted::Failures;
+    });
+    refused("window", |it| {
+        it.limit = LimitNumber::Unlimited;
+        it.algorithm = SlidingLog {
+            window: Nanos::ZERO,
+        };
+    });
 }
 
 #[test]
@@ -178,16 +130,13 @@ fn omitted_parameters_get_their_defaults() {
     });
     assert_eq!((token.capacity(), leaky.capacity()), (7, 7));
     let mut spec = spec("n", &[]);
-    banning(1000, 2.5, None)(&mut spec);
-    let ban = limit(spec.clone())
-        .representative_rule()
-        .and_then(|rule| rule.ban);
-    let ban = ban.expect("as it says");
+    ban(&mut spec, 1000, 2.5, None);
+    let ban_of = |spec: &LimitSpec| limit(spec.clone()).representative_rule()?.ban;
+    let compiled = ban_of(&spec).expect("as it says");
     let day = Nanos::from_millis(24 * 3_600_000);
-    assert_eq!((ban.escalation, ban.longest), (2500, day));
-    banning(48 * 3_600_000, 1.0, None)(&mut spec);
-    let ban = limit(spec).representative_rule().and_then(|rule| rule.ban);
-    let longest = ban.map(|ban| ban.longest);
+    assert_eq!((compiled.escalation, compiled.longest), (2500, day));
+    ban(&mut spec, 48 * 3_600_000, 1.0, None);
+    let longest = ban_of(&spec).map(|it| it.longest);
     assert_eq!(longest, Some(Nanos::from_millis(48 * 3_600_000)));
     let blocked = AlgorithmSpec::TokenBucket {
         window,
