@@ -36,7 +36,6 @@ mod key;
 mod policy;
 mod question;
 mod receipt;
-mod receipt_action;
 mod request;
 mod rule;
 mod series;
@@ -67,8 +66,10 @@ pub use self::{
         },
     },
     question::{CheckOptions, Question, Subject, TraceContext},
-    receipt::{Charge, ChargedAt, Receipt, ReceiptItem, ReceiptItems},
-    receipt_action::{Action, ActionError, ActualCosts, AmendedLimit, Ending},
+    receipt::{
+        Action, ActionError, ActualCosts, AmendedLimit, Charge, ChargedAt, Ending, Receipt,
+        ReceiptItem, ReceiptItems,
+    },
     request::{
         AMBIGUOUS_PATH, AttributeError, AttributeRules, Attributes, MAX_ATTRIBUTES,
         MAX_NAME_LENGTH, MAX_VALUE_LENGTH, Repeated, client_address, header_text, is_credential,

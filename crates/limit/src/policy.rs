@@ -14,7 +14,6 @@ mod limit;
 mod matching;
 mod networks;
 pub(crate) mod overrides;
-mod pattern;
 mod per_check;
 mod route;
 pub(crate) mod spec;
@@ -26,10 +25,10 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 use smallvec::SmallVec;
 
 pub use self::{
+    condition::Pattern,
     limit::{CounterSelection, Limit, LimitDescription},
     matching::{Mismatch, MismatchCause},
     networks::parse_network,
-    pattern::Pattern,
     route::route_parameters,
     tally::Tally,
 };

@@ -1,9 +1,8 @@
 //! Tests of policies: which limits apply to a check.
 
-mod any_specs;
 mod applying;
+mod specs;
 mod switching_tiers;
-mod wrong_specs;
 
 use super::{Limit, MAX_LIMITS_PER_POLICY, Policies, Policy, PolicyError};
 use crate::{
