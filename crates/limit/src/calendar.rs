@@ -153,14 +153,12 @@ impl Zone {
 
     fn with_time_zone<T>(self, read: impl FnOnce(&TimeZone) -> T) -> T {
         CACHED_ZONE.with_borrow_mut(|last| {
-            if !matches!(last, Some((index, _)) if *index == self.index) {
+            last.take_if(|(index, _)| *index != self.index);
+            let (_, zone) = last.get_or_insert_with(|| {
                 let zone = TimeZoneDatabase::bundled().get(self.name());
-                *last = Some((self.index, zone.unwrap_or(TimeZone::UTC)));
-            }
-            match last {
-                Some((_, zone)) => read(zone),
-                None => read(&TimeZone::UTC),
-            }
+                (self.index, zone.unwrap_or(TimeZone::UTC))
+            });
+            read(zone)
         })
     }
 }
@@ -249,11 +247,8 @@ fn first_of(unit: CalendarUnit, date: Date) -> Option<Date> {
     match unit {
         CalendarUnit::Hour | CalendarUnit::Day => Some(date),
         CalendarUnit::Week => {
-            let mut first = date;
-            for _ in 0..date.weekday().to_monday_zero_offset() {
-                first = first.yesterday().ok()?;
-            }
-            Some(first)
+            let days_after_monday = date.weekday().to_monday_zero_offset();
+            (0..days_after_monday).try_fold(date, |date, _| date.yesterday().ok())
         }
         CalendarUnit::Month => Some(date.first_of_month()),
         CalendarUnit::Year => Some(date.first_of_year()),
@@ -263,13 +258,7 @@ fn first_of(unit: CalendarUnit, date: Date) -> Option<Date> {
 fn next_of(unit: CalendarUnit, first: Date) -> Option<Date> {
     match unit {
         CalendarUnit::Hour | CalendarUnit::Day => first.tomorrow().ok(),
-        CalendarUnit::Week => {
-            let mut next = first;
-            for _ in 0..7 {
-                next = next.tomorrow().ok()?;
-            }
-            Some(next)
-        }
+        CalendarUnit::Week => (0..7).try_fold(first, |date, _| date.tomorrow().ok()),
         CalendarUnit::Month => first.last_of_month().tomorrow().ok(),
         CalendarUnit::Year => first.last_of_year().tomorrow().ok(),
     }

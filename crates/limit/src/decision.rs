@@ -171,10 +171,10 @@ mod tests {
 
     use super::{CheckId, DecidedBy, Decision, LimitDecision, NodeId};
     use crate::{
-        key::{HashKey, KeyHash},
+        key::KeyHash,
         policy::{
             Limit,
-            spec::{AlgorithmSpec, LimitNumber, LimitSpec},
+            tests::{HASH_KEY, spec},
         },
         rule::Enforcement,
         units::{Cost, Nanos},
@@ -182,13 +182,7 @@ mod tests {
     };
 
     fn limit(name: &str, verdict: Verdict) -> LimitDecision {
-        let algorithm = AlgorithmSpec::SlidingWindow {
-            window: Nanos::from_millis(60_000),
-            slices: 10,
-            hard: false,
-        };
-        let spec = LimitSpec::new(name, LimitNumber::One(100), algorithm);
-        let limit = Limit::new("p", spec, &HashKey::new([0; 16])).unwrap();
+        let limit = Limit::new("p", spec(name, &[]), &HASH_KEY).unwrap();
         LimitDecision {
             key: KeyHash::from_halves(0, 0),
             rule: *limit.representative_rule().unwrap(),
@@ -205,13 +199,10 @@ mod tests {
     fn verdict(outcome: Outcome, remaining: u64, wait: Option<u64>, reset: u64) -> Verdict {
         Verdict {
             outcome,
-            used: 0,
             remaining,
             retry_after: wait.map(Nanos::from_millis),
-            more_after: Nanos::ZERO,
             reset_after: Nanos::from_millis(reset),
-            delay: Nanos::ZERO,
-            charged_slice: 0,
+            ..Verdict::UNCOUNTED
         }
     }
 

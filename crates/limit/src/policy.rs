@@ -264,25 +264,20 @@ impl Policies {
     /// [`PolicyError`] if the policy is full or the name is taken. The limit is not added.
     pub fn add(&mut self, policy: &str, limit: Limit) -> Result<(), PolicyError> {
         let policy = self.policies.entry(policy.to_owned()).or_default();
-        let Policy {
-            limits,
-            attributes,
-            attribute_rules,
-        } = policy;
-        if limits.iter().any(|known| known.name() == limit.name()) {
+        if policy.limit(limit.name()).is_some() {
             return Err(PolicyError::NameTwice);
         }
-        if limits.len() >= MAX_LIMITS_PER_POLICY {
+        if policy.limits.len() >= MAX_LIMITS_PER_POLICY {
             return Err(PolicyError::TooManyLimits);
         }
         for name in limit.attributes() {
-            if !attributes.iter().any(|known| known == name) {
-                attributes.push(name.to_owned());
+            if !policy.attributes.iter().any(|known| known == name) {
+                policy.attributes.push(name.to_owned());
             }
         }
         // All limits of a policy have the same attribute rules.
-        *attribute_rules = Arc::clone(limit.attribute_rules());
-        limits.push(Arc::new(limit));
+        policy.attribute_rules = Arc::clone(limit.attribute_rules());
+        policy.limits.push(Arc::new(limit));
         Ok(())
     }
 
@@ -410,4 +405,4 @@ pub enum PolicyError {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -171,15 +171,14 @@ impl AttributeRules {
 
     /// Whether reports show an attribute's values masked.
     pub(crate) fn is_masked(&self, attribute: &str) -> bool {
-        let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, attribute));
-        is_in(&self.mask) || (is_credential(attribute) && !is_in(&self.unmask))
+        is_listed(&self.mask, attribute)
+            || (is_credential(attribute) && !is_listed(&self.unmask, attribute))
     }
 
     /// Whether both rules treat the case and the surrounding white space of an attribute's values alike.
     pub(crate) fn has_same_case_and_trim(&self, other: &Self, attribute: &str) -> bool {
-        let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, attribute));
-        is_in(&self.ignore_case) == is_in(&other.ignore_case)
-            && is_in(&self.trim) == is_in(&other.trim)
+        is_listed(&self.ignore_case, attribute) == is_listed(&other.ignore_case, attribute)
+            && is_listed(&self.trim, attribute) == is_listed(&other.trim, attribute)
     }
 
     fn path_of_target<'t>(&self, target: &'t str) -> Cow<'t, str> {
@@ -222,6 +221,11 @@ pub(crate) fn is_derived_from_requests(attribute: &str) -> bool {
             attribute.split_once('.'),
             Some(("header" | "query" | "cookie", _))
         )
+}
+
+/// Whether a list of attribute names has this one. Header names ignore case.
+pub(crate) fn is_listed(names: &[String], attribute: &str) -> bool {
+    names.iter().any(|name| same_name(name, attribute))
 }
 
 /// Applies a normalisation step to `value`. Allocates only if `value` is owned or the step has to.

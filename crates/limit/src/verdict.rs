@@ -95,6 +95,18 @@ impl Verdict {
     /// The `charged_slice` of a verdict that has charged nothing so far, but whose cost the client will report.
     const COST_PENDING: u64 = u64::MAX;
 
+    /// Admits a check without a counter. Other verdicts that no counter gives start from this one.
+    pub(crate) const UNCOUNTED: Self = Self {
+        outcome: Outcome::Allow,
+        used: 0,
+        remaining: 0,
+        retry_after: Some(Nanos::ZERO),
+        more_after: Nanos::ZERO,
+        reset_after: Nanos::ZERO,
+        delay: Nanos::ZERO,
+        charged_slice: 0,
+    };
+
     /// Whether the check is admitted.
     #[must_use]
     pub const fn is_allowed(&self) -> bool {

@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode_str;
 
 use crate::request::{
-    AMBIGUOUS_PATH, AttributeRules, Attributes, ascii_lowercase, headers, map_cow, path, same_name,
+    AMBIGUOUS_PATH, AttributeRules, Attributes, ascii_lowercase, headers, is_listed, map_cow, path,
 };
 
 /// Reads one attribute from checks, as a policy's [`AttributeRules`] prescribe.
@@ -228,9 +228,8 @@ enum Fold {
 
 impl Fold {
     fn all_for(name: &str, kind: ValueKind, rules: &AttributeRules) -> Vec<Self> {
-        let is_in = |list: &[String]| list.iter().any(|listed| same_name(listed, name));
         let mut folds = Vec::new();
-        if is_in(&rules.trim) {
+        if is_listed(&rules.trim, name) {
             folds.push(Self::Trim);
         }
         if kind == ValueKind::Path && rules.ignore_path_parameters {
@@ -239,7 +238,7 @@ impl Fold {
         if kind == ValueKind::Path && rules.ignore_trailing_slash {
             folds.push(Self::DropTrailingSlash);
         }
-        if is_in(&rules.ignore_case) {
+        if is_listed(&rules.ignore_case, name) {
             folds.push(Self::Lowercase);
         }
         folds

@@ -111,11 +111,8 @@ pub(super) fn compile_refusal_ban(
     };
     let rule = tier.full;
     if !(1..=MAX_LOG_LIMIT).contains(&after) {
-        return Err(SpecError::new(
-            "ban.after",
-            format!("{after} is out of range"),
-            "from 1 to 10000",
-        ));
+        let problem = format!("{after} is out of range");
+        return Err(SpecError::new("ban.after", problem, "from 1 to 10000"));
     }
     let within = compile_window(
         "ban.within",
@@ -243,11 +240,8 @@ pub(super) fn compile_token_bucket(
         (0, _) => 0,
         (_, None) => limit,
         (_, Some(0)) => {
-            return Err(SpecError::new(
-                "burst",
-                "is 0",
-                "at least 1; to block set limit = 0",
-            ));
+            let expected = "at least 1; to block set limit = 0";
+            return Err(SpecError::new("burst", "is 0", expected));
         }
         (_, Some(burst)) => burst,
     };
@@ -266,11 +260,8 @@ fn compile_leaky_bucket(
 ) -> Result<Algorithm, SpecError> {
     let queue = queue.unwrap_or_else(|| limit.saturating_sub(1));
     if queue >= MAX_UNITS {
-        return Err(SpecError::new(
-            "queue",
-            format!("{queue} is too large"),
-            "below 2^53",
-        ));
+        let problem = format!("{queue} is too large");
+        return Err(SpecError::new("queue", problem, "below 2^53"));
     }
     let window = compile_window("window", window)?;
     Ok(Algorithm::LeakyBucket(LeakyBucket {
@@ -292,11 +283,8 @@ pub(super) fn compile_zone(name: Option<&str>) -> Result<Zone, SpecError> {
 
 pub(super) fn validate_units(field: &str, units: u64) -> Result<(), SpecError> {
     if units > MAX_UNITS {
-        return Err(SpecError::new(
-            field,
-            format!("{units} is too large"),
-            "at most 2^53",
-        ));
+        let problem = format!("{units} is too large");
+        return Err(SpecError::new(field, problem, "at most 2^53"));
     }
     Ok(())
 }
@@ -329,11 +317,8 @@ fn compile_window(field: &str, window: Nanos) -> Result<Window, SpecError> {
 fn validate_options(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
     validate_ban_trigger(spec, options)?;
     if let Some(prefix) = options.ipv4_prefix.filter(|it| !(1..=32).contains(it)) {
-        return Err(SpecError::new(
-            "ipv4_prefix",
-            format!("{prefix} is out of range"),
-            "from 1 to 32",
-        ));
+        let problem = format!("{prefix} is out of range");
+        return Err(SpecError::new("ipv4_prefix", problem, "from 1 to 32"));
     }
     let is_concurrency = matches!(spec.algorithm, AlgorithmSpec::Concurrency { .. });
     if is_concurrency && spec.count == Counted::Failures {
@@ -344,14 +329,8 @@ fn validate_options(spec: &LimitSpec, options: &LimitOptions) -> Result<(), Spec
             expected,
         ));
     }
-    if let CostSource::Attribute(name) = &spec.cost
-        && name.is_empty()
-    {
-        return Err(SpecError::new(
-            "cost",
-            "is empty",
-            "the name of an attribute",
-        ));
+    if let CostSource::Attribute(name) = &spec.cost {
+        validate_attribute_name("cost", name)?;
     }
     if !(1..=128).contains(&spec.ipv6_prefix) {
         let problem = format!("{} is out of range", spec.ipv6_prefix);
@@ -362,33 +341,19 @@ fn validate_options(spec: &LimitSpec, options: &LimitOptions) -> Result<(), Spec
 
 /// A ban needs something to start it: reported failures, or a number of refusals (`ban.after`).
 fn validate_ban_trigger(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
-    match (&spec.ban, options.ban_after) {
-        (Some(_), None) if spec.count == Counted::Requests => {
-            let expected =
-                "set count = \"failures\", or add after = 10 to ban after that many refusals";
-            return Err(SpecError::new(
-                "ban",
-                "requires a limit that counts failures",
-                expected,
-            ));
-        }
+    let (field, problem, expected) = match (&spec.ban, options.ban_after) {
+        (Some(_), None) if spec.count == Counted::Requests => (
+            "ban",
+            "requires a limit that counts failures",
+            "set count = \"failures\", or add after = 10 to ban after that many refusals",
+        ),
         (_, None) if options.ban_within.is_some() => {
-            return Err(SpecError::new(
-                "ban.within",
-                "requires `after`",
-                "add after = 10",
-            ));
+            ("ban.within", "requires `after`", "add after = 10")
         }
-        (None, Some(_)) => {
-            return Err(SpecError::new(
-                "ban.for",
-                "is missing",
-                "write for = \"1h\"",
-            ));
-        }
-        (Some(_), _) | (None, None) => {}
-    }
-    Ok(())
+        (None, Some(_)) => ("ban.for", "is missing", "write for = \"1h\""),
+        (Some(_), _) | (None, None) => return Ok(()),
+    };
+    Err(SpecError::new(field, problem, expected))
 }
 
 #[expect(
@@ -405,11 +370,8 @@ fn compile_ban(spec: &BanSpec) -> Result<Ban, SpecError> {
         .unwrap_or_else(|| DEFAULT_LONGEST_BAN.max(spec.length));
     compile_window("ban.max", longest)?;
     if longest < spec.length {
-        return Err(SpecError::new(
-            "ban.max",
-            "is shorter than `for`",
-            "at least as long as `for`",
-        ));
+        let expected = "at least as long as `for`";
+        return Err(SpecError::new("ban.max", "is shorter than `for`", expected));
     }
     if !(1.0..=1000.0).contains(&spec.escalate) {
         let problem = format!("{} is out of range", spec.escalate);
@@ -432,13 +394,7 @@ fn compile_ban(spec: &BanSpec) -> Result<Ban, SpecError> {
     reason = "converts a share between 0 and 1 to millionths"
 )]
 pub(super) fn compile_set_aside(spec: &SetAsideSpec) -> Result<SetAsideShare, SpecError> {
-    if spec.attribute.is_empty() {
-        return Err(SpecError::new(
-            "set_aside.by",
-            "is empty",
-            "the name of an attribute",
-        ));
-    }
+    validate_attribute_name("set_aside.by", &spec.attribute)?;
     if spec.values.is_empty() || spec.values.len() > MAX_VALUES {
         return Err(SpecError::new(
             "set_aside.values",
@@ -478,19 +434,13 @@ pub(super) fn validate_key(key: &[String]) -> Result<(), SpecError> {
         return Err(SpecError::new("key", "too many attributes", "at most 16"));
     }
     if key.iter().any(String::is_empty) {
-        return Err(SpecError::new(
-            "key",
-            "an attribute has no name",
-            "names of attributes",
-        ));
+        let problem = "an attribute has no name";
+        return Err(SpecError::new("key", problem, "names of attributes"));
     }
     for (position, name) in key.iter().enumerate() {
         if key.iter().take(position).any(|earlier| earlier == name) {
-            return Err(SpecError::new(
-                "key",
-                format!("{name:?} appears twice"),
-                "each name once",
-            ));
+            let problem = format!("{name:?} appears twice");
+            return Err(SpecError::new("key", problem, "each name once"));
         }
     }
     Ok(())

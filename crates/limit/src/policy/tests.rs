@@ -15,9 +15,9 @@ use crate::{
     units::{Cost, Nanos},
 };
 
-pub(super) const HASH_KEY: HashKey = HashKey::new([7; 16]);
+pub(crate) const HASH_KEY: HashKey = HashKey::new([7; 16]);
 
-pub(super) fn spec(name: &str, key: &[&str]) -> LimitSpec {
+pub(crate) fn spec(name: &str, key: &[&str]) -> LimitSpec {
     let algorithm = AlgorithmSpec::SlidingWindow {
         window: Nanos::from_millis(60_000),
         slices: 10,

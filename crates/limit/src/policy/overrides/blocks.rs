@@ -28,7 +28,6 @@ use crate::{
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError},
     },
     request::{AttributeRules, Attributes},
-    rule::Rule,
     units::{Cost, Nanos},
     verdict::{Outcome, Reason, Verdict},
 };
@@ -100,7 +99,7 @@ impl Blocks {
         attributes: &Attributes<'_>,
         unix_ms: u64,
     ) -> Option<FixedVerdict> {
-        // The id breaks a tie, so that all nodes choose the same block.
+        // A permanent block has the largest expiry. The id breaks a tie, so that all nodes choose the same block.
         let rank = |row: &Row| (row.expires_at_ms, row.id);
         let mut longest: Option<(&Row, &Limit)> = None;
         for BlockTable { scope, table } in &self.tables {
@@ -252,11 +251,16 @@ fn refusal(
 ) -> Option<FixedVerdict> {
     let rule = *placeholder.representative_rule()?;
     let key = placeholder.key_of(attributes).ok().flatten()?;
-    let ms_left = block
-        .entry
-        .expires_at_ms
-        .map(|at| at.saturating_sub(unix_ms));
-    let verdict = blocked_verdict(&rule, ms_left.map(Nanos::from_millis));
+    // Clients see a block as a ban. A permanent block has no time left to report.
+    let expiry = block.entry.expires_at_ms;
+    let time_left = expiry.map(|at| Nanos::from_millis(at.saturating_sub(unix_ms)));
+    let verdict = Verdict {
+        outcome: Outcome::Refuse(Reason::Banned),
+        retry_after: time_left,
+        more_after: time_left.unwrap_or_default(),
+        reset_after: time_left.unwrap_or_default(),
+        ..Verdict::UNCOUNTED
+    };
     let limit = Arc::new(placeholder.with_fixed_verdict(policy_name, block.id, rule, verdict));
     let applied = AppliedLimit {
         limit,
@@ -265,20 +269,6 @@ fn refusal(
         cost: Cost::ONE,
     };
     Some(FixedVerdict { applied, verdict })
-}
-
-/// Clients see a block as a ban. `time_left` is `None` for a permanent block.
-fn blocked_verdict(rule: &Rule, time_left: Option<Nanos>) -> Verdict {
-    Verdict {
-        outcome: Outcome::Refuse(Reason::Banned),
-        used: 0,
-        remaining: rule.open_capacity(),
-        retry_after: time_left,
-        more_after: time_left.unwrap_or_default(),
-        reset_after: time_left.unwrap_or_default(),
-        delay: Nanos::ZERO,
-        charged_slice: 0,
-    }
 }
 
 /// What blocks must have in common to share their tables. Each combination costs a check at most one lookup, plus one

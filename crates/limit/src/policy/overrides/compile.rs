@@ -12,7 +12,7 @@ use super::{
 use crate::{
     key::{HashKey, KeyHasher},
     policy::{DEFAULT_POLICY, Limit, Policies, spec::SpecError},
-    request::{Attributes, same_name},
+    request::{Attributes, is_listed},
 };
 
 const MAX_NOTE_BYTES: usize = 500;
@@ -76,11 +76,8 @@ fn checked_attributes(pairs: &[(String, String)]) -> Result<Attributes<'_>, Spec
         inserted
             .map_err(|it| SpecError::new("attributes", it.to_string(), "names and their values"))?;
         if value.is_empty() {
-            return Err(SpecError::in_attribute(
-                name,
-                "is empty",
-                "a non-empty value",
-            ));
+            let expected = "a non-empty value";
+            return Err(SpecError::in_attribute(name, "is empty", expected));
         }
     }
     let texts = pairs.iter().flat_map(|(name, value)| [name, value]);
@@ -94,11 +91,8 @@ fn checked_attributes(pairs: &[(String, String)]) -> Result<Attributes<'_>, Spec
 fn checked_note(note: String) -> Result<String, SpecError> {
     if note.len() > MAX_NOTE_BYTES || note.contains(char::is_control) {
         let expected = format!("one line of at most {MAX_NOTE_BYTES} bytes");
-        return Err(SpecError::new(
-            "note",
-            "too long, or has a control character",
-            expected,
-        ));
+        let problem = "too long, or has a control character";
+        return Err(SpecError::new("note", problem, expected));
     }
     Ok(note)
 }
@@ -136,15 +130,11 @@ fn key_attributes(
         mistakes::check_value(name, value, limit.attribute_rules())?;
         attributes.push(stored_form(name, value, Target::Key(limit), hash_key));
     }
-    let is_key = |name: &str| limit.key().iter().any(|it| same_name(it, name));
-    match given.iter().find(|(name, _)| !is_key(name)) {
-        Some((name, _)) => Err(SpecError::in_attribute(
-            name,
-            "is not a key attribute",
-            &expected,
-        )),
-        None => Ok(attributes),
+    if let Some((name, _)) = given.iter().find(|(name, _)| !is_listed(limit.key(), name)) {
+        let problem = "is not a key attribute";
+        return Err(SpecError::in_attribute(name, problem, &expected));
     }
+    Ok(attributes)
 }
 
 /// The attributes of a block. A block that names no policy applies in all of them, but stores each value only once. So

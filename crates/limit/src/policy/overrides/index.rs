@@ -28,8 +28,8 @@ use crate::{
     },
     request::Attributes,
     rule::{Enforcement, Rule},
-    units::{Cost, Nanos},
-    verdict::{Outcome, Verdict},
+    units::Cost,
+    verdict::Verdict,
 };
 
 /// The overrides of a node, arranged for lookup by a check's attributes.
@@ -112,7 +112,7 @@ impl OverrideIndex {
         warnings
     }
 
-    /// Validates an operator's request at a Unix time. It does not change the index.
+    /// Validates an operator's requests at a Unix time, and turns them into overrides. It does not change the index.
     ///
     /// # Errors
     /// [`OverrideError::Invalid`] or [`OverrideError::UnknownTarget`], for the first spec that is wrong.
@@ -157,17 +157,16 @@ impl OverrideIndex {
         validation::validate(entry, &self.policies)
     }
 
-    /// Adds an override. It must not be in the index yet.
+    /// Adds an override, or counts it as inactive if it does not fit the policies. It must not be in the index yet.
     pub fn insert(&mut self, entry: &Arc<Override>) {
-        if self
-            .edit_tables_of(entry, |table| table.insert(entry))
-            .is_err()
-        {
+        let inserted = self.edit_tables_of(entry, |table| table.insert(entry));
+        if inserted.is_err() {
             self.inactive_count = self.inactive_count.saturating_add(1);
         }
     }
 
-    /// Copies an override from `replaced`, the index that was in use before a reload.
+    /// Copies an override from `replaced`, the index that was in use before a reload, and records whether the reload
+    /// has made its mask [stale](Self::stale_mask_count).
     pub fn carry_over(&mut self, entry: &Arc<Override>, replaced: &Self) {
         self.insert(entry);
         let last_fitting = replaced.stale_masks.get(&entry.id);
@@ -180,10 +179,8 @@ impl OverrideIndex {
     /// Removes an override that was added.
     pub fn remove(&mut self, entry: &Override) {
         self.stale_masks.remove(&entry.id);
-        if self
-            .edit_tables_of(entry, |table| table.remove(entry))
-            .is_err()
-        {
+        let removed = self.edit_tables_of(entry, |table| table.remove(entry));
+        if removed.is_err() {
             self.inactive_count = self.inactive_count.saturating_sub(1);
         }
     }
@@ -364,7 +361,10 @@ fn admit_as_unlimited(selected: &AppliedLimit, id: OverrideId) -> FixedVerdict {
         enforcement: Enforcement::Shadow,
         ..selected.rule
     };
-    let verdict = admit_uncounted(&rule);
+    let verdict = Verdict {
+        remaining: rule.open_capacity(),
+        ..Verdict::UNCOUNTED
+    };
     let original = &selected.limit;
     let applied = AppliedLimit {
         limit: Arc::new(original.with_fixed_verdict(original.policy(), id, rule, verdict)),
@@ -373,18 +373,4 @@ fn admit_as_unlimited(selected: &AppliedLimit, id: OverrideId) -> FixedVerdict {
         cost: Cost::ONE,
     };
     FixedVerdict { applied, verdict }
-}
-
-/// The verdict of a limit that admits without counting.
-const fn admit_uncounted(rule: &Rule) -> Verdict {
-    Verdict {
-        outcome: Outcome::Allow,
-        used: 0,
-        remaining: rule.open_capacity(),
-        retry_after: Some(Nanos::ZERO),
-        more_after: Nanos::ZERO,
-        reset_after: Nanos::ZERO,
-        delay: Nanos::ZERO,
-        charged_slice: 0,
-    }
 }
