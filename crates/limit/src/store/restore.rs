@@ -191,33 +191,17 @@ mod tests {
     use crate::{
         series::Series,
         slot_set::SlotSet,
-        store::{
-            Change, Store, StoreConfig,
-            tests::{
-                MEBIBYTE, NOW, every_algorithm, key, key_in_shard, later, one, per_minute, store,
-            },
-        },
+        store::{Change, Store, tests::*},
         units::Nanos,
         verdict::Mode,
     };
 
-    fn store_of(writer: u64) -> Store {
-        Store::new(&StoreConfig {
-            writer: writer << 32,
-            ..StoreConfig::default()
-        })
-    }
-
-    fn exported(store: &Store, now: Nanos) -> Vec<Series> {
-        let mut series = Vec::new();
-        store.export(now, &SlotSet::all(), &mut series);
-        series
+    fn export_all(store: &Store, now: Nanos) -> Vec<Series> {
+        exported(store, now, &SlotSet::all())
     }
 
     fn merge(from: (&Store, Nanos), to: (&Store, Nanos)) {
-        for series in exported(from.0, from.1) {
-            to.0.merge(to.1, &series);
-        }
+        merge_all(to.0, to.1, &export_all(from.0, from.1));
     }
 
     /// The log has newer and stale versions, a tombstone, a second writer, an invalid series and the reader's own id.
@@ -232,11 +216,11 @@ mod tests {
                     for number in keys.clone() {
                         store.decide(NOW, &ask(number), Mode::Consume);
                     }
-                    log.extend(exported(store, NOW));
+                    log.extend(export_all(store, NOW));
                 }
             }
             first.adjust(NOW, &ask(1), Change::Reset);
-            log.extend(exported(&first, NOW));
+            log.extend(export_all(&first, NOW));
             log.extend_from_within(..300);
             log.push(Series {
                 key: key_in_shard(0, 400),
@@ -250,7 +234,7 @@ mod tests {
             let [loaded, merged] = [loaded, merged].map(|store| {
                 store.lock(0).trim();
                 store.lock(0).table.assert_invariants();
-                (exported(&store, later(1)), store.stats())
+                (export_all(&store, later(1)), store.stats())
             });
             assert_eq!(loaded, merged, "{algorithm:?}");
         }
@@ -261,7 +245,7 @@ mod tests {
     fn spare_capacity_causes_no_eviction() {
         let source = store_of(1);
         source.decide(NOW, &one(key(0), per_minute(10)), Mode::Consume);
-        let template = exported(&source, NOW).remove(0);
+        let template = export_all(&source, NOW).remove(0);
         let mut loaded = store(16 * MEBIBYTE);
         loaded.close(&SlotSet::all());
         for number in 0..20_000 {
@@ -303,7 +287,7 @@ mod tests {
             merge((&saved, saved_now), (&moved, NOW));
             let [moved, merged] = [moved, merged].map(|store| {
                 store.lock(0).table.assert_invariants();
-                let mut series = exported(&store, later(1));
+                let mut series = export_all(&store, later(1));
                 series.sort_by_key(|it| (it.key, it.writer));
                 series
             });

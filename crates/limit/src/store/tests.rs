@@ -17,6 +17,8 @@ use crate::{
         Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
         SlidingWindow, TokenBucket,
     },
+    series::{MergeOutcome, Series},
+    slot_set::SlotSet,
     units::{Cost, Nanos, Window},
     verdict::{Mode, Outcome, Reason, Verdict},
 };
@@ -32,6 +34,33 @@ pub(super) fn store(max_bytes: u64) -> Store {
         max_bytes,
         ..StoreConfig::default()
     })
+}
+
+/// A store whose writer ids and permit numbers overlap with those of no other `writer`.
+pub(super) fn store_of(writer: u64) -> Store {
+    sized_store_of(writer, 1024 * MEBIBYTE)
+}
+
+pub(super) fn sized_store_of(writer: u64, max_bytes: u64) -> Store {
+    Store::new(&StoreConfig {
+        writer: writer << 32,
+        first_permit: writer << 32,
+        max_bytes,
+        ..StoreConfig::default()
+    })
+}
+
+pub(super) fn sliding_log(limit: u64, seconds: u64) -> Rule {
+    let window = window(seconds * 1000);
+    Rule::new(Algorithm::SlidingLog(SlidingLog { limit, window }))
+}
+
+pub(super) fn token_bucket(limit: u64, seconds: u64, burst: u64) -> Rule {
+    Rule::new(Algorithm::TokenBucket(TokenBucket {
+        limit,
+        window: window(seconds * 1000),
+        burst,
+    }))
 }
 
 /// A sliding window.
@@ -85,7 +114,7 @@ pub(super) fn one(key: KeyHash, rule: Rule) -> Ask {
 }
 
 /// A store whose monotonic clock started at the given Unix time.
-fn store_since(unix_origin: Nanos) -> Store {
+pub(super) fn store_since(unix_origin: Nanos) -> Store {
     Store::new(&StoreConfig {
         unix_origin,
         ..StoreConfig::default()
@@ -159,6 +188,41 @@ pub(super) fn used(store: &Store, ask: &Ask) -> u64 {
 pub(super) fn used_at(store: &Store, now: Nanos, ask: &Ask) -> u64 {
     let read = store.read(now, ask.key, &ask.rule);
     read.map_or(0, |verdict| verdict.used)
+}
+
+pub(super) fn slot_of(ask: &Ask) -> SlotSet {
+    [ask.key.slot()].into_iter().collect()
+}
+
+pub(super) fn exported(store: &Store, now: Nanos, slots: &SlotSet) -> Vec<Series> {
+    let mut out = Vec::new();
+    store.export(now, slots, &mut out);
+    out
+}
+
+pub(super) fn due(store: &Store, now: Nanos) -> Vec<Series> {
+    let mut out = Vec::new();
+    while store.take_due(now, 1000, &mut out) {}
+    out
+}
+
+pub(super) fn merge_all(store: &Store, now: Nanos, series: &[Series]) -> Vec<MergeOutcome> {
+    series
+        .iter()
+        .map(|series| store.merge(now, series))
+        .collect()
+}
+
+pub(super) fn exported_local(store: &Store, now: Nanos, slots: &SlotSet) -> Vec<Series> {
+    let mut out = Vec::new();
+    store.export_local(now, slots, &mut out);
+    out
+}
+
+pub(super) fn drained(store: &Store, now: Nanos, slots: &SlotSet) -> Vec<Series> {
+    let mut out = Vec::new();
+    store.drain_local_series(now, slots, &mut out);
+    out
 }
 
 #[test]

@@ -2,24 +2,13 @@
 
 use crate::{
     key::KeyHash,
-    rule::{Algorithm, Rule, SlidingLog},
+    rule::Rule,
     series::MergeOutcome,
     slot_set::SlotSet,
-    store::{
-        SHARD_COUNT, Store, StoreConfig,
-        tests::{
-            MEBIBYTE, NOW, ask, every_algorithm, key, key_in_shard, later, one, per_minute, store,
-            used, used_at, window,
-        },
-    },
+    store::{SHARD_COUNT, Store, StoreConfig, tests::*},
     units::Nanos,
     verdict::Mode,
 };
-
-fn hourly_log(limit: u64) -> Rule {
-    let window = window(3_600_000);
-    Rule::new(Algorithm::SlidingLog(SlidingLog { limit, window }))
-}
 
 /// Checks the keys in turn, each time at a new instant, and returns how often each was admitted.
 fn admissions(store: &Store, keys: &[KeyHash], rule: Rule, rounds: u64) -> Vec<u64> {
@@ -35,14 +24,8 @@ fn admissions(store: &Store, keys: &[KeyHash], rule: Rule, rounds: u64) -> Vec<u
 }
 
 fn copy_of(original: &Store, max_bytes: u64) -> Store {
-    let copy = Store::new(&StoreConfig {
-        writer: 1 << 32,
-        max_bytes,
-        ..StoreConfig::default()
-    });
-    let mut series = Vec::new();
-    original.export(NOW, &SlotSet::all(), &mut series);
-    for series in &series {
+    let copy = sized_store_of(1, max_bytes);
+    for series in &exported(original, NOW, &SlotSet::all()) {
         assert_eq!(copy.merge(NOW, series), MergeOutcome::Taken);
     }
     copy
@@ -53,14 +36,14 @@ fn long_logs_are_exact_within_the_default_budget() {
     let store = Store::new(&StoreConfig::default());
     // Three in each shard: more than an equal share of the budget would hold.
     let keys: Vec<_> = (0..120).map(|it| key_in_shard(it % 40, it)).collect();
-    let admitted = admissions(&store, &keys, hourly_log(10_000), 10_010);
+    let admitted = admissions(&store, &keys, sliding_log(10_000, 3600), 10_010);
     assert_eq!(admitted, [10_000; 120]);
     let stats = store.stats();
     assert_eq!((stats.evicted, stats.evicted_at_limit), (0, 0));
     // No entries were merged: the first 5,000 expire on time.
     let half_expired = later(3600).saturating_add(Nanos::new(4_999));
     for key in keys {
-        let ask = one(key, hourly_log(10_000));
+        let ask = one(key, sliding_log(10_000, 3600));
         assert_eq!(used_at(&store, half_expired, &ask), 5_000);
     }
 }
@@ -88,7 +71,7 @@ fn nothing_is_evicted_until_the_budget_is_nearly_used() {
 fn a_flood_spares_a_shard_full_of_exhausted_logs() {
     let store = store(16 * MEBIBYTE);
     let keys: Vec<_> = (0..20).map(|it| key_in_shard(0, it)).collect();
-    admissions(&store, &keys, hourly_log(1000), 1000);
+    admissions(&store, &keys, sliding_log(1000, 3600), 1000);
     for number in 0..150_000 {
         let key = key_in_shard(1 + number % 1023, number);
         store.decide(later(1), &one(key, per_minute(20)), Mode::Consume);
@@ -96,7 +79,10 @@ fn a_flood_spares_a_shard_full_of_exhausted_logs() {
     let stats = store.stats();
     assert!(stats.evicted > 0 && stats.evicted_at_limit == 0);
     for key in keys {
-        assert_eq!(used_at(&store, later(1), &one(key, hourly_log(1000))), 1000);
+        assert_eq!(
+            used_at(&store, later(1), &one(key, sliding_log(1000, 3600))),
+            1000
+        );
     }
 }
 

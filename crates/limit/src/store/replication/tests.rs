@@ -16,48 +16,15 @@ use crate::{
     rule::{Algorithm, Ban, OldestSlice, Rule},
     series::{MergeOutcome, Series, WriterId},
     slot_set::SlotSet,
-    store::{
-        Ask, Change, SHARD_COUNT, Store, StoreConfig,
-        tests::{
-            MEBIBYTE, NOW, SECOND, ask, every_algorithm, is_bucket, key, key_in_shard, later,
-            per_minute, refund_at, rule, used, used_at, window,
-        },
-    },
+    store::{Ask, Change, SHARD_COUNT, Store, StoreConfig, tests::*},
     units::Nanos,
     verdict::Mode,
 };
 
-/// A store whose writer ids and permit numbers overlap with those of no other `writer`.
-fn store_of(writer: u64) -> Store {
-    Store::new(&StoreConfig {
-        writer: writer << 32,
-        first_permit: writer << 32,
-        max_bytes: 1024 * MEBIBYTE,
-        ..StoreConfig::default()
-    })
-}
+const DAY: u64 = 86_400;
 
-fn slot_of(ask: &Ask) -> SlotSet {
-    [ask.key.slot()].into_iter().collect()
-}
-
-fn exported(store: &Store, now: Nanos, slots: &SlotSet) -> Vec<Series> {
-    let mut out = Vec::new();
-    store.export(now, slots, &mut out);
-    out
-}
-
-fn due(store: &Store, now: Nanos) -> Vec<Series> {
-    let mut out = Vec::new();
-    while store.take_due(now, 1000, &mut out) {}
-    out
-}
-
-fn merge_all(store: &Store, now: Nanos, series: &[Series]) -> Vec<MergeOutcome> {
-    series
-        .iter()
-        .map(|series| store.merge(now, series))
-        .collect()
+fn charge(store: &Store, now: Nanos, ask: &Ask) -> u64 {
+    store.decide(now, ask, Mode::Consume).used
 }
 
 #[test]
@@ -105,8 +72,7 @@ fn a_newer_series_replaces_the_older_one() {
         }
         // The owner has not received the standby's series yet.
         assert_eq!(used(&owner, &ask), 4);
-        let mut own = Vec::new();
-        standby.export_local(NOW, &slots, &mut own);
+        let own = exported_local(&standby, NOW, &slots);
         assert_eq!(own.len(), 1);
         assert_eq!(own[0].writer, WriterId::new(2 << 32));
         merge_all(&owner, NOW, &own);
@@ -128,8 +94,7 @@ fn a_baseline_is_not_exported() {
         fallback.decide(NOW, &ask, Mode::Consume);
     }
     assert_eq!(used(&fallback, &ask), 15);
-    let mut own = Vec::new();
-    fallback.drain_local_series(NOW, &slots, &mut own);
+    let own = drained(&fallback, NOW, &slots);
     assert_eq!(merge_all(&owner, NOW, &own), [MergeOutcome::Taken]);
     assert_eq!(used(&owner, &ask), 3);
     assert_eq!(used(&fallback, &ask), 0);

@@ -3,21 +3,16 @@
 use super::{Shard, room};
 use crate::{
     key::KeyHash,
-    rule::{Algorithm, Concurrency, OldestSlice, Rule, SlidingLog},
+    rule::{Algorithm, Concurrency, OldestSlice, Rule},
     store::{
         Change, adjust,
         budget::Priority,
         cell::{CounterId, Part, total},
-        tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, window},
+        tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, sliding_log, window},
     },
     units::Nanos,
     verdict::Mode,
 };
-
-fn log(limit: u64) -> Rule {
-    let window = window(60_000);
-    Rule::new(Algorithm::SlidingLog(SlidingLog { limit, window }))
-}
 
 fn permits(limit: u64) -> Rule {
     let ttl = window(60_000);
@@ -37,7 +32,7 @@ fn after(nanos: u64) -> Nanos {
 
 #[test]
 fn a_full_ring_doubles_only_for_an_admitted_check() {
-    for rule in [log(100), permits(100)] {
+    for rule in [sliding_log(100, 60), permits(100)] {
         let mut shard = Shard::standalone(1024 * 1024, Nanos::ZERO);
         let key = key_in_shard(0, 1);
         let mut rooms = Vec::new();
@@ -53,7 +48,7 @@ fn a_full_ring_doubles_only_for_an_admitted_check() {
         let expected = [0, 3, 6, 12, 24, 48, 96].map(Some);
         assert_eq!(steps, expected, "{rooms:?}");
     }
-    for rule in [log(3), permits(6)] {
+    for rule in [sliding_log(3, 60), permits(6)] {
         let mut shard = Shard::standalone(1024 * 1024, Nanos::ZERO);
         let key = key_in_shard(0, 1);
         for number in 1..=100 {
@@ -67,7 +62,7 @@ fn a_full_ring_doubles_only_for_an_admitted_check() {
 
 #[test]
 fn a_ring_that_cannot_grow_loses_no_count() {
-    for rule in [log(10_000), permits(10_000)] {
+    for rule in [sliding_log(10_000, 60), permits(10_000)] {
         let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
         let key = key_in_shard(0, 1);
         for number in 1..=5000 {
@@ -96,7 +91,7 @@ fn a_ring_that_cannot_grow_loses_no_count() {
 #[test]
 fn the_longest_ring_fits_the_largest_limit() {
     let mut shard = Shard::standalone(256 * 1024, Nanos::ZERO);
-    let (key, rule) = (key_in_shard(0, 1), log(10_000));
+    let (key, rule) = (key_in_shard(0, 1), sliding_log(10_000, 60));
     for number in 1..=10_000 {
         shard.decide(after(number), &one(key, rule), Mode::Consume, 0);
     }
@@ -153,7 +148,7 @@ fn a_ring_in_a_shard_of_many_lengths_keeps_the_budget() {
         shard.decide(NOW, &ask, Mode::Consume, 0);
         assert!(shard.bytes() <= BUDGET);
     }
-    let (key, log) = (key_in_shard(0, 99), log(10_000));
+    let (key, log) = (key_in_shard(0, 99), sliding_log(10_000, 60));
     for number in 1..=2000 {
         let verdict = shard.decide(after(number), &one(key, log), Mode::Consume, 0);
         assert_eq!(verdict.used, number, "no count is lost");
@@ -166,7 +161,7 @@ fn a_ring_in_a_shard_of_many_lengths_keeps_the_budget() {
 #[test]
 fn a_growing_ring_evicts_expired_counters_first() {
     let mut shard = Shard::standalone(BUDGET, Nanos::ZERO);
-    let (growing, log) = (key_in_shard(0, 1), log(10_000));
+    let (growing, log) = (key_in_shard(0, 1), sliding_log(10_000, 60));
     for number in 0..3 {
         shard.decide(after(number), &one(growing, log), Mode::Consume, 0);
     }
@@ -189,10 +184,7 @@ fn a_growing_ring_evicts_expired_counters_first() {
 #[test]
 fn two_long_logs_in_a_shard_lift_no_limit() {
     let mut shard = Shard::standalone(256 * 1024, Nanos::ZERO);
-    let log = Rule::new(Algorithm::SlidingLog(SlidingLog {
-        limit: 10_000,
-        window: window(3_600_000),
-    }));
+    let log = sliding_log(10_000, 3600);
     let (a, b) = (one(key_in_shard(0, 1), log), one(key_in_shard(0, 2), log));
     let other = one(key_in_shard(0, 3), rule(1, 3600, 10, OldestSlice::Weighted));
     assert!(shard.decide(NOW, &other, Mode::Consume, 0).is_allowed());

@@ -176,18 +176,10 @@ proptest! {
 
 // Buckets drain their oldest charges first.
 
-fn bucket(limit: u64, seconds: u64, burst: u64) -> Rule {
-    Rule::new(Algorithm::TokenBucket(TokenBucket {
-        limit,
-        window: window(seconds * 1000),
-        burst,
-    }))
-}
-
 #[test]
 fn a_bucket_refunds_the_part_that_has_not_drained() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), bucket(60, 60, 60), cost);
+    let of = |cost| ask(key(1), token_bucket(60, 60, 60), cost);
     let slice = store.decide(NOW, &of(60), Mode::Consume).charged_slice;
     // The actual cost was 30, and is settled after 30 units have drained.
     store.adjust(later(30), &of(30), refund_at(slice));
@@ -197,7 +189,7 @@ fn a_bucket_refunds_the_part_that_has_not_drained() {
 #[test]
 fn a_charge_behind_a_backlog_is_refunded_in_full() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), bucket(500_000, 60, 500_000), cost);
+    let of = |cost| ask(key(1), token_bucket(500_000, 60, 500_000), cost);
     store.decide(NOW, &of(400_000), Mode::Consume);
     let slice = store.decide(NOW, &of(4_000), Mode::Consume).charged_slice;
     let used = || store.decide(later(10), &of(1), Mode::Peek).used;
@@ -209,7 +201,7 @@ fn a_charge_behind_a_backlog_is_refunded_in_full() {
 #[test]
 fn a_client_whose_charges_are_all_refunded_is_never_refused() {
     let store = store(16 * MEBIBYTE);
-    let one = ask(key(1), bucket(5, 600, 5), 1);
+    let one = ask(key(1), token_bucket(5, 600, 5), 1);
     let mut slices = Vec::new();
     for second in 0..3600_usize {
         let now = later(second as u64);
@@ -225,7 +217,7 @@ fn a_client_whose_charges_are_all_refunded_is_never_refused() {
 #[test]
 fn refunds_in_reverse_order_restore_the_level_exactly() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), bucket(1, 1, 20), cost);
+    let of = |cost| ask(key(1), token_bucket(1, 1, 20), cost);
     let first = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     let second = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     store.adjust(NOW, &of(10), refund_at(second));
@@ -237,7 +229,7 @@ fn refunds_in_reverse_order_restore_the_level_exactly() {
 #[test]
 fn earlier_refunds_do_not_count_as_drain() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), bucket(36, 3_600, 100), cost);
+    let of = |cost| ask(key(1), token_bucket(36, 3_600, 100), cost);
     let charge = |_| store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     let mut slices: Vec<_> = (0..9).map(charge).collect();
     // A tenth of a unit has drained, so at most that much of each charge may remain.
@@ -253,7 +245,7 @@ fn earlier_refunds_do_not_count_as_drain() {
 /// In total, at most the drain of one slice, a seventh of the window, stays charged.
 #[test]
 fn reservations_may_be_settled_in_any_order() {
-    let of = |cost| ask(key(1), bucket(6_000, 60, 20_000), cost);
+    let of = |cost| ask(key(1), token_bucket(6_000, 60, 20_000), cost);
     for turn in 0..20 {
         let store = store(16 * MEBIBYTE);
         let charge = |_| store.decide(NOW, &of(1_000), Mode::Consume).charged_slice;
@@ -275,7 +267,7 @@ fn reservations_may_be_settled_in_any_order() {
 #[test]
 fn overlapping_reservations_free_their_unused_units() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), bucket(1_000_000, 60, 1_000_000), cost);
+    let of = |cost| ask(key(1), token_bucket(1_000_000, 60, 1_000_000), cost);
     let mut open: Vec<(u64, u64)> = Vec::new();
     for number in 0..4_000_u64 {
         let millis = number * 50;
@@ -299,7 +291,7 @@ fn overlapping_reservations_free_their_unused_units() {
 #[test]
 fn a_charge_that_drained_early_is_not_refunded() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), bucket(1, 1, 20), cost);
+    let of = |cost| ask(key(1), token_bucket(1, 1, 20), cost);
     let first = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     let second = store.decide(NOW, &of(10), Mode::Consume).charged_slice;
     store.adjust(NOW, &of(10), refund_at(first));
@@ -311,7 +303,7 @@ fn a_charge_that_drained_early_is_not_refunded() {
 #[test]
 fn a_receipt_from_before_a_reset_refunds_nothing() {
     let store = store(16 * MEBIBYTE);
-    let of = |cost| ask(key(1), bucket(60, 60, 60), cost);
+    let of = |cost| ask(key(1), token_bucket(60, 60, 60), cost);
     let slice = store.decide(NOW, &of(30), Mode::Consume).charged_slice;
     store.adjust(NOW, &of(1), Change::Reset);
     let now = later(1);
@@ -332,7 +324,7 @@ proptest! {
             (0_u64..400, 1_u64..6, any::<Option<prop::sample::Index>>(), 0_u64..6), 1..60),
     ) {
         let store = store(16 * MEBIBYTE);
-        let rule = bucket(limit, 1, burst);
+        let rule = token_bucket(limit, 1, burst);
         // The time in milliseconds, the net units, and the slice if not yet refunded.
         let mut charges: Vec<(u64, u64, Option<u64>)> = Vec::new();
         let mut now = 0;

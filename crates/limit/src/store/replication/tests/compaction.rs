@@ -14,8 +14,7 @@ fn series_compacted_by_two_owners_count_once() {
         let take = |store: &Store, writer: u64, now: Nanos| {
             let other = store_of(writer);
             other.decide(now, &ask, Mode::Consume);
-            let mut ended = Vec::new();
-            other.drain_local_series(now, &slots, &mut ended);
+            let ended = drained(&other, now, &slots);
             merge_all(store, now, &ended);
         };
         for writer in 10..16 {
@@ -77,14 +76,12 @@ fn series_that_may_still_grow_are_compacted_last() {
         for writer in 11..50 {
             let fallback = store_of(writer);
             fallback.decide(NOW, &ask, Mode::Consume);
-            let mut ended = Vec::new();
-            fallback.drain_local_series(NOW, &slots, &mut ended);
+            let ended = drained(&fallback, NOW, &slots);
             merge_all(&owner, NOW, &ended);
         }
         assert!(owner.stats().folded > 0);
         standby.decide(NOW, &ask, Mode::Consume);
-        let mut own = Vec::new();
-        standby.export_local(NOW, &slots, &mut own);
+        let own = exported_local(&standby, NOW, &slots);
         merge_all(&owner, NOW, &own);
         assert_eq!(used(&owner, &ask), 42, "{algorithm:?}");
     }
@@ -107,8 +104,7 @@ fn counts_outlive_any_number_of_owners() {
             owner.decide(now, &ask, Mode::Consume);
             let fallback = store_of(10 + round as u64);
             fallback.decide(now, &ask, Mode::Consume);
-            let mut ended = Vec::new();
-            fallback.drain_local_series(now, &slots, &mut ended);
+            let ended = drained(&fallback, now, &slots);
             merge_all(owner, now, &ended);
             sum += 2;
             assert_eq!(used_at(owner, now, &ask), sum, "{round} {algorithm:?}");
@@ -125,11 +121,7 @@ fn counts_outlive_any_number_of_owners() {
 }
 
 fn small_store(writer: u64) -> Store {
-    Store::new(&StoreConfig {
-        writer: writer << 32,
-        max_bytes: StoreConfig::MIN_BYTES,
-        ..StoreConfig::default()
-    })
+    sized_store_of(writer, StoreConfig::MIN_BYTES)
 }
 
 /// A counter with more writers than it has room for.
@@ -195,8 +187,7 @@ fn a_replica_never_compacts() {
             merge_all(&replica, NOW, &exported(&owner, NOW, &slots));
         }
         assert_eq!(replica.stats().folded, 0, "{algorithm:?}");
-        let mut own = Vec::new();
-        replica.export_local(NOW, &slots, &mut own);
+        let own = exported_local(&replica, NOW, &slots);
         merge_all(&owner, NOW, &own);
         merge_all(&replica, NOW, &exported(&owner, NOW, &slots));
         for store in [&owner, &replica] {

@@ -11,7 +11,6 @@ use crate::{
     },
 };
 
-const DAY: u64 = 86_400;
 const YEAR_MS: u64 = 365 * DAY * 1_000;
 
 /// A store that has just joined a cluster, with all slots closed.
@@ -47,10 +46,6 @@ fn fail_over(from: &Store, writer: u64, now: Nanos, slots: &SlotSet) -> Store {
 fn cells(store: &Store) -> (u64, u64, u64) {
     let stats = store.stats();
     (stats.keys, stats.foreign, stats.voids)
-}
-
-fn charge(store: &Store, now: Nanos, ask: &Ask) -> u64 {
-    store.decide(now, ask, Mode::Consume).used
 }
 
 fn settle(store: &Store, now: Nanos) {
@@ -353,11 +348,7 @@ fn a_full_store_compacts_before_it_evicts() {
     let asks: Vec<_> = (0..36_000).map(|it| ask(key(it), limit, 1)).collect();
     let (all, mut saved, mut has_forced_continuation) = (SlotSet::all(), Vec::new(), false);
     for round in 1..=4 {
-        let store = Store::new(&StoreConfig {
-            writer: round << 32,
-            max_bytes: StoreConfig::MIN_BYTES,
-            ..StoreConfig::default()
-        });
+        let store = sized_store_of(round, StoreConfig::MIN_BYTES);
         store.set_cluster_state(NOW, ClusterState::Unsettled);
         merge_all(&store, NOW, &saved);
         assert!(asks.iter().all(|ask| charge(&store, NOW, ask) == round));
@@ -372,10 +363,7 @@ fn a_full_store_compacts_before_it_evicts() {
 #[test]
 fn a_full_store_that_is_cut_off_continues_nothing() {
     let limit = rule(100, 30 * DAY, 10, OldestSlice::Full);
-    let store = Store::new(&StoreConfig {
-        max_bytes: StoreConfig::MIN_BYTES,
-        ..StoreConfig::default()
-    });
+    let store = store(StoreConfig::MIN_BYTES);
     for _ in 0..4 {
         store.set_cluster_state(NOW, ClusterState::Unsettled);
         store.set_cluster_state(NOW, ClusterState::CutOff);

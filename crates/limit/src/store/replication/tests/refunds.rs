@@ -2,7 +2,6 @@
 //! change of owner.
 
 use super::*;
-use crate::rule::TokenBucket;
 
 /// Milliseconds after the start.
 fn after(millis: u64) -> Nanos {
@@ -141,8 +140,7 @@ fn the_baseline_of_a_bucket_is_not_counted_again() {
         fallback.set_baseline(NOW, ask(1).key, &ask(1).rule, 12);
         fallback.decide(NOW, &ask(3), Mode::Consume);
         assert_eq!(used(&fallback, &ask(1)), 15);
-        let mut own = Vec::new();
-        fallback.drain_local_series(NOW, &slot_of(&ask(1)), &mut own);
+        let own = drained(&fallback, NOW, &slot_of(&ask(1)));
         merge_all(&owner, NOW, &own);
         assert_eq!(used(&owner, &ask(1)), 15, "{algorithm:?}");
     }
@@ -160,8 +158,7 @@ fn a_fallback_bucket_exports_only_its_remaining_charges() {
         let charged = fallback.decide(NOW, &ask(2), Mode::Consume);
         let slice = charged.charged_slice;
         fallback.adjust(NOW, &ask(2), refund_at(slice));
-        let mut own = Vec::new();
-        fallback.drain_local_series(after(500), &slot_of(&ask(1)), &mut own);
+        let own = drained(&fallback, after(500), &slot_of(&ask(1)));
         merge_all(&owner, after(500), &own);
         // Five of the eight units have drained.
         assert_eq!(used_at(&owner, after(500), &ask(1)), 3, "{algorithm:?}");
@@ -172,13 +169,7 @@ fn a_fallback_bucket_exports_only_its_remaining_charges() {
 
 /// A token bucket with a rate of `limit` a minute.
 fn token(limit: u64, burst: u64) -> Rule {
-    let window = window(60_000);
-    Algorithm::TokenBucket(TokenBucket {
-        limit,
-        window,
-        burst,
-    })
-    .into()
+    token_bucket(limit, 60, burst)
 }
 
 /// Checks one unit `times` times, and returns how many were admitted.
@@ -302,8 +293,7 @@ fn a_fallback_exports_its_charges_whatever_limit_its_baseline_had() {
         let (fallback, owner) = (store_of(1), store_of(2));
         fallback.set_baseline(NOW, key(1), &old, 40);
         assert_eq!(admitted(&fallback, later(1), new, 30), 30);
-        let mut own = Vec::new();
-        fallback.drain_local_series(later(1), &slot_of(&ask(key(1), new, 1)), &mut own);
+        let own = drained(&fallback, later(1), &slot_of(&ask(key(1), new, 1)));
         merge_all(&owner, later(1), &own);
         assert_eq!(peek(&owner, later(1), new), 30);
     }

@@ -10,16 +10,10 @@ use crate::{
     units::MAX_UNITS,
 };
 
-const DAY: u64 = 86_400;
 const MONTH_MS: u64 = 30 * DAY * 1_000;
 
 fn smallest_store(writer: u64) -> Store {
-    let store = Store::new(&StoreConfig {
-        writer: writer << 32,
-        first_permit: writer << 32,
-        max_bytes: StoreConfig::MIN_BYTES,
-        ..StoreConfig::default()
-    });
+    let store = sized_store_of(writer, StoreConfig::MIN_BYTES);
     store.set_cluster_state(NOW, ClusterState::Alone);
     store
 }
@@ -54,10 +48,6 @@ fn trimmed_bytes(store: &Store, now: Nanos) -> u64 {
 fn total_length(store: &Store, ask: &Ask) -> usize {
     let id = CounterId::new(ask.key, &ask.rule, Part::Charges);
     store.lock(0).table.total(id).unwrap().len()
-}
-
-fn charge(store: &Store, now: Nanos, ask: &Ask) -> u64 {
-    store.decide(now, ask, Mode::Consume).used
 }
 
 #[test]
