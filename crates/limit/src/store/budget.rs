@@ -137,5 +137,146 @@ impl Budget {
     }
 }
 
+/// One budget for all shards: counts are exact while memory is free, and a copy fits where its original did.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use crate::{
+        key::KeyHash,
+        rule::Rule,
+        series::MergeOutcome,
+        slot_set::SlotSet,
+        store::{SHARD_COUNT, Store, StoreConfig, tests::*},
+        units::Nanos,
+        verdict::Mode,
+    };
+
+    /// Checks the keys in turn, each time at a new instant, and returns how often each was admitted.
+    fn admissions(store: &Store, keys: &[KeyHash], rule: Rule, rounds: u64) -> Vec<u64> {
+        let mut admitted = vec![0; keys.len()];
+        for round in 0..rounds {
+            let now = NOW.saturating_add(Nanos::new(round));
+            for (key, admitted) in keys.iter().zip(&mut admitted) {
+                let verdict = store.decide(now, &one(*key, rule), Mode::Consume);
+                *admitted += u64::from(verdict.is_allowed());
+            }
+        }
+        admitted
+    }
+
+    fn copy_of(original: &Store, max_bytes: u64) -> Store {
+        let copy = sized_store_of(1, max_bytes);
+        for series in &exported(original, NOW, &SlotSet::all()) {
+            assert_eq!(copy.merge(NOW, series), MergeOutcome::Taken);
+        }
+        copy
+    }
+
+    #[test]
+    fn long_logs_are_exact_within_the_default_budget() {
+        let store = Store::new(&StoreConfig::default());
+        // Three in each shard: more than an equal share of the budget would hold.
+        let keys: Vec<_> = (0..120).map(|it| key_in_shard(it % 40, it)).collect();
+        let admitted = admissions(&store, &keys, sliding_log(10_000, 3600), 10_010);
+        assert_eq!(admitted, [10_000; 120]);
+        let stats = store.stats();
+        assert_eq!((stats.evicted, stats.evicted_at_limit), (0, 0));
+        // No entries were merged: the first 5,000 expire on time.
+        let half_expired = later(3600).saturating_add(Nanos::new(4_999));
+        for key in keys {
+            let ask = one(key, sliding_log(10_000, 3600));
+            assert_eq!(used_at(&store, half_expired, &ask), 5_000);
+        }
+    }
+
+    #[test]
+    fn nothing_is_evicted_until_the_budget_is_nearly_used() {
+        for shards in [3, 1024] {
+            let (store, mut most_bytes) = (store(16 * MEBIBYTE), 0);
+            for number in 0..125_000 {
+                let key = key_in_shard(number % shards, number);
+                store.decide(NOW, &one(key, per_minute(20)), Mode::Consume);
+                if number % 1000 == 0 {
+                    let stats = store.stats();
+                    assert_eq!(stats.bytes, store.used_bytes());
+                    most_bytes = stats.bytes.max(most_bytes);
+                    assert!(stats.evicted == 0 || most_bytes > stats.max_bytes / 100 * 97);
+                }
+            }
+            assert!(store.stats().evicted > 0 && most_bytes <= 16 * MEBIBYTE);
+        }
+    }
+
+    /// P7: the shard with the most memory is not the one that must give it back.
+    #[test]
+    fn a_flood_spares_a_shard_full_of_exhausted_logs() {
+        let store = store(16 * MEBIBYTE);
+        let keys: Vec<_> = (0..20).map(|it| key_in_shard(0, it)).collect();
+        admissions(&store, &keys, sliding_log(1000, 3600), 1000);
+        for number in 0..150_000 {
+            let key = key_in_shard(1 + number % 1023, number);
+            store.decide(later(1), &one(key, per_minute(20)), Mode::Consume);
+        }
+        let stats = store.stats();
+        assert!(stats.evicted > 0 && stats.evicted_at_limit == 0);
+        for key in keys {
+            assert_eq!(
+                used_at(&store, later(1), &one(key, sliding_log(1000, 3600))),
+                1000
+            );
+        }
+    }
+
+    #[test]
+    fn a_copy_takes_no_more_memory_than_its_original() {
+        for algorithm in every_algorithm(100, 60_000) {
+            let original = store(16 * MEBIBYTE);
+            let keys: Vec<_> = (0..300).map(|it| key_in_shard(0, it)).collect();
+            admissions(&original, &keys, algorithm.into(), 12);
+            let copy = copy_of(&original, 16 * MEBIBYTE);
+            let [copy, original] = [copy, original].map(|store| {
+                let shard = store.lock(0);
+                let cells = shard.table.cells();
+                cells.map(|(_, cell)| cell.len()).sum::<usize>()
+            });
+            assert_eq!(copy, original, "{algorithm:?}");
+        }
+    }
+
+    #[test]
+    fn a_copy_keeps_any_window_and_limit() {
+        let limits = [1, (1 << 37) - 1, 1 << 37, 1 << 52];
+        for (limit, milliseconds) in limits.into_iter().flat_map(|it| [(it, 2_500), (it, 3_000)]) {
+            for algorithm in every_algorithm(limit, milliseconds) {
+                let (original, ask) = (store(0), ask(key(1), algorithm.into(), 1));
+                original.decide(NOW, &ask, Mode::Consume);
+                let copy = copy_of(&original, 0);
+                let [mut sent, mut passed_on] = [Vec::new(), Vec::new()];
+                let slot = [ask.key.slot()].into_iter().collect();
+                original.export(NOW, &slot, &mut sent);
+                copy.export(NOW, &slot, &mut passed_on);
+                assert_eq!(passed_on, sent);
+                assert_eq!(used(&copy, &ask), 1, "{algorithm:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn owned_keys_include_received_counters_once() {
+        let original = store(0);
+        let asks = [0, 1, 2].map(|it| one(key_in_shard(it, it), per_minute(20)));
+        for ask in &asks {
+            original.decide(NOW, ask, Mode::Consume);
+        }
+        let copy = copy_of(&original, 0);
+        assert_eq!(copy.owned_keys(), 3);
+        copy.decide(NOW, &asks[0], Mode::Consume);
+        copy.decide(NOW, &one(key_in_shard(0, 9), per_minute(20)), Mode::Consume);
+        assert_eq!(copy.owned_keys(), 4);
+        copy.close(&[asks[1].key.slot()].into_iter().collect());
+        assert_eq!(copy.owned_keys(), 3, "a replica is not owned");
+        copy.adjust(NOW, &asks[0], crate::Change::Reset);
+        assert_eq!(copy.owned_keys(), 2);
+        copy.sweep(later(3600), SHARD_COUNT);
+        assert_eq!(copy.owned_keys(), 0);
+    }
+}

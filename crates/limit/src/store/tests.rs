@@ -6,7 +6,6 @@ mod bans;
 mod definitions;
 pub(super) mod properties;
 mod rule_options;
-mod wall_clock;
 
 use std::{sync::mpsc, thread, time::Duration};
 

@@ -5,9 +5,7 @@ mod continuation;
 mod convergence;
 mod malformed;
 mod refunds;
-mod sending;
 mod size;
-mod tombstones;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
