@@ -11,10 +11,12 @@
 use super::{
     Ask, Change, ban,
     cell::{
-        CounterId, Part, length,
+        self, CounterId, Part,
+        foreign::SeriesHeader,
+        length,
         total::{self, NewTotal, Written},
     },
-    replication::{baseline, deletion, retirement, sum},
+    replication::{deletion, retirement, sum},
     shard::{Shard, insert},
     slot_mask::SlotMask,
     table::Lookup,
@@ -22,9 +24,10 @@ use super::{
 };
 use crate::{
     algorithm::admission::Usage as _,
-    counter::{self, ClockReading, CounterUsage},
+    counter::{self, ClockReading, CounterUsage, merge},
     key::KeyHash,
     rule::{Algorithm, Ban, Rule},
+    series::{BASELINE_WRITER, SeriesWords},
     units::Nanos,
 };
 
@@ -64,14 +67,50 @@ pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, pe
     }
 }
 
-/// Starts a missing counter at `used` units, for a node that must decide without the key's owner. The units count here,
-/// but are never sent, because the owner already has them.
+/// Starts a missing counter at `used` units, for a node that must decide without the key's owner.
+///
+/// `used` is the last usage that the owner reported, the *baseline*. Say it is 40 and the node admits 5 more. The node
+/// must enforce the limit against 45, but later send only 5, because the owner already has the 40.
 pub(super) fn set_baseline(shard: &mut Shard, now: Nanos, key: KeyHash, rule: &Rule, used: u64) {
     let id = CounterId::new(key, rule, Part::Charges);
     if shard.table.look_up(id) == Lookup::Missing {
         force_charge(shard, shard.clock(now), id, rule, used, NO_PERMIT);
-        baseline::mark_as_baseline(shard, now, id);
+        mark_as_baseline(shard, now, id);
     }
+}
+
+/// Marks all usage of a newly created total as its baseline. The total stays the same, but none of it is left to send.
+///
+/// A store sends its total minus the read-only counts of other stores. So this stores a copy of the total as such
+/// counts, under the reserved writer id [`BASELINE_WRITER`]. In the example, 40 minus 40 leaves 0 to send.
+fn mark_as_baseline(shard: &mut Shard, now: Nanos, id: CounterId) {
+    let Some(total) = shard.table.total_mut(id) else {
+        return;
+    };
+    cell::mark_sent(total);
+    total::set_includes_foreign(total);
+    let Some(state) = total::read(total) else {
+        return;
+    };
+    let header = SeriesHeader {
+        writer: BASELINE_WRITER,
+        version: 1,
+        recorded_capacity: state.recorded_capacity,
+        // Unused here: checks read the total, and the baseline is never sent.
+        has_full_oldest_slice: false,
+        updated_at: state.updated_at,
+        // The difference between the writer's clock and this store's. The baseline uses this store's clock.
+        clock_offset: 0,
+    };
+    let words = SeriesWords::from_slice(state.words);
+    // A token or leaky bucket drains, so subtraction cannot find this store's share. The bucket records that share
+    // instead, and it is now zero. Peers need not learn of this, so the write leaves the total's version as it is.
+    if let Some(rule) = cell::rule_of(total) {
+        total::write_unversioned(total, |state| {
+            merge::clear_local_charges(&rule, state.words);
+        });
+    }
+    insert::immutable_series(shard, now, id, &header, &words);
 }
 
 /// Whether a refund can rely on the position of a charge that is at most `max_age` old.

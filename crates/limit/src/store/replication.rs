@@ -17,7 +17,6 @@
 //! | --- | --- | --- |
 //! | Sending | `outbox`, `signals` | Queue a changed counter, and tell the sender which shards have some |
 //! | | `export` | Turns a stored counter into series |
-//! | | `baseline` | Starts a counter from the holder's last reported usage, without sending that usage back |
 //! | Receiving | `incoming`, `merge` | Validate and store a series |
 //! | | `conflict` | Handles a series that has this store's own writer id |
 //! | | `sum` | Adds up the received series, so that checks can be decided |
@@ -26,7 +25,6 @@
 //! | | `compact` | Caps the number of series in a counter, even if their writers may still be running |
 //! | Deleting | `deletion` | Replaces a series with a marker that rejects its late copies |
 
-pub(super) mod baseline;
 mod compact;
 mod conflict;
 pub(super) mod continuation;
