@@ -46,12 +46,7 @@ impl Store {
                 continue;
             };
             let shard = shard.0.get_mut();
-            if let Some(new) = NewKey::of(shard, now, series) {
-                if self.may_reserve {
-                    shard.table.reserve_chunk(new.cell_len);
-                }
-                new.insert(shard, now);
-            } else {
+            if !insert_if_new(shard, now, series, self.may_reserve) {
                 merge_series(shard, now, series, &self.conflicts);
             }
         }
@@ -88,48 +83,34 @@ impl Store {
     }
 }
 
-/// A saved series that can be inserted without a merge, which takes fewer lookups.
-struct NewKey<'a> {
-    series: Incoming<'a>,
-    counts: &'a [u64],
-    cell_len: usize,
-}
-
-impl<'a> NewKey<'a> {
-    /// Returns `None` unless these are another process's valid counts of an unknown key, in a slot where this store
-    /// does not write.
-    fn of(shard: &Shard, now: Nanos, series: &'a Series) -> Option<Self> {
-        let key = series.key;
-        if !shard.slots.is_fully_closed(key)
-            || shard.writer_ids.is_local(key, series.writer.number())
-            || shard.table.any_handle_of_key(key).is_some()
-        {
-            return None;
-        }
-        let series = Incoming::validate(now, series)?;
-        let Payload::Counts(counts) = series.payload else {
-            return None;
-        };
-        let cell_len = foreign::cell_len(
-            series.id,
-            &series.header,
-            series.rule.as_ref(),
-            counts.len(),
-        );
-        Some(Self {
-            series,
-            counts,
-            cell_len,
-        })
+/// Inserts a saved series without a merge, which takes fewer lookups. Returns false, and does nothing, unless these are
+/// another process's valid counts of an unknown key, in a slot where this store does not write.
+fn insert_if_new(shard: &mut Shard, now: Nanos, series: &Series, may_reserve: bool) -> bool {
+    let key = series.key;
+    if !shard.slots.is_fully_closed(key)
+        || shard.writer_ids.is_local(key, series.writer.number())
+        || shard.table.any_handle_of_key(key).is_some()
+    {
+        return false;
     }
-
-    fn insert(&self, shard: &mut Shard, now: Nanos) {
-        let id = self.series.id;
-        insert::cell_with(shard, now, id.key, self.cell_len, |cell| {
-            foreign::init(cell, id, &self.series.header, self.counts);
-        });
-        shard.notify_evictor(now, id.key);
+    let Some(Incoming {
+        id,
+        rule,
+        header,
+        payload: Payload::Counts(counts),
+    }) = Incoming::validate(now, series)
+    else {
+        return false;
+    };
+    let cell_len = foreign::cell_len(id, &header, rule.as_ref(), counts.len());
+    if may_reserve {
+        shard.table.reserve_chunk(cell_len);
     }
+    insert::cell_with(shard, now, key, cell_len, |cell| {
+        foreign::init(cell, id, &header, counts);
+    });
+    shard.notify_evictor(now, key);
+    true
 }
 
 /// Whether all keys of a table are in `slots`.

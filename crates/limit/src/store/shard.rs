@@ -108,7 +108,7 @@ impl Shard {
     #[cfg(test)]
     pub(super) fn standalone(max_bytes: usize, unix_origin: Nanos) -> Self {
         let budget = Arc::new(Budget::new(max_bytes));
-        Self::new(budget, Outbox::default(), unix_origin, 1)
+        Self::new(budget, Outbox::new(Arc::default(), 0), unix_origin, 1)
     }
 
     // The clock.

@@ -1,21 +1,21 @@
 //! Caps the number of series in a counter, by replacing two old series with their sum.
 //!
 //! A *series* is the versioned counts of one *writer*, a store that charges the counter. During a long partition, each
-//! new *owner* of a key (the node that decides its checks) starts another series. Without a cap, they would pile up.
+//! new *holder* of a key (the store that decides its checks) starts another series. Without a cap, they would pile up.
 //!
-//! Say the owner has old series of 3 units from A and 4 from B. It *compacts* them: it stores a new series of 7 units,
-//! and replaces the two with *tombstones*, which reject late copies. Only an owner does this, and never its replicas.
+//! Say the holder has old series of 3 units from A and 4 from B. It *compacts* them: it stores a new series of 7 units,
+//! and replaces the two with *tombstones*, which reject late copies. Only a holder does this, and never its replicas.
 //!
-//! An owner across the partition may compact A and B too, and the two sums must not add up to 14. So a sum never
-//! changes, and its writer id is derived from the ids of the pair. Both owners produce the same series, which every
+//! A holder across the partition may compact A and B too, and the two sums must not add up to 14. So a sum never
+//! changes, and its writer id is derived from the ids of the pair. Both holders produce the same series, which every
 //! store keeps once.
 //!
 //! Compaction can still count too much, in two cases:
 //!
-//! - The other owner picks an overlapping pair, such as A and C. Both sums then include A.
+//! - The other holder picks an overlapping pair, such as A and C. Both sums then include A.
 //! - A is still writing. Its next version overrides the tombstone, and counts in addition to the sum.
 //!
-//! Both are unlikely if the pair has long been idle. So the owner accepts the risk of compacting recent series only
+//! Both are unlikely if the pair has long been idle. So the holder accepts the risk of compacting recent series only
 //! when the counter is full.
 
 use super::deletion;
@@ -38,15 +38,15 @@ use crate::{
     units::Nanos,
 };
 
-/// The number of series, including its own, at which an owner starts to compact idle ones.
+/// The number of series, including its own, at which a holder starts to compact idle ones.
 pub(super) const COMPACT_THRESHOLD: usize = 8;
-/// The number of series at which an owner's counter is full.
-pub(super) const MAX_OWNER_SERIES: usize = 24;
+/// The number of series at which a holder's counter is full.
+pub(super) const MAX_HOLDER_SERIES: usize = 24;
 /// The same for a token or leaky bucket. Its series also record how much they have seen of each other writer's charges,
 /// and have room for only a few writers.
 const MAX_BUCKET_SERIES: usize = 8;
 const _: () = assert!(MAX_BUCKET_SERIES <= bucket::merge::encoding::MAX_OTHER_WRITERS);
-/// The most series that a replica keeps: the owner's, plus some that the owner has just compacted
+/// The most series that a replica keeps: the holder's, plus some that the holder has just compacted
 /// and whose tombstones have not arrived.
 pub(super) const MAX_REPLICA_SERIES: usize = 32;
 
@@ -55,9 +55,10 @@ const IDLE_AFTER: Nanos = Nanos::from_millis(3_600_000);
 
 /// Makes room for one more series in a counter. Returns false if that is impossible.
 pub(super) fn make_room_for_series(shard: &mut Shard, at: ClockReading, id: CounterId) -> bool {
-    let is_owner = shard.slots.is_open(id.key);
+    // A slot (range of keys) is open in its holder.
+    let is_holder = shard.slots.is_open(id.key);
     let count = shard.table.series_count(id);
-    if count < COMPACT_THRESHOLD || (!is_owner && count < MAX_REPLICA_SERIES) {
+    if count < COMPACT_THRESHOLD || (!is_holder && count < MAX_REPLICA_SERIES) {
         return true;
     }
     let mut candidates = candidates(&shard.table, at, id);
@@ -68,14 +69,14 @@ pub(super) fn make_room_for_series(shard: &mut Shard, at: ClockReading, id: Coun
         has_dropped = true;
     }
     // A replica can make room only by dropping expired series.
-    if has_dropped || !is_owner {
+    if has_dropped || !is_holder {
         return has_dropped;
     }
 
     let is_full = if id.identity.is_bucket() {
         count >= MAX_BUCKET_SERIES
     } else {
-        count >= MAX_OWNER_SERIES
+        count >= MAX_HOLDER_SERIES
     };
     candidates.sort_unstable_by_key(|it| (it.activity, it.updated_at, it.writer));
     let [first, second, ..] = *candidates.as_slice() else {

@@ -85,7 +85,7 @@ pub(in crate::store) const fn is_replicated(window_word: u64) -> bool {
 }
 
 /// One shard's queues of changed keys. A key is a 128-bit hash, and an entry is its low 64 bits.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(in crate::store) struct Outbox {
     due: Vec<u64>,
     /// When the oldest write must be sent.
@@ -95,8 +95,9 @@ pub(in crate::store) struct Outbox {
     due_overflowed: bool,
     /// The same for `urgent`.
     urgent_overflowed: bool,
-    /// The store's signals and this shard's number. `None` for a shard without a store.
-    signals: Option<(Arc<Signals>, usize)>,
+    signals: Arc<Signals>,
+    /// This shard's number in the signals.
+    shard: usize,
 }
 
 /// What limits the growth of a queue.
@@ -120,10 +121,15 @@ pub(super) enum Work {
 }
 
 impl Outbox {
-    pub(in crate::store) fn new(signals: Arc<Signals>, shard: usize) -> Self {
+    pub(in crate::store) const fn new(signals: Arc<Signals>, shard: usize) -> Self {
         Self {
-            signals: Some((signals, shard)),
-            ..Self::default()
+            due: Vec::new(),
+            deadline: Nanos::ZERO,
+            urgent: Vec::new(),
+            due_overflowed: false,
+            urgent_overflowed: false,
+            signals,
+            shard,
         }
     }
 
@@ -153,9 +159,7 @@ impl Outbox {
         if !self.has_due() {
             let past_step = Nanos::new(now.as_nanos() % DEADLINE_STEP_NANOS);
             self.deadline = now.saturating_sub(past_step).saturating_add(SEND_AFTER);
-            if let Some((signals, shard)) = &self.signals {
-                signals.signal_due_at(*shard, self.deadline);
-            }
+            self.signals.signal_due_at(self.shard, self.deadline);
         }
         self.due_overflowed |= !try_push(&mut self.due, hash, bounds);
     }
@@ -164,8 +168,8 @@ impl Outbox {
     pub(in crate::store) fn push_urgent(&mut self, hash: u64, bounds: QueueBounds) {
         let was_empty = self.urgent.is_empty();
         self.urgent_overflowed |= !try_push(&mut self.urgent, hash, bounds);
-        if was_empty && let Some((signals, shard)) = &self.signals {
-            signals.signal_urgent(*shard);
+        if was_empty {
+            self.signals.signal_urgent(self.shard);
         }
     }
 
@@ -199,14 +203,11 @@ impl Outbox {
 
     /// Signals the work that remains after a visit, because [`Signals::take_if_ready`] has cleared the shard's signals.
     pub(super) fn signal_remaining(&self) {
-        let Some((signals, shard)) = &self.signals else {
-            return;
-        };
         if !self.urgent.is_empty() || self.urgent_overflowed {
-            signals.signal_urgent(*shard);
+            self.signals.signal_urgent(self.shard);
         }
         if self.has_due() {
-            signals.signal_due_again(*shard);
+            self.signals.signal_due_again(self.shard);
         }
     }
 

@@ -1,7 +1,9 @@
 //! Compaction, and the bounds on the series of one counter and on the memory of all.
 
 use super::*;
-use crate::store::replication::compact::{COMPACT_THRESHOLD, MAX_OWNER_SERIES, MAX_REPLICA_SERIES};
+use crate::store::replication::compact::{
+    COMPACT_THRESHOLD, MAX_HOLDER_SERIES, MAX_REPLICA_SERIES,
+};
 
 /// During a partition both owners receive enough new series to compact. Then they exchange their
 /// series.
@@ -152,7 +154,7 @@ fn the_series_of_one_counter_are_bounded() {
         let most = if is_bucket(&algorithm) {
             COMPACT_THRESHOLD
         } else {
-            MAX_OWNER_SERIES
+            MAX_HOLDER_SERIES
         } as u64;
         let stats = owner.stats();
         assert_eq!((stats.keys, stats.foreign, stats.voids), (1, most - 1, 32));
@@ -207,7 +209,7 @@ fn expired_foreign_series_make_room() {
         let series = exported(&other, now, &slot_of(&ask));
         assert_eq!(merge_all(&replica, now, &series), [MergeOutcome::Taken]);
     }
-    assert!(replica.stats().foreign <= MAX_OWNER_SERIES as u64);
+    assert!(replica.stats().foreign <= MAX_HOLDER_SERIES as u64);
     let swept = replica.sweep(later(20 * 100), SHARD_COUNT);
     assert!(swept > 0);
     assert_eq!(replica.stats().foreign, 0);
