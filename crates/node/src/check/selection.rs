@@ -45,6 +45,8 @@ impl Checker {
             Intent::Check => question.cost.max(Cost::ONE),
             Intent::Reserve | Intent::Refund => question.cost,
         };
+        // Read the switch once. If it changed between two reads, a check could be both charged and blocked.
+        let is_shadow = self.switches.is_shadow();
         match &question.subject {
             Subject::Policy { name, attributes } => {
                 let policies = self.policies.load();
@@ -58,6 +60,7 @@ impl Checker {
                     cost,
                     call: question.call,
                     intent,
+                    is_shadow,
                 };
                 self.select_from_policy(now, &query, selected)?;
             }
@@ -66,7 +69,7 @@ impl Checker {
             }
         }
         self.reject_unsupported_rules(selected)?;
-        if self.switches.is_shadow() {
+        if is_shadow {
             for applied in selected {
                 applied.rule.enforcement = Enforcement::Shadow;
             }
@@ -94,7 +97,7 @@ impl Checker {
             false => None,
         };
         // A blocked check charges nothing, unless the shadow switch lets it pass.
-        if block.is_none() || self.switches.is_shadow() {
+        if block.is_none() || query.is_shadow {
             query.select_without_overrides(selected)?;
             let terms = (query.cost, query.call);
             // `apply` changes the limits in `selected`, and returns those that are overridden to `unlimited`.
@@ -139,6 +142,7 @@ struct PolicyQuery<'a, 'v> {
     cost: Cost,
     call: CallKind,
     intent: Intent,
+    is_shadow: bool,
 }
 
 impl PolicyQuery<'_, '_> {
