@@ -18,12 +18,10 @@ mod negative_cache;
 mod pipeline;
 mod reservation;
 mod retry;
-mod routing;
 mod selection;
 mod state;
 #[cfg(test)]
 mod tests;
-mod uncounted;
 
 use std::{
     fmt,
@@ -310,9 +308,8 @@ impl Checker {
         applied: &mut AppliedLimits,
         observers: Observers,
     ) -> Checked {
-        // An operator's override can give a limit a constant verdict. `select` puts such limits last, and the module
-        // `uncounted` handles them.
-        if applied.last().is_some_and(uncounted::is_uncounted) {
+        // An operator's override can give a limit a constant verdict. `select` puts such limits last.
+        if applied.last().is_some_and(selection::is_uncounted) {
             return self.run_with_uncounted(params, applied, observers);
         }
         if self.switches.is_killed() {

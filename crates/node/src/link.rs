@@ -8,14 +8,14 @@
 //!
 //! | Module | Job |
 //! | --- | --- |
-//! | [`connection`], [`session`] | Dial the peer; run the tasks of one connection |
+//! | [`connection`] | Dial the peer, and replace old connections |
+//! | [`session`] | Run the tasks of one connection; read the peer's replies and dispatch them |
 //! | [`requests`] | Send checks and reads, and complete or time out each |
 //! | [`adjustments`] | Deliver *adjustments*: later changes to a counter, such as refunds |
-//! | [`replies`] | Read the peer's replies and dispatch them |
-//! | [`late_replies`], [`rollback`] | Undo what the peer charged for a check that had timed out |
+//! | [`late_replies`] | Undo what the peer charged for a check that had timed out |
 //! | [`announcer`] | Tell the peer this node's status, overrides and switches |
-//! | [`maintenance`], [`health`] | Ping the peer and resend what it has missed; track its silence and round trips |
-//! | [`send_queue`], [`rule_table`], [`frame_id`] | Buffer outgoing frames; number their rules; give them ids |
+//! | [`health`] | Track the peer's silence and round trips; ping it, and resend what it has missed |
+//! | [`send_queue`], [`frame_id`] | Buffer outgoing frames and number their rules; give them ids |
 
 mod adjustments;
 mod announcer;
@@ -23,11 +23,7 @@ mod connection;
 mod frame_id;
 mod health;
 mod late_replies;
-mod maintenance;
-mod replies;
 mod requests;
-mod rollback;
-mod rule_table;
 mod send_queue;
 mod session;
 
@@ -55,9 +51,9 @@ pub(crate) use self::{
     adjustments::AdjustmentRejected,
     connection::{Dialler, Replicate, run},
     health::Health,
+    late_replies::HandledCharges,
     requests::{AskGroup, PeerCheck, RequestId, Response, SentRequest},
-    rollback::HandledCharges,
-    rule_table::MAX_SHAPES,
+    send_queue::MAX_SHAPES,
 };
 use self::{
     adjustments::Adjustments,
@@ -284,7 +280,7 @@ impl Link {
             .handle_check_finished(number, check);
         let now = self.clock.now();
         if let Some(unused) = unused {
-            rollback::roll_back_unused(self, now, unused);
+            late_replies::roll_back_unused(self, now, unused);
         }
     }
 
@@ -336,17 +332,17 @@ impl Link {
     /// Does the link's periodic work, and returns whether another tick is needed. `slack` is how much longer this node
     /// waits for replies because it is overloaded.
     pub(crate) fn tick(&self, now: Nanos, slack: Nanos) -> bool {
-        maintenance::tick(self, now, slack)
+        health::tick(self, now, slack)
     }
 
     /// Pings the peer. A pong closes the breaker.
     pub(crate) fn ping(&self, now: Nanos) {
-        maintenance::ping(self, now);
+        health::ping(self, now);
     }
 
     /// Pings a peer whose health is in doubt, unless it was pinged a moment ago.
     pub(crate) fn ping_if_due(&self, now: Nanos) {
-        maintenance::ping_if_due(self, now);
+        health::ping_if_due(self, now);
     }
 
     /// Records that the peer is running but did not serve this node, and so may still be serving others.

@@ -20,7 +20,6 @@
 //! This file also works out whether a decision is *degraded*, that is, possibly inexact: counts may be missing, or
 //! another node may be deciding the same key.
 
-mod followers;
 mod handoff;
 mod orders;
 mod replicator;
@@ -40,8 +39,8 @@ use tollgate_limit::{
 use tollgate_wire::{identity::BootId, peer::Decider};
 
 pub use self::replicator::FollowerReport;
-pub(crate) use self::{followers::FollowerStream, orders::OrderQueue};
 use self::{handoff::HandoffDriver, replicator::Replicator, unreported::Unreported};
+pub(crate) use self::{orders::OrderQueue, replicator::FollowerStream};
 use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},

@@ -12,11 +12,9 @@
 //! - A stream whose first frame is not a valid hello is closed.
 
 mod adjustments;
-mod callers;
 mod checks;
 mod dedup;
 mod deferred;
-mod outbox;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -33,7 +31,7 @@ use tollgate_wire::{
     version::Protocol,
 };
 
-pub(crate) use self::callers::Callers;
+pub(crate) use self::dedup::Callers;
 use self::stream::{Stream, StreamKind};
 use crate::{
     clock::Clock as _,

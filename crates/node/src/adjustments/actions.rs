@@ -32,8 +32,7 @@ use tollgate_wire::identity::BootId;
 use tracing::debug;
 
 use super::{
-    Adjuster, CounterReading, CounterUnreachable,
-    redelivery::Standby,
+    Adjuster, CounterReading, CounterUnreachable, Standby,
     single_use_receipts::{Claim, Claims},
     updates::{ChargeHolder, CounterUpdate, Updates, updates_for},
 };

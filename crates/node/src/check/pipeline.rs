@@ -21,12 +21,11 @@ use tollgate_limit::{
 
 use super::{
     Checked,
-    dispatch::Dispatcher,
+    dispatch::{CheckPlan, Dispatcher},
     finish::Finisher,
     forward::Forwarder,
     local::{self, FallbackDecider},
     negative_cache::{Probe, SharedNegativeCache},
-    routing::CheckPlan,
     state::{Asks, CheckParams, Finality, RunningCheck},
 };
 use crate::{

@@ -6,19 +6,31 @@
 //! 3. The operator's *shadow switch*, which makes all limits count without refusing.
 //!
 //! A request to another node carries the resulting rule, so no other node needs to know of an override.
+//!
+//! An override can leave a limit *uncounted*: it has no counter, only a fixed verdict. An `unlimited` limit always
+//! admits, and a block appears as an extra limit that always refuses. Say that a check has the limits `per-ip` and
+//! `per-user`, and `per-user` is unlimited. [`Checker::run`] decides `per-ip` as usual, and the fixed verdict of
+//! `per-user` is then appended to the decision.
 
 use std::sync::Arc;
 
 use tollgate_limit::{
     AppliedLimit, AppliedLimits, Attributes, CallKind, CheckError, Cost, CounterSelection,
-    Enforcement, Limit, Nanos, Policy, Question, SpecError, Subject,
+    DecidedBy, Decision, Enforcement, Limit, LimitDecision, Mode, Nanos, Policy, Question,
+    SpecError, Subject,
 };
 
-use super::{Checker, uncounted::is_uncounted};
+use super::{
+    Checked, Checker, Observers,
+    state::{CheckParams, Purpose},
+};
 use crate::clock::Clock as _;
 
 /// The peer protocol version that carries the start of a calendar period.
 const PERIOD_START_VERSION: u8 = 3;
+
+/// `DecidedBy` has no variant for an override. The closest is `Switch`, for an operator's cluster-wide switches.
+const DECIDED_BY: DecidedBy = DecidedBy::Switch;
 
 /// What the caller will do with the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,6 +144,54 @@ impl Checker {
             right: "a cluster whose nodes are all upgraded".to_owned(),
         }))
     }
+
+    /// Decides the counted limits, and appends the uncounted ones to their decision.
+    #[cold]
+    pub(super) fn run_with_uncounted(
+        self: &Arc<Self>,
+        mut params: CheckParams,
+        applied: &mut AppliedLimits,
+        observers: Observers,
+    ) -> Checked {
+        let (uncounted, mut counted): (AppliedLimits, _) =
+            applied.drain(..).partition(is_uncounted);
+        // A block that is not enforced is a dry run: the response shows it, but the check is not refused.
+        let is_enforced_block = |it: &AppliedLimit| it.limit.is_block() && it.rule.is_enforced();
+        if uncounted.iter().any(is_enforced_block) {
+            // A blocked check must charge nothing, so `select` has left `counted` empty. `run` still records the check
+            // in the traffic statistics, and must be told to record it as blocked.
+            params.purpose = Purpose::Blocked;
+        }
+        let checker = Arc::clone(self);
+        // The observers must see the whole decision, so `run` gets none. They are notified below.
+        let checked = self.run(params, &mut counted, Observers::default());
+        checked.on_decision(move |decision: &mut Decision| {
+            let decide = |applied| checker.decide_uncounted(applied, params.mode);
+            decision
+                .limits
+                .extend(uncounted.into_iter().filter_map(decide));
+            checker.notify(observers, decision);
+        })
+    }
+
+    fn decide_uncounted(&self, applied: AppliedLimit, mode: Mode) -> Option<LimitDecision> {
+        let verdict = *applied.limit.fixed_verdict()?;
+        if mode == Mode::Consume {
+            // Update the limit's metrics, unless the check only reads.
+            applied.limit.tally().count(&verdict, DECIDED_BY);
+        }
+        Some(LimitDecision {
+            limit: applied.limit,
+            key: applied.key,
+            rule: applied.rule,
+            charged: Cost::ZERO,
+            verdict,
+            decided_by: DECIDED_BY,
+            node: self.pipeline.local.node.clone(),
+            boot: self.boot.0,
+            degraded: false,
+        })
+    }
 }
 
 /// A check of a policy that exists.
@@ -181,4 +241,8 @@ fn apply_inline(
             cost,
         }),
     )
+}
+
+pub(super) fn is_uncounted(applied: &AppliedLimit) -> bool {
+    applied.limit.fixed_verdict().is_some()
 }

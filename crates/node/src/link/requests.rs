@@ -22,7 +22,10 @@ use tollgate_wire::{
 };
 
 use super::{
-    Link, State, frame_id::FrameId, late_replies::LateReply, rollback, send_queue::FrameWriter,
+    Link, State,
+    frame_id::FrameId,
+    late_replies::{LateReply, roll_back_unused},
+    send_queue::FrameWriter,
 };
 use crate::clock::Clock as _;
 
@@ -286,7 +289,7 @@ fn handle_late_response(
         .handle_reply(number, LateReply { decider, verdicts });
     drop(state);
     if let Some(unused) = unused {
-        rollback::roll_back_unused(link, now, unused);
+        roll_back_unused(link, now, unused);
     }
 }
 

@@ -5,27 +5,43 @@
 //!
 //! Starting a session directs the link's new requests to its connection. Ending one opens the link's circuit breaker
 //! and fails all requests in flight. The next session pings the peer at once, and the pong closes the breaker.
+//!
+//! A reply echoes the [`FrameId`] of the frame that it answers, which shows what the frame was:
+//!
+//! | Frame | Expected replies | Handled by |
+//! | --- | --- | --- |
+//! | A request: a check, or the read of a counter | `Verdicts`, `Counter`, or a failure | [`requests`] |
+//! | An adjustment of a counter, such as a refund | `Done`, `NotOwner`, `TooLate` | [`adjustments`] |
+//! | A ping | `Pong` | [`health`] |
 
 use std::{sync::Arc, time::Duration};
 
 use quinn::{Connection, RecvStream, SendStream};
+use smallvec::SmallVec;
 use tokio::{
     sync::watch,
     task::{AbortHandle, JoinSet},
 };
 use tollgate_cluster::Failure;
-use tollgate_limit::Nanos;
+use tollgate_limit::{Nanos, Verdict};
 use tollgate_wire::{
-    frame,
+    CodecError, frame,
     identity::Identity,
-    peer::{Hello, Request, put_request},
+    peer::{Hello, Reply, Request, Verdicts, is_pending, put_request, read_reply, read_verdict},
 };
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
-use super::{Dialler, Link, frame_id::FrameId, replies, send_queue::StreamHandle};
+use super::{
+    Dialler, Fingerprints, Link, Response, adjustments, frame_id::FrameId, health, requests,
+    send_queue::StreamHandle,
+};
 use crate::{
     clock::Clock as _,
-    transport::{close::CloseCode, peer_protocol},
+    transport::{
+        close::CloseCode,
+        frames::{Filled, FrameReader},
+        peer_protocol,
+    },
 };
 
 /// A new connection with its stream for requests and replies.
@@ -90,7 +106,7 @@ impl Session {
         let mut tasks = JoinSet::new();
         let workers = &dialler.transport.workers;
         tasks.spawn_on(write_frames(Arc::clone(link), stream, send), workers);
-        tasks.spawn_on(replies::run(Arc::clone(link), receive), workers);
+        tasks.spawn_on(read_replies(Arc::clone(link), receive), workers);
         let replication = tasks.spawn(Arc::clone(&dialler.follower).follow(
             connection.clone(),
             dialler.hello.clone(),
@@ -176,5 +192,144 @@ async fn write_frames(link: Arc<Link>, stream: Arc<StreamHandle>, mut send: Send
         if send.write_all(&bytes).await.is_err() {
             return;
         }
+    }
+}
+
+/// Handles replies until the stream ends or one is malformed. The caller then closes the connection.
+async fn read_replies(link: Arc<Link>, receive: RecvStream) {
+    let mut frames = FrameReader::new(receive);
+    while let Ok(Filled::More) = frames.fill().await {
+        let now = link.clock.now();
+        link.state.lock().health.handle_response(now);
+        loop {
+            let frame = match frames.next() {
+                Ok(Some(frame)) => frame,
+                Ok(None) => break,
+                Err(error) => {
+                    warn!(peer = %link.peer, %error, "closing peer connection: malformed frame");
+                    return;
+                }
+            };
+            let handler = ReplyHandler {
+                link: &link,
+                now,
+                id: FrameId::from_wire(frame.id),
+            };
+            if let Err(error) = handler.handle(frame.body) {
+                warn!(peer = %link.peer, %error, "closing peer connection: malformed reply");
+                return;
+            }
+        }
+    }
+}
+
+/// Handles the reply to the frame `id`.
+#[derive(Debug)]
+struct ReplyHandler<'a> {
+    link: &'a Link,
+    now: Nanos,
+    id: FrameId,
+}
+
+impl ReplyHandler<'_> {
+    fn handle(&self, mut body: &[u8]) -> Result<(), CodecError> {
+        if is_pending(body) {
+            self.handle_pending();
+            return Ok(());
+        }
+        match read_reply(&mut body)? {
+            Reply::Verdicts(Verdicts {
+                count,
+                said: decider,
+            }) => {
+                let verdicts = read_verdicts(count, body)?;
+                self.complete_request(Response::Verdicts(self.now, decider, verdicts));
+            }
+            Reply::Counter(counter) => self.complete_request(Response::Counter(counter)),
+            // The peer passed the check on to another node, and timed out itself.
+            Reply::NoAnswer => self.fail_request(Failure::Timeout),
+            Reply::NotOwner { .. } => self.handle_not_owner(),
+            Reply::TooLate => self.handle_too_late(),
+            Reply::Fault(problem) => self.handle_unsupported(&problem),
+            Reply::Done => self.handle_done(),
+            Reply::Pong {
+                placement,
+                policies,
+            } => self.handle_pong(Fingerprints {
+                placement,
+                policies,
+            }),
+        }
+        Ok(())
+    }
+
+    /// The peer is still working on a check. Its final reply follows.
+    fn handle_pending(&self) {
+        if let Some(number) = self.id.request_number() {
+            requests::extend_deadline(self.link, number);
+        }
+    }
+
+    /// The peer does not own the key, and has changed nothing.
+    fn handle_not_owner(&self) {
+        match self.id.adjustment_sequence() {
+            Some(sequence) => adjustments::handle_not_owner(self.link, self.now, sequence),
+            None => self.fail_request(Failure::NotOwner),
+        }
+    }
+
+    /// The frame waited while the peer's process was paused, and the peer has discarded it.
+    fn handle_too_late(&self) {
+        match self.id.adjustment_sequence() {
+            Some(sequence) => adjustments::handle_too_late(self.link, self.now, sequence),
+            None => self.fail_request(Failure::TooLate),
+        }
+    }
+
+    /// The peer does not support the frame's version, type or algorithm. This is logged once per connection.
+    fn handle_unsupported(&self, problem: &str) {
+        let was_logged = std::mem::replace(&mut self.link.state.lock().logged_unsupported, true);
+        if !was_logged {
+            warn!(peer = %self.link.peer, problem, "peer does not understand");
+        }
+        // `TooLate` tells the caller that nothing was counted, so that the check fails over at once.
+        self.fail_request(Failure::TooLate);
+    }
+
+    fn handle_done(&self) {
+        if let Some(sequence) = self.id.adjustment_sequence() {
+            adjustments::handle_acknowledged(self.link, sequence);
+        }
+    }
+
+    fn handle_pong(&self, fingerprints: Fingerprints) {
+        if let Some(sent_at) = self.id.ping_sent_at() {
+            health::handle_pong(self.link, self.now, sent_at, fingerprints);
+        }
+    }
+
+    fn fail_request(&self, failure: Failure) {
+        self.complete_request(Response::Failed(failure));
+    }
+
+    fn complete_request(&self, response: Response) {
+        match self.id.request_number() {
+            Some(number) => requests::complete(self.link, self.now, number, response),
+            // The peer has failed a frame for which no caller waits, such as a ping.
+            None => self.link.mark_unreliable(self.now),
+        }
+    }
+}
+
+/// Reads exactly `count` verdicts, which must fill `body`.
+fn read_verdicts(count: u8, mut body: &[u8]) -> Result<SmallVec<[Verdict; 1]>, CodecError> {
+    let mut verdicts = SmallVec::new();
+    for _ in 0..count {
+        verdicts.push(read_verdict(&mut body)?);
+    }
+    if body.is_empty() {
+        Ok(verdicts)
+    } else {
+        Err(CodecError::TrailingBytes)
     }
 }

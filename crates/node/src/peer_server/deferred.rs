@@ -34,9 +34,8 @@ use tollgate_wire::{
 
 use super::{
     PeerServer,
-    callers::{CallerHistory, Origin},
-    dedup::{Arrival, Undecided},
-    outbox::{Outbox, Ticket},
+    checks::{Outbox, Ticket},
+    dedup::{Arrival, CallerHistory, Origin, Undecided},
 };
 use crate::{
     clock::Clock as _,

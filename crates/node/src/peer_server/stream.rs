@@ -19,9 +19,8 @@ use tollgate_wire::{
 
 use super::{
     PeerServer,
-    callers::Caller,
     checks::{CheckHandler, IncomingCheck},
-    dedup::Arrival,
+    dedup::{Arrival, Caller},
 };
 use crate::{
     link::MAX_SHAPES,
