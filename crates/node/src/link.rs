@@ -4,7 +4,7 @@
 //! which keeps them in order and in few packets. The link is *usable* while it is connected and its circuit breaker,
 //! which opens when the peer stops replying, is closed. No request waits for a link that is not usable.
 //!
-//! This file holds the link's state and every method that the rest of the node calls. The submodules do the work:
+//! This file holds the link's state. Each submodule has one job, and the methods of [`Link`] that belong to it:
 //!
 //! | Module | Job |
 //! | --- | --- |
@@ -27,24 +27,17 @@ mod requests;
 mod send_queue;
 mod session;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use parking_lot::Mutex;
 use quinn::Connection;
-use smallvec::SmallVec;
-use tokio::{sync::Notify, time::timeout};
-use tollgate_cluster::{Adjustment, AdjustmentEnvelope, Breaker, BreakerTransition, SwitchBoard};
-use tollgate_limit::{Ask, Nanos, NodeId, Verdict};
-use tollgate_wire::{
-    identity::BootId,
-    peer::{Decider, MemberStatus},
-};
+use tokio::sync::Notify;
+use tollgate_cluster::{Breaker, BreakerTransition, SwitchBoard};
+use tollgate_limit::{Nanos, NodeId};
+use tollgate_wire::identity::BootId;
 use tracing::{info, warn};
 
 pub(crate) use self::{
@@ -54,18 +47,16 @@ pub(crate) use self::{
     late_replies::HandledCharges,
     requests::{AskGroup, PeerCheck, RequestId, Response, SentRequest},
     send_queue::MAX_SHAPES,
+    session::open_stream,
 };
 use self::{
-    adjustments::Adjustments,
-    announcer::Announcer,
-    late_replies::{FinishedCheck, LateReplies},
-    requests::Requests,
+    adjustments::Adjustments, announcer::Announcer, late_replies::LateReplies, requests::Requests,
     send_queue::SendQueue,
 };
 use crate::{
     activity::Activity,
-    adjustment_backlog::{AdjustmentBacklog, BacklogRoom},
-    clock::{Clock as _, TokioClock},
+    adjustment_backlog::AdjustmentBacklog,
+    clock::TokioClock,
     status::StatusBoard,
     telemetry::metrics::{Latencies, MetricCounter},
     transport::Tunnel,
@@ -73,9 +64,6 @@ use crate::{
 
 /// A peer counts as unresponsive once a reply has been outstanding for this long.
 const UNRESPONSIVE_AFTER: Nanos = Nanos::from_millis(500);
-/// How much longer a node that relays a check waits for the reply after its request has timed out.
-const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
-
 /// The connection, circuit breaker and outstanding requests for one peer.
 #[derive(Debug)]
 pub(crate) struct Link {
@@ -145,7 +133,7 @@ impl Link {
     /// Creates a link that is not connected yet; [`run`] connects it. `boot` names the peer's current process.
     pub(crate) fn new(peer: NodeId, boot: BootId, id: u64, context: LinkContext) -> Self {
         Self {
-            announcer: Announcer::new(peer.clone(), context.switches, context.statuses),
+            announcer: Announcer::new(context.switches, context.statuses),
             peer,
             id,
             clock: context.clock,
@@ -240,109 +228,6 @@ impl Link {
             }
             became_usable.await;
         }
-    }
-
-    /// Sends a check. Returns `None` if the link is not usable or a queue is full.
-    pub(crate) fn send(&self, now: Nanos, check: PeerCheck<'_>) -> Option<SentRequest> {
-        requests::send_check(self, now, check)
-    }
-
-    /// Requests the state of a counter. Returns `None` as [`send`](Self::send) does.
-    pub(crate) fn read(&self, now: Nanos, deadline: Nanos, ask: &Ask) -> Option<SentRequest> {
-        requests::send_read(self, now, deadline, ask)
-    }
-
-    /// Waits up to [`LATE_REPLY_TIMEOUT`] for the reply to the timed-out request `number`. A node that relays a check
-    /// passes that reply on, because only the check's sender knows whether the charge must be rolled back.
-    pub(crate) async fn await_late_reply(
-        &self,
-        number: u64,
-    ) -> Option<(Option<Decider>, SmallVec<[Verdict; 1]>)> {
-        let receiver = self.state.lock().late_replies.subscribe(number)?;
-        let received = timeout(LATE_REPLY_TIMEOUT, receiver).await.ok()?;
-        let reply = received.ok()?;
-        Some((reply.decider, reply.verdicts))
-    }
-
-    /// Records that a check has finished without the reply to its timed-out request `number`. If that reply has arrived
-    /// or arrives later, the link rolls back its charge. [`FinishedCheck`] describes `id` and `charges`.
-    pub(crate) fn roll_back_late_reply(
-        &self,
-        number: u64,
-        id: RequestId,
-        charges: Arc<HandledCharges>,
-    ) {
-        let check = FinishedCheck { id, charges };
-        let unused = self
-            .state
-            .lock()
-            .late_replies
-            .handle_check_finished(number, check);
-        let now = self.clock.now();
-        if let Some(unused) = unused {
-            late_replies::roll_back_unused(self, now, unused);
-        }
-    }
-
-    /// Queues the rollback of a charge that the peer made at most `age` ago. `charged_by` is the peer's process that
-    /// made the charge, by default the current one. If the queue is full, the charge stays as an over-count.
-    pub(crate) fn roll_back(
-        &self,
-        now: Nanos,
-        age: Nanos,
-        rollback: Adjustment,
-        charged_by: Option<BootId>,
-    ) {
-        adjustments::queue_rollback(self, now, age, rollback, charged_by);
-    }
-
-    /// Queues an adjustment and returns its sequence number. The link resends it until the peer acknowledges it or it
-    /// expires. `reservation` is room in the node-wide backlog, in case the adjustment has to move there.
-    ///
-    /// # Errors
-    /// [`AdjustmentRejected`]: nothing is sent.
-    pub(crate) fn queue_adjustment(
-        &self,
-        now: Nanos,
-        envelope: AdjustmentEnvelope,
-        reservation: Option<BacklogRoom>,
-    ) -> Result<u64, AdjustmentRejected> {
-        adjustments::queue(self, now, envelope, reservation)
-    }
-
-    /// Whether this adjustment was acknowledged, expired or moved to the backlog.
-    pub(crate) fn has_left_queue(&self, sequence: u64) -> bool {
-        !self.state.lock().adjustments.contains(sequence)
-    }
-
-    pub(crate) fn has_pending_adjustments(&self) -> bool {
-        !self.state.lock().adjustments.is_empty()
-    }
-
-    /// Announces this node's overrides and switches.
-    pub(crate) fn send_operator_state(&self) {
-        self.announcer.send_operator_state(&self.send_queue);
-    }
-
-    /// Announces this node's release, zone and other facts that gossip omits.
-    pub(crate) fn send_status(&self, status: &MemberStatus) {
-        self.announcer.send_status(&self.send_queue, status);
-    }
-
-    /// Does the link's periodic work, and returns whether another tick is needed. `slack` is how much longer this node
-    /// waits for replies because it is overloaded.
-    pub(crate) fn tick(&self, now: Nanos, slack: Nanos) -> bool {
-        health::tick(self, now, slack)
-    }
-
-    /// Pings the peer. A pong closes the breaker.
-    pub(crate) fn ping(&self, now: Nanos) {
-        health::ping(self, now);
-    }
-
-    /// Pings a peer whose health is in doubt, unless it was pinged a moment ago.
-    pub(crate) fn ping_if_due(&self, now: Nanos) {
-        health::ping_if_due(self, now);
     }
 
     /// Records that the peer is running but did not serve this node, and so may still be serving others.

@@ -12,22 +12,18 @@ use std::sync::{
 };
 
 use tollgate_cluster::SwitchBoard;
-use tollgate_limit::{Nanos, NodeId};
+use tollgate_limit::Nanos;
 use tollgate_wire::{
     CodecError,
     peer::{MemberStatus, Request, StateMessage},
 };
 use tracing::debug;
 
-use super::{
-    frame_id::FrameId,
-    send_queue::{FrameWriter, SendQueue},
-};
+use super::{Link, frame_id::FrameId, send_queue::FrameWriter};
 use crate::status::StatusBoard;
 
 #[derive(Debug)]
 pub(super) struct Announcer {
-    peer: NodeId,
     switches: Arc<SwitchBoard>,
     /// The source of this node's status, and of the digest of its operator state.
     statuses: Arc<StatusBoard>,
@@ -36,79 +32,76 @@ pub(super) struct Announcer {
 }
 
 impl Announcer {
-    pub(super) const fn new(
-        peer: NodeId,
-        switches: Arc<SwitchBoard>,
-        statuses: Arc<StatusBoard>,
-    ) -> Self {
+    pub(super) const fn new(switches: Arc<SwitchBoard>, statuses: Arc<StatusBoard>) -> Self {
         Self {
-            peer,
             switches,
             statuses,
             is_operator_state_delayed: AtomicBool::new(false),
             is_status_delayed: AtomicBool::new(false),
         }
     }
+}
 
+impl Link {
     /// Sends both announcements, as a new connection requires.
-    pub(super) fn send_all(&self, queue: &SendQueue, now: Nanos) {
-        self.send_operator_state(queue);
-        self.send_status(queue, &self.statuses.full_status(now));
+    pub(super) fn send_announcements(&self, now: Nanos) {
+        self.send_operator_state();
+        self.send_status(&self.announcer.statuses.full_status(now));
     }
 
-    pub(super) fn send_delayed(&self, queue: &SendQueue, now: Nanos) {
-        if self
-            .is_operator_state_delayed
-            .swap(false, Ordering::Relaxed)
-        {
-            self.send_operator_state(queue);
+    pub(super) fn send_delayed_announcements(&self, now: Nanos) {
+        let take = |is_delayed: &AtomicBool| is_delayed.swap(false, Ordering::Relaxed);
+        if take(&self.announcer.is_operator_state_delayed) {
+            self.send_operator_state();
         }
-        if self.is_status_delayed.swap(false, Ordering::Relaxed) {
-            self.send_status(queue, &self.statuses.full_status(now));
+        if take(&self.announcer.is_status_delayed) {
+            self.send_status(&self.announcer.statuses.full_status(now));
         }
     }
 
-    pub(super) fn send_operator_state(&self, queue: &SendQueue) {
+    pub(crate) fn send_operator_state(&self) {
+        let (announcer, queue) = (&self.announcer, &self.send_queue);
         let queued = queue.put(|writer| {
             if queue.peer_supports(StateMessage::VERSION) {
-                write_digest(writer, self.statuses.state_digest(), Nanos::MAX)
+                write_digest(writer, announcer.statuses.state_digest(), Nanos::MAX)
             } else {
                 // An older protocol version has only switches, which are sent in full.
-                let request = Request::Switches(self.switches.registers());
+                let request = Request::Switches(announcer.switches.registers());
                 writer.request(FrameId::OPERATOR_STATE, Nanos::MAX, &request)
             }
         });
         if queued.is_err() {
-            self.is_operator_state_delayed
+            announcer
+                .is_operator_state_delayed
                 .store(true, Ordering::Relaxed);
             debug!(peer = %self.peer, "delayed the operator state: the send queue is full");
         }
     }
 
-    pub(super) fn send_status(&self, queue: &SendQueue, status: &MemberStatus) {
+    pub(crate) fn send_status(&self, status: &MemberStatus) {
+        let (announcer, queue) = (&self.announcer, &self.send_queue);
         if !queue.peer_supports(MemberStatus::VERSION) {
             return;
         }
+        let put = |body: &mut Vec<u8>| status.put(body);
         let queued = queue.put(|writer| {
-            writer.versioned_frame(MemberStatus::VERSION, FrameId::STATUS, Nanos::MAX, |body| {
-                status.put(body)
-            })
+            writer.versioned_frame(MemberStatus::VERSION, FrameId::STATUS, Nanos::MAX, put)
         });
-        self.is_status_delayed
-            .fetch_or(queued.is_err(), Ordering::Relaxed);
+        if queued.is_err() {
+            announcer.is_status_delayed.store(true, Ordering::Relaxed);
+        }
     }
 
-    /// Adds the digest to a ping that is being written to `queue`. The two share a packet, so an idle cluster repairs
-    /// its operator state without extra packets.
+    /// Adds the digest to a ping that is being written. The two share a packet, so an idle cluster repairs its operator
+    /// state without extra packets.
     pub(super) fn piggyback_digest(
         &self,
-        queue: &SendQueue,
         writer: &mut FrameWriter<'_>,
         deadline: Nanos,
     ) -> Result<(), CodecError> {
-        let digest = self.statuses.state_digest();
+        let digest = self.announcer.statuses.state_digest();
         let has_operator_state = digest != 0;
-        if has_operator_state && queue.peer_supports(StateMessage::VERSION) {
+        if has_operator_state && self.send_queue.peer_supports(StateMessage::VERSION) {
             write_digest(writer, digest, deadline)?;
         }
         Ok(())
@@ -120,37 +113,24 @@ fn write_digest(
     digest: u64,
     deadline: Nanos,
 ) -> Result<(), CodecError> {
+    let (version, id) = (StateMessage::VERSION, FrameId::OPERATOR_STATE);
     let put = |body: &mut Vec<u8>| StateMessage::Digest(digest).put(body);
-    writer.versioned_frame(
-        StateMessage::VERSION,
-        FrameId::OPERATOR_STATE,
-        deadline,
-        put,
-    )
+    writer.versioned_frame(version, id, deadline, put)
 }
 
 #[cfg(test)]
 mod tests {
     use tollgate_cluster::Switch;
+    use tollgate_limit::NodeId;
     use tollgate_wire::identity::BootId;
 
     use super::*;
     use crate::{
         clock::TokioClock,
-        link::{
-            Link, LinkContext,
-            send_queue::{StreamHandle, tests::ids},
-        },
+        link::{LinkContext, send_queue::tests::sent},
     };
 
     const STATE_ID: u64 = FrameId::OPERATOR_STATE.to_wire();
-
-    /// Drains the send queue and returns the frame ids.
-    async fn sent(link: &Link, stream: &Arc<StreamHandle>) -> Vec<u64> {
-        let mut out = Vec::new();
-        link.send_queue.take(stream, || Nanos::ZERO, &mut out).await;
-        ids(&out)
-    }
 
     #[tokio::test]
     async fn a_switch_update_is_retried_once_the_send_queue_has_room() {
@@ -164,20 +144,18 @@ mod tests {
             activity: Arc::default(),
         };
         let link = Link::new(NodeId::new("n2").unwrap(), BootId(1), 1, context);
-        let stream = link.send_queue.start_stream(0);
-        let fill = || {
-            link.send_queue
-                .put(|writer| writer.request(FrameId::request(1), Nanos::MAX, &Request::Ping))
-        };
+        let queue = &link.send_queue;
+        let stream = queue.start_stream(0);
+        let fill = || queue.put(|it| it.request(FrameId::request(1), Nanos::MAX, &Request::Ping));
         while fill().is_ok() {}
         let by = NodeId::new("n1").unwrap();
         switches.set((&by, 0), Switch::Kill, true);
         link.send_operator_state();
-        assert!(!sent(&link, &stream).await.contains(&STATE_ID));
+        assert!(!sent(queue, &stream).await.contains(&STATE_ID));
         link.tick(Nanos::ZERO, Nanos::ZERO);
-        assert_eq!(sent(&link, &stream).await, [STATE_ID]);
+        assert_eq!(sent(queue, &stream).await, [STATE_ID]);
         link.tick(Nanos::ZERO, Nanos::ZERO);
         fill().unwrap();
-        assert_eq!(sent(&link, &stream).await, [1], "sent only once");
+        assert_eq!(sent(queue, &stream).await, [1], "sent only once");
     }
 }

@@ -10,11 +10,14 @@ use futures_util::future::BoxFuture;
 use quinn::{Connection, ConnectionError};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
-use tollgate_wire::{identity::Identity, peer::Hello};
+use tollgate_wire::{
+    identity::Identity,
+    peer::{Hello, Request},
+};
 use tracing::debug;
 
 use super::{
-    Link, adjustments, requests,
+    Link, open_stream, requests,
     session::{Connected, Disconnect, Session},
 };
 use crate::{
@@ -66,7 +69,7 @@ pub(crate) async fn run(
         identity_updates,
     };
     connector.run().await;
-    adjustments::handle_peer_left(&link);
+    link.handle_peer_left();
 }
 
 #[derive(Debug)]
@@ -98,7 +101,7 @@ impl Connector<'_> {
         let mut backoff = Backoff::new(dialler.rng_seed);
         loop {
             let peer = self.identity_updates.borrow_and_update().clone();
-            adjustments::set_peer_boot(link, peer.boot);
+            link.set_peer_boot(peer.boot);
             let dial = dialler.pacer.run(async {
                 link.state.lock().health.expect_response(link.clock.now());
                 connect(dialler, &peer).await
@@ -190,7 +193,7 @@ impl Connector<'_> {
     /// already lead to the new process.
     fn handle_new_identity(&mut self, dialled: &Identity) -> Option<Disconnect> {
         let newest = self.identity_updates.borrow_and_update();
-        adjustments::set_peer_boot(self.link, newest.boot);
+        self.link.set_peer_boot(newest.boot);
         let (address, dialled_address) = (newest.address(), dialled.address());
         (address != dialled_address).then_some(Disconnect::NewAddress)
     }
@@ -205,10 +208,9 @@ impl Connector<'_> {
         }
         let is_planned = matches!(reason, ConnectionError::LocallyClosed)
             || CloseCode::of(reason) == Some(CloseCode::Leaving);
-        if is_planned {
-            Disconnect::Planned
-        } else {
-            Disconnect::Lost
+        match is_planned {
+            true => Disconnect::Planned,
+            false => Disconnect::Lost,
         }
     }
 }
@@ -228,8 +230,13 @@ async fn connect(dialler: &Dialler, peer: &Identity) -> Result<Connected, Connec
         }
         Err(_) => return Err(ConnectError::Other),
     };
-    let connected = Connected::open_stream(connection, &dialler.hello).await;
-    connected.ok_or(ConnectError::Other)
+    let stream = open_stream(&connection, &[Request::Hello(dialler.hello.clone())]).await;
+    let (send, receive) = stream.ok_or(ConnectError::Other)?;
+    Ok(Connected {
+        connection,
+        send,
+        receive,
+    })
 }
 
 /// Returns a future that waits until the connection of `session` is due for replacement, and then dials a new one.

@@ -3,8 +3,8 @@
 //! A peer's *silence* starts when this node expects a response, and ends with any response. An idle peer is not silent.
 //! Its *round trip* is the shortest of the last three pings, so one slow ping does not raise it.
 //!
-//! The node calls [`tick`] every [`PING_INTERVAL`] for as long as a link has work. A pong closes the link's circuit
-//! breaker and measures the round trip.
+//! The node calls [`Link::tick`] every [`PING_INTERVAL`] for as long as a link has work. A pong closes the link's
+//! circuit breaker and measures the round trip.
 //!
 //! An overloaded node sees silence even from healthy peers, so it waits longer by its *slack*: zero normally, and four
 //! times its own delay under overload.
@@ -19,7 +19,7 @@ use tollgate_limit::Nanos;
 use tollgate_wire::peer::Request;
 use tracing::debug;
 
-use super::{Fingerprints, Link, adjustments, frame_id::FrameId};
+use super::{Fingerprints, Link, frame_id::FrameId};
 use crate::transport::close::CloseCode;
 
 /// A peer that responds after a failure counts as unreliable, not dead, for this long.
@@ -111,90 +111,88 @@ impl Health {
     }
 }
 
-/// Does the link's periodic work, and returns whether another tick is needed.
-pub(super) fn tick(link: &Link, now: Nanos, slack: Nanos) -> bool {
-    link.announcer.send_delayed(&link.send_queue, now);
-    let mut state = link.state.lock();
-    state.adjustments.drop_expired(now);
-    let Some(connection) = &state.connection else {
-        return true;
-    };
-    let silence = state.health.silence(now);
-    let connected_for = now.saturating_sub(state.connected_at);
-    if silence.min(connected_for) > redial_after(slack) {
-        // The link's connection task notices this, and dials again.
-        CloseCode::NORMAL.close(connection);
-    }
-    let overdue_after = PING_INTERVAL.saturating_add(slack);
-    let resends = if link.is_usable() {
-        state.adjustments.poll_resends(now, overdue_after)
-    } else {
-        Vec::new()
-    };
-    let is_failing = state.breaker.is_open() || silence > overdue_after;
-    let is_in_doubt = is_failing || !resends.is_empty();
-    let should_ping = is_in_doubt && !is_too_soon_to_ping(&state.health, now, slack);
-    let needs_tick = is_failing || !state.adjustments.is_empty();
-    drop(state);
+impl Link {
+    /// Does the link's periodic work, and returns whether another tick is needed. `slack` is how much longer this node
+    /// waits for replies because it is overloaded.
+    pub(crate) fn tick(&self, now: Nanos, slack: Nanos) -> bool {
+        self.send_delayed_announcements(now);
+        let mut state = self.state.lock();
+        state.adjustments.unacked.expire(now);
+        let Some(connection) = &state.connection else {
+            return true;
+        };
+        let silence = state.health.silence(now);
+        let connected_for = now.saturating_sub(state.connected_at);
+        // The slack counts twice, because a handshake is the most expensive request for a busy peer.
+        let redial_after = REDIAL_AFTER.saturating_add(slack).saturating_add(slack);
+        if silence.min(connected_for) > redial_after {
+            // The link's connection task notices this, and dials again.
+            CloseCode::NORMAL.close(connection);
+        }
+        let overdue_after = PING_INTERVAL.saturating_add(slack);
+        // `due` marks as sent, and returns, the adjustments that were not sent within that time.
+        let resends = if self.is_usable() {
+            state.adjustments.unacked.due(now, overdue_after).collect()
+        } else {
+            Vec::new()
+        };
+        let is_failing = state.breaker.is_open() || silence > overdue_after;
+        let is_in_doubt = is_failing || !resends.is_empty();
+        // While a reply is outstanding, pings are at least `slack` apart, to spare a busy peer.
+        let is_too_soon =
+            silence > Nanos::ZERO && now.saturating_sub(state.health.last_ping) < slack;
+        let needs_tick = is_failing || !state.adjustments.unacked.is_empty();
+        drop(state);
 
-    if should_ping {
-        ping(link, now);
+        if is_in_doubt && !is_too_soon {
+            self.ping(now);
+        }
+        for (sequence, adjustment) in resends {
+            self.send_adjustment(sequence, &adjustment);
+        }
+        needs_tick
     }
-    for (sequence, adjustment) in resends {
-        adjustments::send(link, sequence, &adjustment);
+
+    /// Pings a peer whose health is in doubt, and wakes the task that ticks the link to follow up. Does nothing if the
+    /// last ping was within [`PING_INTERVAL`], or within the slack if that is longer.
+    pub(crate) fn ping_if_due(&self, now: Nanos) {
+        let since_last_ping = now.saturating_sub(self.health().last_ping);
+        if since_last_ping >= PING_INTERVAL.max(self.activity.slack()) {
+            self.ping(now);
+            self.activity.wake();
+        }
     }
-    needs_tick
-}
 
-/// The slack counts twice, because a handshake is the most expensive request for a busy peer.
-const fn redial_after(slack: Nanos) -> Nanos {
-    REDIAL_AFTER.saturating_add(slack).saturating_add(slack)
-}
-
-/// While a reply is outstanding, pings are at least `slack` apart, to spare a busy peer.
-fn is_too_soon_to_ping(health: &Health, now: Nanos, slack: Nanos) -> bool {
-    health.silence(now) > Nanos::ZERO && now.saturating_sub(health.last_ping) < slack
-}
-
-/// Pings the peer, and wakes the task that ticks the link to follow up. Does nothing if the last ping was within
-/// [`PING_INTERVAL`], or within the slack if that is longer.
-pub(super) fn ping_if_due(link: &Link, now: Nanos) {
-    let since_last_ping = now.saturating_sub(link.health().last_ping);
-    if since_last_ping >= PING_INTERVAL.max(link.activity.slack()) {
-        ping(link, now);
-        link.activity.wake();
+    /// Pings the peer. A pong closes the breaker.
+    pub(crate) fn ping(&self, now: Nanos) {
+        let mut state = self.state.lock();
+        state.health.last_ping = now;
+        if state.connection.is_none() {
+            return;
+        }
+        state.health.expect_response(now);
+        drop(state);
+        let deadline = now.saturating_add(PING_INTERVAL);
+        let queued = self.send_queue.put(|writer| {
+            self.piggyback_digest(writer, deadline)?;
+            writer.request(FrameId::ping(now), deadline, &Request::Ping)
+        });
+        if queued.is_err() {
+            debug!(peer = %self.peer, "dropped a ping: the send queue is full");
+        }
     }
-}
 
-pub(super) fn ping(link: &Link, now: Nanos) {
-    let mut state = link.state.lock();
-    state.health.last_ping = now;
-    if state.connection.is_none() {
-        return;
-    }
-    state.health.expect_response(now);
-    drop(state);
-    let deadline = now.saturating_add(PING_INTERVAL);
-    let queue = &link.send_queue;
-    let queued = queue.put(|writer| {
-        link.announcer.piggyback_digest(queue, writer, deadline)?;
-        writer.request(FrameId::ping(now), deadline, &Request::Ping)
-    });
-    if queued.is_err() {
-        debug!(peer = %link.peer, "dropped a ping: the send queue is full");
-    }
-}
-
-/// Handles the reply to the ping that was sent at `sent_at`.
-pub(super) fn handle_pong(link: &Link, now: Nanos, sent_at: Nanos, fingerprints: Fingerprints) {
-    let mut state = link.state.lock();
-    state.fingerprints = Some(fingerprints);
-    state
-        .health
-        .handle_round_trip(now, now.saturating_sub(sent_at));
-    link.set_round_trip(state.health.round_trip().unwrap_or_default());
-    if let Some(transition) = state.breaker.handle_pong() {
-        link.handle_breaker_change(&state, transition);
+    /// Handles the reply to the ping that was sent at `sent_at`.
+    pub(super) fn handle_pong(&self, now: Nanos, sent_at: Nanos, fingerprints: Fingerprints) {
+        let mut state = self.state.lock();
+        state.fingerprints = Some(fingerprints);
+        state
+            .health
+            .handle_round_trip(now, now.saturating_sub(sent_at));
+        self.set_round_trip(state.health.round_trip().unwrap_or_default());
+        if let Some(transition) = state.breaker.handle_pong() {
+            self.handle_breaker_change(&state, transition);
+        }
     }
 }
 

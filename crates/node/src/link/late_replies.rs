@@ -1,8 +1,8 @@
 //! Undoes the charge of a reply that came too late to be used.
 //!
-//! Say that node A forwards a check to its owner B, times out, and lets C or a local fallback decide it instead. An
-//! admission is then reported to B later, and a refusal must leave nothing charged. So if B's late reply shows that B
-//! has charged the check too, that is one charge too many. A sends B a *rollback* for each limit that B has charged.
+//! Say that node A forwards a check to its owner B, times out, and lets C or a local fallback decide it. If that
+//! decider admits the check, it reports its own charge to B later. If it refuses, nothing may stay charged. Either way,
+//! a charge in B's late reply is one too many, so A sends B a *rollback* for each limit that B has charged.
 //!
 //! The reply can arrive before or after the check finishes. [`LateReplies`] waits for both events, and then returns an
 //! [`UnusedReply`], whose charge the link rolls back. Entries are bounded in number and age; dropping one over-counts.
@@ -18,30 +18,35 @@ use std::{
     collections::{HashMap, VecDeque},
     hash::{BuildHasherDefault, DefaultHasher},
     sync::Arc,
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::timeout};
 use tollgate_cluster::Adjustment;
 use tollgate_limit::{Ask, Change, Cost, Nanos, Verdict};
 use tollgate_wire::{identity::BootId, peer::Decider};
 
 use super::{Link, RequestId};
+use crate::clock::Clock as _;
 
 const MAX_ENTRIES: usize = 4096;
 const RETENTION: Nanos = Nanos::from_millis(2000);
+/// How much longer a node that relays a check waits for the reply after its request has timed out.
+const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct LateReplies {
-    /// The timed-out requests, by their number on this link.
+    /// The timed-out requests, by their number on this link. The hasher is fixed to keep simulations reproducible.
     entries: HashMap<u64, Entry, BuildHasherDefault<DefaultHasher>>,
-    /// Oldest first.
+    /// Oldest first. It also lists requests that have since left `entries`, which count towards [`MAX_ENTRIES`].
     expiries: VecDeque<Expiry>,
 }
 
 #[derive(Debug)]
 struct Entry {
+    /// Gives the age of the charge, which its rollback must state.
     sent_at: Nanos,
     progress: Progress,
 }
@@ -65,26 +70,26 @@ enum Progress {
 
 /// The verdicts of a late reply, and the node that decided them (`None` if the peer did, as owner).
 #[derive(Debug)]
-pub(super) struct LateReply {
-    pub(super) decider: Option<Decider>,
-    pub(super) verdicts: SmallVec<[Verdict; 1]>,
+pub(crate) struct LateReply {
+    pub(crate) decider: Option<Decider>,
+    pub(crate) verdicts: SmallVec<[Verdict; 1]>,
 }
 
 /// A check that has finished without the reply to one of its requests.
 #[derive(Debug)]
-pub(super) struct FinishedCheck {
-    /// The id by which peers deduplicate the request. A request keeps its first id when it fails over to another peer.
-    pub(super) id: RequestId,
-    /// The charges that another reply has already reported, and that the check has used or rolled back.
-    pub(super) charges: Arc<HandledCharges>,
+struct FinishedCheck {
+    /// The id by which peers deduplicate the request. Unlike its number, it stays the same after a failover.
+    id: RequestId,
+    /// Keeps this link from rolling back a charge that the check has used, or that another link has rolled back.
+    charges: Arc<HandledCharges>,
 }
 
 /// A late reply to a check that has finished without it.
 #[derive(Debug)]
 pub(super) struct UnusedReply {
-    pub(super) sent_at: Nanos,
-    pub(super) check: FinishedCheck,
-    pub(super) reply: LateReply,
+    sent_at: Nanos,
+    check: FinishedCheck,
+    reply: LateReply,
 }
 
 impl LateReplies {
@@ -117,11 +122,7 @@ impl LateReplies {
     }
 
     /// Records that the check has finished. Returns the reply for rollback if it has already arrived.
-    pub(super) fn handle_check_finished(
-        &mut self,
-        number: u64,
-        check: FinishedCheck,
-    ) -> Option<UnusedReply> {
+    fn handle_check_finished(&mut self, number: u64, check: FinishedCheck) -> Option<UnusedReply> {
         let Entry { sent_at, progress } = self.entries.remove(&number)?;
         if let Progress::ReplyArrived(reply) = progress {
             return Some(UnusedReply {
@@ -135,7 +136,7 @@ impl LateReplies {
     }
 
     /// Returns a receiver for the reply, or `None` if the request is no longer tracked.
-    pub(super) fn subscribe(&mut self, number: u64) -> Option<oneshot::Receiver<LateReply>> {
+    fn subscribe(&mut self, number: u64) -> Option<oneshot::Receiver<LateReply>> {
         let Entry { sent_at, progress } = self.entries.remove(&number)?;
         let (subscriber, receiver) = oneshot::channel();
         if let Progress::ReplyArrived(reply) = progress {
@@ -161,30 +162,56 @@ impl LateReplies {
     }
 }
 
-/// Rolls back what an unused reply from `link`'s peer has charged, unless another reply accounts for that charge.
-pub(super) fn roll_back_unused(link: &Link, now: Nanos, unused: UnusedReply) {
-    let FinishedCheck { id, charges } = unused.check;
-    // `decider` names the node that decided the check. It is `None` if the peer did, as the key's owner.
-    let LateReply { decider, verdicts } = unused.reply;
-    let charged_by = match &decider {
-        // The charge is kept or rolled back when the first reply is handled, so a repeated reply needs nothing.
-        Some(decider) if decider.repeated => return,
-        Some(decider) => decider.boot,
-        None => link.state.lock().adjustments.peer_boot(),
-    };
-    if !charges.claim_rollback(charged_by, id) {
-        return;
+impl Link {
+    /// Waits up to [`LATE_REPLY_TIMEOUT`] for the reply to the timed-out request `number`. A node that relays a check
+    /// passes that reply on, because only the check's sender knows whether the charge must be rolled back.
+    pub(crate) async fn await_late_reply(&self, number: u64) -> Option<LateReply> {
+        let receiver = self.state.lock().late_replies.subscribe(number)?;
+        timeout(LATE_REPLY_TIMEOUT, receiver).await.ok()?.ok()
     }
-    let age = now.saturating_sub(unused.sent_at);
-    for rollback in rollbacks(&charges.asks, age, &verdicts) {
-        link.backlog.late_rollbacks.notify(&rollback.ask);
-        match &decider {
-            // The peer relayed the check. The node-wide backlog routes the rollback to the node that charged it.
-            Some(decider) if decider.node != link.peer.as_str() => {
-                link.backlog.queue_rollback(now, age, rollback, charged_by);
+
+    /// Records that a check has finished without the reply to its timed-out request `number`. If that reply has arrived
+    /// or arrives later, the link rolls back its charge. [`FinishedCheck`] describes `id` and `charges`.
+    pub(crate) fn roll_back_late_reply(
+        &self,
+        number: u64,
+        id: RequestId,
+        charges: Arc<HandledCharges>,
+    ) {
+        let check = FinishedCheck { id, charges };
+        let mut state = self.state.lock();
+        let unused = state.late_replies.handle_check_finished(number, check);
+        drop(state);
+        let now = self.clock.now();
+        if let Some(unused) = unused {
+            self.roll_back_unused(now, unused);
+        }
+    }
+
+    /// Rolls back what an unused reply has charged, unless another reply accounts for that charge.
+    pub(super) fn roll_back_unused(&self, now: Nanos, unused: UnusedReply) {
+        let FinishedCheck { id, charges } = unused.check;
+        let LateReply { decider, verdicts } = unused.reply;
+        let charged_by = match &decider {
+            // The charge is kept or rolled back when the first reply is handled, so a repeated one needs nothing.
+            Some(decider) if decider.repeated => return,
+            Some(decider) => decider.boot,
+            None => self.state.lock().adjustments.peer_boot(),
+        };
+        if !charges.claim_rollback(charged_by, id) {
+            return;
+        }
+        let age = now.saturating_sub(unused.sent_at);
+        for rollback in rollbacks(&charges.asks, age, &verdicts) {
+            self.backlog.late_rollbacks.notify(&rollback.ask);
+            match &decider {
+                // The peer relayed the check. The node-wide backlog routes the rollback to the node that charged.
+                Some(decider) if decider.node != self.peer.as_str() => {
+                    self.backlog.queue_rollback(now, age, rollback, charged_by);
+                }
+                Some(_) => self.roll_back(now, age, rollback, Some(charged_by)),
+                None => self.roll_back(now, age, rollback, None),
             }
-            Some(_) => link.roll_back(now, age, rollback, Some(charged_by)),
-            None => link.roll_back(now, age, rollback, None),
         }
     }
 }

@@ -21,12 +21,7 @@ use tollgate_wire::{
     peer::{CheckHead, Decider, PENDING_VERSION, PeerAsk, Request, Route, put_check},
 };
 
-use super::{
-    Link, State,
-    frame_id::FrameId,
-    late_replies::{LateReply, roll_back_unused},
-    send_queue::FrameWriter,
-};
+use super::{Link, State, frame_id::FrameId, late_replies::LateReply, send_queue::FrameWriter};
 use crate::clock::Clock as _;
 
 /// A timeout that this node notices later than this is its own fault, and is not held against the peer.
@@ -123,112 +118,87 @@ impl Waiter {
     }
 }
 
-pub(super) fn send_check(link: &Link, now: Nanos, check: PeerCheck<'_>) -> Option<SentRequest> {
-    let (deadline, asks) = (check.deadline, check.group.asks);
-    let extended_deadline = match check.extended_deadline {
-        Some(extended) if link.send_queue.peer_supports(PENDING_VERSION) => extended,
-        Some(_) | None => deadline,
-    };
-    let registered = Registered::new(link, now, deadline, extended_deadline, check.retry_of)?;
-    let head = CheckHead {
-        budget_micros: budget_micros(now, extended_deadline),
-        mode: check.group.mode,
-        is_provisional: check.group.is_provisional,
-        asks: u8::try_from(asks.len()).ok()?,
-        way: check.route,
-    };
-    registered.send(link, |writer, id| {
-        let mut peer_asks = SmallVec::<[PeerAsk; 2]>::new();
-        for ask in asks {
-            peer_asks.push(writer.peer_ask(ask)?);
-        }
-        if let Some(trace) = check.trace {
-            writer.request(id, deadline, &Request::Trace(trace))?;
-        }
-        writer.frame(id, deadline, |body| put_check(body, &head, peer_asks))
-    })
-}
+impl Link {
+    /// Sends a check. Returns `None` if the link is not usable or a queue is full.
+    pub(crate) fn send(&self, now: Nanos, check: PeerCheck<'_>) -> Option<SentRequest> {
+        let (deadline, asks) = (check.deadline, check.group.asks);
+        let extended_deadline = match check.extended_deadline {
+            Some(extended) if self.send_queue.peer_supports(PENDING_VERSION) => extended,
+            Some(_) | None => deadline,
+        };
+        let head = CheckHead {
+            budget_micros: budget_micros(now, extended_deadline),
+            mode: check.group.mode,
+            is_provisional: check.group.is_provisional,
+            asks: u8::try_from(asks.len()).ok()?,
+            way: check.route,
+        };
+        let retry_of = check.retry_of;
+        self.send_request(now, deadline, extended_deadline, retry_of, |writer, id| {
+            let mut peer_asks = SmallVec::<[PeerAsk; 2]>::new();
+            for ask in asks {
+                peer_asks.push(writer.peer_ask(ask)?);
+            }
+            if let Some(trace) = check.trace {
+                writer.request(id, deadline, &Request::Trace(trace))?;
+            }
+            writer.frame(id, deadline, |body| put_check(body, &head, peer_asks))
+        })
+    }
 
-pub(super) fn send_read(
-    link: &Link,
-    now: Nanos,
-    deadline: Nanos,
-    ask: &Ask,
-) -> Option<SentRequest> {
-    let registered = Registered::new(link, now, deadline, deadline, None)?;
-    registered.send(link, |writer, id| {
-        let request = Request::Read(writer.peer_ask(ask)?);
-        writer.request(id, deadline, &request)
-    })
-}
+    /// Requests the state of a counter. Returns `None` as [`send`](Self::send) does.
+    pub(crate) fn read(&self, now: Nanos, deadline: Nanos, ask: &Ask) -> Option<SentRequest> {
+        self.send_request(now, deadline, deadline, None, |writer, id| {
+            let request = Request::Read(writer.peer_ask(ask)?);
+            writer.request(id, deadline, &request)
+        })
+    }
 
-fn budget_micros(now: Nanos, deadline: Nanos) -> u32 {
-    u32::try_from(deadline.saturating_sub(now).as_nanos() / 1000).unwrap_or(u32::MAX)
-}
-
-/// A request that counts as in flight, but whose frame is not queued yet.
-#[derive(Debug)]
-struct Registered {
-    request: SentRequest,
-    has_earliest_deadline: bool,
-}
-
-impl Registered {
-    /// A retry passes the number of its earlier attempt as `retry_of`. Returns `None` if the link is not usable, or too
-    /// many requests are in flight.
-    fn new(
-        link: &Link,
+    /// Registers a request as in flight, and queues the frames that `write` adds. A retry passes the number of its
+    /// earlier attempt as `retry_of`.
+    fn send_request(
+        &self,
         now: Nanos,
         deadline: Nanos,
         extended_deadline: Nanos,
         retry_of: Option<u64>,
-    ) -> Option<Self> {
+        write: impl FnOnce(&mut FrameWriter<'_>, FrameId) -> Result<(), CodecError>,
+    ) -> Option<SentRequest> {
         let (reply_to, response) = oneshot::channel();
-        let mut state = link.state.lock();
-        if !link.is_usable() {
+        let mut state = self.state.lock();
+        if !self.is_usable() {
             return None;
         }
-        let requests = &mut state.requests;
-        let earliest = requests.in_flight.next_deadline();
-        let number = retry_of.unwrap_or_else(|| requests.take_number());
+        let number = retry_of.unwrap_or_else(|| state.requests.take_number());
+        let in_flight = &mut state.requests.in_flight;
+        let has_earliest_deadline = in_flight.next_deadline().is_none_or(|it| deadline < it);
         let waiter = Waiter {
             reply_to,
             extended_deadline,
         };
-        requests
-            .in_flight
-            .insert(number, now, deadline, waiter)
-            .ok()?;
+        in_flight.insert(number, now, deadline, waiter).ok()?;
         state.health.expect_response(now);
-        Some(Self {
-            request: SentRequest {
-                number,
-                boot: state.adjustments.peer_boot(),
-                response,
-            },
-            has_earliest_deadline: earliest.is_none_or(|earliest| deadline < earliest),
-        })
-    }
+        let boot = state.adjustments.peer_boot();
+        drop(state);
 
-    /// Queues the frames that `write` adds. If that fails, unregisters the request and returns `None`.
-    fn send(
-        self,
-        link: &Link,
-        write: impl FnOnce(&mut FrameWriter<'_>, FrameId) -> Result<(), CodecError>,
-    ) -> Option<SentRequest> {
-        let number = self.request.number;
-        let queued = link
-            .send_queue
-            .put(|writer| write(writer, FrameId::request(number)));
-        if queued.is_err() {
-            link.state.lock().requests.in_flight.take(number);
+        let id = FrameId::request(number);
+        if self.send_queue.put(|writer| write(writer, id)).is_err() {
+            self.state.lock().requests.in_flight.take(number);
             return None;
         }
-        if self.has_earliest_deadline {
-            link.deadline_changed.notify_one();
+        if has_earliest_deadline {
+            self.deadline_changed.notify_one();
         }
-        Some(self.request)
+        Some(SentRequest {
+            number,
+            boot,
+            response,
+        })
     }
+}
+
+fn budget_micros(now: Nanos, deadline: Nanos) -> u32 {
+    u32::try_from(deadline.saturating_sub(now).as_nanos() / 1000).unwrap_or(u32::MAX)
 }
 
 /// Gives a check its extended deadline, because the peer is working on it. A timeout now would make the check fail over
@@ -289,7 +259,7 @@ fn handle_late_response(
         .handle_reply(number, LateReply { decider, verdicts });
     drop(state);
     if let Some(unused) = unused {
-        roll_back_unused(link, now, unused);
+        link.roll_back_unused(now, unused);
     }
 }
 

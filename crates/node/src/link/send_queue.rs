@@ -160,22 +160,19 @@ impl FrameWriter<'_> {
 
     /// Returns the number of a rule on this stream. If the rule is new, first queues the frame that defines the number.
     fn rule_number(&mut self, rule: &Rule) -> Result<u16, CodecError> {
-        match self.queue.rules.find_or_assign(rule, &self.in_use) {
-            RuleNumber::Known(number) => {
-                self.in_use.push(number);
-                Ok(number)
-            }
-            RuleNumber::New(number) => {
-                self.in_use.push(number);
-                let definition = Request::Shape {
-                    number,
-                    rule: *rule,
-                };
-                // The definition never expires, because later frames rely on it.
-                self.request(FrameId::NO_REPLY, Nanos::MAX, &definition)?;
-                Ok(number)
-            }
+        let assigned = self.queue.rules.find_or_assign(rule, &self.in_use);
+        let (RuleNumber::Known(number) | RuleNumber::New(number)) = assigned;
+        self.in_use.push(number);
+        if assigned == RuleNumber::New(number) {
+            let rule = *rule;
+            // The definition never expires, because later frames rely on it.
+            self.request(
+                FrameId::NO_REPLY,
+                Nanos::MAX,
+                &Request::Shape { number, rule },
+            )?;
         }
+        Ok(number)
     }
 
     pub(super) fn request(
@@ -221,20 +218,16 @@ impl Frames {
         if ends.iter().all(|frame| frame.deadline >= now) {
             std::mem::swap(bytes, out);
         } else {
-            copy_unexpired(bytes, ends, now, out);
+            let mut start = 0;
+            for frame in &*ends {
+                if frame.deadline >= now {
+                    out.extend_from_slice(&bytes[start..frame.end]);
+                }
+                start = frame.end;
+            }
         }
         bytes.clear();
         ends.clear();
-    }
-}
-
-fn copy_unexpired(bytes: &[u8], ends: &[FrameEnd], now: Nanos, out: &mut Vec<u8>) {
-    let mut start = 0;
-    for frame in ends {
-        if frame.deadline >= now {
-            out.extend_from_slice(&bytes[start..frame.end]);
-        }
-        start = frame.end;
     }
 }
 
@@ -312,7 +305,27 @@ pub(super) mod tests {
         send_queue.put(|writer| writer.request(FrameId::request(id), deadline, &Request::Ping))
     }
 
-    pub(in crate::link) fn ids(mut bytes: &[u8]) -> Vec<u64> {
+    /// Numbers the rules with these limits in one frame.
+    fn put_rules(send_queue: &SendQueue, limits: &[u64]) -> Vec<u16> {
+        let mut numbers = Vec::new();
+        let queued = send_queue.put(|writer| {
+            for limit in limits {
+                numbers.push(writer.rule_number(&rule(*limit))?);
+            }
+            Ok(())
+        });
+        queued.unwrap();
+        numbers
+    }
+
+    /// Takes the frames that wait for `stream`, and returns their ids.
+    pub(in crate::link) async fn sent(queue: &SendQueue, stream: &Arc<StreamHandle>) -> Vec<u64> {
+        let mut out = Vec::new();
+        queue.take(stream, || Nanos::ZERO, &mut out).await;
+        ids(&out)
+    }
+
+    fn ids(mut bytes: &[u8]) -> Vec<u64> {
         let mut ids = Vec::new();
         while let Some((frame, length)) = split(bytes, 1 << 20).unwrap() {
             ids.push(frame.id);
@@ -326,9 +339,7 @@ pub(super) mod tests {
         let send_queue = SendQueue::default();
         let stream = send_queue.start_stream(0);
         (1..=3).for_each(|id| put(&send_queue, id, 10).unwrap());
-        let mut out = Vec::new();
-        send_queue.take(&stream, || Nanos::ZERO, &mut out).await;
-        assert_eq!(ids(&out), [1, 2, 3]);
+        assert_eq!(sent(&send_queue, &stream).await, [1, 2, 3]);
     }
 
     #[tokio::test]
@@ -349,27 +360,16 @@ pub(super) mod tests {
     async fn queued_frames_stay_with_a_replaced_stream() {
         let send_queue = SendQueue::default();
         let old = send_queue.start_stream(0);
-        send_queue
-            .put(|writer| writer.rule_number(&rule(1)).map(drop))
-            .unwrap();
+        put_rules(&send_queue, &[1]);
         put(&send_queue, 1, 10).unwrap();
         let new = send_queue.start_stream(0);
         put(&send_queue, 2, 10).unwrap();
-        let mut numbers = Vec::new();
-        send_queue
-            .put(|writer| {
-                numbers.push(writer.rule_number(&rule(2))?);
-                Ok(())
-            })
-            .unwrap();
+        let numbers = put_rules(&send_queue, &[2]);
         assert_eq!(numbers, [0], "the new stream's peer knows no rule");
-        let mut out = Vec::new();
-        send_queue.take(&old, || Nanos::ZERO, &mut out).await;
-        assert_eq!(ids(&out), [0, 1]);
-        send_queue.take(&new, || Nanos::ZERO, &mut out).await;
-        assert_eq!(ids(&out), [2, 0]);
+        assert_eq!(sent(&send_queue, &old).await, [0, 1]);
+        assert_eq!(sent(&send_queue, &new).await, [2, 0]);
         put(&send_queue, 3, 10).unwrap();
-        let idle = send_queue.take(&old, || Nanos::ZERO, &mut out);
+        let idle = sent(&send_queue, &old);
         let waited = tokio::time::timeout(std::time::Duration::ZERO, idle).await;
         assert!(
             waited.is_err(),
@@ -395,23 +395,12 @@ pub(super) mod tests {
     async fn the_rules_of_one_frame_get_distinct_numbers() {
         let send_queue = SendQueue::default();
         let stream = send_queue.start_stream(0);
-        let mut out = Vec::new();
         for limit in 0..u64::from(MAX_SHAPES) {
-            send_queue
-                .put(|writer| writer.rule_number(&rule(limit)).map(drop))
-                .unwrap();
-            send_queue.take(&stream, || Nanos::ZERO, &mut out).await;
+            put_rules(&send_queue, &[limit]);
+            sent(&send_queue, &stream).await;
         }
         // The oldest rule, then a new one for which no number is free.
-        let mut numbers = Vec::new();
-        send_queue
-            .put(|writer| {
-                numbers.push(writer.rule_number(&rule(0))?);
-                numbers.push(writer.rule_number(&rule(99_999))?);
-                Ok(())
-            })
-            .unwrap();
-        assert_eq!(numbers, [0, 1]);
+        assert_eq!(put_rules(&send_queue, &[0, 99_999]), [0, 1]);
     }
 
     fn rule(limit: u64) -> Rule {
@@ -425,6 +414,17 @@ pub(super) mod tests {
         }))
     }
 
+    fn full_table() -> RuleTable {
+        let mut table = RuleTable::default();
+        for limit in 0..u64::from(MAX_SHAPES) {
+            assert!(matches!(
+                table.find_or_assign(&rule(limit), &[]),
+                RuleNumber::New(_)
+            ));
+        }
+        table
+    }
+
     #[test]
     fn a_rule_is_new_once() {
         let mut table = RuleTable::default();
@@ -435,13 +435,7 @@ pub(super) mod tests {
 
     #[test]
     fn the_oldest_number_is_reused_when_all_are_taken() {
-        let mut table = RuleTable::default();
-        for limit in 0..u64::from(MAX_SHAPES) {
-            assert!(matches!(
-                table.find_or_assign(&rule(limit), &[]),
-                RuleNumber::New(_)
-            ));
-        }
+        let mut table = full_table();
         assert_eq!(table.find_or_assign(&rule(99_999), &[]), RuleNumber::New(0));
         assert_eq!(table.find_or_assign(&rule(1), &[]), RuleNumber::Known(1));
         assert_eq!(
@@ -457,13 +451,7 @@ pub(super) mod tests {
 
     #[test]
     fn numbers_of_the_current_frame_are_not_reused() {
-        let mut table = RuleTable::default();
-        for limit in 0..u64::from(MAX_SHAPES) {
-            assert!(matches!(
-                table.find_or_assign(&rule(limit), &[]),
-                RuleNumber::New(_)
-            ));
-        }
+        let mut table = full_table();
         assert_eq!(table.find_or_assign(&rule(0), &[]), RuleNumber::Known(0));
         assert_eq!(
             table.find_or_assign(&rule(77_777), &[0]),

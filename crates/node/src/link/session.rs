@@ -10,9 +10,9 @@
 //!
 //! | Frame | Expected replies | Handled by |
 //! | --- | --- | --- |
-//! | A request: a check, or the read of a counter | `Verdicts`, `Counter`, or a failure | [`requests`] |
-//! | An adjustment of a counter, such as a refund | `Done`, `NotOwner`, `TooLate` | [`adjustments`] |
-//! | A ping | `Pong` | [`health`] |
+//! | A request: a check, or the read of a counter | `Verdicts`, `Counter`, or a failure | `requests` |
+//! | An adjustment of a counter, such as a refund | `Done`, `NotOwner`, `TooLate` | `adjustments` |
+//! | A ping | `Pong` | `health` |
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,13 +27,12 @@ use tollgate_limit::{Nanos, Verdict};
 use tollgate_wire::{
     CodecError, frame,
     identity::Identity,
-    peer::{Hello, Reply, Request, Verdicts, is_pending, put_request, read_reply, read_verdict},
+    peer::{Reply, Request, Verdicts, is_pending, put_request, read_reply, read_verdict},
 };
 use tracing::{debug, info, warn};
 
 use super::{
-    Dialler, Fingerprints, Link, Response, adjustments, frame_id::FrameId, health, requests,
-    send_queue::StreamHandle,
+    Dialler, Fingerprints, Link, Response, frame_id::FrameId, requests, send_queue::StreamHandle,
 };
 use crate::{
     clock::Clock as _,
@@ -47,25 +46,23 @@ use crate::{
 /// A new connection with its stream for requests and replies.
 #[derive(Debug)]
 pub(super) struct Connected {
-    connection: Connection,
-    send: SendStream,
-    receive: RecvStream,
+    pub(super) connection: Connection,
+    pub(super) send: SendStream,
+    pub(super) receive: RecvStream,
 }
 
-impl Connected {
-    /// Opens the stream and sends `hello`. Returns `None` if the connection ended right after the handshake.
-    pub(super) async fn open_stream(connection: Connection, hello: &Hello) -> Option<Self> {
-        let mut bytes = Vec::new();
-        let (id, hello) = (FrameId::NO_REPLY.to_wire(), Request::Hello(hello.clone()));
-        frame::put(&mut bytes, id, |body| put_request(body, &hello)).ok()?;
-        let (mut send, receive) = connection.open_bi().await.ok()?;
-        send.write_all(&bytes).await.ok()?;
-        Some(Self {
-            connection,
-            send,
-            receive,
-        })
+/// Opens a stream, and sends `requests`, which get no reply. Returns `None` if the connection has ended.
+pub(crate) async fn open_stream(
+    connection: &Connection,
+    requests: &[Request],
+) -> Option<(SendStream, RecvStream)> {
+    let (mut bytes, id) = (Vec::new(), FrameId::NO_REPLY.to_wire());
+    for request in requests {
+        frame::put(&mut bytes, id, |body| put_request(body, request)).ok()?;
     }
+    let (mut send, receive) = connection.open_bi().await.ok()?;
+    send.write_all(&bytes).await.ok()?;
+    Some((send, receive))
 }
 
 /// Why a link lost its connection.
@@ -97,16 +94,15 @@ impl Session {
         connected: Connected,
         identity_updates: &watch::Receiver<Identity>,
     ) -> Self {
-        let Connected {
-            connection,
-            send,
-            receive,
-        } = connected;
+        let connection = connected.connection;
         let stream = attach(link, &connection);
         let mut tasks = JoinSet::new();
         let workers = &dialler.transport.workers;
-        tasks.spawn_on(write_frames(Arc::clone(link), stream, send), workers);
-        tasks.spawn_on(read_replies(Arc::clone(link), receive), workers);
+        tasks.spawn_on(
+            write_frames(Arc::clone(link), stream, connected.send),
+            workers,
+        );
+        tasks.spawn_on(read_replies(Arc::clone(link), connected.receive), workers);
         let replication = tasks.spawn(Arc::clone(&dialler.follower).follow(
             connection.clone(),
             dialler.hello.clone(),
@@ -158,7 +154,7 @@ fn attach(link: &Link, connection: &Connection) -> Arc<StreamHandle> {
         info!(peer = %link.peer, version, "peer connected");
     }
     link.ping(now);
-    link.announcer.send_all(&link.send_queue, now);
+    link.send_announcements(now);
     stream
 }
 
@@ -210,12 +206,8 @@ async fn read_replies(link: Arc<Link>, receive: RecvStream) {
                     return;
                 }
             };
-            let handler = ReplyHandler {
-                link: &link,
-                now,
-                id: FrameId::from_wire(frame.id),
-            };
-            if let Err(error) = handler.handle(frame.body) {
+            let id = FrameId::from_wire(frame.id);
+            if let Err(error) = handle_reply(&link, now, id, frame.body) {
                 warn!(peer = %link.peer, %error, "closing peer connection: malformed reply");
                 return;
             }
@@ -224,101 +216,67 @@ async fn read_replies(link: Arc<Link>, receive: RecvStream) {
 }
 
 /// Handles the reply to the frame `id`.
-#[derive(Debug)]
-struct ReplyHandler<'a> {
-    link: &'a Link,
-    now: Nanos,
-    id: FrameId,
-}
-
-impl ReplyHandler<'_> {
-    fn handle(&self, mut body: &[u8]) -> Result<(), CodecError> {
-        if is_pending(body) {
-            self.handle_pending();
-            return Ok(());
+fn handle_reply(link: &Link, now: Nanos, id: FrameId, mut body: &[u8]) -> Result<(), CodecError> {
+    if is_pending(body) {
+        // The peer is still working on a check. Its final reply follows.
+        if let Some(number) = id.request_number() {
+            requests::extend_deadline(link, number);
         }
-        match read_reply(&mut body)? {
-            Reply::Verdicts(Verdicts {
-                count,
-                said: decider,
-            }) => {
-                let verdicts = read_verdicts(count, body)?;
-                self.complete_request(Response::Verdicts(self.now, decider, verdicts));
+        return Ok(());
+    }
+    let complete = |response| match id.request_number() {
+        Some(number) => requests::complete(link, now, number, response),
+        // The peer has failed a frame for which no caller waits, such as a ping.
+        None => link.mark_unreliable(now),
+    };
+    match read_reply(&mut body)? {
+        Reply::Verdicts(Verdicts { count, said }) => {
+            complete(Response::Verdicts(now, said, read_verdicts(count, body)?));
+        }
+        Reply::Counter(counter) => complete(Response::Counter(counter)),
+        // The peer passed the check on to another node, and timed out itself.
+        Reply::NoAnswer => complete(Response::Failed(Failure::Timeout)),
+        // The peer does not own the key, and has changed nothing.
+        Reply::NotOwner { .. } => match id.adjustment_sequence() {
+            Some(sequence) => link.handle_adjustment_not_owner(now, sequence),
+            None => complete(Response::Failed(Failure::NotOwner)),
+        },
+        // The frame waited while the peer's process was paused, and the peer has discarded it.
+        Reply::TooLate => match id.adjustment_sequence() {
+            Some(sequence) => link.handle_adjustment_too_late(now, sequence),
+            None => complete(Response::Failed(Failure::TooLate)),
+        },
+        // The peer does not support the frame's version, type or algorithm. This is logged once per connection.
+        Reply::Fault(problem) => {
+            let was_logged = std::mem::replace(&mut link.state.lock().logged_unsupported, true);
+            if !was_logged {
+                warn!(peer = %link.peer, problem, "peer does not understand");
             }
-            Reply::Counter(counter) => self.complete_request(Response::Counter(counter)),
-            // The peer passed the check on to another node, and timed out itself.
-            Reply::NoAnswer => self.fail_request(Failure::Timeout),
-            Reply::NotOwner { .. } => self.handle_not_owner(),
-            Reply::TooLate => self.handle_too_late(),
-            Reply::Fault(problem) => self.handle_unsupported(&problem),
-            Reply::Done => self.handle_done(),
-            Reply::Pong {
-                placement,
-                policies,
-            } => self.handle_pong(Fingerprints {
-                placement,
-                policies,
-            }),
+            // `TooLate` tells the caller that nothing was counted, so that the check fails over at once.
+            complete(Response::Failed(Failure::TooLate));
         }
-        Ok(())
-    }
-
-    /// The peer is still working on a check. Its final reply follows.
-    fn handle_pending(&self) {
-        if let Some(number) = self.id.request_number() {
-            requests::extend_deadline(self.link, number);
+        Reply::Done => {
+            if let Some(sequence) = id.adjustment_sequence() {
+                link.handle_adjustment_applied(sequence);
+            }
         }
-    }
-
-    /// The peer does not own the key, and has changed nothing.
-    fn handle_not_owner(&self) {
-        match self.id.adjustment_sequence() {
-            Some(sequence) => adjustments::handle_not_owner(self.link, self.now, sequence),
-            None => self.fail_request(Failure::NotOwner),
+        Reply::Pong {
+            placement,
+            policies,
+        } => {
+            if let Some(sent_at) = id.ping_sent_at() {
+                link.handle_pong(
+                    now,
+                    sent_at,
+                    Fingerprints {
+                        placement,
+                        policies,
+                    },
+                );
+            }
         }
     }
-
-    /// The frame waited while the peer's process was paused, and the peer has discarded it.
-    fn handle_too_late(&self) {
-        match self.id.adjustment_sequence() {
-            Some(sequence) => adjustments::handle_too_late(self.link, self.now, sequence),
-            None => self.fail_request(Failure::TooLate),
-        }
-    }
-
-    /// The peer does not support the frame's version, type or algorithm. This is logged once per connection.
-    fn handle_unsupported(&self, problem: &str) {
-        let was_logged = std::mem::replace(&mut self.link.state.lock().logged_unsupported, true);
-        if !was_logged {
-            warn!(peer = %self.link.peer, problem, "peer does not understand");
-        }
-        // `TooLate` tells the caller that nothing was counted, so that the check fails over at once.
-        self.fail_request(Failure::TooLate);
-    }
-
-    fn handle_done(&self) {
-        if let Some(sequence) = self.id.adjustment_sequence() {
-            adjustments::handle_acknowledged(self.link, sequence);
-        }
-    }
-
-    fn handle_pong(&self, fingerprints: Fingerprints) {
-        if let Some(sent_at) = self.id.ping_sent_at() {
-            health::handle_pong(self.link, self.now, sent_at, fingerprints);
-        }
-    }
-
-    fn fail_request(&self, failure: Failure) {
-        self.complete_request(Response::Failed(failure));
-    }
-
-    fn complete_request(&self, response: Response) {
-        match self.id.request_number() {
-            Some(number) => requests::complete(self.link, self.now, number, response),
-            // The peer has failed a frame for which no caller waits, such as a ping.
-            None => self.link.mark_unreliable(self.now),
-        }
-    }
+    Ok(())
 }
 
 /// Reads exactly `count` verdicts, which must fill `body`.

@@ -147,7 +147,7 @@ impl DeferredCheck {
                         return Some(self.not_owner());
                     }
                 }
-                // Delay the check until its slot arrives here. The next round can decide, even after a timeout.
+                // Wait for the slot to arrive here. A timeout makes it `Overdue`, so the next round decides either way.
                 Disposition::Hold => drop(self.await_handoff().await),
                 Disposition::Relay(to, until) => {
                     return self.relay(now, until, &to, send_no_answer).await;
@@ -161,7 +161,7 @@ impl DeferredCheck {
 
     /// Waits for the handoff, but only while an answer can still reach the sender in time. Returns false on a timeout.
     ///
-    /// After a timeout, this node gives up on the slots that were on their way here, and decides them from its replica.
+    /// After a timeout, this node gives up on the slots on their way here, and decides as owner from its replica.
     async fn await_handoff(&self) -> bool {
         let link = self.server.routes.load().link_to(&self.sender).cloned();
         let round_trip = link.map_or(Nanos::ZERO, |link| link.path_round_trip());
@@ -175,8 +175,8 @@ impl DeferredCheck {
     /// Chooses what to do with the check, from the current state of its slots.
     fn disposition(&self, now: Nanos) -> Disposition {
         let slots = self.server.local.slot_state(&self.asks);
-        let (owner, time) = (self.remote_owner(), (now, self.deadline));
-        Disposition::choose(self.asked_as(), &slots, time, owner.as_ref())
+        let (role, owner) = (self.asked_as(), self.remote_owner());
+        Disposition::choose(role, &slots, (now, self.deadline), owner.as_ref())
     }
 
     const fn asked_as(&self) -> AskedAs {
@@ -233,7 +233,8 @@ impl DeferredCheck {
         }
     }
 
-    /// Relays the check to the node `to` with the deadline `until`, and returns that node's response.
+    /// Relays the check to the node `to` with the deadline `until`, and returns that node's response. Without a
+    /// response it answers by its role, and arranges the rollback of a charge that `to` reports late.
     async fn relay(
         &self,
         now: Nanos,
@@ -255,6 +256,7 @@ impl DeferredCheck {
             Ok(answer) => return Some(answer),
             Err(error) => error,
         };
+        // After a lost connection no reply can report a charge, so that charge stays as an over-count.
         let may_be_charged_late = error == RelayError::Unanswered && self.mode == Mode::Consume;
         if !may_be_charged_late {
             return self.decide_on_replica_or_fail(error);
@@ -262,22 +264,18 @@ impl DeferredCheck {
         // The check is about to be decided without `to`. If `to` charges it as well, that charge must be rolled back.
         if self.asked_as() == AskedAs::Owner {
             // The sender does the rollback. `NoAnswer` makes it ask the standby now, without taking this node for
-            // unresponsive. If verdicts still arrive, pass them on, so that the sender learns of the charge.
+            // unresponsive. If verdicts follow shortly, pass them on, so that the sender learns of the charge.
             send_no_answer();
-            let (decider, verdicts) = link.await_late_reply(number).await?;
-            return Some(relayed_answer(link, boot, decider, verdicts));
+            let late = link.await_late_reply(number).await?;
+            return Some(relayed_answer(link, boot, late.decider, late.verdicts));
         }
-        // This node is the standby, so it decides the check and does the rollback itself.
+        // A relayed check never gets here, so this node is the standby. It decides the check, and makes the link roll
+        // back all that a late reply has charged.
         let answer = self.decide_on_replica_or_fail(error);
-        self.roll_back_late_charge(link, number);
-        answer
-    }
-
-    /// Makes `link` roll back whatever a late reply to its request `number` has charged.
-    fn roll_back_late_charge(&self, link: &Link, number: u64) {
         let charge_to_keep = None;
         let charges = HandledCharges::new(self.asks.clone(), charge_to_keep);
         link.roll_back_late_reply(number, link.request_id(number), Arc::new(charges));
+        answer
     }
 
     /// The recorded verdicts, if this node has already decided the check. Relaying it would then charge it twice.

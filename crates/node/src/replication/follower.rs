@@ -21,7 +21,7 @@ use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::{
     CodecError, frame,
     identity::{BootId, Identity},
-    peer::{Hello, Request, put_request},
+    peer::{Hello, Request},
     replica::{
         Delivery, EXCLUSIVE_VERSION, put_order, read_delivery, read_exclusive,
         saved::{Progress, STATUS_VERSION, Status},
@@ -32,7 +32,7 @@ use tracing::{debug, warn};
 use super::{OnDrop, UNNUMBERED};
 use crate::{
     clock::Clock as _,
-    link::Replicate,
+    link::{Replicate, open_stream},
     owner::{LocalNode, OrderQueue},
     transport::frames::{Filled, FrameReader},
 };
@@ -56,9 +56,10 @@ async fn follow(
     hello: Hello,
     mut identity: watch::Receiver<Identity>,
 ) {
+    let requests = [Request::Hello(hello), Request::Follow];
     loop {
         let Identity { node, boot, .. } = identity.borrow_and_update().clone();
-        let Some((send, receive)) = open(&connection, &hello).await else {
+        let Some((send, receive)) = open_stream(&connection, &requests).await else {
             return;
         };
         tokio::select! {
@@ -75,16 +76,6 @@ async fn await_restart(identity: &mut watch::Receiver<Identity>, boot: BootId) {
     if restarted.await.is_err() {
         std::future::pending::<()>().await;
     }
-}
-
-async fn open(connection: &Connection, hello: &Hello) -> Option<(SendStream, RecvStream)> {
-    let mut bytes = Vec::new();
-    for request in [Request::Hello(hello.clone()), Request::Follow] {
-        frame::put(&mut bytes, UNNUMBERED, |body| put_request(body, &request)).ok()?;
-    }
-    let (mut send, receive) = connection.open_bi().await.ok()?;
-    send.write_all(&bytes).await.ok()?;
-    Some((send, receive))
 }
 
 /// Registers a stream to a source, replacing any older one, and serves it until it ends.
@@ -111,10 +102,17 @@ async fn run_stream(
             local.handoff_event(|machine, now| machine.handle_source_disconnected(now, source));
         }
     });
+    let receiver = Receiver {
+        local,
+        source,
+        boot,
+        is_status_known: false,
+        exclusive: SlotSet::new(),
+    };
     tokio::select! {
         biased;
         () = write_orders(&orders, send, local.boot.0 ^ boot.0) => {}
-        () = read_frames(Receiver::new(local, source, boot), receive) => {}
+        () = read_frames(receiver, receive) => {}
     }
 }
 
@@ -167,17 +165,7 @@ struct Receiver<'a> {
     exclusive: SlotSet,
 }
 
-impl<'a> Receiver<'a> {
-    const fn new(local: &'a LocalNode, source: &'a NodeId, boot: BootId) -> Self {
-        Self {
-            local,
-            source,
-            boot,
-            is_status_known: false,
-            exclusive: SlotSet::new(),
-        }
-    }
-
+impl Receiver<'_> {
     /// Besides deliveries, there are two newer kinds of frame. A frame has no type tag. Its `version`, the protocol
     /// version that introduced its kind, serves as one.
     async fn handle_frame(&mut self, version: u8, body: &[u8]) -> Result<(), CodecError> {
