@@ -324,7 +324,16 @@ impl Adjuster {
         if link.is_responsive(now) {
             return Target::Peer(link);
         }
-        recipient_without_standby(now, routes, queued, owner)
+        // The standby is unresponsive. A remote owner gets the adjustment after a timeout, or at once if this node is
+        // leaving the cluster.
+        let has_waited = now >= queued.queued_at.saturating_add(STANDBY_TIMEOUT);
+        let cannot_wait = routes.view.phase() == Phase::Leaving;
+        match owner {
+            Target::Peer(_) if has_waited || cannot_wait => owner,
+            // If this node is the owner, it keeps waiting. The standby is cut off from this node, so the standby's
+            // report of the charge cannot have arrived here.
+            Target::Local | Target::Peer(_) | Target::Unavailable => Target::Unavailable,
+        }
     }
 
     /// Finds the node whose process `charged_by` made a charge in `slot`, the partition of the keys that has the key.
@@ -360,23 +369,4 @@ impl Adjuster {
 fn would_undo_newer_charge(envelope: &AdjustmentEnvelope, now: Nanos, routes: &Routes) -> bool {
     let owner_boot = routes.owner_boot(envelope.slot());
     envelope.expires <= now && envelope.boot.is_some() && envelope.boot != owner_boot
-}
-
-/// The recipient while the standby that made the charge is unresponsive, or `Unavailable` to keep waiting.
-///
-/// A remote owner gets the adjustment after [`STANDBY_TIMEOUT`], or at once if this node is leaving the cluster.
-fn recipient_without_standby<'a>(
-    now: Nanos,
-    routes: &Routes,
-    queued: &QueuedAdjustment,
-    owner: Target<'a>,
-) -> Target<'a> {
-    let has_waited = now >= queued.queued_at.saturating_add(STANDBY_TIMEOUT);
-    let cannot_wait = routes.view.phase() == Phase::Leaving;
-    match owner {
-        Target::Peer(_) if has_waited || cannot_wait => owner,
-        // If this node is the owner, it keeps waiting. The standby is cut off from this node, so the standby's report
-        // of the charge cannot have arrived here.
-        Target::Local | Target::Peer(_) | Target::Unavailable => Target::Unavailable,
-    }
 }

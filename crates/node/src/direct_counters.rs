@@ -51,7 +51,10 @@ impl fmt::Debug for Counting {
 
 #[derive(Debug)]
 pub(crate) struct DirectCounters {
-    runner: Arc<OperationRunner>,
+    checker: Arc<Checker>,
+    adjuster: Arc<Adjuster>,
+    /// The most time that one operation may take.
+    longest_wait: Nanos,
     hash_key: HashKey,
     /// The limit under which each protocol's counters are reported, in the order of [`KeySpace::ALL`].
     limits: Vec<Arc<Limit>>,
@@ -64,13 +67,10 @@ impl DirectCounters {
         adjuster: &Arc<Adjuster>,
     ) -> Result<Self, SpecError> {
         let limit = |space: &KeySpace| space.limit(&config.hash_key).map(Arc::new);
-        let runner = OperationRunner {
+        Ok(Self {
             checker: Arc::clone(checker),
             adjuster: Arc::clone(adjuster),
             longest_wait: config.timeouts.longest_wait(),
-        };
-        Ok(Self {
-            runner: Arc::new(runner),
             hash_key: config.hash_key,
             limits: KeySpace::ALL.iter().map(limit).collect::<Result<_, _>>()?,
         })
@@ -82,11 +82,11 @@ impl DirectCounters {
 
     /// Runs a batch, within `timeout` if there is one.
     pub(crate) fn count(
-        &self,
+        self: &Arc<Self>,
         operations: &[CounterOperation<'_>],
         timeout: Option<Duration>,
     ) -> Counting {
-        let now = self.runner.now();
+        let now = self.now();
         let deadline = timeout.map_or(Nanos::MAX, |timeout| now.saturating_add(timeout.into()));
         let mut finished = Vec::with_capacity(operations.len());
         // Only keys with a running operation have a queue, so a batch that never waits allocates none.
@@ -96,7 +96,7 @@ impl DirectCounters {
             let key = operation.check.applied.key;
             let mut queue = queues.remove(&key).unwrap_or_default();
             if queue.waiting.is_empty() && queue.can_start(&operation) {
-                queue.track(self.runner.start(now, deadline, operation), &mut finished);
+                queue.track(self.start(now, deadline, operation), &mut finished);
             } else {
                 queue.waiting.push_back(operation);
             }
@@ -107,11 +107,11 @@ impl DirectCounters {
         if queues.is_empty() {
             return Counting::Now(finished.into_iter().map(|it| it.state).collect());
         }
-        let runner = Arc::clone(&self.runner);
+        let this = Arc::clone(self);
         Counting::Later(Box::pin(async move {
             let draining = queues
                 .into_values()
-                .map(|queue| queue.drain(&runner, deadline));
+                .map(|queue| queue.drain(&this, deadline));
             finished.extend(join_all(draining).await.into_iter().flatten());
             finished.sort_unstable_by_key(|it| it.index);
             finished.into_iter().map(|it| it.state).collect()
@@ -128,101 +128,15 @@ impl DirectCounters {
         };
         Operation {
             index,
-            check: self.runner.checker.prepare_direct(counter, applied),
+            check: self.checker.prepare_direct(counter, applied),
             is_refund: operation.is_refund,
         }
     }
-}
 
-/// The unfinished operations on one key.
-#[derive(Default)]
-struct KeyQueue {
-    /// The operations that have started. Checks on their way to a remote owner keep their order, so several can run at
-    /// once. Any other operation is [`Started::Exclusive`]: nothing starts after it until it has finished.
-    running: Vec<BoxFuture<'static, Finished>>,
-    is_last_exclusive: bool,
-    waiting: VecDeque<Operation>,
-}
-
-impl KeyQueue {
-    fn can_start(&self, operation: &Operation) -> bool {
-        let must_wait = self.is_last_exclusive || operation.is_refund;
-        self.running.is_empty() || !must_wait
-    }
-
-    /// Adds an operation to the running ones, or to `finished` if it already has its result.
-    fn track(&mut self, started: Started, finished: &mut Vec<Finished>) {
-        match started {
-            Started::Finished(result) => finished.push(result),
-            Started::Ordered(running) => {
-                self.running.push(running);
-                self.is_last_exclusive = false;
-            }
-            Started::Exclusive(running) => {
-                self.running.push(running);
-                self.is_last_exclusive = true;
-            }
-        }
-    }
-
-    /// Starts the waiting operations in order, and returns the results of all.
-    async fn drain(mut self, runner: &Arc<OperationRunner>, deadline: Nanos) -> Vec<Finished> {
-        let mut finished = Vec::new();
-        while let Some(operation) = self.waiting.pop_front() {
-            if !self.can_start(&operation) {
-                finished.extend(join_all(std::mem::take(&mut self.running)).await);
-            }
-            self.track(
-                runner.start(runner.now(), deadline, operation),
-                &mut finished,
-            );
-        }
-        finished.extend(join_all(self.running).await);
-        finished
-    }
-}
-
-/// An operation that has not started.
-struct Operation {
-    /// Its position in the batch.
-    index: usize,
-    check: DirectCheck,
-    is_refund: bool,
-}
-
-/// The result of the operation at `index` in the batch.
-struct Finished {
-    index: usize,
-    state: CounterState,
-}
-
-/// An operation that has started.
-enum Started {
-    Finished(Finished),
-    /// A check on its way to a remote owner. Later checks of its key follow on the same stream, and cannot overtake it.
-    Ordered(BoxFuture<'static, Finished>),
-    /// A refund, or a check that waits on this node. A later operation on its key could overtake it, so the caller must
-    /// not start one until this has finished.
-    Exclusive(BoxFuture<'static, Finished>),
-}
-
-#[derive(Debug)]
-struct OperationRunner {
-    checker: Arc<Checker>,
-    adjuster: Arc<Adjuster>,
-    /// The most time that one operation may take.
-    longest_wait: Nanos,
-}
-
-impl OperationRunner {
     fn start(self: &Arc<Self>, now: Nanos, batch_deadline: Nanos, operation: Operation) -> Started {
-        let Operation {
-            index,
-            check,
-            is_refund,
-        } = operation;
+        let (index, check) = (operation.index, operation.check);
         let deadline = batch_deadline.min(now.saturating_add(self.longest_wait));
-        if !is_refund {
+        if !operation.is_refund {
             return self.start_check(now, deadline, index, check);
         }
         let this = Arc::clone(self);
@@ -382,5 +296,75 @@ impl OperationRunner {
 
     fn unix_time(&self, now: Nanos) -> Nanos {
         self.adjuster.local.clock.unix_origin().saturating_add(now)
+    }
+}
+
+/// An operation that has not started.
+struct Operation {
+    /// Its position in the batch.
+    index: usize,
+    check: DirectCheck,
+    is_refund: bool,
+}
+
+/// The result of the operation at `index` in the batch.
+struct Finished {
+    index: usize,
+    state: CounterState,
+}
+
+/// An operation that has started.
+enum Started {
+    Finished(Finished),
+    /// A check on its way to a remote owner. Later checks of its key follow on the same stream, and cannot overtake it.
+    Ordered(BoxFuture<'static, Finished>),
+    /// A refund, or a check that waits on this node. A later operation on its key could overtake it, so the caller must
+    /// not start one until this has finished.
+    Exclusive(BoxFuture<'static, Finished>),
+}
+
+/// The unfinished operations on one key.
+#[derive(Default)]
+struct KeyQueue {
+    /// The operations that have started. Checks on their way to a remote owner keep their order, so several can run at
+    /// once. Any other operation is [`Started::Exclusive`]: nothing starts after it until it has finished.
+    running: Vec<BoxFuture<'static, Finished>>,
+    is_last_exclusive: bool,
+    waiting: VecDeque<Operation>,
+}
+
+impl KeyQueue {
+    fn can_start(&self, operation: &Operation) -> bool {
+        let must_wait = self.is_last_exclusive || operation.is_refund;
+        self.running.is_empty() || !must_wait
+    }
+
+    /// Adds an operation to the running ones, or to `finished` if it already has its result.
+    fn track(&mut self, started: Started, finished: &mut Vec<Finished>) {
+        match started {
+            Started::Finished(result) => finished.push(result),
+            Started::Ordered(running) => {
+                self.running.push(running);
+                self.is_last_exclusive = false;
+            }
+            Started::Exclusive(running) => {
+                self.running.push(running);
+                self.is_last_exclusive = true;
+            }
+        }
+    }
+
+    /// Starts the waiting operations in order, and returns the results of all.
+    async fn drain(mut self, counters: &Arc<DirectCounters>, deadline: Nanos) -> Vec<Finished> {
+        let mut finished = Vec::new();
+        while let Some(operation) = self.waiting.pop_front() {
+            if !self.can_start(&operation) {
+                finished.extend(join_all(std::mem::take(&mut self.running)).await);
+            }
+            let started = counters.start(counters.now(), deadline, operation);
+            self.track(started, &mut finished);
+        }
+        finished.extend(join_all(self.running).await);
+        finished
     }
 }

@@ -214,7 +214,8 @@ impl FallbackCounters {
         // to `Peek`, which only reads the counters.
 
         // 1. `Deny` limits.
-        let is_denied = substitutes.iter().any(always_refuses);
+        let refuses = |it: &Substitute| matches!(it, Substitute::Say(said) if !said.is_allowed());
+        let is_denied = substitutes.iter().any(refuses);
         let mut mode = if is_denied { Mode::Peek } else { mode };
 
         // 2. `LocalFull` and `LocalFair` limits. The store charges all of them or none.
@@ -285,11 +286,4 @@ pub(crate) struct FallbackVerdicts {
 fn with_rule(applied: &AppliedLimit, rule: Rule) -> Ask {
     let Ask { key, cost, .. } = applied.ask();
     Ask { key, rule, cost }
-}
-
-fn always_refuses(substitute: &Substitute) -> bool {
-    match substitute {
-        Substitute::Say(verdict) => !verdict.is_allowed(),
-        Substitute::Decide(_) | Substitute::Count(..) => false,
-    }
 }

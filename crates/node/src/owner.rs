@@ -133,8 +133,8 @@ impl LocalNode {
         handoff.apply(&self.store, now, |machine| event(machine, now));
     }
 
-    /// The state of the slots of these keys, combined by [`SlotState::of_all`]. An [`Ask`] is one limit of a check,
-    /// with its key. Costs one atomic read per held slot.
+    /// The state of the slots of these keys. If they differ, `NotHeld` wins over `Awaiting`, `Overdue` and `Held`, in
+    /// that order. An [`Ask`] is one limit of a check, with its key. Costs one atomic read per held slot.
     pub(crate) fn slot_state(&self, asks: &[Ask]) -> SlotState {
         let slots = || asks.iter().map(|ask| ask.key.slot());
         if slots().all(|slot| self.slot_states.holds(slot)) {
@@ -151,8 +151,8 @@ impl LocalNode {
         )
     }
 
-    /// Waits until no slot of these keys is being handed off, and returns whether that happened by `until`. If not, the
-    /// awaited slots become `Overdue`.
+    /// Waits until each slot of these keys is decided either here or elsewhere, and returns whether that happened by
+    /// `until`. If not, the awaited slots become `Overdue`.
     pub(crate) async fn await_handoff(&self, asks: &[Ask], until: Nanos) -> bool {
         let slots: SlotSet = asks.iter().map(|ask| ask.key.slot()).collect();
         loop {
@@ -216,7 +216,7 @@ impl LocalNode {
         };
         let mut is_decided = false;
         if is_provisional {
-            // The keys are flagged while the closure runs. They stay flagged if it returns true, for "charged".
+            // The keys are flagged while the closure runs. They stay so for 100 ms if it returns true, for "charged".
             self.provisional.flag_while(now, asks, || {
                 is_decided = decide(verdicts);
                 // A group is charged only if none of its limits refuses.

@@ -69,8 +69,7 @@ impl ReplicationDriver {
     /// Queues changes and reports for sending, with `buffer` as scratch space. Returns whether more changes wait.
     pub(crate) fn send(&self, buffer: &mut Vec<Series>) -> bool {
         let has_more = self.publish_changes(buffer);
-        let (routes, now) = (self.routes.load(), self.local.clock.now());
-        send_due(&self.local, &self.fallback_counters, &routes, now);
+        self.send_reports();
         has_more
     }
 
@@ -93,6 +92,89 @@ impl ReplicationDriver {
             }
         }
         true
+    }
+
+    /// Builds and queues the reports that the scheduler has ready.
+    fn send_reports(&self) {
+        let (local, routes) = (&*self.local, self.routes.load());
+        let now = local.clock.now();
+        let mut scheduler = local.unreported.reports();
+        for _ in 0..MAX_REPORTS_PER_CALL {
+            let Some(mut report) =
+                scheduler.poll_report(now, |slot| self.destination(&routes, slot))
+            else {
+                return;
+            };
+            let withdrawn = self.withdraw(now, &mut report);
+            match report.to.clone() {
+                Some(owner) => self.send_to_peer(now, &mut scheduler, &owner, report, withdrawn),
+                // This node has become the owner itself, so its own store gets the counts.
+                None => {
+                    local.replicator.restore(&local.store, now, &report.slots);
+                    local.replicator.merge(&local.store, now, withdrawn);
+                    // With zero frames, the scheduler expects no acknowledgement and considers the report complete.
+                    scheduler.handle_sent(now, report, (0, Vec::new()));
+                }
+            }
+        }
+    }
+
+    /// Withdraws the fallback counts of a report's slots. The result includes the series of failed earlier attempts.
+    fn withdraw(&self, now: Nanos, report: &mut Report) -> Vec<Series> {
+        let (unreported, fallback) = (&self.local.unreported, &self.fallback_counters);
+        let mut withdrawn = std::mem::take(&mut report.kept);
+        // While this node is cut off from the majority, some fallback counters are still enforcing limits. Skip their
+        // slots. `unreported` schedules those again once the majority is back.
+        let slots = unreported.without_minority_slots(report.slots.clone());
+        // The scheduler can keep only `room` more series. Slots whose series do not fit are left for a later report.
+        let left_over = fallback.withdraw(now, &slots, report.room, &mut withdrawn);
+        unreported.mark_due(&left_over);
+        withdrawn
+    }
+
+    /// Queues a report of the `withdrawn` series, and of the counts in the other two places.
+    fn send_to_peer(
+        &self,
+        now: Nanos,
+        scheduler: &mut ReportScheduler,
+        owner: &NodeId,
+        report: Report,
+        withdrawn: Vec<Series>,
+    ) {
+        let local = &*self.local;
+        let Some(queue) = local.replicator.order_queue(owner) else {
+            scheduler.handle_unsent(now, &report, withdrawn);
+            return;
+        };
+        let mut series = withdrawn.clone();
+        if let Some(persistence) = local.replicator.persistence.get() {
+            persistence.staging.export(now, &report.slots, &mut series);
+        }
+        // This exports only what this node has counted, not the rest of the replica.
+        local.store.export_local(now, &report.slots, &mut series);
+        let frames = split_into_frames(series);
+        let frame_count = u64::try_from(frames.len()).unwrap_or(u64::MAX);
+        let numbers = scheduler.handle_sent(now, report, (frame_count, withdrawn));
+        for (number, series) in numbers.zip(frames) {
+            queue.push(Order::Report { number, series });
+        }
+    }
+
+    fn destination(&self, routes: &Routes, slot: SlotId) -> ReportTo {
+        let local = &*self.local;
+        let replicator = &local.replicator;
+        let has_room = |peer| replicator.order_queue(peer).is_some_and(|it| it.has_room());
+        match local.target(routes, slot) {
+            // This node owns the slot, but its previous holder is late in handing it off. Wait until
+            // that completes, or until another node turns out to hold the slot.
+            Target::Local if local.slot_states.state(slot) == SlotState::Overdue => ReportTo::Later,
+            Target::Local => ReportTo::Here,
+            Target::Peer(link) if link.is_usable() && has_room(link.peer()) => {
+                ReportTo::Peer(link.peer().clone())
+            }
+            // The owner cannot take a report now. Checks may still be using the fallback counters, so leave those.
+            Target::Peer(_) | Target::Unavailable => ReportTo::Later,
+        }
     }
 
     /// Allows [`send`](Self::send) to report the fallback counters that have waited long enough. Called once a second.
@@ -168,88 +250,6 @@ struct OnDrop<F: FnMut()>(F);
 impl<F: FnMut()> Drop for OnDrop<F> {
     fn drop(&mut self) {
         self.0();
-    }
-}
-
-/// Builds and queues the reports that the scheduler has ready.
-fn send_due(local: &LocalNode, fallback: &FallbackCounters, routes: &Routes, now: Nanos) {
-    let mut scheduler = local.unreported.reports();
-    for _ in 0..MAX_REPORTS_PER_CALL {
-        let Some(mut report) = scheduler.poll_report(now, |slot| destination(local, routes, slot))
-        else {
-            return;
-        };
-        let withdrawn = withdraw(local, fallback, now, &mut report);
-        match report.to.clone() {
-            Some(owner) => send_to_peer(local, now, &mut scheduler, &owner, report, withdrawn),
-            // This node has become the owner itself, so its own store gets the counts.
-            None => {
-                local.replicator.restore(&local.store, now, &report.slots);
-                local.replicator.merge(&local.store, now, withdrawn);
-                // With zero frames, the scheduler expects no acknowledgement and considers the report complete.
-                scheduler.handle_sent(now, report, (0, Vec::new()));
-            }
-        }
-    }
-}
-
-/// Withdraws the fallback counts of a report's slots. The result includes the series of any failed earlier attempt.
-fn withdraw(
-    local: &LocalNode,
-    fallback: &FallbackCounters,
-    now: Nanos,
-    report: &mut Report,
-) -> Vec<Series> {
-    let mut withdrawn = std::mem::take(&mut report.kept);
-    // While this node is cut off from the majority of the cluster, some fallback counters are still enforcing limits.
-    // Skip their slots. `unreported` schedules those again once the majority is back.
-    let slots = local
-        .unreported
-        .without_minority_slots(report.slots.clone());
-    // The scheduler can keep only `room` more series. Slots whose series do not fit are left for a later report.
-    let left_over = fallback.withdraw(now, &slots, report.room, &mut withdrawn);
-    local.unreported.mark_due(&left_over);
-    withdrawn
-}
-
-/// Queues a report of the `withdrawn` series, and of the counts in the other two places.
-fn send_to_peer(
-    local: &LocalNode,
-    now: Nanos,
-    scheduler: &mut ReportScheduler,
-    owner: &NodeId,
-    report: Report,
-    withdrawn: Vec<Series>,
-) {
-    let Some(queue) = local.replicator.order_queue(owner) else {
-        scheduler.handle_unsent(now, &report, withdrawn);
-        return;
-    };
-    let mut series = withdrawn.clone();
-    if let Some(persistence) = local.replicator.persistence.get() {
-        persistence.staging.export(now, &report.slots, &mut series);
-    }
-    // This exports only what this node has counted, not the rest of the replica.
-    local.store.export_local(now, &report.slots, &mut series);
-    let frames = split_into_frames(series);
-    let frame_count = u64::try_from(frames.len()).unwrap_or(u64::MAX);
-    let numbers = scheduler.handle_sent(now, report, (frame_count, withdrawn));
-    for (number, series) in numbers.zip(frames) {
-        queue.push(Order::Report { number, series });
-    }
-}
-
-fn destination(local: &LocalNode, routes: &Routes, slot: SlotId) -> ReportTo {
-    match local.target(routes, slot) {
-        // This node owns the slot, but its previous holder is late in handing it off. Wait until
-        // that completes, or until another node turns out to hold the slot.
-        Target::Local if local.slot_states.state(slot) == SlotState::Overdue => ReportTo::Later,
-        Target::Local => ReportTo::Here,
-        Target::Peer(link) if link.is_usable() && local.replicator.can_report_to(link.peer()) => {
-            ReportTo::Peer(link.peer().clone())
-        }
-        // The owner cannot take a report now. Checks may still be using the fallback counters, so leave those intact.
-        Target::Peer(_) | Target::Unavailable => ReportTo::Later,
     }
 }
 

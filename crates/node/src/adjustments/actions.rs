@@ -15,6 +15,8 @@
 //!
 //! The client gets its response within the deadline of a check. An adjustment that is undelivered by then is retried
 //! until it expires. A release, a refund without a receipt and a reset need no claim.
+//!
+//! A receipt names the *boot* (one run of a node's process) that made each charge, which may still have that charge.
 
 use std::{
     iter,
@@ -45,7 +47,7 @@ use crate::{
 };
 
 /// The interval between attempts to claim a receipt. An attempt that timed out may still have marked the receipt as
-/// used, and the interval leaves time for that mark to be rolled back.
+/// used, and the interval leaves time for the link to undo that mark when the owner's late reply arrives.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -112,7 +114,8 @@ impl Actions {
         if action == Action::Release {
             return Ok(self.apply_all(timing, updates, room).await);
         }
-        // The receipt has expired. The client gets the same error as for a receipt that is not recognised.
+        // An expired receipt gets the same error as one that is not recognised. This age is in whole seconds, and a
+        // receipt is still accepted in the second in which it equals the lifetime.
         if timing.min_charge_age > receipt.lifetime() {
             return Err(ActionError::Unknown);
         }
@@ -191,7 +194,7 @@ impl Actions {
         join_all(applying.collect::<Vec<_>>()).await
     }
 
-    /// Changes one counter, or only reads it if the update has no adjustment. Returns the client's response for it.
+    /// Changes one counter, or only reads it if it is settled at the charged cost. Returns the client's response.
     async fn apply_one(
         &self,
         timing: Timing,
@@ -211,7 +214,7 @@ impl Actions {
     ///
     /// That is normally the owner's counter. If the owner was unreachable during the check, the check charged the
     /// *standby*, the node with a replica of the counter. If that failed too, it charged a *fallback counter* on the
-    /// node that received the check. Both report their charges to the owner later.
+    /// node that received the check. Both report their charges to the owner later. A permit may be on two nodes.
     async fn adjust(
         &self,
         timing: Timing,
@@ -231,6 +234,7 @@ impl Actions {
                 return None;
             }
             ChargeHolder::Owner | ChargeHolder::Standby => envelope,
+            // This returns early if the owner needs nothing.
             ChargeHolder::Fallback => self.adjust_fallback_counter(now, envelope)?,
             // A permit has the same number on every node, so the standby and the owner can release it independently.
             ChargeHolder::Permit { granted_by } => {
@@ -255,12 +259,13 @@ impl Actions {
         if now < envelope.expires {
             let is_applied = self.checker.fallback_counters().adjust(now, &adjustment);
             if !is_applied {
-                // The charge has been reported to the owner meanwhile.
+                // The charge has been reported to the owner meanwhile. This boot makes the owner subtract its cost.
                 let boot = Some(FALLBACK_BOOT);
                 return Some(AdjustmentEnvelope { boot, ..envelope });
             }
         }
-        // A client's failed request can lead to a ban, and only the owner imposes bans.
+        // The adjustment was applied here, or has expired. The owner still gets a `Failure`, which reports a client's
+        // failed request, because that can lead to a ban and only the owner imposes bans.
         (adjustment.change == Change::Failure).then_some(envelope)
     }
 
@@ -323,6 +328,7 @@ impl UnclaimedAction {
                 .apply_all(self.timing, self.updates, self.room)
                 .await),
             Claim::Undecided => {
+                // A response without a reading means "pending".
                 let pending = self.updates.iter().map(|it| it.response(None)).collect();
                 tokio::spawn(self.retry(Arc::downgrade(&actions)));
                 Ok(pending)
@@ -341,7 +347,8 @@ impl UnclaimedAction {
             let now = actions.clock.now();
             let mut timing = actions.receipt_timing(now, &self.receipt);
             // An age in whole seconds is too coarse for a short window: an expired charge could seem live, and undoing
-            // it would remove another request's charge. The time waited here is exact, so use it too.
+            // it would remove another request's charge. The time waited here is exact, so use it too, and allow no
+            // extra second as `act` does.
             let waited = now.saturating_sub(self.timing.now);
             timing.min_charge_age = timing
                 .min_charge_age

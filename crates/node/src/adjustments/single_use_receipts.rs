@@ -77,15 +77,8 @@ impl Claims {
     }
 
     fn limit_for(&self, lifetime: Nanos) -> &Arc<Limit> {
-        let [short, middle, long] = &self.limits;
-        let [short_lifetime, middle_lifetime, _] = LIFETIMES;
-        if lifetime <= short_lifetime {
-            short
-        } else if lifetime <= middle_lifetime {
-            middle
-        } else {
-            long
-        }
+        let index = LIFETIMES.partition_point(|it| *it < lifetime);
+        &self.limits[index.min(LIFETIMES.len() - 1)]
     }
 
     /// Marks a receipt as used. Fails with [`ActionError::Used`] if it already was.

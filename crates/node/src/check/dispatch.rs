@@ -12,7 +12,7 @@ use std::{future::Future, sync::Arc};
 use futures_util::future::join_all;
 use smallvec::SmallVec;
 use tollgate_cluster::{Indices, Place, Plan, SlotState};
-use tollgate_limit::{AppliedLimit, Decision};
+use tollgate_limit::Decision;
 use tollgate_wire::peer::Route;
 use tracing::error;
 
@@ -45,7 +45,7 @@ pub(super) struct CheckPlan<'a> {
 /// The limits that one peer owns.
 pub(super) struct RemoteGroup<'a, 'p> {
     /// `None` if the peer has left the cluster.
-    pub(super) owner: Option<&'a Arc<Link>>,
+    owner: Option<&'a Arc<Link>>,
     pub(super) limits: &'p [usize],
 }
 
@@ -57,25 +57,37 @@ impl<'a> CheckPlan<'a> {
             peers: SmallVec::new(),
         };
         for (limit, applied) in check.applied.iter().enumerate() {
-            let place = match locate(local, routes, applied) {
-                Location::Arriving if check.params.may_await_handoff => return None,
-                Location::Here | Location::Arriving => Place::Here,
-                Location::Peer(link) => Place::At(plan.add_peer(link)),
-                Location::NoOwner => Place::Nobody,
+            if lacks_majority(local, applied) {
+                plan.groups.add(limit, Place::Nobody);
+                continue;
+            }
+            let slot = applied.key.slot();
+            let place = match local.slot_states.state(slot) {
+                SlotState::Awaiting if check.params.may_await_handoff => return None,
+                // If the handoff is overdue, this node has stopped waiting for it and decides on its replica.
+                SlotState::Held | SlotState::Overdue | SlotState::Awaiting => Place::Here,
+                SlotState::HandedOff(to) => plan.place_at(routes.link_after_handoff(slot, &to)),
+                SlotState::NotHeld => match routes.owner(slot) {
+                    Some(owner) if routes.view.own != Some(owner) => {
+                        plan.place_at(routes.link(owner))
+                    }
+                    // There is no owner, or this node is named as the owner but has not taken the slot over.
+                    Some(_) | None => Place::Nobody,
+                },
             };
             plan.groups.add(limit, place);
         }
         Some(plan)
     }
 
-    /// Returns the peer's index, and adds the peer if it is new.
-    fn add_peer(&mut self, link: Option<&'a Arc<Link>>) -> usize {
+    /// The place of a peer's limits. Adds the peer to `peers` if it is new.
+    fn place_at(&mut self, link: Option<&'a Arc<Link>>) -> Place {
         let is_same = |peer: &Option<&Arc<Link>>| peer.map(Arc::as_ptr) == link.map(Arc::as_ptr);
         if let Some(index) = self.peers.iter().position(is_same) {
-            return index;
+            return Place::At(index);
         }
         self.peers.push(link);
-        self.peers.len() - 1
+        Place::At(self.peers.len() - 1)
     }
 
     /// The limits that this node owns.
@@ -100,89 +112,14 @@ impl<'a> CheckPlan<'a> {
     }
 }
 
-/// Where one limit's counter is.
-enum Location<'a> {
-    Here,
-    /// Its previous owner is handing it off to this node.
-    Arriving,
-    /// On this peer; `None` if the peer has left the cluster.
-    Peer(Option<&'a Arc<Link>>),
-    NoOwner,
-}
-
-fn locate<'a>(local: &LocalNode, routes: &'a Routes, applied: &AppliedLimit) -> Location<'a> {
-    if lacks_majority(local, applied) {
-        return Location::NoOwner;
-    }
-    let slot = applied.key.slot();
-    match local.slot_states.state(slot) {
-        // If the handoff is overdue, this node has stopped waiting for it and decides on its replica.
-        SlotState::Held | SlotState::Overdue => Location::Here,
-        SlotState::Awaiting => Location::Arriving,
-        SlotState::HandedOff(to) => Location::Peer(routes.link_after_handoff(slot, &to)),
-        SlotState::NotHeld => match routes.owner(slot) {
-            Some(owner) if routes.view.own != Some(owner) => Location::Peer(routes.link(owner)),
-            // There is no owner, or this node is named as the owner but has not taken the slot over.
-            Some(_) | None => Location::NoOwner,
-        },
-    }
-}
-
 /// Limits to send to one peer, which `route` addresses as their owner or as their standby.
-pub(super) struct RoutedGroup<'a> {
-    pub(super) link: &'a Arc<Link>,
-    pub(super) route: Route,
-    pub(super) limits: Indices,
+struct RoutedGroup<'a> {
+    link: &'a Arc<Link>,
+    route: Route,
+    limits: Indices,
 }
 
-pub(super) type RoutedGroups<'a> = SmallVec<[RoutedGroup<'a>; 2]>;
-
-/// The limits of an unreachable owner, grouped by standby.
-#[derive(Default)]
-pub(super) struct FailoverPlan<'a> {
-    /// The limits whose standby is this node.
-    pub(super) local: Indices,
-    pub(super) remote: RoutedGroups<'a>,
-    /// The limits that cannot fail over.
-    pub(super) without_standby: Indices,
-}
-
-impl<'a> FailoverPlan<'a> {
-    pub(super) fn new(
-        routes: &'a Routes,
-        check: &RunningCheck,
-        group: &RemoteGroup<'_, '_>,
-    ) -> Self {
-        let mut plan = Self::default();
-        // A *claim* is an internal check that lets a client use a refund token only once. It must not fail over,
-        // because a slow owner and its standby would each admit one use.
-        if check.params.purpose == Purpose::Claim {
-            plan.without_standby.extend_from_slice(group.limits);
-            return plan;
-        }
-        let failed = group.owner.map(|link| link.peer());
-        for &limit in group.limits {
-            match routes.failover(check.applied[limit].key.slot(), failed) {
-                Target::Local => plan.local.push(limit),
-                Target::Peer(standby) => plan.add_remote(standby, limit),
-                Target::Unavailable => plan.without_standby.push(limit),
-            }
-        }
-        plan
-    }
-
-    fn add_remote(&mut self, standby: &'a Arc<Link>, limit: usize) {
-        let mut groups = self.remote.iter_mut();
-        match groups.find(|group| Arc::ptr_eq(group.link, standby)) {
-            Some(group) => group.limits.push(limit),
-            None => self.remote.push(RoutedGroup {
-                link: standby,
-                route: STRAIGHT_TO_STANDBY,
-                limits: Indices::from_slice(&[limit]),
-            }),
-        }
-    }
-}
+type RoutedGroups<'a> = SmallVec<[RoutedGroup<'a>; 2]>;
 
 #[derive(Debug)]
 pub(super) struct Dispatcher {
@@ -259,22 +196,36 @@ impl Dispatcher {
         group: &RemoteGroup<'_, '_>,
     ) -> RoutedGroups<'a> {
         let (local, now) = (&self.forwarder.local, check.params.now);
-        let mut failover = FailoverPlan::new(routes, check, group);
-        if !failover.local.is_empty() {
-            let asks = check.asks(&failover.local);
+        let mut routed = RoutedGroups::new();
+        // A *claim* is an internal check that lets a client use a refund token only once. It must not fail over,
+        // because a slow owner and its standby would each admit one use.
+        if check.params.purpose == Purpose::Claim {
+            self.fallback.decide(now, check, group.limits);
+            return routed;
+        }
+        let failed = group.owner.map(|link| link.peer());
+        let (mut here, mut without_standby) = (Indices::new(), Indices::new());
+        for &limit in group.limits {
+            match routes.failover(check.applied[limit].key.slot(), failed) {
+                Target::Local => here.push(limit),
+                Target::Peer(standby) => add_to_standby(&mut routed, standby, limit),
+                Target::Unavailable => without_standby.push(limit),
+            }
+        }
+        if !here.is_empty() {
+            let asks = check.asks(&here);
             let group = check.params.group(&asks, Finality::Final);
             match decide_as_standby(local, now, routes, group, Replica::MayBeCurrent) {
-                GroupOutcome::Undecided => failover.without_standby.append(&mut failover.local),
+                GroupOutcome::Undecided => without_standby.append(&mut here),
                 outcome @ (GroupOutcome::Decided { .. } | GroupOutcome::Split(_)) => {
-                    self.fallback
-                        .record_or_decide(now, check, &failover.local, outcome);
+                    self.fallback.record_or_decide(now, check, &here, outcome);
                 }
             }
         }
-        if !failover.without_standby.is_empty() && !check.is_refused() {
-            self.fallback.decide(now, check, &failover.without_standby);
+        if !without_standby.is_empty() && !check.is_refused() {
+            self.fallback.decide(now, check, &without_standby);
         }
-        failover.remote
+        routed
     }
 
     /// Sends the first request of each group. A group that cannot be sent falls back.
@@ -363,5 +314,17 @@ impl Dispatcher {
             }
             this.finisher.finish(now, check)
         }
+    }
+}
+
+/// Adds a limit to the group of its standby, or starts that group.
+fn add_to_standby<'a>(routed: &mut RoutedGroups<'a>, standby: &'a Arc<Link>, limit: usize) {
+    match routed.iter_mut().find(|it| Arc::ptr_eq(it.link, standby)) {
+        Some(group) => group.limits.push(limit),
+        None => routed.push(RoutedGroup {
+            link: standby,
+            route: STRAIGHT_TO_STANDBY,
+            limits: Indices::from_slice(&[limit]),
+        }),
     }
 }

@@ -166,11 +166,13 @@ impl Pipeline {
     pub(super) fn bypass(&self, params: CheckParams, applied: AppliedLimits) -> Decision {
         let mut check = RunningCheck::new(params, applied);
         for limit in 0..check.applied.len() {
-            let verdict = admitted(&check.applied[limit]);
-            check.record_uncharged(
-                limit,
-                local::exact_verdict(&self.local, verdict, DecidedBy::Switch),
-            );
+            let verdict = Verdict {
+                outcome: Outcome::Allow,
+                retry_after: Some(Nanos::ZERO),
+                ..local::empty_verdict(&check.applied[limit].rule)
+            };
+            let admission = local::exact_verdict(&self.local, verdict, DecidedBy::Switch);
+            check.record_uncharged(limit, admission);
         }
         self.finisher.finish(params.now, check)
     }
@@ -263,20 +265,8 @@ async fn await_handoff(local: &LocalNode, params: &CheckParams, applied: &[Appli
     let needs_peers_too = local.slot_state(&asks) == SlotState::NotHeld && asks.len() > 1;
     let until = match needs_peers_too {
         // Keep half the time for asking them.
-        true => midpoint(params.now, params.deadline),
+        true => Nanos::new(params.now.as_nanos().midpoint(params.deadline.as_nanos())),
         false => params.deadline,
     };
     local.await_handoff(&asks, until).await
-}
-
-const fn midpoint(from: Nanos, to: Nanos) -> Nanos {
-    Nanos::new(from.as_nanos().midpoint(to.as_nanos()))
-}
-
-fn admitted(applied: &AppliedLimit) -> Verdict {
-    Verdict {
-        outcome: Outcome::Allow,
-        retry_after: Some(Nanos::ZERO),
-        ..local::empty_verdict(&applied.rule)
-    }
 }

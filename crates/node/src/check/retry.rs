@@ -16,6 +16,8 @@
 //! - If the standby passes the request on to the owner, the owner recognises the dedup id and charges only once.
 //! - If the standby decides by itself and the owner responds late, link 3 rolls back the owner's charge.
 //!
+//! A request that is repeated on its own link needs no dedup id, because it keeps its number (`retry_of`).
+//!
 //! A *claim* needs more care. It is an internal check that marks a client's refund token as used, and only the first
 //! claim of a token may be admitted. Two nodes would each admit one, so a claim never goes to the standby.
 
@@ -136,7 +138,7 @@ impl<'a> Retry<'a> {
         // A wait for a connection or a member list takes at most half the time left; the rest is for the standby.
         let max_wait =
             Duration::from(self.forwarder.timeout(self.forward)).min(Duration::from(time_left) / 2);
-        let owner = self.current_owner(routes);
+        let owner = self.current_decider(routes);
         let newest_owner = match owner {
             Target::Peer(link) if link.peer() == self.forward.link.peer() => NewestOwner::Same,
             Target::Local | Target::Peer(_) => NewestOwner::Other,
@@ -166,12 +168,12 @@ impl<'a> Retry<'a> {
         // This is a loop because another handoff can take the keys away just before the decision. `decide_as_owner`
         // then returns `None`.
         while is_owner(&local.slot_state(asks)) {
-            let has_arrived = local.await_handoff(asks, params.deadline).await;
+            let have_counters_arrived = local.await_handoff(asks, params.deadline).await;
             let now = local.clock.now();
             if let Some(outcome) = local::decide_as_owner(local, now, self.forward.group()) {
                 return Some(outcome);
             }
-            if !has_arrived {
+            if !have_counters_arrived {
                 break;
             }
         }
@@ -179,7 +181,7 @@ impl<'a> Retry<'a> {
     }
 
     /// The node that can decide all keys of the group now, or `Unavailable` if there is no such node.
-    fn current_owner<'r>(&self, routes: &'r Routes) -> Target<'r> {
+    fn current_decider<'r>(&self, routes: &'r Routes) -> Target<'r> {
         let asks = &self.forward.asks;
         let link = match self.forwarder.local.slot_state(asks) {
             SlotState::Held | SlotState::Overdue => return Target::Local,
@@ -228,7 +230,7 @@ impl<'a> Retry<'a> {
 
     /// Asks the group's standby. Splits the group if its limits have no standby in common.
     async fn ask_standby(&mut self, now: Nanos, routes: &Routes) -> Option<GroupOutcome> {
-        // This excludes claims. The third purpose, `Blocked`, has no limits to forward.
+        // A claim must not fail over.
         if self.forward.params.purpose != Purpose::Client {
             return Some(GroupOutcome::Undecided);
         }
@@ -300,8 +302,8 @@ impl<'a> Retry<'a> {
 
     /// Sends a limit that was just split off to its own owner.
     async fn ask_owner_after_split(&mut self, routes: &Routes) -> Option<GroupOutcome> {
-        match self.current_owner(routes) {
-            // This node is certainly a new owner, because the group was sent to a peer.
+        match self.current_decider(routes) {
+            // The group was sent to a peer, so this node is a new owner, and that uses up the step `AskNewOwner`.
             Target::Local => return self.ask_new_owner(Target::Local).await,
             // This may be the same peer as before, so the step `AskNewOwner` stays available.
             Target::Peer(link) => self.forward.link = Arc::clone(link),
@@ -348,7 +350,7 @@ impl<'a> Retry<'a> {
     fn roll_back_late_charges(self, outcome: &GroupOutcome) {
         if self.forward.params.mode == Mode::Peek
             || self.in_doubt.is_empty()
-            // The simulator injects this bug to test its checker.
+            // A `NodeMutant` is a deliberate bug that only tests switch on.
             || NodeMutant::LateChargeKept.is_active()
         {
             return;
@@ -363,10 +365,10 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// The charge behind `outcome`, if a peer made it, as the process that charged and the dedup id.
+    /// The charge behind `outcome`, if a peer made it, as the *boot* (process run) that charged and the dedup id.
     ///
-    /// A late reply from the owner has the same dedup id as the standby's reply. It is the same charge only if it also
-    /// comes from the same process.
+    /// A late reply from the owner has the same dedup id as the standby's reply, so the boot tells the two cases apart.
+    /// A standby that only passed the request on names the owner's boot, and one that decided names its own.
     fn charge_to_keep(&self, outcome: &GroupOutcome) -> Option<(BootId, RequestId)> {
         match outcome {
             GroupOutcome::Decided { site, verdicts } if *site == ChargeSite::Peer => {

@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use tollgate_limit::{
     AppliedLimit, AppliedLimits, Attributes, CallKind, CheckError, Cost, CounterSelection,
-    DecidedBy, Decision, Enforcement, Limit, LimitDecision, Mode, Nanos, Policy, Question,
-    SpecError, Subject,
+    DecidedBy, Decision, Enforcement, LimitDecision, Mode, Nanos, Policy, Question, SpecError,
+    Subject,
 };
 
 use super::{
@@ -76,8 +76,21 @@ impl Checker {
                 };
                 self.select_from_policy(now, &query, selected)?;
             }
+            // Overrides do not concern a limit that came with its check.
             Subject::Inline { limit, key } => {
-                selected.extend(apply_inline(limit, key, cost, question.call)?);
+                // A plain check skips concurrency limits, so it would have no limit left to decide.
+                if question.call == CallKind::Check && limit.is_concurrency() {
+                    return Err(CheckError::OnlyConcurrency);
+                }
+                if let Some(CounterSelection { key, rule, cost }) = limit.apply(key, cost)? {
+                    let limit = Arc::clone(limit);
+                    selected.push(AppliedLimit {
+                        limit,
+                        key,
+                        rule,
+                        cost,
+                    });
+                }
             }
         }
         self.reject_unsupported_rules(selected)?;
@@ -219,28 +232,6 @@ impl PolicyQuery<'_, '_> {
             }
         }
     }
-}
-
-/// Applies a limit that came with its check. Overrides do not concern it.
-fn apply_inline(
-    limit: &Arc<Limit>,
-    key: &Attributes<'_>,
-    cost: Cost,
-    call: CallKind,
-) -> Result<Option<AppliedLimit>, CheckError> {
-    // A plain check skips concurrency limits, so it would have no limit left to decide.
-    if call == CallKind::Check && limit.is_concurrency() {
-        return Err(CheckError::OnlyConcurrency);
-    }
-    let selection = limit.apply(key, cost)?;
-    Ok(
-        selection.map(|CounterSelection { key, rule, cost }| AppliedLimit {
-            limit: Arc::clone(limit),
-            key,
-            rule,
-            cost,
-        }),
-    )
 }
 
 pub(super) fn is_uncounted(applied: &AppliedLimit) -> bool {

@@ -8,8 +8,8 @@
 //! reach the follower after that. The `followers` lock ensures this. It is held from when a change is read from the
 //! store, or merged into it, until the change is queued. [`Replicator::start_handoff`] takes the same lock.
 //!
-//! This node also follows other peers, its *sources*. The last few methods keep one queue of messages ([`Order`]s) for
-//! each source.
+//! This node also follows other peers, its *sources*. It keeps one queue for each, of [`Order`]s: its subscriptions,
+//! its handoff requests, and its *reports* of what it has counted while that source was unreachable.
 
 use std::{
     borrow::Cow,
@@ -76,7 +76,7 @@ pub struct FollowerReport {
 }
 
 impl Replicator {
-    /// Publishes up to `limit` changed counters, and leaves their series in `series`. Returns whether more may be due.
+    /// Publishes up to `limit` changed counters, and appends their series to `series`. Returns whether more may wait.
     pub(crate) fn publish_due(
         &self,
         store: &Store,
@@ -110,9 +110,9 @@ impl Replicator {
         let followers = self.followers.lock();
         // The journal still has the saved counters, unless this process has since dropped their slots with `forget`.
         let is_in_journal = || !staging.is_forgotten_in_log(slots);
-        if followers.is_empty() && is_in_journal() {
-            // No peer needs them published, so move them in bulk, which is faster. Keys that the store already has stay
-            // staged, and take the normal path below.
+        if followers.entries.is_empty() && is_in_journal() {
+            // Neither a peer nor the journal needs them published, so move them in bulk, which is faster. Keys that the
+            // store already has stay staged, and take the normal path below.
             let moved = staging.move_to(store, slots) as u64;
             self.totals.merged.fetch_add(moved, Ordering::Relaxed);
         }
@@ -151,7 +151,8 @@ impl Replicator {
         followers.publish(now, series);
     }
 
-    /// Stops deciding `slots`, and queues their last changes for `peer`. Does nothing if `peer` has disconnected.
+    /// Stops deciding `slots`, and queues their last changes, the *final delta*, for `peer`. The stream's sender does
+    /// both. Does nothing if `peer` has disconnected.
     pub(super) fn start_handoff(&self, store: &Store, now: Nanos, peer: &NodeId, slots: &SlotSet) {
         let followers = self.followers.lock();
         let Some(stream) = followers.latest(peer) else {
@@ -179,10 +180,7 @@ impl Replicator {
         self.followers.lock().insert(peer, boot, stream);
     }
 
-    /// Removes a follower's stream.
-    ///
-    /// A peer that reconnects can briefly have several streams, and handoffs use the latest. If removing this stream
-    /// makes an older one the latest, returns that stream's *boot*: the run of the peer's process that opened it.
+    /// See [`Followers::remove`].
     pub(crate) fn remove_follower(&self, peer: &NodeId, stream: &FollowerStream) -> Option<BootId> {
         self.followers.lock().remove(peer, stream)
     }
@@ -238,12 +236,6 @@ impl Replicator {
     pub(crate) fn order_queue(&self, source: &NodeId) -> Option<Arc<OrderQueue>> {
         self.sources.lock().get(source).cloned()
     }
-
-    /// Whether a stream to the source exists and has room for counts that this node made in its absence.
-    pub(crate) fn can_report_to(&self, source: &NodeId) -> bool {
-        let sources = self.sources.lock();
-        sources.get(source).is_some_and(|orders| orders.has_room())
-    }
 }
 
 /// The sending side of one follower's stream.
@@ -254,7 +246,7 @@ pub(crate) struct FollowerStream {
     pub(crate) ready: Notify,
 }
 
-/// The streams of all followers, in order of arrival.
+/// The streams of all followers, in order of arrival. Each stream subscribes to some slots.
 ///
 /// A peer can briefly have several: it opens a new one when this node's identity changes, and streams
 /// need not arrive in the order in which they were opened. Handoffs use the latest arrival.
@@ -267,7 +259,7 @@ struct Followers {
 #[derive(Debug)]
 struct Entry {
     peer: NodeId,
-    /// The run of the peer's process that opened the stream.
+    /// The *boot*: the run of the peer's process that opened the stream.
     boot: BootId,
     stream: Arc<FollowerStream>,
     /// The shards that have a subscribed slot. A change thus skips most streams without taking their locks.
@@ -319,10 +311,6 @@ impl Followers {
                 stream.ready.notify_one();
             }
         }
-    }
-
-    const fn is_empty(&self) -> bool {
-        self.entries.is_empty()
     }
 
     fn latest(&self, peer: &NodeId) -> Option<Arc<FollowerStream>> {

@@ -12,9 +12,9 @@
 //! counter. If that happened during the outage, the counter would admit the whole limit again. So these charges wait:
 //!
 //! - An ordinary fallback charge waits for one to two *periods* of about a second. Say that the owner crashes, and one
-//!   check times out and falls back. A single timeout does not mark the owner as unresponsive, so a report would go out
-//!   at once and empty the counter. A period later, further timeouts have marked the owner. The slot then becomes due,
-//!   but the scheduler holds the report back, and the counter keeps its count.
+//!   check times out and falls back. A single timeout does not mark the owner as unresponsive, so without the wait a
+//!   report would empty the counter at once. A period later, further timeouts have marked the owner. The slot then
+//!   becomes due, but the scheduler holds the report back, and the counter keeps its count.
 //! - A fallback charge that was made because this node is in a minority of the cluster waits until the majority
 //!   returns.
 //!
@@ -41,38 +41,15 @@ pub(crate) struct Unreported {
 
 #[derive(Debug, Default)]
 struct Slots {
-    fallback: RecentSlots,
+    /// The slots with fallback charges in the current period and in the one before it, which are not due yet.
+    this_period: SlotSet,
+    last_period: SlotSet,
     /// The slots with fallback charges that wait for the majority to return.
     in_minority: SlotSet,
     /// The slots whose replica this node has charged, until that replica is dropped.
     replica_charged: SlotSet,
     /// The last result of [`Unreported::poll_due_slots`].
     last_polled: SlotSet,
-}
-
-/// The slots with fallback charges that are too recent to be due.
-#[derive(Debug, Default)]
-struct RecentSlots {
-    this_period: SlotSet,
-    last_period: SlotSet,
-}
-
-impl RecentSlots {
-    /// Ends a period, and moves the slots of the period before it to `due`.
-    fn advance(&mut self, due: &UnreportedSlots) {
-        due.mark_all(&self.last_period);
-        self.last_period = std::mem::take(&mut self.this_period);
-    }
-
-    const fn is_empty(&self) -> bool {
-        self.this_period.is_empty() && self.last_period.is_empty()
-    }
-
-    fn all(&self) -> SlotSet {
-        let mut all = self.this_period.clone();
-        all.extend(&self.last_period);
-        all
-    }
 }
 
 impl Unreported {
@@ -101,7 +78,7 @@ impl Unreported {
         self.urgent.mark(slot);
     }
 
-    /// Whether this node's replica of a slot has charges of its own. No other node can roll them back.
+    /// Whether this node has charged its replica of a slot. If so, it must apply the rollbacks of those charges itself.
     pub(crate) fn has_replica_charges(&self, slot: SlotId) -> bool {
         self.slots.lock().replica_charged.contains(slot)
     }
@@ -111,7 +88,7 @@ impl Unreported {
     }
 
     pub(crate) fn record_fallback_charge(&self, slot: SlotId) {
-        self.slots.lock().fallback.this_period.insert(slot);
+        self.slots.lock().this_period.insert(slot);
     }
 
     /// Records the charge of a fallback counter that must keep counting while this node is in a minority.
@@ -119,8 +96,8 @@ impl Unreported {
         self.slots.lock().in_minority.insert(slot);
     }
 
-    /// Removes the slots with minority charges from those of a report, which would reset their fallback counters. Such
-    /// a slot can be in a report because of its other charges.
+    /// The slots of a report whose fallback counters it may empty: those without minority charges. A slot with minority
+    /// charges can be in a report because of its other charges.
     pub(crate) fn without_minority_slots(&self, mut slots: SlotSet) -> SlotSet {
         slots.subtract(&self.slots.lock().in_minority);
         slots
@@ -137,9 +114,12 @@ impl Unreported {
     /// Ends a period, which makes the fallback charges of the period before it due.
     pub(crate) fn advance_period(&self) {
         // They are marked under the lock, so that another thread finds each slot in at least one set.
-        self.slots.lock().fallback.advance(&self.due);
+        let mut slots = self.slots.lock();
+        self.due.mark_all(&slots.last_period);
+        slots.last_period = std::mem::take(&mut slots.this_period);
     }
 
+    /// Makes slots due again that did not fit into a report.
     pub(crate) fn mark_due(&self, slots: &SlotSet) {
         self.due.mark_all(slots);
     }
@@ -154,7 +134,7 @@ impl Unreported {
     }
 
     /// Returns the due slots if they have changed since the last call. The caller must ensure that this node keeps its
-    /// replicas of those slots, because the reports are read from the replicas.
+    /// replicas of those slots, because a report reads the charges from them.
     pub(crate) fn poll_due_slots(&self) -> Option<SlotSet> {
         let due = self.reports().unreported_slots();
         let mut slots = self.slots.lock();
@@ -174,15 +154,22 @@ impl Unreported {
     /// until they become due, which [`flush`](Self::flush) brings about.
     pub(crate) fn is_empty(&self) -> bool {
         // The recent slots are read first, so that a slot that becomes due meanwhile is not missed.
-        let has_recent_slots = !self.slots.lock().fallback.is_empty();
-        !has_recent_slots && self.reports().is_all_acknowledged()
+        self.recent_slots().is_empty() && self.reports().is_all_acknowledged()
     }
 
     /// The number of slots that are due or wait for a period to end.
     pub(super) fn pending_slot_count(&self) -> usize {
         // The recent slots are read first, as in `is_empty`.
-        let mut pending = self.slots.lock().fallback.all();
+        let mut pending = self.recent_slots();
         pending.extend(&self.reports().unreported_slots());
         pending.len()
+    }
+
+    /// The slots that wait for a period to end.
+    fn recent_slots(&self) -> SlotSet {
+        let slots = self.slots.lock();
+        let mut recent = slots.this_period.clone();
+        recent.extend(&slots.last_period);
+        recent
     }
 }

@@ -34,11 +34,7 @@ impl AdjustmentHistory {
         arrival: Arrival,
         adjustment: &Adjustment,
     ) -> Reply {
-        let Arrival {
-            now,
-            number,
-            is_late,
-        } = arrival;
+        let (now, number, is_late) = (arrival.now, arrival.number, arrival.is_late);
         let (local, Adjustment { ask, change }) = (&server.local, adjustment);
         let destination = Destination::of(local, adjustment);
         // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.

@@ -47,10 +47,12 @@ pub(super) struct IncomingCheck<'a> {
 
 #[derive(Debug)]
 pub(super) struct CheckHandler {
-    peer: NodeId,
+    /// The node at the other end of the stream.
+    pub(super) peer: NodeId,
     protocol: Protocol,
     histories: Histories,
-    next_trace: NextTrace,
+    /// The trace that the peer has announced for its next check, with that check's frame id.
+    pub(super) next_trace: Option<(u64, TraceContext)>,
     /// Queues the responses to deferred checks. Created when the first check is deferred.
     pub(super) outbox: Option<Arc<Outbox>>,
     /// A buffer that is reused for each check.
@@ -81,28 +83,15 @@ impl CheckHandler {
                 peer_history: history,
                 last_other: None,
             },
-            next_trace: NextTrace::default(),
+            next_trace: None,
             outbox: None,
             verdicts: SmallVec::new(),
         }
     }
 
-    /// The node at the other end of the stream.
-    pub(super) const fn peer(&self) -> &NodeId {
-        &self.peer
-    }
-
     /// The history of the peer's channel to this node.
     pub(super) fn peer_history(&self) -> &CallerHistory {
         &self.histories.peer_history
-    }
-
-    /// Notes that the next check is part of a trace, if it has this frame id.
-    pub(super) const fn trace_next(&mut self, frame_id: u64, context: TraceContext) {
-        self.next_trace = NextTrace {
-            frame_id,
-            context: Some(context),
-        };
     }
 
     /// Appends the response to `out`, or defers the check.
@@ -171,11 +160,17 @@ impl CheckHandler {
         }
     }
 
+    /// Uses up the announced trace, and begins a span if it was for this frame.
+    fn begin_span(&mut self, batch: Batch<'_>, frame_id: u64) -> Option<OpenSpan> {
+        let (_, context) = self.next_trace.take().filter(|(id, _)| *id == frame_id)?;
+        batch.server.spans.begin(context, batch.now)
+    }
+
     /// Records the decision in the check's trace, unless it only repeats an earlier one.
     #[inline]
     fn record_span(&mut self, batch: Batch<'_>, frame_id: u64, decider: Option<&Decider>) {
         let is_duplicate = decider.is_some_and(|it| it.repeated);
-        if !is_duplicate && let Some(span) = self.next_trace.begin_span(batch, frame_id) {
+        if !is_duplicate && let Some(span) = self.begin_span(batch, frame_id) {
             let is_relayed = false;
             batch.server.spans.decided(span, is_relayed, &self.verdicts);
         }
@@ -201,7 +196,7 @@ impl CheckHandler {
             origin,
             history: Arc::clone(self.histories.get(server, origin.caller)),
             deadline: batch.now.saturating_add(budget),
-            span: self.next_trace.begin_span(batch, frame_id),
+            span: self.begin_span(batch, frame_id),
         };
         let outbox = self.outbox.get_or_insert_with(|| Arc::new(Outbox::new()));
         let Some(ticket) = outbox.reserve() else {
@@ -262,21 +257,6 @@ impl Histories {
     }
 }
 
-/// The trace that the peer has announced for its next check.
-#[derive(Debug, Default)]
-struct NextTrace {
-    frame_id: u64,
-    context: Option<TraceContext>,
-}
-
-impl NextTrace {
-    /// Uses up the announcement, and begins a span if it was for this frame.
-    fn begin_span(&mut self, batch: Batch<'_>, frame_id: u64) -> Option<OpenSpan> {
-        let context = self.context.take().filter(|_| self.frame_id == frame_id)?;
-        batch.server.spans.begin(context, batch.now)
-    }
-}
-
 /// The responses to one stream's deferred checks, which wait for a handoff or a relay. The checks' tasks add them,
 /// and the stream's task writes them. A check reserves a [`Ticket`], capacity for one response, and holds it until the
 /// response is taken for writing. If no ticket is left, the check gets the reply `TooLate`, which tells the peer that
@@ -299,7 +279,7 @@ struct Unwritten {
 pub(super) struct Ticket(OwnedSemaphorePermit);
 
 impl Outbox {
-    pub(super) fn new() -> Self {
+    fn new() -> Self {
         Self {
             unwritten: Mutex::default(),
             ready: Notify::new(),

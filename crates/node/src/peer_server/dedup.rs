@@ -50,7 +50,7 @@ pub(super) enum Undecided {
 /// the reply that says which node decided, and how.
 #[derive(Debug)]
 pub(super) struct CheckHistory {
-    pub(super) ring: Mutex<DedupRing>,
+    ring: Mutex<DedupRing>,
 }
 
 /// How a check got its verdicts.
@@ -69,17 +69,6 @@ impl Decided {
 }
 
 impl CheckHistory {
-    pub(super) fn new(retention: Nanos) -> Self {
-        Self {
-            ring: Mutex::new(DedupRing::new(retention)),
-        }
-    }
-
-    /// Whether all verdicts have expired.
-    pub(super) fn is_idle(&self, now: Nanos) -> bool {
-        self.ring.lock().is_idle(now)
-    }
-
     /// Decides the limits in `group` as the owner of their keys. Returns `Ok(None)` for an ordinary first decision,
     /// whose reply omits the `Decider`.
     #[inline]
@@ -101,11 +90,8 @@ impl CheckHistory {
         })?;
         if decided.is_duplicate {
             local.metrics.repeated.increment();
-            return Ok(Some(decider_of_duplicate(
-                local,
-                DecidedBy::Owner,
-                decided.is_degraded,
-            )));
+            let decider = decider_of_duplicate(local, DecidedBy::Owner, decided.is_degraded);
+            return Ok(Some(decider));
         }
         local.metrics.decided_for_peers.increment();
         Ok(local.decider_as_owner(now, decided.is_degraded, asks, verdicts.as_ref()))
@@ -137,20 +123,17 @@ impl CheckHistory {
     fn decide_once<V: Extend<Verdict> + AsRef<[Verdict]>>(
         &self,
         local: &LocalNode,
-        Arrival {
-            now,
-            number,
-            is_late,
-        }: Arrival,
+        arrival: Arrival,
         verdicts: &mut V,
         decide: impl FnOnce(&mut V) -> Result<Decided, Undecided>,
     ) -> Result<Decided, Undecided> {
+        let (now, number) = (arrival.now, arrival.number);
         let mut ring = self.ring.lock();
         if let Some(earlier) = copy_earlier_verdicts(&ring, number, verdicts) {
             return Ok(earlier);
         }
         // This also records the rejection, so that a copy of the request is rejected too.
-        if ring.is_too_late(now, number, is_late) {
+        if ring.is_too_late(now, number, arrival.is_late) {
             local.metrics.too_late.increment();
             return Err(Undecided::TooLate);
         }
@@ -277,7 +260,9 @@ impl Callers {
         entry.last_lookup = *lookups;
         let history = entry.history.get_or_insert_with(|| {
             Arc::new(CallerHistory {
-                checks: CheckHistory::new(self.retention),
+                checks: CheckHistory {
+                    ring: Mutex::new(DedupRing::new(self.retention)),
+                },
                 adjustments: Arc::clone(&entry.adjustments),
             })
         });
@@ -288,7 +273,9 @@ impl Callers {
     pub(crate) fn sweep(&self, now: Nanos) {
         for entry in self.table.lock().entries.values_mut() {
             if !entry.is_in_use() {
-                entry.history.take_if(|it| it.checks.is_idle(now));
+                entry
+                    .history
+                    .take_if(|it| it.checks.ring.lock().is_idle(now));
             }
         }
     }

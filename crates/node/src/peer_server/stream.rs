@@ -179,7 +179,7 @@ impl Stream {
                 server.operator_state.merge_switches(switches);
                 write_reply(out, id, &Reply::Done)?;
             }
-            Request::Trace(trace) => self.checks.trace_next(id, trace),
+            Request::Trace(trace) => self.checks.next_trace = Some((id, trace)),
             Request::Follow => return Ok(StreamKind::Replication),
             Request::Hello(_) => {
                 return Err(StreamError::Malformed("a second hello".to_owned()).into());
@@ -206,14 +206,14 @@ impl Stream {
             return Ok(Some(StreamKind::Requests));
         }
         if let Some(status) = MemberStatus::read(body)? {
-            server.handle_status(now, self.checks.peer(), status)?;
+            server.handle_status(now, &self.checks.peer, status)?;
             return Ok(Some(StreamKind::Requests));
         }
         match StateMessage::read(body)? {
             Some(StateMessage::Digest(digest)) => {
                 server
                     .operator_state
-                    .handle_digest(now, self.checks.peer(), digest);
+                    .handle_digest(now, &self.checks.peer, digest);
                 Ok(Some(StreamKind::Requests))
             }
             Some(StateMessage::Pull(digests)) => Ok(Some(StreamKind::Pull(digests))),

@@ -45,6 +45,14 @@ async fn send(cluster: &Cluster, bytes: &[u8], replies: usize) -> Received {
     received
 }
 
+/// As [`send`], for a connection that must stay open.
+async fn replies_to(cluster: &Cluster, bytes: &[u8], replies: usize) -> Vec<Vec<u8>> {
+    match send(cluster, bytes, replies).await {
+        Received::Replies(bodies) => bodies,
+        Received::Closed(code) => panic!("closed: {code:?}"),
+    }
+}
+
 async fn send_and_read(connection: &Connection, bytes: &[u8], replies: usize) -> Received {
     let (mut stream, mut receive) = connection.open_bi().await.unwrap();
     stream.write_all(bytes).await.unwrap();
@@ -143,9 +151,7 @@ async fn a_peer_that_sends_malformed_frames_is_disconnected() {
     );
     // The owner keeps serving, on a new connection and on the existing ones.
     let ping = [hello_frame, request(&Request::Ping)].concat();
-    let Received::Replies(replies) = send(&cluster, &ping, 1).await else {
-        panic!("the connection was closed")
-    };
+    let replies = replies_to(&cluster, &ping, 1).await;
     assert!(matches!(reply(&replies[0]), Reply::Pong { .. }));
     let key = cluster.owned_by(1, "user", 0);
     assert!(cluster.check(0, &[("user", &key)]).await.is_allowed());
@@ -188,9 +194,7 @@ async fn an_unknown_version_and_a_foreign_key_get_error_replies() {
         shape(),
         request(&Request::Read(ask)),
     ];
-    let Received::Replies(replies) = send(&cluster, &bytes.concat(), 2).await else {
-        panic!("the connection was closed")
-    };
+    let replies = replies_to(&cluster, &bytes.concat(), 2).await;
     let placement = owner.view().placement.fingerprint();
     assert!(matches!(reply(&replies[0]), Reply::Fault(_)));
     assert_eq!(reply(&replies[1]), Reply::NotOwner { placement });
@@ -221,9 +225,7 @@ async fn requests_of_a_newer_peer_are_unsupported_and_the_stream_continues() {
         (request(&Request::Ping), None),
     ];
     let (frames, faults): (Vec<_>, Vec<_>) = exchange.into_iter().unzip();
-    let Received::Replies(replies) = send(&cluster, &frames.concat(), 7).await else {
-        panic!("the connection was closed")
-    };
+    let replies = replies_to(&cluster, &frames.concat(), 7).await;
     for (body, what) in replies.iter().zip(faults.into_iter().flatten()) {
         assert_eq!(reply(body), Reply::Fault(format!("unsupported {what}")));
     }
@@ -306,10 +308,7 @@ async fn send_on_link(
         ..hello(cluster)
     };
     let bytes = [request(&Request::Hello(hello)), shape(), frames.concat()].concat();
-    match send(cluster, &bytes, replies).await {
-        Received::Replies(bodies) => bodies,
-        Received::Closed(code) => panic!("closed: {code:?}"),
-    }
+    replies_to(cluster, &bytes, replies).await
 }
 
 /// The `used` value in the response to a check of one limit.
@@ -337,11 +336,7 @@ async fn inv_one_owner_a_foreign_key_is_not_decided() {
     assert_eq!(reply(&replies[0]), Reply::NotOwner { placement });
     assert_eq!(used(other, key), 0);
     // A misrouted check is decided once, by the holder, and the response names the holder.
-    let frames = [
-        numbered_check(1, key),
-        numbered_check(1, key),
-        numbered_check(2, key),
-    ];
+    let frames = [1, 1, 2].map(|number| numbered_check(number, key));
     let replies = send_on_link(&cluster, 99, &frames, 3).await;
     for body in &replies {
         let Reply::Verdicts(Verdicts {
@@ -365,17 +360,8 @@ async fn inv_decided_once_a_number_of_one_link_is_decided_once() {
     let cluster = Cluster::start(2, Vec::new()).await;
     let owner = &cluster.nodes[1];
     let key = key(owner, true);
-    let replies = send_on_link(
-        &cluster,
-        99,
-        &[
-            numbered_check(1, key),
-            numbered_check(1, key),
-            numbered_check(2, key),
-        ],
-        3,
-    )
-    .await;
+    let frames = [1, 1, 2].map(|number| numbered_check(number, key));
+    let replies = send_on_link(&cluster, 99, &frames, 3).await;
     let counts: Vec<_> = replies.iter().map(|body| verdict_used(body)).collect();
     assert_eq!(counts, [1, 1, 2]);
     // Also on another connection of the same link.

@@ -90,9 +90,17 @@ async fn write_deliveries(
         let now = local.clock.now();
         let delivery = stream.sender.lock().poll_delivery(now, &local.store);
         if let Some(delivery) = delivery {
-            count_in_metrics(local, &delivery);
             bytes.clear();
-            encode_delivery(local, &delivery, protocol, &mut bytes)?;
+            let totals = &local.replicator.totals;
+            match &delivery {
+                Delivery::Batch(series) => add(&totals.sent, series.len()),
+                Delivery::Final(slots) => {
+                    add(&totals.handed_off_slots, slots.len());
+                    pass_on_exclusivity(local, slots, protocol, &mut bytes)?;
+                }
+                Delivery::Copied(_) | Delivery::Reported(_) => {}
+            }
+            frame::put(&mut bytes, UNNUMBERED, |body| put_delivery(body, &delivery))?;
             send.write_all(&bytes).await.map_err(ended)?;
         } else {
             tokio::select! {
@@ -141,28 +149,6 @@ impl StatusFeed {
             std::future::pending::<()>().await;
         }
     }
-}
-
-fn count_in_metrics(local: &LocalNode, delivery: &Delivery) {
-    let totals = &local.replicator.totals;
-    match delivery {
-        Delivery::Batch(series) => add(&totals.sent, series.len()),
-        Delivery::Final(slots) => add(&totals.handed_off_slots, slots.len()),
-        Delivery::Copied(_) | Delivery::Reported(_) => {}
-    }
-}
-
-fn encode_delivery(
-    local: &LocalNode,
-    delivery: &Delivery,
-    protocol: Protocol,
-    bytes: &mut Vec<u8>,
-) -> Result<(), StreamError> {
-    if let Delivery::Final(slots) = delivery {
-        pass_on_exclusivity(local, slots, protocol, bytes)?;
-    }
-    frame::put(bytes, UNNUMBERED, |body| put_delivery(body, delivery))?;
-    Ok(())
 }
 
 /// Appends the frame that precedes `Final` and lists the *exclusive* slots: those that no earlier owner still writes.
