@@ -159,13 +159,11 @@ impl Discovery {
             return;
         }
         let is_joining = !self.join.is_done();
-        self.rounds.record_failed_dial();
-        if let Some(duplicate) = error.duplicate_at(address) {
-            self.rounds.record_duplicate(duplicate);
-            // A duplicate holds back only a node that is still joining.
-            if is_joining {
-                self.join.handle_duplicate(duplicate);
-            }
+        let duplicate = error.duplicate_at(address);
+        self.rounds.record_failed_dial(duplicate);
+        // A duplicate holds back only a node that is still joining.
+        if is_joining && let Some(duplicate) = duplicate {
+            self.join.handle_duplicate(duplicate);
         }
 
         let attempts = &mut self.rounds.attempts;

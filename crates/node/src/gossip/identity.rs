@@ -38,8 +38,7 @@ pub fn first_identity(config: &NodeConfig, boot: BootId, clock: &TokioClock) -> 
 
 /// The larger of `last + GENERATION_STEP` and the Unix time in milliseconds.
 pub(super) fn generation_after(last: u64, clock: &TokioClock) -> u64 {
-    let now = clock.now().as_nanos() / 1_000_000;
-    let unix_millis = clock.unix_millis_at_origin().saturating_add(now);
+    let unix_millis = clock.unix_millis(clock.now());
     unix_millis.max(last.saturating_add(GENERATION_STEP))
 }
 

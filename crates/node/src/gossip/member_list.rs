@@ -10,9 +10,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Buf as _;
 use foca::{Codec as _, Member, State};
-use quinn::{
-    Connection, ReadError, ReadExactError, ReadToEndError, RecvStream, SendStream, WriteError,
-};
+use quinn::{Connection, ReadError, ReadToEndError, RecvStream, SendStream, WriteError};
 use thiserror::Error;
 use tokio::time::timeout;
 use tollgate_limit::NodeId;
@@ -192,8 +190,8 @@ pub(super) async fn fetch(
 ) -> Result<MemberList, FetchError> {
     let fetched = timeout(FETCH_TIMEOUT, fetch_bytes(&from.connection, fingerprint)).await;
     let bytes = fetched.map_err(|_elapsed| FetchError::TimedOut)??;
-    let (theirs, mut rest) = split_fingerprint(&bytes).ok_or(CodecError::Malformed)?;
-    if theirs != fingerprint {
+    let (theirs, mut rest) = bytes.split_first_chunk().ok_or(CodecError::Malformed)?;
+    if u64::from_le_bytes(*theirs) != fingerprint {
         return Err(FetchError::OtherCluster);
     }
     let mut members = Vec::new();
@@ -240,7 +238,7 @@ async fn fetch_bytes(connection: &Connection, fingerprint: u64) -> Result<Vec<u8
 pub(super) async fn read_request(request: &mut RecvStream) -> Result<u64, FetchError> {
     let mut bytes = [0; FINGERPRINT_BYTES];
     let read = timeout(FETCH_TIMEOUT, request.read_exact(&mut bytes)).await;
-    let read: Result<(), ReadExactError> = read.map_err(|_elapsed| FetchError::TimedOut)?;
+    let read = read.map_err(|_elapsed| FetchError::TimedOut)?;
     read.map_err(|error| FetchError::Stream(error.to_string()))?;
     Ok(u64::from_le_bytes(bytes))
 }
@@ -270,9 +268,4 @@ pub(super) async fn write_response(mut stream: SendStream, bytes: Vec<u8>) {
     if !finished {
         tracing::debug!("cannot send the member list");
     }
-}
-
-fn split_fingerprint(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (fingerprint, rest) = bytes.split_first_chunk::<FINGERPRINT_BYTES>()?;
-    Some((u64::from_le_bytes(*fingerprint), rest))
 }

@@ -63,13 +63,6 @@ pub(super) struct Packet {
     pub(super) expects_reply: bool,
 }
 
-/// What the end of a connection says about the peer.
-pub(super) enum Closed {
-    /// This boot (run of the peer's process) closed it because it is shutting down.
-    PeerLeft(BootId),
-    Inconclusive,
-}
-
 impl Pool {
     pub(super) const fn new(transport: Arc<Transport>, events: mpsc::Sender<Event>) -> Self {
         Self {
@@ -160,23 +153,19 @@ impl Pool {
         }
     }
 
-    /// Removes a closed connection.
+    /// Removes a closed connection. If the peer closed it to shut down, returns the peer's boot (run of its process).
     pub(super) fn handle_closed(
         &mut self,
         now: Nanos,
         source: &ConnectionRef,
         error: &ConnectionError,
-    ) -> Closed {
-        let Some(peer) = self.peers.get_mut(&source.node) else {
-            return Closed::Inconclusive;
-        };
+    ) -> Option<BootId> {
+        let peer = self.peers.get_mut(&source.node)?;
         let last_sender = peer.last_sender_on(source.id);
         peer.remove(source.id);
         tracing::debug!(node_id = %source.node, %error, "a gossip connection has ended");
         match CloseCode::of(error) {
-            Some(CloseCode::Leaving) => {
-                return last_sender.map_or(Closed::Inconclusive, Closed::PeerLeft);
-            }
+            Some(CloseCode::Leaving) => return last_sender,
             Some(CloseCode::Refused | CloseCode::Malformed | CloseCode::Busy) => {
                 peer.no_dial_before = now.saturating_add(REDIAL_PAUSE);
                 let is_expected = self.expects_refusals || may_heal(error);
@@ -188,7 +177,7 @@ impl Pool {
         if let Some(probe) = peer.take_unanswered_probe(now) {
             self.send(now, probe);
         }
-        Closed::Inconclusive
+        None
     }
 
     /// Closes replaced connections, resends overdue probes and forgets unused peers. `slack` is the extra time that a
@@ -312,33 +301,28 @@ async fn dial(transport: Arc<Transport>, to: Identity, events: mpsc::Sender<Even
 /// Turns a connection's datagrams and streams into events, until it or the event loop ends. A full event queue
 /// slows the reading, and QUIC then drops the oldest datagrams.
 async fn read(connection: Connection, source: ConnectionRef, events: mpsc::Sender<Event>) {
-    if let Err(error) = read_all(&connection, &source, &events).await {
-        Event::Closed { source, error }.send(&events).await;
-    }
-}
-
-/// Returns `Ok` when the event loop has stopped.
-async fn read_all(
-    connection: &Connection,
-    source: &ConnectionRef,
-    events: &mpsc::Sender<Event>,
-) -> Result<(), ConnectionError> {
-    loop {
+    let error = loop {
         tokio::select! {
             biased;
-            packet = connection.read_datagram() => {
-                let event = Event::Packet { source: source.clone(), packet: packet? };
-                if events.send(event).await.is_err() {
-                    return Ok(());
+            packet = connection.read_datagram() => match packet {
+                Ok(packet) => {
+                    let event = Event::Packet { source: source.clone(), packet };
+                    if events.send(event).await.is_err() {
+                        return;
+                    }
                 }
-            }
-            stream = connection.accept_bi() => {
-                // The connection's stream limit bounds the number of these tasks.
-                let (response, request_stream) = stream?;
-                tokio::spawn(read_member_list_request(source.clone(), response, request_stream, events.clone()));
-            }
+                Err(error) => break error,
+            },
+            stream = connection.accept_bi() => match stream {
+                Ok((response, request)) => {
+                    // The connection's stream limit bounds the number of these tasks.
+                    tokio::spawn(read_member_list_request(source.clone(), response, request, events.clone()));
+                }
+                Err(error) => break error,
+            },
         }
-    }
+    };
+    Event::Closed { source, error }.send(&events).await;
 }
 
 /// Reads a peer's request for the member list from its stream, and passes it to the event loop. The request holds a

@@ -24,9 +24,8 @@ pub(super) struct Published {
 /// The writer's side, which the gossip event loop owns.
 #[derive(Debug)]
 pub(super) struct Publisher {
-    current_view: Arc<ArcSwap<View>>,
+    published: Published,
     view_updates: watch::Sender<Arc<View>>,
-    discovery: Arc<ArcSwap<DiscoveryReport>>,
     has_unpublished_change: bool,
     coalescing_until: Option<Nanos>,
 }
@@ -41,9 +40,8 @@ impl Publisher {
             discovery: Arc::default(),
         };
         let publisher = Self {
-            current_view: Arc::clone(&published.current_view),
+            published: published.clone(),
             view_updates: sender,
-            discovery: Arc::clone(&published.discovery),
             has_unpublished_change: false,
             coalescing_until: None,
         };
@@ -51,7 +49,7 @@ impl Publisher {
     }
 
     pub(super) fn publish_discovery(&self, discovery: DiscoveryReport) {
-        self.discovery.store(Arc::new(discovery));
+        self.published.discovery.store(Arc::new(discovery));
     }
 
     /// The time before which changes are held back, so that a burst of them causes only one rebalance.
@@ -82,7 +80,7 @@ impl Publisher {
         }
         if self.has_unpublished_change {
             let view = Arc::new(view_of(membership));
-            self.current_view.store(view.clone());
+            self.published.current_view.store(view.clone());
             self.view_updates.send_replace(view);
             self.has_unpublished_change = false;
             self.coalescing_until = interval.map(|interval| now.saturating_add(interval));
@@ -93,16 +91,12 @@ impl Publisher {
 fn view_of(membership: &Membership) -> View {
     let placement = membership.placement();
     let identity = membership.own().clone();
-    let own_index = placement.index_of(&identity.node);
-    let members = membership
-        .peers()
-        .map(|member| member.identity.clone())
-        .collect();
+    let peers = membership.peers().map(|peer| peer.identity.clone());
     View {
+        own: placement.index_of(&identity.node),
         placement,
-        own: own_index,
         identity,
-        members,
+        members: peers.collect(),
     }
 }
 

@@ -247,7 +247,7 @@ impl Member {
 
     /// Stops the node without notifying its peers, like SIGKILL.
     fn kill(self) -> Killed {
-        self.socket.is_cut.store(true, Ordering::SeqCst);
+        self.cut_off();
         drop((self.control, self.transport));
         self.runtime.shutdown_timeout(Duration::from_secs(5));
         let name = self.identity.node.as_str().to_owned();
@@ -295,9 +295,10 @@ fn surroundings(address: SocketAddr) -> (Surroundings, Arc<FaultySocket>) {
         *bound.borrow_mut() = crate::transport::bind(address).ok();
         bound.borrow().is_some()
     });
-    let bound = bound.into_inner();
-    let socket = Arc::new(FaultySocket::new(bound.unwrap()));
-    let seed = u64::from(socket.port()) << 32 | u64::from(std::process::id());
+    let inner = bound.into_inner().unwrap();
+    let seed = u64::from(inner.local_addr().unwrap().port()) << 32 | u64::from(std::process::id());
+    let is_cut = AtomicBool::new(false);
+    let socket = Arc::new(FaultySocket { inner, is_cut });
     let surroundings = Surroundings {
         clock: TokioClock::system(),
         socket: socket.clone(),
@@ -315,19 +316,6 @@ fn surroundings(address: SocketAddr) -> (Surroundings, Arc<FaultySocket>) {
 struct FaultySocket {
     inner: Arc<dyn AsyncUdpSocket>,
     is_cut: AtomicBool,
-}
-
-impl FaultySocket {
-    fn new(inner: Arc<dyn AsyncUdpSocket>) -> Self {
-        Self {
-            inner,
-            is_cut: AtomicBool::new(false),
-        }
-    }
-
-    fn port(&self) -> u16 {
-        self.inner.local_addr().unwrap().port()
-    }
 }
 
 impl AsyncUdpSocket for FaultySocket {

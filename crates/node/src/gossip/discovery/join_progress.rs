@@ -10,7 +10,9 @@
 //! then are its *former peers*.
 //!
 //! [`Joining`] is the state machine of the two steps. It gives each step a timeout, after which the node becomes active
-//! anyway. This file feeds events to that state machine, and adds three rules:
+//! anyway. The exception is a node that its seeds *refuse*, for example because their secrets differ: it keeps
+//! searching, and its timeout only causes a log line. This file feeds events to that state machine, and adds three
+//! rules:
 //!
 //! - The search ends when a list names an active member, when all former peers have responded, or when the whole
 //!   cluster turns out to be starting.
@@ -37,7 +39,7 @@ const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
 pub(in crate::gossip) struct JoinProgress {
     joining: Joining,
     search_timeout: Nanos,
-    /// The nodes that have sent their member list during the search.
+    /// The nodes that have *accepted* this node during the search, by sending their member list.
     accepted_by: BTreeSet<NodeId>,
     /// The former peers that have not responded since the rejoin.
     unreached_former_peers: BTreeSet<SocketAddr>,
@@ -53,13 +55,13 @@ pub(in crate::gossip) struct JoinProgress {
 impl JoinProgress {
     /// Without seeds, the join is done at once.
     pub(super) fn new(now: Nanos, seeds: &SeedAddresses, search_timeout: Nanos) -> Self {
-        let has_seeds = if seeds.is_empty() {
+        let has_peer_to_dial = if seeds.is_empty() {
             Seeds::None
         } else {
             Seeds::Some
         };
         Self {
-            joining: Joining::new(now, has_seeds, search_timeout),
+            joining: Joining::new(now, has_peer_to_dial, search_timeout),
             search_timeout,
             accepted_by: BTreeSet::new(),
             unreached_former_peers: BTreeSet::new(),
@@ -70,9 +72,14 @@ impl JoinProgress {
         }
     }
 
-    /// Goes back to the search, for a rejoin. [`Seeds::None`] means no peer to dial, so the join is done at once.
-    pub(super) fn restart(&mut self, now: Nanos, seeds: Seeds, former_peers: BTreeSet<SocketAddr>) {
-        self.joining = Joining::new(now, seeds, self.search_timeout);
+    /// Goes back to the search, for a rejoin. Without a peer to dial, the join is done at once.
+    pub(super) fn restart(
+        &mut self,
+        now: Nanos,
+        has_peer_to_dial: Seeds,
+        former_peers: BTreeSet<SocketAddr>,
+    ) {
+        self.joining = Joining::new(now, has_peer_to_dial, self.search_timeout);
         self.accepted_by.clear();
         self.may_hold_replicas |= !former_peers.is_empty();
         self.unreached_former_peers = former_peers;
@@ -131,10 +138,10 @@ impl JoinProgress {
         seeds: &SeedAddresses,
     ) {
         if let Some(wait) = &mut self.dns_wait {
-            match wait.handle_round(now, round, known, &seeds.addresses()) {
-                WaitStatus::Waiting => return,
-                WaitStatus::Over => self.dns_wait = None,
+            if !wait.poll_over(now, round, known, &seeds.addresses()) {
+                return;
             }
+            self.dns_wait = None;
         }
         if !round.has_failed_dial && seeds.failed_lookups().is_empty() {
             self.end_search(now);
@@ -154,12 +161,12 @@ impl JoinProgress {
     /// Extends the warm-up. Called repeatedly while an active member seems to have crashed. Other nodes hold replicas
     /// of that member's counters, but send them only after gossip has declared the member down.
     pub(in crate::gossip) fn handle_crashed_member(&mut self, now: Nanos) {
-        // This node may hold those replicas itself, and then has to be active by the time the member is declared down.
-        // Otherwise the member's keys would go to an active node that has no counters for them.
+        // A rejoining node may hold replicas of the member's counters itself. It must not wait, because only an active
+        // node inherits the member's keys. They would otherwise go to a node that has no counters for them.
         if self.may_hold_replicas {
             return;
         }
-        // The extensions are limited, because gossip never declares a member down that other nodes can still reach.
+        // The member may only seem crashed from here. Gossip then never declares it down, so the wait needs a limit.
         if now < self.warm_up_started_at.saturating_add(DETECTION_BOUND) {
             self.joining.postpone(now.saturating_add(WARM_TIMEOUT));
         }
@@ -186,13 +193,13 @@ impl JoinProgress {
         self.duplicate
     }
 
-    // Refusals. A seed may refuse this node, for example because their secrets differ. If no node has accepted this
-    // node, `Joining` then keeps it searching: the timeout still fires, but only yields a `Refused` outcome to log.
+    // Refusals. They hold this node back only if no node has accepted it.
 
     pub(super) fn handle_refused(&mut self) {
         self.joining.handle_refused();
     }
 
+    /// No address refuses this node any more.
     pub(super) fn handle_refusals_over(&mut self, now: Nanos) {
         self.joining.handle_refusals_over(now);
     }
@@ -250,12 +257,6 @@ struct DnsWait {
     stagger_from: Option<Nanos>,
 }
 
-#[must_use]
-enum WaitStatus {
-    Waiting,
-    Over,
-}
-
 impl DnsWait {
     const fn new(now: Nanos, ttl: Nanos) -> Self {
         Self {
@@ -265,23 +266,19 @@ impl DnsWait {
         }
     }
 
-    /// Advances the wait after a round of lookups and dials. `listed` has the seeds' current addresses.
-    fn handle_round(
+    /// Advances the wait after a round, and returns whether it is over. `listed` has the seeds' current addresses.
+    fn poll_over(
         &mut self,
         now: Nanos,
         round: &Round,
         known: &KnownMembers,
         listed: &BTreeSet<SocketAddr>,
-    ) -> WaitStatus {
+    ) -> bool {
         if !self.trusts_answer(round, known, listed) && now < self.give_up_at {
-            return WaitStatus::Waiting;
+            return false;
         }
         let stagger_from = *self.stagger_from.get_or_insert(now);
-        if now < stagger_from.saturating_add(stagger_delay(known)) {
-            WaitStatus::Waiting
-        } else {
-            WaitStatus::Over
-        }
+        now >= stagger_from.saturating_add(stagger_delay(known))
     }
 
     fn trusts_answer(

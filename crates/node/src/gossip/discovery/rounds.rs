@@ -158,7 +158,9 @@ impl Rounds {
             // The seeds' addresses that no member has.
             Urgency::Routine => &self.seeds.addresses() - &member_addresses,
         };
-        self.attempts.retain(|address| candidates.contains(address));
+        self.attempts
+            .latest
+            .retain(|address, _| candidates.contains(address));
         let candidates = Vec::from_iter(candidates);
         let targets = match round.urgency {
             Urgency::Urgent => self.choose_urgent_targets(candidates, join),
@@ -169,16 +171,11 @@ impl Rounds {
         self.running = Some(round);
     }
 
-    pub(super) const fn record_failed_dial(&mut self) {
+    /// `duplicate` is the address of another process with this node's id, if the dial found one. The first is kept.
+    pub(super) fn record_failed_dial(&mut self, duplicate: Option<SocketAddr>) {
         if let Some(round) = &mut self.running {
             round.has_failed_dial = true;
-        }
-    }
-
-    /// The running round has found another process with this node's id at `address`. The first such address is kept.
-    pub(super) fn record_duplicate(&mut self, address: SocketAddr) {
-        if let Some(round) = &mut self.running {
-            round.duplicate.get_or_insert(address);
+            round.duplicate = round.duplicate.or(duplicate);
         }
     }
 
@@ -250,7 +247,10 @@ impl Rounds {
 /// Records the latest result of dialling each discovery address: *reached*, *silent* (a failure that may be transient)
 /// or *refused* (one that is not, such as other cluster settings). Discovery bases its next dials and warnings on it.
 #[derive(Debug, Default)]
-pub(super) struct Attempts(BTreeMap<SocketAddr, Attempt>);
+pub(super) struct Attempts {
+    /// Only for addresses that discovery may still dial.
+    latest: BTreeMap<SocketAddr, Attempt>,
+}
 
 #[derive(Debug)]
 struct Attempt {
@@ -270,18 +270,14 @@ enum Outcome {
 }
 
 impl Attempts {
-    pub(super) fn retain(&mut self, mut keep: impl FnMut(&SocketAddr) -> bool) {
-        self.0.retain(|address, _| keep(address));
-    }
-
     pub(super) fn handle_reached(&mut self, at: Nanos, address: SocketAddr, node: NodeId) {
         let outcome = Outcome::Reached(node);
-        self.0.insert(address, Attempt { at, outcome });
+        self.latest.insert(address, Attempt { at, outcome });
     }
 
     pub(super) fn handle_refused(&mut self, at: Nanos, address: SocketAddr, error: FetchError) {
         let outcome = Outcome::Refused(error);
-        self.0.insert(address, Attempt { at, outcome });
+        self.latest.insert(address, Attempt { at, outcome });
     }
 
     /// Records a transient failure. `is_joining` says whether this node is still joining.
@@ -295,7 +291,7 @@ impl Attempts {
         error: FetchError,
         is_joining: bool,
     ) {
-        let outcome = match self.0.remove(&address).map(|last| last.outcome) {
+        let outcome = match self.latest.remove(&address).map(|last| last.outcome) {
             Some(Outcome::Refused(refusal))
                 if is_joining && refusal.duplicate_at(address).is_none() =>
             {
@@ -306,31 +302,36 @@ impl Attempts {
                 Outcome::Silent { since: at, error }
             }
         };
-        self.0.insert(address, Attempt { at, outcome });
+        self.latest.insert(address, Attempt { at, outcome });
     }
 
-    pub(super) fn last_dialled(&self, address: SocketAddr) -> Option<Nanos> {
-        Some(self.0.get(&address)?.at)
+    fn last_dialled(&self, address: SocketAddr) -> Option<Nanos> {
+        Some(self.latest.get(&address)?.at)
     }
 
-    pub(super) fn reached(&self, address: SocketAddr) -> Option<&NodeId> {
-        match &self.0.get(&address)?.outcome {
+    fn reached(&self, address: SocketAddr) -> Option<&NodeId> {
+        match &self.latest.get(&address)?.outcome {
             Outcome::Reached(node) => Some(node),
             Outcome::Silent { .. } | Outcome::Refused(_) => None,
         }
     }
 
-    pub(super) fn refusals(&self) -> impl Iterator<Item = (SocketAddr, &FetchError)> {
-        self.0
+    fn outcomes(&self) -> impl Iterator<Item = (SocketAddr, &Outcome)> {
+        self.latest
             .iter()
-            .filter_map(|(address, attempt)| match &attempt.outcome {
-                Outcome::Refused(error) => Some((*address, error)),
+            .map(|(address, attempt)| (*address, &attempt.outcome))
+    }
+
+    pub(super) fn refusals(&self) -> impl Iterator<Item = (SocketAddr, &FetchError)> {
+        self.outcomes()
+            .filter_map(|(address, outcome)| match outcome {
+                Outcome::Refused(error) => Some((address, error)),
                 Outcome::Reached(_) | Outcome::Silent { .. } => None,
             })
     }
 
     pub(super) fn is_refused_by(&self, address: SocketAddr) -> bool {
-        let last = self.0.get(&address);
+        let last = self.latest.get(&address);
         last.is_some_and(|last| matches!(last.outcome, Outcome::Refused(_)))
     }
 
@@ -340,19 +341,17 @@ impl Attempts {
 
     /// The addresses that do not respond, with the time of the first failure.
     pub(super) fn silences(&self) -> impl Iterator<Item = (SocketAddr, Nanos)> {
-        self.0
-            .iter()
-            .filter_map(|(address, attempt)| match &attempt.outcome {
-                Outcome::Silent { since, .. } => Some((*address, *since)),
+        self.outcomes()
+            .filter_map(|(address, outcome)| match outcome {
+                Outcome::Silent { since, .. } => Some((address, *since)),
                 Outcome::Reached(_) | Outcome::Refused(_) => None,
             })
     }
 
     /// One `address: error` for each failure.
     pub(super) fn errors(&self) -> impl Iterator<Item = String> {
-        self.0
-            .iter()
-            .filter_map(|(address, attempt)| match &attempt.outcome {
+        self.outcomes()
+            .filter_map(|(address, outcome)| match outcome {
                 Outcome::Silent { error, .. } | Outcome::Refused(error) => {
                     Some(format!("{address}: {error}"))
                 }

@@ -120,12 +120,22 @@ impl SeedAddresses {
         members: &BTreeSet<SocketAddr>,
     ) {
         let answered_seeds = self.record_answers(started_at, lookups);
-        let missed = self.missed_addresses(started_at, &answered_seeds);
-        for address in missed {
-            self.record_miss(address, members);
-        }
-        self.tracked
-            .retain(|_, it| started_at.saturating_sub(it.listed_or_due_at) < REMEMBERED_FOR);
+        self.tracked.retain(|address, tracked| {
+            // A listed address is missed if its seed answered without it, and an expected one if all seeds did.
+            let has_answer = match tracked.source {
+                Source::Seed(index) => answered_seeds.contains(&index),
+                Source::Expected => self.failed_lookups.is_empty(),
+            };
+            // `record_answers` has just set this time to `started_at` for every address in the answers.
+            if has_answer && tracked.listed_or_due_at < started_at {
+                if tracked.source == Source::Expected && members.contains(address) {
+                    // DNS has never listed this running member, so its absence from DNS says nothing about its removal.
+                    return false;
+                }
+                tracked.misses = tracked.misses.saturating_add(1);
+            }
+            started_at.saturating_sub(tracked.listed_or_due_at) < REMEMBERED_FOR
+        });
     }
 
     /// Returns the indexes of the seeds whose lookup succeeded.
@@ -148,39 +158,6 @@ impl SeedAddresses {
             }
         }
         answered_seeds
-    }
-
-    /// A listed address is missed if its seed answered without it, and an expected one if all seeds did.
-    fn missed_addresses(
-        &self,
-        started_at: Nanos,
-        answered_seeds: &BTreeSet<usize>,
-    ) -> Vec<SocketAddr> {
-        let is_missed = |tracked: &Tracked| {
-            let has_answer = match tracked.source {
-                Source::Seed(index) => answered_seeds.contains(&index),
-                Source::Expected => self.failed_lookups.is_empty(),
-            };
-            // `record_answers` has just set this time to `started_at` for every address in the answers.
-            has_answer && tracked.listed_or_due_at < started_at
-        };
-        let missed = self
-            .tracked
-            .iter()
-            .filter(|(_, tracked)| is_missed(tracked));
-        missed.map(|(address, _)| *address).collect()
-    }
-
-    fn record_miss(&mut self, address: SocketAddr, members: &BTreeSet<SocketAddr>) {
-        let Some(tracked) = self.tracked.get_mut(&address) else {
-            return;
-        };
-        if tracked.source == Source::Expected && members.contains(&address) {
-            // DNS has never listed this running member, so its absence from DNS says nothing about its removal.
-            self.tracked.remove(&address);
-        } else {
-            tracked.misses = tracked.misses.saturating_add(1);
-        }
     }
 
     fn track(&mut self, address: SocketAddr, source: Source, listed_or_due_at: Nanos) {

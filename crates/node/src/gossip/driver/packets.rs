@@ -20,7 +20,6 @@ use crate::{
         codec::GossipCodec,
         events::ConnectionRef,
         identity::{Gossiped, shares_id_or_address},
-        pool::Closed,
     },
     transport::close::CloseCode,
 };
@@ -88,7 +87,7 @@ pub(super) fn handle_closed(
     source: &ConnectionRef,
     error: &ConnectionError,
 ) {
-    let Closed::PeerLeft(boot) = local.pool.handle_closed(now, source, error) else {
+    let Some(boot) = local.pool.handle_closed(now, source, error) else {
         return;
     };
     let is_leaver = |peer: &&Identity| peer.node == source.node && peer.boot == boot;
