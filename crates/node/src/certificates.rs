@@ -147,12 +147,10 @@ impl Authority {
     /// [`IssueError`] identifies the invalid file.
     pub fn from_pem(pem: &Pem) -> Result<Self, IssueError> {
         let key = KeyPair::from_pem(&pem.key).map_err(IssueError::AuthorityKey)?;
-        let unreadable = |what: &str| IssueError::AuthorityCertificate(what.to_owned());
-        let (_rest, der) = x509_parser::pem::parse_x509_pem(pem.certificate.as_bytes())
-            .map_err(|error| IssueError::AuthorityCertificate(error.to_string()))?;
-        let parsed = der
-            .parse_x509()
-            .map_err(|error| IssueError::AuthorityCertificate(error.to_string()))?;
+
+        let (_rest, der) =
+            x509_parser::pem::parse_x509_pem(pem.certificate.as_bytes()).map_err(unreadable)?;
+        let parsed = der.parse_x509().map_err(unreadable)?;
         if parsed.public_key().subject_public_key.data != key.public_key_raw() {
             return Err(IssueError::AuthorityMismatch);
         }
@@ -166,8 +164,7 @@ impl Authority {
             .ok_or_else(|| {
                 unreadable("its subject has no cluster name in the organization field")
             })?;
-        let issuer = Issuer::from_ca_cert_pem(&pem.certificate, key)
-            .map_err(|error| IssueError::AuthorityCertificate(error.to_string()))?;
+        let issuer = Issuer::from_ca_cert_pem(&pem.certificate, key).map_err(unreadable)?;
         Ok(Self {
             cluster,
             issuer,
@@ -294,6 +291,10 @@ impl Authority {
             key: key.serialize_pem(),
         })
     }
+}
+
+fn unreadable(reason: impl std::fmt::Display) -> IssueError {
+    IssueError::AuthorityCertificate(reason.to_string())
 }
 
 fn generate_key() -> Result<KeyPair, rcgen::Error> {

@@ -57,7 +57,7 @@ use crate::{
     telemetry::{hot_keys::HotReport, traffic::Traffic},
     transport::{
         Http3Connection, Transport,
-        clients::{AuthorizedStream, ClientStream, ClientStreams},
+        clients::{AuthorizedStream, ClientStream},
         tls::TlsError,
     },
     view::View,
@@ -90,7 +90,7 @@ pub struct Node {
     direct_counters: Arc<DirectCounters>,
     replication: Arc<ReplicationDriver>,
     persister: Option<Persister>,
-    clients: Mutex<ClientStreams>,
+    clients: Mutex<mpsc::Receiver<AuthorizedStream>>,
     pub(crate) traffic: Arc<Traffic>,
     /// Limits the operator queries to all members that are in progress.
     inspection_permits: Semaphore,
@@ -422,7 +422,7 @@ impl Node {
 
     /// The next stream of a client of the QUIC protocol, with the client's rights; `None` when the node has stopped.
     pub async fn next_authorized_stream(&self) -> Option<AuthorizedStream> {
-        self.clients.lock().await.next().await
+        self.clients.lock().await.recv().await
     }
 }
 

@@ -124,7 +124,8 @@ impl Transport {
     ) -> Result<(Arc<Self>, Accepted), TransportError> {
         let clock = &surroundings.clock;
         let rng_seed = surroundings.seed;
-        let (tls, server_config) = TlsConfigs::new(credentials, client_policy, clock)?;
+        let tls = TlsConfigs::new(credentials, client_policy, clock)?;
+        let server_config = tls.server_config(credentials)?;
         let socket = Arc::new(DetourSocket::new(
             surroundings.socket.clone(),
             clock.clone(),
@@ -165,7 +166,7 @@ impl Transport {
         &self,
         credentials: &Credentials,
     ) -> Result<mpsc::Receiver<Http3Connection>, TlsError> {
-        let connections = self.tls.http3().open(ACCEPT_QUEUE);
+        let connections = self.tls.http3.open(ACCEPT_QUEUE);
         self.replace_credentials(credentials)?;
         Ok(connections)
     }
@@ -189,10 +190,8 @@ impl Transport {
             self.tls.client_configs().peer.clone(),
             self.activity.slack().into(),
         );
-        let address = peer.address();
-        let dialled = self.dial(config, address).await?;
-        let verified = self.verify_node(dialled, Some(&peer.node)).await?;
-        Ok(verified.connection)
+        let dialled = self.dial(config, peer.address(), Some(&peer.node)).await?;
+        Ok(dialled.connection)
     }
 
     /// Dials a gossip connection. Without `expected`, any other node of the cluster is accepted.
@@ -208,8 +207,7 @@ impl Transport {
             self.tls.client_configs().gossip.clone(),
             self.activity.slack().into(),
         );
-        let dialled = self.dial(config, address).await?;
-        self.verify_node(dialled, expected).await
+        self.dial(config, address, expected).await
     }
 
     /// The address that the socket is bound to.
@@ -232,41 +230,31 @@ impl Transport {
         }
     }
 
+    /// Dials, and checks that the node that answers is not this one, and is the `expected` one if that is given.
     async fn dial(
         &self,
         config: quinn::ClientConfig,
         address: SocketAddr,
+        expected: Option<&NodeId>,
     ) -> Result<NodeConnection, DialError> {
         let connecting = self.endpoint.connect_with(config, address, SERVER_NAME)?;
         let handshake = self
             .activity
             .timeout_with_slack(CONNECT_TIMEOUT, connecting);
         let connection = handshake.await.map_err(|_elapsed| DialError::TimedOut)??;
-        match role_of_connection(&connection) {
-            Ok((_cluster, Role::Node(node))) => Ok(NodeConnection { connection, node }),
+        let Ok((_cluster, Role::Node(node))) = role_of_connection(&connection) else {
             // Unreachable in practice: the verifier accepts only node certificates.
-            Ok((_, Role::Client(_))) | Err(_) => {
-                CloseCode::Refused.close(&connection);
-                Err(DialError::Handshake(ConnectionError::LocallyClosed))
-            }
+            CloseCode::Refused.close(&connection);
+            return Err(DialError::Handshake(ConnectionError::LocallyClosed));
+        };
+        if node == self.node {
+            return Err(classify_own_id(&connection).await);
         }
-    }
-
-    /// Checks that the node that answered is not this one, and is the `expected` one if that is given.
-    async fn verify_node(
-        &self,
-        dialled: NodeConnection,
-        expected: Option<&NodeId>,
-    ) -> Result<NodeConnection, DialError> {
-        let found = dialled.node.clone();
-        if found == self.node {
-            return Err(classify_own_id(&dialled.connection).await);
+        if expected.is_some_and(|expected| *expected != node) {
+            CloseCode::Refused.close(&connection);
+            return Err(DialError::OtherNode { found: node });
         }
-        if expected.is_some_and(|expected| *expected != found) {
-            CloseCode::Refused.close(&dialled.connection);
-            return Err(DialError::OtherNode { found });
-        }
-        Ok(dialled)
+        Ok(NodeConnection { connection, node })
     }
 
     fn spawn_acceptor(&self, port: u16, client_policy: Clients, clock: &TokioClock) -> Accepted {
@@ -284,7 +272,7 @@ impl Transport {
             peers: peers_tx,
             gossip: gossip_tx,
             clients: clients_tx,
-            http3: Arc::clone(self.tls.http3()),
+            http3: Arc::clone(&self.tls.http3),
             log: refusal::RefusalLog::new(clock.clone()),
         };
         tokio::spawn(accept::run(self.endpoint.clone(), Arc::new(acceptor)));

@@ -42,7 +42,11 @@ use crate::{
     routes::RouteTable,
     status::StatusBoard,
     telemetry::{spans::Spans, traffic::Traffic},
-    transport::{NodeConnection, Transport, TransportError, clients::ClientStreams, pacer::Pacer},
+    transport::{
+        NodeConnection, Transport, TransportError,
+        clients::{AuthorizedStream, accept_client_streams},
+        pacer::Pacer,
+    },
 };
 
 /// A node could not be started.
@@ -168,7 +172,7 @@ struct Network {
     transport: Arc<Transport>,
     control: Control,
     routes: Arc<RouteTable>,
-    clients: ClientStreams,
+    clients: mpsc::Receiver<AuthorizedStream>,
 }
 
 /// The state that the services of the data plane share.
@@ -197,7 +201,7 @@ impl Startup {
             (config.clients, config.timeouts.connection_age),
             surroundings,
         )?;
-        let clients = ClientStreams::start(accepted.clients);
+        let clients = accept_client_streams(accepted.clients);
         drop(on_workers);
 
         let mut identity = first_identity(config, self.boot, &surroundings.clock);

@@ -34,32 +34,17 @@ pub struct AuthorizedStream {
     pub may_adjust: bool,
 }
 
-#[derive(Debug)]
-pub(crate) struct ClientStreams {
-    streams: mpsc::Receiver<AuthorizedStream>,
-}
-
-impl ClientStreams {
-    /// Accepts the streams of each connection, until the channel closes.
-    pub(crate) fn start(connections: mpsc::Receiver<ClientConnection>) -> Self {
-        let (sender, streams) = mpsc::channel(STREAM_QUEUE);
-        tokio::spawn(accept(connections, sender));
-        Self { streams }
-    }
-
-    /// The next stream; `None` when the node has stopped. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Option<AuthorizedStream> {
-        self.streams.recv().await
-    }
-}
-
-async fn accept(
+/// Accepts the streams of each connection. The returned queue ends when the node has stopped.
+pub(crate) fn accept_client_streams(
     mut connections: mpsc::Receiver<ClientConnection>,
-    streams: mpsc::Sender<AuthorizedStream>,
-) {
-    while let Some(ClientConnection { connection, name }) = connections.recv().await {
-        tokio::spawn(accept_streams(connection, name, streams.clone()));
-    }
+) -> mpsc::Receiver<AuthorizedStream> {
+    let (sender, streams) = mpsc::channel(STREAM_QUEUE);
+    tokio::spawn(async move {
+        while let Some(ClientConnection { connection, name }) = connections.recv().await {
+            tokio::spawn(accept_streams(connection, name, sender.clone()));
+        }
+    });
+    streams
 }
 
 async fn accept_streams(

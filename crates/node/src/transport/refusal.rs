@@ -10,15 +10,14 @@ use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, TransportErrorCode, crypto::rustls::HandshakeData};
 use rustls::{AlertDescription, pki_types::CertificateDer};
 use tollgate_cluster::{ClusterName, Role};
-use tollgate_limit::{Nanos, NodeId};
+use tollgate_limit::NodeId;
 
 use crate::{
     clock::{Clock as _, TokioClock},
     credentials::chain::{RoleError, role_of},
+    telemetry::LogThrottle,
 };
 
-/// The minimum time between two warnings for the same address and reason.
-const WARNING_INTERVAL: Nanos = Nanos::from_millis(60_000);
 /// The most refusals that are remembered. The table is cleared when it is full.
 const MAX_REMEMBERED: usize = 1_024;
 
@@ -49,25 +48,21 @@ impl Refusal {
     pub(super) fn of_handshake(error: &ConnectionError) -> Option<Self> {
         let refusal = match error {
             ConnectionError::TransportError(ours) => {
-                Some(Self::of_alert(ours.code, &ours.reason, Self::Certificate))
+                Self::of_alert(ours.code, &ours.reason, Self::Certificate)
             }
             ConnectionError::ConnectionClosed(theirs) => {
                 let reason = String::from_utf8_lossy(&theirs.reason);
-                Some(Self::of_alert(
-                    theirs.error_code,
-                    &reason,
-                    Self::OwnCertificate,
-                ))
+                Self::of_alert(theirs.error_code, &reason, Self::OwnCertificate)
             }
-            ConnectionError::VersionMismatch => Some(Self::Handshake(error.to_string())),
+            ConnectionError::VersionMismatch => Self::Handshake(error.to_string()),
             ConnectionError::ApplicationClosed(_)
             | ConnectionError::Reset
             | ConnectionError::TimedOut
             | ConnectionError::LocallyClosed
-            | ConnectionError::CidsExhausted => None,
+            | ConnectionError::CidsExhausted => return None,
         };
         // An empty reason comes from a healthy peer that abandoned its dial or is stopping.
-        refusal.filter(|refusal| *refusal != Self::Handshake(String::new()))
+        (refusal != Self::Handshake(String::new())).then_some(refusal)
     }
 
     /// Classifies a QUIC error code. `about_certificate` builds the refusal if the code is a certificate alert.
@@ -79,16 +74,13 @@ impl Refusal {
         let alert = u64::from(code)
             .checked_sub(CRYPTO_ERRORS)
             .and_then(|alert| u8::try_from(alert).ok());
-        let Some(alert) = alert.map(AlertDescription::from) else {
-            return Self::Handshake(reason.to_owned());
-        };
-        if alert == AlertDescription::NoApplicationProtocol {
-            return Self::UnknownProtocol;
+        match alert.map(AlertDescription::from) {
+            Some(AlertDescription::NoApplicationProtocol) => Self::UnknownProtocol,
+            Some(alert) if CERTIFICATE_ALERTS.contains(&alert) => {
+                about_certificate(reason.to_owned())
+            }
+            Some(_) | None => Self::Handshake(reason.to_owned()),
         }
-        if CERTIFICATE_ALERTS.contains(&alert) {
-            return about_certificate(reason.to_owned());
-        }
-        Self::Handshake(reason.to_owned())
     }
 
     /// The `reason` field of the log line.
@@ -137,14 +129,14 @@ impl Refusal {
 #[derive(Debug)]
 pub(super) struct RefusalLog {
     clock: TokioClock,
-    last_warned: Mutex<BTreeMap<(IpAddr, &'static str), Nanos>>,
+    throttles: Mutex<BTreeMap<(IpAddr, &'static str), LogThrottle>>,
 }
 
 impl RefusalLog {
     pub(super) const fn new(clock: TokioClock) -> Self {
         Self {
             clock,
-            last_warned: Mutex::new(BTreeMap::new()),
+            throttles: Mutex::new(BTreeMap::new()),
         }
     }
 
@@ -160,17 +152,12 @@ impl RefusalLog {
 
     fn is_new(&self, remote: IpAddr, reason: &'static str) -> bool {
         let now = self.clock.now();
-        let mut last_warned = self.last_warned.lock();
-        if let Some(last) = last_warned.get(&(remote, reason))
-            && now.saturating_sub(*last) < WARNING_INTERVAL
-        {
-            return false;
+        let mut throttles = self.throttles.lock();
+        let key = (remote, reason);
+        if throttles.len() >= MAX_REMEMBERED && !throttles.contains_key(&key) {
+            throttles.clear();
         }
-        if last_warned.len() >= MAX_REMEMBERED {
-            last_warned.clear();
-        }
-        last_warned.insert((remote, reason), now);
-        true
+        throttles.entry(key).or_default().try_acquire(now)
     }
 }
 

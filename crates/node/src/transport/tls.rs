@@ -51,16 +51,16 @@ pub(super) fn server(
         Clients::Open => verifier.allow_unauthenticated(),
         Clients::Off | Clients::Certificate => verifier,
     };
-    let verifier = verifier.build().map_err(|error| TlsError::new(&error))?;
+    let verifier = verifier.build().map_err(TlsError::new)?;
     let mut config = rustls::ServerConfig::builder_with_details(
         ring_provider(),
         Arc::new(ClockTime::new(clock)),
     )
     .with_protocol_versions(&[&rustls::version::TLS13])
-    .map_err(|error| TlsError::new(&error))?
+    .map_err(TlsError::new)?
     .with_client_cert_verifier(verifier)
     .with_single_cert(credentials.chain(), credentials.key())
-    .map_err(|error| TlsError::new(&error))?;
+    .map_err(TlsError::new)?;
     // rustls selects the first of these that the dialler offers.
     config.alpn_protocols = [
         PEER.alpn_ids(),
@@ -74,7 +74,7 @@ pub(super) fn server(
     config.max_early_data_size = 0;
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
-    QuicServerConfig::try_from(config).map_err(|error| TlsError::new(&error))
+    QuicServerConfig::try_from(config).map_err(TlsError::new)
 }
 
 /// The dialling side of one protocol between nodes.
@@ -87,15 +87,15 @@ pub(super) fn client(
     let mut config =
         ClientConfig::builder_with_details(ring_provider(), Arc::new(ClockTime::new(clock)))
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|error| TlsError::new(&error))?
+            .map_err(TlsError::new)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_auth_cert(credentials.chain(), credentials.key())
-            .map_err(|error| TlsError::new(&error))?;
+            .map_err(TlsError::new)?;
     config.alpn_protocols = alpn_ids;
     config.enable_early_data = false;
     config.resumption = Resumption::disabled();
-    QuicClientConfig::try_from(config).map_err(|error| TlsError::new(&error))
+    QuicClientConfig::try_from(config).map_err(TlsError::new)
 }
 
 fn ring_provider() -> Arc<CryptoProvider> {
@@ -106,7 +106,11 @@ fn ring_provider() -> Arc<CryptoProvider> {
 #[derive(Debug)]
 pub(super) struct TlsConfigs {
     client_configs: ArcSwap<ClientConfigs>,
-    server_settings: ServerSettings,
+    clients: Clients,
+    /// The queue of accepted HTTP/3 connections. New server configurations offer HTTP/3 only if it is open.
+    pub(super) http3: Arc<Http3Queue>,
+    clock: TokioClock,
+    token_key: hkdf::Prk,
 }
 
 pub(super) struct ClientConfigs {
@@ -115,39 +119,27 @@ pub(super) struct ClientConfigs {
     pub(super) expires_unix_seconds: u64,
 }
 
-/// The inputs of a server configuration, other than the credentials.
-#[derive(Debug)]
-struct ServerSettings {
-    clients: Clients,
-    http3: Arc<Http3Queue>,
-    clock: TokioClock,
-    token_key: hkdf::Prk,
-}
-
 impl TlsConfigs {
     pub(super) fn new(
         credentials: &Credentials,
         clients: Clients,
         clock: &TokioClock,
-    ) -> Result<(Self, ServerConfig), TlsError> {
-        let server_settings = ServerSettings {
+    ) -> Result<Self, TlsError> {
+        Ok(Self {
+            client_configs: ArcSwap::from_pointee(ClientConfigs::new(credentials, clock)?),
             clients,
             http3: Arc::default(),
             clock: clock.clone(),
             token_key: settings::token_key(credentials),
-        };
-        let server = server_settings.config(credentials)?;
-        let client_configs = ArcSwap::from_pointee(ClientConfigs::new(credentials, clock)?);
-        let tls = Self {
-            client_configs,
-            server_settings,
-        };
-        Ok((tls, server))
+        })
     }
 
-    /// The queue of accepted HTTP/3 connections. New server configurations offer HTTP/3 only if it is open.
-    pub(super) const fn http3(&self) -> &Arc<Http3Queue> {
-        &self.server_settings.http3
+    pub(super) fn server_config(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<ServerConfig, TlsError> {
+        let tls = server(credentials, self.clients, self.http3.is_open(), &self.clock)?;
+        Ok(settings::server(tls, self.token_key.clone(), &self.clock))
     }
 
     pub(super) fn client_configs(&self) -> Arc<ClientConfigs> {
@@ -160,8 +152,8 @@ impl TlsConfigs {
         endpoint: &Endpoint,
         credentials: &Credentials,
     ) -> Result<(), TlsError> {
-        let server = self.server_settings.config(credentials)?;
-        let client_configs = ClientConfigs::new(credentials, &self.server_settings.clock)?;
+        let server = self.server_config(credentials)?;
+        let client_configs = ClientConfigs::new(credentials, &self.clock)?;
         endpoint.set_server_config(Some(server));
         self.client_configs.store(Arc::new(client_configs));
         Ok(())
@@ -184,13 +176,6 @@ impl ClientConfigs {
     }
 }
 
-impl ServerSettings {
-    fn config(&self, credentials: &Credentials) -> Result<ServerConfig, TlsError> {
-        let tls = server(credentials, self.clients, self.http3.is_open(), &self.clock)?;
-        Ok(settings::server(tls, self.token_key.clone(), &self.clock))
-    }
-}
-
 /// rustls rejected credentials that had passed validation, which indicates a bug or a library limit.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("TLS cannot be configured: {reason}")]
@@ -200,7 +185,7 @@ pub struct TlsError {
 }
 
 impl TlsError {
-    pub(crate) fn new(error: &impl std::fmt::Display) -> Self {
+    fn new(error: impl std::fmt::Display) -> Self {
         Self {
             reason: error.to_string(),
         }
