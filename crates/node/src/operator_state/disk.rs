@@ -14,7 +14,6 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
-use tollgate_cluster::StateMap;
 use tollgate_limit::OverrideError;
 use tollgate_wire::peer::StateEntry;
 use tracing::{error, info};
@@ -49,7 +48,7 @@ impl OperatorState {
             state: Arc::downgrade(self),
             storage: saved.storage,
             progress,
-            log: Log::NeedsSnapshot,
+            log_entries: None,
         };
         spawn_writer(host, saver.run(changes))
     }
@@ -95,33 +94,15 @@ struct Saver {
     state: Weak<OperatorState>,
     storage: Box<dyn Storage>,
     progress: watch::Sender<Progress>,
-    log: Log,
-}
-
-#[derive(Clone, Copy)]
-enum Log {
-    NeedsSnapshot,
-    Appendable { entry_count: usize },
-}
-
-/// The entries of one write, copied out of the map so that its lock is not held during I/O.
-struct PendingWrite {
-    kind: WriteKind,
-    entries: Vec<Arc<StateEntry>>,
-    /// The map's sequence number when they were copied.
-    sequence: u64,
-}
-
-enum WriteKind {
-    Snapshot,
-    Append { entries_in_log: usize },
+    /// The number of entries in the log; `None` if the next write must be a snapshot.
+    log_entries: Option<usize>,
 }
 
 impl Saver {
     async fn run(mut self, mut changes: watch::Receiver<u64>) {
         while changes.changed().await.is_ok() {
             while let Err(error) = self.save().await {
-                self.log = Log::NeedsSnapshot;
+                self.log_entries = None;
                 let error = error.to_string();
                 self.progress.send_modify(|progress| {
                     if progress.error.as_ref() != Some(&error) {
@@ -138,30 +119,31 @@ impl Saver {
         let Some(state) = self.state.upgrade() else {
             return Ok(());
         };
-        let PendingWrite {
-            kind,
-            entries,
-            sequence,
-        } = self.next_write(&state.map.lock());
+        // Copy the entries, so that the map's lock is not held during I/O.
+        let (entries, sequence) = {
+            let map = state.map.lock();
+            let entries_in_map = map.override_count() + map.tombstone_count();
+            let compact_above = (2 * entries_in_map).max(MIN_LOG_ENTRIES);
+            self.log_entries = self.log_entries.filter(|it| *it <= compact_above);
+            let since = match self.log_entries {
+                Some(_) => self.progress.borrow().sequence,
+                None => 0,
+            };
+            let entries: Vec<_> = map.changed_since(since).cloned().collect();
+            (entries, map.sequence())
+        };
         drop(state);
         let batches = entries.chunks(StateEntry::MAX_BATCH);
         let encoded: Result<Vec<_>, _> = batches.map(StateEntry::to_block).collect();
         let encoded = encoded.map_err(io::Error::other)?;
-        let entry_count = match kind {
-            WriteKind::Snapshot => {
-                self.storage.rotate();
-                self.storage.append(encoded).await?;
-                self.storage.trim()?;
-                entries.len()
-            }
-            WriteKind::Append { entries_in_log } => {
-                if !encoded.is_empty() {
-                    self.storage.append(encoded).await?;
-                }
-                entries_in_log + entries.len()
-            }
-        };
-        self.log = Log::Appendable { entry_count };
+        if self.log_entries.is_none() {
+            self.storage.rotate();
+            self.storage.append(encoded).await?;
+            self.storage.trim()?;
+        } else if !encoded.is_empty() {
+            self.storage.append(encoded).await?;
+        }
+        *self.log_entries.get_or_insert(0) += entries.len();
         let before = self.progress.send_replace(Progress {
             sequence,
             error: None,
@@ -170,26 +152,5 @@ impl Saver {
             info!("saving overrides and switches again");
         }
         Ok(())
-    }
-
-    fn next_write(&self, map: &StateMap) -> PendingWrite {
-        let entries_in_map = map.override_count() + map.tombstone_count();
-        let compact_above = (2 * entries_in_map).max(MIN_LOG_ENTRIES);
-        let kind = match self.log {
-            Log::Appendable { entry_count } if entry_count <= compact_above => WriteKind::Append {
-                entries_in_log: entry_count,
-            },
-            Log::Appendable { .. } | Log::NeedsSnapshot => WriteKind::Snapshot,
-        };
-        let since = match kind {
-            WriteKind::Snapshot => 0,
-            WriteKind::Append { .. } => self.progress.borrow().sequence,
-        };
-        let entries = map.changed_since(since).cloned().collect();
-        PendingWrite {
-            kind,
-            entries,
-            sequence: map.sequence(),
-        }
     }
 }

@@ -65,7 +65,7 @@ impl OperatorState {
     /// Re-evaluates and returns whether this node has joined and has the cluster's state. Once true, it stays true.
     pub(crate) fn update_caught_up(&self) -> bool {
         let mut scheduler = self.pulls.scheduler.lock();
-        if scheduler.is_caught_up() {
+        if scheduler.is_caught_up {
             return true;
         }
         let view = &self.context.routes.load().view;
@@ -79,7 +79,7 @@ impl OperatorState {
             Announcements::NotExpected
         };
         scheduler.try_finish_catch_up(announcements);
-        scheduler.is_caught_up()
+        scheduler.is_caught_up
     }
 
     /// Pulls from the peers whose digests differ, until the state is dropped.
@@ -88,14 +88,14 @@ impl OperatorState {
             return;
         };
         while let Some(state) = state.upgrade() {
-            let peers = state.pulls.scheduler.lock().pending_peers();
+            let peers = Vec::from_iter(state.pulls.scheduler.lock().pending.keys().cloned());
             for peer in &peers {
                 if let Some(digest) = state.begin_pull(peer) {
                     let result = state.pull(peer, &hello).await;
                     state.finish_pull(peer, digest, result);
                 }
             }
-            let must_retry = state.pulls.scheduler.lock().has_pending();
+            let must_retry = !state.pulls.scheduler.lock().pending.is_empty();
             drop(state);
             tokio::select! {
                 biased;
@@ -143,7 +143,11 @@ impl OperatorState {
             ..hello.clone()
         });
         let digests = self.map.lock().bucket_digests().to_vec();
-        write_opening(&mut send, &hello, &StateMessage::Pull(digests)).await?;
+        let request = StateMessage::Pull(digests);
+        let mut bytes = Vec::new();
+        frame::put(&mut bytes, 0, |body| put_request(body, &hello))?;
+        frame::put_versioned(&mut bytes, StateMessage::VERSION, 0, |it| request.put(it))?;
+        within_timeout(send.write_all(&bytes)).await?;
         let mut frames = FrameReader::new(receive);
         while let StateMessage::Entries(entries) = read(&mut frames).await? {
             self.merge(entries);
@@ -193,23 +197,9 @@ impl OperatorState {
     }
 }
 
-/// Starts a stream: sends the hello and the first message in one write.
-async fn write_opening(
-    send: &mut SendStream,
-    hello: &Request,
-    first: &StateMessage,
-) -> Result<(), StreamError> {
-    let mut bytes = Vec::new();
-    frame::put(&mut bytes, 0, |body| put_request(body, hello))?;
-    frame::put_versioned(&mut bytes, StateMessage::VERSION, 0, |body| first.put(body))?;
-    within_timeout(send.write_all(&bytes)).await
-}
-
 async fn write(send: &mut SendStream, message: &StateMessage) -> Result<(), StreamError> {
     let mut bytes = Vec::new();
-    frame::put_versioned(&mut bytes, StateMessage::VERSION, 0, |body| {
-        message.put(body)
-    })?;
+    frame::put_versioned(&mut bytes, StateMessage::VERSION, 0, |it| message.put(it))?;
     within_timeout(send.write_all(&bytes)).await
 }
 
@@ -250,7 +240,9 @@ const REPULL_AFTER: Nanos = Nanos::from_millis(10_000);
 struct PullScheduler {
     pending: BTreeMap<NodeId, PendingPull>,
     last_pull: LastPull,
-    catch_up: CatchUp,
+    /// Until this node has caught up: the peers whose announced state it has merged, or already had.
+    received_from: BTreeSet<NodeId>,
+    is_caught_up: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -265,23 +257,6 @@ struct PendingPull {
 struct LastPull {
     digest: u64,
     repull_at: Nanos,
-}
-
-#[derive(Debug)]
-enum CatchUp {
-    Waiting {
-        /// The peers whose announced state this node has merged, or already had.
-        received_from: BTreeSet<NodeId>,
-    },
-    Done,
-}
-
-impl Default for CatchUp {
-    fn default() -> Self {
-        Self::Waiting {
-            received_from: BTreeSet::new(),
-        }
-    }
 }
 
 /// Whether the peer of a failed pull still belongs to the cluster.
@@ -312,21 +287,9 @@ impl PullScheduler {
         digest != EMPTY_DIGEST && digest != own_digest && !was_just_pulled
     }
 
-    fn has_pending(&self) -> bool {
-        !self.pending.is_empty()
-    }
-
-    fn pending_peers(&self) -> Vec<NodeId> {
-        self.pending.keys().cloned().collect()
-    }
-
     /// The digest to pull from a peer; `None` if the peer is not pending.
     fn pending_digest(&self, peer: &NodeId) -> Option<u64> {
         self.pending.get(peer).map(|pull| pull.digest)
-    }
-
-    const fn is_caught_up(&self) -> bool {
-        matches!(self.catch_up, CatchUp::Done)
     }
 
     /// Records that this node lacks the state that a peer has announced.
@@ -339,8 +302,8 @@ impl PullScheduler {
     /// Records that this node has the state that a peer announced last.
     fn mark_in_sync(&mut self, peer: &NodeId) {
         self.pending.remove(peer);
-        if let CatchUp::Waiting { received_from } = &mut self.catch_up {
-            received_from.insert(peer.clone());
+        if !self.is_caught_up {
+            self.received_from.insert(peer.clone());
         }
     }
 
@@ -363,7 +326,7 @@ impl PullScheduler {
         let pull = self.pending.get(peer);
         let is_overdue = pull.is_some_and(|pull| now >= pull.since.saturating_add(RETRY_FOR));
         // If a starting node gave up on a member, it would become ready without that member's state.
-        let must_wait = status == PeerStatus::Member && !self.is_caught_up();
+        let must_wait = status == PeerStatus::Member && !self.is_caught_up;
         if !is_overdue || must_wait {
             return AfterFailure::Retry;
         }
@@ -373,17 +336,15 @@ impl PullScheduler {
 
     /// Marks the node as caught up, for good, if it waits for no peer.
     fn try_finish_catch_up(&mut self, announcements: Announcements) {
-        let CatchUp::Waiting { received_from } = &self.catch_up else {
-            return;
-        };
         let awaits_announcement =
-            announcements == Announcements::Expected && received_from.is_empty();
+            announcements == Announcements::Expected && self.received_from.is_empty();
         let awaits_pull = self
             .pending
             .keys()
-            .any(|peer| !received_from.contains(peer));
+            .any(|peer| !self.received_from.contains(peer));
         if !awaits_announcement && !awaits_pull {
-            self.catch_up = CatchUp::Done;
+            self.is_caught_up = true;
+            self.received_from.clear();
         }
     }
 }
@@ -410,7 +371,7 @@ mod tests {
 
     fn catches_up(pulls: &mut PullScheduler) -> bool {
         pulls.try_finish_catch_up(Announcements::Expected);
-        pulls.is_caught_up()
+        pulls.is_caught_up
     }
 
     #[test]

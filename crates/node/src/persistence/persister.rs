@@ -30,7 +30,7 @@ use super::{
     departures::{self, DepartureTracker},
     recovery::Recovery,
     replay::Loader,
-    roster::{Roster, RosterSchedule},
+    roster::{Roster, are_counters_in_place},
     spawn_writer,
     writer::Writer,
     writer_state::{FinalChanges, OldLog, WriterState},
@@ -61,10 +61,12 @@ pub(crate) struct Persister {
 struct RestartState {
     stage: Stage,
     unrestored_members: Vec<Absence>,
+    /// Set if the old log has no roster, until this node owns slots and expects no more counters from its peers.
     is_starting_without_roster: bool,
     last_view: Option<Arc<View>>,
     departures: DepartureTracker,
-    roster_schedule: RosterSchedule,
+    /// When the membership last changed; `None` once a roster describes it.
+    unsaved_change_at: Option<Nanos>,
 }
 
 #[derive(Debug, Default)]
@@ -150,7 +152,7 @@ impl Persister {
             if let Some(previous) = restart.last_view.replace(Arc::clone(view)) {
                 restart.departures.handle_view_change(now, &previous, view);
             }
-            restart.roster_schedule.handle_view_change(now);
+            restart.unsaved_change_at = Some(now);
             self.statuses().retain_peers(|it| view.peer(it).is_some());
         }
         let departures = &mut restart.departures;
@@ -177,7 +179,7 @@ impl Persister {
                 if recovery.is_complete() && !was_complete {
                     restart.unrestored_members = recovery.missing_members();
                 }
-                // Once the owners have had time to save the counters, wake the writer to replace the old log.
+                // Once the owners have had time to save the counters, wake the writer to delete the old log.
                 if writer_state.old_log == OldLog::Needed && recovery.may_delete_log(now) {
                     writer_state.old_log = OldLog::Obsolete;
                     self.persistence.journal.wake.notify_one();
@@ -187,7 +189,8 @@ impl Persister {
         }
     }
 
-    /// Saves a roster after each change of membership, once the counters have finished moving.
+    /// Saves a roster after each change of membership, once the counters have finished moving. The first roster after
+    /// the recovery also moves the node to `Running`.
     fn save_roster_if_due(
         &self,
         now: Nanos,
@@ -195,15 +198,16 @@ impl Persister {
         restart: &mut RestartState,
         writer_state: &mut WriterState,
     ) {
+        let is_in_place = |changed_at| are_counters_in_place(now, changed_at, view, &self.local);
         let is_due = may_replace_roster(restart, writer_state)
-            && restart.roster_schedule.is_due(now, view, &self.local);
+            && restart.unsaved_change_at.is_some_and(is_in_place);
         if !is_due {
             return;
         }
         self.save_roster(now, view, writer_state);
-        restart.roster_schedule.mark_saved();
-        // The first roster ends the restart, and the cluster now counts on from the restored values. A member that
-        // returns much later must not bring back what it saved before the restart, so announce departures.
+        restart.unsaved_change_at = None;
+        // The cluster now counts on from the restored values. A member that returns much later must not bring back
+        // what it saved before the restart, so announce departures.
         if let Stage::Recovering(recovery) = &restart.stage
             && let Some(former) = recovery.former_cluster()
         {
@@ -239,7 +243,7 @@ impl Persister {
     fn update_degradation(&self, view: &View, restart: &mut RestartState) {
         // Say that a whole cluster restarts, and this node has lost its disk. Without a roster it knows of no member to
         // wait for, so its own recovery completes at once. Its peers do have counters to send, but they ask it to
-        // degrade only once they have joined. So this node looks out for such peers itself, until its start is over.
+        // degrade only once they have joined. So this node looks out for such peers itself.
         let expects_counters = restart.is_starting_without_roster && self.may_peers_restore(view);
         let is_own_complete = restart.stage.is_recovery_complete();
         let owns_slots = view.own.is_some();
@@ -273,6 +277,7 @@ impl Persister {
         self.statuses().own.borrow().progress != Progress::Restoring
     }
 
+    /// Waits until [`is_restored`](Self::is_restored).
     pub(crate) async fn restored(&self) {
         let mut status = self.statuses().own.subscribe();
         let restored = status.wait_for(|it| it.progress != Progress::Restoring);

@@ -4,8 +4,9 @@
 //! the 90 could undo the reset. Recovery therefore discards the counters of which a *survivor* had a copy: a member
 //! that kept running after this node stopped.
 //!
-//! A member that stopped too is *missing* until it has sent its own saved counters. Counts may be too low until then,
-//! so recovery also waits for missing members. [`Stage`] lists the stages; responses are degraded until the last one.
+//! A member that stopped along with this node is *missing* until it has sent its own saved counters. Counts may be
+//! too low until then, so recovery also waits for missing members. [`Stage`] lists the stages; responses are degraded
+//! until the last one.
 
 use std::collections::BTreeMap;
 
@@ -129,19 +130,20 @@ impl Recovery {
             return;
         };
         let unix_ms = input.local.clock.unix_millis(input.now);
-        // If the cluster continued without this node, it has recorded a `departure`, which lists the members that
-        // crashed at the same time. All other members count as survivors, even if they have stopped since.
+        // The members record a *departure* when they continue without a node. It lists the members that crashed along
+        // with that node. The others outlived it, so they are survivors even if they have stopped since.
         let departure = former.own_departure(unix_ms, &input.persistence.recovery);
         let (peers, statuses) = (&input.view.members, &input.peer_statuses);
-        if former.classify_members(peers, statuses, departure.as_ref()) {
-            // There is a new survivor.
-            let stale = former.held_by_survivors(self.queue.unsent());
+        let has_new_survivor = former.classify_members(peers, statuses, departure.as_ref());
+        if has_new_survivor {
+            let stale = former.held_by_survivors(&self.queue.unsent);
             self.queue.discard(&stale);
         }
     }
 
     fn await_statuses(&mut self, input: &Inputs<'_>, active_since: Option<Nanos>) -> Stage {
         if self.queue.is_finished() {
+            // The log has no counters, or only stale ones.
             self.finish_sending(input, Nanos::ZERO);
             return Stage::AwaitingMissing;
         }
@@ -162,7 +164,7 @@ impl Recovery {
         let has_timed_out = |since| input.now.saturating_sub(since) >= STATUS_TIMEOUT;
         let peers = &input.view.members;
         if peers.is_empty() {
-            // A node without seeds is active before the cluster has found it, so wait unless it had no peers before.
+            // A node without seeds is active before the cluster has found it, so it waits if it used to have peers.
             let former = self.former.as_ref();
             let had_peers =
                 former.is_some_and(|it| it.had_members_besides(&input.view.identity.node));
@@ -195,7 +197,7 @@ impl Recovery {
         input.persistence.staging.clear();
         self.log_needed_until = Some(input.now.saturating_add(keep_log_for));
         if !self.is_log_empty {
-            let stale_slots = self.queue.discarded_slots();
+            let stale_slots = self.queue.discarded_slots;
             info!(stale_slots, "restored saved counters");
         }
         if self.is_log_intact()
@@ -259,6 +261,7 @@ impl Recovery {
     pub(super) fn missing_members(&self) -> Vec<Absence> {
         let missing = self.former.iter().flat_map(FormerCluster::missing);
         let absences = missing.map(|member| {
+            // The saved member list has no addresses, and the absence counts from now.
             let (address, age) = (None, Nanos::ZERO);
             let mut absence = Absence::new(member.node.clone(), address, age);
             absence.boot = Some(member.boot);
@@ -301,14 +304,6 @@ impl RestoreQueue {
             max_slots_in_flight: max_slots_in_flight.clamp(1, SLOT_COUNT),
             discarded_slots: 0,
         }
-    }
-
-    const fn unsent(&self) -> &SlotSet {
-        &self.unsent
-    }
-
-    const fn discarded_slots(&self) -> usize {
-        self.discarded_slots
     }
 
     /// Whether every slot has been discarded or acknowledged.

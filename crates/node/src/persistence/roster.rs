@@ -2,7 +2,7 @@
 //!
 //! A restarted node must not restore a counter of which a running member has a newer copy. From its last roster, it
 //! recomputes the placement, and so learns which members had a copy of each counter. For that to be true, a node saves
-//! a roster only once the counters are where the placement says; [`RosterSchedule`] decides when that is.
+//! a roster only once the counters are where the placement says: see [`are_counters_in_place`].
 //!
 //! In the log on disk, a roster is a [`Manifest`] record, preceded by a [`ZoneRecord`] if any member has a zone.
 
@@ -65,31 +65,17 @@ impl Roster {
     }
 }
 
-/// Decides when to save a roster: once after each change of membership, when the counters have finished moving.
-#[derive(Debug, Default)]
-pub(super) struct RosterSchedule {
-    /// When the membership last changed; `None` once a roster describes it.
-    unsaved_since: Option<Nanos>,
-}
-
-impl RosterSchedule {
-    pub(super) const fn handle_view_change(&mut self, now: Nanos) {
-        self.unsaved_since = Some(now);
-    }
-
-    pub(super) const fn mark_saved(&mut self) {
-        self.unsaved_since = None;
-    }
-
-    pub(super) fn is_due(&self, now: Nanos, view: &View, local: &LocalNode) -> bool {
-        let Some(changed_at) = self.unsaved_since else {
-            return false;
-        };
-        now.saturating_sub(changed_at) >= STABLE_AFTER
-            && view.phase() == Phase::Active
-            && !local.handoff.has_moving_slots()
-            && are_replicas_complete(now, view, local)
-    }
+/// Whether the counters have finished moving since the membership changed at `changed_at`.
+pub(super) fn are_counters_in_place(
+    now: Nanos,
+    changed_at: Nanos,
+    view: &View,
+    local: &LocalNode,
+) -> bool {
+    now.saturating_sub(changed_at) >= STABLE_AFTER
+        && view.phase() == Phase::Active
+        && !local.handoff.has_moving_slots()
+        && are_replicas_complete(now, view, local)
 }
 
 /// Whether each active peer has received all the counters that it replicates from this node.
