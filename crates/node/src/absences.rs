@@ -1,25 +1,25 @@
 //! Remembers the *absent* nodes: members that disappeared without leaving, and may still be running behind a partition.
 //!
-//! Say that A disappears and B takes over its counters. B keeps A's counts apart from its own, which costs memory. To
-//! combine them, B adds its counts to A's record and writes that record from then on. If A is still running, both nodes
-//! write the record, and one overwrites the other. So B *awaits* A, until a member appears with A's id (A is back)
-//! or with A's address (A has stopped).
+//! Say that A disappears and B takes over its counters. A counter has one record for each node that has charged it,
+//! and the second record costs memory. To combine them, B adds its counts to A's record and writes that record from
+//! then on. If A is still running, both nodes write the record, and one overwrites the other. So B *awaits* A, until a
+//! member appears with A's id (A is back) or with A's address (A has stopped).
 //!
 //! If neither happens, B eventually *presumes* that A has stopped:
 //!
 //! - after an hour, or earlier if B's store is short of memory;
-//! - after 24 hours if A is on the majority side of a partition. That side combines the counts after its own hour, so
-//!   the minority must hold back for much longer.
+//! - after 24 hours if A is on the majority side of a partition. That side starts to write the minority's records
+//!   after an hour. Only one side may do so, so the minority holds back for much longer.
 //!
 //! A presumption can be wrong, so A's entry stays. If the same process returns, B warns that counts may be lost.
 //! A node sends its entries to each peer that connects, so that they outlast a rolling restart.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::{
-    identity::{BootId, Identity},
+    identity::Identity,
     peer::{Absence, MemberStatus},
 };
 use tracing::{info, warn};
@@ -37,7 +37,7 @@ const WARNING_SHOWN_FOR: Nanos = Nanos::from_millis(HOUR_MS);
 
 #[derive(Debug, Default)]
 pub(crate) struct Absences {
-    /// At most [`MemberStatus::MAX_VOTERS`]. Beyond that, the oldest is dropped.
+    /// At most [`MemberStatus::MAX_VOTERS`], which fit in one status message. Beyond that, the oldest is dropped.
     entries: Mutex<BTreeMap<NodeId, Entry>>,
     wrong_presumptions: Mutex<WrongPresumptions>,
 }
@@ -58,11 +58,16 @@ impl Absences {
     pub(crate) fn record(&self, now: Nanos, absences: impl IntoIterator<Item = Absence>) {
         let mut entries = self.entries.lock();
         for absence in absences {
-            let news = Entry::new(now, &absence);
-            let entry = entries.entry(absence.node);
-            entry
-                .and_modify(|known| known.merge(now, &news))
-                .or_insert(news);
+            if let Some(known) = entries.get_mut(&absence.node) {
+                known.merge(now, &absence);
+                continue;
+            }
+            let entry = Entry {
+                absence,
+                recorded_at: now,
+                was_presumed_stopped: false,
+            };
+            entries.insert(entry.absence.node.clone(), entry);
             if entries.len() > MemberStatus::MAX_VOTERS {
                 remove_oldest(&mut entries, now);
             }
@@ -73,7 +78,7 @@ impl Absences {
     pub(crate) fn mark_absent_as_majority(&self, now: Nanos) {
         for entry in self.entries.lock().values_mut() {
             if entry.is_awaited(now) {
-                entry.is_in_majority = true;
+                entry.absence.is_in_majority = true;
             }
         }
     }
@@ -91,8 +96,8 @@ impl Absences {
         let mut has_partition_healed = false;
         entries.retain(|node, entry| match entry.returned_or_replaced_by(node, view) {
             Some(member) => {
-                has_partition_healed |= entry.is_in_majority;
-                if entry.was_presumed_stopped && entry.boot == Some(member.boot) {
+                has_partition_healed |= entry.absence.is_in_majority;
+                if entry.was_presumed_stopped && entry.absence.boot == Some(member.boot) {
                     warn!(node_id = %node, "a member that was taken for stopped is back: some counts may be lost");
                     self.wrong_presumptions.lock().record_return(now);
                 }
@@ -114,9 +119,11 @@ impl Absences {
     /// The entries to send to a peer.
     pub(crate) fn all(&self, now: Nanos) -> Vec<Absence> {
         let entries = self.entries.lock();
-        let absences = entries
-            .iter()
-            .map(|(node, entry)| entry.to_absence(now, node));
+        let absences = entries.values().map(|entry| {
+            let mut absence = entry.absence.clone();
+            absence.age = entry.age(now);
+            absence
+        });
         absences.collect()
     }
 
@@ -141,7 +148,7 @@ impl Absences {
 
 fn still_awaited(entries: &BTreeMap<NodeId, Entry>, now: Nanos) -> AbsentNodes {
     let awaited = || entries.values().filter(|entry| entry.is_awaited(now));
-    if awaited().any(|entry| entry.is_in_majority) {
+    if awaited().any(|entry| entry.absence.is_in_majority) {
         AbsentNodes::Majority
     } else if awaited().next().is_some() {
         AbsentNodes::NotMajority
@@ -158,46 +165,24 @@ fn remove_oldest(entries: &mut BTreeMap<NodeId, Entry>, now: Nanos) {
 }
 
 /// One absent node.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Entry {
-    address: Option<SocketAddr>,
-    /// Identifies the absent process, as opposed to a later one with the same node id.
-    boot: Option<BootId>,
-    /// How long the node had been absent at `recorded_at`. That may be longer than this process has run.
-    recorded_age: Nanos,
+    /// Its `age` was correct at `recorded_at`, and may be longer than this process has run.
+    absence: Absence,
     recorded_at: Nanos,
-    /// Whether the absent node is on the majority side of a partition, and this node on the minority side.
-    is_in_majority: bool,
+    /// Only causes the warning if the node returns. Whether the node is awaited depends on its age alone.
     was_presumed_stopped: bool,
 }
 
 impl Entry {
-    const fn new(now: Nanos, absence: &Absence) -> Self {
-        Self {
-            address: absence.address,
-            boot: absence.boot,
-            recorded_age: absence.age,
-            recorded_at: now,
-            is_in_majority: absence.is_in_majority,
-            was_presumed_stopped: false,
-        }
-    }
-
-    fn to_absence(self, now: Nanos, node: &NodeId) -> Absence {
-        let mut absence = Absence::new(node.clone(), self.address, self.age(now));
-        absence.boot = self.boot;
-        absence.is_in_majority = self.is_in_majority;
-        absence
-    }
-
     /// How long the node has been absent.
     fn age(&self, now: Nanos) -> Nanos {
-        self.recorded_age
-            .saturating_add(now.saturating_sub(self.recorded_at))
+        let since_recorded = now.saturating_sub(self.recorded_at);
+        self.absence.age.saturating_add(since_recorded)
     }
 
     fn is_awaited(&self, now: Nanos) -> bool {
-        let timeout = if self.is_in_majority {
+        let timeout = if self.absence.is_in_majority {
             MAJORITY_PRESUMED_STOPPED_AFTER
         } else {
             PRESUMED_STOPPED_AFTER
@@ -208,18 +193,19 @@ impl Entry {
     /// The member, possibly this node, that has the absent node's id or address.
     fn returned_or_replaced_by<'a>(&self, node: &NodeId, view: &'a View) -> Option<&'a Identity> {
         let mut members = view.members.iter().chain([&view.identity]);
-        members.find(|member| member.node == *node || Some(member.address()) == self.address)
+        members
+            .find(|member| member.node == *node || Some(member.address()) == self.absence.address)
     }
 
-    /// Adds `news` of the same node. The more recent disappearance wins.
-    fn merge(&mut self, now: Nanos, news: &Self) {
-        if news.age(now) <= self.age(now) {
-            self.recorded_age = news.recorded_age;
-            self.recorded_at = news.recorded_at;
-            self.boot = news.boot.or(self.boot);
+    /// Adds `news` of the same node. The age and the boot are those of the more recent disappearance.
+    fn merge(&mut self, now: Nanos, news: &Absence) {
+        if news.age <= self.age(now) {
+            self.absence.age = news.age;
+            self.recorded_at = now;
+            self.absence.boot = news.boot.or(self.absence.boot);
         }
-        self.address = news.address.or(self.address);
-        self.is_in_majority |= news.is_in_majority;
+        self.absence.address = news.address.or(self.absence.address);
+        self.absence.is_in_majority |= news.is_in_majority;
     }
 
     fn presume_stopped_if_due(&mut self, now: Nanos, node: &NodeId) {
@@ -232,9 +218,9 @@ impl Entry {
     /// One node of the majority is back. Its other nodes will either reappear soon or have been replaced, so they start
     /// again with the shorter timeout.
     const fn end_partition(&mut self, now: Nanos) {
-        if self.is_in_majority {
-            self.is_in_majority = false;
-            self.recorded_age = Nanos::ZERO;
+        if self.absence.is_in_majority {
+            self.absence.is_in_majority = false;
+            self.absence.age = Nanos::ZERO;
             self.recorded_at = now;
         }
     }

@@ -22,16 +22,15 @@ use crate::view::View;
 
 #[derive(Debug, Default)]
 pub(super) struct LossDetector {
-    /// The rescued slots that a further failure could affect: see [`ViewChange::depends_on_peer`].
+    /// The rescued slots that a further failure could affect: see [`ViewChange::is_still_at_risk`].
     rescued: SlotSet,
 }
 
-/// Two consecutive views (snapshots of the membership). A view's `own` is this node's index in the view's placement, or
-/// `None` if this node is not in that placement.
+/// Two consecutive views (snapshots of the membership).
 pub(super) struct ViewChange<'a> {
     pub(super) before: &'a View,
     pub(super) after: &'a View,
-    /// What this node did with each slot's checks just before the change.
+    /// Which slots this node *decided*, that is, answered the checks of, just before the change.
     pub(super) states: &'a SlotStates,
 }
 
@@ -75,7 +74,7 @@ impl LossDetector {
         let still_at_risk = self
             .rescued
             .iter()
-            .filter(|slot| change.depends_on_peer(*slot));
+            .filter(|slot| change.is_still_at_risk(*slot));
         self.rescued = still_at_risk.collect();
         losses
     }
@@ -111,18 +110,19 @@ impl ViewChange<'_> {
     /// Whether this node must detect the loss of a slot whose owner has disappeared: it was the standby, or the standby
     /// has disappeared too and this node is the new owner.
     fn is_responsible_for(&self, slot: SlotId) -> bool {
-        let index = self.before.placement.standby(slot);
-        if index.is_some() && index == self.before.own {
+        let placement = &self.before.placement;
+        let standby = placement.standby(slot).and_then(|it| placement.member(it));
+        if standby == Some(&self.before.identity.node) {
             return true;
         }
-        let standby = index.and_then(|it| self.before.peer(self.before.placement.member(it)?));
+        let standby = standby.and_then(|node| self.before.peer(node));
         let is_standby_running = standby.is_some_and(|it| self.is_still_running(it));
         !is_standby_running && self.is_new_owner(slot)
     }
 
     /// Whether this node replicates the slot in the new view, or owns it there and does not decide it yet. Only then is
     /// its rescue worth remembering. Otherwise this node either decides the slot itself, or will drop its copy.
-    fn depends_on_peer(&self, slot: SlotId) -> bool {
+    fn is_still_at_risk(&self, slot: SlotId) -> bool {
         let is_taking_over = self.is_new_owner(slot) && !self.states.holds(slot);
         let is_replica = self
             .after
@@ -131,6 +131,7 @@ impl ViewChange<'_> {
         is_replica || is_taking_over
     }
 
+    /// `own` is this node's index in the placement, if it has one.
     fn is_new_owner(&self, slot: SlotId) -> bool {
         self.after.own.is_some() && self.after.placement.owner(slot) == self.after.own
     }

@@ -35,6 +35,10 @@ const BUSY_FOR: Nanos = Nanos::from_millis(300);
 const BUSY_INTERVAL: Nanos = Nanos::from_millis(50);
 /// While the owner of a key is unreachable, this node counts in its place. It tries this often to report those counts.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
+/// The sweep covers one of the store's 1,024 shards per this many milliseconds, so a round takes about ten seconds.
+const SWEEP_MS_PER_SHARD: u64 = 9;
+/// How often expired entries are dropped from the caches that are kept beside the store.
+const CACHE_SWEEP_INTERVAL: Nanos = Nanos::from_millis(10_000);
 
 /// Runs until the node is dropped.
 pub(super) async fn run(node: Weak<Node>, rng_seed: u64) {
@@ -58,7 +62,7 @@ struct Maintenance {
     link_monitor: Monitor,
     /// Determines whether the cluster is stable enough for the store to compact counters.
     cluster_state: ClusterStateTracker,
-    housekeeping: Housekeeping,
+    next_cache_sweep: Nanos,
     next_report: Nanos,
     send_buffer: Vec<Series>,
 }
@@ -71,7 +75,7 @@ impl Maintenance {
             pauses: PauseTracker::default(),
             link_monitor: Monitor::new(rng_seed),
             cluster_state: ClusterStateTracker::default(),
-            housekeeping: Housekeeping::default(),
+            next_cache_sweep: Nanos::ZERO,
             next_report: Nanos::ZERO,
             send_buffer: Vec::new(),
         }
@@ -88,8 +92,7 @@ impl Maintenance {
         if self.schedule.is_full_run_due(now) {
             let has_link_work = self.check_links(node, now);
             let elapsed = now.saturating_sub(self.schedule.last_full_run);
-            self.housekeeping
-                .run(node, now, elapsed, &mut self.cluster_state);
+            self.do_housekeeping(node, now, elapsed);
             self.schedule.last_full_run = now;
             is_idle = !has_link_work && self.schedule.was_woken_by_timer(now);
         }
@@ -121,6 +124,30 @@ impl Maintenance {
         match has_work_left {
             true => Some(now),
             false => node.local.store.next_due(),
+        }
+    }
+
+    /// Updates the state that changes with time alone: follows the wall clock, samples the traffic, watches the memory
+    /// and removes whatever has expired. `elapsed` is the time since the previous full run.
+    fn do_housekeeping(&mut self, node: &Node, now: Nanos, elapsed: Nanos) {
+        follow_wall_clock(node);
+        node.traffic.sample(now);
+        node.operator_state.expire();
+        // A node has "caught up" once it has received the operators' overrides from its peers. Record that promptly.
+        node.operator_state.update_caught_up();
+        retract_losses(node, now);
+        sweep_counters(node, now, elapsed, &mut self.cluster_state);
+
+        let is_cache_sweep_due = now >= self.next_cache_sweep;
+        // The update locks every shard, so it is frequent only above the usage at which a warning is cleared.
+        if is_cache_sweep_due || is_memory_usage_high(node) {
+            update_memory_warning(node, now);
+        }
+        if is_cache_sweep_due {
+            self.next_cache_sweep = now.saturating_add(CACHE_SWEEP_INTERVAL);
+            node.server.callers.sweep(now);
+            node.fallback.sweep_answers(now);
+            node.checker.pipeline.cache.refusals.sweep(now);
         }
     }
 
@@ -198,47 +225,6 @@ async fn sleep(local: &LocalNode, window: WakeWindow) -> Nanos {
     window.not_before
 }
 
-/// The sweep covers one of the store's 1,024 shards per this many milliseconds, so a round takes about ten seconds.
-const SWEEP_MS_PER_SHARD: u64 = 9;
-/// How often expired entries are dropped from the caches.
-const CACHE_SWEEP_INTERVAL: Nanos = Nanos::from_millis(10_000);
-
-/// Updates the state that changes with time alone: it follows the wall clock, samples the traffic, watches the memory
-/// and removes whatever has expired. The maintenance task runs it every 100 to 500 ms.
-#[derive(Debug, Default)]
-struct Housekeeping {
-    next_cache_sweep: Nanos,
-}
-
-impl Housekeeping {
-    /// `elapsed` is the time since the previous run.
-    fn run(
-        &mut self,
-        node: &Node,
-        now: Nanos,
-        elapsed: Nanos,
-        cluster_state: &mut ClusterStateTracker,
-    ) {
-        follow_wall_clock(node);
-        node.traffic.sample(now);
-        node.operator_state.expire();
-        // A node has "caught up" once it has received the operators' overrides from its peers. Record that promptly.
-        node.operator_state.update_caught_up();
-        retract_losses(node, now);
-        sweep_counters(node, now, elapsed, cluster_state);
-
-        let is_cache_sweep_due = now >= self.next_cache_sweep;
-        // The update locks every shard, so it is frequent only above the usage at which a warning is cleared.
-        if is_cache_sweep_due || is_memory_usage_high(node) {
-            update_memory_warning(node, now);
-        }
-        if is_cache_sweep_due {
-            self.next_cache_sweep = now.saturating_add(CACHE_SWEEP_INTERVAL);
-            sweep_caches(node, now);
-        }
-    }
-}
-
 /// Realigns fixed windows if the wall clock has changed. Otherwise it costs three clock reads.
 fn follow_wall_clock(node: &Node) {
     node.clock.follow_system();
@@ -304,13 +290,6 @@ fn update_memory_warning(node: &Node, now: Nanos) {
     if let Some(own_index) = view.own {
         memory.forecast(now, &stats, &view.placement, own_index);
     }
-}
-
-/// Drops the expired entries of the caches that are kept beside the store.
-fn sweep_caches(node: &Node, now: Nanos) {
-    node.server.callers.sweep(now);
-    node.fallback.sweep_answers(now);
-    node.checker.pipeline.cache.refusals.sweep(now);
 }
 
 /// A node that is paused again within this time is starved of CPU, and stays degraded for as long.

@@ -251,16 +251,6 @@ struct Pinger {
     next_fetch: Nanos,
 }
 
-/// Which of the last three rules applies to a peer. [`ping_witnesses`] implements the first rule.
-#[derive(Clone, Copy, Debug)]
-enum PingRule {
-    /// The peer needs no ping from here.
-    Skip,
-    Detour,
-    Diverged,
-    Routine,
-}
-
 impl Pinger {
     /// Sends the due pings, and returns whether diverged peers still await one. `peers` is sorted by last ping, oldest
     /// first. `slack` is the extra time that this node allows while it is overloaded.
@@ -285,11 +275,18 @@ impl Pinger {
 
         let (mut diverged, mut routine) = (Vec::new(), Vec::new());
         for peer in peers {
-            match self.rule_for(now, peer) {
-                PingRule::Skip => {}
-                PingRule::Detour => peer.link.ping(now),
-                PingRule::Diverged => diverged.push(peer),
-                PingRule::Routine => routine.push(peer),
+            // A peer whose reply is this late is already pinged by its own link, every `PING_INTERVAL`.
+            let is_silent = peer.health.silence(now) > PING_INTERVAL;
+            let was_pinged_recently = now < peer.health.last_ping.saturating_add(PER_PEER_INTERVAL);
+            if is_silent || was_pinged_recently {
+                continue;
+            }
+            if peer.has_detour {
+                peer.link.ping(now);
+            } else if now >= self.converged_at && peer.link.fingerprints() != Some(own) {
+                diverged.push(peer);
+            } else {
+                routine.push(peer);
             }
         }
         let is_routine_due = now >= self.next_routine;
@@ -309,21 +306,6 @@ impl Pinger {
             peer.link.ping(now);
         }
         diverged.len() > allowed_pings
-    }
-
-    fn rule_for(&self, now: Nanos, peer: &Peer<'_>) -> PingRule {
-        // A peer whose reply is this late is already pinged by its own link, every `PING_INTERVAL`.
-        let is_silent = peer.health.silence(now) > PING_INTERVAL;
-        let was_pinged_recently = now < peer.health.last_ping.saturating_add(PER_PEER_INTERVAL);
-        if is_silent || was_pinged_recently {
-            PingRule::Skip
-        } else if peer.has_detour {
-            PingRule::Detour
-        } else if now >= self.converged_at && peer.link.fingerprints() != self.own_fingerprints {
-            PingRule::Diverged
-        } else {
-            PingRule::Routine
-        }
     }
 
     fn fetch_if_placement_differs(

@@ -9,7 +9,7 @@ use super::Node;
 use crate::{
     config::TimeoutAdvice,
     gossip::list,
-    link::Fingerprints,
+    link::Link,
     owner::{FollowerReport, ReplicaReport},
     persistence::Persister,
     telemetry::metrics::LatencyReading,
@@ -247,8 +247,8 @@ impl Node {
                 identity: identity.clone(),
                 is_reachable: link.is_some_and(|link| link.is_usable()),
                 slots: slots(&identity.node),
-                placement: fingerprints.map(|Fingerprints { placement, .. }| placement),
-                policies: fingerprints.map(|Fingerprints { policies, .. }| policies),
+                placement: fingerprints.map(|it| it.placement),
+                policies: fingerprints.map(|it| it.policies),
             }
         });
         let metrics = &self.local.metrics;
@@ -282,7 +282,7 @@ impl Node {
         stats
     }
 
-    fn peer_report(&self, link: &crate::link::Link) -> PeerReport {
+    fn peer_report(&self, link: &Link) -> PeerReport {
         PeerReport {
             node: link.peer().clone(),
             is_usable: link.is_usable(),

@@ -1,4 +1,4 @@
-//! Tells the store whether the cluster has *settled*, so that a counter can safely be kept in one part.
+//! Tells the store whether the cluster has *settled*, so that it can safely save memory after a failover.
 //!
 //! A counter is the sum of *series*, one for each node that has charged it. If node A fails and B takes over, B counts
 //! in a second series, which costs memory. B would rather *continue* A's series: write its own counts there too.
@@ -17,9 +17,11 @@
 //! | `MixedReleases` | a member is older than [`EXCLUSIVE_VERSION`], and may write after handing keys over | none |
 //! | `CutOff` | this node is in a minority, or a [long partition](LASTING_MINORITY) has not healed | none |
 //! | `Unsettled` | a node is absent, or the cluster [`is_in_transition`] | those already found safe, as by a handover |
-//! | `Alone` | there is no other member | all that this node decides |
+//! | `Alone` | there is no other member | all keys that this node owns |
 //! | `Unsettled` | the last change was less than [`STABLE_AFTER`] ago | those already found safe |
-//! | `Settled` | otherwise | all that this node decides |
+//! | `Settled` | otherwise | all keys that this node owns |
+//!
+//! There is one exception: a store that is nearly full continues series in `Unsettled` too, to avoid evictions.
 
 use std::sync::Arc;
 
@@ -64,57 +66,18 @@ impl ClusterStateTracker {
     /// Determines the cluster's state, passes it to the store and returns it.
     pub(super) fn update(&mut self, node: &Node, now: Nanos) -> ClusterState {
         let (view, local) = (node.view(), &node.local);
-        let absences = &node.server.statuses.absences;
-        if let Some(persister) = &node.persister {
-            // After a restart, the former members whose saved counters never arrived are absent too.
-            absences.record(now, persister.take_unrestored_members());
-        }
-        if let Some(before) = self.view.replace(Arc::clone(&view))
-            && !Arc::ptr_eq(&before, &view)
-        {
-            self.changed_at = now;
-            // A store that is nearly full continues series even in `Unsettled`, rather than evict counters. It has then
-            // presumed that the absent nodes have stopped. `absences` must know that before it sees the new view, so
-            // that it can warn of lost counts if one of those nodes is back.
-            if local.store.take_forced_continuation() {
-                absences.set_presumed_stopped();
-            }
-            absences.record(now, gone_without_leaving(&before, &view));
-        }
         let is_minority = local.degradation.is_minority();
-        let time_in_minority = self.track_minority(now, is_minority);
-        // This ends the absences that are over, and tells what kind of nodes remain absent.
-        let still_absent = absences.update(now, &view);
-        if time_in_minority >= LASTING_MINORITY {
-            absences.mark_absent_as_majority(now);
-        }
-
-        let conditions = Conditions {
-            is_cut_off: is_minority || still_absent == AbsentNodes::Majority,
-            is_changing: still_absent != AbsentNodes::None
-                || is_minority
-                || is_in_transition(local, &view),
-        };
-        if conditions.is_changing {
+        let still_absent = self.update_absences(node, now, &view, is_minority);
+        let is_changing = still_absent != AbsentNodes::None || is_in_transition(local, &view);
+        if is_changing || is_minority {
             self.changed_at = now;
         }
-        let state = self.choose_state(now, &view, &conditions);
-        if state != self.state {
-            self.state = state;
-            local.store.set_cluster_state(now, state);
-        }
-        // A conflict is a series that two nodes did write at once. `absences` warns of the lost counts.
-        absences.record_conflicts(now, local.store.take_conflicts());
-        state
-    }
-
-    /// The table at the top of this file.
-    fn choose_state(&self, now: Nanos, view: &View, conditions: &Conditions) -> ClusterState {
-        if view.cluster_version() < EXCLUSIVE_VERSION {
+        // The table at the top of this file.
+        let state = if view.cluster_version() < EXCLUSIVE_VERSION {
             ClusterState::MixedReleases
-        } else if conditions.is_cut_off {
+        } else if is_minority || still_absent == AbsentNodes::Majority {
             ClusterState::CutOff
-        } else if conditions.is_changing {
+        } else if is_changing {
             ClusterState::Unsettled
         } else if view.members.is_empty() {
             ClusterState::Alone
@@ -122,24 +85,49 @@ impl ClusterStateTracker {
             ClusterState::Settled
         } else {
             ClusterState::Unsettled
+        };
+        if state != self.state {
+            self.state = state;
+            local.store.set_cluster_state(now, state);
         }
+        // A conflict is a series that two nodes did write at once, which causes a warning of lost counts.
+        let conflicts = local.store.take_conflicts();
+        node.statuses.absences.record_conflicts(now, conflicts);
+        state
     }
 
-    /// Returns how long this node has been in a minority.
-    fn track_minority(&mut self, now: Nanos, is_minority: bool) -> Nanos {
+    /// Records new absences, ends those that are over, and returns what kind of nodes remain absent.
+    fn update_absences(
+        &mut self,
+        node: &Node,
+        now: Nanos,
+        view: &Arc<View>,
+        is_minority: bool,
+    ) -> AbsentNodes {
+        let absences = &node.statuses.absences;
+        if let Some(persister) = &node.persister {
+            // After a restart, the former members whose saved counters never arrived are absent too.
+            absences.record(now, persister.take_unrestored_members());
+        }
+        if let Some(before) = self.view.replace(Arc::clone(view))
+            && !Arc::ptr_eq(&before, view)
+        {
+            self.changed_at = now;
+            // A nearly full store has presumed that the nodes absent so far have stopped. `absences.update` must know
+            // that, so that it can warn of lost counts if one of those nodes is back in this view.
+            if node.local.store.take_forced_continuation() {
+                absences.set_presumed_stopped();
+            }
+            absences.record(now, gone_without_leaving(&before, view));
+        }
+        let still_absent = absences.update(now, view);
         if !is_minority {
             self.minority_since = None;
-            return Nanos::ZERO;
+        } else if now.saturating_sub(*self.minority_since.get_or_insert(now)) >= LASTING_MINORITY {
+            absences.mark_absent_as_majority(now);
         }
-        now.saturating_sub(*self.minority_since.get_or_insert(now))
+        still_absent
     }
-}
-
-struct Conditions {
-    /// This node is in a minority, or a node that it has recorded as part of the majority is absent.
-    is_cut_off: bool,
-    /// A node is absent, this node is in a minority, or the cluster [`is_in_transition`].
-    is_changing: bool,
 }
 
 fn gone_without_leaving(before: &View, after: &View) -> impl Iterator<Item = Absence> {

@@ -44,7 +44,7 @@ pub(super) struct Reachability<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {
     Majority,
-    /// A limit can be set so that each node of a minority admits only its share: the limit divided by `cluster_size`.
+    /// `cluster_size` counts the voters on both sides. Some limits then admit only this node's share, 1/`cluster_size`.
     Minority {
         cluster_size: usize,
     },
@@ -73,13 +73,9 @@ impl Voters {
     ) {
         let view = &*routes.view;
         self.drop_forgotten_voters(&node.statuses, view);
-        let this_node = Reachability {
-            member: &view.identity,
-            is_reachable: true,
-        };
-        self.record_member(now, this_node);
+        self.record_member(now, &view.identity, true);
         for peer in peers {
-            self.record_member(now, peer);
+            self.record_member(now, peer.member, peer.is_reachable);
         }
         self.prior_members.observe(view);
         self.recount(node, now, view);
@@ -87,6 +83,7 @@ impl Voters {
         let unreachable: Vec<_> = self.quorum.unreachable_voters(now).cloned().collect();
         self.prune_addresses(view, &unreachable);
         publish_side(node, view, self.side(&node.statuses, view));
+        // A node that has only inherited the minority has no missing voters of its own.
         let missing = match self.quorum.is_minority() {
             true => unreachable,
             false => Vec::new(),
@@ -106,11 +103,7 @@ impl Voters {
         }
     }
 
-    fn record_member(&mut self, now: Nanos, reachability: Reachability<'_>) {
-        let Reachability {
-            member,
-            is_reachable,
-        } = reachability;
+    fn record_member(&mut self, now: Nanos, member: &Identity, is_reachable: bool) {
         self.quorum
             .handle_member(now, &member.node, member.phase, is_reachable);
         let address = member.address();
@@ -119,7 +112,8 @@ impl Voters {
         }
     }
 
-    /// Counts the voters that this node reaches, and drops those that have lost their address or timed out.
+    /// Counts the voters that this node reaches. One that is down may be dropped once it has timed out, or has lost its
+    /// address in DNS or to a member.
     fn recount(&mut self, node: &Node, now: Nanos, view: &View) {
         let discovery = node.control.discovery();
         let has_lost_address = |id: &NodeId| {
@@ -127,7 +121,6 @@ impl Voters {
                 discovery.delisted.contains(address) || is_address_reused(view, id, *address)
             })
         };
-        // Recount the voters. One that is down may stop counting if it has lost its address, in DNS or to a member.
         self.quorum.update_with_dns(now, has_lost_address);
         // With an expired certificate this node cannot connect, so silence does not show that a voter is gone.
         if !node.transport.is_expired(&node.clock) {
@@ -137,6 +130,7 @@ impl Voters {
 
     /// Forgets the addresses of former voters.
     fn prune_addresses(&mut self, view: &View, unreachable: &[NodeId]) {
+        // Usually there is none. `view.members` has only the peers, while `view.member` also finds this node.
         let peers_and_this_node = view.members.len() + 1;
         if self.addresses.len() > peers_and_this_node {
             self.addresses

@@ -246,12 +246,12 @@ impl HotKeys {
         let mut periods = self.periods.lock();
         periods.rotate(now, &self.stride);
         let mut both = periods.previous.sketch.clone();
-        for entry in periods.current.sketch.keys() {
+        for entry in &periods.current.sketch.keys {
             both.add(entry.clone());
         }
         let length = now.saturating_sub(periods.previous.started_at);
         drop(periods);
-        let mut keys = both.into_keys();
+        let mut keys = both.keys;
         keys.sort_by(|one, other| {
             let by_name = || one.name.text.cmp(&other.name.text);
             other.checks.cmp(&one.checks).then_with(by_name)
@@ -269,7 +269,7 @@ impl Periods {
             return;
         }
         let ended = std::mem::replace(&mut self.current, Period::starting_at(now));
-        let checks_per_sample = ended.sketch.total() / SAMPLES_PER_PERIOD;
+        let checks_per_sample = ended.sketch.total / SAMPLES_PER_PERIOD;
         let next_stride = checks_per_sample.checked_next_power_of_two().unwrap_or(1);
         stride.store(next_stride, Ordering::Relaxed);
         let is_recent = length < PERIOD.saturating_add(PERIOD);
@@ -283,7 +283,7 @@ impl Periods {
     /// The aliases of each key in the two periods.
     fn aliases(&self) -> Vec<Arc<[AliasedKey]>> {
         let (current, previous) = (&self.current.sketch, &self.previous.sketch);
-        let keys = current.keys().iter().chain(previous.keys());
+        let keys = current.keys.iter().chain(&previous.keys);
         keys.map(|it| Arc::clone(&it.name.aliases)).collect()
     }
 }
@@ -315,6 +315,7 @@ struct KeyCount {
 /// Any key with more than `1 / CAPACITY` of all checks is present, and no key is overcounted by more than that share.
 #[derive(Clone, Debug, Default)]
 struct Sketch {
+    /// The tracked keys, unordered.
     keys: Vec<KeyCount>,
     /// The low half of each entry's key. Searching this dense copy avoids most cache misses.
     hashes: Vec<u64>,
@@ -348,19 +349,6 @@ impl Sketch {
             self.keys[at] = KeyCount { checks, ..entry };
         }
     }
-
-    const fn total(&self) -> u64 {
-        self.total
-    }
-
-    /// The tracked keys, unordered.
-    fn keys(&self) -> &[KeyCount] {
-        &self.keys
-    }
-
-    fn into_keys(self) -> Vec<KeyCount> {
-        self.keys
-    }
 }
 
 #[cfg(test)]
@@ -368,15 +356,12 @@ mod tests {
     use std::{collections::BTreeMap, sync::Arc};
 
     use proptest::prelude::*;
-    use tollgate_limit::{
-        Attributes, CallKind, Cost, Fallback, HashKey, KeyHash, Limit, Mode, Nanos, Question,
-        Subject,
-    };
+    use tollgate_limit::{Fallback, HashKey, KeyHash, Limit, Nanos};
 
     use super::{CAPACITY, KeyCount, KeyName, PERIOD, SAMPLES_PER_PERIOD, Sketch};
     use crate::node::{
         Node,
-        tests::cluster::{Cluster, limit},
+        tests::cluster::{Cluster, limit, question},
     };
 
     fn entry(number: u8, limit: &Arc<Limit>) -> KeyCount {
@@ -406,9 +391,9 @@ mod tests {
                 sketch.add(entry(*number, &limit));
                 *exact.entry(number.to_string()).or_default() += 1;
             }
-            let share = sketch.total() / u64::try_from(CAPACITY).unwrap();
-            prop_assert!(sketch.keys().len() <= CAPACITY);
-            let held: BTreeMap<_, _> = sketch.keys().iter().map(|it| (it.name.text.clone(), it)).collect();
+            let share = sketch.total / u64::try_from(CAPACITY).unwrap();
+            prop_assert!(sketch.keys.len() <= CAPACITY);
+            let held: BTreeMap<_, _> = sketch.keys.iter().map(|it| (it.name.text.clone(), it)).collect();
             for (name, count) in exact {
                 match held.get(&name) {
                     None => prop_assert!(count <= share, "{name} came {count} times of {share}"),
@@ -422,19 +407,7 @@ mod tests {
     }
 
     fn check(node: &Arc<Node>, now: Nanos, user: &str) {
-        let mut attributes = Attributes::new();
-        attributes.insert("user", user).unwrap();
-        let question = Question {
-            subject: Subject::Policy {
-                name: "default",
-                attributes,
-            },
-            cost: Cost::ONE,
-            mode: Mode::Consume,
-            call: CallKind::Check,
-            trace: None,
-        };
-        drop(node.check(now, &question).unwrap());
+        drop(node.check(now, &question(&[("user", user)])).unwrap());
     }
 
     #[tokio::test]

@@ -111,7 +111,7 @@ impl Spans {
     }
 
     fn end(&self, open: OpenSpan, did: SpanOperation, is_allowed: bool) {
-        let origin = Nanos::from_millis(self.clock.unix_millis_at_origin());
+        let origin = self.clock.unix_origin();
         let unix = |at: Nanos| origin.saturating_add(at).as_nanos();
         let span = Span {
             context: open.context,

@@ -179,11 +179,17 @@ pub(crate) fn policies(limits: &[LimitSpec]) -> Policies {
 }
 
 pub(crate) async fn check(node: &Arc<Node>, keys: &[(&str, &str)]) -> Decision {
+    let checked = node.check(node.now(), &question(keys)).unwrap();
+    checked.decision().await
+}
+
+/// A check of cost one with these attributes.
+pub(crate) fn question<'a>(keys: &[(&'a str, &'a str)]) -> Question<'a> {
     let mut attributes = Attributes::new();
     for (name, value) in keys {
         attributes.insert(*name, *value).unwrap();
     }
-    let question = Question {
+    Question {
         subject: Subject::Policy {
             name: "default",
             attributes,
@@ -192,9 +198,7 @@ pub(crate) async fn check(node: &Arc<Node>, keys: &[(&str, &str)]) -> Decision {
         mode: Mode::Consume,
         call: CallKind::Check,
         trace: None,
-    };
-    let checked = node.check(node.now(), &question).unwrap();
-    checked.decision().await
+    }
 }
 
 pub(crate) fn key_of(limit: &Limit, attribute: &str, value: &str) -> KeyHash {
