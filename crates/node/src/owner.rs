@@ -278,7 +278,6 @@ impl LocalNode {
         out: &mut impl Extend<Verdict>,
     ) {
         self.store.decide_all(now, asks, mode, out);
-        self.metrics.decided_as_standby.increment();
         if mode == Mode::Consume {
             self.unreported
                 .record_replica_charges(asks.iter().map(|ask| ask.key.slot()));

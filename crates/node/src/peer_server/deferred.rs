@@ -314,7 +314,6 @@ impl DeferredCheck {
             link: self.origin.caller.link,
             number: self.origin.number,
         };
-        self.server.local.metrics.relayed.increment();
         let check = PeerCheck {
             group: self.group(),
             deadline: until,

@@ -66,10 +66,6 @@ pub(crate) struct NodeMetrics {
     pub(crate) repeated: MetricCounter,
     /// Checks from peers for keys that this node does not own.
     pub(crate) not_owner: MetricCounter,
-    /// Checks from peers that this node passed on to a third node, as a standby or after a handoff.
-    pub(crate) relayed: MetricCounter,
-    /// Checks that this node decided from its replica, as the standby of an owner that did not respond.
-    pub(crate) decided_as_standby: MetricCounter,
     /// Checks that were rejected because they had waited too long, as during a pause.
     pub(crate) too_late: MetricCounter,
     /// Detected pauses of this process.
