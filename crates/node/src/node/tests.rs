@@ -6,9 +6,15 @@ mod survival;
 
 use std::time::Duration;
 
-use tollgate_limit::{DecidedBy, Fallback, Outcome, Reason};
+use tollgate_limit::{DecidedBy, Decision, Fallback, LimitDecision, Outcome, Reason};
 
 use self::cluster::{Cluster, await_that, check, limit};
+
+#[track_caller]
+fn only_limit(decision: &Decision) -> &LimitDecision {
+    assert_eq!(decision.limits.len(), 1, "{decision:?}");
+    &decision.limits[0]
+}
 
 #[tokio::test]
 async fn a_key_is_decided_by_its_owner_from_any_entry_node() {
@@ -18,9 +24,7 @@ async fn a_key_is_decided_by_its_owner_from_any_entry_node() {
         let mut admitted = 0;
         for ask in 0..9 {
             let decision = cluster.check(ask % 3, &[("user", &key)]).await;
-            let [limit] = &*decision.limits else {
-                panic!("{decision:?}")
-            };
+            let limit = only_limit(&decision);
             if limit.decided_by == DecidedBy::Cached {
                 assert!(!decision.is_allowed(), "only refusals are cached");
                 assert_eq!(limit.node, cluster.nodes[ask % 3].config().node);
@@ -68,9 +72,7 @@ async fn no_check_notices_that_connections_are_replaced() {
         let keys = [("user", &*key)];
         let checks = [(); 8].map(|()| cluster.check(0, &keys));
         for decision in futures_util::future::join_all(checks).await {
-            let [limit] = &*decision.limits else {
-                panic!("{decision:?}")
-            };
+            let limit = only_limit(&decision);
             let is_by_owner = limit.decided_by == DecidedBy::Owner && !limit.degraded;
             assert!(decision.is_allowed() && is_by_owner, "{decision:?}");
             asked += 1;
@@ -175,9 +177,7 @@ async fn a_lost_owner_is_replaced_by_its_standby_which_has_its_counts() {
         let mut admitted = 4;
         for _ in 0..9 {
             let decision = cluster.check(0, &[("user", key)]).await;
-            let [limit] = &*decision.limits else {
-                panic!("{decision:?}")
-            };
+            let limit = only_limit(&decision);
             assert_eq!(limit.decided_by, DecidedBy::Standby, "{key}");
             assert_eq!(limit.node, cluster.nodes[standby].config().node);
             assert!(!limit.degraded, "its copy is complete");
@@ -223,9 +223,7 @@ async fn a_lost_owner_and_standby_are_replaced_by_the_fallback_at_once() {
         let mut count = 0;
         for _ in 0..6 {
             let decision = cluster.check(0, &[(name, key)]).await;
-            let [limit] = &*decision.limits else {
-                panic!("{decision:?}")
-            };
+            let limit = only_limit(&decision);
             assert_eq!(
                 (limit.decided_by, limit.degraded),
                 (DecidedBy::Fallback, true)

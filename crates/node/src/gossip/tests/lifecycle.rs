@@ -115,6 +115,18 @@ fn a_change_of_address_changes_the_nodes_own_identity() {
 }
 
 #[test]
+fn a_change_of_address_is_applied_although_the_command_queue_is_full() {
+    let n1 = TestCluster::new("moved").start("n1", any_port(), &[]);
+    let commands = &n1.control.commands;
+    let _whole_queue: Vec<_> = std::iter::from_fn(|| commands.try_reserve().ok()).collect();
+    let ip = IpAddr::from([127, 0, 0, 2]);
+    n1.control.change_address(ip);
+    wait_for("the new address", TIMEOUT, || {
+        n1.view().identity.address().ip() == ip
+    });
+}
+
+#[test]
 #[ignore = "long tier"]
 fn without_its_seeds_a_node_waits_then_goes_on_alone_and_joins_later() {
     let cluster = TestCluster::new("alone");
@@ -369,16 +381,4 @@ fn a_pull_fetches_the_list_of_the_named_member() {
     assert_eq!(fetches(), 0);
     n1.control.fetch_member_list(&n2.identity.node);
     wait_for("the copy", TIMEOUT, || fetches() == 1);
-}
-
-#[test]
-fn a_change_of_address_is_applied_although_the_command_queue_is_full() {
-    let n1 = TestCluster::new("moved").start("n1", any_port(), &[]);
-    let commands = &n1.control.commands;
-    let _whole_queue: Vec<_> = std::iter::from_fn(|| commands.try_reserve().ok()).collect();
-    let ip = IpAddr::from([127, 0, 0, 2]);
-    n1.control.change_address(ip);
-    wait_for("the new address", TIMEOUT, || {
-        n1.view().identity.address().ip() == ip
-    });
 }

@@ -7,9 +7,9 @@ use std::sync::{
 
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Ask, Attributes, BanSpec,
-    CallKind, Change, Cost, Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, Mode, Nanos,
-    Outcome, Question, Reason, Receipt, Subject,
+    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Ask, BanSpec, CallKind, Change,
+    Cost, Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, Nanos, Outcome, Question,
+    Reason, Receipt,
 };
 
 use super::cluster::{Cluster, await_that, key_of, limit};
@@ -22,17 +22,10 @@ fn user(units: u64) -> LimitSpec {
 }
 
 fn question(user: &str, cost: u64, call: CallKind) -> Question<'_> {
-    let mut attributes = Attributes::new();
-    attributes.insert("user", user).unwrap();
     Question {
-        subject: Subject::Policy {
-            name: "default",
-            attributes,
-        },
         cost: Cost::new(cost).unwrap(),
-        mode: Mode::Consume,
         call,
-        trace: None,
+        ..super::cluster::question(&[("user", user)])
     }
 }
 
