@@ -94,7 +94,7 @@ impl Absences {
     pub(crate) fn update(&self, now: Nanos, view: &View) -> AbsentNodes {
         let mut entries = self.entries.lock();
         let mut has_partition_healed = false;
-        entries.retain(|node, entry| match entry.returned_or_replaced_by(node, view) {
+        entries.retain(|node, entry| match entry.returned_or_replaced_by(view) {
             Some(member) => {
                 has_partition_healed |= entry.absence.is_in_majority;
                 if entry.was_presumed_stopped && entry.absence.boot == Some(member.boot) {
@@ -104,7 +104,7 @@ impl Absences {
                 false
             }
             None => {
-                entry.presume_stopped_if_due(now, node);
+                entry.presume_stopped_if_due(now);
                 entry.age(now) < REMEMBERED_FOR
             }
         });
@@ -170,7 +170,7 @@ struct Entry {
     /// Its `age` was correct at `recorded_at`, and may be longer than this process has run.
     absence: Absence,
     recorded_at: Nanos,
-    /// Only causes the warning if the node returns. Whether the node is awaited depends on its age alone.
+    /// Causes the warning if the node returns. It has no effect on [`Self::is_awaited`].
     was_presumed_stopped: bool,
 }
 
@@ -191,10 +191,10 @@ impl Entry {
     }
 
     /// The member, possibly this node, that has the absent node's id or address.
-    fn returned_or_replaced_by<'a>(&self, node: &NodeId, view: &'a View) -> Option<&'a Identity> {
+    fn returned_or_replaced_by<'a>(&self, view: &'a View) -> Option<&'a Identity> {
+        let Absence { node, address, .. } = &self.absence;
         let mut members = view.members.iter().chain([&view.identity]);
-        members
-            .find(|member| member.node == *node || Some(member.address()) == self.absence.address)
+        members.find(|it| it.node == *node || Some(it.address()) == *address)
     }
 
     /// Adds `news` of the same node. The age and the boot are those of the more recent disappearance.
@@ -208,10 +208,10 @@ impl Entry {
         self.absence.is_in_majority |= news.is_in_majority;
     }
 
-    fn presume_stopped_if_due(&mut self, now: Nanos, node: &NodeId) {
+    fn presume_stopped_if_due(&mut self, now: Nanos) {
         if !self.is_awaited(now) && !self.was_presumed_stopped {
             self.was_presumed_stopped = true;
-            info!(node_id = %node, "assuming that a lost member has stopped");
+            info!(node_id = %self.absence.node, "assuming that a lost member has stopped");
         }
     }
 

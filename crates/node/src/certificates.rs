@@ -147,7 +147,6 @@ impl Authority {
     /// [`IssueError`] identifies the invalid file.
     pub fn from_pem(pem: &Pem) -> Result<Self, IssueError> {
         let key = KeyPair::from_pem(&pem.key).map_err(IssueError::AuthorityKey)?;
-
         let (_rest, der) =
             x509_parser::pem::parse_x509_pem(pem.certificate.as_bytes()).map_err(unreadable)?;
         let parsed = der.parse_x509().map_err(unreadable)?;

@@ -133,7 +133,7 @@ const STANDBY_FLOOR: Duration = Duration::from_millis(28);
 /// has a replica. If that times out too, this node decides. All of it fits in one deadline.
 ///
 /// A fixed 20 ms would always give up on a peer that is 30 ms away. An *adaptive* timeout grows with the round trip
-/// instead. For fixed timeouts, [`Timeouts::advice`] tells the operator which setting to raise.
+/// instead. For fixed timeouts, a [`TimeoutAdvice`] tells the operator which setting to raise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
     /// The maximum time to answer a check.
@@ -169,8 +169,8 @@ impl Timeouts {
         self.check_deadline.saturating_sub(reserve).into()
     }
 
-    /// How long to wait for the owner or the standby, as `route` says. `budget` is the time for the whole check: normally
-    /// [`Self::longest_wait`], but less if the caller set a shorter deadline.
+    /// How long to wait for the owner or the standby, as `route` says. `budget` is the time for the whole check:
+    /// normally [`Self::longest_wait`], but less if the caller set a shorter deadline.
     pub(crate) fn for_route(&self, route: Route, round_trip: Nanos, budget: Nanos) -> Nanos {
         let (configured, floor, round_trips) = match route {
             // A relayed check is one that another node passes on to the owner.
@@ -181,7 +181,7 @@ impl Timeouts {
         if configured != Self::ADAPTIVE {
             return shrink_to_budget(configured, self.longest_wait().into(), budget).into();
         }
-        // With 48 ms of budget, round trips of 1, 15 and 30 ms give the owner 20 (the floor), 34 and 46 ms (the ceiling).
+        // With a 48 ms budget, round trips of 1, 15 and 30 ms give the owner 20 (the floor), 34 and 46 (the ceiling).
         let wanted = Duration::from(round_trip) * round_trips + MARGIN;
         let ceiling = budget.saturating_sub(LOCAL_DECISION_RESERVE);
         let floor = shrink_to_budget(floor, OWNER_FLOOR + STANDBY_FLOOR, budget);

@@ -1,4 +1,5 @@
-//! The state that persistence shares with replication and with the check path.
+//! The state that persistence shares with replication and with the check path: changed counters on their way to the
+//! disk, saved counters on their way back after a restart ([`Staging`]), and the progress of each member's restart.
 
 mod journal;
 mod recovery_statuses;

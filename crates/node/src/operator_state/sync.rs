@@ -10,6 +10,7 @@
 //!
 //! A lost announcement is repaired by a later ping from any node that has the change. A node pulls from one peer at a
 //! time, so a joining node copies the state once rather than from every member.
+//! [`PullScheduler`] tracks which pulls are still to be made.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,6 +41,13 @@ use crate::{
 /// A pull fails if the peer is silent for this long. The entries that have arrived are kept.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The digest of a state without entries.
+const EMPTY_DIGEST: u64 = 0;
+/// How long failed pulls are retried. The peer's next announcement starts them again.
+const RETRY_FOR: Nanos = Nanos::from_millis(5_000);
+/// The digest that was pulled last is not pulled again for this long. Digests keep differing while the peer lacks
+/// entries, or while the two clocks disagree about an expiry.
+const REPULL_AFTER: Nanos = Nanos::from_millis(10_000);
 
 /// The pending pulls, which announcements add to and one task works through.
 #[derive(Debug, Default)]
@@ -219,14 +227,6 @@ async fn within_timeout<T, E>(io: impl Future<Output = Result<T, E>>) -> Result<
     let result = timeout(SILENCE_TIMEOUT, io).await;
     result.ok().and_then(Result::ok).ok_or(StreamError::Ended)
 }
-
-/// The digest of a state without entries.
-const EMPTY_DIGEST: u64 = 0;
-/// How long failed pulls are retried. The peer's next announcement starts them again.
-const RETRY_FOR: Nanos = Nanos::from_millis(5_000);
-/// The digest that was pulled last is not pulled again for this long. Digests keep differing while the peer lacks
-/// entries, or while the two clocks disagree about an expiry.
-const REPULL_AFTER: Nanos = Nanos::from_millis(10_000);
 
 /// Decides from which peers this node must *pull* the cluster's overrides and switches, and when it has *caught up*.
 ///

@@ -104,22 +104,18 @@ impl Persister {
             &writer_state,
             save_interval,
         );
-        let (writer_running, writer_stopped) = watch::channel(());
-        let replay = settings.replay;
-        if settings.is_deferred {
-            // The old log is still unread. The writer first reads it into `replay`, which is empty so far.
-            spawn_writer(host, async move {
-                writer.load_and_run(loader, replay).await;
-                drop(writer_running);
-            })?;
+        let unread_log = if settings.is_deferred {
+            Some((loader, settings.replay))
         } else {
-            // The caller has already read the old log into `replay`.
-            loader.install(replay);
-            spawn_writer(host, async move {
-                writer.run().await;
-                drop(writer_running);
-            })?;
-        }
+            // The caller has already read the old log.
+            loader.install(settings.replay);
+            None
+        };
+        let (writer_running, writer_stopped) = watch::channel(());
+        spawn_writer(host, async move {
+            writer.run(unread_log).await;
+            drop(writer_running);
+        })?;
         Ok(Self {
             local: Arc::clone(local),
             persistence,

@@ -92,18 +92,16 @@ impl Writer {
         }
     }
 
-    /// Reads the old log into the empty `replay`, and then continues as [`run`](Self::run).
-    pub(super) async fn load_and_run(mut self, loader: Loader, replay: Replay) {
-        if loader.load(&mut *self.storage, replay).await.is_err() {
+    /// Saves changes until the node shuts down or is dropped. If the old log is still unread, the [`Loader`] first
+    /// reads it into the empty [`Replay`].
+    pub(super) async fn run(mut self, unread_log: Option<(Loader, Replay)>) {
+        if let Some((loader, replay)) = unread_log
+            && loader.load(&mut *self.storage, replay).await.is_err()
+        {
             // The node has stopped while the old log was still unreadable, so nothing from this run was saved.
             error!("stopping before the last counters were saved");
             return;
         }
-        self.run().await;
-    }
-
-    /// Saves changes until the node shuts down or is dropped.
-    pub(super) async fn run(mut self) {
         loop {
             self.wait_until_write_is_due().await;
             let Some(local) = self.local.upgrade() else {
