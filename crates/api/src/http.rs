@@ -195,7 +195,10 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 self.shared.pacer.turn().await;
             }
             let response = match dispatch {
-                Dispatch::Check(incoming) => self.shared.check(incoming).await,
+                Dispatch::Check(incoming) => {
+                    let result = self.shared.check(incoming).await;
+                    result.unwrap_or_else(Problem::into_response)
+                }
                 Dispatch::Other(handling) => handling.await,
             };
             self.shared.count(endpoint, version, response.status());
@@ -252,18 +255,13 @@ impl<C: Checker, O> Shared<C, O> {
             .count(protocol, 1, endpoint.is_error(status).into());
     }
 
-    async fn check<B: Body<Data = Bytes>>(
+    /// Not an `async fn`, whose future would hold a second copy of `incoming`.
+    fn check<B: Body<Data = Bytes>>(
         &self,
         incoming: IncomingBody<B>,
-    ) -> Response<ResponseBody> {
-        let result = check::decide(
-            limit::Call::Check,
-            &*self.checker,
-            self.check_context(),
-            incoming,
-        )
-        .await;
-        result.unwrap_or_else(Problem::into_response)
+    ) -> impl Future<Output = Result<Response<ResponseBody>, Problem>> {
+        let context = self.check_context();
+        check::decide(limit::CallKind::Check, &*self.checker, context, incoming)
     }
 }
 

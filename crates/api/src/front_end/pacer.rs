@@ -48,9 +48,14 @@ impl Pacer {
     /// Waits until a request that has entered may start. Cancel safe.
     pub(crate) async fn turn(&self) {
         if self.requests.load(Ordering::Relaxed) > BUSY {
-            let _start = self.starts.acquire().await;
-            yield_now().await;
+            // Boxed, so that the future of a request that need not wait stays small.
+            Box::pin(self.wait_for_turn()).await;
         }
+    }
+
+    async fn wait_for_turn(&self) {
+        let _start = self.starts.acquire().await;
+        yield_now().await;
     }
 }
 

@@ -171,7 +171,8 @@ impl<B: Body<Data = Bytes>> IncomingBody<B> {
         let mut reading = pin!(read(self.body, limits.budget));
         let body = match poll_fn(|context| Poll::Ready(reading.as_mut().poll(context))).await {
             Poll::Ready(read) => read,
-            Poll::Pending => tokio::time::timeout(limits.timeout, reading)
+            // Boxed, so that the timer does not enlarge the future of every request.
+            Poll::Pending => Box::pin(tokio::time::timeout(limits.timeout, reading))
                 .await
                 .unwrap_or(Err(BodyError::TooSlow)),
         }?;

@@ -49,13 +49,16 @@ impl Activity {
 
     /// Counts a read that returned bytes.
     pub(super) fn record_read(&self) {
-        self.reads.fetch_add(1, Ordering::Relaxed);
+        // Only the connection's task reads, so the increment need not be atomic.
+        let reads = self.reads.load(Ordering::Relaxed);
+        self.reads.store(reads + 1, Ordering::Relaxed);
     }
 
     /// Counts a request as in flight until the guard is dropped.
     pub(super) fn start_request(&self) -> InFlight<'_> {
-        self.first_request.complete();
-        self.started.fetch_add(1, Ordering::Relaxed);
+        if self.started.fetch_add(1, Ordering::Relaxed) == 0 {
+            self.first_request.complete();
+        }
         InFlight(self)
     }
 

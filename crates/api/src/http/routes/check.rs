@@ -50,10 +50,11 @@ pub(super) async fn check<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<axum::body::Body>,
 ) -> axum::response::Response {
-    let response = match auth::reject_rebinding(&shared, &request) {
+    let result = match auth::reject_rebinding(&shared, &request) {
         Ok(()) => shared.check(IncomingBody::new(request)).await,
-        Err(problem) => problem.into_response(),
+        Err(problem) => Err(problem),
     };
+    let response = result.unwrap_or_else(Problem::into_response);
     response.map(axum::body::Body::new)
 }
 
@@ -123,7 +124,7 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     if waits {
         let longest = context.config.max_wait;
         let now = || checker.now();
-        context.waiters.hold(&mut decision, longest, now).await;
+        Box::pin(context.waiters.hold(&mut decision, longest, now)).await;
     }
     let now = checker.now();
     Ok(respond(&decision, call, families, checker, now, is_minimal))
