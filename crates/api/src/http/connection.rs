@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt as _;
 use hyper::{
     Request,
     body::Incoming,
@@ -94,16 +95,16 @@ async fn serve_requests<C: Checker, O: Operator>(
         Ok(Version::Http1) => {
             let service = service_fn(|request| {
                 let in_flight = activity.start_request();
-                let (handling, is_last) = (http.handle(origin, request), &is_last);
-                async move {
-                    let _in_flight = in_flight;
-                    let mut response = handling.await;
+                let is_last = &is_last;
+                // An `async` block would store the handler's future twice, and copy it once more.
+                http.handle(origin, request).map(move |mut response| {
+                    drop(in_flight);
                     if is_last() {
                         let close = HeaderValue::from_static("close");
                         response.headers_mut().insert(header::CONNECTION, close);
                     }
                     Ok::<_, Infallible>(response)
-                }
+                })
             });
             let mut builder = http1::Builder::new();
             // `pipeline_flush` stays off: with it, hyper 1.12 never sends the 400 for an invalid
