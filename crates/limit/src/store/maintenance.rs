@@ -1,29 +1,19 @@
-//! Background work that frees the memory of surplus series, and the cluster states in which that work is safe.
+//! Background work that frees memory by reducing each counter to one series, and the cluster states that allow it.
 //!
-//! A *series* is one store's counts for a counter. A key's *holder* is the store that decides its checks, and keys move
-//! between holders in ranges called *slots*. Each new holder of a key would add a series. So does a *standby*, a store
-//! that charges the key while the holder is unreachable. Three steps bring the counter back to one series:
+//! A *series* is what one store has counted for a counter. Stores replicate it, and keep its highest version. A counter
+//! gains a series with every store that charges it: each new *holder* (the store that decides the key's checks), and a
+//! *standby* that steps in during a failover. The holder therefore *continues* a counter: it adds up the series of the
+//! stores that have stopped writing, and goes on writing that sum as the only series.
 //!
-//! 1. The earlier holder or the standby *retires* its series: it never writes that series again.
-//! 2. The holder *continues* a retired series: it writes the next versions itself, and adds the other series to it.
-//! 3. The holder leaves a *tombstone* for each added series, which rejects late copies. Tombstones are dropped later.
+//! That loses charges if one of those stores is in fact still writing. The holder knows that a store has stopped in one
+//! of two ways:
 //!
-//! Step 2 loses charges if another holder is still writing. It therefore needs an *exclusive* slot, one in which all
-//! earlier holders are known to have stopped. The node tells the store how much it knows, as a [`ClusterState`]:
+//! - A standby says so. It *retires* its series, and sends it with a version that is marked as final.
+//! - An earlier holder may have crashed, so it cannot be relied on to say so. The holder instead waits until the key's
+//!   *slot* (range of keys) is *exclusive*: the handoff or the [`ClusterState`] shows that no other holder is left.
 //!
-//! | State | Continues series | Slots that are exclusive | Retires standby series, drops tombstones |
-//! | --- | --- | --- | --- |
-//! | `MixedReleases` | No | None | No |
-//! | `CutOff` | No, and retires its own | None | No |
-//! | `Unsettled` | Yes | Those that were, or that a handoff passes on as exclusive | No |
-//! | `Settled` | Yes | All *open* (held) ones, once other holders' counts stop arriving | Yes |
-//! | `Alone` | Yes | All open ones | Yes |
-//!
-//! [`apply_state`] applies the two middle columns, and [`maintain_shard`] the last. Where the state allows
-//! continuation, there are two exceptions:
-//!
-//! - A nearly full store also continues series in slots that are not exclusive, because an eviction would lose more.
-//! - A stopping node retires its standby series at once. See [`Store::end_failovers`].
+//! [`apply_state`] derives from the cluster's state where the store may continue counters. [`maintain_shard`] does the
+//! work.
 
 use std::sync::atomic::Ordering;
 
@@ -36,7 +26,7 @@ use super::{
 };
 use crate::units::Nanos;
 
-/// A standby retires a series once it has not charged the counter for this long.
+/// A failover has ended, and the standby retires its series, once it has not charged the counter for this long.
 const FAILOVER_ENDS_AFTER: Nanos = Nanos::from_millis(5_000);
 
 /// What a node knows about the other nodes that may have decided its keys.
@@ -47,11 +37,14 @@ pub enum ClusterState {
     /// continued.
     #[default]
     MixedReleases,
-    /// The majority of the cluster is out of reach, and may continue any series that it knows. No series is continued.
+    /// The majority of the cluster is out of reach, and may take over this store's series. This store leaves them to
+    /// the majority, starts new ones, and continues none.
     CutOff,
-    /// Another node may be deciding this node's keys, or may have counts that have not arrived.
+    /// Another node may be deciding this node's keys, or may have counts that have not arrived. Series are continued
+    /// only in slots that were exclusive before, or that a handoff passed on as exclusive.
     Unsettled,
-    /// Every node that has decided this node's keys has stopped or is a member, and no slot is moving.
+    /// Every node that has decided this node's keys has stopped or is a member, and no slot is moving. All slots that
+    /// this store holds become exclusive.
     Settled,
     /// Like `Settled`, and there is no other member.
     Alone,
@@ -78,10 +71,11 @@ impl Store {
     }
 
     /// Retires all series that this store has written as a standby, and queues them to be sent to the keys' holders.
+    /// Call it before the node stops. It does nothing in the states `MixedReleases` and `CutOff`.
     ///
-    /// Call it before the node stops. A stopping node cannot wait for a settled cluster, so this also works while the
-    /// state is `Unsettled`, at the risk that a series survives a reset of its key by an unreachable node. It does
-    /// nothing in the states `MixedReleases` and `CutOff`.
+    /// An operator's reset of a key deletes its series up to their current versions, so a series that becomes final
+    /// survives a reset that has not arrived yet. Background work avoids that by retiring only in a settled cluster. A
+    /// stopping node cannot wait, and accepts the risk.
     pub fn end_failovers(&self, now: Nanos) {
         // No charge is later than this, so every counter counts as idle.
         let idle_cutoff = Nanos::MAX;
@@ -104,13 +98,13 @@ impl Store {
     }
 }
 
-/// Decides whether a shard may continue series, and in which slots.
+/// Decides whether a shard may continue counters, and in which slots. A slot is *open* while this store holds it.
 fn apply_state(shard: &mut Shard, now: Nanos, state: ClusterState) {
     match state {
         ClusterState::MixedReleases => shard.slots.forbid_continuation(),
         ClusterState::CutOff => {
-            // This node keeps deciding its slots. But the majority may give them to new holders, which continue the
-            // series. So retire them now. There is no need if the previous state was `CutOff` or `MixedReleases`.
+            // The majority may give this store's slots to new holders, which then write this store's series. So on
+            // entering this state, arrange that the next charge in each slot starts a new series.
             if shard.slots.is_continuation_allowed() {
                 shard.schedule_retirement(shard.slots.open_slots());
             }
@@ -127,33 +121,33 @@ fn apply_state(shard: &mut Shard, now: Nanos, state: ClusterState) {
     }
 }
 
-/// Runs the three steps on one shard, as far as `state` allows.
+/// Does one shard's background work, as far as `state` allows.
 fn maintain_shard(shard: &mut Shard, now: Nanos, state: ClusterState) {
-    // Step 1 for an earlier holder. A handoff only marks its slots for retirement, and leaves the work until now.
+    // Stop writing the series of slots that this store has handed off. The handoff left that work until now.
     retirement::run_if_pending(shard, now, SlotMask::ALL);
-    // Step 2.
     continue_all(shard, now, room::pressure(shard));
 
-    let is_every_node_reachable = matches!(state, ClusterState::Settled | ClusterState::Alone);
-    if is_every_node_reachable {
-        // Step 1 for a standby. Its series gets the highest possible version, which nothing can replace. That must wait
-        // because an unreachable node may have reset the key, and the reset could no longer delete the series.
+    if matches!(state, ClusterState::Settled | ClusterState::Alone) {
+        // No unreachable node can have a reset that is still to arrive. See `end_failovers`.
         let idle_cutoff = now.saturating_sub(FAILOVER_ENDS_AFTER);
         retirement::retire_standby_series(shard, now, idle_cutoff);
-        // The end of step 3. It must wait because an unreachable node may have a copy that a tombstone has to reject.
+        // Continuing leaves a brief tombstone for each series that it adds up, to reject late copies of that series.
+        // No unreachable node can have such a copy now, so the expired tombstones can go.
         deletion::drop_expired_brief_tombstones(shard, now);
     }
     if shard.needs_trim {
-        // Free the memory of what the steps have removed.
+        // Free the memory of the removed series.
         shard.trim();
     }
 }
 
-/// Runs step 2 early in a nearly full store, so that no counter has to be evicted. Returns whether that freed memory.
+/// Continues counters in a nearly full store, and returns whether that freed memory. It includes slots that are not
+/// exclusive, because evicting a counter would lose more.
 pub(super) fn continue_to_free_memory(shard: &mut Shard, now: Nanos) -> bool {
     if !shard.slots.is_continuation_allowed() || !shard.slots.may_have_multiple_series {
         return false;
     }
+    // Do not scan again until a counter gains a series.
     shard.slots.may_have_multiple_series = false;
     let bytes_before = shard.bytes();
     continue_all(shard, now, MemoryPressure::NearlyFull);
@@ -161,7 +155,7 @@ pub(super) fn continue_to_free_memory(shard: &mut Shard, now: Nanos) -> bool {
     shard.bytes() < bytes_before
 }
 
-/// Step 2 for each counter that has several series, in the slots where it is allowed.
+/// Continues each counter that has several series, in the slots where that is allowed.
 fn continue_all(shard: &mut Shard, now: Nanos, pressure: MemoryPressure) {
     let slots = shard.slots.continuable(pressure);
     // Of several series, at least one is *foreign*: a copy of what another store, or this one before retiring, wrote.
@@ -169,6 +163,7 @@ fn continue_all(shard: &mut Shard, now: Nanos, pressure: MemoryPressure) {
         return;
     }
     for id in shard.table.counters_with(Role::Foreign, slots) {
+        // A counter without a rule records a ban, whose series cannot be added up.
         if shard.table.series_count(id) >= 2
             && let Some(rule) = shard.table.newest_rule(now, id)
         {
