@@ -133,8 +133,8 @@ impl LocalNode {
         handoff.apply(&self.store, now, |machine| event(machine, now));
     }
 
-    /// The state of the slots of these keys. If they differ, `NotHeld` wins over `Awaiting`, `Overdue` and `Held`, in
-    /// that order. An [`Ask`] is one limit of a check, with its key. Costs one atomic read per held slot.
+    /// The state of the slots of these keys. [`SlotState::of_all`] combines states that differ. An [`Ask`] is one
+    /// limit of a check, with its key. Costs one atomic read per held slot.
     pub(crate) fn slot_state(&self, asks: &[Ask]) -> SlotState {
         let slots = || asks.iter().map(|ask| ask.key.slot());
         if slots().all(|slot| self.slot_states.holds(slot)) {

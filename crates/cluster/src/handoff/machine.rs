@@ -254,6 +254,7 @@ impl Handoff {
         // The view normally tells which slots this node will own. The exception is a cluster whose other members are
         // all leaving, or joining too. A joiner that this node has not met could then be taking slots over. Leaving
         // members offer all that they hold to everyone, so this node waits until their offers add up to every slot.
+        // A joining node holds no slot itself, so it then knows every holder.
         let knows_slots = view.knows_future_slots || self.ledger.holders.all() == SlotSet::all();
         knows_slots && self.subscriptions.has_all_replicas(view)
     }

@@ -61,7 +61,7 @@ pub struct ReplicationSender {
     queue: Queue,
     /// The slots of the queued handoffs.
     handing_off: SlotSet,
-    /// The messages that `poll_delivery` returns next. It is drained before it is refilled, which bounds it.
+    /// The messages that `poll_delivery` returns next. It is refilled only when empty, so it holds at most one chunk.
     outbox: VecDeque<Delivery>,
     last_turn: Turn,
     deliberate_bug: LateSeries,

@@ -35,12 +35,17 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub(crate) const fn of(rule: &Rule) -> Self {
-        let reason_when_full = if rule.set_aside > 0 {
-            Reason::SetAside
-        } else if matches!(rule.algorithm, Algorithm::LeakyBucket(_)) {
-            Reason::QueueFull
-        } else {
-            Reason::LimitExceeded
+        let reason_when_full = match (rule.set_aside, &rule.algorithm) {
+            (0, Algorithm::LeakyBucket(_)) => Reason::QueueFull,
+            (
+                0,
+                Algorithm::SlidingWindow(_)
+                | Algorithm::SlidingLog(_)
+                | Algorithm::FixedWindow(_)
+                | Algorithm::TokenBucket(_)
+                | Algorithm::Concurrency(_),
+            ) => Reason::LimitExceeded,
+            (1.., _) => Reason::SetAside,
         };
         Self {
             capacity: rule.capacity(),

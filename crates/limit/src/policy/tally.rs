@@ -9,22 +9,21 @@ use crate::verdict::{DecidedBy, Outcome, Reason, Verdict};
 /// The outcome counts of one limit.
 #[derive(Debug, Default)]
 pub struct Tally {
-    /// Each array has a count for each variant of [`DecidedBy`] or [`Reason`], in the order of declaration.
+    /// By who decided, as numbered by `decider_index`.
     allowed: [AtomicU64; 5],
     refused: [AtomicU64; 5],
     reasons: [AtomicU64; Reason::ALL.len()],
     skipped: AtomicU64,
 }
 
-#[expect(clippy::as_conversions, reason = "a variant's number is its index")]
 impl Tally {
     /// Counts one verdict.
     pub fn count(&self, verdict: &Verdict, decided_by: DecidedBy) {
         match verdict.outcome {
-            Outcome::Allow => increment(&self.allowed, decided_by as usize),
+            Outcome::Allow => increment(&self.allowed, decider_index(decided_by)),
             Outcome::Refuse(reason) => {
-                increment(&self.refused, decided_by as usize);
-                increment(&self.reasons, reason as usize);
+                increment(&self.refused, decider_index(decided_by));
+                increment(&self.reasons, reason_index(reason));
             }
         }
     }
@@ -37,19 +36,19 @@ impl Tally {
     /// The number of checks that `decided_by` admitted.
     #[must_use]
     pub fn allowed(&self, decided_by: DecidedBy) -> u64 {
-        read(&self.allowed, decided_by as usize)
+        read(&self.allowed, decider_index(decided_by))
     }
 
     /// The number of checks that `decided_by` refused.
     #[must_use]
     pub fn refused(&self, decided_by: DecidedBy) -> u64 {
-        read(&self.refused, decided_by as usize)
+        read(&self.refused, decider_index(decided_by))
     }
 
     /// The number of checks refused for `reason`.
     #[must_use]
     pub fn refused_because(&self, reason: Reason) -> u64 {
-        read(&self.reasons, reason as usize)
+        read(&self.reasons, reason_index(reason))
     }
 
     /// The number of checks that skipped the limit because an attribute was missing.
@@ -69,6 +68,28 @@ fn read(counters: &[AtomicU64], index: usize) -> u64 {
     counters
         .get(index)
         .map_or(0, |counter| counter.load(Ordering::Relaxed))
+}
+
+const fn decider_index(decided_by: DecidedBy) -> usize {
+    match decided_by {
+        DecidedBy::Owner => 0,
+        DecidedBy::Standby => 1,
+        DecidedBy::Cached => 2,
+        DecidedBy::Fallback => 3,
+        DecidedBy::Switch => 4,
+    }
+}
+
+const fn reason_index(reason: Reason) -> usize {
+    match reason {
+        Reason::LimitExceeded => 0,
+        Reason::CostExceedsLimit => 1,
+        Reason::LimitIsZero => 2,
+        Reason::Undecided => 3,
+        Reason::QueueFull => 4,
+        Reason::SetAside => 5,
+        Reason::Banned => 6,
+    }
 }
 
 #[cfg(test)]

@@ -230,7 +230,7 @@ impl<'a> Retry<'a> {
 
     /// Asks the group's standby. Splits the group if its limits have no standby in common.
     async fn ask_standby(&mut self, now: Nanos, routes: &Routes) -> Option<GroupOutcome> {
-        // A claim must not fail over.
+        // A claim must not fail over. The third purpose, `Blocked`, has no limits to forward.
         if self.forward.params.purpose != Purpose::Client {
             return Some(GroupOutcome::Undecided);
         }

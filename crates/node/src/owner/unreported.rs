@@ -154,7 +154,10 @@ impl Unreported {
     /// until they become due, which [`flush`](Self::flush) brings about.
     pub(crate) fn is_empty(&self) -> bool {
         // The recent slots are read first, so that a slot that becomes due meanwhile is not missed.
-        self.recent_slots().is_empty() && self.reports().is_all_acknowledged()
+        let slots = self.slots.lock();
+        let has_recent_slots = !slots.this_period.is_empty() || !slots.last_period.is_empty();
+        drop(slots);
+        !has_recent_slots && self.reports().is_all_acknowledged()
     }
 
     /// The number of slots that are due or wait for a period to end.

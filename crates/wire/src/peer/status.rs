@@ -63,7 +63,7 @@ pub struct Absence {
 pub struct Loss {
     /// The member.
     pub node: NodeId,
-    /// Its process.
+    /// Its process. `u64::MAX` stands for all losses that did not fit the list, and `node` is then one of their members.
     pub boot: BootId,
     /// Its last known generation.
     pub generation: u64,

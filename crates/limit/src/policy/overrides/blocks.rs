@@ -35,7 +35,7 @@ use crate::{
 const PLACEHOLDER_NAME: &str = "blocked";
 /// The policy under which metrics report blocked checks. No configured policy can have this name.
 const METRICS_POLICY: &str = "(overrides)";
-/// Bounds the lookups of a check. See [`Combination`].
+/// Limits the lookups of a check; see [`Combination`]. It refuses only new blocks, never saved ones or a peer's.
 const MAX_COMBINATIONS: usize = 256;
 
 /// All blocks of a node.
@@ -271,8 +271,8 @@ fn refusal(
     Some(FixedVerdict { applied, verdict })
 }
 
-/// What blocks must have in common to share their tables. Each combination costs a check at most one lookup, plus one
-/// for each route template. It may have more tables than that, but a check skips those that are for other policies.
+/// What blocks must have in common to share their tables. Each combination costs a check one lookup, or one for each
+/// route template or network prefix length. It may have more tables, but a check skips those of other policies.
 #[derive(PartialEq, Eq, Hash)]
 struct Combination {
     policy: Option<String>,

@@ -53,7 +53,8 @@ type SeriesList = SmallVec<[OwnedSeries; 2]>;
 
 /// Makes the change that the tables above show. Returns false if the counter stays as it is.
 ///
-/// Call it only if the key's earlier holders are taken to have stopped writing. If one has not, charges are lost.
+/// Call it only in a slot that `Slots::continuable` names. There, the key's earlier holders are taken to have stopped
+/// writing. If one has not, charges are lost.
 pub(in crate::store) fn continue_counter(
     shard: &mut Shard,
     at: ClockReading,

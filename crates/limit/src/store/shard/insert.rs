@@ -120,6 +120,7 @@ pub(in crate::store) fn grow_for_update(
     if length::uses_ring(rule)
         && let Some(ring) = shard.table.total(id).and_then(total::read)
     {
+        // Only a sliding window has a clock of its own, so the times in a ring need no conversion.
         let body_len = ring_words_after(rule, ring, at, update);
         grow_ring(shard, at.now, id, body_len);
     }
