@@ -6,7 +6,7 @@
 
 use std::sync::{
     PoisonError, RwLock,
-    atomic::{AtomicU32, Ordering},
+    atomic::{AtomicU32, AtomicU64, Ordering},
 };
 
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId, SlotSet};
@@ -33,6 +33,8 @@ pub enum SlotState {
 /// only after the counter store is ready to decide its checks.
 pub struct SlotStates {
     words: Box<[AtomicU32]>,
+    /// One bit for each slot, set if it is held. Unlike `words`, this is small enough to stay in the CPU's cache.
+    held: Box<[AtomicU64]>,
     peers: PeerTable,
 }
 
@@ -51,12 +53,16 @@ impl SlotStates {
     /// Whether this node holds a slot. Costs one atomic load.
     #[must_use]
     pub fn holds(&self, slot: SlotId) -> bool {
-        self.word(slot).state() == HELD
+        self.held_bit(slot)
+            .is_some_and(|(bits, bit)| bits.load(Ordering::Acquire) & bit != 0)
     }
 
     /// The state of a slot.
     #[must_use]
     pub fn state(&self, slot: SlotId) -> SlotState {
+        if self.holds(slot) {
+            return SlotState::Held;
+        }
         let word = self.word(slot);
         match word.state() {
             HELD => SlotState::Held,
@@ -90,12 +96,19 @@ impl SlotStates {
                 recipient => (HANDED_OFF, recipient),
             },
         };
+        // The bit is set before the word and cleared after it, so `holds` and `state` always agree.
+        if state == HELD {
+            self.update_held(slots, |bits, bit| bits | bit);
+        }
         self.update(slots, |word| {
             if state == AWAITING && word.state() == OVERDUE {
                 return word;
             }
             word.with_state(state, recipient)
         });
+        if state != HELD {
+            self.update_held(slots, |bits, bit| bits & !bit);
+        }
     }
 
     /// Records that the replicas of `slots` from that process are complete.
@@ -124,6 +137,17 @@ impl SlotStates {
         SlotWord(word.map_or(NOT_HELD, |word| word.load(Ordering::Acquire)))
     }
 
+    /// The element of `held` that has a slot's bit, and the mask of that bit.
+    fn held_bit(&self, slot: SlotId) -> Option<(&AtomicU64, u64)> {
+        Some((self.held.get(slot.index() / 64)?, 1 << (slot.index() % 64)))
+    }
+
+    fn update_held(&self, slots: &SlotSet, with: impl Fn(u64, u64) -> u64) {
+        for (bits, bit) in slots.iter().filter_map(|slot| self.held_bit(slot)) {
+            bits.store(with(bits.load(Ordering::Relaxed), bit), Ordering::Release);
+        }
+    }
+
     fn update(&self, slots: &SlotSet, with: impl Fn(SlotWord) -> SlotWord) {
         for slot in slots.iter() {
             if let Some(word) = self.words.get(slot.index()) {
@@ -147,6 +171,7 @@ impl Default for SlotStates {
     fn default() -> Self {
         Self {
             words: (0..SLOT_COUNT).map(|_| AtomicU32::new(NOT_HELD)).collect(),
+            held: (0..SLOT_COUNT / 64).map(|_| AtomicU64::new(0)).collect(),
             peers: PeerTable::default(),
         }
     }
@@ -304,3 +329,34 @@ impl PeerTable {
 }
 
 const _: () = assert!(MAX_PEERS < 0x1fff, "every index must fit its field");
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_slots_last_published_as_held_are_held() {
+        let peer = NodeId::new("n2").unwrap();
+        let states = SlotStates::default();
+        let is_changed = |slot: SlotId| slot.index().is_multiple_of(3);
+        for (published, seen) in [
+            (NewState::NotHeld, SlotState::NotHeld),
+            (NewState::Awaiting, SlotState::Awaiting),
+            (NewState::Overdue, SlotState::Overdue),
+            (
+                NewState::RelayTo(peer.clone(), BootId(1)),
+                SlotState::HandedOff(peer),
+            ),
+        ] {
+            states.set(&SlotSet::all(), &NewState::Held);
+            states.set(&SlotSet::from_fn(is_changed), &published);
+            for slot in SlotSet::all().iter() {
+                let expected = match is_changed(slot) {
+                    true => (false, seen.clone()),
+                    false => (true, SlotState::Held),
+                };
+                assert_eq!((states.holds(slot), states.state(slot)), expected);
+            }
+        }
+    }
+}
