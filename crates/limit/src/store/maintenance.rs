@@ -1,19 +1,17 @@
 //! Background work that frees memory by reducing each counter to one series, and the cluster states that allow it.
 //!
-//! A *series* is what one store has counted for a counter. Stores replicate it, and keep its highest version. A counter
-//! gains a series with every store that charges it: each new *holder* (the store that decides the key's checks), and a
-//! *standby* that steps in during a failover. The holder therefore *continues* a counter: it adds up the series of the
-//! stores that have stopped writing, and goes on writing that sum as the only series.
+//! A *series* is a replicated count with one writer at a time. A counter gains a series with every store that charges
+//! it: each new *holder* (the store that decides the key's checks), and a *standby* that steps in during a failover.
+//! Two operations remove the surplus:
 //!
-//! That loses charges if one of those stores is in fact still writing. The holder knows that a store has stopped in one
-//! of two ways:
+//! - A store *retires* a series: it stops writing it. If it charges the key again, it starts a new series.
+//! - The holder *continues* a counter: it takes over one stopped series as its writer, and adds the others to that one.
 //!
-//! - A standby says so. It *retires* its series, and sends it with a version that is marked as final.
-//! - An earlier holder may have crashed, so it cannot be relied on to say so. The holder instead waits until the key's
-//!   *slot* (range of keys) is *exclusive*: the handoff or the [`ClusterState`] shows that no other holder is left.
+//! Continuing loses charges if the previous writer has in fact not stopped. A standby says when it has retired, but an
+//! earlier holder may have crashed or be cut off. So the holder continues counters only in *exclusive* slots (ranges of
+//! keys), where the handoff or the [`ClusterState`] shows that no other holder is left.
 //!
-//! [`apply_state`] derives from the cluster's state where the store may continue counters. [`maintain_shard`] does the
-//! work.
+//! [`apply_state`] decides which slots those are, and [`maintain_shard`] does the work. A shard contains a few slots.
 
 use std::sync::atomic::Ordering;
 
@@ -37,16 +35,16 @@ pub enum ClusterState {
     /// continued.
     #[default]
     MixedReleases,
-    /// The majority of the cluster is out of reach, and may take over this store's series. This store leaves them to
-    /// the majority, starts new ones, and continues none.
+    /// The majority of the cluster is out of reach, and may continue this store's series. This store therefore retires
+    /// them, and continues none.
     CutOff,
     /// Another node may be deciding this node's keys, or may have counts that have not arrived. Series are continued
     /// only in slots that were exclusive before, or that a handoff passed on as exclusive.
     Unsettled,
     /// Every node that has decided this node's keys has stopped or is a member, and no slot is moving. All slots that
-    /// this store holds become exclusive.
+    /// this store holds become exclusive, once counts have stopped arriving from other holders.
     Settled,
-    /// Like `Settled`, and there is no other member.
+    /// Like `Settled`, but there is no other member whose counts could still arrive.
     Alone,
 }
 
@@ -71,11 +69,10 @@ impl Store {
     }
 
     /// Retires all series that this store has written as a standby, and queues them to be sent to the keys' holders.
-    /// Call it before the node stops. It does nothing in the states `MixedReleases` and `CutOff`.
     ///
-    /// An operator's reset of a key deletes its series up to their current versions, so a series that becomes final
-    /// survives a reset that has not arrived yet. Background work avoids that by retiring only in a settled cluster. A
-    /// stopping node cannot wait, and accepts the risk.
+    /// Call it before the node stops. Unlike the background work, it also runs while the state is `Unsettled`, at the
+    /// risk that a series survives a reset of its key by an unreachable node. It does nothing in the states
+    /// `MixedReleases` and `CutOff`, in which no counter is continued.
     pub fn end_failovers(&self, now: Nanos) {
         // No charge is later than this, so every counter counts as idle.
         let idle_cutoff = Nanos::MAX;
@@ -103,9 +100,9 @@ fn apply_state(shard: &mut Shard, now: Nanos, state: ClusterState) {
     match state {
         ClusterState::MixedReleases => shard.slots.forbid_continuation(),
         ClusterState::CutOff => {
-            // The majority may give this store's slots to new holders, which then write this store's series. So on
-            // entering this state, arrange that the next charge in each slot starts a new series.
-            if shard.slots.is_continuation_allowed() {
+            // Retire once, when the store leaves a state that allows continuation.
+            let was_continuing = shard.slots.is_continuation_allowed();
+            if was_continuing {
                 shard.schedule_retirement(shard.slots.open_slots());
             }
             shard.slots.forbid_continuation();
@@ -123,16 +120,14 @@ fn apply_state(shard: &mut Shard, now: Nanos, state: ClusterState) {
 
 /// Does one shard's background work, as far as `state` allows.
 fn maintain_shard(shard: &mut Shard, now: Nanos, state: ClusterState) {
-    // Stop writing the series of slots that this store has handed off. The handoff left that work until now.
+    // A handoff or a cut-off only schedules the retirement. It runs here, or before the slot's next charge.
     retirement::run_if_pending(shard, now, SlotMask::ALL);
     continue_all(shard, now, room::pressure(shard));
 
     if matches!(state, ClusterState::Settled | ClusterState::Alone) {
-        // No unreachable node can have a reset that is still to arrive. See `end_failovers`.
+        // These two steps are safe only while every node is reachable. Each function says why.
         let idle_cutoff = now.saturating_sub(FAILOVER_ENDS_AFTER);
         retirement::retire_standby_series(shard, now, idle_cutoff);
-        // Continuing leaves a brief tombstone for each series that it adds up, to reject late copies of that series.
-        // No unreachable node can have such a copy now, so the expired tombstones can go.
         deletion::drop_expired_brief_tombstones(shard, now);
     }
     if shard.needs_trim {
@@ -163,7 +158,6 @@ fn continue_all(shard: &mut Shard, now: Nanos, pressure: MemoryPressure) {
         return;
     }
     for id in shard.table.counters_with(Role::Foreign, slots) {
-        // A counter without a rule records a ban, whose series cannot be added up.
         if shard.table.series_count(id) >= 2
             && let Some(rule) = shard.table.newest_rule(now, id)
         {

@@ -177,7 +177,8 @@ fn drop_earliest_if_full(table: &mut Table, id: CounterId) {
     }
 }
 
-/// Drops the expired brief tombstones. Call it only while no node is unreachable.
+/// Drops the expired brief tombstones. Call it only while every node is reachable, because an unreachable node may have
+/// a copy that a tombstone has to reject.
 pub(in crate::store) fn drop_expired_brief_tombstones(shard: &mut Shard, now: Nanos) {
     if shard.table.tombstone_count() == 0 {
         return;
