@@ -4,7 +4,7 @@
 //!
 //! Invariant (`INV-CALENDAR-PARTITION`): a unit's windows in one zone have no gaps or overlaps, even at clock changes.
 
-mod period_start;
+mod billing_period;
 
 use std::{cell::RefCell, sync::LazyLock};
 
@@ -14,7 +14,7 @@ use jiff::{
     tz::{TimeZone, TimeZoneDatabase},
 };
 
-pub use self::period_start::PeriodStart;
+pub use self::billing_period::PeriodStart;
 use crate::units::{Nanos, Window};
 
 /// A calendar period.

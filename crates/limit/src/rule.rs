@@ -13,7 +13,7 @@
 //! Invariant: a rule's parameters are within their bounds. The policy compiler and the wire decoder validate them.
 
 mod algorithm_kind;
-pub(crate) mod ceiling;
+pub(crate) mod bucket_ceiling;
 
 pub use self::algorithm_kind::AlgorithmKind;
 use crate::{
@@ -65,7 +65,7 @@ impl Rule {
     #[must_use]
     pub fn with_overdraft(limit: u32, window: Window) -> Self {
         Self {
-            ceiling: ceiling::OVERDRAFT_MARKER,
+            ceiling: bucket_ceiling::OVERDRAFT_MARKER,
             ..Self::new(Algorithm::FixedWindow(FixedWindow {
                 limit: limit.into(),
                 alignment: Alignment::Epoch(window),
@@ -76,7 +76,7 @@ impl Rule {
     /// Whether the rule was made by [`with_overdraft`](Self::with_overdraft).
     #[must_use]
     pub const fn has_overdraft(&self) -> bool {
-        self.ceiling == ceiling::OVERDRAFT_MARKER
+        self.ceiling == bucket_ceiling::OVERDRAFT_MARKER
             && matches!(self.algorithm, Algorithm::FixedWindow(_))
     }
 

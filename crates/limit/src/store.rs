@@ -17,34 +17,34 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `handoff`, `restore` | The store's methods for moving slots between nodes, and for loading saved counters |
-//! | `decide`, `adjust`, `write` | Checks and adjustments on one shard, and the steps that they share |
+//! | `open_slots`, `bulk_load` | The store's methods for moving slots between nodes, and for loading saved counters |
+//! | `atomic_check`, `adjust`, `write` | Checks and adjustments on one shard, and the steps that they share |
 //! | `replication` | Exporting, merging, combining and deleting series |
-//! | `maintenance` | Background work that frees surplus series, and the cluster states that allow it |
+//! | `compaction` | Background work that frees surplus series, and the cluster states that allow it |
 //! | `shard` | The state behind one lock, and insertion within the budget |
-//! | `budget` | The memory that all shards share, and which of them evicts next |
-//! | `eviction`, `wall_clock` | Which counters to drop; fixed windows after a clock correction |
+//! | `memory_budget` | The memory that all shards share, and which of them evicts next |
+//! | `eviction`, `clock_set_back` | Which counters to drop; fixed windows after a clock correction |
 //! | `ban` | The length and escalation of bans |
-//! | `table`, `index`, `arena` | A shard's hash table, its index and its memory |
+//! | `table`, `hash_index`, `arena` | A shard's hash table, its index and its memory |
 //! | `cell` | The stored form of a total, a foreign series or a tombstone |
 
 mod adjust;
 mod arena;
 mod ask;
+mod atomic_check;
 mod ban;
-mod budget;
+mod bulk_load;
 mod cell;
-mod decide;
+mod clock_set_back;
+mod compaction;
 mod eviction;
-mod handoff;
-mod index;
-mod maintenance;
+mod hash_index;
+mod memory_budget;
+mod open_slots;
 mod replication;
-mod restore;
 mod shard;
 mod slot_mask;
 mod table;
-mod wall_clock;
 mod write;
 
 use std::sync::{
@@ -58,14 +58,14 @@ use smallvec::SmallVec;
 use self::{
     adjust::NO_PERMIT,
     ask::pending_before,
-    budget::{Budget, ReclaimOutcome},
+    memory_budget::{Budget, ReclaimOutcome},
     replication::{outbox::Outbox, retirement, signals::Signals},
     shard::{Shard, room},
     slot_mask::SlotMask,
 };
 pub use self::{
     ask::{Ask, Change},
-    maintenance::ClusterState,
+    compaction::ClusterState,
     replication::outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER},
 };
 use crate::{
@@ -391,7 +391,7 @@ impl Store {
             self.budget.reclaim(|number, victims| {
                 let mut shard = self.lock(number);
                 // Adding up the series of a counter loses no counts, so try that before evicting.
-                if maintenance::continue_to_free_memory(&mut shard, now) {
+                if compaction::continue_to_free_memory(&mut shard, now) {
                     // The outcome tells the budget whether a shard has only counters at their limit. No eviction was
                     // tried, so that is still unknown.
                     return ReclaimOutcome::Inconclusive;

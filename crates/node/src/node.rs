@@ -1,7 +1,7 @@
 //! [`Node`], the facade through which the front ends use a running node.
 //!
 //! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `monitor`, `voters`,
-//! `settling`, `packet_relay`), report its state (`report`) and that of all members (`inspection`), change the operator
+//! `settled_cluster`, `packet_relay`), report its state (`report`) and that of all members (`inspection`), change the operator
 //! state (`overrides`) and stop it (`leave`).
 
 mod inspection;
@@ -12,7 +12,7 @@ mod overrides;
 mod packet_relay;
 mod report;
 mod router;
-mod settling;
+mod settled_cluster;
 mod start;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -48,7 +48,7 @@ use crate::{
     degradation::Degradation,
     link::AskGroup,
     routes::{Routes, Target},
-    telemetry::{memory::MemoryWatch, metrics::NodeMetrics},
+    telemetry::{memory_warnings::MemoryWatch, metrics::NodeMetrics},
     view::View,
 };
 

@@ -26,7 +26,9 @@ use tollgate_wire::{
     peer::MemberStatus,
 };
 
-use crate::{absences::Absences, credentials::Credentials, lost_slots::LostSlots, view::View};
+use crate::{
+    compaction_delay::Absences, credentials::Credentials, lost_slots::LostSlots, view::View,
+};
 
 /// The most statuses that are kept of nodes outside the current view.
 const MAX_NON_MEMBERS: usize = 64;

@@ -2,7 +2,7 @@
 //! warnings, trace spans, and a throttle for repeated log lines.
 
 pub(crate) mod hot_keys;
-pub(crate) mod memory;
+pub(crate) mod memory_warnings;
 pub(crate) mod metrics;
 pub(crate) mod spans;
 pub(crate) mod traffic;

@@ -131,7 +131,7 @@ pub(crate) fn compact(
 ) -> (Nanos, SeriesWords) {
     if let Family::Bucket(window) = family(&rule.algorithm) {
         let updated_at = last_update(both.into_iter(), clock.now).unwrap_or(clock.now);
-        let words = bucket::merge::handoff::compact(window, updated_at, both, writers);
+        let words = bucket::merge::writer_change::compact(window, updated_at, both, writers);
         return (updated_at, words);
     }
     let mut updated_at = Nanos::ZERO;
@@ -179,7 +179,7 @@ pub(crate) fn inherit_charges<'a>(
     inherited: impl Iterator<Item = SeriesRef<'a>>,
 ) {
     if let Family::Bucket(_) = family(&rule.algorithm) {
-        bucket::merge::handoff::inherit_charges(words, now, continued, inherited);
+        bucket::merge::writer_change::inherit_charges(words, now, continued, inherited);
     }
 }
 
@@ -203,7 +203,7 @@ pub(crate) fn finalize(series: &mut Series) {
         // A series carries the reading of its writer's clock at the time of sending.
         let sent_at = Nanos::new(series.clock);
         let since_last_charge = sent_at.saturating_sub(*last_charge_at);
-        bucket::merge::handoff::finalize(window, words, since_last_charge);
+        bucket::merge::writer_change::finalize(window, words, since_last_charge);
     }
 }
 
@@ -213,7 +213,7 @@ pub(crate) fn finalize(series: &mut Series) {
 /// its own charges.
 pub(crate) fn clear_local_charges(rule: &Rule, words: &mut [u64]) {
     if let Family::Bucket(_) = family(&rule.algorithm) {
-        bucket::merge::handoff::clear_local_charges(words);
+        bucket::merge::writer_change::clear_local_charges(words);
     }
 }
 

@@ -20,7 +20,7 @@ use crate::{
         TierNumber,
     },
     request::{AttributeRules, Attributes},
-    rule::{Algorithm, Alignment, Rule, ceiling},
+    rule::{Algorithm, Alignment, Rule, bucket_ceiling},
     units::Nanos,
 };
 
@@ -79,7 +79,7 @@ impl PerCheckRule {
             bucket_size,
             starts_from: options.starts_from.clone(),
             default_start,
-            ceiling: ceiling::for_largest_capacity(largest_capacity, has_several_rates),
+            ceiling: bucket_ceiling::for_largest_capacity(largest_capacity, has_several_rates),
         })))
     }
 

@@ -20,7 +20,7 @@ use crate::{
         parse_network,
     },
     request::{Attributes, parse_address},
-    rule::{Rule, ceiling},
+    rule::{Rule, bucket_ceiling},
 };
 
 /// All tiers of a limit.
@@ -48,7 +48,8 @@ impl Tiers {
     ) -> Self {
         let tiers = listed.iter().map(|(_, tier)| tier).chain([&default]);
         // A bucket forgets usage when its rule's `ceiling` falls. So all tiers get the same ceiling.
-        let ceiling = ceiling::for_rules(tiers.filter_map(Tier::rules).map(|rules| &rules.full));
+        let ceiling =
+            bucket_ceiling::for_rules(tiers.filter_map(Tier::rules).map(|rules| &rules.full));
         default.set_ceiling(ceiling);
         for (_, tier) in &mut listed {
             tier.set_ceiling(ceiling);

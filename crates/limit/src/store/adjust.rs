@@ -16,7 +16,7 @@ use super::{
         length,
         total::{self, NewTotal, Written},
     },
-    replication::{deletion, retirement, sum},
+    replication::{retirement, sum, tombstones},
     shard::{Shard, insert},
     slot_mask::SlotMask,
     table::Lookup,
@@ -61,7 +61,7 @@ pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, pe
             true
         }
         Change::Reset => {
-            deletion::delete_key(shard, clock, ask.key);
+            tombstones::delete_key(shard, clock, ask.key);
             true
         }
     }
@@ -221,7 +221,7 @@ fn record_failure(shard: &mut Shard, clock: ClockReading, ask: &Ask) {
 /// Deletes a key's charges and failures and bans it, escalating from its earlier bans in any store.
 fn begin_ban(shard: &mut Shard, clock: ClockReading, key: KeyHash, rule: &Rule, terms: &Ban) {
     for part in [Part::Charges, Part::Failures] {
-        deletion::delete_counter(shard, clock, CounterId::new(key, rule, part));
+        tombstones::delete_counter(shard, clock, CounterId::new(key, rule, part));
     }
     let (now, id) = (clock.now, CounterId::ban(key));
     let earlier_bans = ban::of_key(&shard.table, now, key).unwrap_or_default();

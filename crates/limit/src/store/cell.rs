@@ -29,8 +29,8 @@
 //! Invariant: a cell's [`CounterId`] and [`Role`] never change.
 
 mod clock_lead;
+mod counter_id;
 pub(super) mod foreign;
-mod identity;
 pub(super) mod length;
 mod packed;
 pub(super) mod tombstone;
@@ -40,7 +40,7 @@ use std::ops::Range;
 
 pub(super) use self::{
     clock_lead::ClockLead,
-    identity::{CounterId, Identity, Part, rule_of},
+    counter_id::{CounterId, Identity, Part, rule_of},
 };
 use crate::{
     key::KeyHash,

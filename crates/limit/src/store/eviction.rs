@@ -30,13 +30,13 @@
 //! The cache is also dropped when it runs out of victims, or when its dirty list overflows.
 
 pub(super) mod class;
-pub(super) mod victims;
+pub(super) mod victim_cache;
 
 use std::cmp::Ordering;
 
 use self::{
     class::EvictionClass,
-    victims::{KeyState, VictimCache},
+    victim_cache::{KeyState, VictimCache},
 };
 use super::{
     arena::Handle,

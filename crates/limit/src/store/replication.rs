@@ -22,20 +22,20 @@
 //! | | `sum` | Adds up the received series, so that checks can be decided |
 //! | Saving memory | `retirement` | Stops writing a series |
 //! | | `continuation` | Takes over a series whose writer has stopped, and adds other stopped series to it |
-//! | | `compact` | Caps the number of series in a counter, even if their writers may still be running |
-//! | Deleting | `deletion` | Replaces a series with a marker that rejects its late copies |
+//! | | `series_cap` | Caps the number of series in a counter, even if their writers may still be running |
+//! | Deleting | `tombstones` | Replaces a series with a marker that rejects its late copies |
 
-mod compact;
 mod conflict;
 pub(super) mod continuation;
-pub(super) mod deletion;
 pub(super) mod export;
 pub(super) mod incoming;
 pub(super) mod merge;
 pub(super) mod outbox;
 pub(super) mod retirement;
+mod series_cap;
 pub(super) mod signals;
 pub(super) mod sum;
+pub(super) mod tombstones;
 
 use std::sync::atomic::Ordering;
 

@@ -24,22 +24,22 @@
 //! read-only, and it gets a new id. That is slow, so this file only marks the slot. The `retirement` module does the
 //! work before the next write to the slot.
 
+pub(super) mod exclusive_slots;
 pub(super) mod insert;
 pub(super) mod room;
-pub(super) mod slots;
 pub(super) mod writer_ids;
 
 use std::sync::Arc;
 
-use self::{slots::Slots, writer_ids::WriterIds};
+use self::{exclusive_slots::Slots, writer_ids::WriterIds};
 use super::{
-    budget::{Budget, Priority},
     cell::{self, CounterId, total},
-    eviction::{DropCounts, Evictor, victims::VictimCache},
+    clock_set_back::ClockSteps,
+    eviction::{DropCounts, Evictor, victim_cache::VictimCache},
+    memory_budget::{Budget, Priority},
     replication::outbox::{Outbox, QueueBounds, Urgency},
     slot_mask::SlotMask,
     table::Table,
-    wall_clock::ClockSteps,
 };
 use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
 

@@ -17,7 +17,7 @@ use super::{
         self, CounterId, Role,
         foreign::{self, OwnedSeries},
     },
-    index::Index,
+    hash_index::Index,
     slot_mask::SlotMask,
 };
 use crate::{key::KeyHash, rule::Rule, series::SeriesRef, units::Nanos};

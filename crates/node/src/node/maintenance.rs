@@ -20,11 +20,11 @@ use tollgate_cluster::{PING_INTERVAL, TimeoutSlack};
 use tollgate_limit::{Nanos, Series};
 use tracing::{debug, warn};
 
-use super::{Node, monitor::Monitor, settling::ClusterStateTracker};
+use super::{Node, monitor::Monitor, settled_cluster::ClusterStateTracker};
 use crate::{
     clock::Clock as _,
     owner::LocalNode,
-    telemetry::{LogThrottle, memory::CLEAR_BELOW_PERCENT},
+    telemetry::{LogThrottle, memory_warnings::CLEAR_BELOW_PERCENT},
 };
 
 const MIN_SLEEP: Nanos = Nanos::from_millis(5);

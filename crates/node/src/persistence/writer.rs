@@ -36,7 +36,7 @@ use crate::{
     clock::{Clock as _, TokioClock},
     owner::LocalNode,
     persistence_state::PersistenceState,
-    telemetry::memory::live_evictions,
+    telemetry::memory_warnings::live_evictions,
 };
 
 /// How long a change takes to reach the journal. Replication feeds the journal: it sends a change after [`SEND_AFTER`],

@@ -26,8 +26,8 @@
 
 pub(crate) mod encoding;
 mod estimate;
-pub(crate) mod handoff;
 mod progress;
+pub(crate) mod writer_change;
 
 use std::cmp::Reverse;
 

@@ -4,7 +4,7 @@
 //! window has nanoseconds. At 5 per second, a unit is 10^9 parts, and exactly 5 parts drain per nanosecond.
 
 use crate::{
-    rule::{Rule, ceiling::BucketRule},
+    rule::{Rule, bucket_ceiling::BucketRule},
     units::{Nanos, Window},
 };
 

@@ -26,7 +26,7 @@ use super::{
     BucketParams, layout,
     params::{Parts, Tier},
 };
-use crate::{algorithm::CounterRef, rule::ceiling, units::Nanos};
+use crate::{algorithm::CounterRef, rule::bucket_ceiling, units::Nanos};
 
 /// A bucket that was last written under another tier than the caller's current one.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +56,7 @@ impl TierSwitch {
         let is_new_bucket = last.limit == 0;
         let last_rule = last.under_ceiling(counter.last_ceiling());
         let current_rule = current.tier().under_ceiling(current.ceiling);
-        if is_new_bucket || !ceiling::is_switch(last_rule, current_rule) {
+        if is_new_bucket || !bucket_ceiling::is_switch(last_rule, current_rule) {
             return None;
         }
 

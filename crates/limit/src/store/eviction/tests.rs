@@ -12,7 +12,7 @@ use crate::{
     rule::{OldestSlice, Rule},
     store::{
         Store,
-        budget::Priority,
+        memory_budget::Priority,
         shard::{Shard, room},
         tests::{
             BUDGET, MEBIBYTE, NOW, SECOND, ask, key, key_in_shard, one, per_minute, rule, store,

@@ -16,7 +16,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{deletion, export, incoming::Incoming, retirement};
+use super::{export, incoming::Incoming, retirement, tombstones};
 use crate::{
     counter::{ClockReading, merge},
     series::{MergeOutcome, SeriesRef},
@@ -104,7 +104,7 @@ fn resolve_tombstone(
         // The charges live on in the peer's series. Refunds need to know that.
         shard.slots.moved_charges.record(at.now, id.key);
     }
-    deletion::store_tombstone(shard, at.now, id, &tombstone);
+    tombstones::store_tombstone(shard, at.now, id, &tombstone);
     shard.notify_evictor(at.now, id.key);
 
     // A store that only stood in for the holder expects its series to be added to another, so that is no conflict.

@@ -30,14 +30,14 @@ use std::cmp::Reverse;
 
 use smallvec::SmallVec;
 
-use super::{deletion, export, sum::Sum};
+use super::{export, sum::Sum, tombstones};
 use crate::{
     counter::{ClockReading, merge},
     rule::Rule,
     series::{BASELINE_WRITER, FINAL_VERSION},
     store::{
-        budget::Priority,
         cell::{CounterId, foreign::OwnedSeries, total},
+        memory_budget::Priority,
         shard::{
             Shard, room,
             writer_ids::{is_holder_series, version_above_copies},
@@ -92,7 +92,7 @@ pub(in crate::store) fn continue_counter(
 
     // 5. Leave a *tombstone* for each absorbed series: a marker that deletes the replicas' copies, and late ones.
     for absorbed in plan.combined.iter().filter(|it| it.writer != writer) {
-        deletion::delete_absorbed(shard, at.now, id, rule, absorbed);
+        tombstones::delete_absorbed(shard, at.now, id, rule, absorbed);
     }
 
     // 6. Tell the rest of the store.

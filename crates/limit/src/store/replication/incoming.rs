@@ -10,7 +10,7 @@
 //! After validation, nothing in a series can cause a panic. This file also compares the series with the version that
 //! is stored, and builds the stored form of a tombstone.
 
-use super::deletion;
+use super::tombstones;
 use crate::{
     counter::{ClockReading, merge},
     rule::{Algorithm, MAX_SLICES, Rule},
@@ -156,7 +156,7 @@ impl<'a> Incoming<'a> {
                 (TombstoneKind::Brief, at.now.saturating_add(lifetime))
             }
             Payload::Tombstone | Payload::Counts(_) => {
-                let expiry = deletion::lasting_expiry(at, self.rule.as_ref(), deleted);
+                let expiry = tombstones::lasting_expiry(at, self.rule.as_ref(), deleted);
                 (TombstoneKind::Lasting, expiry)
             }
         };

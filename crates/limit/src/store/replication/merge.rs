@@ -19,7 +19,7 @@ use std::sync::atomic::AtomicU64;
 
 use smallvec::SmallVec;
 
-use super::{compact, conflict, deletion, incoming::Incoming, outbox::Urgency};
+use super::{conflict, incoming::Incoming, outbox::Urgency, series_cap, tombstones};
 use crate::{
     counter::ClockReading,
     series::{MergeOutcome, OwnedBucketWriters, Series, SeriesRef, SeriesUpdate},
@@ -60,7 +60,7 @@ pub(in crate::store) fn merge_series(
     // The number of series in a counter is capped.
     let adds_series = old.is_none() && !incoming.is_tombstone();
     if adds_series {
-        if !compact::make_room_for_series(shard, at, id) {
+        if !series_cap::make_room_for_series(shard, at, id) {
             return refuse(shard);
         }
         shard.slots.record_new_series(id.key);
@@ -74,7 +74,7 @@ pub(in crate::store) fn merge_series(
     update_total(shard, at, &incoming, old);
     match incoming.counts() {
         Some(counts) => store_copy(shard, now, &incoming, counts.words),
-        None => deletion::store_tombstone(shard, now, id, &incoming.to_tombstone(at, old)),
+        None => tombstones::store_tombstone(shard, now, id, &incoming.to_tombstone(at, old)),
     }
     shard.notify_evictor(now, id.key);
     MergeOutcome::Taken

@@ -13,8 +13,8 @@
 use smallvec::SmallVec;
 
 use super::{
-    compact::{self, COMPACT_THRESHOLD},
     continuation::{self, Plan},
+    series_cap::{self, COMPACT_THRESHOLD},
 };
 use crate::{
     algorithm::{bucket, log},
@@ -23,13 +23,13 @@ use crate::{
     rule::Rule,
     series::SeriesRef,
     store::{
-        budget::Priority,
         cell::{
             self, ClockLead, CounterId, Part,
             foreign::OwnedSeries,
             length,
             total::{self, NewTotal},
         },
+        memory_budget::Priority,
         shard::{Shard, insert, room},
         table::{Lookup, Table},
     },
@@ -90,7 +90,7 @@ pub(in crate::store) fn materialize(
     // This store's own counts are one more series, and the number of series in a counter is bounded. Try to reduce the
     // others. The check must be charged even if that fails.
     if shard.table.foreign_series(id).len() >= COMPACT_THRESHOLD {
-        compact::make_room_for_series(shard, at, id);
+        series_cap::make_room_for_series(shard, at, id);
     }
 }
 

@@ -19,13 +19,13 @@ use crate::{
     series::{BASELINE_WRITER, BucketWriters, SeriesUpdate},
     store::{
         arena::Handle,
-        budget::Priority,
         cell::{
             self, CounterId, Role,
             foreign::{self, SeriesHeader},
             length,
             total::{self, NewTotal, ReplicationState},
         },
+        memory_budget::Priority,
     },
     units::Nanos,
 };

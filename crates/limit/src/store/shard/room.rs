@@ -20,9 +20,9 @@
 //! `INV-BUDGET`: allocated memory stays within the budget, with two brief exceptions. A hash index that is being
 //! resized exists twice. And shards do not wait for each other, so each may add one cell to the same free space.
 
-use super::{MAX_SHARD_BYTES, Shard, slots::MemoryPressure};
+use super::{MAX_SHARD_BYTES, Shard, exclusive_slots::MemoryPressure};
 use crate::{
-    store::budget::{Priority, ReclaimOutcome, Victims},
+    store::memory_budget::{Priority, ReclaimOutcome, Victims},
     units::Nanos,
 };
 

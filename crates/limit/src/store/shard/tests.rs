@@ -6,8 +6,8 @@ use crate::{
     rule::{Algorithm, Concurrency, OldestSlice, Rule},
     store::{
         Change, adjust,
-        budget::Priority,
         cell::{CounterId, Part, total},
+        memory_budget::Priority,
         tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, sliding_log, window},
     },
     units::Nanos,

@@ -1,7 +1,7 @@
 //! Compaction, and the bounds on the series of one counter and on the memory of all.
 
 use super::*;
-use crate::store::replication::compact::{
+use crate::store::replication::series_cap::{
     COMPACT_THRESHOLD, MAX_HOLDER_SERIES, MAX_REPLICA_SERIES,
 };
 

@@ -7,7 +7,7 @@ use crate::{
     algorithm::bucket::merge::encoding::MAX_OTHER_WRITERS,
     series::{Body, CounterKind},
     store::{
-        replication::{compact::MAX_REPLICA_SERIES, deletion::MAX_TOMBSTONES},
+        replication::{series_cap::MAX_REPLICA_SERIES, tombstones::MAX_TOMBSTONES},
         tests::properties::algorithms,
     },
 };

@@ -18,8 +18,8 @@ use std::sync::atomic::Ordering;
 use super::{
     SHARD_COUNT, Store,
     cell::Role,
-    replication::{continuation, deletion, retirement},
-    shard::{Shard, room, slots::MemoryPressure},
+    replication::{continuation, retirement, tombstones},
+    shard::{Shard, exclusive_slots::MemoryPressure, room},
     slot_mask::SlotMask,
 };
 use crate::units::Nanos;
@@ -128,7 +128,7 @@ fn maintain_shard(shard: &mut Shard, now: Nanos, state: ClusterState) {
         // These two steps are safe only while every node is reachable. Each function says why.
         let idle_cutoff = now.saturating_sub(FAILOVER_ENDS_AFTER);
         retirement::retire_standby_series(shard, now, idle_cutoff);
-        deletion::drop_expired_brief_tombstones(shard, now);
+        tombstones::drop_expired_brief_tombstones(shard, now);
     }
     if shard.needs_trim {
         // Free the memory of the removed series.

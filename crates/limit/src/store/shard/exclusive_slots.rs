@@ -14,7 +14,7 @@
 //! 2. B calls `accept_exclusive`, and then `open`.
 //!
 //! If B takes over because A is unreachable, it gets no token. The slot becomes exclusive only once the cluster has
-//! settled, as the `maintenance` module decides. It stops being exclusive whenever another holder's counts arrive.
+//! settled, as the `compaction` module decides. It stops being exclusive whenever another holder's counts arrive.
 //!
 //! [`Slots::continuable`] draws the conclusion. The slots also carry a note for refunds; see [`MovedCharges`].
 

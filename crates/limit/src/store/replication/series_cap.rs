@@ -18,7 +18,7 @@
 //! Both are unlikely if the pair has long been idle. So the holder accepts the risk of compacting recent series only
 //! when the counter is full.
 
-use super::deletion;
+use super::tombstones;
 use crate::{
     algorithm::bucket,
     counter::{ClockReading, merge},
@@ -159,10 +159,10 @@ fn compact(shard: &mut Shard, at: ClockReading, id: CounterId, pair: [u64; 2]) -
             writer: input.writer,
             version: input.version,
             recorded_capacity,
-            expiry: deletion::lasting_expiry(at, rule.as_ref(), Some(input.borrowed())),
+            expiry: tombstones::lasting_expiry(at, rule.as_ref(), Some(input.borrowed())),
             kind: TombstoneKind::Lasting,
         };
-        deletion::store_tombstone(shard, at.now, id, &tombstone);
+        tombstones::store_tombstone(shard, at.now, id, &tombstone);
     }
     let header = SeriesHeader {
         writer: sum.writer,
