@@ -77,7 +77,7 @@ pub use self::{
         joining::{
             JOIN_TIMEOUT, JoinTimeoutOutcome, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT,
         },
-        quorum::{MINORITY_TIMEOUT, Quorum},
+        voters_and_majority::{MINORITY_TIMEOUT, Quorum},
     },
     operator_state::{Author, MAX_TOMBSTONES, StateChange, StateMap},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},

@@ -12,7 +12,7 @@
 //! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node.
 
 pub(crate) mod joining;
-pub(crate) mod quorum;
+pub(crate) mod voters_and_majority;
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -17,9 +17,9 @@ use thiserror::Error;
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
 
-pub use self::secret::{ClusterSecret, SecretError};
+pub use self::cluster_secret::{ClusterSecret, SecretError};
 
-mod secret;
+mod cluster_secret;
 #[cfg(test)]
 mod tests;
 

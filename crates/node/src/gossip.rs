@@ -20,10 +20,10 @@ mod driver;
 mod events;
 mod identity;
 mod isolation;
-mod member_list;
+mod list_transfer;
 mod pool;
-mod publisher;
-mod timing;
+mod snapshot_coalescing;
+mod swim_intervals;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -38,10 +38,10 @@ use tollgate_wire::identity::Identity;
 
 pub(crate) use self::{
     discovery::{DiscoveryReport, list},
-    timing::SMALL_CLUSTER,
+    swim_intervals::SMALL_CLUSTER,
 };
-use self::{driver::Driver, events::Command, publisher::Published};
-pub use self::{identity::first_identity, timing::LEAVE_TIMEOUT};
+use self::{driver::Driver, events::Command, snapshot_coalescing::Published};
+pub use self::{identity::first_identity, swim_intervals::LEAVE_TIMEOUT};
 use crate::{
     config::{ControlHost, NodeConfig},
     seeds::Resolve,

@@ -74,8 +74,8 @@ pub use self::{
         spans::{MAX_SPANS, Span, SpanOperation},
     },
     transport::{
-        clients::{AuthorizedStream, ClientStream},
-        tls::TlsError,
+        client_queues::{AuthorizedStream, ClientStream},
+        tls_config::TlsError,
     },
     view::View,
 };

@@ -4,6 +4,7 @@
 //! `settled_cluster`, `packet_relay`), report its state (`report`) and that of all members (`inspection`), change the operator
 //! state (`overrides`) and stop it (`leave`).
 
+mod inherited_minority;
 mod inspection;
 mod leave;
 mod maintenance;
@@ -16,7 +17,6 @@ mod settled_cluster;
 mod start;
 #[cfg(test)]
 pub(crate) mod tests;
-mod voters;
 
 use std::{
     net::IpAddr,
@@ -33,10 +33,10 @@ use tollgate_limit::{
 use tollgate_wire::{identity::Phase, peer::Hello};
 
 pub use self::{
+    inherited_minority::ForgetError,
     inspection::InspectionError,
     report::{Connectivity, MemberDetails, MemberReport, NodeReport, PeerPath, PeerReport},
     start::StartError,
-    voters::ForgetError,
 };
 use crate::{
     adjustments::{Actions, Adjuster, CounterReading, CounterUnreachable, count_refusals},
@@ -57,8 +57,8 @@ use crate::{
     telemetry::{hot_keys::HotReport, traffic::Traffic},
     transport::{
         Http3Connection, Transport,
-        clients::{AuthorizedStream, ClientStream},
-        tls::TlsError,
+        client_queues::{AuthorizedStream, ClientStream},
+        tls_config::TlsError,
     },
     view::View,
 };

@@ -6,17 +6,17 @@
 //! [`Clients::Open`]) and uses a protocol that its role permits; a refused connection gets a close code and
 //! one log line; every queue and wait is bounded.
 
-mod accept;
-pub(crate) mod clients;
+mod authentication;
+pub(crate) mod client_queues;
 pub mod close;
 mod detour;
+pub(crate) mod dial_pacing;
 pub(crate) mod frames;
-pub(crate) mod max_age;
-pub(crate) mod pacer;
-mod refusal;
-mod settings;
+pub(crate) mod max_connection_age;
+mod quic_settings;
+mod refusal_log;
 mod socket;
-pub(crate) mod tls;
+pub(crate) mod tls_config;
 
 #[cfg(test)]
 mod tests;
@@ -38,10 +38,10 @@ use tollgate_wire::{
 };
 
 use self::{
-    accept::Acceptor,
+    authentication::Acceptor,
     close::CloseCode,
-    refusal::role_of_connection,
-    tls::{TlsConfigs, TlsError},
+    refusal_log::role_of_connection,
+    tls_config::{TlsConfigs, TlsError},
 };
 use crate::{
     activity::Activity,
@@ -52,7 +52,7 @@ use crate::{
 
 pub(crate) use self::detour::{DetourSocket, Tunnel};
 pub use self::{
-    clients::Http3Connection,
+    client_queues::Http3Connection,
     socket::{BindError, SOCKET_BUFFER_BYTES, bind},
 };
 
@@ -131,7 +131,7 @@ impl Transport {
             clock.clone(),
         )?);
         let endpoint = Endpoint::new_with_abstract_socket(
-            settings::endpoint(credentials, rng_seed),
+            quic_settings::endpoint(credentials, rng_seed),
             Some(server_config),
             socket.clone(),
             Arc::new(socket::PinnedRuntime::new(surroundings.runtime.clone())),
@@ -186,7 +186,7 @@ impl Transport {
     /// # Errors
     /// [`DialError`], within [`CONNECT_TIMEOUT`].
     pub async fn connect_peer(&self, peer: &Identity) -> Result<Connection, DialError> {
-        let config = settings::peer_client(
+        let config = quic_settings::peer_client(
             self.tls.client_configs().peer.clone(),
             self.activity.slack().into(),
         );
@@ -203,7 +203,7 @@ impl Transport {
         address: SocketAddr,
         expected: Option<&NodeId>,
     ) -> Result<NodeConnection, DialError> {
-        let config = settings::gossip_client(
+        let config = quic_settings::gossip_client(
             self.tls.client_configs().gossip.clone(),
             self.activity.slack().into(),
         );
@@ -273,9 +273,12 @@ impl Transport {
             gossip: gossip_tx,
             clients: clients_tx,
             http3: Arc::clone(&self.tls.http3),
-            log: refusal::RefusalLog::new(clock.clone()),
+            log: refusal_log::RefusalLog::new(clock.clone()),
         };
-        tokio::spawn(accept::run(self.endpoint.clone(), Arc::new(acceptor)));
+        tokio::spawn(authentication::run(
+            self.endpoint.clone(),
+            Arc::new(acceptor),
+        ));
         Accepted {
             peers,
             gossip,
@@ -286,7 +289,7 @@ impl Transport {
 
 /// The protocol versions that ALPN negotiated on a peer data connection; `None` for other kinds of connection.
 pub(crate) fn peer_protocol(connection: &Connection) -> Option<Protocol> {
-    PEER.negotiated(&refusal::protocol_of(connection)?)
+    PEER.negotiated(&refusal_log::protocol_of(connection)?)
 }
 
 /// Finds out who answered a dial with this node's own id: this node itself, or another process with the same id.

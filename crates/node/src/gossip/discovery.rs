@@ -21,11 +21,11 @@
 //! - [`JoinProgress`] tracks the two steps, and decides when the node has finished joining.
 //! - [`DiscoveryLog`] tells the operator what went wrong.
 
+mod dns_delisting;
 mod join_progress;
-mod report;
 mod round_io;
-mod rounds;
-mod seed_addresses;
+mod seed_dialling;
+mod seed_warnings;
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -34,15 +34,15 @@ use tollgate_cluster::{JoinTimeoutOutcome, Seeds};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
-pub(crate) use self::report::{DiscoveryReport, list};
+pub(crate) use self::seed_warnings::{DiscoveryReport, list};
 use self::{
+    dns_delisting::SeedAddresses,
     join_progress::JoinProgress,
-    report::DiscoveryLog,
-    rounds::{Round, Rounds},
-    seed_addresses::SeedAddresses,
+    seed_dialling::{Round, Rounds},
+    seed_warnings::DiscoveryLog,
 };
-pub(super) use self::{round_io::RoundIo, rounds::Urgency};
-use super::{events::Lookup, member_list::FetchError};
+pub(super) use self::{round_io::RoundIo, seed_dialling::Urgency};
+use super::{events::Lookup, list_transfer::FetchError};
 use crate::{config::NodeConfig, transport::DialError};
 
 #[derive(Debug)]

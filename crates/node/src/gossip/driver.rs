@@ -3,7 +3,7 @@
 //! The state is in a [`LocalMember`]. Each pass of the loop takes four steps:
 //!
 //! 1. Detect a pause of this process. This comes first, because peers may have declared the node down meanwhile.
-//! 2. Handle input: commands, [`packets`], member lists ([`member_sync`]) and the search for the cluster ([`joining`]).
+//! 2. Handle input: commands, [`packets`], member lists ([`member_sync`]) and [`discovery_events`].
 //! 3. Run the timers. They follow the input, so that an ack that has arrived is not counted as missing.
 //! 4. Publish any change as a *view*: the snapshot of the membership that the code which serves checks reads.
 //!    A large cluster *coalesces* changes: it holds them back briefly, so that one view covers a burst of them.
@@ -11,10 +11,10 @@
 //! While this node is overloaded, its timeouts get extra time, the *slack*. A shutdown has two steps: the node *leaves*
 //! by handing off its counters, and then *departs* by announcing that it is down.
 
-mod joining;
-mod local_member;
+mod discovery_events;
 mod member_sync;
 mod packets;
+mod rejoin;
 mod swim;
 
 use std::net::IpAddr;
@@ -27,14 +27,14 @@ use tokio::{
 use tollgate_cluster::cluster_fingerprint;
 use tollgate_limit::Nanos;
 
-use self::{local_member::LocalMember, member_sync::MemberSync};
+use self::{member_sync::MemberSync, rejoin::LocalMember};
 use super::{
     ControlStart,
     discovery::{Discovery, RoundIo},
     events::{Command, Event},
     pool::Pool,
-    publisher::{Published, Publisher},
-    timing::{self, DEPARTURE_ANNOUNCEMENTS, DEPARTURE_INTERVAL},
+    snapshot_coalescing::{Published, Publisher},
+    swim_intervals::{self, DEPARTURE_ANNOUNCEMENTS, DEPARTURE_INTERVAL},
 };
 use crate::{
     clock::{Clock as _, TokioClock},
@@ -157,11 +157,11 @@ impl Driver {
     fn next_deadline(&self, now: Nanos) -> Nanos {
         let deadlines = [
             self.local.next_deadline(now),
-            joining::next_deadline(&self.local, now),
+            discovery_events::next_deadline(&self.local, now),
             self.publisher.coalescing_until(),
             self.departure.as_ref().map(|departure| departure.next_at),
         ];
-        let heartbeat = now.saturating_add(timing::HEARTBEAT);
+        let heartbeat = now.saturating_add(swim_intervals::HEARTBEAT);
         let earliest = deadlines.into_iter().flatten().fold(heartbeat, Nanos::min);
         earliest.max(now)
     }
@@ -224,7 +224,7 @@ impl Driver {
                 self.member_sync.finish_fetch(local, now, &node, result);
             }
             Event::Discovery { round, progress } => {
-                joining::handle_round(local, &self.publisher, now, round, progress);
+                discovery_events::handle_round(local, &self.publisher, now, round, progress);
             }
         }
     }
@@ -247,7 +247,7 @@ impl Driver {
     fn run_timers(&mut self, now: Nanos) {
         self.local.run_swim_timers(now);
         self.continue_departure(now);
-        joining::run_timers(&mut self.local, now);
+        discovery_events::run_timers(&mut self.local, now);
         let slack = self.local.slack(now);
         self.local.pool.handle_timeout(now, slack);
     }
@@ -257,9 +257,9 @@ impl Driver {
         // Publish first, because the received counters must match the latest view.
         self.publish(now);
         if self.has_counters_for_latest_view() {
-            joining::handle_counters_received(&mut self.local, now);
+            discovery_events::handle_counters_received(&mut self.local, now);
         }
-        if joining::is_ready_to_activate(&self.local) {
+        if discovery_events::is_ready_to_activate(&self.local) {
             self.local.activate(now);
             self.publish(now);
         }
@@ -270,7 +270,8 @@ impl Driver {
         if self.local.take_identity_changed() {
             self.publisher.expedite();
         }
-        let interval = timing::coalescing(self.local.swim.cluster_size(), self.local.slack(now));
+        let interval =
+            swim_intervals::coalescing(self.local.swim.cluster_size(), self.local.slack(now));
         self.publisher
             .publish_if_due(now, &mut self.local.membership, interval);
     }

@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tollgate_limit::NodeId;
 use tollgate_wire::identity::Identity;
 
-use super::member_list::{FetchError, MemberList};
+use super::list_transfer::{FetchError, MemberList};
 use crate::{
     transport::{DialError, NodeConnection},
     view::ViewStamp,

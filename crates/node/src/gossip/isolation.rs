@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::Identity;
 
-use super::timing::ISOLATED_AFTER;
+use super::swim_intervals::ISOLATED_AFTER;
 
 /// The most members in `marked_down`. The oldest is dropped first.
 const MAX_MARKED_DOWN: usize = 1_024;
@@ -85,7 +85,7 @@ mod tests {
     use tollgate_limit::Nanos;
 
     use super::{IsolationDetector, Sender};
-    use crate::gossip::{tests::identity, timing::ISOLATED_AFTER};
+    use crate::gossip::{swim_intervals::ISOLATED_AFTER, tests::identity};
 
     const SILENCE: Nanos = Nanos::new(ISOLATED_AFTER.as_nanos() + 1);
 

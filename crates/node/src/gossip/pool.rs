@@ -27,13 +27,13 @@ use tollgate_wire::identity::{BootId, Identity};
 use self::peer::{Peer, SendOutcome};
 use super::{
     events::{ConnectionId, ConnectionRef, Event, MemberListRequest},
-    member_list,
+    list_transfer,
 };
 use crate::transport::{
     DialError, NodeConnection, Transport,
     close::CloseCode,
+    dial_pacing::{CONCURRENT_DIALS, DIAL_COUNTS_FOR},
     may_heal,
-    pacer::{CONCURRENT_DIALS, DIAL_COUNTS_FOR},
 };
 
 /// The hard limit on running dials. A packet that would need another one is dropped. A dial for an update or for an
@@ -333,7 +333,7 @@ async fn read_member_list_request(
     mut request_stream: RecvStream,
     events: mpsc::Sender<Event>,
 ) {
-    match member_list::read_request(&mut request_stream).await {
+    match list_transfer::read_request(&mut request_stream).await {
         Ok(fingerprint) => {
             let request = MemberListRequest {
                 source,

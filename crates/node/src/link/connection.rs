@@ -22,7 +22,9 @@ use super::{
 };
 use crate::{
     clock::Clock as _,
-    transport::{DialError, Transport, close::CloseCode, max_age, may_heal, pacer::Pacer},
+    transport::{
+        DialError, Transport, close::CloseCode, dial_pacing::Pacer, max_connection_age, may_heal,
+    },
 };
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(20);
@@ -246,10 +248,10 @@ fn dial_replacement<'a>(
     peer: &'a Identity,
     age_jitter: &mut StdRng,
 ) -> Pin<Box<impl Future<Output = Connected> + use<'a>>> {
-    let age = max_age::for_dialled(dialler.transport.connection_age(), age_jitter);
+    let age = max_connection_age::for_dialled(dialler.transport.connection_age(), age_jitter);
     let old_connection = session.connection.clone();
     Box::pin(async move {
-        max_age::replacement_due(&old_connection, age).await;
+        max_connection_age::replacement_due(&old_connection, age).await;
         loop {
             if let Ok(connected) = connect(dialler, peer).await {
                 return connected;

@@ -25,7 +25,7 @@ use tracing::warn;
 
 use super::{
     Node,
-    voters::{Reachability, Voters},
+    inherited_minority::{Reachability, Voters},
 };
 use crate::{
     activity::Activity,

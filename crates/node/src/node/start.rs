@@ -44,8 +44,8 @@ use crate::{
     telemetry::{spans::Spans, traffic::Traffic},
     transport::{
         NodeConnection, Transport, TransportError,
-        clients::{AuthorizedStream, accept_client_streams},
-        pacer::Pacer,
+        client_queues::{AuthorizedStream, accept_client_streams},
+        dial_pacing::Pacer,
     },
 };
 

@@ -179,7 +179,7 @@ async fn a_client_certificate_gives_a_name_and_is_refused_when_clients_are_off()
     let ca = TestCa::new("prod");
     let client = ca.client("billing");
     let clock = TokioClock::system();
-    let tls = super::tls::client(&client, vec![ALPN_CLIENT.to_vec()], &clock).unwrap();
+    let tls = super::tls_config::client(&client, vec![ALPN_CLIENT.to_vec()], &clock).unwrap();
     let mut endpoint = quinn::Endpoint::client(any_port()).unwrap();
     endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(tls)));
     let (n1, mut accepted) = start(&ca.credentials("n1"), Clients::Certificate, any_port());
@@ -268,7 +268,8 @@ async fn the_newest_common_version_is_negotiated() {
     let endpoint = quinn::Endpoint::client(any_port()).unwrap();
     let dial = |name: &str, versions: &[u8]| {
         let ids = versions.iter().map(|it| format!("{name}/{it}").into());
-        let tls = super::tls::client(&ca.credentials("n2"), ids.collect(), &TokioClock::system());
+        let tls =
+            super::tls_config::client(&ca.credentials("n2"), ids.collect(), &TokioClock::system());
         let config = quinn::ClientConfig::new(Arc::new(tls.unwrap()));
         endpoint
             .connect_with(config, n1.local_address().unwrap(), "prod")
@@ -283,7 +284,7 @@ async fn the_newest_common_version_is_negotiated() {
     }
     for (offered, agreed) in [(&[1][..], b"tollgate/1"), (&[99, 2, 1], b"tollgate/2")] {
         let client = dial("tollgate", offered).await.unwrap();
-        assert_eq!(super::refusal::protocol_of(&client).unwrap(), agreed);
+        assert_eq!(super::refusal_log::protocol_of(&client).unwrap(), agreed);
     }
     for name in ["tollgate", "tollgate-peer"] {
         assert!(dial(name, &[99]).await.is_err());

@@ -28,8 +28,8 @@ use tollgate_wire::identity::{Identity, Phase};
 
 use super::{
     KnownMembers,
-    rounds::{Attempts, Round},
-    seed_addresses::SeedAddresses,
+    dns_delisting::SeedAddresses,
+    seed_dialling::{Attempts, Round},
 };
 
 /// The longest time that gossip takes to declare a crashed member down.

@@ -15,10 +15,10 @@ use crate::{
     config::Seed,
     gossip::{
         events::{Event, Lookup, RoundProgress},
-        member_list::{self, FetchError, MemberList},
+        list_transfer::{self, FetchError, MemberList},
     },
     seeds::{LOOK_UP_TIMEOUT, Resolve},
-    transport::{DialError, Transport, close::CloseCode, pacer::Pacer},
+    transport::{DialError, Transport, close::CloseCode, dial_pacing::Pacer},
 };
 
 /// A round ends early after this many member lists, provided that one names an active member (one that has finished
@@ -111,7 +111,7 @@ impl RoundIo {
         known: &KnownMembers,
     ) -> Result<MemberList, FetchError> {
         let connection = self.transport.connect_gossip(address, None).await?;
-        let list = member_list::fetch(connection, self.fingerprint).await?;
+        let list = list_transfer::fetch(connection, self.fingerprint).await?;
         if let Some(error) = self.find_duplicate_id(&list, known).await {
             CloseCode::NORMAL.close(&list.from.connection);
             return Err(error);

@@ -14,12 +14,12 @@ use tokio::sync::mpsc;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
-use super::{local_member::LocalMember, swim::Spread};
+use super::{rejoin::LocalMember, swim::Spread};
 use crate::{
     gossip::{
         events::{ConnectionRef, Event, MemberListRequest},
         identity::{identity_of, shares_id_or_address},
-        member_list::{self, FetchError, MemberList},
+        list_transfer::{self, FetchError, MemberList},
     },
     transport::{NodeConnection, Transport, close::CloseCode},
 };
@@ -61,9 +61,10 @@ impl MemberSync {
             return;
         }
         let own = local.swim.own_state();
-        let bytes = member_list::encode_response(self.fingerprint, &own, local.swim.peer_states());
+        let bytes =
+            list_transfer::encode_response(self.fingerprint, &own, local.swim.peer_states());
         tracing::debug!(node_id = %request.source.node, bytes = bytes.len(), "serving the member list");
-        tokio::spawn(member_list::write_response(request.response, bytes));
+        tokio::spawn(list_transfer::write_response(request.response, bytes));
     }
 
     /// Closes the connection of a node with other cluster settings. Each such node is logged once.
@@ -134,7 +135,7 @@ async fn fetch_from(
                 .await?
         }
     };
-    member_list::fetch(connection, fingerprint).await
+    list_transfer::fetch(connection, fingerprint).await
 }
 
 /// Applies a list of this node's own cluster, and announces this node to the responder.

@@ -12,7 +12,7 @@ use tollgate_limit::Nanos;
 use tollgate_wire::identity::Identity;
 
 use super::{
-    local_member::{LocalMember, Shutdown},
+    rejoin::{LocalMember, Shutdown},
     swim::Spread,
 };
 use crate::{

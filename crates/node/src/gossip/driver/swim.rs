@@ -23,7 +23,7 @@ use crate::gossip::{
     identity::{Gossiped, identity_of},
     isolation::{IsolationDetector, Sender},
     pool::Packet,
-    timing::{self, Timers},
+    swim_intervals::{self, Timers},
 };
 
 pub(super) struct Swim {
@@ -73,7 +73,12 @@ impl Swim {
     ) -> Self {
         let random = StdRng::from_rng(random);
         Self {
-            foca: Foca::new(Gossiped(own), timing::config(1), random, GossipCodec),
+            foca: Foca::new(
+                Gossiped(own),
+                swim_intervals::config(1),
+                random,
+                GossipCodec,
+            ),
             outbox: AccumulatingRuntime::new(),
             timers: Timers::default(),
             parked_gossip_timer: None,
@@ -129,7 +134,7 @@ impl Swim {
             return;
         }
         self.cluster_size = members;
-        if let Err(error) = self.foca.set_config(timing::config(members)) {
+        if let Err(error) = self.foca.set_config(swim_intervals::config(members)) {
             tracing::warn!(%error, "cannot change the gossip settings");
         }
     }
@@ -207,7 +212,7 @@ impl Swim {
     // Timers.
 
     pub(super) fn suspicion_timeout(&self) -> Nanos {
-        timing::suspicion(self.cluster_size)
+        swim_intervals::suspicion(self.cluster_size)
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {

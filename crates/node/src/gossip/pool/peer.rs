@@ -13,7 +13,7 @@ use super::Packet;
 use crate::{
     gossip::{
         events::ConnectionId,
-        timing::{PROBE_PERIOD, PROBE_RTT},
+        swim_intervals::{PROBE_PERIOD, PROBE_RTT},
     },
     transport::close::CloseCode,
 };

@@ -8,8 +8,10 @@ use std::{collections::BTreeSet, fmt::Display, net::SocketAddr};
 
 use tollgate_limit::Nanos;
 
-use super::{KnownMembers, join_progress::JoinProgress, rounds::Rounds, seed_addresses::name_of};
-use crate::{gossip::member_list::FetchError, telemetry::LogThrottle};
+use super::{
+    KnownMembers, dns_delisting::name_of, join_progress::JoinProgress, seed_dialling::Rounds,
+};
+use crate::{gossip::list_transfer::FetchError, telemetry::LogThrottle};
 
 /// The operator is warned of a seed address that has never been a member and has been silent for this long.
 const ADDRESS_GRACE: Nanos = Nanos::from_millis(8_000);

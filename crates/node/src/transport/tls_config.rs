@@ -27,7 +27,7 @@ use tollgate_wire::{
     version::{CLIENT, PEER},
 };
 
-use super::{clients::Http3Queue, settings};
+use super::{client_queues::Http3Queue, quic_settings};
 use crate::{
     clock::{ClockTime, TokioClock},
     config::Clients,
@@ -130,7 +130,7 @@ impl TlsConfigs {
             clients,
             http3: Arc::default(),
             clock: clock.clone(),
-            token_key: settings::token_key(credentials),
+            token_key: quic_settings::token_key(credentials),
         })
     }
 
@@ -139,7 +139,11 @@ impl TlsConfigs {
         credentials: &Credentials,
     ) -> Result<ServerConfig, TlsError> {
         let tls = server(credentials, self.clients, self.http3.is_open(), &self.clock)?;
-        Ok(settings::server(tls, self.token_key.clone(), &self.clock))
+        Ok(quic_settings::server(
+            tls,
+            self.token_key.clone(),
+            &self.clock,
+        ))
     }
 
     pub(super) fn client_configs(&self) -> Arc<ClientConfigs> {

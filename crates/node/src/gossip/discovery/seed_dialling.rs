@@ -18,9 +18,11 @@ use tokio::task::JoinSet;
 use tollgate_limit::{Nanos, NodeId};
 
 use super::{
-    KnownMembers, join_progress::JoinProgress, round_io::RoundIo, seed_addresses::SeedAddresses,
+    KnownMembers, dns_delisting::SeedAddresses, join_progress::JoinProgress, round_io::RoundIo,
 };
-use crate::gossip::{events::Lookup, member_list::FetchError, timing::URGENT_DISCOVERY_PERIOD};
+use crate::gossip::{
+    events::Lookup, list_transfer::FetchError, swim_intervals::URGENT_DISCOVERY_PERIOD,
+};
 
 /// The time between routine rounds, in milliseconds.
 const ROUTINE_PERIOD_MS: std::ops::Range<u64> = 3_000..5_000;
@@ -367,7 +369,7 @@ mod tests {
     use tollgate_limit::Nanos;
 
     use super::Attempts;
-    use crate::{gossip::member_list::FetchError, transport::DialError};
+    use crate::{gossip::list_transfer::FetchError, transport::DialError};
 
     const NOW: Nanos = Nanos::ZERO;
 

@@ -24,11 +24,11 @@ use tollgate_wire::{
 
 use super::{
     ClientConnection, NodeConnection,
-    clients::Http3Queue,
+    client_queues::Http3Queue,
     close::CloseCode,
-    max_age,
-    refusal::{Refusal, RefusalLog, protocol_of, role_of_connection},
-    tls::ALPN_HTTP3,
+    max_connection_age,
+    refusal_log::{Refusal, RefusalLog, protocol_of, role_of_connection},
+    tls_config::ALPN_HTTP3,
 };
 use crate::{activity::Activity, config::Clients, credentials::chain::RoleError};
 
@@ -157,12 +157,15 @@ impl Acceptor {
 
     /// Enforces the maximum age. Gossip connections are exempt, because the gossip connection pool renews them itself.
     fn limit_age(&self, connection: &Connection) {
-        tokio::spawn(max_age::enforce(connection.clone(), self.next_age()));
+        tokio::spawn(max_connection_age::enforce(
+            connection.clone(),
+            self.next_age(),
+        ));
     }
 
     fn next_age(&self) -> Duration {
         let number = self.accepted.fetch_add(1, Ordering::Relaxed);
-        max_age::for_accepted(self.max_connection_age, number)
+        max_connection_age::for_accepted(self.max_connection_age, number)
     }
 
     /// Whether this endpoint dialled itself.

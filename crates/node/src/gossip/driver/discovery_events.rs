@@ -13,14 +13,14 @@ use tollgate_limit::Nanos;
 use tollgate_wire::identity::Phase;
 
 use super::{
-    local_member::{LocalMember, Shutdown},
     member_sync,
+    rejoin::{LocalMember, Shutdown},
 };
 use crate::gossip::{
     discovery::{KnownMembers, Urgency},
     events::RoundProgress,
-    member_list::{FetchError, MemberList},
-    publisher::Publisher,
+    list_transfer::{FetchError, MemberList},
+    snapshot_coalescing::Publisher,
 };
 
 /// A joining node assumes that a member has crashed once it has left requests unanswered for this long.
