@@ -15,10 +15,10 @@
 //! A peer *rejects* an adjustment if it does not have the counter, for example because the key has moved. The
 //! adjustment then returns to the backlog, with a [`Rejection`] that names the peer.
 
-mod actions;
-mod refusals;
+mod execute_and_reset;
+mod refund_settle_report;
+mod refusals_towards_ban;
 mod single_use_receipts;
-mod updates;
 
 use std::sync::{Arc, Weak};
 
@@ -28,7 +28,7 @@ use tollgate_limit::{Ask, Change, Cost, Nanos, NodeId, Rule, SlotId, Verdict};
 use tollgate_wire::identity::{BootId, Phase};
 use tracing::debug;
 
-pub(crate) use self::{actions::Actions, refusals::count_refusals};
+pub(crate) use self::{execute_and_reset::Actions, refusals_towards_ban::count_refusals};
 use crate::{
     adjustment_backlog::{
         AdjustmentBacklog, BacklogRoom, QueuedAdjustment, RETRY_INTERVAL, Rejection,

@@ -11,19 +11,19 @@
 //! | [`connection`] | Dial the peer, and replace old connections |
 //! | [`session`] | Run the tasks of one connection; read the peer's replies and dispatch them |
 //! | [`requests`] | Send checks and reads, and complete or time out each |
-//! | [`adjustments`] | Deliver *adjustments*: later changes to a counter, such as refunds |
+//! | [`send_adjustments`] | Deliver *adjustments*: later changes to a counter, such as refunds |
 //! | [`late_replies`] | Undo what the peer charged for a check that had timed out |
 //! | [`announcer`] | Tell the peer this node's status, overrides and switches |
 //! | [`health`] | Track the peer's silence and round trips; ping it, and resend what it has missed |
 //! | [`send_queue`], [`frame_id`] | Buffer outgoing frames and number their rules; give them ids |
 
-mod adjustments;
 mod announcer;
 mod connection;
 mod frame_id;
 mod health;
 mod late_replies;
 mod requests;
+mod send_adjustments;
 mod send_queue;
 mod session;
 
@@ -40,18 +40,18 @@ use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 use tracing::{info, warn};
 
+use self::{
+    announcer::Announcer, late_replies::LateReplies, requests::Requests,
+    send_adjustments::Adjustments, send_queue::SendQueue,
+};
 pub(crate) use self::{
-    adjustments::AdjustmentRejected,
     connection::{Dialler, Replicate, run},
     health::Health,
     late_replies::HandledCharges,
     requests::{AskGroup, PeerCheck, RequestId, Response, SentRequest},
+    send_adjustments::AdjustmentRejected,
     send_queue::MAX_SHAPES,
     session::open_stream,
-};
-use self::{
-    adjustments::Adjustments, announcer::Announcer, late_replies::LateReplies, requests::Requests,
-    send_queue::SendQueue,
 };
 use crate::{
     activity::Activity,

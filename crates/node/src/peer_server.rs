@@ -11,7 +11,7 @@
 //! - INV-DECIDED-ONCE: a duplicate request gets the original verdicts.
 //! - A stream whose first frame is not a valid hello is closed.
 
-mod adjustments;
+mod apply_adjustments;
 mod checks;
 mod dedup;
 mod deferred;

@@ -1,16 +1,16 @@
 //! The state that persistence shares with replication and with the check path: changed counters on their way to the
 //! disk, saved counters on their way back after a restart ([`Staging`]), and the progress of each member's restart.
 
-mod journal;
-mod recovery_statuses;
+mod save_filter_and_buffer;
+mod status_exchange;
 
 use parking_lot::Mutex;
 use tollgate_limit::{Nanos, Series, SlotSet, Store};
 use tollgate_wire::replica::saved::Record;
 
 pub(crate) use self::{
-    journal::{Journal, SaveFilter},
-    recovery_statuses::{PeerRecovery, RecoveryStatuses},
+    save_filter_and_buffer::{Journal, SaveFilter},
+    status_exchange::{PeerRecovery, RecoveryStatuses},
 };
 
 /// Exists only on a node with persistence.

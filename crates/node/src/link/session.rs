@@ -11,7 +11,7 @@
 //! | Frame | Expected replies | Handled by |
 //! | --- | --- | --- |
 //! | A request: a check, or the read of a counter | `Verdicts`, `Counter`, or a failure | `requests` |
-//! | An adjustment of a counter, such as a refund | `Done`, `NotOwner`, `TooLate` | `adjustments` |
+//! | An adjustment of a counter, such as a refund | `Done`, `NotOwner`, `TooLate` | `send_adjustments` |
 //! | A ping | `Pong` | `health` |
 
 use std::{sync::Arc, time::Duration};

@@ -19,7 +19,7 @@ use tollgate_cluster::DedupRing;
 use tollgate_limit::{DecidedBy, Nanos, Verdict};
 use tollgate_wire::{identity::BootId, peer::Decider};
 
-use super::adjustments::AdjustmentHistory;
+use super::apply_adjustments::AdjustmentHistory;
 use crate::{link::AskGroup, owner::LocalNode};
 
 /// The most callers with a history. Beyond it one is evicted, preferably one that is not in use.

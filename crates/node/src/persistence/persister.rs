@@ -27,13 +27,13 @@ use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
 
 use super::{
     Persistence, PersistenceReport,
-    departures::{self, DepartureTracker},
-    recovery::Recovery,
-    replay::Loader,
+    replay_and_downtime::Loader,
+    restore_to_owners::Recovery,
     roster::{Roster, are_counters_in_place},
     spawn_writer,
-    writer::Writer,
-    writer_state::{FinalChanges, OldLog, WriterState},
+    stale_disk::{self, DepartureTracker},
+    write_interval_and_snapshots::Writer,
+    write_stall_and_retry::{FinalChanges, OldLog, WriterState},
 };
 use crate::{
     clock::Clock as _,
@@ -207,7 +207,7 @@ impl Persister {
         if let Stage::Recovering(recovery) = &restart.stage
             && let Some(former) = recovery.former_cluster()
         {
-            departures::announce_after_recovery(now, former, &self.local, &self.persistence);
+            stale_disk::announce_after_recovery(now, former, &self.local, &self.persistence);
         }
         restart.stage = Stage::Running;
     }

@@ -29,8 +29,8 @@ use tracing::error;
 
 use super::{
     Replay, Storage,
-    replay::Loader,
-    writer_state::{FinalChanges, OldLog, WriterState},
+    replay_and_downtime::Loader,
+    write_stall_and_retry::{FinalChanges, OldLog, WriterState},
 };
 use crate::{
     clock::{Clock as _, TokioClock},

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use super::{
     Replay,
-    survivors::{FormerCluster, MISSING_TIMEOUT},
+    missing_nodes::{FormerCluster, MISSING_TIMEOUT},
 };
 use crate::{
     clock::Clock as _,

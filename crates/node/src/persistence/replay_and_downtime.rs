@@ -13,9 +13,9 @@ use tollgate_wire::replica::saved::{Departure, Record, Timestamp};
 
 use super::{
     Storage,
-    recovery::Recovery,
+    restore_to_owners::Recovery,
     roster::RosterReader,
-    writer_state::{ReplaySummary, WriterState},
+    write_stall_and_retry::{ReplaySummary, WriterState},
 };
 use crate::{
     clock::{Clock as _, TokioClock},

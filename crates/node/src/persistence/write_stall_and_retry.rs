@@ -6,7 +6,7 @@
 use tollgate_limit::{Nanos, Series, StoreStats};
 use tracing::{error, info};
 
-use super::{recovery::Recovery, roster::Roster};
+use super::{restore_to_owners::Recovery, roster::Roster};
 
 /// A write that makes no progress for this long counts as a failure.
 const STALLED_AFTER: Nanos = Nanos::from_millis(5_000);

@@ -25,7 +25,7 @@ use tollgate_wire::{
     replica::saved::Departure,
 };
 
-use super::survivors::{FormerCluster, MISSING_TIMEOUT};
+use super::missing_nodes::{FormerCluster, MISSING_TIMEOUT};
 use crate::{clock::Clock as _, owner::LocalNode, persistence_state::PersistenceState, view::View};
 
 /// Members that crash within this time of each other count as lost together: neither is assumed to have taken over the

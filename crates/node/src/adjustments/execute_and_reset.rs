@@ -35,8 +35,8 @@ use tracing::debug;
 
 use super::{
     Adjuster, CounterReading, CounterUnreachable, Standby,
+    refund_settle_report::{ChargeHolder, CounterUpdate, Updates, updates_for},
     single_use_receipts::{Claim, Claims},
-    updates::{ChargeHolder, CounterUpdate, Updates, updates_for},
 };
 use crate::{
     adjustment_backlog::BacklogRoom,
