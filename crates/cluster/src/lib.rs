@@ -27,7 +27,8 @@
     )
 )]
 
-mod adjustment;
+mod adjustment_age_and_expiry;
+mod adjustment_resend_and_dedup;
 mod check;
 mod deprecated;
 mod handoff;
@@ -44,9 +45,9 @@ mod testing;
 pub use tollgate_wire::name::{ClusterName, Role, cluster_fingerprint};
 
 pub use self::{
-    adjustment::{
-        ADJUSTMENT_WINDOW, Acceptance, Adjustment, AdjustmentEnvelope, AdjustmentQueue,
-        AdjustmentWindow, QueueFull,
+    adjustment_age_and_expiry::{Adjustment, AdjustmentEnvelope},
+    adjustment_resend_and_dedup::{
+        ADJUSTMENT_WINDOW, Acceptance, AdjustmentQueue, AdjustmentWindow, QueueFull,
     },
     check::{
         combine::{ChargeSite, Combined, Combiner, LimitVerdict, Rollback},

@@ -1,11 +1,19 @@
-//! Tests of the adjustment queue.
+//! Tests of the adjustment queue and the deduplication window.
 
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
 use tollgate_limit::{Algorithm, Change, Concurrency, Nanos};
 use tollgate_wire::identity::BootId;
 
-use super::{ADJUSTMENT_WINDOW, AdjustmentEnvelope, AdjustmentQueue, QueueFull};
-use crate::adjustment::{AGE_MARGIN, Acceptance, AdjustmentWindow};
-use crate::testing::{adjustment, at, rollback, window};
+use super::{
+    ADJUSTMENT_WINDOW, Acceptance, AdjustmentEnvelope, AdjustmentQueue, AdjustmentWindow,
+    QueueFull, WINDOW,
+};
+use crate::{
+    adjustment_age_and_expiry::AGE_MARGIN,
+    testing::{adjustment, at, rollback, window},
+};
 
 const RETRY: Nanos = at(100);
 
@@ -239,4 +247,76 @@ fn an_adjustment_marked_as_sent_waits_for_the_retry_interval() {
     queue.mark_sent(at(0), 55);
     assert_eq!(due(&mut queue, 99), [1], "0 is in flight");
     assert_eq!(due(&mut queue, 100), [0]);
+}
+
+#[test]
+fn each_number_is_fresh_once() {
+    let mut window = AdjustmentWindow::new();
+    for sequence in [0, 1, 5, 3, 1_023, 1_024, 4] {
+        assert_eq!(window.accept(sequence), Acceptance::Fresh, "{sequence}");
+        assert_eq!(window.accept(sequence), Acceptance::Repeated, "{sequence}");
+    }
+    assert_eq!(u64::try_from(ADJUSTMENT_WINDOW), Ok(WINDOW));
+}
+
+#[test]
+fn a_rejected_number_is_never_accepted() {
+    let mut window = AdjustmentWindow::new();
+    assert_eq!(window.refuse(3), Acceptance::Refused);
+    assert_eq!(window.accept(3), Acceptance::Refused);
+    assert_eq!(window.accept(4), Acceptance::Fresh);
+    assert_eq!(window.refuse(4), Acceptance::Repeated, "it was applied");
+    assert_eq!(window.accept(3 + WINDOW), Acceptance::Fresh);
+    assert_eq!(window.refuse(3), Acceptance::TooOld);
+}
+
+#[test]
+fn numbers_below_the_window_are_too_old() {
+    let mut window = AdjustmentWindow::new();
+    assert_eq!(window.accept(5_000), Acceptance::Fresh);
+    assert_eq!(window.accept(5_001 - WINDOW), Acceptance::Fresh);
+    assert_eq!(window.accept(5_000 - WINDOW), Acceptance::TooOld);
+    assert_eq!(window.accept(0), Acceptance::TooOld);
+    assert_eq!(window.accept(u64::MAX), Acceptance::TooOld);
+    assert_eq!(window.accept(u64::MAX - 1), Acceptance::Fresh);
+    assert_eq!(window.accept(5_000), Acceptance::TooOld);
+}
+
+#[test]
+fn a_jump_clears_the_entries_that_it_passes() {
+    for jump in [1, 1_000, WINDOW, WINDOW + 1, 5 * WINDOW] {
+        let mut window = AdjustmentWindow::new();
+        assert!((0..WINDOW).all(|sequence| window.accept(sequence) == Acceptance::Fresh));
+        let highest = WINDOW - 1 + jump;
+        assert_eq!(window.accept(highest), Acceptance::Fresh);
+        let new = highest.saturating_sub(WINDOW - 1).max(WINDOW)..highest;
+        for sequence in new {
+            assert_eq!(
+                window.accept(sequence),
+                Acceptance::Fresh,
+                "{sequence} after {jump}"
+            );
+        }
+    }
+}
+
+proptest! {
+    /// INV-GIVEN-BACK-ONCE, and no number within the window is reported as too old.
+    #[test]
+    fn it_behaves_as_a_set(steps in prop::collection::vec((0_u64..1_500, 0_u64..1_200), 1..400)) {
+        let mut window = AdjustmentWindow::new();
+        let (mut seen, mut highest) = (BTreeSet::new(), 0);
+        for (forward, back) in steps {
+            let sequence = (highest + forward / 100).saturating_sub(back);
+            let expected = if sequence + WINDOW <= highest && !seen.is_empty() {
+                Acceptance::TooOld
+            } else if seen.insert(sequence) {
+                Acceptance::Fresh
+            } else {
+                Acceptance::Repeated
+            };
+            prop_assert_eq!(window.accept(sequence), expected);
+            highest = highest.max(sequence);
+        }
+    }
 }

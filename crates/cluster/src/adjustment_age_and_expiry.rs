@@ -19,23 +19,15 @@
 //! - The counter moves to another owner, where the position means nothing. The rollback becomes a `RefundOf`.
 //! - The 60 s pass, and nothing is left to undo. The rollback expires.
 //!
-//! The sender resends an adjustment until it is acknowledged (`queue`), and the owner drops duplicates (`dedup`).
-
-mod dedup;
-mod queue;
+//! Until it expires, the sender retries an adjustment that the owner has not acknowledged.
 
 use tollgate_limit::{Algorithm, Ask, Change, Charge, Nanos, SlotId};
 use tollgate_wire::identity::BootId;
 
-pub use self::{
-    dedup::{ADJUSTMENT_WINDOW, Acceptance, AdjustmentWindow},
-    queue::{AdjustmentQueue, QueueFull},
-};
-
 /// Added to the stated age of a charge, because a token bucket refunds too much if that age is too low.
 ///
 /// Delivery may take 0.1 s. The other 2 s are for a client's refund, whose age may be underestimated by that much.
-const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
+pub(crate) const AGE_MARGIN: Nanos = Nanos::from_millis(2_100);
 
 /// A change to a counter that its owner must apply once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,7 +118,7 @@ impl Adjustment {
     }
 
     /// Updates the age in a rollback or refund, which grows while the adjustment is queued.
-    fn with_current_age(mut self, now: Nanos, expires: Nanos) -> Self {
+    pub(crate) fn with_current_age(mut self, now: Nanos, expires: Nanos) -> Self {
         let current = self.max_charge_age(now, expires);
         if let Change::RefundOf { age } | Change::GiveBack { age, .. } = &mut self.change {
             *age = current;
@@ -206,8 +198,10 @@ mod tests {
     };
     use tollgate_wire::identity::BootId;
 
-    use super::AdjustmentQueue;
-    use crate::testing::{adjustment, at, rollback, window};
+    use crate::{
+        AdjustmentQueue,
+        testing::{adjustment, at, rollback, window},
+    };
 
     /// A charge stays in a bucket until it has drained, which may take many windows.
     #[test]

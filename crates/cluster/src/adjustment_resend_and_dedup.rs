@@ -1,4 +1,8 @@
-//! A node's queue of adjustments (rollbacks, refunds, resets) for one key owner, resent until that owner acknowledges.
+//! Delivers an adjustment (a rollback, refund or reset) to a key's owner once, by means of sequence numbers.
+//!
+//! The sender's [`AdjustmentQueue`] resends each adjustment until the owner acknowledges it. The owner's
+//! [`AdjustmentWindow`] remembers the outcome of the sender's last [`ADJUSTMENT_WINDOW`] numbers. A duplicate gets the
+//! original's response. An older number is acknowledged but never applied.
 //!
 //! If the owner restarts, leaves or loses the key, the queue hands the adjustment back for the caller to reroute. The
 //! next owner receives the original charge with the key's other counts, so it can refund that charge once the charge
@@ -14,7 +18,7 @@ use thiserror::Error;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::BootId;
 
-use super::{ADJUSTMENT_WINDOW, Adjustment, AdjustmentEnvelope, dedup::WINDOW};
+use crate::adjustment_age_and_expiry::{Adjustment, AdjustmentEnvelope};
 
 /// A new adjustment would push the oldest unacknowledged one out of the owner's deduplication window of
 /// [`ADJUSTMENT_WINDOW`] sequence numbers. Nothing was queued, and the attached value is returned.
@@ -212,6 +216,115 @@ impl AdjustmentQueue {
     pub fn push(&mut self, now: Nanos, adjustment: Adjustment) -> Result<u64, QueueFull> {
         let expires = now.saturating_add(adjustment.lifetime());
         self.push_until(expires, adjustment, ())
+    }
+}
+
+/// How many recent sequence numbers the owner can deduplicate.
+pub const ADJUSTMENT_WINDOW: usize = 1_024;
+
+/// [`ADJUSTMENT_WINDOW`] in the type of sequence numbers.
+const WINDOW: u64 = 1_024;
+
+/// What the owner does with an adjustment. All but `Refused` are acknowledged, so the sender stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Acceptance {
+    /// Not seen before: apply it.
+    Fresh,
+    /// Already applied: change nothing.
+    Repeated,
+    /// Rejected now or earlier: change nothing and reject it again. It must never be applied later,
+    /// because the sender reroutes a rejected adjustment.
+    Refused,
+    /// Older than the window, so possibly applied: change nothing.
+    TooOld,
+}
+
+/// The sequence numbers seen from one sender, as a sliding window like the anti-replay window of DTLS.
+///
+/// INV-GIVEN-BACK-ONCE: in any order of arrival, a sequence number is `Fresh` at most once, and never
+/// after it was `Refused`.
+#[derive(Clone, Debug)]
+pub struct AdjustmentWindow {
+    /// One above the highest number seen.
+    next: u64,
+    /// For each `n` of the `WINDOW` numbers below `next`, at `n % WINDOW`: what became of it.
+    states: [State; ADJUSTMENT_WINDOW],
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Unseen,
+    Applied,
+    Refused,
+}
+
+impl AdjustmentWindow {
+    /// An empty window.
+    #[must_use]
+    pub const fn new() -> Self {
+        Self {
+            next: 0,
+            states: [State::Unseen; ADJUSTMENT_WINDOW],
+        }
+    }
+
+    /// Records an adjustment that this node can apply.
+    pub fn accept(&mut self, sequence: u64) -> Acceptance {
+        self.record(sequence, State::Applied)
+    }
+
+    /// Records an adjustment that this node cannot apply, such as one for a key that it does not decide.
+    pub fn refuse(&mut self, sequence: u64) -> Acceptance {
+        self.record(sequence, State::Refused)
+    }
+
+    /// Marks an accepted adjustment as refused, because applying it failed.
+    pub fn mark_refused(&mut self, sequence: u64) {
+        if let Some(state) = self.state_of(sequence) {
+            *state = State::Refused;
+        }
+    }
+
+    /// Gives a new number the state `if_unseen`. A known number keeps its state.
+    fn record(&mut self, sequence: u64, if_unseen: State) -> Acceptance {
+        // `self.next` cannot advance past `u64::MAX`, so that number cannot be tracked.
+        if sequence < self.next.saturating_sub(WINDOW) || sequence == u64::MAX {
+            return Acceptance::TooOld;
+        }
+        self.advance_to(sequence);
+        let Some(state) = self.state_of(sequence) else {
+            return Acceptance::TooOld;
+        };
+        let before = *state;
+        if before == State::Unseen {
+            *state = if_unseen;
+        }
+        match before {
+            State::Unseen if if_unseen == State::Applied => Acceptance::Fresh,
+            State::Unseen | State::Refused => Acceptance::Refused,
+            State::Applied => Acceptance::Repeated,
+        }
+    }
+
+    /// Slides the window forward, if necessary, to include `sequence`. Resets the entries that it reuses.
+    fn advance_to(&mut self, sequence: u64) {
+        for new in self.next.max(sequence.saturating_sub(WINDOW))..=sequence {
+            if let Some(state) = self.state_of(new) {
+                *state = State::Unseen;
+            }
+        }
+        self.next = self.next.max(sequence.saturating_add(1));
+    }
+
+    fn state_of(&mut self, sequence: u64) -> Option<&mut State> {
+        let index = usize::try_from(sequence % WINDOW).ok()?;
+        self.states.get_mut(index)
+    }
+}
+
+impl Default for AdjustmentWindow {
+    fn default() -> Self {
+        Self::new()
     }
 }
 
