@@ -30,11 +30,13 @@
 mod adjustment_age_and_expiry;
 mod adjustment_resend_and_dedup;
 mod check;
+mod checks_after_pause;
+mod circuit_breaker;
 mod deprecated;
 mod handoff;
-mod health;
 mod membership;
 mod operator_state;
+mod overload_timeouts;
 mod placement;
 mod replication;
 pub mod sabotage;
@@ -50,29 +52,26 @@ pub use self::{
         ADJUSTMENT_WINDOW, Acceptance, AdjustmentQueue, AdjustmentWindow, QueueFull,
     },
     check::{
-        combine::{ChargeSite, Combined, Combiner, LimitVerdict, Rollback},
+        combine_and_roll_back::{ChargeSite, Combined, Combiner, LimitVerdict, Rollback},
         decide_or_relay::{AskedAs, Disposition, OwnerStatus},
-        dedup::{DedupRing, MAX_RING, MIN_RING},
-        fallback::{
+        fallback_verdict::{
             LastAnswers, MAX_LAST_ANSWERS, Substitute, UNDECIDED_RETRY_AFTER, substitute_for,
         },
+        group_by_owner::{Group, Indices, Place, Plan},
         in_flight::{Full, InFlight, MAX_IN_FLIGHT, Pending},
         negative_cache::{
             CacheLookup, MAX_CACHED_REFUSALS, MAX_REFUSAL_TTL, NegativeCache,
             PROVISIONAL_REFUSAL_TTL, ProbeTicket,
         },
-        plan::{Group, Indices, Place, Plan},
-        provisional::{PROVISIONAL_CHARGE_TTL, ProvisionalCharges},
+        provisional_charges::{PROVISIONAL_CHARGE_TTL, ProvisionalCharges},
         retry_and_failover::{
             Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, failover_target, next_step,
         },
+        verdict_ring::{DedupRing, MAX_RING, MIN_RING},
     },
+    checks_after_pause::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
+    circuit_breaker::{Breaker, BreakerTransition, OpenReason, PING_INTERVAL, TIMEOUTS_IN_A_ROW},
     handoff::{FORGET_AFTER, Handoff, HandoffAction, HandoffView, RETRY, SlotState, SlotStates},
-    health::{
-        breaker::{Breaker, BreakerTransition, OpenReason, PING_INTERVAL, TIMEOUTS_IN_A_ROW},
-        pause::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
-        timeout_slack::TimeoutSlack,
-    },
     membership::{
         Change, GRACE, MemberState, MemberView, Membership, RemovalReason, VETO,
         joining::{
@@ -81,6 +80,7 @@ pub use self::{
         voters_and_majority::{MINORITY_TIMEOUT, Quorum},
     },
     operator_state::{Author, MAX_TOMBSTONES, StateChange, StateMap},
+    overload_timeouts::TimeoutSlack,
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication::{
         MergeCounts, merge_series,

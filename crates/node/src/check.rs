@@ -10,16 +10,16 @@
 //! There are two other ways in. `check_direct` serves Envoy and Redis clients, which name one counter and so need no
 //! selection. `claim` runs this node's own checks, which keep a client from getting the same refund twice.
 
-mod dispatch;
+mod blocks_and_switches;
 mod finish;
 mod forward;
-mod local;
-mod negative_cache;
+mod local_or_forward;
+mod own_counters;
 mod pipeline;
+mod probe_waiters;
 mod reservation;
-mod retry;
-mod selection;
-mod state;
+mod retry_loop;
+mod running_check;
 #[cfg(test)]
 mod tests;
 
@@ -42,15 +42,16 @@ use tollgate_limit::{
 use tollgate_wire::identity::BootId;
 
 pub(crate) use self::{
-    forward::Forwarder, local::empty_verdict, pipeline::Pipeline, selection::Intent,
+    blocks_and_switches::Intent, forward::Forwarder, own_counters::empty_verdict,
+    pipeline::Pipeline,
 };
 use self::{
-    negative_cache::SharedNegativeCache,
-    state::{CheckParams, Purpose},
+    probe_waiters::SharedNegativeCache,
+    running_check::{CheckParams, Purpose},
 };
 use crate::{
     clock::{Clock as _, TokioClock},
-    fallback::FallbackCounters,
+    fallback_counters::FallbackCounters,
     operator_state::OperatorState,
     telemetry::{
         hot_keys::Sample,
@@ -309,7 +310,10 @@ impl Checker {
         observers: Observers,
     ) -> Checked {
         // An operator's override can give a limit a constant verdict. `select` puts such limits last.
-        if applied.last().is_some_and(selection::is_uncounted) {
+        if applied
+            .last()
+            .is_some_and(blocks_and_switches::is_uncounted)
+        {
             return self.run_with_uncounted(params, applied, observers);
         }
         if self.switches.is_killed() {

@@ -16,9 +16,9 @@
 //! 6. `routes`
 //! 7. `gossip`, `link`
 //! 8. `transport`
-//! 9. `config`, `degradation`, `status`
+//! 9. `config`, `degraded_responses`, `status`
 //! 10. `compaction_delay`, `lost_slots`, `persistence_state`, `telemetry`
-//! 11. `activity`, `adjustment_backlog`, `certificates`, `clock`, `credentials`, `fallback`, `seeds`, `view`
+//! 11. `activity`, `adjustment_backlog`, `certificates`, `clock`, `credentials`, `fallback_counters`, `seeds`, `view`
 
 mod activity;
 mod adjustment_backlog;
@@ -29,10 +29,10 @@ mod clock;
 mod compaction_delay;
 mod config;
 pub mod credentials;
-mod degradation;
+mod degraded_responses;
 mod deprecated;
 mod direct_counters;
-mod fallback;
+mod fallback_counters;
 pub mod gossip;
 mod link;
 mod lost_slots;

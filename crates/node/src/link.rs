@@ -12,17 +12,17 @@
 //! | [`session`] | Run the tasks of one connection; read the peer's replies and dispatch them |
 //! | [`requests`] | Send checks and reads, and complete or time out each |
 //! | [`send_adjustments`] | Deliver *adjustments*: later changes to a counter, such as refunds |
-//! | [`late_replies`] | Undo what the peer charged for a check that had timed out |
+//! | [`late_reply_rollback`] | Undo what the peer charged for a check that had timed out |
 //! | [`announcer`] | Tell the peer this node's status, overrides and switches |
-//! | [`health`] | Track the peer's silence and round trips; ping it, and resend what it has missed |
+//! | [`round_trip_and_redial`] | Track the peer's silence and round trips; ping it, and resend what it has missed |
 //! | [`send_queue`], [`frame_id`] | Buffer outgoing frames and number their rules; give them ids |
 
 mod announcer;
 mod connection;
 mod frame_id;
-mod health;
-mod late_replies;
+mod late_reply_rollback;
 mod requests;
+mod round_trip_and_redial;
 mod send_adjustments;
 mod send_queue;
 mod session;
@@ -41,14 +41,14 @@ use tollgate_wire::identity::BootId;
 use tracing::{info, warn};
 
 use self::{
-    announcer::Announcer, late_replies::LateReplies, requests::Requests,
+    announcer::Announcer, late_reply_rollback::LateReplies, requests::Requests,
     send_adjustments::Adjustments, send_queue::SendQueue,
 };
 pub(crate) use self::{
     connection::{Dialler, Replicate, run},
-    health::Health,
-    late_replies::HandledCharges,
+    late_reply_rollback::HandledCharges,
     requests::{AskGroup, PeerCheck, RequestId, Response, SentRequest},
+    round_trip_and_redial::Health,
     send_adjustments::AdjustmentRejected,
     send_queue::MAX_SHAPES,
     session::open_stream,

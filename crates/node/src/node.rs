@@ -1,16 +1,16 @@
 //! [`Node`], the facade through which the front ends use a running node.
 //!
-//! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `monitor`, `voters`,
-//! `settled_cluster`, `packet_relay`), report its state (`report`) and that of all members (`inspection`), change the operator
+//! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `pings_and_reachability`, `voters`,
+//! `settled_cluster`, `detour_start_and_relay`), report its state (`report`) and that of all members (`inspection`), change the operator
 //! state (`overrides`) and stop it (`leave`).
 
+mod detour_start_and_relay;
 mod inherited_minority;
 mod inspection;
 mod leave;
 mod maintenance;
-mod monitor;
 mod overrides;
-mod packet_relay;
+mod pings_and_reachability;
 mod report;
 mod router;
 mod settled_cluster;
@@ -45,7 +45,7 @@ use crate::{
     config::{InlineLimits, NodeConfig},
     credentials::Credentials,
     direct_counters::{Counting, DirectCounters},
-    fallback::FallbackCounters,
+    fallback_counters::FallbackCounters,
     gossip::Control,
     operator_state::OperatorState,
     owner::LocalNode,

@@ -45,7 +45,7 @@ use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
-    degradation::Degradation,
+    degraded_responses::Degradation,
     link::AskGroup,
     routes::{Routes, Target},
     telemetry::{memory_warnings::MemoryWatch, metrics::NodeMetrics},

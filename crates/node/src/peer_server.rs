@@ -12,8 +12,8 @@
 //! - A stream whose first frame is not a valid hello is closed.
 
 mod apply_adjustments;
+mod check_dedup;
 mod checks;
-mod dedup;
 mod deferred;
 mod stream;
 #[cfg(test)]
@@ -31,7 +31,7 @@ use tollgate_wire::{
     version::Protocol,
 };
 
-pub(crate) use self::dedup::Callers;
+pub(crate) use self::check_dedup::Callers;
 use self::stream::{Stream, StreamKind};
 use crate::{
     clock::Clock as _,

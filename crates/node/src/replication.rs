@@ -34,7 +34,7 @@ use tollgate_wire::{
 pub(crate) use self::source::serve_follower;
 use crate::{
     clock::Clock as _,
-    fallback::FallbackCounters,
+    fallback_counters::FallbackCounters,
     gossip::{Control, SMALL_CLUSTER},
     owner::LocalNode,
     routes::{RouteTable, Routes, Target},

@@ -43,7 +43,7 @@ use crate::{
     check::{Checker, Intent},
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
-    fallback::FALLBACK_BOOT,
+    fallback_counters::FALLBACK_BOOT,
 };
 
 /// The interval between attempts to claim a receipt. An attempt that timed out may still have marked the receipt as

@@ -11,12 +11,12 @@ use tollgate_limit::{Charge, Decision, LimitDecision, Mode, Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    negative_cache::SharedNegativeCache,
-    state::{CheckParams, Purpose, RunningCheck},
+    probe_waiters::SharedNegativeCache,
+    running_check::{CheckParams, Purpose, RunningCheck},
 };
 use crate::{
     adjustment_backlog::AdjustmentBacklog,
-    fallback::{FALLBACK_BOOT, FallbackCounters},
+    fallback_counters::{FALLBACK_BOOT, FallbackCounters},
     owner::LocalNode,
     routes::RouteTable,
     telemetry::traffic::Traffic,

@@ -15,13 +15,13 @@ use tollgate_wire::{
 };
 
 use super::{
-    negative_cache::SharedNegativeCache,
-    retry::Retry,
-    state::{Asks, CheckParams, Finality, GroupOutcome, Purpose},
+    probe_waiters::SharedNegativeCache,
+    retry_loop::Retry,
+    running_check::{Asks, CheckParams, Finality, GroupOutcome, Purpose},
 };
 use crate::{
     config::{LOCAL_DECISION_RESERVE, Timeouts},
-    fallback::FallbackCounters,
+    fallback_counters::FallbackCounters,
     gossip::Control,
     link::{AskGroup, Link, PeerCheck, RequestId, Response, SentRequest},
     owner::LocalNode,

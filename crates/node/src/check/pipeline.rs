@@ -21,15 +21,15 @@ use tollgate_limit::{
 
 use super::{
     Checked,
-    dispatch::{CheckPlan, Dispatcher},
     finish::Finisher,
     forward::Forwarder,
-    local::{self, FallbackDecider},
-    negative_cache::{Probe, SharedNegativeCache},
-    state::{Asks, CheckParams, Finality, RunningCheck},
+    local_or_forward::{CheckPlan, Dispatcher},
+    own_counters::{self, FallbackDecider},
+    probe_waiters::{Probe, SharedNegativeCache},
+    running_check::{Asks, CheckParams, Finality, RunningCheck},
 };
 use crate::{
-    adjustment_backlog::AdjustmentBacklog, clock::Clock as _, fallback::FallbackCounters,
+    adjustment_backlog::AdjustmentBacklog, clock::Clock as _, fallback_counters::FallbackCounters,
     owner::LocalNode, routes::RouteTable, telemetry::traffic::Traffic,
 };
 
@@ -169,9 +169,9 @@ impl Pipeline {
             let verdict = Verdict {
                 outcome: Outcome::Allow,
                 retry_after: Some(Nanos::ZERO),
-                ..local::empty_verdict(&check.applied[limit].rule)
+                ..own_counters::empty_verdict(&check.applied[limit].rule)
             };
-            let admission = local::exact_verdict(&self.local, verdict, DecidedBy::Switch);
+            let admission = own_counters::exact_verdict(&self.local, verdict, DecidedBy::Switch);
             check.record_uncharged(limit, admission);
         }
         self.finisher.finish(params.now, check)
@@ -187,7 +187,11 @@ impl Pipeline {
                 true => Finality::Provisional,
                 false => Finality::Final,
             };
-            match local::decide_as_owner(&self.local, now, check.params.group(&asks, finality)) {
+            match own_counters::decide_as_owner(
+                &self.local,
+                now,
+                check.params.group(&asks, finality),
+            ) {
                 Some(outcome) => self
                     .fallback
                     .record_or_decide(now, check, plan.local(), outcome),
@@ -217,7 +221,8 @@ impl Pipeline {
             let ask = check.applied[limit].ask();
             match self.cache.refusals.lookup_or_probe(now, deadline, &ask) {
                 CacheLookup::Denied(verdict) => {
-                    let refusal = local::exact_verdict(&self.local, verdict, DecidedBy::Cached);
+                    let refusal =
+                        own_counters::exact_verdict(&self.local, verdict, DecidedBy::Cached);
                     check.record_uncharged(limit, refusal);
                     break;
                 }

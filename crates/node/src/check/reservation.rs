@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tollgate_limit::{AppliedLimit, AppliedLimits, Cost, Mode, Question, Subject};
 
-use super::{Checked, Checker, Observers, state::CheckParams};
+use super::{Checked, Checker, Observers, running_check::CheckParams};
 use crate::clock::Clock as _;
 
 impl Checker {

@@ -9,7 +9,7 @@ use tollgate_wire::peer::Route;
 
 use super::{
     forward::Forward,
-    state::{Asks, CheckParams, Finality, GroupOutcome, Purpose},
+    running_check::{Asks, CheckParams, Finality, GroupOutcome, Purpose},
 };
 use crate::node::tests::cluster::{Cluster, key_of, limit};
 

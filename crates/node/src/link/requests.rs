@@ -21,7 +21,9 @@ use tollgate_wire::{
     peer::{CheckHead, Decider, PENDING_VERSION, PeerAsk, Request, Route, put_check},
 };
 
-use super::{Link, State, frame_id::FrameId, late_replies::LateReply, send_queue::FrameWriter};
+use super::{
+    Link, State, frame_id::FrameId, late_reply_rollback::LateReply, send_queue::FrameWriter,
+};
 use crate::clock::Clock as _;
 
 /// A timeout that this node notices later than this is its own fault, and is not held against the peer.

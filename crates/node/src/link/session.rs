@@ -12,7 +12,7 @@
 //! | --- | --- | --- |
 //! | A request: a check, or the read of a counter | `Verdicts`, `Counter`, or a failure | `requests` |
 //! | An adjustment of a counter, such as a refund | `Done`, `NotOwner`, `TooLate` | `send_adjustments` |
-//! | A ping | `Pong` | `health` |
+//! | A ping | `Pong` | `round_trip_and_redial` |
 
 use std::{sync::Arc, time::Duration};
 

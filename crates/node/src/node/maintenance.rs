@@ -20,7 +20,7 @@ use tollgate_cluster::{PING_INTERVAL, TimeoutSlack};
 use tollgate_limit::{Nanos, Series};
 use tracing::{debug, warn};
 
-use super::{Node, monitor::Monitor, settled_cluster::ClusterStateTracker};
+use super::{Node, pings_and_reachability::Monitor, settled_cluster::ClusterStateTracker};
 use crate::{
     clock::Clock as _,
     owner::LocalNode,

@@ -21,8 +21,8 @@ use tollgate_limit::{OverrideIndex, Policies, SpecError, StoreConfig};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    Node, inspection::MAX_INSPECTIONS, maintenance, monitor::LinkEvidence, packet_relay::Relay,
-    router::Router,
+    Node, detour_start_and_relay::Relay, inspection::MAX_INSPECTIONS, maintenance,
+    pings_and_reachability::LinkEvidence, router::Router,
 };
 use crate::{
     adjustments::{Actions, Adjuster},
@@ -31,7 +31,7 @@ use crate::{
     config::{ControlHost, NodeConfig, NodeOptions, Surroundings},
     credentials::Credentials,
     direct_counters::DirectCounters,
-    fallback::FallbackCounters,
+    fallback_counters::FallbackCounters,
     gossip::{Control, ControlError, ControlStart, first_identity},
     link::Dialler,
     operator_state::{self, OperatorState},

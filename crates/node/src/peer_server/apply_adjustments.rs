@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tollgate_cluster::{Acceptance, Adjustment, AdjustmentWindow, SlotState};
 use tollgate_wire::peer::Reply;
 
-use super::{PeerServer, dedup::Arrival};
+use super::{PeerServer, check_dedup::Arrival};
 use crate::owner::LocalNode;
 
 /// The outcomes of one sender's recent adjustments.

@@ -27,7 +27,7 @@ use tollgate_wire::{
 
 use super::{
     PeerServer,
-    dedup::{Caller, CallerHistory, Origin, Undecided},
+    check_dedup::{Caller, CallerHistory, Origin, Undecided},
     deferred::DeferredCheck,
     stream::{Batch, write_reply},
 };

@@ -34,8 +34,8 @@ use tollgate_wire::{
 
 use super::{
     PeerServer,
+    check_dedup::{Arrival, CallerHistory, Origin, Undecided},
     checks::{Outbox, Ticket},
-    dedup::{Arrival, CallerHistory, Origin, Undecided},
 };
 use crate::{
     clock::Clock as _,

@@ -19,8 +19,8 @@ use tollgate_wire::{
 
 use super::{
     PeerServer,
+    check_dedup::{Arrival, Caller},
     checks::{CheckHandler, IncomingCheck},
-    dedup::{Arrival, Caller},
 };
 use crate::{
     link::MAX_SHAPES,

@@ -38,7 +38,7 @@ use super::{
 use crate::{
     clock::Clock as _,
     config::ControlHost,
-    fallback::FallbackCounters,
+    fallback_counters::FallbackCounters,
     owner::LocalNode,
     persistence_state::{Journal, PersistenceState, RecoveryStatuses, SaveFilter, Staging},
     view::View,

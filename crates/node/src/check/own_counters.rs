@@ -14,9 +14,9 @@ use smallvec::SmallVec;
 use tollgate_cluster::{ChargeSite, LimitVerdict, sabotage::NodeMutant};
 use tollgate_limit::{AppliedLimit, DecidedBy, Nanos, Reason, Rule, Verdict};
 
-use super::state::{GroupOutcome, RunningCheck};
+use super::running_check::{GroupOutcome, RunningCheck};
 use crate::{
-    fallback::FallbackCounters,
+    fallback_counters::FallbackCounters,
     link::AskGroup,
     owner::LocalNode,
     routes::{RouteTable, Routes},

@@ -20,9 +20,9 @@ use super::{
     Checked,
     finish::Finisher,
     forward::{Forward, Forwarder},
-    local::{FallbackDecider, Replica, decide_as_standby, lacks_majority},
-    negative_cache::Probe,
-    state::{Finality, GroupOutcome, Purpose, RunningCheck},
+    own_counters::{FallbackDecider, Replica, decide_as_standby, lacks_majority},
+    probe_waiters::Probe,
+    running_check::{Finality, GroupOutcome, Purpose, RunningCheck},
 };
 use crate::{
     clock::Clock as _,

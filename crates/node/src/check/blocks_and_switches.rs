@@ -22,7 +22,7 @@ use tollgate_limit::{
 
 use super::{
     Checked, Checker, Observers,
-    state::{CheckParams, Purpose},
+    running_check::{CheckParams, Purpose},
 };
 use crate::clock::Clock as _;
 

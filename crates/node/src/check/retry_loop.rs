@@ -35,8 +35,8 @@ use tollgate_wire::{identity::BootId, peer::Route};
 
 use super::{
     forward::{Forward, Forwarder, PEER_UNAVAILABLE},
-    local::{self, Replica},
-    state::{Asks, Finality, GroupOutcome, Purpose},
+    own_counters::{self, Replica},
+    running_check::{Asks, Finality, GroupOutcome, Purpose},
 };
 use crate::{
     clock::Clock as _,
@@ -170,7 +170,7 @@ impl<'a> Retry<'a> {
         while is_owner(&local.slot_state(asks)) {
             let have_counters_arrived = local.await_handoff(asks, params.deadline).await;
             let now = local.clock.now();
-            if let Some(outcome) = local::decide_as_owner(local, now, self.forward.group()) {
+            if let Some(outcome) = own_counters::decide_as_owner(local, now, self.forward.group()) {
                 return Some(outcome);
             }
             if !have_counters_arrived {
@@ -277,7 +277,7 @@ impl<'a> Retry<'a> {
             false => Replica::MayBeCurrent,
         };
         let (local, group) = (&self.forwarder.local, self.forward.group());
-        local::decide_as_standby(local, now, routes, group, replica)
+        own_counters::decide_as_standby(local, now, routes, group, replica)
     }
 
     /// Retries each limit separately, in a `Retry` of its own.

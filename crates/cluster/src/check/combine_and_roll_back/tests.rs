@@ -10,7 +10,7 @@ use super::{
     ChargeSite::{Fallback, Nowhere, Owner, Peer},
     Combined, Combiner, LimitVerdict, Rollback,
 };
-use crate::check::plan::{
+use crate::check::group_by_owner::{
     Plan,
     tests::{applied_in, five_limits_of_three_owners, placement, plan_at, plan_of},
 };
