@@ -32,22 +32,22 @@
 //!
 //! Start reading at `machine`, which receives the events, and `ledger`, which records where each slot stands.
 
-mod by_member;
-mod giving;
-mod incoming;
+mod accept_offer;
+mod assigned_slots;
+mod handed_off_slots;
 mod ledger;
-mod locate;
+mod locate_counters;
 mod machine;
-mod offers;
+mod old_owner;
+mod placement_change;
 mod recovery;
 mod retention;
 mod slot_states;
+mod slots_by_member;
 mod subscriptions;
+mod take_requests;
 #[cfg(test)]
 mod tests;
-mod transfers;
-mod view;
-mod view_change;
 
 use std::collections::VecDeque;
 
@@ -55,11 +55,11 @@ use tollgate_limit::{NodeId, SlotSet};
 
 use self::slot_states::NewState;
 pub use self::{
-    incoming::RETRY,
+    assigned_slots::HandoffView,
     machine::Handoff,
     retention::FORGET_AFTER,
     slot_states::{SlotState, SlotStates},
-    view::HandoffView,
+    take_requests::RETRY,
 };
 
 /// A command that the caller of [`Handoff`] must execute.

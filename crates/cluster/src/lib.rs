@@ -83,12 +83,13 @@ pub use self::{
     overload_timeouts::TimeoutSlack,
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication::{
-        MergeCounts, merge_series,
-        reports::{
+        MergeCounts,
+        failover_reports::{
             MAX_REPORTS, MAX_WITHDRAWN, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
             ReportScheduler, ReportTo,
         },
-        sender::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender},
+        merge_series,
+        stream::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender},
         unreported_slots::UnreportedSlots,
     },
     switches::{Switch, SwitchBoard},

@@ -12,15 +12,15 @@
 //! after any order of events. Hence it uses fixed hash keys and integer arithmetic, and breaks ties by node id.
 
 mod rendezvous;
-mod zone;
+mod zones_and_standby;
 
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 use tollgate_wire::identity::ZoneId;
 
 use self::rendezvous::{MemberChange, Ranks, Weighted, fingerprint_of, rank_all};
-pub(crate) use self::zone::ZONES_VERSION;
-pub use self::zone::Zone;
-use self::zone::{effective_zones, standby_of};
+pub(crate) use self::zones_and_standby::ZONES_VERSION;
+pub use self::zones_and_standby::Zone;
+use self::zones_and_standby::{effective_zones, standby_of};
 
 /// The most members of a placement.
 pub const MAX_MEMBERS: usize = 1_000;

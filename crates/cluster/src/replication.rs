@@ -1,11 +1,11 @@
 //! Copying counters between nodes.
 //!
-//! `sender` streams *series* (one node's part of a counter) to a member that keeps replicas, and [`merge_series`]
-//! merges them there. `reports` sends counts that a node made during failover or fallback back to the key's owner, and
-//! `unreported_slots` marks where such counts are.
+//! `stream` sends *series* (one node's part of a counter) to a member that keeps replicas, and [`merge_series`] merges
+//! them there. `failover_reports` sends counts that a node made during failover or fallback back to the key's owner,
+//! and `unreported_slots` marks where such counts are.
 
-pub(crate) mod reports;
-pub(crate) mod sender;
+pub(crate) mod failover_reports;
+pub(crate) mod stream;
 pub(crate) mod unreported_slots;
 
 use tollgate_limit::{MergeOutcome, Nanos, Series, Store};

@@ -20,10 +20,10 @@
 //! This file also works out whether a decision is *degraded*, that is, possibly inexact: counts may be missing, or
 //! another node may be deciding the same key.
 
-mod handoff;
-mod orders;
-mod replicator;
-mod unreported;
+mod handoff_driver;
+mod order_queue;
+mod stream_table;
+mod unreported_counts;
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -38,9 +38,11 @@ use tollgate_limit::{
 };
 use tollgate_wire::{identity::BootId, peer::Decider};
 
-pub use self::replicator::FollowerReport;
-use self::{handoff::HandoffDriver, replicator::Replicator, unreported::Unreported};
-pub(crate) use self::{orders::OrderQueue, replicator::FollowerStream};
+pub use self::stream_table::FollowerReport;
+use self::{
+    handoff_driver::HandoffDriver, stream_table::Replicator, unreported_counts::Unreported,
+};
+pub(crate) use self::{order_queue::OrderQueue, stream_table::FollowerStream};
 use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},

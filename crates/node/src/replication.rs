@@ -1,7 +1,7 @@
 //! Replication: the tasks that copy the counters of *slots* (fixed parts of the key space) between nodes.
 //!
-//! A node subscribes to a peer's slots on one stream (`follower`), and the peer serves the other end (`source`). This
-//! file has the three jobs that run on timers instead:
+//! A node subscribes to a peer's slots on one stream (`follower_task`), and the peer serves the other end
+//! (`source_task`). This file has the three jobs that run on timers instead:
 //!
 //! - It queues changed counters for the peers that subscribe to them.
 //! - It sends *reports*, which give a slot's owner the counts that this node made while the owner was unreachable.
@@ -18,8 +18,8 @@
 //! The [`ReportScheduler`] chooses the slots and the destination of each report, and returns that plan as a [`Report`].
 //! Withdrawn series have no other copy, so the scheduler also keeps them until the owner acknowledges them.
 
-mod follower;
-mod source;
+mod follower_task;
+mod source_task;
 
 use std::sync::{Arc, Weak};
 
@@ -31,7 +31,7 @@ use tollgate_wire::{
     replica::{BATCH_BYTES, MAX_BATCH, Order, size_of},
 };
 
-pub(crate) use self::source::serve_follower;
+pub(crate) use self::source_task::serve_follower;
 use crate::{
     clock::Clock as _,
     fallback_counters::FallbackCounters,
@@ -41,7 +41,7 @@ use crate::{
     status::StatusBoard,
 };
 
-/// The request number that `follower` and `source` put in their frames, which are not matched with responses.
+/// The request number that the tasks of a stream put in their frames, which are not matched with responses.
 const UNNUMBERED: u64 = 0;
 /// The most counters that are published under one lock.
 const BATCH_SIZE: usize = 1_024;
@@ -244,7 +244,7 @@ impl ReplicationDriver {
     }
 }
 
-/// Runs a closure when it is dropped. `follower` and `source` use it to clean up, even if their task is cancelled.
+/// Runs a closure when it is dropped. The tasks of a stream use it to clean up, even if their task is cancelled.
 struct OnDrop<F: FnMut()>(F);
 
 impl<F: FnMut()> Drop for OnDrop<F> {

@@ -23,8 +23,8 @@ use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    HandoffAction, Output, by_member::SlotsByMember, incoming::Incoming, slot_states::NewState,
-    transfers::Transfers, view::View,
+    HandoffAction, Output, assigned_slots::View, handed_off_slots::Transfers,
+    slot_states::NewState, slots_by_member::SlotsByMember, take_requests::Incoming,
 };
 use crate::sabotage::{self, Sabotage};
 

@@ -32,16 +32,16 @@ use tollgate_wire::identity::{BootId, Phase};
 
 use super::{
     HandoffAction,
-    giving::{GiveHandler, Takes},
-    incoming::RETRY,
+    accept_offer::{EarlyOffers, OfferHandler},
+    assigned_slots::{HandoffView, View},
     ledger::Ledger,
-    offers::{EarlyOffers, OfferHandler},
+    old_owner::{GiveHandler, Takes},
+    placement_change::ViewHandler,
     recovery::RecoveryHandler,
     retention::Retention,
     slot_states::{NewState, SlotState, SlotStates},
     subscriptions::Subscriptions,
-    view::{HandoffView, View},
-    view_change::ViewHandler,
+    take_requests::RETRY,
 };
 
 /// Tracks which slots this node holds, and hands them off when the placement changes.

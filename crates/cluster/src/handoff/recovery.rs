@@ -23,10 +23,10 @@ use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    by_member::SlotsByMember,
+    assigned_slots::View,
     ledger::Ledger,
     slot_states::{NewState, SlotStates},
-    view::View,
+    slots_by_member::SlotsByMember,
 };
 
 /// How long this node waits for its view to catch up with a handoff. After that, it trusts the view: it asks for the

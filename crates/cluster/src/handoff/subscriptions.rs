@@ -9,7 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
-use super::{by_member::SlotsByMember, incoming::Incoming, slot_states::SlotStates, view::View};
+use super::{
+    assigned_slots::View, slot_states::SlotStates, slots_by_member::SlotsByMember,
+    take_requests::Incoming,
+};
 
 /// The slots that this node subscribes to, and those of which it has a complete replica.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use tollgate_limit::{NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
 
-use super::by_member::SlotsByMember;
+use super::slots_by_member::SlotsByMember;
 use crate::{
     placement::{MemberIndex, Placement},
     sabotage::{self, Sabotage},

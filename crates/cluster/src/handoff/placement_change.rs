@@ -19,8 +19,9 @@ use tollgate_limit::{Nanos, SlotId, SlotSet};
 use tollgate_wire::identity::Phase;
 
 use super::{
-    HandoffAction, by_member::SlotsByMember, ledger::Ledger, locate, recovery::RecoveryHandler,
-    slot_states::SlotStates, subscriptions::Subscriptions, view::View,
+    HandoffAction, assigned_slots::View, ledger::Ledger, locate_counters,
+    recovery::RecoveryHandler, slot_states::SlotStates, slots_by_member::SlotsByMember,
+    subscriptions::Subscriptions,
 };
 use crate::sabotage::{self, Sabotage};
 
@@ -123,7 +124,7 @@ impl ViewHandler<'_> {
     /// which gives A time to offer the slot to B.
     fn note_slots_still_on_peers(&mut self, now: Nanos) {
         let Some(before) = self.before else { return };
-        let moving = locate::moving_from_peers(before, self.after);
+        let moving = locate_counters::moving_from_peers(before, self.after);
         // A slot is *undelivered* if this node gave it away or closed it, and no member has acknowledged its counters.
         // B needs those counters from this node, so B's request is no mistake, and is not delayed.
         let still_on_peers = moving.without(self.ledger.undelivered());
@@ -139,7 +140,7 @@ impl ViewHandler<'_> {
         // A joining node owns no slots, so it has nothing to locate.
         if self.after.phase != Phase::Joining {
             let rest = newly_owned.without(&to_ask.all());
-            to_ask.add_all(&locate::sources_of(
+            to_ask.add_all(&locate_counters::sources_of(
                 &rest,
                 self.before,
                 self.after,

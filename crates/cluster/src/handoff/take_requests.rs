@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
-use super::{HandoffAction, Output, by_member::SlotsByMember};
+use super::{HandoffAction, Output, slots_by_member::SlotsByMember};
 
 /// The interval at which an unanswered `Take` or `Offer` is repeated.
 pub const RETRY: Nanos = Nanos::from_millis(100);

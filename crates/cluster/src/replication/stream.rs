@@ -24,19 +24,19 @@
 //! The branches on `sabotage` and the field `deliberate_bug` do nothing in production. They are bugs that tests switch
 //! on, to prove that the simulator finds them.
 
-mod progress;
-mod queue;
+mod bounded_queue;
+mod full_copy;
 
 use std::collections::VecDeque;
 
 use tollgate_limit::{Nanos, Series, SlotSet, Store};
 use tollgate_wire::replica::{self, BATCH_BYTES, Delivery, MAX_BATCH};
 
-pub use self::queue::{MAX_QUEUED, MAX_QUEUED_BYTES};
+pub use self::bounded_queue::{MAX_QUEUED, MAX_QUEUED_BYTES};
 use self::{
+    bounded_queue::{HandoffPosition, Item, Queue, memory_of},
+    full_copy::Progress,
     mutants::LateSeries,
-    progress::Progress,
-    queue::{HandoffPosition, Item, Queue, memory_of},
 };
 use super::WaitingSeries;
 use crate::sabotage::{self, Sabotage};

@@ -20,7 +20,7 @@ use tollgate_wire::{
 };
 use tracing::debug;
 
-use super::{replicator::Replicator, unreported::Unreported};
+use super::{stream_table::Replicator, unreported_counts::Unreported};
 use crate::view::{View, ViewStamp};
 
 /// How often a leaving node checks whether owners have acknowledged its counts, which causes no handoff event.

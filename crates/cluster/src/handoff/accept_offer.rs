@@ -22,7 +22,8 @@
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 
 use super::{
-    by_member::SlotsByMember, giving::DOUBT_LIFETIME, incoming::RETRY, ledger::Ledger, view::View,
+    assigned_slots::View, ledger::Ledger, old_owner::DOUBT_LIFETIME,
+    slots_by_member::SlotsByMember, take_requests::RETRY,
 };
 
 /// Borrows the parts of the handoff state machine that answering an offer needs.
