@@ -35,12 +35,12 @@ mod circuit_breaker;
 mod deprecated;
 mod handoff;
 mod membership;
-mod operator_state;
 mod overload_timeouts;
+mod override_merge_and_tombstones;
 mod placement;
 mod replication;
 pub mod sabotage;
-mod switches;
+mod switch_registers;
 #[cfg(test)]
 mod testing;
 
@@ -79,8 +79,8 @@ pub use self::{
         },
         voters_and_majority::{MINORITY_TIMEOUT, Quorum},
     },
-    operator_state::{Author, MAX_TOMBSTONES, StateChange, StateMap},
     overload_timeouts::TimeoutSlack,
+    override_merge_and_tombstones::{Author, MAX_TOMBSTONES, StateChange, StateMap},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication::{
         MergeCounts,
@@ -92,7 +92,7 @@ pub use self::{
         stream::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender},
         unreported_slots::UnreportedSlots,
     },
-    switches::{Switch, SwitchBoard},
+    switch_registers::{Switch, SwitchBoard},
 };
 
 #[expect(deprecated, reason = "released names stay exported")]

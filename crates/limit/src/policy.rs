@@ -6,18 +6,18 @@
 //! A [`Limit`] is compiled once from its `spec`: the rule is validated, patterns are parsed and the fixed
 //! part of the key is hashed. A check therefore looks up only its policy by name.
 
-mod attribute_reader;
-mod compile;
-mod condition;
-pub(crate) mod cost;
+mod defaults_and_bounds;
+pub(crate) mod fixed_and_summed_costs;
+mod ignore_case_and_trim;
 mod limit;
-mod matching;
+mod limit_from_request;
+mod match_patterns;
+mod matching_and_exemptions;
 mod networks;
+mod outcome_metrics;
 pub(crate) mod overrides;
-mod per_check;
 mod route;
 pub(crate) mod spec;
-mod tally;
 mod tiers;
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
@@ -25,16 +25,16 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 use smallvec::SmallVec;
 
 pub use self::{
-    condition::Pattern,
     limit::{CounterSelection, Limit, LimitDescription},
-    matching::{Mismatch, MismatchCause},
+    match_patterns::Pattern,
+    matching_and_exemptions::{Mismatch, MismatchCause},
     networks::parse_network,
+    outcome_metrics::Tally,
     route::route_parameters,
-    tally::Tally,
 };
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
-    policy::{cost::MissingCost, spec::SpecError},
+    policy::{fixed_and_summed_costs::MissingCost, spec::SpecError},
     request::{AttributeError, AttributeRules, Attributes},
     rule::Rule,
     store::Ask,

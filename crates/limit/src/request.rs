@@ -7,22 +7,24 @@
 //! output is normalised: extracting it again changes nothing. Settings such as `ignore_case` are applied later, when a
 //! limit reads an attribute, so that they also cover attributes that a caller passes directly.
 
-pub(crate) mod address;
-mod attributes;
-pub(crate) mod credentials;
-pub(crate) mod headers;
+mod attribute_bounds;
+pub(crate) mod client_ip_and_prefix;
+pub(crate) mod credential_masks;
+pub(crate) mod headers_and_host;
 pub(crate) mod path;
 #[cfg(test)]
 mod tests;
 
 use std::borrow::Cow;
 
-pub(crate) use self::attributes::{HEADER, same_name};
+pub(crate) use self::attribute_bounds::{HEADER, same_name};
 pub use self::{
-    address::{client_address, parse_address},
-    attributes::{AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH},
-    credentials::{is_credential, is_mask},
-    headers::header_text,
+    attribute_bounds::{
+        AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH,
+    },
+    client_ip_and_prefix::{client_address, parse_address},
+    credential_masks::{is_credential, is_mask},
+    headers_and_host::header_text,
 };
 
 /// The attribute that holds the second reading of a path that servers disagree about, such as `/a/b` for `/a%2Fb`.
@@ -88,14 +90,14 @@ impl AttributeRules {
             attributes.insert_proxied("ip", ip);
         }
         if let Some(method) = first("method") {
-            attributes.insert_proxied("method", map_cow(method, headers::method));
+            attributes.insert_proxied("method", map_cow(method, headers_and_host::method));
         }
         if let Some(raw_target) = raw_target.clone() {
             attributes.insert_proxied("path", map_cow(raw_target, |it| self.path_of_target(it)));
         }
         let host_in_target = || target.authority.map(|it| Cow::Owned(it.to_owned()));
         if let Some(host) = first("host").or_else(host_in_target) {
-            attributes.insert_proxied("host", map_cow(host, headers::host));
+            attributes.insert_proxied("host", map_cow(host, headers_and_host::host));
         }
         if !self.raw_path
             && let Some(alternative) = path::alternative(target.path)
@@ -122,7 +124,7 @@ impl AttributeRules {
     {
         if name.starts_with(HEADER) {
             let header = ascii_lowercase(name);
-            return headers::value(&header, field(&header), self.repeated);
+            return headers_and_host::value(&header, field(&header), self.repeated);
         }
         // A log may have the attribute as a field of its own.
         if let Some(logged) = Repeated::First.choose(field(name)) {
@@ -135,7 +137,7 @@ impl AttributeRules {
             return self.query_parameter(query.or(logged_query)?, parameter);
         }
         let cookie = name.strip_prefix("cookie.")?;
-        headers::cookie(cookie, field("header.cookie"), self.repeated)
+        headers_and_host::cookie(cookie, field("header.cookie"), self.repeated)
     }
 
     /// The raw fields that the `wanted` attributes are derived from, each once.

@@ -2,14 +2,14 @@
 //!
 //! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `pings_and_reachability`, `voters`,
 //! `settled_cluster`, `detour_start_and_relay`), report its state (`report`) and that of all members (`inspection`), change the operator
-//! state (`overrides`) and stop it (`leave`).
+//! state (`operator_facade`) and stop it (`leave`).
 
 mod detour_start_and_relay;
 mod inherited_minority;
 mod inspection;
 mod leave;
 mod maintenance;
-mod overrides;
+mod operator_facade;
 mod pings_and_reachability;
 mod report;
 mod router;

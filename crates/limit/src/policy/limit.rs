@@ -19,27 +19,27 @@
 //!
 //! A skipped limit neither counts nor refuses the check. The skip is recorded in the limit's metrics, its [`Tally`].
 
+mod counter_identity;
 mod inspection;
-mod key;
-mod overridden;
+mod overridden_rule;
 mod rule_selector;
 
 use std::{borrow::Cow, sync::Arc};
 
 pub use self::inspection::LimitDescription;
-pub(super) use self::{key::KeyBuilder, rule_selector::rule_with_limit};
+pub(super) use self::{counter_identity::KeyBuilder, rule_selector::rule_with_limit};
 use self::{
-    key::{KeySettings, LimitIdentity, Origin},
-    overridden::Overridden,
+    counter_identity::{KeySettings, LimitIdentity, Origin},
+    overridden_rule::Overridden,
     rule_selector::RuleSelector,
 };
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
         CheckError, Tally,
-        compile::{compile_refusal_ban, validate_key, validate_name},
-        cost::{CostTerms, MissingCost},
-        matching::{Matcher, Mismatch},
+        defaults_and_bounds::{compile_refusal_ban, validate_key, validate_name},
+        fixed_and_summed_costs::{CostTerms, MissingCost},
+        matching_and_exemptions::{Matcher, Mismatch},
         spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
         tiers::{TierRules, Tiers},
     },

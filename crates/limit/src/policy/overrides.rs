@@ -11,20 +11,20 @@
 //! - An override never holds a credential, only its *mask*: a short suffix and a keyed hash.
 
 mod blocks;
-mod compile;
-mod index;
-mod mistakes;
-mod table;
+mod hash_table;
+mod id_and_validation;
+mod precedence_and_unlimited;
+mod stored_values_and_masks;
 #[cfg(test)]
 mod tests;
 mod validation;
-mod values;
+mod warnings;
 
 use std::{fmt, sync::Arc};
 
 use thiserror::Error;
 
-pub use self::index::OverrideIndex;
+pub use self::precedence_and_unlimited::OverrideIndex;
 use crate::{
     policy::{
         AppliedLimit, Limit, Policies, Policy,

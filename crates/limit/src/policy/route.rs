@@ -5,7 +5,7 @@
 //!
 //! A limit can also count by a template: by `route`, the template that matched, or by a parameter, as in `route.id`.
 
-use super::attribute_reader::AttributeReader;
+use super::ignore_case_and_trim::AttributeReader;
 use crate::request::{AttributeRules, Attributes};
 
 /// The attribute whose values are templates.

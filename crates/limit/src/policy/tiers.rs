@@ -16,7 +16,7 @@ use ipnet::IpNet;
 
 use crate::{
     policy::{
-        attribute_reader::{AttributeReader, ValueKind},
+        ignore_case_and_trim::{AttributeReader, ValueKind},
         parse_network,
     },
     request::{Attributes, parse_address},

@@ -12,7 +12,7 @@ use super::Limit;
 use crate::{
     key::{HashKey, KeyHash},
     policy::spec::{LimitNumber, LimitOptions, LimitSpec, TierNumber},
-    request::{Attributes, credentials::Mask},
+    request::{Attributes, credential_masks::Mask},
 };
 
 /// The most values that a condition lists.

@@ -11,12 +11,12 @@
 
 use crate::{
     policy::{
-        compile::{
+        defaults_and_bounds::{
             compile_set_aside, compile_tiers, validate_log_limit, validate_permit_limit,
             validate_units,
         },
-        condition::Condition,
-        per_check::{InvalidValue, PerCheckRule, set_limit},
+        limit_from_request::{InvalidValue, PerCheckRule, set_limit},
+        match_patterns::Condition,
         spec::{LimitOptions, LimitSpec, SpecError},
         tiers::{SetAsideShare, TierRules, Tiers},
     },

@@ -18,7 +18,7 @@ use std::{
 
 use super::{
     FixedVerdict, Override,
-    table::{Column, OverrideTable, Row},
+    hash_table::{Column, OverrideTable, Row},
 };
 use crate::{
     key::HashKey,

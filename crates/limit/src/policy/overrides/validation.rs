@@ -3,10 +3,10 @@
 //! An override either changes a limit's number, or is a *block*, which refuses checks outright. A new override is
 //! refused if it cannot apply. A stored override becomes inactive instead, as when a reload renames its limit.
 
-use super::{Override, OverrideAttribute, table::Column};
+use super::{Override, OverrideAttribute, hash_table::Column};
 use crate::policy::{
     Limit, Policies, Policy,
-    compile::MAX_KEY_ATTRIBUTES,
+    defaults_and_bounds::MAX_KEY_ATTRIBUTES,
     limit::rule_with_limit,
     parse_network,
     spec::{SpecError, TierNumber},

@@ -6,11 +6,11 @@
 //! [`PerCheckRule::compile`] validates these settings once. [`PerCheckRule::resolve`] then builds each check's rule.
 
 use super::{
-    attribute_reader::AttributeReader,
-    compile::{
+    defaults_and_bounds::{
         compile_algorithm, compile_token_bucket, compile_zone, validate_attribute_name,
         validate_tiers, validate_units,
     },
+    ignore_case_and_trim::AttributeReader,
     tiers::TierMap,
 };
 use crate::{

@@ -24,8 +24,8 @@ use percent_encoding::percent_decode_str;
 use super::OverrideAttribute;
 use crate::{
     key::HashKey,
-    policy::{Limit, Policy, attribute_reader::AttributeReader, parse_network},
-    request::{AttributeRules, credentials::Mask, headers, path},
+    policy::{Limit, Policy, ignore_case_and_trim::AttributeReader, parse_network},
+    request::{AttributeRules, credential_masks::Mask, headers_and_host, path},
 };
 
 /// What a value is part of.
@@ -140,16 +140,16 @@ fn http(name: &str, value: &str, rules: &AttributeRules) -> String {
     match name.split_once('.') {
         // `normalize` does not cut off a query. If it did, a block on `/a?x=1` would refuse every request for `/a`.
         None if name == "path" && !rules.raw_path => path::normalize(value).into_owned(),
-        None if name == "host" => headers::host(value).into_owned(),
-        None if name == "method" => headers::method(value).into_owned(),
+        None if name == "host" => headers_and_host::host(value).into_owned(),
+        None if name == "method" => headers_and_host::method(value).into_owned(),
         // A route parameter, such as `id` in `/users/{id}`, is cut out of the request's canonical path. So it is
         // spelled like that path: `josé` becomes `jos%C3%A9`, and `Bob` becomes `bob` if the path ignores case.
         Some(("route", _)) => {
             let path = canonical("path", &http("path", &format!("/{value}"), rules), rules);
             path.strip_prefix('/').unwrap_or(&path).to_owned()
         }
-        Some(("header", _)) if headers::is_authorization(name) => {
-            headers::authorization(value).into_owned()
+        Some(("header", _)) if headers_and_host::is_authorization(name) => {
+            headers_and_host::authorization(value).into_owned()
         }
         Some(("header", _)) => value.trim().to_owned(),
         Some(("query" | "cookie", _)) => percent_decode_str(value).decode_utf8_lossy().into(),

@@ -7,7 +7,7 @@
 //! compares that attribute like any other. Otherwise it matches the check's path against the templates.
 
 use super::{
-    attribute_reader::{AttributeReader, ValueKind},
+    ignore_case_and_trim::{AttributeReader, ValueKind},
     networks::{Networks, parse_network},
     route::{ROUTE, Routes},
 };

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 use thiserror::Error;
 
-use super::credentials::Mask;
+use super::credential_masks::Mask;
 
 /// The prefix of attributes that are request headers.
 pub(crate) const HEADER: &str = "header.";

@@ -21,14 +21,14 @@ use smallvec::{SmallVec, smallvec};
 
 use super::{
     Override, OverrideAttribute, OverrideId,
-    values::{Spelling, lookup_form},
+    stored_values_and_masks::{Spelling, lookup_form},
 };
 use crate::{
     key::{HashKey, KeyHash},
     policy::{Limit, parse_network, spec::TierNumber},
     request::{
         AttributeRules, Attributes,
-        credentials::{Mask, MaskLength},
+        credential_masks::{Mask, MaskLength},
         parse_address,
     },
 };

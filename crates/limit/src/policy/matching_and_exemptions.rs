@@ -16,8 +16,8 @@
 //! | exemption | never | always |
 
 use super::{
-    attribute_reader::AttributeReader,
-    condition::Condition,
+    ignore_case_and_trim::AttributeReader,
+    match_patterns::Condition,
     route::{ROUTE, Routes},
 };
 use crate::{

@@ -16,10 +16,10 @@ use std::{borrow::Cow, sync::Arc};
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
-        attribute_reader::{AttributeReader, ValueKind},
+        ignore_case_and_trim::{AttributeReader, ValueKind},
         route::Routes,
     },
-    request::{AttributeRules, Attributes, address, credentials::Mask, map_cow},
+    request::{AttributeRules, Attributes, client_ip_and_prefix, credential_masks::Mask, map_cow},
     rule::{Algorithm, Alignment},
 };
 
@@ -137,9 +137,11 @@ impl KeyBuilder {
     #[inline]
     fn canonicalize_with<'v>(&self, reader: &AttributeReader, value: &'v str) -> Cow<'v, str> {
         match reader.kind {
-            ValueKind::Address => {
-                address::key_text(value.trim_ascii(), self.ipv4_prefix, self.ipv6_prefix)
-            }
+            ValueKind::Address => client_ip_and_prefix::key_text(
+                value.trim_ascii(),
+                self.ipv4_prefix,
+                self.ipv6_prefix,
+            ),
             ValueKind::Path | ValueKind::Text => reader.canonicalize(value),
         }
     }

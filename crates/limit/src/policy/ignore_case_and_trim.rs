@@ -17,7 +17,8 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode_str;
 
 use crate::request::{
-    AMBIGUOUS_PATH, AttributeRules, Attributes, ascii_lowercase, headers, is_listed, map_cow, path,
+    AMBIGUOUS_PATH, AttributeRules, Attributes, ascii_lowercase, headers_and_host, is_listed,
+    map_cow, path,
 };
 
 /// Reads one attribute from checks, as a policy's [`AttributeRules`] prescribe.
@@ -188,7 +189,7 @@ impl NormalForm {
             "path" if !rules.raw_path => Some(Self::Path),
             "host" => Some(Self::Host),
             "method" => Some(Self::Method),
-            _ if headers::is_authorization(name) => Some(Self::Authorization),
+            _ if headers_and_host::is_authorization(name) => Some(Self::Authorization),
             _ if name.starts_with("query.") || name.starts_with("cookie.") => {
                 Some(Self::PercentDecoded)
             }
@@ -199,11 +200,11 @@ impl NormalForm {
     #[inline]
     fn normalize(self, value: &str, source: Source) -> Cow<'_, str> {
         match (self, source) {
-            (Self::Method, _) => headers::method(value),
-            (Self::Authorization, _) => headers::authorization(value),
+            (Self::Method, _) => headers_and_host::method(value),
+            (Self::Authorization, _) => headers_and_host::authorization(value),
             // A check's path loses its query, and its host loses the port.
             (Self::Path, Source::Check) => path::normalize_url_path(value),
-            (Self::Host, Source::Check) => headers::host(value),
+            (Self::Host, Source::Check) => headers_and_host::host(value),
             // The policy file's values keep them. A condition on `/search?q=1` thus does not match a normalised check.
             // That is safer than letting it match every request for `/search`.
             (Self::Path, Source::PolicyFile) => path::normalize(value),

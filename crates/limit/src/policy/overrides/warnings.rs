@@ -15,7 +15,8 @@
 //! No message quotes a value, because the value may be a credential.
 
 use super::{
-    Override, OverrideAttribute, OverrideSpec, one_of, values::is_respelled_before_masking,
+    Override, OverrideAttribute, OverrideSpec, one_of,
+    stored_values_and_masks::is_respelled_before_masking,
 };
 use crate::{
     policy::{

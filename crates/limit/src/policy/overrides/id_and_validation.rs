@@ -6,8 +6,9 @@
 //! This file decides which attributes an override has. [`stored_form`] converts their values, and hides credentials.
 
 use super::{
-    Override, OverrideAttribute, OverrideId, OverrideSpec, mistakes,
-    values::{Target, stored_form},
+    Override, OverrideAttribute, OverrideId, OverrideSpec,
+    stored_values_and_masks::{Target, stored_form},
+    warnings,
 };
 use crate::{
     key::{HashKey, KeyHasher},
@@ -127,7 +128,7 @@ fn key_attributes(
     for name in limit.key() {
         let missing = || SpecError::in_attribute(name, "key attribute is missing", &expected);
         let value = given.value(name).ok_or_else(missing)?;
-        mistakes::check_value(name, value, limit.attribute_rules())?;
+        warnings::check_value(name, value, limit.attribute_rules())?;
         attributes.push(stored_form(name, value, Target::Key(limit), hash_key));
     }
     if let Some((name, _)) = given.iter().find(|(name, _)| !is_listed(limit.key(), name)) {
@@ -150,7 +151,7 @@ fn block_attributes(
     for (name, value) in given.iter() {
         let mut forms = Vec::new();
         for policy in &policies {
-            mistakes::check_value(name, value, policy.attribute_rules())?;
+            warnings::check_value(name, value, policy.attribute_rules())?;
             forms.push(stored_form(name, value, Target::Block(policy), hash_key));
         }
         if forms.iter().any(|form| Some(form) != forms.first()) {

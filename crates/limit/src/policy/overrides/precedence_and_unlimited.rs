@@ -15,10 +15,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::{
     FixedVerdict, Override, OverrideError, OverrideId, OverrideSpec,
     blocks::{BlockBudget, Blocks},
-    compile::compile_override,
-    mistakes,
-    table::{Column, OverrideTable, Row},
-    validation,
+    hash_table::{Column, OverrideTable, Row},
+    id_and_validation::compile_override,
+    validation, warnings,
 };
 use crate::{
     key::{HashKey, KeyHash},
@@ -103,7 +102,7 @@ impl OverrideIndex {
     /// Why an override may not select the checks that the operator has in mind.
     #[must_use]
     pub fn warnings(&self, entry: &Override) -> Vec<String> {
-        let mut warnings = mistakes::warnings(entry, &self.policies);
+        let mut warnings = warnings::warnings(entry, &self.policies);
         if self.stale_masks.contains_key(&entry.id) {
             let stale = "a reload changed `ignore_case` or `trim` for its credential, so the stored mask may no \
                          longer match; remove it, and set it again with the credential";
@@ -171,7 +170,7 @@ impl OverrideIndex {
         self.insert(entry);
         let last_fitting = replaced.stale_masks.get(&entry.id);
         let earlier = last_fitting.unwrap_or(&replaced.policies);
-        if mistakes::has_stale_mask(entry, earlier, &self.policies) {
+        if warnings::has_stale_mask(entry, earlier, &self.policies) {
             self.stale_masks.insert(entry.id, Arc::clone(earlier));
         }
     }

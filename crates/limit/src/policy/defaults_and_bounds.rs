@@ -10,7 +10,7 @@ use super::tiers::{SetAsideShare, Tier, TierRules, Tiers};
 use crate::{
     calendar::Zone,
     policy::{
-        attribute_reader::AttributeReader,
+        ignore_case_and_trim::AttributeReader,
         spec::{
             AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitOptions, LimitSpec,
             SetAsideSpec, SpecError, TierNumber,
