@@ -11,6 +11,8 @@
 //! selection. `claim` runs this node's own checks, which keep a client from getting the same refund twice.
 
 mod blocks_and_switches;
+mod deadline_and_waits;
+mod fallback_and_minority;
 mod finish;
 mod forward;
 mod local_or_forward;
@@ -41,6 +43,7 @@ use tollgate_limit::{
 };
 use tollgate_wire::identity::BootId;
 
+pub use self::deadline_and_waits::TimeoutAdvice;
 pub(crate) use self::{
     blocks_and_switches::Intent, forward::Forwarder, own_counters::empty_verdict,
     pipeline::Pipeline,

@@ -52,11 +52,10 @@ mod view;
 
 pub use self::{
     adjustments::{CounterReading, CounterUnreachable},
-    check::Checked,
+    check::{Checked, TimeoutAdvice},
     clock::{Clock, TokioClock},
     config::{
-        Clients, ControlHost, InlineLimits, NodeConfig, NodeOptions, Seed, Surroundings,
-        TimeoutAdvice, Timeouts,
+        Clients, ControlHost, InlineLimits, NodeConfig, NodeOptions, Seed, Surroundings, Timeouts,
     },
     credentials::chain::RoleError,
     deprecated::Did,

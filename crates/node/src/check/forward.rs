@@ -15,12 +15,13 @@ use tollgate_wire::{
 };
 
 use super::{
+    deadline_and_waits::{LOCAL_DECISION_RESERVE, attempt_timeout},
     probe_waiters::SharedNegativeCache,
     retry_loop::Retry,
     running_check::{Asks, CheckParams, Finality, GroupOutcome, Purpose},
 };
 use crate::{
-    config::{LOCAL_DECISION_RESERVE, Timeouts},
+    config::Timeouts,
     fallback_counters::FallbackCounters,
     gossip::Control,
     link::{AskGroup, Link, PeerCheck, RequestId, Response, SentRequest},
@@ -99,7 +100,7 @@ impl Forwarder {
         }
         let check_deadline = forward.params.deadline;
         let deadline = now
-            .saturating_add(self.timeout(forward))
+            .saturating_add(attempt_timeout(self, forward))
             .min(check_deadline);
         // The link extends the wait if the owner says that it is working on the check. That must leave time to decide
         // on this node.
@@ -113,18 +114,6 @@ impl Forwarder {
             trace: forward.params.trace,
         };
         forward.link.send(now, check)
-    }
-
-    /// How long one attempt waits for its response.
-    pub(super) fn timeout(&self, forward: &Forward) -> Nanos {
-        let budget = forward.params.deadline.saturating_sub(forward.params.now);
-        // `hop_delay` is how late this node runs its tasks. An overloaded node waits longer for a response, because
-        // failovers would multiply its work.
-        let round_trip = forward
-            .link
-            .round_trip()
-            .max(self.local.activity.hop_delay());
-        self.timeouts.for_route(forward.route, round_trip, budget)
     }
 
     /// Waits for the response to the first attempt, and retries until a node has decided or nothing is left to try.

@@ -18,9 +18,10 @@ use tracing::error;
 
 use super::{
     Checked,
+    fallback_and_minority::{FallbackDecider, lacks_majority},
     finish::Finisher,
     forward::{Forward, Forwarder},
-    own_counters::{FallbackDecider, Replica, decide_as_standby, lacks_majority},
+    own_counters::{Replica, decide_as_standby},
     probe_waiters::Probe,
     running_check::{Finality, GroupOutcome, Purpose, RunningCheck},
 };

@@ -13,20 +13,21 @@
 
 use std::sync::Arc;
 
-use tollgate_cluster::{CacheLookup, SlotState};
+use tollgate_cluster::CacheLookup;
 use tollgate_limit::{
-    AppliedLimit, AppliedLimits, Cost, DecidedBy, Decision, KeyHash, LimitDecision, Mode, Nanos,
-    Outcome, Verdict,
+    AppliedLimits, Cost, DecidedBy, Decision, KeyHash, LimitDecision, Mode, Nanos, Outcome, Verdict,
 };
 
 use super::{
     Checked,
+    deadline_and_waits::await_handoff,
+    fallback_and_minority::FallbackDecider,
     finish::Finisher,
     forward::Forwarder,
     local_or_forward::{CheckPlan, Dispatcher},
-    own_counters::{self, FallbackDecider},
+    own_counters::{decide_as_owner, empty_verdict, exact_verdict},
     probe_waiters::{Probe, SharedNegativeCache},
-    running_check::{Asks, CheckParams, Finality, RunningCheck},
+    running_check::{CheckParams, Finality, RunningCheck},
 };
 use crate::{
     adjustment_backlog::AdjustmentBacklog, clock::Clock as _, fallback_counters::FallbackCounters,
@@ -169,9 +170,9 @@ impl Pipeline {
             let verdict = Verdict {
                 outcome: Outcome::Allow,
                 retry_after: Some(Nanos::ZERO),
-                ..own_counters::empty_verdict(&check.applied[limit].rule)
+                ..empty_verdict(&check.applied[limit].rule)
             };
-            let admission = own_counters::exact_verdict(&self.local, verdict, DecidedBy::Switch);
+            let admission = exact_verdict(&self.local, verdict, DecidedBy::Switch);
             check.record_uncharged(limit, admission);
         }
         self.finisher.finish(params.now, check)
@@ -187,11 +188,7 @@ impl Pipeline {
                 true => Finality::Provisional,
                 false => Finality::Final,
             };
-            match own_counters::decide_as_owner(
-                &self.local,
-                now,
-                check.params.group(&asks, finality),
-            ) {
+            match decide_as_owner(&self.local, now, check.params.group(&asks, finality)) {
                 Some(outcome) => self
                     .fallback
                     .record_or_decide(now, check, plan.local(), outcome),
@@ -221,8 +218,7 @@ impl Pipeline {
             let ask = check.applied[limit].ask();
             match self.cache.refusals.lookup_or_probe(now, deadline, &ask) {
                 CacheLookup::Denied(verdict) => {
-                    let refusal =
-                        own_counters::exact_verdict(&self.local, verdict, DecidedBy::Cached);
+                    let refusal = exact_verdict(&self.local, verdict, DecidedBy::Cached);
                     check.record_uncharged(limit, refusal);
                     break;
                 }
@@ -261,17 +257,4 @@ impl Pipeline {
             pipeline.run(params, &mut applied).decision().await
         }))
     }
-}
-
-/// Waits for the counters of a check, and returns whether they arrived in time.
-async fn await_handoff(local: &LocalNode, params: &CheckParams, applied: &[AppliedLimit]) -> bool {
-    let asks: Asks = applied.iter().map(AppliedLimit::ask).collect();
-    // At least one key is awaited here. If the keys together are `NotHeld`, another of them is on a peer.
-    let needs_peers_too = local.slot_state(&asks) == SlotState::NotHeld && asks.len() > 1;
-    let until = match needs_peers_too {
-        // Keep half the time for asking them.
-        true => Nanos::new(params.now.as_nanos().midpoint(params.deadline.as_nanos())),
-        false => params.deadline,
-    };
-    local.await_handoff(&asks, until).await
 }

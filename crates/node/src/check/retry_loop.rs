@@ -34,8 +34,9 @@ use tollgate_limit::{Mode, Nanos};
 use tollgate_wire::{identity::BootId, peer::Route};
 
 use super::{
+    deadline_and_waits::{attempt_timeout, skips_standby},
     forward::{Forward, Forwarder, PEER_UNAVAILABLE},
-    own_counters::{self, Replica},
+    own_counters::{Replica, decide_as_owner, decide_as_standby},
     running_check::{Asks, Finality, GroupOutcome, Purpose},
 };
 use crate::{
@@ -136,8 +137,8 @@ impl<'a> Retry<'a> {
     async fn take_next_step(&mut self, now: Nanos, routes: &Routes) -> Option<GroupOutcome> {
         let time_left = self.forward.params.deadline.saturating_sub(now);
         // A wait for a connection or a member list takes at most half the time left; the rest is for the standby.
-        let max_wait =
-            Duration::from(self.forwarder.timeout(self.forward)).min(Duration::from(time_left) / 2);
+        let max_wait = Duration::from(attempt_timeout(self.forwarder, self.forward))
+            .min(Duration::from(time_left) / 2);
         let owner = self.current_decider(routes);
         let newest_owner = match owner {
             Target::Peer(link) if link.peer() == self.forward.link.peer() => NewestOwner::Same,
@@ -170,7 +171,7 @@ impl<'a> Retry<'a> {
         while is_owner(&local.slot_state(asks)) {
             let have_counters_arrived = local.await_handoff(asks, params.deadline).await;
             let now = local.clock.now();
-            if let Some(outcome) = own_counters::decide_as_owner(local, now, self.forward.group()) {
+            if let Some(outcome) = decide_as_owner(local, now, self.forward.group()) {
                 return Some(outcome);
             }
             if !have_counters_arrived {
@@ -231,13 +232,16 @@ impl<'a> Retry<'a> {
     /// Asks the group's standby. Splits the group if its limits have no standby in common.
     async fn ask_standby(&mut self, now: Nanos, routes: &Routes) -> Option<GroupOutcome> {
         // A claim must not fail over. The third purpose, `Blocked`, has no limits to forward.
-        if self.forward.params.purpose != Purpose::Client {
+        let (local, params) = (&self.forwarder.local, &self.forward.params);
+        if params.purpose != Purpose::Client {
             return Some(GroupOutcome::Undecided);
         }
         self.steps_taken.standby = true;
         match self.common_standby(routes) {
             Target::Local => Some(self.decide_on_replica(now, routes)),
-            Target::Peer(_) if self.is_too_late_for_a_hop(now) => Some(GroupOutcome::Undecided),
+            Target::Peer(_) if skips_standby(local, params, now, self.last_failure) => {
+                Some(GroupOutcome::Undecided)
+            }
             Target::Peer(standby) => {
                 let last_in_doubt = self.in_doubt.last().map(|it| it.dedup_id);
                 self.forward.redirect_to_standby(standby, last_in_doubt);
@@ -259,16 +263,6 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Whether overload makes it pointless to ask a remote standby.
-    ///
-    /// A timeout, unlike the other failures, may be due to this node's own overload. If less time is left than one
-    /// network hop now takes, another request would time out too, and only add to the load.
-    fn is_too_late_for_a_hop(&self, now: Nanos) -> bool {
-        let time_left = self.forward.params.deadline.saturating_sub(now);
-        self.last_failure == Failure::Timeout
-            && time_left < self.forwarder.local.activity.hop_delay()
-    }
-
     fn decide_on_replica(&self, now: Nanos, routes: &Routes) -> GroupOutcome {
         // `NotOwner` means that the keys have moved away from the node that fed this replica. The replica then lacks
         // what their new owner has counted.
@@ -277,7 +271,7 @@ impl<'a> Retry<'a> {
             false => Replica::MayBeCurrent,
         };
         let (local, group) = (&self.forwarder.local, self.forward.group());
-        own_counters::decide_as_standby(local, now, routes, group, replica)
+        decide_as_standby(local, now, routes, group, replica)
     }
 
     /// Retries each limit separately, in a `Retry` of its own.

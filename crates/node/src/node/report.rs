@@ -7,7 +7,7 @@ use tollgate_wire::{identity::Identity, peer::MemberStatus};
 
 use super::Node;
 use crate::{
-    config::TimeoutAdvice,
+    check::TimeoutAdvice,
     gossip::list,
     link::Link,
     owner::{FollowerReport, ReplicaReport},
