@@ -1,4 +1,4 @@
-//! The giving side of a handoff, which moves a *slot* (partition of the keys) to another node.
+//! The old owner's side of a handoff, which moves a *slot* (partition of the keys) to another node.
 //!
 //! The *view* (member list and placement) names each slot's *owner*, the node that should decide the slot's checks. The
 //! *holder* is the node that does decide them now. When the two differ, the owner asks for the slot with a `Take`
@@ -57,6 +57,11 @@ pub(super) struct GiveHandler<'a> {
 }
 
 impl GiveHandler<'_> {
+    /// Offers those of the `outgoing` slots, which other nodes now own, that this node has not offered before.
+    pub(super) fn offer_new(&mut self, outgoing: &SlotSet) {
+        self.offer(&outgoing.without(self.ledger.offered()));
+    }
+
     /// Sends `Offer` to the owners of `slots`. An owner that is not connected gets its offer when it connects.
     ///
     /// If all members are joining or leaving, the view is *vacant*: no slot has an owner. This node then offers the

@@ -3,11 +3,13 @@
 //! A *subscription* asks a member, the *source*, to stream some slots. A replica becomes *complete* when the source's
 //! full copy has arrived. It stays so until the slot leaves the subscription or the source's *boot* (run of its
 //! process) ends. Each change is copied to [`SlotStates`], where a failover reads it without a lock.
+//!
+//! A joining node subscribes to the slots that it will own, and waits for their copies before it becomes active.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tollgate_limit::{NodeId, SlotSet};
-use tollgate_wire::identity::BootId;
+use tollgate_wire::identity::{BootId, Phase};
 
 use super::{
     assigned_slots::View, slot_states::SlotStates, slots_by_member::SlotsByMember,
@@ -88,8 +90,22 @@ impl Subscriptions {
         (complete.boot == boot).then_some(&complete.slots)
     }
 
+    /// Whether a joining node knows which slots it will own, and has a complete replica of each. True for other nodes.
+    /// `holders` has the slots that each member has offered to this node.
+    pub(super) fn is_warm(&self, view: &View, holders: &SlotsByMember) -> bool {
+        if view.phase != Phase::Joining {
+            return true;
+        }
+        // The view normally tells which slots this node will own. The exception is a cluster whose other members are
+        // all leaving, or joining too. A joiner that this node has not met could then be taking slots over. Leaving
+        // members offer all that they hold to everyone, so this node waits until their offers add up to every slot.
+        // A joining node holds no slot itself, so it then knows every holder.
+        let knows_slots = view.knows_future_slots || holders.all() == SlotSet::all();
+        knows_slots && self.has_all_replicas(view)
+    }
+
     /// Whether every replica that `view` assigns to this node is complete.
-    pub(super) fn has_all_replicas(&self, view: &View) -> bool {
+    fn has_all_replicas(&self, view: &View) -> bool {
         view.replicated.iter().all(|(owner, slots)| {
             let Some(boot) = view.boot(owner) else {
                 // An owner that is not in the member list cannot send a copy, so do not wait for one.
