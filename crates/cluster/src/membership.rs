@@ -22,7 +22,7 @@ use std::{
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{BootId, Identity, Phase};
 
-use crate::placement::{MAX_MEMBERS, Placement, ZONES_VERSION};
+use crate::placement::{MAX_MEMBERS, Placement};
 
 /// The least time that a member keeps its slots after gossip reports it down.
 pub const GRACE: Nanos = Nanos::from_millis(300);
@@ -331,32 +331,10 @@ impl Membership {
 
     fn rebuild_placement(&mut self) {
         self.is_placement_stale = false;
-        let weights = self.active_weights();
-        // Members on an older release ignore zones, and all members must place replicas alike.
-        let uses_zones = self
-            .members()
-            .all(|it| it.identity.newest_version >= ZONES_VERSION);
-        let zone_of = |node: &NodeId| {
-            let peer = self.peers.get(node);
-            let identity = peer.map_or(&self.own, |peer| &peer.identity);
-            if uses_zones { identity.zone() } else { None }
-        };
-        let is_current = self.placement.weights() == weights && self.placement.zones_match(zone_of);
-        if !is_current {
-            self.placement = Arc::new(self.placement.with_members(&weights).with_zones(zone_of));
+        let members: Vec<_> = self.members().map(|it| it.identity).collect();
+        if let Some(placement) = self.placement.updated_for(&members) {
+            self.placement = Arc::new(placement);
         }
-    }
-
-    /// The active members and their weights, sorted by node id.
-    fn active_weights(&self) -> Vec<(NodeId, u8)> {
-        let mut weights: Vec<_> = self
-            .members()
-            .map(|member| member.identity)
-            .filter(|identity| identity.phase == Phase::Active)
-            .map(|identity| (identity.node.clone(), identity.weight.max(1)))
-            .collect();
-        weights.sort();
-        weights
     }
 }
 

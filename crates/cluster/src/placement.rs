@@ -1,7 +1,7 @@
 //! Placement: the owner and standby of each *slot* (partition of the keys). The owner decides the slot's checks.
 //!
-//! Rendezvous hashing ranks the members for every slot by a hash of (slot, node id), so a change moves only the slots
-//! of the member that changed. Each slot has three roles:
+//! Rendezvous hashing ranks the active members for every slot by a hash of (slot, node id), so a change moves only the
+//! slots of the member that changed. Joining and leaving members own no slot. Each slot has three roles:
 //!
 //! - The *owner* ranks first.
 //! - The *successor* ranks second, and owns the slot if the owner leaves.
@@ -11,16 +11,16 @@
 //! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every platform and
 //! after any order of events. Hence it uses fixed hash keys and integer arithmetic, and breaks ties by node id.
 
-mod rendezvous;
 mod zones_and_standby;
 
-use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
-use tollgate_wire::identity::ZoneId;
+use std::{cmp::Reverse, hash::Hasher as _};
 
-use self::rendezvous::{MemberChange, Ranks, Weighted, fingerprint_of, rank_all};
-pub(crate) use self::zones_and_standby::ZONES_VERSION;
+use siphasher::sip::SipHasher13;
+use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
+use tollgate_wire::identity::{Identity, Phase, ZoneId};
+
 pub use self::zones_and_standby::Zone;
-use self::zones_and_standby::{effective_zones, standby_of};
+use self::zones_and_standby::{standby_of, zones_in_use};
 
 /// The most members of a placement.
 pub const MAX_MEMBERS: usize = 1_000;
@@ -100,40 +100,17 @@ impl Placement {
         Self::from_ranks(members, table)
     }
 
-    /// Keeps the owners, and puts each standby in another zone than its owner where possible. A member without a zone
-    /// counts as a zone of its own. The other `with_*` methods return placements without zones.
-    #[must_use]
-    pub fn with_zones(self, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> Self {
-        let zones = effective_zones(&self.members, zone_of);
-        if zones == self.zones {
-            return self;
-        }
-        let standbys = if zones.is_empty() {
-            Box::default()
-        } else {
-            let weighted: Vec<Weighted> = self.members.iter().map(Weighted::from).collect();
-            (0..=u16::MAX)
-                .zip(&self.ranks)
-                .map(|(slot, ranks)| standby_of(&weighted, &zones, slot, *ranks))
-                .collect()
-        };
-        Self {
-            standbys,
-            fingerprint: fingerprint_of(&self.members, &zones),
-            zones,
-            ..self
-        }
-    }
-
-    /// Whether [`with_zones`](Self::with_zones) would change nothing.
-    pub(crate) fn zones_match(&self, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> bool {
-        effective_zones(&self.members, zone_of) == self.zones
-    }
-
-    /// The zone that this placement uses for a member; `None` if zones make no difference.
-    #[must_use]
-    pub fn zone(&self, member: MemberIndex) -> Option<ZoneId> {
-        *self.zones.get(member.index())?
+    /// The placement of the active ones among all `members` of a cluster; `None` if that is this placement.
+    pub(crate) fn updated_for(&self, members: &[&Identity]) -> Option<Self> {
+        let active = members.iter().filter(|it| it.phase == Phase::Active);
+        let mut weights: Vec<_> = active
+            .map(|it| (it.node.clone(), it.weight.max(1)))
+            .collect();
+        weights.sort();
+        let zones = zones_in_use(members);
+        let zone_of = |node: &NodeId| zones.get(node).copied();
+        let is_current = self.weights() == weights && self.zones_match(zone_of);
+        (!is_current).then(|| self.with_members(&weights).with_zones(zone_of))
     }
 
     /// The placement with a member added or its weight changed. No member is added beyond [`MAX_MEMBERS`].
@@ -159,28 +136,11 @@ impl Placement {
         self.ranks.get(slot.index())?.owner.to_option()
     }
 
-    /// The member that decides a slot while its owner is unreachable; `None` with fewer than two members.
-    #[must_use]
-    #[inline]
-    pub fn standby(&self, slot: SlotId) -> Option<MemberIndex> {
-        match self.standbys.get(slot.index()) {
-            Some(standby) => standby.to_option(),
-            None => self.successor(slot),
-        }
-    }
-
     /// The member that ranks second for a slot, which is also the standby unless it shares the owner's zone.
     #[must_use]
     #[inline]
     pub fn successor(&self, slot: SlotId) -> Option<MemberIndex> {
         self.ranks.get(slot.index())?.successor.to_option()
-    }
-
-    /// Whether a member keeps a replica of a slot. The successor does, so that it can take over at once.
-    #[must_use]
-    #[inline]
-    pub fn is_replica(&self, slot: SlotId, member: MemberIndex) -> bool {
-        self.standby(slot) == Some(member) || self.successor(slot) == Some(member)
     }
 
     /// The node at an index. `None` only for an index from another placement.
@@ -265,7 +225,7 @@ impl Placement {
     }
 
     /// The members in the form that [`with_members`](Self::with_members) takes.
-    pub(crate) fn weights(&self) -> Vec<(NodeId, u8)> {
+    fn weights(&self) -> Vec<(NodeId, u8)> {
         let members = self.members.iter();
         members.map(|it| (it.node.clone(), it.weight)).collect()
     }
@@ -320,6 +280,213 @@ fn indexed<T>(members: &[T]) -> impl Iterator<Item = (MemberIndex, &T)> {
 fn all_slots() -> impl Iterator<Item = SlotId> {
     (0..=u16::MAX).map(SlotId::new)
 }
+
+/// The first two ranks of one slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Ranks {
+    owner: MemberIndex,
+    successor: MemberIndex,
+}
+
+impl Ranks {
+    const EMPTY: Self = Self {
+        owner: MemberIndex::NONE,
+        successor: MemberIndex::NONE,
+    };
+}
+
+/// The difference between two lists of members. A member whose weight changes leaves and joins again.
+///
+/// Scoring every member for every slot is slow in a large cluster. So a slot's owner and successor are compared only
+/// with the members that joined, unless one of the two has left. Both ways give the same result.
+struct MemberChange {
+    /// The new list.
+    members: Vec<Weighted>,
+    /// By old index: the member's new index, or `None` if it left.
+    new_indexes: Vec<Option<MemberIndex>>,
+    /// The new indexes of the members that joined.
+    joiners: Vec<MemberIndex>,
+}
+
+impl MemberChange {
+    /// Both lists are sorted by node id.
+    fn between(old: &[Member], new: &[Member]) -> Self {
+        let mut new_indexes = vec![None; old.len()];
+        let mut joiners = Vec::new();
+        for (new_index, member) in indexed(new) {
+            let position_in_old = old
+                .binary_search_by(|it| (&it.node, it.weight).cmp(&(&member.node, member.weight)));
+            match position_in_old
+                .ok()
+                .and_then(|old_index| new_indexes.get_mut(old_index))
+            {
+                Some(entry) => *entry = Some(new_index),
+                None => joiners.push(new_index),
+            }
+        }
+        Self {
+            members: new.iter().map(Weighted::from).collect(),
+            new_indexes,
+            joiners,
+        }
+    }
+
+    /// A slot's ranks after the change.
+    fn rerank(&self, slot: u16, old: Ranks) -> Ranks {
+        match self.renumber(old) {
+            None => rank_all(&self.members, slot),
+            Some(ranks) if self.joiners.is_empty() => ranks,
+            Some(ranks) => rank_joiners(&self.members, slot, ranks, &self.joiners),
+        }
+    }
+
+    /// The same two members by their new indexes; `None` if either left, or its rank was empty.
+    fn renumber(&self, old: Ranks) -> Option<Ranks> {
+        let new_index = |old: MemberIndex| self.new_indexes.get(old.index()).copied().flatten();
+        Some(Ranks {
+            owner: new_index(old.owner)?,
+            successor: new_index(old.successor)?,
+        })
+    }
+}
+
+/// Ranks a slot from scratch. The lower index, and so the smaller node id, wins a tie.
+fn rank_all(members: &[Weighted], slot: u16) -> Ranks {
+    let hashed_slot = HashedSlot::of(slot);
+    let mut ranks = Ranks::EMPTY;
+    let (mut owner_score, mut successor_score) = (0, 0);
+    for (index, member) in indexed(members) {
+        let score = member.score(&hashed_slot);
+        if ranks.owner == MemberIndex::NONE || score > owner_score {
+            ranks.successor = ranks.owner;
+            successor_score = owner_score;
+            ranks.owner = index;
+            owner_score = score;
+        } else if ranks.successor == MemberIndex::NONE || score > successor_score {
+            ranks.successor = index;
+            successor_score = score;
+        }
+    }
+    ranks
+}
+
+/// Updates a slot's ranks for new members: a joiner that beats the successor replaces it, and then swaps with the owner
+/// if it beats that too.
+fn rank_joiners(
+    members: &[Weighted],
+    slot: u16,
+    mut ranks: Ranks,
+    joiners: &[MemberIndex],
+) -> Ranks {
+    let hashed_slot = HashedSlot::of(slot);
+    let priority = |index: MemberIndex| {
+        let score = members
+            .get(index.index())
+            .map_or(0, |it| it.score(&hashed_slot));
+        (score, Reverse(index))
+    };
+    let mut successor_priority = priority(ranks.successor);
+    for &joiner in joiners {
+        let joiner_priority = priority(joiner);
+        if joiner_priority > successor_priority {
+            ranks.successor = joiner;
+            if joiner_priority > priority(ranks.owner) {
+                std::mem::swap(&mut ranks.owner, &mut ranks.successor);
+            }
+            successor_priority = priority(ranks.successor);
+        }
+    }
+    ranks
+}
+
+/// The inputs to a member's score.
+///
+/// A member of weight k gets k *draws*, numbered from 0, and its score is the highest `mix(seed ^ point)` among them.
+/// The *seed* is the SipHash of its node id, the *point* is a hash of the slot and the draw's number, and `mix`
+/// scrambles 64 bits in a few nanoseconds. Never change the constants: that would change every placement.
+#[derive(Clone, Copy, Debug)]
+struct Weighted {
+    seed: u64,
+    weight: u8,
+}
+
+impl From<&Member> for Weighted {
+    fn from(member: &Member) -> Self {
+        Self {
+            seed: seed_of(&member.node),
+            weight: member.weight,
+        }
+    }
+}
+
+impl Weighted {
+    /// The best of `weight` draws, which makes a member's share of slots proportional to its weight.
+    fn score(&self, slot: &HashedSlot) -> u64 {
+        let first = mix(self.seed ^ slot.first_point);
+        (1..self.weight).fold(first, |best, draw| {
+            best.max(mix(self.seed ^ point(slot.number, draw)))
+        })
+    }
+}
+
+/// A slot with the point of its first draw, which is precomputed because most members have weight 1.
+#[derive(Clone, Copy, Debug)]
+struct HashedSlot {
+    number: u16,
+    first_point: u64,
+}
+
+impl HashedSlot {
+    const fn of(slot: u16) -> Self {
+        Self {
+            number: slot,
+            first_point: point(slot, 0),
+        }
+    }
+}
+
+/// The hash by which nodes compare placements. `members` must be sorted by node id, and `zones` in the same order.
+fn fingerprint_of(members: &[Member], zones: &[Option<ZoneId>]) -> u64 {
+    let mut hasher = SipHasher13::new_with_keys(FINGERPRINT_KEY, 0);
+    for member in members {
+        write_node(&mut hasher, &member.node);
+        hasher.write(&[member.weight]);
+    }
+    for zone in zones {
+        hasher.write(&zone.map_or(0, ZoneId::hash).to_le_bytes());
+    }
+    hasher.finish()
+}
+
+fn seed_of(node: &NodeId) -> u64 {
+    let mut hasher = SipHasher13::new_with_keys(SEED_KEY, 0);
+    write_node(&mut hasher, node);
+    hasher.finish()
+}
+
+/// Prefixes the length, so that different lists of names never hash the same bytes.
+fn write_node(hasher: &mut SipHasher13, node: &NodeId) {
+    let name = node.as_str().as_bytes();
+    let length = u8::try_from(name.len()).unwrap_or(u8::MAX);
+    hasher.write(&[length]);
+    hasher.write(name);
+}
+
+const fn point(slot: u16, draw: u8) -> u64 {
+    let [high, low] = slot.to_be_bytes();
+    mix(POINT_KEY ^ u64::from_be_bytes([0, 0, 0, 0, 0, draw, high, low]))
+}
+
+/// The finaliser of `SplitMix64`: a bijection in which every input bit affects every output bit.
+const fn mix(value: u64) -> u64 {
+    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
+}
+
+const SEED_KEY: u64 = 0x746f_6c6c_6761_7465;
+const FINGERPRINT_KEY: u64 = 0x706c_6163_656d_656e;
+const POINT_KEY: u64 = 0x736c_6f74_2064_7261;
 
 #[cfg(test)]
 mod tests;

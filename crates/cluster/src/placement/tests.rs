@@ -6,8 +6,8 @@ use proptest::prelude::*;
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 
 use super::{
-    MAX_MEMBERS, Member, MemberIndex, Placement, Zone, all_slots,
-    rendezvous::{Ranks, Weighted, rank_all, rank_joiners},
+    MAX_MEMBERS, Member, MemberIndex, Placement, Ranks, Weighted, Zone, all_slots, rank_all,
+    rank_joiners,
 };
 use crate::testing::{equal_members, nth_node as node};
 

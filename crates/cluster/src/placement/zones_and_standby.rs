@@ -2,22 +2,25 @@
 //!
 //! The standby is the member with the best rendezvous score outside the owner's zone. If the owner has no zone, or no
 //! member is outside it, the standby is the successor: the second-best member overall. Zones never change the owner.
+//! The successor keeps a replica in either case. Zones take effect only once every member's release supports them.
 //!
 //! A *slot* is a partition of the keys. A member without a zone counts as outside every zone.
 
-use std::{cmp::Reverse, collections::BTreeSet, fmt, hash::Hasher as _};
-
-use siphasher::sip::SipHasher13;
-use tollgate_limit::NodeId;
-use tollgate_wire::identity::ZoneId;
-
-use super::{
-    Member, MemberIndex, indexed,
-    rendezvous::{HashedSlot, Ranks, Weighted},
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    hash::Hasher as _,
 };
 
+use siphasher::sip::SipHasher13;
+use tollgate_limit::{NodeId, SlotId};
+use tollgate_wire::identity::{Identity, ZoneId};
+
+use super::{HashedSlot, Member, MemberIndex, Placement, Ranks, Weighted, fingerprint_of, indexed};
+
 /// The first version of the peer protocol whose members place standbys by zone.
-pub(crate) const ZONES_VERSION: u8 = 3;
+const ZONES_VERSION: u8 = 3;
 /// The SipHash key that turns a zone's name into its id. Never change it: all nodes must compute the same ids.
 const ZONE_KEY: u64 = 0x7a6f_6e65_206e_616d;
 
@@ -51,6 +54,73 @@ impl fmt::Display for Zone {
     }
 }
 
+impl Placement {
+    /// Keeps the owners, and puts each standby in another zone than its owner where possible. A member without a zone
+    /// counts as a zone of its own. The other `with_*` methods return placements without zones.
+    #[must_use]
+    pub fn with_zones(self, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> Self {
+        let zones = effective_zones(&self.members, zone_of);
+        if zones == self.zones {
+            return self;
+        }
+        let standbys = if zones.is_empty() {
+            Box::default()
+        } else {
+            let weighted: Vec<Weighted> = self.members.iter().map(Weighted::from).collect();
+            (0..=u16::MAX)
+                .zip(&self.ranks)
+                .map(|(slot, ranks)| standby_of(&weighted, &zones, slot, *ranks))
+                .collect()
+        };
+        Self {
+            standbys,
+            fingerprint: fingerprint_of(&self.members, &zones),
+            zones,
+            ..self
+        }
+    }
+
+    /// Whether [`with_zones`](Self::with_zones) would change nothing.
+    pub(super) fn zones_match(&self, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> bool {
+        effective_zones(&self.members, zone_of) == self.zones
+    }
+
+    /// The zone that this placement uses for a member; `None` if zones make no difference.
+    #[must_use]
+    pub fn zone(&self, member: MemberIndex) -> Option<ZoneId> {
+        *self.zones.get(member.index())?
+    }
+
+    /// The member that decides a slot while its owner is unreachable; `None` with fewer than two members.
+    #[must_use]
+    #[inline]
+    pub fn standby(&self, slot: SlotId) -> Option<MemberIndex> {
+        match self.standbys.get(slot.index()) {
+            Some(standby) => standby.to_option(),
+            None => self.successor(slot),
+        }
+    }
+
+    /// Whether a member keeps a replica of a slot. The successor does, so that it can take over at once.
+    #[must_use]
+    #[inline]
+    pub fn is_replica(&self, slot: SlotId, member: MemberIndex) -> bool {
+        self.standby(slot) == Some(member) || self.successor(slot) == Some(member)
+    }
+}
+
+/// The zones of those `members` that have one. Empty while a member runs a release before 0.3.0: that member ignores
+/// zones, and all members must place replicas alike.
+pub(super) fn zones_in_use<'a>(members: &[&'a Identity]) -> BTreeMap<&'a NodeId, ZoneId> {
+    if members.iter().any(|it| it.newest_version < ZONES_VERSION) {
+        return BTreeMap::new();
+    }
+    members
+        .iter()
+        .filter_map(|it| Some((&it.node, it.zone()?)))
+        .collect()
+}
+
 /// The standby of `slot`, by the rule above. `zones` is empty or has one entry per member. The lower index wins a tie.
 pub(super) fn standby_of(
     members: &[Weighted],
@@ -71,7 +141,7 @@ pub(super) fn standby_of(
 }
 
 /// Each member's zone. Empty if zones cannot change any standby: all members are in one zone, or no two share one.
-pub(super) fn effective_zones(
+fn effective_zones(
     members: &[Member],
     zone_of: impl Fn(&NodeId) -> Option<ZoneId>,
 ) -> Vec<Option<ZoneId>> {
