@@ -86,11 +86,10 @@ pub use self::{
         MergeCounts,
         failover_reports::{
             MAX_REPORTS, MAX_WITHDRAWN, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
-            ReportScheduler, ReportTo,
+            ReportScheduler, ReportTo, UnreportedSlots,
         },
         merge_series,
         stream::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender},
-        unreported_slots::UnreportedSlots,
     },
     switch_registers::{Switch, SwitchBoard},
 };

@@ -1,12 +1,10 @@
 //! Copying counters between nodes.
 //!
 //! `stream` sends *series* (one node's part of a counter) to a member that keeps replicas, and [`merge_series`] merges
-//! them there. `failover_reports` sends counts that a node made during failover or fallback back to the key's owner,
-//! and `unreported_slots` marks where such counts are.
+//! them there. `failover_reports` sends counts that a node made during failover or fallback back to the key's owner.
 
 pub(crate) mod failover_reports;
 pub(crate) mod stream;
-pub(crate) mod unreported_slots;
 
 use tollgate_limit::{MergeOutcome, Nanos, Series, Store};
 
