@@ -21,6 +21,7 @@
 //! another node may be deciding the same key.
 
 mod handoff_driver;
+mod handoff_pacing;
 mod order_queue;
 mod stream_table;
 mod unreported_counts;

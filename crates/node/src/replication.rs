@@ -35,7 +35,7 @@ pub(crate) use self::source_task::serve_follower;
 use crate::{
     clock::Clock as _,
     fallback_counters::FallbackCounters,
-    gossip::{Control, SMALL_CLUSTER},
+    gossip::Control,
     owner::LocalNode,
     routes::{RouteTable, Routes, Target},
     status::StatusBoard,
@@ -48,10 +48,6 @@ const BATCH_SIZE: usize = 1_024;
 /// The most batches in one call of [`ReplicationDriver::send`].
 const MAX_BATCHES: usize = 16;
 const MAX_REPORTS_PER_CALL: usize = 16;
-/// How much each peer beyond [`SMALL_CLUSTER`] delays the repeat of a handoff request.
-const BACKOFF_PER_PEER_MS: u64 = 60;
-/// The most peers that add to that delay, which thus stops growing at 2.4 s.
-const MAX_BACKOFF_PEERS: usize = 40;
 /// How often the idle handoff timer checks whether its node still exists.
 const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
 
@@ -178,18 +174,9 @@ impl ReplicationDriver {
     }
 
     /// Allows [`send`](Self::send) to report the fallback counters that have waited long enough. Called once a second.
-    ///
-    /// A report empties a fallback counter. If that happened during the outage, the counter would admit the whole limit
-    /// again. So these counts are held back at first.
     pub(crate) fn review_unreported(&self) {
         let local = &*self.local;
-        // Counters that were charged while this node was cut off from the majority wait until the majority is back.
-        if !local.degradation.is_minority() {
-            local.unreported.release_minority_slots();
-        }
-        // Other counters wait for one to two seconds. If the owner is still down by then, enough checks have timed out
-        // to mark it as unresponsive, and no report goes to such an owner.
-        local.unreported.advance_period();
+        local.unreported.review(local.degradation.is_minority());
         // The handoff state machine drops unused replicas. Tell it which ones have yet to be reported.
         if let Some(slots) = local.unreported.poll_due_slots() {
             local.handoff_event(|machine, now| machine.handle_unreported(now, &slots));
@@ -201,7 +188,8 @@ impl ReplicationDriver {
         while let Some(driver) = driver.upgrade() {
             driver.activate_if_ready();
             let local = Arc::clone(&driver.local);
-            local.handoff.set_backoff(driver.handoff_backoff());
+            let peers = driver.routes.load().view.members.len();
+            local.handoff.set_backoff(peers, local.activity.slack());
             drop(driver);
             let idle_until = local.clock.now().saturating_add(IDLE_WAIT);
             let deadline = local.handoff.poll_timeout();
@@ -216,16 +204,6 @@ impl ReplicationDriver {
                 () = local.handoff.timer_woken() => {}
             }
         }
-    }
-
-    /// The extra delay before a handoff request is repeated. Repeats would prolong an overload, so the delay grows with
-    /// the size of the cluster and with this node's load.
-    fn handoff_backoff(&self) -> Nanos {
-        let peers = self.routes.load().view.members.len();
-        let extra_peers = peers.saturating_sub(SMALL_CLUSTER).min(MAX_BACKOFF_PEERS) as u64;
-        // The slack is the time that this node adds to its timeouts while it is overloaded.
-        let slack_ms = self.local.activity.slack().ceil_millis();
-        Nanos::from_millis(BACKOFF_PER_PEER_MS * extra_peers + slack_ms)
     }
 
     /// Lets a joining node become active, and so own slots, once it has replicas of them and every member can reach it.

@@ -20,7 +20,11 @@ use tollgate_wire::{
 };
 use tracing::debug;
 
-use super::{stream_table::Replicator, unreported_counts::Unreported};
+use super::{
+    handoff_pacing::{Turns, backoff},
+    stream_table::Replicator,
+    unreported_counts::Unreported,
+};
 use crate::view::{View, ViewStamp};
 
 /// How often a leaving node checks whether owners have acknowledged its counts, which causes no handoff event.
@@ -33,8 +37,7 @@ pub(crate) struct HandoffDriver {
     replicator: Arc<Replicator>,
     /// The counts that this node has made for other owners. A leaving node must deliver them first.
     unreported: Arc<Unreported>,
-    /// Makes the callers of [`wait_for_turn`](Self::wait_for_turn) take turns. It protects no data.
-    turn: tokio::sync::Mutex<()>,
+    pub(crate) turns: Turns,
     /// Wakes the checks and tasks that wait for a handoff, after each event.
     state_changed: Notify,
     /// Wakes the task that fires the timeouts, whose next deadline any event may move.
@@ -61,7 +64,7 @@ impl HandoffDriver {
             }),
             replicator: Arc::clone(replicator),
             unreported: Arc::clone(unreported),
-            turn: tokio::sync::Mutex::default(),
+            turns: Turns::default(),
             state_changed: Notify::new(),
             timer_wakeup: Notify::new(),
         }
@@ -124,21 +127,14 @@ impl HandoffDriver {
         });
     }
 
-    /// Yields to the runtime, one caller at a time. The task that reads a peer's handoff messages calls this before it
-    /// handles them. However many peers send such messages, packets, probes and checks thus get to run in between.
-    pub(crate) async fn wait_for_turn(&self) {
-        let _queue = self.turn.lock().await;
-        tokio::task::yield_now().await;
-    }
-
     /// Completes at the state machine's first event after this call.
     pub(super) fn changed(&self) -> Notified<'_> {
         self.state_changed.notified()
     }
 
-    /// Sets the extra delay before a handoff request is repeated.
-    pub(crate) fn set_backoff(&self, backoff: Nanos) {
-        self.state.lock().machine.set_backoff(backoff);
+    /// Sets the extra delay before a handoff request is repeated: see [`backoff`].
+    pub(crate) fn set_backoff(&self, peers: usize, slack: Nanos) {
+        self.state.lock().machine.set_backoff(backoff(peers, slack));
     }
 
     /// When the state machine's next timed work is due.

@@ -103,8 +103,16 @@ impl Unreported {
         slots
     }
 
+    /// Makes the fallback charges due that have waited long enough. Called once a period.
+    pub(crate) fn review(&self, is_minority: bool) {
+        if !is_minority {
+            self.release_minority_slots();
+        }
+        self.advance_period();
+    }
+
     /// Makes the slots with minority charges due.
-    pub(crate) fn release_minority_slots(&self) {
+    fn release_minority_slots(&self) {
         let mut slots = self.slots.lock();
         if !slots.in_minority.is_empty() {
             self.due.mark_all(&std::mem::take(&mut slots.in_minority));
@@ -112,7 +120,7 @@ impl Unreported {
     }
 
     /// Ends a period, which makes the fallback charges of the period before it due.
-    pub(crate) fn advance_period(&self) {
+    fn advance_period(&self) {
         // They are marked under the lock, so that another thread finds each slot in at least one set.
         let mut slots = self.slots.lock();
         self.due.mark_all(&slots.last_period);

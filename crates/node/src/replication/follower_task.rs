@@ -196,7 +196,7 @@ impl Receiver<'_> {
         }
     }
 
-    /// `Copied` and `Final` run the handoff state machine, which is slow. `wait_for_turn` lets the streams do that one
+    /// `Copied` and `Final` run the handoff state machine, which is slow. `turns.wait` lets the streams do that one
     /// at a time, and lets checks run in between.
     async fn handle_delivery(&mut self, delivery: Delivery) {
         let (local, source) = (self.local, self.source);
@@ -207,11 +207,11 @@ impl Receiver<'_> {
                     .merge(&local.store, local.clock.now(), series);
             }
             Delivery::Copied(slots) => {
-                local.handoff.wait_for_turn().await;
+                local.handoff.turns.wait().await;
                 local.handoff_event(|machine, now| machine.handle_copied(now, source, &slots));
             }
             Delivery::Final(slots) => {
-                local.handoff.wait_for_turn().await;
+                local.handoff.turns.wait().await;
                 let exclusive = std::mem::take(&mut self.exclusive);
                 local.store.accept_exclusive(&slots, &exclusive);
                 local.handoff_event(|machine, now| machine.handle_final(now, source, &slots));

@@ -184,7 +184,7 @@ async fn read_orders(
             handle_order(local, peer, stream, order);
         }
         match frames.fill().await? {
-            Filled::More => local.handoff.wait_for_turn().await,
+            Filled::More => local.handoff.turns.wait().await,
             Filled::Finished => return Ok(()),
         }
     }
