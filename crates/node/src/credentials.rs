@@ -4,8 +4,6 @@
 //! a [`Credentials`] has a key that matches its certificate, a valid chain to the CA, and the role of this
 //! node in this cluster.
 
-pub(crate) mod chain;
-
 use std::{sync::Arc, time::Duration};
 
 use ring::{digest, hmac};
@@ -18,9 +16,8 @@ use rustls::{
 use thiserror::Error;
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
-
-use self::chain::RoleError;
 use tollgate_tls::verify_chain;
+use x509_parser::{certificate::X509Certificate, prelude::FromDer as _, time::ASN1Time};
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -160,6 +157,23 @@ impl CredentialsError {
     }
 }
 
+/// A certificate has no valid role.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub enum RoleError {
+    /// There is no certificate.
+    #[error("there is no certificate")]
+    NoCertificate,
+    /// The certificate is not valid X.509.
+    #[error("the certificate cannot be parsed")]
+    Unparsable,
+    /// It has no valid `tollgate://` URI name.
+    #[error("no tollgate:// name is in the certificate")]
+    NoRole,
+    /// It has several roles.
+    #[error("more than one tollgate:// name is in the certificate")]
+    SeveralRoles,
+}
+
 /// The period in which all certificates of a node's chain are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lifetime {
@@ -206,7 +220,7 @@ impl Credentials {
         let credentials = Self {
             cluster: holder.cluster.clone(),
             node: holder.node.clone(),
-            lifetime: chain::lifetime_of(&chain)?,
+            lifetime: lifetime_of(&chain)?,
             roots: Arc::new(roots),
             chain,
             key: Arc::new(key),
@@ -305,7 +319,7 @@ impl Credentials {
     }
 
     fn check_role(&self) -> Result<(), CredentialsError> {
-        let (cluster, role) = chain::role_of(&self.chain)?;
+        let (cluster, role) = role_of(&self.chain)?;
         if cluster != self.cluster {
             let expected = self.cluster.clone();
             return Err(CredentialsError::OtherCluster {
@@ -322,6 +336,44 @@ impl Credentials {
             Role::Node(_) => Ok(()),
         }
     }
+}
+
+/// The cluster and role in the first certificate of a chain, from its `tollgate://` URI name. This verifies no
+/// signature, so the result is trustworthy only for a verified chain.
+///
+/// # Errors
+/// [`RoleError`] if that certificate has no valid role.
+pub(crate) fn role_of(chain: &[CertificateDer<'_>]) -> Result<(ClusterName, Role), RoleError> {
+    let certificate = chain.first().ok_or(RoleError::NoCertificate)?;
+    tollgate_tls::role_of(certificate).map_err(|error| match error {
+        tollgate_tls::RoleError::Unparsable => RoleError::Unparsable,
+        tollgate_tls::RoleError::Missing | tollgate_tls::RoleError::Malformed => RoleError::NoRole,
+        tollgate_tls::RoleError::Ambiguous => RoleError::SeveralRoles,
+    })
+}
+
+/// The period in which all certificates of a chain are valid.
+///
+/// # Errors
+/// [`RoleError`] if the chain is empty or cannot be parsed.
+fn lifetime_of(chain: &[CertificateDer<'_>]) -> Result<Lifetime, RoleError> {
+    if chain.is_empty() {
+        return Err(RoleError::NoCertificate);
+    }
+    let (mut from, mut until) = (0, u64::MAX);
+    for certificate in chain {
+        let (_rest, parsed) =
+            X509Certificate::from_der(certificate).map_err(|_error| RoleError::Unparsable)?;
+        let validity = parsed.validity();
+        // Times before 1970 are clamped to zero.
+        let seconds = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+        from = seconds(validity.not_before).max(from);
+        until = seconds(validity.not_after).min(until);
+    }
+    Ok(Lifetime {
+        from_unix_seconds: from,
+        until_unix_seconds: until,
+    })
 }
 
 fn roots(pem: &str) -> Result<RootCertStore, CredentialsError> {

@@ -57,7 +57,7 @@ pub use self::{
     config::{
         Clients, ControlHost, InlineLimits, NodeConfig, NodeOptions, Seed, Surroundings, Timeouts,
     },
-    credentials::chain::RoleError,
+    credentials::RoleError,
     deprecated::Did,
     direct_counters::Counting,
     node::{

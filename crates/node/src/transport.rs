@@ -30,7 +30,7 @@ use std::{
 use quinn::{Connection, ConnectionError, Endpoint, TransportErrorCode};
 use thiserror::Error;
 use tokio::{runtime::Handle, sync::mpsc, time::timeout};
-use tollgate_cluster::{ClusterName, Role};
+use tollgate_cluster::ClusterName;
 use tollgate_limit::NodeId;
 use tollgate_wire::{
     identity::Identity,
@@ -40,7 +40,6 @@ use tollgate_wire::{
 use self::{
     authentication::Acceptor,
     close::CloseCode,
-    refusal_log::role_of_connection,
     tls_config::{TlsConfigs, TlsError},
 };
 use crate::{
@@ -230,7 +229,7 @@ impl Transport {
         }
     }
 
-    /// Dials, and checks that the node that answers is not this one, and is the `expected` one if that is given.
+    /// Dials, and authenticates the node that answers.
     async fn dial(
         &self,
         config: quinn::ClientConfig,
@@ -242,19 +241,7 @@ impl Transport {
             .activity
             .timeout_with_slack(CONNECT_TIMEOUT, connecting);
         let connection = handshake.await.map_err(|_elapsed| DialError::TimedOut)??;
-        let Ok((_cluster, Role::Node(node))) = role_of_connection(&connection) else {
-            // Unreachable in practice: the verifier accepts only node certificates.
-            CloseCode::Refused.close(&connection);
-            return Err(DialError::Handshake(ConnectionError::LocallyClosed));
-        };
-        if node == self.node {
-            return Err(classify_own_id(&connection).await);
-        }
-        if expected.is_some_and(|expected| *expected != node) {
-            CloseCode::Refused.close(&connection);
-            return Err(DialError::OtherNode { found: node });
-        }
-        Ok(NodeConnection { connection, node })
+        authentication::identify_dialled(connection, &self.node, expected).await
     }
 
     fn spawn_acceptor(&self, port: u16, client_policy: Clients, clock: &TokioClock) -> Accepted {
@@ -290,22 +277,6 @@ impl Transport {
 /// The protocol versions that ALPN negotiated on a peer data connection; `None` for other kinds of connection.
 pub(crate) fn peer_protocol(connection: &Connection) -> Option<Protocol> {
     PEER.negotiated(&refusal_log::protocol_of(connection)?)
-}
-
-/// Finds out who answered a dial with this node's own id: this node itself, or another process with the same id.
-///
-/// The accepting side can tell from the source address. It closes a connection from itself with [`CloseCode::NORMAL`],
-/// and one from another process with [`CloseCode::Refused`].
-async fn classify_own_id(connection: &Connection) -> DialError {
-    let Ok(reason) = timeout(CLOSE_TIMEOUT, connection.closed()).await else {
-        CloseCode::NORMAL.close(connection);
-        return DialError::Itself;
-    };
-    if CloseCode::of(&reason) == Some(CloseCode::Refused) {
-        DialError::SameName
-    } else {
-        DialError::Itself
-    }
 }
 
 /// The endpoint could not be started.

@@ -6,7 +6,7 @@ use tollgate_limit::NodeId;
 use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer as _};
 
 use super::{AUTHORITY_SPAN, Authority, IssueError, LEAF_SPAN, Pem, Validity};
-use crate::credentials::{CredentialPem, Credentials, Holder, chain::role_of};
+use crate::credentials::{CredentialPem, Credentials, Holder, role_of};
 
 const NOW: u64 = 1_800_000_000;
 

@@ -1,6 +1,6 @@
 //! Tests of the validation of credentials, and a CA for the other tests of this crate.
 
-use super::{chain::RoleError, *};
+use super::*;
 use crate::{
     certificates::{AUTHORITY_SPAN, Authority, LEAF_SPAN, Pem, Validity},
     clock::TokioClock,

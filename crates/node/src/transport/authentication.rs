@@ -1,6 +1,7 @@
-//! Accepts connections: completes the handshake, checks the certificate's role (node or client) and queues them by
-//! protocol. Only other nodes of this cluster may use the peer and gossip protocols; [`Clients`] says who may
-//! use the other protocols.
+//! Decides which connections are allowed, by the cluster and *role* (a named node or client) in the remote certificate.
+//!
+//! An accepted connection is queued by its protocol. Only other nodes of this cluster may use the peer and gossip
+//! protocols; [`Clients`] says which clients may use the others. A dialled connection must lead to the expected node.
 //!
 //! Invariants: at most [`MAX_HANDSHAKES`] handshakes run at once, of which at most [`MAX_UNVALIDATED`] have
 //! an unvalidated source address; a full queue closes the connection instead of waiting.
@@ -14,7 +15,11 @@ use std::{
 };
 
 use quinn::{Connection, ConnectionError, Endpoint, Incoming, TransportErrorCode};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use rustls::pki_types::CertificateDer;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    time::timeout,
+};
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
 use tollgate_wire::{
@@ -23,14 +28,18 @@ use tollgate_wire::{
 };
 
 use super::{
-    ClientConnection, NodeConnection,
+    CLOSE_TIMEOUT, ClientConnection, DialError, NodeConnection,
     client_queues::Http3Queue,
     close::CloseCode,
     max_connection_age,
-    refusal_log::{Refusal, RefusalLog, protocol_of, role_of_connection},
+    refusal_log::{Refusal, RefusalLog, protocol_of},
     tls_config::ALPN_HTTP3,
 };
-use crate::{activity::Activity, config::Clients, credentials::chain::RoleError};
+use crate::{
+    activity::Activity,
+    config::Clients,
+    credentials::{RoleError, role_of},
+};
 
 /// The most concurrent handshakes with unvalidated addresses. Further attempts get a QUIC Retry.
 pub(super) const MAX_UNVALIDATED: usize = 256;
@@ -230,4 +239,49 @@ fn queue<T>(queue: &mpsc::Sender<T>, connection: &Connection, accepted: T) {
         tracing::debug!(remote = %connection.remote_address(), "a queue of connections is full");
         CloseCode::Busy.close(connection);
     }
+}
+
+/// Checks that the node that answered a dial is not this one, `own`, and is the `expected` one if that is given.
+pub(super) async fn identify_dialled(
+    connection: Connection,
+    own: &NodeId,
+    expected: Option<&NodeId>,
+) -> Result<NodeConnection, DialError> {
+    let Ok((_cluster, Role::Node(node))) = role_of_connection(&connection) else {
+        // Unreachable in practice: the verifier accepts only node certificates.
+        CloseCode::Refused.close(&connection);
+        return Err(DialError::Handshake(ConnectionError::LocallyClosed));
+    };
+    if node == *own {
+        return Err(classify_own_id(&connection).await);
+    }
+    if expected.is_some_and(|expected| *expected != node) {
+        CloseCode::Refused.close(&connection);
+        return Err(DialError::OtherNode { found: node });
+    }
+    Ok(NodeConnection { connection, node })
+}
+
+/// Finds out which process answered a dial with this node's own id: this node itself, or another process with the same id.
+///
+/// The accepting side can tell from the source address. It closes a connection from itself with [`CloseCode::NORMAL`],
+/// and one from another process with [`CloseCode::Refused`].
+async fn classify_own_id(connection: &Connection) -> DialError {
+    let Ok(reason) = timeout(CLOSE_TIMEOUT, connection.closed()).await else {
+        CloseCode::NORMAL.close(connection);
+        return DialError::Itself;
+    };
+    if CloseCode::of(&reason) == Some(CloseCode::Refused) {
+        DialError::SameName
+    } else {
+        DialError::Itself
+    }
+}
+
+/// The cluster and role in the remote certificate.
+fn role_of_connection(connection: &Connection) -> Result<(ClusterName, Role), RoleError> {
+    let chain = connection.peer_identity().ok_or(RoleError::NoCertificate)?;
+    let chain = chain.downcast::<Vec<CertificateDer<'static>>>();
+    let chain = chain.map_err(|_other| RoleError::NoCertificate)?;
+    role_of(&chain)
 }

@@ -8,13 +8,13 @@ use std::{
 
 use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, TransportErrorCode, crypto::rustls::HandshakeData};
-use rustls::{AlertDescription, pki_types::CertificateDer};
-use tollgate_cluster::{ClusterName, Role};
+use rustls::AlertDescription;
+use tollgate_cluster::ClusterName;
 use tollgate_limit::NodeId;
 
 use crate::{
     clock::{Clock as _, TokioClock},
-    credentials::chain::{RoleError, role_of},
+    credentials::RoleError,
     telemetry::LogThrottle,
 };
 
@@ -165,16 +165,6 @@ impl RefusalLog {
 pub(super) fn protocol_of(connection: &Connection) -> Option<Vec<u8>> {
     let data: Box<dyn Any> = connection.handshake_data()?;
     data.downcast::<HandshakeData>().ok()?.protocol
-}
-
-/// The cluster and role in the remote certificate.
-pub(super) fn role_of_connection(
-    connection: &Connection,
-) -> Result<(ClusterName, Role), RoleError> {
-    let chain = connection.peer_identity().ok_or(RoleError::NoCertificate)?;
-    let chain = chain.downcast::<Vec<CertificateDer<'static>>>();
-    let chain = chain.map_err(|_other| RoleError::NoCertificate)?;
-    role_of(&chain)
 }
 
 /// The QUIC error code of a TLS alert is this base plus the alert number.
