@@ -17,7 +17,6 @@
 mod codec;
 mod discovery;
 mod driver;
-mod events;
 mod identity;
 mod isolation;
 mod list_transfer;
@@ -28,29 +27,42 @@ mod swim_intervals;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
+use bytes::Bytes;
+use quinn::{ConnectionError, SendStream};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
+pub use self::identity::first_identity;
 pub(crate) use self::{
     discovery::{DiscoveryReport, list},
     swim_intervals::SMALL_CLUSTER,
 };
-use self::{driver::Driver, events::Command, snapshot_coalescing::Published};
-pub use self::{identity::first_identity, swim_intervals::LEAVE_TIMEOUT};
+use self::{
+    driver::Driver,
+    list_transfer::{FetchError, MemberList},
+    snapshot_coalescing::Published,
+};
 use crate::{
     config::{ControlHost, NodeConfig},
     seeds::Resolve,
-    transport::{NodeConnection, Transport},
+    transport::{DialError, NodeConnection, Transport},
     view::{View, ViewStamp},
 };
 
 /// The capacity of the command queue. A command that does not fit is dropped, unless its caller waits for it.
 const COMMAND_QUEUE: usize = 1_024;
+/// How long [`Control::leave`] and [`Control::depart`] wait.
+pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The data plane's evidence about a peer's liveness, and a way to ask for more. A member that
 /// still responds keeps its slots.
@@ -256,4 +268,103 @@ impl Control {
             tracing::warn!("a command for the control task timed out");
         }
     }
+}
+
+/// An input of the control task from its handle, [`Control`].
+#[derive(Debug)]
+enum Command {
+    /// Fetch a member's list of members.
+    FetchMemberList(NodeId),
+    /// Rejoin under a new identity.
+    Rejoin,
+    /// Pass on a peer's identity that arrived outside gossip, on the connection for rate limit checks.
+    Introduce(Box<Identity>),
+    /// The counters that this node will own have arrived, for this view of the membership. If the view is still the
+    /// latest, a joining node may become active.
+    CountersReceived(ViewStamp),
+    /// Enter the leaving phase.
+    StartLeaving(oneshot::Sender<()>),
+    /// Announce the departure and stop.
+    Depart(oneshot::Sender<()>),
+    /// Block the thread, to simulate a paused process.
+    #[cfg(test)]
+    Stall(Duration),
+}
+
+/// Identifies a gossip connection in the pool. Never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ConnectionId(u64);
+
+/// The connection on which an event occurred.
+#[derive(Clone, Debug)]
+struct ConnectionRef {
+    id: ConnectionId,
+    /// The node id in the remote certificate.
+    node: NodeId,
+}
+
+/// A peer's request for this node's member list.
+#[derive(Debug)]
+struct MemberListRequest {
+    source: ConnectionRef,
+    /// The hash of the requester's cluster settings.
+    fingerprint: u64,
+    response: SendStream,
+}
+
+/// An input of the control task from its own I/O tasks.
+#[derive(Debug)]
+enum Event {
+    /// A dial that the pool started has ended.
+    Dialled {
+        node: NodeId,
+        result: Result<NodeConnection, DialError>,
+    },
+    Packet {
+        source: ConnectionRef,
+        packet: Bytes,
+    },
+    MemberListRequest(MemberListRequest),
+    Closed {
+        source: ConnectionRef,
+        error: ConnectionError,
+    },
+    /// A fetch for [`Command::FetchMemberList`] has ended.
+    Fetched {
+        node: NodeId,
+        result: Result<MemberList, FetchError>,
+    },
+    /// A discovery round has taken a step.
+    Discovery {
+        round: u64,
+        progress: RoundProgress,
+    },
+}
+
+impl Event {
+    /// Sends the event to the control task, waiting while its queue is full.
+    async fn send(self, events: &mpsc::Sender<Self>) {
+        if events.send(self).await.is_err() {
+            tracing::trace!("dropped an event: the control task has stopped");
+        }
+    }
+}
+
+/// The steps of a discovery round: the DNS lookups, one response for each dialled address, and the end.
+#[derive(Debug)]
+enum RoundProgress {
+    Resolved(Vec<Lookup>),
+    Response {
+        address: SocketAddr,
+        result: Result<Box<MemberList>, FetchError>,
+    },
+    Done,
+}
+
+/// The result of looking up one name.
+#[derive(Debug)]
+struct Lookup {
+    /// The name's position among the configured seeds.
+    seed_index: usize,
+    result: Result<BTreeSet<SocketAddr>, String>,
 }

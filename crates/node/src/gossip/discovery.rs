@@ -42,7 +42,7 @@ use self::{
     seed_warnings::DiscoveryLog,
 };
 pub(super) use self::{round_io::RoundIo, seed_dialling::Urgency};
-use super::{events::Lookup, list_transfer::FetchError};
+use super::{Lookup, list_transfer::FetchError};
 use crate::{config::NodeConfig, transport::DialError};
 
 #[derive(Debug)]

@@ -29,12 +29,10 @@ use tollgate_limit::Nanos;
 
 use self::{member_sync::MemberSync, rejoin::LocalMember};
 use super::{
-    ControlStart,
+    Command, ControlStart, Event,
     discovery::{Discovery, RoundIo},
-    events::{Command, Event},
     pool::Pool,
-    snapshot_coalescing::{Published, Publisher},
-    swim_intervals::{self, DEPARTURE_ANNOUNCEMENTS, DEPARTURE_INTERVAL},
+    snapshot_coalescing::{Published, Publisher, coalescing_interval},
 };
 use crate::{
     clock::{Clock as _, TokioClock},
@@ -46,6 +44,11 @@ use crate::{
 const EVENT_QUEUE: usize = 1_024;
 /// The most events that are handled before the timers run.
 const EVENT_BATCH: usize = 256;
+/// The gossip event loop's longest sleep, so that it measures its own lateness at least this often.
+const HEARTBEAT: Nanos = Nanos::from_millis(500);
+/// How many times a departure is announced.
+const DEPARTURE_ANNOUNCEMENTS: u32 = 4;
+const DEPARTURE_INTERVAL: Nanos = Nanos::from_millis(100);
 
 pub(super) struct Driver {
     clock: TokioClock,
@@ -161,7 +164,7 @@ impl Driver {
             self.publisher.coalescing_until(),
             self.departure.as_ref().map(|departure| departure.next_at),
         ];
-        let heartbeat = now.saturating_add(swim_intervals::HEARTBEAT);
+        let heartbeat = now.saturating_add(HEARTBEAT);
         let earliest = deadlines.into_iter().flatten().fold(heartbeat, Nanos::min);
         earliest.max(now)
     }
@@ -270,8 +273,7 @@ impl Driver {
         if self.local.take_identity_changed() {
             self.publisher.expedite();
         }
-        let interval =
-            swim_intervals::coalescing(self.local.swim.cluster_size(), self.local.slack(now));
+        let interval = coalescing_interval(self.local.swim.cluster_size(), self.local.slack(now));
         self.publisher
             .publish_if_due(now, &mut self.local.membership, interval);
     }

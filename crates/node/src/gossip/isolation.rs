@@ -11,8 +11,9 @@ use std::collections::VecDeque;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::Identity;
 
-use super::swim_intervals::ISOLATED_AFTER;
-
+/// After this long without gossip (two probes), a node may be isolated, so it tells no peer that a
+/// member is down.
+const ISOLATED_AFTER: Nanos = Nanos::from_millis(1_000);
 /// The most members in `marked_down`. The oldest is dropped first.
 const MAX_MARKED_DOWN: usize = 1_024;
 
@@ -84,8 +85,9 @@ impl IsolationDetector {
 mod tests {
     use tollgate_limit::Nanos;
 
+    use super::ISOLATED_AFTER;
     use super::{IsolationDetector, Sender};
-    use crate::gossip::{swim_intervals::ISOLATED_AFTER, tests::identity};
+    use crate::gossip::tests::identity;
 
     const SILENCE: Nanos = Nanos::new(ISOLATED_AFTER.as_nanos() + 1);
 

@@ -25,10 +25,7 @@ use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{BootId, Identity};
 
 use self::peer::{Peer, SendOutcome};
-use super::{
-    events::{ConnectionId, ConnectionRef, Event, MemberListRequest},
-    list_transfer,
-};
+use super::{ConnectionId, ConnectionRef, Event, MemberListRequest, list_transfer};
 use crate::transport::{
     DialError, NodeConnection, Transport,
     close::CloseCode,

@@ -1,6 +1,6 @@
 //! Publishes views (snapshots of the membership) and discovery results to other threads, and logs membership changes.
 //!
-//! Invariant: readers see complete views in order. One view may cover several changes.
+//! Invariant: readers see complete views in order. A large cluster *coalesces* changes: one view covers several.
 
 use std::sync::Arc;
 
@@ -86,6 +86,16 @@ impl Publisher {
             self.coalescing_until = interval.map(|interval| now.saturating_add(interval));
         }
     }
+}
+
+/// The minimum time between two membership snapshots that gossip hands to the rest of this node. Each snapshot causes
+/// messages to all members, so a large cluster waits.
+///
+/// Up to eight members there is no wait. Each further member adds 5 ms, up to 500 ms. A slow node also adds a quarter
+/// of `slack`, the time by which it extends its timeouts. With 20 members and 40 ms of slack, the wait is 60 + 10 ms.
+pub(super) fn coalescing_interval(members: usize, slack: Nanos) -> Option<Nanos> {
+    let above = u64::try_from(members.saturating_sub(8).min(100)).ok()?;
+    (above > 0).then(|| Nanos::from_millis(5 * above + slack.ceil_millis() / 4))
 }
 
 fn view_of(membership: &Membership) -> View {

@@ -24,9 +24,6 @@ const GOSSIP_MEMBERS: usize = 3;
 /// How often this node announces itself, which makes the recipient reply with its members.
 const ANNOUNCE_PERIOD: Duration = Duration::from_secs(10);
 const ANNOUNCE_MEMBERS: usize = 1;
-/// After this long without gossip (two probes), a node may be isolated, so it tells no peer that a
-/// member is down.
-pub(super) const ISOLATED_AFTER: Nanos = Nanos::from_millis(1_000);
 /// How often this node announces itself to down members, which may have recovered, and to how many.
 const ANNOUNCE_DOWN_PERIOD: Duration = Duration::from_secs(3);
 const ANNOUNCE_DOWN_MEMBERS: usize = 2;
@@ -40,16 +37,6 @@ pub(crate) const SMALL_CLUSTER: usize = 16;
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// The largest packet: the smallest datagram that QUIC guarantees, less its overhead.
 pub(super) const MAX_PACKET: usize = 1_150;
-
-/// How often seeds are dialled while this node is alone or joining.
-pub(super) const URGENT_DISCOVERY_PERIOD: Nanos = Nanos::from_millis(1_000);
-/// The gossip event loop's longest sleep, so that it measures its own lateness at least this often.
-pub(super) const HEARTBEAT: Nanos = Nanos::from_millis(500);
-/// How long [`Control::leave`](super::Control::leave) and [`Control::depart`](super::Control::depart) wait.
-pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many times a departure is announced.
-pub(super) const DEPARTURE_ANNOUNCEMENTS: u32 = 4;
-pub(super) const DEPARTURE_INTERVAL: Nanos = Nanos::from_millis(100);
 
 /// foca's configuration for a cluster of `members`.
 pub(super) fn config(members: usize) -> Config {
@@ -79,16 +66,6 @@ pub(super) fn config(members: usize) -> Config {
 /// How long a suspect has to refute a suspicion. A node that was paused for longer may have been declared down.
 pub(super) fn suspicion(members: usize) -> Nanos {
     config(members).suspect_to_down_after.into()
-}
-
-/// The minimum time between two membership snapshots that gossip hands to the rest of this node. Each snapshot causes
-/// messages to all members, so a large cluster waits.
-///
-/// Up to eight members there is no wait. Each further member adds 5 ms, up to 500 ms. A slow node also adds a quarter
-/// of `slack`, the time by which it extends its timeouts. With 20 members and 40 ms of slack, the wait is 60 + 10 ms.
-pub(super) fn coalescing(members: usize, slack: Nanos) -> Option<Nanos> {
-    let above = u64::try_from(members.saturating_sub(8).min(100)).ok()?;
-    (above > 0).then(|| Nanos::from_millis(5 * above + slack.ceil_millis() / 4))
 }
 
 fn periodic(frequency: Duration, members: usize) -> Option<PeriodicParams> {

@@ -13,7 +13,7 @@ use std::{
 
 use tollgate_limit::Nanos;
 
-use crate::{config::Seed, gossip::events::Lookup};
+use crate::{config::Seed, gossip::Lookup};
 
 /// One miss is not enough, because the caches of two DNS servers may differ.
 const MISSES: u8 = 2;

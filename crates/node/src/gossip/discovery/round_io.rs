@@ -14,7 +14,7 @@ use super::KnownMembers;
 use crate::{
     config::Seed,
     gossip::{
-        events::{Event, Lookup, RoundProgress},
+        Event, Lookup, RoundProgress,
         list_transfer::{self, FetchError, MemberList},
     },
     seeds::{LOOK_UP_TIMEOUT, Resolve},

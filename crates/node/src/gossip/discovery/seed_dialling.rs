@@ -20,10 +20,10 @@ use tollgate_limit::{Nanos, NodeId};
 use super::{
     KnownMembers, dns_delisting::SeedAddresses, join_progress::JoinProgress, round_io::RoundIo,
 };
-use crate::gossip::{
-    events::Lookup, list_transfer::FetchError, swim_intervals::URGENT_DISCOVERY_PERIOD,
-};
+use crate::gossip::{Lookup, list_transfer::FetchError};
 
+/// How often seeds are dialled while this node is alone or joining.
+const URGENT_DISCOVERY_PERIOD: Nanos = Nanos::from_millis(1_000);
 /// The time between routine rounds, in milliseconds.
 const ROUTINE_PERIOD_MS: std::ops::Range<u64> = 3_000..5_000;
 /// The most addresses that one round dials.

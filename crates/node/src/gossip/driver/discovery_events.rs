@@ -17,8 +17,8 @@ use super::{
     rejoin::{LocalMember, Shutdown},
 };
 use crate::gossip::{
+    RoundProgress,
     discovery::{KnownMembers, Urgency},
-    events::RoundProgress,
     list_transfer::{FetchError, MemberList},
     snapshot_coalescing::Publisher,
 };

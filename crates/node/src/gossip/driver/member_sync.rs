@@ -17,7 +17,7 @@ use tollgate_wire::identity::Identity;
 use super::{rejoin::LocalMember, swim::Spread};
 use crate::{
     gossip::{
-        events::{ConnectionRef, Event, MemberListRequest},
+        ConnectionRef, Event, MemberListRequest,
         identity::{identity_of, shares_id_or_address},
         list_transfer::{self, FetchError, MemberList},
     },

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{
     gossip::{
+        ConnectionRef,
         codec::GossipCodec,
-        events::ConnectionRef,
         identity::{Gossiped, shares_id_or_address},
     },
     transport::close::CloseCode,

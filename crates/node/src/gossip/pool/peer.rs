@@ -12,7 +12,7 @@ use tollgate_wire::identity::BootId;
 use super::Packet;
 use crate::{
     gossip::{
-        events::ConnectionId,
+        ConnectionId,
         swim_intervals::{PROBE_PERIOD, PROBE_RTT},
     },
     transport::close::CloseCode,

@@ -17,7 +17,7 @@ use tollgate_wire::identity::{Identity, Phase};
 use super::{Member, NodeSpec, TestCluster, any_port, log_lines, wait_for, wait_for_agreement};
 use crate::{
     config::Seed,
-    gossip::events::Command,
+    gossip::Command,
     seeds::{LookUp, Resolve},
 };
 
