@@ -6,7 +6,10 @@
 //!
 //! 1. The *search*: C dials the seeds and fetches their member lists, until it finds an active member or sees that the
 //!    whole cluster is starting.
-//! 2. C waits for the counters of the keys that it will own.
+//! 2. The *warm-up*: C waits for the counters of the keys that it will own.
+//!
+//! A running node takes both steps again when it *rejoins*, for example after a pause. The peers that were up until
+//! then are its *former peers*.
 //!
 //! A dial can fail in two ways. *Silence* is a failure that may be transient, such as a timeout. A *refusal* is a
 //! failure that will repeat, for example because the two nodes have different secrets. One cause of a refusal is a
@@ -22,27 +25,29 @@
 //! - [`DiscoveryLog`] tells the operator what went wrong.
 
 mod dns_delisting;
-mod join_progress;
-mod round_io;
+mod dns_ttl_wait;
+pub(super) mod duplicate_id;
 mod seed_dialling;
 mod seed_warnings;
+mod silent_member_wait;
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use rand::rngs::StdRng;
-use tollgate_cluster::{JoinTimeoutOutcome, Seeds};
+use tollgate_cluster::{JoinTimeoutOutcome, Joining, Seeds, WARM_TIMEOUT};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
+pub(super) use self::seed_dialling::{RoundIo, Urgency};
 pub(crate) use self::seed_warnings::{DiscoveryReport, list};
 use self::{
     dns_delisting::SeedAddresses,
-    join_progress::JoinProgress,
-    seed_dialling::{Round, Rounds},
+    dns_ttl_wait::DnsWait,
+    seed_dialling::{Attempts, Round, Rounds},
     seed_warnings::DiscoveryLog,
+    silent_member_wait::SilentMemberWait,
 };
-pub(super) use self::{round_io::RoundIo, seed_dialling::Urgency};
-use super::{Lookup, list_transfer::FetchError};
+use super::{LastHeard, Lookup, list_transfer::FetchError};
 use crate::{config::NodeConfig, transport::DialError};
 
 #[derive(Debug)]
@@ -214,6 +219,208 @@ impl Discovery {
         }
         self.join
             .end_search_if_cluster_is_new(now, round, known, &self.rounds.seeds);
+    }
+}
+
+/// Feeds events to [`Joining`], the state machine of the search and the warm-up, and adds three rules:
+///
+/// - The search ends when a list names an active member, when all former peers have responded, or when the whole
+///   cluster turns out to be starting.
+/// - The warm-up is extended while the counters of a crashed member are still to come.
+/// - The timeout is ignored while a duplicate is running. It is also ignored while a cached DNS answer may hide a
+///   running cluster, unless the seeds refuse this node anyway.
+#[derive(Debug)]
+pub(super) struct JoinProgress {
+    joining: Joining,
+    search_timeout: Nanos,
+    /// The nodes that have *accepted* this node during the search, by sending their member list.
+    accepted_by: BTreeSet<NodeId>,
+    /// The former peers that have not responded since the rejoin.
+    unreached_former_peers: BTreeSet<SocketAddr>,
+    /// The wait for a fresh DNS answer. `None` if no DNS TTL applies, and once the wait is over.
+    dns_wait: Option<DnsWait>,
+    /// The duplicate's address.
+    duplicate: Option<SocketAddr>,
+    silent_member_wait: SilentMemberWait,
+}
+
+impl JoinProgress {
+    /// Without seeds, the join is done at once.
+    fn new(now: Nanos, seeds: &SeedAddresses, search_timeout: Nanos) -> Self {
+        let has_peer_to_dial = if seeds.is_empty() {
+            Seeds::None
+        } else {
+            Seeds::Some
+        };
+        Self {
+            joining: Joining::new(now, has_peer_to_dial, search_timeout),
+            search_timeout,
+            accepted_by: BTreeSet::new(),
+            unreached_former_peers: BTreeSet::new(),
+            dns_wait: seeds.dns_ttl().map(|ttl| DnsWait::new(now, ttl)),
+            duplicate: None,
+            silent_member_wait: SilentMemberWait {
+                warm_up_started_at: now,
+                may_hold_replicas: false,
+            },
+        }
+    }
+
+    /// Goes back to the search, for a rejoin. Without a peer to dial, the join is done at once.
+    fn restart(&mut self, now: Nanos, has_peer_to_dial: Seeds, former_peers: BTreeSet<SocketAddr>) {
+        self.joining = Joining::new(now, has_peer_to_dial, self.search_timeout);
+        self.accepted_by.clear();
+        self.silent_member_wait.may_hold_replicas |= !former_peers.is_empty();
+        self.unreached_former_peers = former_peers;
+    }
+
+    /// Whether the node may be active.
+    pub(super) const fn is_done(&self) -> bool {
+        self.joining.is_done() && !self.has_duplicate()
+    }
+
+    // Step 1: the search.
+
+    /// Whether the node must keep dialling: to find members, or to find out when the duplicate has stopped.
+    pub(super) fn must_search(&self) -> bool {
+        self.joining.needs_members() || self.has_duplicate()
+    }
+
+    /// The node `from` has accepted this node and sent its member list. Each such node restarts the timeout once.
+    pub(super) fn handle_member_list(&mut self, now: Nanos, from: &NodeId) {
+        if self.joining.needs_members() && self.accepted_by.insert(from.clone()) {
+            self.joining.handle_accepted(now);
+        }
+    }
+
+    /// Moves on to the warm-up. The caller does this when a list names an active member.
+    pub(super) fn end_search(&mut self, now: Nanos) {
+        self.dns_wait = None;
+        if self.joining.needs_members() {
+            self.joining.handle_members_fetched(now);
+            self.silent_member_wait.warm_up_started_at = now;
+        }
+    }
+
+    /// `address` has responded. The search ends once all former peers have responded. None of them needs to be active,
+    /// because they may all be rejoining too.
+    fn handle_reached(&mut self, now: Nanos, address: SocketAddr) {
+        let was_former_peer = self.unreached_former_peers.remove(&address);
+        if was_former_peer && self.unreached_former_peers.is_empty() {
+            self.end_search(now);
+        }
+    }
+
+    const fn unreached_former_peers(&self) -> &BTreeSet<SocketAddr> {
+        &self.unreached_former_peers
+    }
+
+    /// Ends the search if the whole cluster is starting. `round` is a finished pass of DNS lookups and dials.
+    ///
+    /// A list with an active member would have ended the search already. So if every lookup and dial succeeded, no
+    /// member is active. That conclusion needs current addresses, so the DNS wait must be over first.
+    fn end_search_if_cluster_is_new(
+        &mut self,
+        now: Nanos,
+        round: &Round,
+        known: &KnownMembers,
+        seeds: &SeedAddresses,
+    ) {
+        if let Some(wait) = &mut self.dns_wait {
+            if !wait.poll_over(now, round, known, &seeds.addresses()) {
+                return;
+            }
+            self.dns_wait = None;
+        }
+        if !round.has_failed_dial && seeds.failed_lookups().is_empty() {
+            self.end_search(now);
+        }
+    }
+
+    const fn awaits_fresh_dns(&self) -> bool {
+        self.dns_wait.is_some()
+    }
+
+    // Step 2: the warm-up.
+
+    pub(super) fn handle_counters_received(&mut self) {
+        self.joining.handle_counters_received();
+    }
+
+    /// Extends the warm-up while one of `peers` seems to have crashed.
+    pub(super) fn wait_for_silent_members<'a>(
+        &mut self,
+        now: Nanos,
+        peers: impl Iterator<Item = &'a Identity>,
+        data_plane: &dyn LastHeard,
+    ) {
+        if !self.is_done() && self.silent_member_wait.applies(now, peers, data_plane) {
+            self.joining.postpone(now.saturating_add(WARM_TIMEOUT));
+        }
+    }
+
+    // Duplicates.
+
+    /// The process at `address` seems to have this node's id. Only the first duplicate is tracked.
+    pub(super) fn handle_duplicate(&mut self, address: SocketAddr) {
+        self.duplicate.get_or_insert(address);
+    }
+
+    /// The duplicate has stopped. It may have been part of a cluster, so even a node without seeds searches again.
+    fn restart_after_duplicate(&mut self, now: Nanos) {
+        self.duplicate = None;
+        self.restart(now, Seeds::Some, BTreeSet::new());
+    }
+
+    pub(super) const fn has_duplicate(&self) -> bool {
+        self.duplicate.is_some()
+    }
+
+    const fn duplicate(&self) -> Option<SocketAddr> {
+        self.duplicate
+    }
+
+    // Refusals. They hold this node back only if no node has accepted it.
+
+    fn handle_refused(&mut self) {
+        self.joining.handle_refused();
+    }
+
+    /// No address refuses this node any more.
+    fn handle_refusals_over(&mut self, now: Nanos) {
+        self.joining.handle_refusals_over(now);
+    }
+
+    /// Whether the search has met refusals and no acceptance. `attempts` has the latest result of each address's dial.
+    fn is_refused(&self, attempts: &Attempts) -> bool {
+        self.joining.needs_members() && attempts.has_refusals() && self.accepted_by.is_empty()
+    }
+
+    // The timeout.
+
+    /// Passes the time on to [`Joining`], and returns what to log. `slack` lengthens the timeout under overload.
+    fn handle_timeout(
+        &mut self,
+        now: Nanos,
+        slack: Nanos,
+        attempts: &Attempts,
+    ) -> Option<JoinTimeoutOutcome> {
+        if self.ignores_timeout(attempts) {
+            return None;
+        }
+        self.joining.handle_timeout(now.saturating_sub(slack))
+    }
+
+    fn poll_timeout(&self, slack: Nanos, attempts: &Attempts) -> Option<Nanos> {
+        if self.ignores_timeout(attempts) {
+            return None;
+        }
+        Some(self.joining.poll_timeout()?.saturating_add(slack))
+    }
+
+    fn ignores_timeout(&self, attempts: &Attempts) -> bool {
+        // A refused node's timeout only logs the refusal, and the operator needs that message during the DNS wait too.
+        self.has_duplicate() || (self.awaits_fresh_dns() && !self.is_refused(attempts))
     }
 }
 

@@ -11,16 +11,25 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    sync::Arc,
 };
 
+use futures_util::{FutureExt as _, StreamExt as _, future::join_all, stream::FuturesUnordered};
 use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
-use tokio::task::JoinSet;
+use tokio::{sync::mpsc, task::JoinSet, time::timeout};
+use tollgate_cluster::MAX_MEMBERS;
 use tollgate_limit::{Nanos, NodeId};
 
-use super::{
-    KnownMembers, dns_delisting::SeedAddresses, join_progress::JoinProgress, round_io::RoundIo,
+use super::{JoinProgress, KnownMembers, dns_delisting::SeedAddresses, duplicate_id};
+use crate::{
+    config::Seed,
+    gossip::{
+        Event, Lookup, RoundProgress,
+        list_transfer::{self, FetchError, MemberList},
+    },
+    seeds::{LOOK_UP_TIMEOUT, Resolve},
+    transport::{Transport, close::CloseCode, dial_pacing::Pacer},
 };
-use crate::gossip::{Lookup, list_transfer::FetchError};
 
 /// How often seeds are dialled while this node is alone or joining.
 const URGENT_DISCOVERY_PERIOD: Nanos = Nanos::from_millis(1_000);
@@ -29,6 +38,9 @@ const ROUTINE_PERIOD_MS: std::ops::Range<u64> = 3_000..5_000;
 /// The most addresses that one round dials.
 const MAX_URGENT_TARGETS: usize = 64;
 const MAX_ROUTINE_TARGETS: usize = 4;
+/// A round ends early after this many member lists, provided that one names an active member (one that has finished
+/// joining) or that together they name every address to be dialled.
+const ENOUGH_LISTS: usize = 4;
 
 #[derive(Debug)]
 pub(in crate::gossip) struct Rounds {
@@ -243,6 +255,92 @@ impl Rounds {
         candidates.sort_by_key(|address| self.attempts.last_dialled(*address));
         candidates.truncate(MAX_ROUTINE_TARGETS);
         candidates
+    }
+}
+
+/// The I/O of a round. Each result goes to the gossip loop as an event. Every step has a timeout, so a round ends.
+#[derive(Clone, Debug)]
+pub(in crate::gossip) struct RoundIo {
+    pub(in crate::gossip) transport: Arc<Transport>,
+    pub(in crate::gossip) resolver: Arc<dyn Resolve>,
+    /// The hash of the cluster's settings, which both sides must share.
+    pub(in crate::gossip) fingerprint: u64,
+    pub(in crate::gossip) events: mpsc::Sender<Event>,
+}
+
+impl RoundIo {
+    /// Looks up all seeds that are names, at once.
+    async fn look_up_seeds(self, round: u64, seeds: Vec<Seed>) {
+        let mut lookups = Vec::new();
+        for (seed_index, seed) in seeds.iter().enumerate() {
+            if let Seed::Name { host, port } = seed {
+                let lookup = self.look_up(host, *port);
+                lookups.push(lookup.map(move |result| Lookup { seed_index, result }));
+            }
+        }
+        let lookups = join_all(lookups).await;
+        self.report(round, RoundProgress::Resolved(lookups)).await;
+    }
+
+    /// Fetches a member list from each target, in order and a few at a time.
+    async fn fetch_lists(self, round: u64, targets: Vec<SocketAddr>, known: KnownMembers) {
+        let pacer = Pacer::new(Arc::clone(&self.transport.activity));
+        let mut fetches = FuturesUnordered::new();
+        for &address in &targets {
+            let fetch = pacer.run(self.fetch_list(address, &known));
+            fetches.push(fetch.map(move |result| (address, result)));
+        }
+        let mut lists_fetched = 0;
+        // The targets that no fetched list names. Any of them could lead to a running cluster.
+        let mut unaccounted = targets;
+        while let Some((address, result)) = fetches.next().await {
+            if let Ok(list) = &result {
+                lists_fetched += 1;
+                if list.has_active_member() {
+                    // The running cluster has been found, so the other targets no longer matter.
+                    unaccounted.clear();
+                } else {
+                    unaccounted.retain(|target| !list.knows(*target));
+                }
+            }
+            let result = result.map(Box::new);
+            self.report(round, RoundProgress::Response { address, result })
+                .await;
+            if lists_fetched >= ENOUGH_LISTS && unaccounted.is_empty() {
+                break;
+            }
+        }
+        self.report(round, RoundProgress::Done).await;
+    }
+
+    async fn look_up(&self, host: &str, port: u16) -> Result<BTreeSet<SocketAddr>, String> {
+        match timeout(LOOK_UP_TIMEOUT, self.resolver.look_up(host, port)).await {
+            Ok(Ok(addresses)) if addresses.is_empty() => Err("the name has no address".to_owned()),
+            // A name may have an address of each family for every node.
+            Ok(Ok(addresses)) => Ok(addresses.into_iter().take(2 * MAX_MEMBERS).collect()),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_elapsed) => Err("the lookup timed out".to_owned()),
+        }
+    }
+
+    async fn fetch_list(
+        &self,
+        address: SocketAddr,
+        known: &KnownMembers,
+    ) -> Result<MemberList, FetchError> {
+        let connection = self.transport.connect_gossip(address, None).await?;
+        let list = list_transfer::fetch(connection, self.fingerprint).await?;
+        if let Some(error) = duplicate_id::find_in_list(&self.transport, &list, known).await {
+            CloseCode::NORMAL.close(&list.from.connection);
+            return Err(error);
+        }
+        Ok(list)
+    }
+
+    async fn report(&self, round: u64, progress: RoundProgress) {
+        Event::Discovery { round, progress }
+            .send(&self.events)
+            .await;
     }
 }
 

@@ -23,9 +23,6 @@ use crate::gossip::{
     snapshot_coalescing::Publisher,
 };
 
-/// A joining node assumes that a member has crashed once it has left requests unanswered for this long.
-const PRESUMED_CRASHED_AFTER: Nanos = Nanos::from_millis(1_000);
-
 /// When to call [`run_timers`] next.
 pub(super) fn next_deadline(local: &LocalMember, now: Nanos) -> Option<Nanos> {
     local
@@ -35,10 +32,11 @@ pub(super) fn next_deadline(local: &LocalMember, now: Nanos) -> Option<Nanos> {
 
 /// Runs the timeouts of joining, and starts a round if one is due.
 pub(super) fn run_timers(local: &mut LocalMember, now: Nanos) {
-    // Replicas of a crashed member's counters are sent only after it is declared down, so the node may wait longer.
-    if !local.discovery.join.is_done() && has_crashed_member(local) {
-        local.discovery.join.handle_crashed_member(now);
-    }
+    let peers = local.membership.peers().map(|peer| peer.identity);
+    local
+        .discovery
+        .join
+        .wait_for_silent_members(now, peers, &*local.data_plane);
     let slack = local.slack(now);
     local.discovery.handle_timeout(now, slack);
     if let Some(urgency) = urgency(local) {
@@ -59,13 +57,6 @@ fn urgency(local: &LocalMember) -> Option<Urgency> {
         }
         Shutdown::HandingOff | Shutdown::Departed => None,
     }
-}
-
-fn has_crashed_member(local: &LocalMember) -> bool {
-    local.peers().any(|peer| {
-        let silence = local.data_plane.silence(&peer.node);
-        peer.phase == Phase::Active && silence.is_some_and(|it| it >= PRESUMED_CRASHED_AFTER)
-    })
 }
 
 /// Handles one step of the round with this number, unless that round has been aborted.

@@ -18,6 +18,7 @@ use super::{rejoin::LocalMember, swim::Spread};
 use crate::{
     gossip::{
         ConnectionRef, Event, MemberListRequest,
+        discovery::duplicate_id::is_duplicate,
         identity::{identity_of, shares_id_or_address},
         list_transfer::{self, FetchError, MemberList},
     },
@@ -143,7 +144,7 @@ pub(super) fn adopt(local: &mut LocalMember, now: Nanos, list: MemberList) {
     local.pool.add(now, list.from.clone());
     // Warn if a member that is not down is a *duplicate*: another process with this node's id.
     for member in list.running() {
-        if local.is_duplicate(member) {
+        if is_duplicate(local.identity(), member) {
             local.log_duplicate(now, member);
         }
     }

@@ -29,7 +29,12 @@ use tollgate_wire::identity::{Identity, Phase};
 use super::swim::{Notification, Swim};
 use crate::{
     clock::{Clock as _, TokioClock},
-    gossip::{LastHeard, discovery::Discovery, identity::generation_after, pool::Pool},
+    gossip::{
+        LastHeard,
+        discovery::{Discovery, duplicate_id::is_duplicate},
+        identity::generation_after,
+        pool::Pool,
+    },
     telemetry::LogThrottle,
 };
 
@@ -164,7 +169,7 @@ impl LocalMember {
     }
 
     fn handle_peer_up(&mut self, now: Nanos, identity: Identity) {
-        if self.is_duplicate(&identity) {
+        if is_duplicate(self.identity(), &identity) {
             self.log_duplicate(now, &identity);
             self.yield_to_duplicate(now, identity.address());
             return;
@@ -335,16 +340,6 @@ impl LocalMember {
     }
 
     // Duplicates.
-
-    /// Whether `other` is a duplicate. Peers may also remember an earlier boot of this node, which has stopped. Such a
-    /// boot is recognised by its lower generation, or by having the same address.
-    pub(super) fn is_duplicate(&self, other: &Identity) -> bool {
-        let own = self.identity();
-        other.node == own.node
-            && other.boot != own.boot
-            && other.address() != own.address()
-            && other.generation > own.generation
-    }
 
     pub(super) fn log_duplicate(&mut self, now: Nanos, other: &Identity) {
         if self.duplicate_log.try_acquire(now) {
