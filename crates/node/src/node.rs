@@ -5,6 +5,7 @@
 //! state (`operator_facade`) and stop it (`leave`).
 
 mod detour_start_and_relay;
+mod forget_member;
 mod inherited_minority;
 mod inspection;
 mod leave;
@@ -33,7 +34,7 @@ use tollgate_limit::{
 use tollgate_wire::{identity::Phase, peer::Hello};
 
 pub use self::{
-    inherited_minority::ForgetError,
+    forget_member::ForgetError,
     inspection::InspectionError,
     report::{Connectivity, MemberDetails, MemberReport, NodeReport, PeerPath, PeerReport},
     start::StartError,
