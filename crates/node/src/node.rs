@@ -1,8 +1,8 @@
 //! [`Node`], the facade through which the front ends use a running node.
 //!
-//! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `pings_and_reachability`, `voters`,
-//! `settled_cluster`, `detour_start_and_relay`), report its state (`report`) and that of all members (`inspection`), change the operator
-//! state (`operator_facade`) and stop it (`leave`).
+//! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `pings_and_reachability`,
+//! `inherited_minority`, `settled_cluster`, `detour_start_and_relay`), report its state (`report`) and that of all
+//! members (`inspection`), change the operator state (`operator_facade`) and stop it (`leave`).
 
 mod detour_start_and_relay;
 mod forget_member;
@@ -229,13 +229,6 @@ impl Node {
     #[must_use]
     pub fn hot_keys(&self) -> HotReport {
         self.traffic.hot.report(self.now())
-    }
-
-    /// Waits until the keys have owners and all of them are reachable. Until then, a check may fall
-    /// back to counting here against the whole limit. A dead owner is awaited until it is declared
-    /// down. Cancel safe.
-    pub async fn owners_reached(&self) {
-        self.routes.wait_for_active_members().await;
     }
 
     /// The time on this node's monotonic clock. Read it once for each check or batch.

@@ -57,25 +57,6 @@ impl RouteTable {
     pub(crate) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
-
-    /// Waits until the cluster has an active member, and this node reaches every other active member. Cancel safe.
-    pub(crate) async fn wait_for_active_members(&self) {
-        loop {
-            let changed = self.changed();
-            let routes = self.load_full();
-            let all_reachable = async {
-                for link in routes.active_links() {
-                    link.wait_until_usable().await;
-                }
-            };
-            let has_active_member = !routes.view.placement.members().is_empty();
-            tokio::select! {
-                biased;
-                () = all_reachable, if has_active_member => return,
-                () = changed => {}
-            }
-        }
-    }
 }
 
 /// Where an operation on a slot is sent.

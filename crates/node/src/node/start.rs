@@ -157,6 +157,27 @@ impl Node {
         spawn_tasks(&node, rng_seed, accepted_peers);
         Ok(node)
     }
+
+    /// Waits until the keys have owners and all of them are reachable. Until then, a check may fall
+    /// back to counting here against the whole limit. A dead owner is awaited until it is declared
+    /// down. Cancel safe.
+    pub async fn owners_reached(&self) {
+        loop {
+            let changed = self.routes.changed();
+            let routes = self.routes.load_full();
+            let all_reachable = async {
+                for link in routes.active_links() {
+                    link.wait_until_usable().await;
+                }
+            };
+            let has_active_member = !routes.view.placement.members().is_empty();
+            tokio::select! {
+                biased;
+                () = all_reachable, if has_active_member => return,
+                () = changed => {}
+            }
+        }
+    }
 }
 
 /// The inputs that every step of the start needs.

@@ -262,7 +262,7 @@ pub(super) async fn identify_dialled(
     Ok(NodeConnection { connection, node })
 }
 
-/// Finds out which process answered a dial with this node's own id: this node itself, or another process with the same id.
+/// Finds out what answered a dial with this node's own id: this node itself, or another process with the same id.
 ///
 /// The accepting side can tell from the source address. It closes a connection from itself with [`CloseCode::NORMAL`],
 /// and one from another process with [`CloseCode::Refused`].
