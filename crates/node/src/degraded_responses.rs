@@ -4,6 +4,9 @@
 //! counts from zero and admits too much. The owner still answers, but marks the response. Counts can be missing because
 //! they are still on a disk, because another node is counting the same key, or because all their copies were lost.
 //!
+//! A *standby* decides on its replica when the owner does not respond. Its response is also degraded if the replica is
+//! incomplete or the owner seems to be running.
+//!
 //! On a healthy node the test costs four atomic reads.
 
 use std::sync::{
@@ -11,9 +14,19 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
-use tollgate_limit::{Ask, Nanos, Rule};
+use tollgate_cluster::SlotStates;
+use tollgate_limit::{Ask, MIN_REPLICATED_WINDOW, Nanos, Rule};
 
-use crate::{lost_slots::LostSlots, persistence_state::PersistenceState};
+use crate::{
+    link::Health, lost_slots::LostSlots, persistence_state::PersistenceState, routes::Routes,
+};
+
+/// A peer that responds after a failure counts as unreliable, not dead, for this long.
+const UNRELIABLE_FOR: Nanos = Nanos::from_millis(5_000);
+/// A crashed node has left the membership after this much silence, in a cluster of up to a thousand.
+const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
+/// How long responses stay marked as degraded after the cluster was last found to refuse this node.
+const DEGRADED_AFTER_REFUSAL: Nanos = Nanos::from_millis(1_500);
 
 #[derive(Debug, Default)]
 pub(crate) struct Degradation {
@@ -41,6 +54,43 @@ impl Degradation {
         let may_miss_counts =
             self.is_contested(now) || self.is_minority() || self.has_lost_counts(now, ask);
         may_miss_counts && !self.is_receipt_rule(&ask.rule)
+    }
+
+    /// Whether an owner's decision is degraded. An owner that does not hold the slot has given up on its handoff.
+    #[inline]
+    pub(crate) fn is_degraded_as_owner(&self, now: Nanos, slots: &SlotStates, ask: &Ask) -> bool {
+        !slots.holds(ask.key.slot()) || self.is_degraded(now, ask)
+    }
+
+    /// Whether a standby's replica has all counts of the key, so that its decision is not degraded.
+    ///
+    /// All of these must hold:
+    ///
+    /// - The window is long enough to be replicated.
+    /// - Nothing else degrades this node's decisions, such as being in a minority.
+    /// - The replica is a full copy from the owner's current boot.
+    /// - The unresponsive owner does not seem to be serving other nodes, whose charges the replica could lack.
+    pub(crate) fn is_replica_exact(
+        &self,
+        now: Nanos,
+        routes: &Routes,
+        slots: &SlotStates,
+        ask: &Ask,
+    ) -> bool {
+        let slot = ask.key.slot();
+        let owner_boot = routes.owner_boot(slot);
+        let owner_link = routes.owner(slot).and_then(|owner| routes.link(owner));
+        ask.rule.window().span() >= MIN_REPLICATED_WINDOW
+            && !self.is_degraded(now, ask)
+            && owner_boot.is_some_and(|boot| slots.has_complete_replica(slot, boot))
+            && !owner_link.is_some_and(|link| seems_to_be_running(now, &link.health()))
+    }
+
+    /// A node that is alone while the cluster refuses it keeps separate counts for keys that the cluster also counts.
+    pub(crate) fn degrade_if_refused(&self, now: Nanos, is_alone_and_refused: bool) {
+        if is_alone_and_refused {
+            self.extend_contested(now.saturating_add(DEGRADED_AFTER_REFUSAL));
+        }
     }
 
     /// Whether saved counts for this rule are being restored right now, and so are about to arrive.
@@ -125,4 +175,13 @@ impl Degradation {
         self.contested_until
             .fetch_max(until.as_nanos(), Ordering::Relaxed);
     }
+}
+
+/// Whether an unresponsive owner probably still serves others: it recently responded late or rejected a connection.
+///
+/// It is also so after a long silence. The owner is still a member, and gossip would have removed a crashed node by
+/// then. So other nodes must be hearing from it.
+fn seems_to_be_running(now: Nanos, owner: &Health) -> bool {
+    let is_recent = |at: Nanos| now < at.saturating_add(UNRELIABLE_FOR);
+    owner.last_unreliable.is_some_and(is_recent) || owner.silence(now) > DETECTION_BOUND
 }

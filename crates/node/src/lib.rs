@@ -12,11 +12,11 @@
 //! 2. `direct_counters`
 //! 3. `adjustments`, `peer_server`
 //! 4. `check`, then `operator_state`, then `persistence` and `replication`
-//! 5. `owner`
+//! 5. `owner`, then `degraded_responses`
 //! 6. `routes`
 //! 7. `gossip`, `link`
 //! 8. `transport`
-//! 9. `config`, `degraded_responses`, `status`
+//! 9. `config`, `status`
 //! 10. `compaction_delay`, `lost_slots`, `persistence_state`, `telemetry`
 //! 11. `activity`, `adjustment_backlog`, `certificates`, `clock`, `credentials`, `fallback_counters`, `seeds`, `view`
 

@@ -11,6 +11,7 @@ mod inspection;
 mod leave;
 mod maintenance;
 mod operator_facade;
+mod pause_and_stall_detection;
 mod pings_and_reachability;
 mod report;
 mod router;

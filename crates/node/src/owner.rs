@@ -17,8 +17,7 @@
 //! in `Held` and `Overdue`, and otherwise *closed*. `try_decide` tests that flag under the same lock as the charge, and
 //! so no charge can miss the final delta. During a handoff, the flag and the [`SlotState`] can briefly disagree.
 //!
-//! This file also works out whether a decision is *degraded*, that is, possibly inexact: counts may be missing, or
-//! another node may be deciding the same key.
+//! A decision is *degraded* if it is possibly inexact. [`Degradation`] has the conditions.
 
 mod handoff_driver;
 mod handoff_pacing;
@@ -34,8 +33,7 @@ use tollgate_cluster::{
     Adjustment, Handoff, PauseWatch, ProvisionalCharges, SlotState, SlotStates,
 };
 use tollgate_limit::{
-    Ask, DecidedBy, MIN_REPLICATED_WINDOW, Mode, Nanos, NodeId, SlotId, SlotSet, Store,
-    StoreConfig, Verdict,
+    Ask, DecidedBy, Mode, Nanos, NodeId, SlotId, SlotSet, Store, StoreConfig, Verdict,
 };
 use tollgate_wire::{identity::BootId, peer::Decider};
 
@@ -235,7 +233,8 @@ impl LocalNode {
     /// Whether a decision as owner of these keys is degraded, that is, possibly inexact.
     pub(crate) fn is_degraded(&self, now: Nanos, asks: &[Ask]) -> bool {
         asks.iter().any(|ask| {
-            !self.slot_states.holds(ask.key.slot()) || self.degradation.is_degraded(now, ask)
+            self.degradation
+                .is_degraded_as_owner(now, &self.slot_states, ask)
         })
     }
 
@@ -296,27 +295,12 @@ impl LocalNode {
     }
 
     /// Whether this node's replica has all counts of these keys, so that a failover to it is not degraded.
-    ///
-    /// All of these must hold:
-    ///
-    /// - The window is long enough to be replicated.
-    /// - Nothing else degrades this node's decisions, such as being in a minority.
-    /// - The replica is a full copy from the owner's current boot.
-    /// - The unresponsive owner does not seem to be serving other nodes, whose charges the replica could lack.
     pub(crate) fn is_replica_exact(&self, routes: &Routes, asks: &[Ask]) -> bool {
         let now = self.clock.now();
         asks.iter().all(|ask| {
-            ask.rule.window().span() >= MIN_REPLICATED_WINDOW
-                && !self.degradation.is_degraded(now, ask)
-                && self.has_all_of_owners_counts(now, routes, ask.key.slot())
+            self.degradation
+                .is_replica_exact(now, routes, &self.slot_states, ask)
         })
-    }
-
-    fn has_all_of_owners_counts(&self, now: Nanos, routes: &Routes, slot: SlotId) -> bool {
-        let owner_boot = routes.owner_boot(slot);
-        let owner_link = routes.owner(slot).and_then(|owner| routes.link(owner));
-        owner_boot.is_some_and(|boot| self.slot_states.has_complete_replica(slot, boot))
-            && !owner_link.is_some_and(|link| link.health().may_still_serve_others(now))
     }
 
     /// Response metadata that names this node as the one that decided, in the role `by`.

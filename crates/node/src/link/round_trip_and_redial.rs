@@ -22,10 +22,6 @@ use tracing::debug;
 use super::{Fingerprints, Link, frame_id::FrameId};
 use crate::transport::close::CloseCode;
 
-/// A peer that responds after a failure counts as unreliable, not dead, for this long.
-const UNRELIABLE_FOR: Nanos = Nanos::from_millis(5_000);
-/// A crashed node has left the membership after this much silence, in a cluster of up to a thousand.
-const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
 /// By this time QUIC has backed off so far that a new connection recovers sooner. The link also tracks a timed-out
 /// check for only 2 s, so it could not roll back the charge of one that the old connection delivered later.
 const REDIAL_AFTER: Nanos = Nanos::from_millis(2_000);
@@ -41,7 +37,8 @@ pub(crate) struct Health {
     /// The latest round trips, newest first.
     samples: [Option<Nanos>; 3],
     sampled_at: Nanos,
-    unreliable_until: Nanos,
+    /// When the peer last showed that it is running without serving this node.
+    pub(crate) last_unreliable: Option<Nanos>,
 }
 
 impl Health {
@@ -65,7 +62,7 @@ impl Health {
 
     /// The peer is running but did not serve this node: it responded late or rejected a connection.
     pub(super) const fn handle_unreliable(&mut self, now: Nanos) {
-        self.unreliable_until = now.saturating_add(UNRELIABLE_FOR);
+        self.last_unreliable = Some(now);
     }
 
     pub(crate) fn silence(&self, now: Nanos) -> Nanos {
@@ -100,14 +97,6 @@ impl Health {
                 .is_some_and(|it| it.as_nanos().abs_diff(latest.as_nanos()) < latest.as_nanos() / 4)
         };
         latest > SHORT_ROUND_TRIP && !self.samples.iter().all(confirms)
-    }
-
-    /// Whether an unresponsive peer probably still serves others. That is so if it was recently unreliable.
-    ///
-    /// It is also so after a long silence. The peer is still a member, and gossip would have removed a crashed node by
-    /// then. So other nodes must be hearing from it.
-    pub(crate) fn may_still_serve_others(&self, now: Nanos) -> bool {
-        now < self.unreliable_until || self.silence(now) > DETECTION_BOUND
     }
 }
 

@@ -1,14 +1,19 @@
-//! Relays QUIC packets between two members whose direct path is broken. A packet addressed `To` a member is forwarded
-//! to it, marked with its origin. A packet marked `From` an origin is for this node, and is delivered to its socket.
+//! Decides when this node starts a *detour*, on which a third member relays the QUIC packets for a peer whose direct
+//! path may be broken. Also relays the packets of other members' detours.
+//!
+//! A packet addressed `To` a member is forwarded to it, marked with its origin. A packet marked `From` an origin is for
+//! this node, and is delivered to its socket.
 //!
 //! Packets go only to members, over authenticated connections, and take one relay at most.
 
 use std::sync::Arc;
 
 use quinn::RecvStream;
-use tollgate_limit::NodeId;
+use rand::{rngs::StdRng, seq::IteratorRandom as _};
+use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::relay::{Hop, Relayed};
 
+use super::pings_and_reachability::{OVERDUE_AFTER, Peer};
 use crate::{
     routes::RouteTable,
     transport::{
@@ -16,6 +21,40 @@ use crate::{
         frames::{Filled, FrameReader, FramesError, StreamError},
     },
 };
+
+/// With this much slack, overload is the likely cause of silence. Detours would add load, so none is started.
+const OVERLOADED_SLACK: Nanos = Nanos::from_millis(1_000);
+
+#[derive(Debug, Default)]
+pub(super) struct DetourStarter {
+    next_at: Nanos,
+}
+
+impl DetourStarter {
+    /// Gives each peer whose reply is overdue a detour through a random healthy peer, at most once per
+    /// [`OVERDUE_AFTER`]. `slack` is the time by which overload has extended this node's timeouts.
+    pub(super) fn start(
+        &mut self,
+        socket: &DetourSocket,
+        now: Nanos,
+        slack: Nanos,
+        peers: &[Peer<'_>],
+        random: &mut StdRng,
+    ) {
+        if slack >= OVERLOADED_SLACK || now < self.next_at {
+            return;
+        }
+        for peer in peers.iter().filter(|peer| peer.is_overdue()) {
+            let relays = peers
+                .iter()
+                .filter(|it| it.link.is_usable() && !it.is_overdue() && !it.has_detour);
+            if let Some(tunnel) = relays.choose(random).and_then(|relay| relay.link.tunnel()) {
+                socket.start_detour(now, peer.member.address(), tunnel);
+                self.next_at = now.saturating_add(OVERDUE_AFTER);
+            }
+        }
+    }
+}
 
 /// Reads *tunnels*: the one-way streams on which peers send relayed packets.
 #[derive(Clone, Debug)]

@@ -13,11 +13,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use rand::{
-    SeedableRng as _,
-    rngs::StdRng,
-    seq::{IteratorRandom as _, SliceRandom as _},
-};
+use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use tollgate_cluster::PING_INTERVAL;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{Identity, Phase};
@@ -25,6 +21,7 @@ use tracing::warn;
 
 use super::{
     Node,
+    detour_start_and_relay::DetourStarter,
     inherited_minority::{Reachability, Voters},
 };
 use crate::{
@@ -38,14 +35,10 @@ use crate::{
     view::View,
 };
 
-const OVERDUE_AFTER: Nanos = Nanos::from_millis(250);
+pub(super) const OVERDUE_AFTER: Nanos = Nanos::from_millis(250);
 const UNREACHABLE_AFTER: Nanos = Nanos::from_millis(750);
-/// With this much slack, overload is the likely cause of silence. Detours would add load, so none is started.
-const OVERLOADED_SLACK: Nanos = Nanos::from_millis(1_000);
 /// How long a round-trip sample reflects the current load.
 const SAMPLE_LIFETIME: Nanos = Nanos::from_millis(1_500);
-/// How long responses stay marked as degraded after the cluster was last found to refuse this node.
-const DEGRADED_AFTER_REFUSAL: Nanos = Nanos::from_millis(1_500);
 
 #[derive(Debug)]
 pub(super) struct Monitor {
@@ -57,17 +50,17 @@ pub(super) struct Monitor {
     /// The peers whose secret or CA differed at the last check, so that only a change is logged.
     ca_mismatches: Vec<NodeId>,
     random: StdRng,
-    next_detour_at: Nanos,
+    detours: DetourStarter,
 }
 
 /// One peer, as a call of [`Monitor::check_links`] finds it.
-struct Peer<'a> {
-    member: &'a Identity,
-    link: &'a Link,
+pub(super) struct Peer<'a> {
+    pub(super) member: &'a Identity,
+    pub(super) link: &'a Link,
     health: Health,
     /// How long a reply has been awaited, beyond the time that distance and this node's slack explain.
     lateness: Nanos,
-    has_detour: bool,
+    pub(super) has_detour: bool,
 }
 
 impl<'a> Peer<'a> {
@@ -89,7 +82,7 @@ impl<'a> Peer<'a> {
         }
     }
 
-    fn is_overdue(&self) -> bool {
+    pub(super) fn is_overdue(&self) -> bool {
         self.lateness >= OVERDUE_AFTER
     }
 
@@ -106,7 +99,7 @@ impl Monitor {
             pinger: Pinger::default(),
             ca_mismatches: Vec::new(),
             random: StdRng::seed_from_u64(rng_seed),
-            next_detour_at: Nanos::ZERO,
+            detours: DetourStarter::default(),
         }
     }
 
@@ -124,16 +117,16 @@ impl Monitor {
         peers.shuffle(&mut self.random);
         peers.sort_by_key(|peer| peer.health.last_ping);
         self.typical_round_trip = typical_round_trip(now, &peers);
-        if slack < OVERLOADED_SLACK {
-            self.start_detours(socket, now, &peers);
-        }
+        self.detours
+            .start(socket, now, slack, &peers, &mut self.random);
         let reachability = peers.iter().map(|peer| Reachability {
             member: peer.member,
             is_reachable: peer.is_reachable(),
         });
         self.voters.update(node, now, &routes, reachability);
         self.log_ca_mismatches(node, &routes.view);
-        degrade_if_refused(node, now);
+        let is_refused = node.control.discovery().is_alone_and_refused;
+        node.local.degradation.degrade_if_refused(now, is_refused);
         let has_pings_left = self.pinger.run(node, now, slack, &routes.view, &peers);
         has_link_work || has_pings_left
     }
@@ -148,32 +141,6 @@ impl Monitor {
             );
         }
         self.ca_mismatches = mismatches;
-    }
-
-    /// Gives each overdue peer a detour through a random healthy peer, at most once per [`OVERDUE_AFTER`].
-    fn start_detours(&mut self, socket: &DetourSocket, now: Nanos, peers: &[Peer<'_>]) {
-        if now < self.next_detour_at {
-            return;
-        }
-        for peer in peers.iter().filter(|peer| peer.is_overdue()) {
-            let relays = peers
-                .iter()
-                .filter(|it| it.link.is_usable() && !it.is_overdue() && !it.has_detour);
-            let relay = relays.choose(&mut self.random);
-            if let Some(tunnel) = relay.and_then(|relay| relay.link.tunnel()) {
-                socket.start_detour(now, peer.member.address(), tunnel);
-                self.next_detour_at = now.saturating_add(OVERDUE_AFTER);
-            }
-        }
-    }
-}
-
-/// A node that the cluster refuses keeps separate counts for keys that the cluster also counts, so it marks its
-/// responses as degraded.
-fn degrade_if_refused(node: &Node, now: Nanos) {
-    if node.control.discovery().is_alone_and_refused {
-        let until = now.saturating_add(DEGRADED_AFTER_REFUSAL);
-        node.local.degradation.extend_contested(until);
     }
 }
 

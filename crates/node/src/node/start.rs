@@ -339,7 +339,7 @@ impl SharedState {
             view: self.control.views(),
             routes: Arc::clone(&self.routes),
             operator_state: Arc::clone(&self.operator_state),
-            callers: Callers::new(config.timeouts.check_deadline.saturating_mul(2).into()),
+            callers: Callers::new(config.timeouts.check_deadline),
             spans: Arc::clone(&self.spans),
             traffic: Arc::clone(&self.traffic),
             main_runtime: Handle::current(),

@@ -12,7 +12,7 @@
 //! longer retry them. The numbers of its adjustments, such as refunds, are kept, because a link may resend one minutes
 //! later.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tollgate_cluster::DedupRing;
@@ -242,10 +242,10 @@ impl Entry {
 }
 
 impl Callers {
-    /// Verdicts are kept for `retention`, which should be two check deadlines.
-    pub(crate) fn new(retention: Nanos) -> Self {
+    /// Verdicts are kept for two check deadlines, after which a caller no longer retries.
+    pub(crate) fn new(check_deadline: Duration) -> Self {
         Self {
-            retention,
+            retention: check_deadline.saturating_mul(2).into(),
             table: Mutex::default(),
         }
     }
@@ -296,9 +296,9 @@ mod tests {
     use tollgate_limit::Nanos;
     use tollgate_wire::identity::BootId;
 
-    use super::{Caller, Callers, MAX_CALLERS};
+    use super::{Caller, Callers, Duration, MAX_CALLERS};
 
-    const RETENTION: Nanos = Nanos::from_millis(100);
+    const CHECK_DEADLINE: Duration = Duration::from_millis(50);
 
     fn on_link(link: u64) -> Caller {
         Caller {
@@ -315,7 +315,7 @@ mod tests {
 
     #[test]
     fn adjustments_are_remembered_after_verdicts_expire() {
-        let callers = Callers::new(RETENTION);
+        let callers = Callers::new(CHECK_DEADLINE);
         let test_and_record = |callers: &Callers| {
             let history = callers.history(on_link(7));
             let mut checks = history.checks.ring.lock();
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn callers_are_bounded_and_the_longest_idle_one_is_evicted() {
-        let callers = Callers::new(RETENTION);
+        let callers = Callers::new(CHECK_DEADLINE);
         let connected = callers.history(on_link(0));
         for caller in 1..=u64::try_from(MAX_CALLERS).unwrap() {
             assert_eq!(accept(&callers, caller, 0), Acceptance::Fresh);
