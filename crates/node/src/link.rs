@@ -15,11 +15,10 @@
 //! | [`late_reply_rollback`] | Undo what the peer charged for a check that had timed out |
 //! | [`announcer`] | Tell the peer this node's status, overrides and switches |
 //! | [`round_trip_and_redial`] | Track the peer's silence and round trips; ping it, and resend what it has missed |
-//! | [`send_queue`], [`frame_id`] | Buffer outgoing frames and number their rules; give them ids |
+//! | [`send_queue`] | Buffer outgoing frames and number their rules |
 
 mod announcer;
 mod connection;
-mod frame_id;
 mod late_reply_rollback;
 mod requests;
 mod round_trip_and_redial;

@@ -19,7 +19,7 @@ use tollgate_wire::{
 };
 use tracing::debug;
 
-use super::{Link, frame_id::FrameId, send_queue::FrameWriter};
+use super::{Link, send_queue::FrameWriter, session::FrameId};
 use crate::status::StatusBoard;
 
 #[derive(Debug)]

@@ -22,7 +22,7 @@ use tollgate_wire::{
 };
 
 use super::{
-    Link, State, frame_id::FrameId, late_reply_rollback::LateReply, send_queue::FrameWriter,
+    Link, State, late_reply_rollback::LateReply, send_queue::FrameWriter, session::FrameId,
 };
 use crate::clock::Clock as _;
 

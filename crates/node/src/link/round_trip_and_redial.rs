@@ -19,7 +19,7 @@ use tollgate_limit::Nanos;
 use tollgate_wire::peer::Request;
 use tracing::debug;
 
-use super::{Fingerprints, Link, frame_id::FrameId};
+use super::{Fingerprints, Link, session::FrameId};
 use crate::transport::close::CloseCode;
 
 /// By this time QUIC has backed off so far that a new connection recovers sooner. The link also tracks a timed-out

@@ -14,7 +14,7 @@ use tollgate_wire::{
 };
 use tracing::{debug, warn};
 
-use super::{Link, frame_id::FrameId};
+use super::{Link, session::FrameId};
 use crate::{adjustment_backlog::BacklogRoom, clock::Clock as _};
 
 const WARNING_INTERVAL: Nanos = Nanos::from_millis(1_000);

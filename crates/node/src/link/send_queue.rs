@@ -25,7 +25,7 @@ use tollgate_wire::{
     peer::{PeerAsk, Request, put_request},
 };
 
-use super::frame_id::FrameId;
+use super::session::FrameId;
 
 /// The most rules that have a number on one stream.
 pub(crate) const MAX_SHAPES: u16 = 1024;
