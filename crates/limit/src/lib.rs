@@ -51,18 +51,17 @@ pub use self::{
     envoy_redis::{CounterOperation, CounterState, DirectCounter, KeySpace},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
-        AppliedLimit, AppliedLimits, CallKind, CheckError, CounterSelection, DEFAULT_POLICY, Limit,
-        LimitDescription, MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause, Pattern, Policies,
-        Policy, PolicyError, Tally,
+        AppliedLimit, AppliedLimits, CallKind, CheckError, CounterSelection, DEFAULT_POLICY,
+        DEFAULT_SLICES, Limit, LimitDescription, MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause,
+        Pattern, Policies, Policy, PolicyError, Tally,
         overrides::{
             FixedVerdict, MAX_OVERRIDES, Override, OverrideAttribute, OverrideError, OverrideId,
             OverrideIndex, OverrideSpec,
         },
         parse_network, route_parameters,
         spec::{
-            AlgorithmSpec, BanSpec, BurstTiers, CostSource, Counted, DEFAULT_IPV6_PREFIX,
-            DEFAULT_SLICES, Fallback, LimitNumber, LimitOptions, LimitSpec, NumberSource,
-            SetAsideSpec, SpecError, TierNumber,
+            AlgorithmSpec, BanSpec, BurstTiers, CostSource, Counted, Fallback, LimitNumber,
+            LimitOptions, LimitSpec, NumberSource, SetAsideSpec, SpecError, TierNumber,
         },
     },
     question::{CheckOptions, Question, Subject, TraceContext},
@@ -71,9 +70,9 @@ pub use self::{
         ReceiptItem, ReceiptItems,
     },
     request::{
-        AMBIGUOUS_PATH, AttributeError, AttributeRules, Attributes, MAX_ATTRIBUTES,
-        MAX_NAME_LENGTH, MAX_VALUE_LENGTH, Repeated, client_address, header_text, is_credential,
-        is_mask, parse_address,
+        AMBIGUOUS_PATH, AttributeError, AttributeRules, Attributes, DEFAULT_IPV6_PREFIX,
+        MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH, Repeated, client_address, header_text,
+        is_credential, is_mask, parse_address,
     },
     rule::{
         Algorithm, AlgorithmKind, Alignment, Ban, Concurrency, Enforcement, FixedWindow,

@@ -1,7 +1,4 @@
-//! Policies: named groups of compiled limits, and the selection of those that apply to a check.
-//!
-//! Every limit that matches the check's attributes applies, unless one of them is an *exemption* (`unlimited = true`),
-//! which lifts the whole policy. Concurrency limits apply only when the caller acquires permits.
+//! Policies: named groups of compiled limits. `matching_and_exemptions` selects those that apply to a check.
 //!
 //! A [`Limit`] is compiled once from its `spec`: the rule is validated, patterns are parsed and the fixed
 //! part of the key is hashed. A check therefore looks up only its policy by name.
@@ -13,10 +10,10 @@ mod limit;
 mod limit_from_request;
 mod match_patterns;
 mod matching_and_exemptions;
-mod networks;
 mod outcome_metrics;
 pub(crate) mod overrides;
 mod route;
+mod set_aside;
 pub(crate) mod spec;
 mod tiers;
 
@@ -25,16 +22,16 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 use smallvec::SmallVec;
 
 pub use self::{
+    defaults_and_bounds::{DEFAULT_SLICES, MAX_LIMITS_PER_POLICY, PolicyError},
     limit::{CounterSelection, Limit, LimitDescription},
-    match_patterns::Pattern,
-    matching_and_exemptions::{Mismatch, MismatchCause},
-    networks::parse_network,
+    match_patterns::{Pattern, parse_network},
+    matching_and_exemptions::{CallKind, Mismatch, MismatchCause},
     outcome_metrics::Tally,
     route::route_parameters,
 };
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
-    policy::{fixed_and_summed_costs::MissingCost, spec::SpecError},
+    policy::{defaults_and_bounds::validate_new_limit, spec::SpecError},
     request::{AttributeError, AttributeRules, Attributes},
     rule::Rule,
     store::Ask,
@@ -43,19 +40,6 @@ use crate::{
 
 /// The policy of a check that names none.
 pub const DEFAULT_POLICY: &str = "default";
-
-/// The maximum number of limits in a policy.
-pub const MAX_LIMITS_PER_POLICY: usize = 64;
-
-/// The kind of call, which determines whether a policy's concurrency limits apply.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum CallKind {
-    /// A plain check. It skips concurrency limits, because the caller would never release their permits.
-    #[default]
-    Check,
-    /// A call that also acquires permits, so that concurrency limits apply too.
-    Acquire,
-}
 
 /// A limit that applies to a check, and the key of its counter.
 #[derive(Clone, Debug)]
@@ -141,102 +125,6 @@ impl Policy {
         self.attribute_rules.extract(&self.attributes, field)
     }
 
-    /// The limits that apply to a check, in the order of the file; none if an exemption matches. A limit that
-    /// needs a missing attribute is left out and tallied as skipped.
-    ///
-    /// # Errors
-    /// Those of [`Limit::apply`], or [`CheckError::OnlyConcurrency`] if only concurrency limits match a
-    /// [`CallKind::Check`]. Both are the caller's fault.
-    pub fn select(
-        &self,
-        attributes: &Attributes<'_>,
-        cost: Cost,
-        call: CallKind,
-    ) -> Result<AppliedLimits, CheckError> {
-        let mut applied = AppliedLimits::new();
-        self.select_into(attributes, cost, call, &mut applied)?;
-        Ok(applied)
-    }
-
-    /// As [`select`](Self::select), but fills an empty list, which saves copying it.
-    ///
-    /// # Errors
-    /// Those of [`select`](Self::select).
-    pub fn select_into(
-        &self,
-        attributes: &Attributes<'_>,
-        cost: Cost,
-        call: CallKind,
-        applied: &mut AppliedLimits,
-    ) -> Result<(), CheckError> {
-        self.select_with(attributes, cost, call, MissingCost::SkipLimit, applied)
-    }
-
-    /// As [`select`](Self::select), for a check whose costs are estimates. A limit whose cost attribute is missing
-    /// applies with a cost of zero, so that the caller can report the actual cost later.
-    ///
-    /// # Errors
-    /// Those of [`select`](Self::select).
-    pub fn select_for_reservation(
-        &self,
-        attributes: &Attributes<'_>,
-        cost: Cost,
-    ) -> Result<AppliedLimits, CheckError> {
-        let mut applied = AppliedLimits::new();
-        self.select_with(
-            attributes,
-            cost,
-            CallKind::Check,
-            MissingCost::ChargeZero,
-            &mut applied,
-        )?;
-        Ok(applied)
-    }
-
-    #[inline]
-    fn select_with(
-        &self,
-        attributes: &Attributes<'_>,
-        cost: Cost,
-        call: CallKind,
-        missing_cost: MissingCost,
-        applied: &mut AppliedLimits,
-    ) -> Result<(), CheckError> {
-        // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
-        if self.exemption(attributes).is_some() {
-            return Ok(());
-        }
-        let mut skipped_concurrency = false;
-        for limit in self.limits.iter().filter(|limit| limit.matches(attributes)) {
-            if call == CallKind::Check && limit.is_concurrency() {
-                skipped_concurrency = true;
-                continue;
-            }
-            if let Some(selection) = limit.apply_with(attributes, cost, missing_cost)? {
-                applied.push(AppliedLimit::new(Arc::clone(limit), selection));
-            }
-        }
-        if skipped_concurrency && applied.is_empty() && self.rejects_concurrency_only(attributes) {
-            return Err(CheckError::OnlyConcurrency);
-        }
-        Ok(())
-    }
-
-    /// Whether it is an error that only concurrency limits match a plain check. A reverse proxy sends a check for every
-    /// request that it receives, and cannot choose. For its checks, it is an error only if the policy has no other
-    /// limits.
-    fn rejects_concurrency_only(&self, attributes: &Attributes<'_>) -> bool {
-        !attributes.are_proxied() || self.limits.iter().all(|limit| limit.is_concurrency())
-    }
-
-    /// The limit that exempts these attributes from the whole policy, if any.
-    #[must_use]
-    pub fn exemption(&self, attributes: &Attributes<'_>) -> Option<&Limit> {
-        let mut exempting = self.limits.iter().filter(|limit| limit.exempts());
-        let found = exempting.find(|limit| limit.matches(attributes));
-        found.map(AsRef::as_ref)
-    }
-
     /// The limit of this name.
     #[must_use]
     pub fn limit(&self, name: &str) -> Option<&Arc<Limit>> {
@@ -264,12 +152,7 @@ impl Policies {
     /// [`PolicyError`] if the policy is full or the name is taken. The limit is not added.
     pub fn add(&mut self, policy: &str, limit: Limit) -> Result<(), PolicyError> {
         let policy = self.policies.entry(policy.to_owned()).or_default();
-        if policy.limit(limit.name()).is_some() {
-            return Err(PolicyError::NameTwice);
-        }
-        if policy.limits.len() >= MAX_LIMITS_PER_POLICY {
-            return Err(PolicyError::TooManyLimits);
-        }
+        validate_new_limit(policy, limit.name())?;
         for name in limit.attributes() {
             if !policy.attributes.iter().any(|known| known == name) {
                 policy.attributes.push(name.to_owned());
@@ -391,17 +274,6 @@ impl CheckError {
             | Self::EmptyKey { .. } => None,
         }
     }
-}
-
-/// A limit that cannot be added to a policy. A configuration error; nothing was changed.
-#[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
-pub enum PolicyError {
-    /// The policy already has a limit with this name.
-    #[error("two limits of a policy must not have the same name")]
-    NameTwice,
-    /// The policy is full.
-    #[error("a policy must have at most {MAX_LIMITS_PER_POLICY} limits")]
-    TooManyLimits,
 }
 
 #[cfg(test)]

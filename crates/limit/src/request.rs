@@ -22,7 +22,7 @@ pub use self::{
     attribute_bounds::{
         AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH,
     },
-    client_ip_and_prefix::{client_address, parse_address},
+    client_ip_and_prefix::{DEFAULT_IPV6_PREFIX, client_address, parse_address},
     credential_masks::{is_credential, is_mask},
     headers_and_host::header_text,
 };

@@ -1,9 +1,9 @@
 //! This node's copy of the *operator state*: the overrides, blocks and switches of the whole cluster.
 //!
 //! The replicated map is the truth. Each change to it is *published*, under the map's lock, to what checks read: the
-//! index of overrides and the switch board. `disk` saves the map, and `pull_and_catch_up` replicates it: a node *announces* a hash
-//! of its map, and a peer with another hash pulls the entries that it lacks. A node has *caught up* once it has
-//! received the cluster's map since it started. Until then it neither lists nor changes overrides.
+//! index of overrides and the switch board. `disk` saves the map, and `pull_and_catch_up` replicates it: a node
+//! *announces* a hash of its map, and a peer with another hash pulls the entries that it lacks. A node has *caught up*
+//! once it has received the cluster's map since it started. Until then it neither lists nor changes overrides.
 //!
 //! Invariant: a change is acknowledged only once it is on this node's disk, if the node has persistence.
 

@@ -1,69 +1,50 @@
-//! Validates a [`LimitSpec`], fills in its defaults and compiles it into rules: one [`TierRules`] for each *tier*,
-//! which is a number that an attribute selects, such as 60 for `plan = free`.
+//! The defaults and bounds of the settings in a policy file, and the combinations of them that are errors.
 //!
 //! A `compile_*` function returns the validated form of a setting, and a `validate_*` function only checks it. The
 //! first error is returned, and names the field as it is written in a policy file.
 
-use std::collections::HashSet;
-
-use super::tiers::{SetAsideShare, Tier, TierRules, Tiers};
 use crate::{
     calendar::Zone,
     policy::{
-        ignore_case_and_trim::AttributeReader,
+        Policy,
         spec::{
-            AlgorithmSpec, BanSpec, CostSource, Counted, LimitNumber, LimitOptions, LimitSpec,
-            SetAsideSpec, SpecError, TierNumber,
+            AlgorithmSpec, BanSpec, CostSource, Counted, Fallback, LimitNumber, LimitOptions,
+            LimitSpec, SpecError,
         },
     },
+    request::DEFAULT_IPV6_PREFIX,
     rule::{
-        Algorithm, Alignment, Ban, Concurrency, Enforcement, FixedWindow, LeakyBucket,
-        MAX_ESCALATION, MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, Rule, SlidingLog, SlidingWindow,
-        TokenBucket,
+        Algorithm, Alignment, Ban, Concurrency, FixedWindow, LeakyBucket, MAX_ESCALATION,
+        MAX_LOG_LIMIT, MAX_SLICES, OldestSlice, SlidingLog, SlidingWindow, TokenBucket,
     },
     units::{MAX_UNITS, Nanos, Window},
 };
 
+/// The default number of slices in a sliding window.
+pub const DEFAULT_SLICES: u64 = 10;
+/// The maximum number of limits in a policy.
+pub const MAX_LIMITS_PER_POLICY: usize = 64;
 pub(super) const MAX_KEY_ATTRIBUTES: usize = 16;
-/// The maximum number of values in `limit.values` or `set_aside.values`.
-const MAX_VALUES: usize = 1024;
 const DEFAULT_LONGEST_BAN: Nanos = Nanos::from_millis(24 * 3600 * 1000);
 
-pub(super) fn compile_tiers(spec: &LimitSpec, options: &LimitOptions) -> Result<Tiers, SpecError> {
-    let compiler = TierCompiler {
-        algorithm: &spec.algorithm,
-        ban: spec.ban.as_ref().map(compile_ban).transpose()?,
-        set_aside: spec.set_aside.as_ref().map(compile_set_aside).transpose()?,
-        enforcement: if spec.shadow {
-            Enforcement::Shadow
-        } else {
-            Enforcement::Enforced
-        },
-    };
-    validate_options(spec, options)?;
-    match &spec.limit {
-        LimitNumber::One(limit) => Ok(Tiers::One(compiler.rules(*limit, "limit")?)),
-        LimitNumber::Unlimited => {
-            // Validate the other parameters anyway: they apply again once `unlimited` is removed.
-            compiler.rules(1, "limit")?;
-            Ok(Tiers::Exempt)
-        }
-        LimitNumber::By {
-            attribute,
-            values,
-            default,
-        } => {
-            validate_tiers("limit", attribute, values)?;
-            let mut tiers = Vec::with_capacity(values.len());
-            for (value, number) in values {
-                let tier = compiler.tier(*number, &format!("limit.values.{value}"))?;
-                tiers.push((value.clone(), tier));
-            }
-            Ok(Tiers::by_attribute(
-                AttributeReader::new(attribute, &options.rules),
-                tiers,
-                compiler.tier(*default, "limit.default")?,
-            ))
+impl LimitSpec {
+    /// A limit with defaults for all other settings.
+    #[must_use]
+    pub fn new(name: &str, limit: LimitNumber, algorithm: AlgorithmSpec) -> Self {
+        Self {
+            name: name.to_owned(),
+            matches: Vec::new(),
+            key: Vec::new(),
+            ipv6_prefix: DEFAULT_IPV6_PREFIX,
+            limit,
+            algorithm,
+            cost: CostSource::Request,
+            count: Counted::Requests,
+            ban: None,
+            set_aside: None,
+            shadow: false,
+            fallback: Fallback::LocalFull,
+            required: false,
         }
     }
 }
@@ -74,89 +55,6 @@ pub(super) fn validate_attribute_name(field: &str, name: &str) -> Result<(), Spe
         return Err(SpecError::new(field, "is empty", expected));
     }
     Ok(())
-}
-
-pub(super) fn validate_tiers(
-    field: &str,
-    attribute: &str,
-    values: &[(String, TierNumber)],
-) -> Result<(), SpecError> {
-    validate_attribute_name(&format!("{field}.by"), attribute)?;
-    let field = format!("{field}.values");
-    if values.len() > MAX_VALUES {
-        return Err(SpecError::new(&field, "too many values", "at most 1024"));
-    }
-    let mut known = HashSet::new();
-    match values.iter().find(|(value, _)| !known.insert(value)) {
-        Some((duplicate, _)) => Err(SpecError::new(
-            &field,
-            format!("{duplicate:?} appears twice"),
-            "each value once",
-        )),
-        None => Ok(()),
-    }
-}
-
-/// The rule of the counter that bans a key for its refusals; `None` if the limit has no such ban.
-///
-/// With `ban.after = 10`, the result is a sliding log of 10, which counts the key's refusals. When the log is full, the
-/// key is banned, and the limit refuses all its checks.
-pub(super) fn compile_refusal_ban(
-    tiers: &Tiers,
-    options: &LimitOptions,
-) -> Result<Option<Rule>, SpecError> {
-    // Any tier will do, because only the window and the ban are used.
-    let (Some(after), Some(tier)) = (options.ban_after, tiers.representative()) else {
-        return Ok(None);
-    };
-    let rule = tier.full;
-    if !(1..=MAX_LOG_LIMIT).contains(&after) {
-        let problem = format!("{after} is out of range");
-        return Err(SpecError::new("ban.after", problem, "from 1 to 10000"));
-    }
-    let within = compile_window(
-        "ban.within",
-        options.ban_within.unwrap_or_else(|| rule.window().span()),
-    )?;
-    // Starting a ban deletes the counters with this rule's algorithm and window. If the limit is a
-    // sliding log of the same window, that would include its charges. One more nanosecond avoids that.
-    let window = Window::new(within.span().saturating_add(Nanos::new(1))).unwrap_or(within);
-    let log = SlidingLog {
-        limit: after,
-        window,
-    };
-    Ok(Some(Rule {
-        ban: rule.ban,
-        ..Rule::new(Algorithm::SlidingLog(log))
-    }))
-}
-
-/// Builds a tier's rules from the settings that all tiers of a limit share.
-struct TierCompiler<'a> {
-    algorithm: &'a AlgorithmSpec,
-    ban: Option<Ban>,
-    /// The share of the capacity that only listed callers may use.
-    set_aside: Option<SetAsideShare>,
-    enforcement: Enforcement,
-}
-
-impl TierCompiler<'_> {
-    fn tier(&self, number: TierNumber, field: &str) -> Result<Tier, SpecError> {
-        match number {
-            TierNumber::Units(limit) => self.rules(limit, field).map(Tier::Limited),
-            TierNumber::Unlimited => Ok(Tier::Unlimited),
-        }
-    }
-
-    fn rules(&self, limit: u64, field: &str) -> Result<TierRules, SpecError> {
-        let algorithm = compile_algorithm(self.algorithm, limit, field)?;
-        let rule = Rule {
-            enforcement: self.enforcement,
-            ban: self.ban,
-            ..Rule::new(algorithm)
-        };
-        Ok(TierRules::new(rule, self.set_aside))
-    }
 }
 
 /// `field` names the setting that `limit` comes from.
@@ -306,7 +204,7 @@ fn validate_entry_count(field: &str, limit: u64, why: &str) -> Result<(), SpecEr
     Ok(())
 }
 
-fn compile_window(field: &str, window: Nanos) -> Result<Window, SpecError> {
+pub(super) fn compile_window(field: &str, window: Nanos) -> Result<Window, SpecError> {
     Window::new(window).ok_or_else(|| {
         let problem = format!("{} ns is out of range", window.as_nanos());
         SpecError::new(field, problem, "from 1ms to 3660d")
@@ -314,7 +212,7 @@ fn compile_window(field: &str, window: Nanos) -> Result<Window, SpecError> {
 }
 
 /// Validates the settings that do not depend on the tier, and their combinations.
-fn validate_options(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
+pub(super) fn validate_options(spec: &LimitSpec, options: &LimitOptions) -> Result<(), SpecError> {
     validate_ban_trigger(spec, options)?;
     if let Some(prefix) = options.ipv4_prefix.filter(|it| !(1..=32).contains(it)) {
         let problem = format!("{prefix} is out of range");
@@ -363,7 +261,7 @@ fn validate_ban_trigger(spec: &LimitSpec, options: &LimitOptions) -> Result<(), 
     clippy::float_arithmetic,
     reason = "converts a factor between 1 and 1000 to thousandths"
 )]
-fn compile_ban(spec: &BanSpec) -> Result<Ban, SpecError> {
+pub(super) fn compile_ban(spec: &BanSpec) -> Result<Ban, SpecError> {
     compile_window("ban.for", spec.length)?;
     let longest = spec
         .longest
@@ -382,37 +280,6 @@ fn compile_ban(spec: &BanSpec) -> Result<Ban, SpecError> {
         length: spec.length,
         escalation: escalation.clamp(1000, MAX_ESCALATION),
         longest,
-    })
-}
-
-#[expect(
-    clippy::as_conversions,
-    clippy::cast_possible_truncation,
-    clippy::cast_precision_loss,
-    clippy::cast_sign_loss,
-    clippy::float_arithmetic,
-    reason = "converts a share between 0 and 1 to millionths"
-)]
-pub(super) fn compile_set_aside(spec: &SetAsideSpec) -> Result<SetAsideShare, SpecError> {
-    validate_attribute_name("set_aside.by", &spec.attribute)?;
-    if spec.values.is_empty() || spec.values.len() > MAX_VALUES {
-        return Err(SpecError::new(
-            "set_aside.values",
-            "is empty or too long",
-            "from 1 to 1024 values",
-        ));
-    }
-    if !(spec.share > 0.0 && spec.share <= 1.0) {
-        let problem = format!("{} is out of range", spec.share);
-        return Err(SpecError::new(
-            "set_aside.share",
-            problem,
-            "above 0 and at most 1",
-        ));
-    }
-    let millionths = (spec.share * SetAsideShare::MILLION as f64).round() as u64;
-    Ok(SetAsideShare {
-        millionths: millionths.clamp(1, SetAsideShare::MILLION),
     })
 }
 
@@ -444,4 +311,26 @@ pub(super) fn validate_key(key: &[String]) -> Result<(), SpecError> {
         }
     }
     Ok(())
+}
+
+/// Tests whether `policy` can take another limit, which has this name.
+pub(super) fn validate_new_limit(policy: &Policy, name: &str) -> Result<(), PolicyError> {
+    if policy.limit(name).is_some() {
+        return Err(PolicyError::NameTwice);
+    }
+    if policy.limits.len() >= MAX_LIMITS_PER_POLICY {
+        return Err(PolicyError::TooManyLimits);
+    }
+    Ok(())
+}
+
+/// A limit that cannot be added to a policy. A configuration error; nothing was changed.
+#[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
+pub enum PolicyError {
+    /// The policy already has a limit with this name.
+    #[error("two limits of a policy must not have the same name")]
+    NameTwice,
+    /// The policy is full.
+    #[error("a policy must have at most {MAX_LIMITS_PER_POLICY} limits")]
+    TooManyLimits,
 }

@@ -7,47 +7,39 @@
 //! - the *rule* (the algorithm and its numbers) from its [`RuleSelector`], here 600 for the *tier* `pro`;
 //! - the *cost*, which is the check's own unless the limit has [`CostTerms`], such as `read+written`.
 //!
-//! A limit is *configured* in the policy file, sent *inline* with a check, or *internal* to the node. A configured
-//! limit is *optional* unless the file marks it as `required`. This matters when a check's attributes are incomplete:
-//!
-//! | The check | Optional limit | Any other limit |
-//! | --- | --- | --- |
-//! | lacks an attribute of the key | is skipped | error |
-//! | has no value for any term of the cost | is skipped, or [costs zero](Limit::apply_with) | error |
-//! | has a value for only some terms of the cost | charges those terms | error |
-//! | has an invalid value, such as a cost of `abc` | error, with [one exception](Limit::on_invalid_value) | error |
-//!
-//! A skipped limit neither counts nor refuses the check. The skip is recorded in the limit's metrics, its [`Tally`].
+//! A limit is *configured* in the policy file, sent *inline* with a check, or *internal* to the node.
 
+mod ban_after_refusals;
 mod counter_identity;
 mod inspection;
+mod missing_or_invalid_attribute;
 mod overridden_rule;
-mod rule_selector;
 
 use std::{borrow::Cow, sync::Arc};
 
 pub use self::inspection::LimitDescription;
-pub(super) use self::{counter_identity::KeyBuilder, rule_selector::rule_with_limit};
 use self::{
+    ban_after_refusals::compile_refusal_ban,
     counter_identity::{KeySettings, LimitIdentity, Origin},
+    missing_or_invalid_attribute::OnMissing,
     overridden_rule::Overridden,
-    rule_selector::RuleSelector,
 };
+pub(super) use self::{counter_identity::KeyBuilder, overridden_rule::rule_with_limit};
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
         CheckError, Tally,
-        defaults_and_bounds::{compile_refusal_ban, validate_key, validate_name},
+        defaults_and_bounds::{validate_key, validate_name},
         fixed_and_summed_costs::{CostTerms, MissingCost},
+        limit_from_request::{InvalidValue, PerCheckRule},
         matching_and_exemptions::{Matcher, Mismatch},
+        set_aside::{SetAside, SetAsideShare},
         spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
-        tiers::{TierRules, Tiers},
+        tiers::{TierRules, Tiers, compile_tiers},
     },
     request::{AttributeRules, Attributes},
     rule::{Algorithm, Rule},
-    store::Ask,
     units::Cost,
-    verdict::{Outcome, Reason, Verdict},
 };
 
 /// A compiled limit.
@@ -82,17 +74,6 @@ struct Shared {
     /// A hash of all settings, by which nodes notice that their policy files differ.
     fingerprint: u64,
     description: LimitDescription,
-}
-
-/// What happens to a check that lacks an attribute of the limit's key or cost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum OnMissing {
-    /// The check skips the limit.
-    Skip,
-    /// The check is invalid, because the policy file marks the limit as `required`.
-    RejectAsRequired,
-    /// The check is invalid, because the limit is inline or internal.
-    RejectAsEmptyKey,
 }
 
 /// How a limit applies to a check: its counter, its rule, and what the check costs.
@@ -464,103 +445,92 @@ impl Limit {
             Err(error) => self.on_invalid_value(error, tier, attributes),
         }
     }
+}
 
-    /// The counter's key for these attributes. `None`, tallied as skipped, if an optional attribute is missing.
-    ///
-    /// # Errors
-    /// [`CheckError::Required`] or [`CheckError::EmptyKey`] if the missing attribute is the caller's fault.
-    pub fn key_of(&self, attributes: &Attributes<'_>) -> Result<Option<KeyHash>, CheckError> {
-        match self.shared.key_builder.hash(attributes) {
-            Ok(key) => Ok(Some(key)),
-            Err(missing) => self.skip_or_reject(missing.name),
-        }
-    }
+/// Works out the rule for one check. It starts from the check's tier, applies any numbers that the check states, as
+/// with `limit = { from = "quota" }`, and then withholds the share that is set aside for other callers.
+#[derive(Debug)]
+struct RuleSelector {
+    tiers: Tiers,
+    /// `None` unless checks may state their own numbers.
+    per_check: Option<Box<PerCheckRule>>,
+    set_aside: Option<Box<SetAside>>,
+}
 
-    /// The charge that counts a refusal towards a ban of `key`. The caller applies it to the store as a
-    /// [`Change::Failure`](crate::Change::Failure).
-    ///
-    /// `None` if the limit does not ban for refusals, or the check was admitted. A refusal also does not count if the
-    /// key is banned already, or if no node could decide the check.
-    #[must_use]
-    pub fn refusal_to_count(&self, key: KeyHash, verdict: &Verdict) -> Option<Ask> {
-        let rule = self.shared.refusal_ban_rule?;
-        if matches!(
-            verdict.outcome,
-            Outcome::Allow | Outcome::Refuse(Reason::Banned | Reason::Undecided)
-        ) {
-            return None;
-        }
-        Some(Ask {
-            key,
-            rule,
-            cost: Cost::ONE,
+impl RuleSelector {
+    fn compile(spec: &LimitSpec, options: &LimitOptions) -> Result<Self, SpecError> {
+        let tiers = compile_tiers(spec, options)?;
+        let per_check = PerCheckRule::compile(spec, options)?;
+        let set_aside = match &spec.set_aside {
+            Some(it) => Some(Box::new(SetAside::compile(it, &options.rules)?)),
+            None => None,
+        };
+        Ok(Self {
+            tiers,
+            per_check,
+            set_aside,
         })
     }
 
-    /// Adds up the terms of the cost, as the table at the top of this file says. `None` if the limit is skipped.
-    fn cost_of(
-        &self,
-        terms: &CostTerms,
-        attributes: &Attributes<'_>,
-        missing_cost: MissingCost,
-    ) -> Result<Option<Cost>, CheckError> {
-        let sum = terms
-            .read(attributes)
-            .map_err(|invalid| CheckError::NoCost {
-                limit: self.shared.name.clone(),
-                attribute: invalid.attribute.to_owned(),
-            })?;
-        // `sum.cost` adds up the terms that have a value. It is `None` if no term has one.
-        let cost = match missing_cost {
-            MissingCost::SkipLimit => sum.cost,
-            MissingCost::ChargeZero => sum.cost.or(Some(Cost::ZERO)),
-        };
-        let Some(missing_attribute) = sum.first_missing else {
-            return Ok(cost);
-        };
-        if self.is_optional() && cost.is_some() {
-            return Ok(cost);
-        }
-        self.skip_or_reject(missing_attribute)
-    }
-
-    fn is_optional(&self) -> bool {
-        self.shared.on_missing == OnMissing::Skip
-    }
-
-    /// Handles a missing attribute: tallies the check as skipped and returns `None`, or fails it.
-    fn skip_or_reject<T>(&self, attribute: &str) -> Result<Option<T>, CheckError> {
-        match self.shared.on_missing {
-            OnMissing::Skip => {
-                self.tally.skip();
-                Ok(None)
-            }
-            OnMissing::RejectAsRequired => Err(CheckError::Required {
-                limit: self.shared.name.clone(),
-                attribute: attribute.to_owned(),
+    /// Chooses `rule` for every check.
+    #[inline]
+    const fn always(rule: Rule) -> Self {
+        Self {
+            tiers: Tiers::One(TierRules {
+                full: rule,
+                restricted: rule,
             }),
-            OnMissing::RejectAsEmptyKey => Err(CheckError::EmptyKey {
-                attribute: attribute.to_owned(),
-            }),
+            per_check: None,
+            set_aside: None,
         }
     }
 
-    /// Handles an invalid value: returns `error`, except in one case.
-    ///
-    /// A reverse proxy may send a check for each request that it receives. If that check fails, the proxy refuses the
-    /// end user's request. A limit in *shadow mode* is meant to observe traffic without refusing any. So if such a
-    /// limit is optional, it is skipped for a proxy's check instead.
-    fn on_invalid_value(
+    /// The rule that describes the limit outside a check, with nothing set aside. `None` if every tier is unlimited.
+    fn representative(&self) -> Option<&Rule> {
+        self.tiers.representative().map(|tier| &tier.full)
+    }
+
+    /// The attributes that the choice depends on.
+    fn attributes(&self) -> impl Iterator<Item = &str> {
+        let of_tiers = self.tiers.attribute().into_iter();
+        let of_callers = self.set_aside.iter().map(|it| it.attribute());
+        let of_per_check = self.per_check.iter().flat_map(|it| it.attributes());
+        of_tiers.chain(of_callers).chain(of_per_check)
+    }
+
+    /// The tier's rule, with any numbers that the check states.
+    #[inline]
+    fn rule_for_check(
         &self,
-        error: CheckError,
         tier: &TierRules,
         attributes: &Attributes<'_>,
-    ) -> Result<Option<CounterSelection>, CheckError> {
-        if tier.is_shadow() && self.is_optional() && attributes.are_proxied() {
-            self.tally.skip();
-            return Ok(None);
+    ) -> Result<Rule, InvalidValue<'_>> {
+        let Some(per_check) = &self.per_check else {
+            return Ok(self.configured_rule(tier, attributes));
+        };
+        let rule = per_check.resolve(&tier.full, attributes)?;
+        Ok(self.apply_set_aside(rule, attributes))
+    }
+
+    /// The tier's rule, ignoring any numbers that the check states. The tier holds it ready in two versions: `full` for
+    /// listed callers, and `restricted`, with the share set aside, for the others.
+    #[inline]
+    fn configured_rule(&self, tier: &TierRules, attributes: &Attributes<'_>) -> Rule {
+        match self.share_denied_to(attributes) {
+            Some(_) => tier.restricted,
+            None => tier.full,
         }
-        Err(error)
+    }
+
+    #[inline]
+    fn apply_set_aside(&self, rule: Rule, attributes: &Attributes<'_>) -> Rule {
+        let share = self.share_denied_to(attributes);
+        share.map_or(rule, |share| share.withhold_from(rule))
+    }
+
+    #[inline]
+    fn share_denied_to(&self, attributes: &Attributes<'_>) -> Option<SetAsideShare> {
+        self.set_aside.as_ref()?.share_denied_to(attributes)
     }
 }
 

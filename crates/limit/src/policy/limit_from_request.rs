@@ -8,10 +8,10 @@
 use super::{
     defaults_and_bounds::{
         compile_algorithm, compile_token_bucket, compile_zone, validate_attribute_name,
-        validate_tiers, validate_units,
+        validate_units,
     },
     ignore_case_and_trim::AttributeReader,
-    tiers::TierMap,
+    tiers::{TierMap, validate_tiers},
 };
 use crate::{
     calendar::{CalendarUnit, PeriodStart, Zone},

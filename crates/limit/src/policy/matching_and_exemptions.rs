@@ -1,4 +1,8 @@
-//! Decides which checks a limit applies to, from the conditions in its policy file:
+//! Decides which limits of a policy apply to a check.
+//!
+//! Every limit that matches the check's attributes applies, unless one of them is an *exemption* (`unlimited = true`),
+//! which lifts the whole policy. Concurrency limits apply only when the caller acquires permits. A limit matches by the
+//! conditions in its policy file:
 //!
 //! ```toml
 //! match = { path = "/api/*" }         # every condition must hold
@@ -7,15 +11,19 @@
 //! ```
 //!
 //! A client could evade such a limit with an *ambiguous* path. `/a%2F..%2Fb` is one segment to some servers, while
-//! others decode it and serve `/b`. So doubt is always resolved towards limiting. An *exemption* (`unlimited = true`)
-//! lifts limits, which reverses what is safe. For an ambiguous path, a condition on the path holds as follows:
+//! others decode it and serve `/b`. So doubt is always resolved towards limiting. An exemption lifts limits, which
+//! reverses what is safe. For an ambiguous path, a condition on the path holds as follows:
 //!
 //! | | in `match` | in `except` |
 //! | --- | --- | --- |
 //! | limit | if either interpretation matches | never |
 //! | exemption | never | always |
 
+use std::sync::Arc;
+
 use super::{
+    AppliedLimit, AppliedLimits, CheckError, Limit, Policy,
+    fixed_and_summed_costs::MissingCost,
     ignore_case_and_trim::AttributeReader,
     match_patterns::Condition,
     route::{ROUTE, Routes},
@@ -23,7 +31,116 @@ use super::{
 use crate::{
     policy::spec::{LimitNumber, LimitOptions, LimitSpec},
     request::Attributes,
+    units::Cost,
 };
+
+/// The kind of call, which determines whether a policy's concurrency limits apply.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum CallKind {
+    /// A plain check. It skips concurrency limits, because the caller would never release their permits.
+    #[default]
+    Check,
+    /// A call that also acquires permits, so that concurrency limits apply too.
+    Acquire,
+}
+
+impl Policy {
+    /// The limits that apply to a check, in the order of the file; none if an exemption matches. A limit that
+    /// needs a missing attribute is left out and tallied as skipped.
+    ///
+    /// # Errors
+    /// Those of [`Limit::apply`], or [`CheckError::OnlyConcurrency`] if only concurrency limits match a
+    /// [`CallKind::Check`]. Both are the caller's fault.
+    pub fn select(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+        call: CallKind,
+    ) -> Result<AppliedLimits, CheckError> {
+        let mut applied = AppliedLimits::new();
+        self.select_into(attributes, cost, call, &mut applied)?;
+        Ok(applied)
+    }
+
+    /// As [`select`](Self::select), but fills an empty list, which saves copying it.
+    ///
+    /// # Errors
+    /// Those of [`select`](Self::select).
+    pub fn select_into(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+        call: CallKind,
+        applied: &mut AppliedLimits,
+    ) -> Result<(), CheckError> {
+        self.select_with(attributes, cost, call, MissingCost::SkipLimit, applied)
+    }
+
+    /// As [`select`](Self::select), for a check whose costs are estimates. A limit whose cost attribute is missing
+    /// applies with a cost of zero, so that the caller can report the actual cost later.
+    ///
+    /// # Errors
+    /// Those of [`select`](Self::select).
+    pub fn select_for_reservation(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+    ) -> Result<AppliedLimits, CheckError> {
+        let mut applied = AppliedLimits::new();
+        self.select_with(
+            attributes,
+            cost,
+            CallKind::Check,
+            MissingCost::ChargeZero,
+            &mut applied,
+        )?;
+        Ok(applied)
+    }
+
+    #[inline]
+    fn select_with(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+        call: CallKind,
+        missing_cost: MissingCost,
+        applied: &mut AppliedLimits,
+    ) -> Result<(), CheckError> {
+        // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
+        if self.exemption(attributes).is_some() {
+            return Ok(());
+        }
+        let mut skipped_concurrency = false;
+        for limit in self.limits.iter().filter(|limit| limit.matches(attributes)) {
+            if call == CallKind::Check && limit.is_concurrency() {
+                skipped_concurrency = true;
+                continue;
+            }
+            if let Some(selection) = limit.apply_with(attributes, cost, missing_cost)? {
+                applied.push(AppliedLimit::new(Arc::clone(limit), selection));
+            }
+        }
+        if skipped_concurrency && applied.is_empty() && self.rejects_concurrency_only(attributes) {
+            return Err(CheckError::OnlyConcurrency);
+        }
+        Ok(())
+    }
+
+    /// Whether it is an error that only concurrency limits match a plain check. A reverse proxy sends a check for every
+    /// request that it receives, and cannot choose. For its checks, it is an error only if the policy has no other
+    /// limits.
+    fn rejects_concurrency_only(&self, attributes: &Attributes<'_>) -> bool {
+        !attributes.are_proxied() || self.limits.iter().all(|limit| limit.is_concurrency())
+    }
+
+    /// The limit that exempts these attributes from the whole policy, if any.
+    #[must_use]
+    pub fn exemption(&self, attributes: &Attributes<'_>) -> Option<&Limit> {
+        let mut exempting = self.limits.iter().filter(|limit| limit.exempts());
+        let found = exempting.find(|limit| limit.matches(attributes));
+        found.map(AsRef::as_ref)
+    }
+}
 
 /// Why a limit does not select a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,9 +1,9 @@
 //! Overrides: an operator's run-time changes to the policies.
 //!
 //! An override either gives a limit another number, for one key or for all, or is a *block*, which refuses every check
-//! with certain attributes. This file defines the types. `compile` turns an operator's [`OverrideSpec`] into an
-//! [`Override`], `values` converts its values, and `validation` tests whether the policies allow it. `mistakes` looks
-//! for values that the operator probably mistyped. An [`OverrideIndex`] applies overrides to checks.
+//! with certain attributes. This file defines the types. `id_and_validation` turns an operator's [`OverrideSpec`] into
+//! an [`Override`], `stored_values_and_masks` converts its values, and `warnings` looks for values that the operator
+//! probably mistyped. An [`OverrideIndex`] applies overrides to checks.
 //!
 //! Invariants:
 //! - An override's id depends only on its *target*: its policy, limit and attributes. A second override of the same
@@ -17,7 +17,6 @@ mod precedence_and_unlimited;
 mod stored_values_and_masks;
 #[cfg(test)]
 mod tests;
-mod validation;
 mod warnings;
 
 use std::{fmt, sync::Arc};

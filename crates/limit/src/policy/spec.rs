@@ -8,11 +8,6 @@ use thiserror::Error;
 
 use crate::{calendar::CalendarUnit, request::AttributeRules, units::Nanos};
 
-/// The default number of slices in a sliding window.
-pub const DEFAULT_SLICES: u64 = 10;
-/// The default length of the prefix that groups IPv6 addresses.
-pub const DEFAULT_IPV6_PREFIX: u8 = 64;
-
 /// An unvalidated limit. [`Limit::new`](crate::Limit::new) validates it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LimitSpec {
@@ -42,28 +37,6 @@ pub struct LimitSpec {
     pub fallback: Fallback,
     /// Whether a missing key attribute is an error. Otherwise the check skips the limit.
     pub required: bool,
-}
-
-impl LimitSpec {
-    /// A limit with defaults for all other settings.
-    #[must_use]
-    pub fn new(name: &str, limit: LimitNumber, algorithm: AlgorithmSpec) -> Self {
-        Self {
-            name: name.to_owned(),
-            matches: Vec::new(),
-            key: Vec::new(),
-            ipv6_prefix: DEFAULT_IPV6_PREFIX,
-            limit,
-            algorithm,
-            cost: CostSource::Request,
-            count: Counted::Requests,
-            ban: None,
-            set_aside: None,
-            shadow: false,
-            fallback: Fallback::LocalFull,
-            required: false,
-        }
-    }
 }
 
 /// Further settings of a configured limit, for [`Limit::with_options`](crate::Limit::with_options).
@@ -192,7 +165,7 @@ pub enum AlgorithmSpec {
     SlidingWindow {
         /// The window.
         window: Nanos,
-        /// From 1 to 60; [`DEFAULT_SLICES`] by default.
+        /// From 1 to 60; [`DEFAULT_SLICES`](crate::DEFAULT_SLICES) by default.
         slices: u64,
         /// Whether the oldest slice counts in full.
         hard: bool,

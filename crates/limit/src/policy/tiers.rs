@@ -10,18 +10,26 @@
 //!
 //! The tier does not select the counter. A user who moves from `pro` to `free` keeps the same counter and its usage.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use ipnet::IpNet;
 
 use crate::{
     policy::{
+        defaults_and_bounds::{
+            compile_algorithm, compile_ban, validate_attribute_name, validate_options,
+        },
         ignore_case_and_trim::{AttributeReader, ValueKind},
         parse_network,
+        set_aside::SetAsideShare,
+        spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError, TierNumber},
     },
     request::{Attributes, parse_address},
-    rule::{Rule, bucket_ceiling},
+    rule::{Ban, Enforcement, Rule, bucket_ceiling},
 };
+
+/// The maximum number of values in `limit.values` or `burst.values`.
+const MAX_VALUES: usize = 1024;
 
 /// All tiers of a limit.
 #[derive(Debug)]
@@ -41,7 +49,7 @@ pub(super) enum Tiers {
 
 impl Tiers {
     /// Builds the tiers that the attribute of `reader` selects.
-    pub(super) fn by_attribute(
+    fn by_attribute(
         reader: AttributeReader,
         mut listed: Vec<(String, Tier)>,
         mut default: Tier,
@@ -104,6 +112,98 @@ impl Tiers {
     }
 }
 
+pub(super) fn compile_tiers(spec: &LimitSpec, options: &LimitOptions) -> Result<Tiers, SpecError> {
+    let compiler = TierCompiler {
+        algorithm: &spec.algorithm,
+        ban: spec.ban.as_ref().map(compile_ban).transpose()?,
+        set_aside: spec
+            .set_aside
+            .as_ref()
+            .map(SetAsideShare::compile)
+            .transpose()?,
+        enforcement: if spec.shadow {
+            Enforcement::Shadow
+        } else {
+            Enforcement::Enforced
+        },
+    };
+    validate_options(spec, options)?;
+    match &spec.limit {
+        LimitNumber::One(limit) => Ok(Tiers::One(compiler.rules(*limit, "limit")?)),
+        LimitNumber::Unlimited => {
+            // Validate the other parameters anyway: they apply again once `unlimited` is removed.
+            compiler.rules(1, "limit")?;
+            Ok(Tiers::Exempt)
+        }
+        LimitNumber::By {
+            attribute,
+            values,
+            default,
+        } => {
+            validate_tiers("limit", attribute, values)?;
+            let mut tiers = Vec::with_capacity(values.len());
+            for (value, number) in values {
+                let tier = compiler.tier(*number, &format!("limit.values.{value}"))?;
+                tiers.push((value.clone(), tier));
+            }
+            Ok(Tiers::by_attribute(
+                AttributeReader::new(attribute, &options.rules),
+                tiers,
+                compiler.tier(*default, "limit.default")?,
+            ))
+        }
+    }
+}
+
+pub(super) fn validate_tiers(
+    field: &str,
+    attribute: &str,
+    values: &[(String, TierNumber)],
+) -> Result<(), SpecError> {
+    validate_attribute_name(&format!("{field}.by"), attribute)?;
+    let field = format!("{field}.values");
+    if values.len() > MAX_VALUES {
+        return Err(SpecError::new(&field, "too many values", "at most 1024"));
+    }
+    let mut known = HashSet::new();
+    match values.iter().find(|(value, _)| !known.insert(value)) {
+        Some((duplicate, _)) => Err(SpecError::new(
+            &field,
+            format!("{duplicate:?} appears twice"),
+            "each value once",
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Builds a tier's rules from the settings that all tiers of a limit share.
+struct TierCompiler<'a> {
+    algorithm: &'a AlgorithmSpec,
+    ban: Option<Ban>,
+    /// The share of the capacity that only listed callers may use.
+    set_aside: Option<SetAsideShare>,
+    enforcement: Enforcement,
+}
+
+impl TierCompiler<'_> {
+    fn tier(&self, number: TierNumber, field: &str) -> Result<Tier, SpecError> {
+        match number {
+            TierNumber::Units(limit) => self.rules(limit, field).map(Tier::Limited),
+            TierNumber::Unlimited => Ok(Tier::Unlimited),
+        }
+    }
+
+    fn rules(&self, limit: u64, field: &str) -> Result<TierRules, SpecError> {
+        let algorithm = compile_algorithm(self.algorithm, limit, field)?;
+        let rule = Rule {
+            enforcement: self.enforcement,
+            ban: self.ban,
+            ..Rule::new(algorithm)
+        };
+        Ok(TierRules::new(rule, self.set_aside))
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Tier {
     Limited(TierRules),
@@ -145,24 +245,6 @@ impl TierRules {
     /// Whether the limit is in shadow mode, in which it counts checks but refuses none.
     pub(super) fn is_shadow(&self) -> bool {
         !self.full.is_enforced()
-    }
-}
-
-/// The share of a limit's capacity that is set aside for listed callers.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct SetAsideShare {
-    pub(super) millionths: u64,
-}
-
-impl SetAsideShare {
-    pub(super) const MILLION: u64 = 1_000_000;
-
-    /// `rule` with this share of its capacity set aside, rounded up to whole units.
-    pub(super) fn withhold_from(self, mut rule: Rule) -> Rule {
-        let product = u128::from(rule.capacity()).saturating_mul(self.millionths.into());
-        let units = u64::try_from(product.div_ceil(Self::MILLION.into())).unwrap_or(u64::MAX);
-        rule.set_aside = units.min(rule.capacity());
-        rule
     }
 }
 

@@ -10,6 +10,9 @@ use std::{
 
 use ipnet::Ipv4Net;
 
+/// The default length of the prefix that groups IPv6 addresses.
+pub const DEFAULT_IPV6_PREFIX: u8 = 64;
+
 /// The form in which an address enters a key. A value that is not an address is returned unchanged.
 pub(crate) fn key_text(value: &str, ipv4_prefix: u8, ipv6_prefix: u8) -> Cow<'_, str> {
     // IPv4 without a port is already canonical.

@@ -5,7 +5,7 @@
 //!
 //! | Override | The copy has |
 //! | --- | --- |
-//! | A number, such as 500 a minute instead of 100 | One rule, with that number |
+//! | A number, such as 500 instead of 100 | One rule, with that number, and a default `burst` or `queue` resized |
 //! | `unlimited` | A fixed verdict that admits |
 //! | A *block*, which refuses matching checks | A fixed verdict that refuses |
 //!
@@ -13,14 +13,16 @@
 
 use std::sync::Arc;
 
-use super::{Limit, rule_selector::RuleSelector};
+use super::{Limit, RuleSelector};
 use crate::{
     policy::{
+        defaults_and_bounds::{validate_log_limit, validate_permit_limit, validate_units},
+        limit_from_request::set_limit,
         overrides::{Override, OverrideId},
-        spec::TierNumber,
+        spec::{SpecError, TierNumber},
     },
     request::Attributes,
-    rule::Rule,
+    rule::{Algorithm, Rule},
     verdict::Verdict,
 };
 
@@ -76,7 +78,8 @@ impl Limit {
         number: u64,
         attributes: &Attributes<'_>,
     ) -> Option<Rule> {
-        self.rules.overridden_rule(rule, number, attributes)
+        let overridden = rule_with_limit(rule, number).ok()?;
+        Some(self.rules.apply_set_aside(overridden, attributes))
     }
 
     /// The rule that an override starts from if the check has none, because its *tier* (such as its plan) is unlimited.
@@ -122,4 +125,39 @@ impl Limit {
             ..*self
         }
     }
+}
+
+/// `rule` with an override's number as its `limit`, and nothing set aside.
+///
+/// By default, a bucket's burst equals its limit, and its queue is one less. A burst or queue of that default size
+/// follows the new limit. Any other size is kept, except that a limit of 0 has no burst.
+pub(in crate::policy) fn rule_with_limit(rule: &Rule, limit: u64) -> Result<Rule, SpecError> {
+    // Errors name the override's field that holds the number.
+    const FIELD: &str = "value";
+    validate_units(FIELD, limit)?;
+    let mut algorithm = rule.algorithm;
+    match &mut algorithm {
+        Algorithm::SlidingWindow(_) | Algorithm::FixedWindow(_) => {}
+        Algorithm::SlidingLog(_) => validate_log_limit(FIELD, limit)?,
+        Algorithm::Concurrency(_) => validate_permit_limit(FIELD, limit)?,
+        Algorithm::TokenBucket(bucket) => {
+            if bucket.burst == bucket.limit || limit == 0 {
+                bucket.burst = limit;
+            }
+        }
+        Algorithm::LeakyBucket(bucket) => {
+            if bucket.queue == bucket.limit.saturating_sub(1) {
+                bucket.queue = limit.saturating_sub(1);
+            }
+        }
+    }
+    set_limit(&mut algorithm, limit);
+    Ok(Rule {
+        algorithm,
+        set_aside: 0,
+        // The ceiling is the largest capacity that any check may give this bucket. An override must not lower it,
+        // because the bucket would then forget its usage above the new ceiling.
+        ceiling: rule.ceiling.max(algorithm.capacity()),
+        ..*rule
+    })
 }

@@ -128,9 +128,8 @@ fn all_tiers_share_the_largest_capacity_as_ceiling() {
         ],
         default: number(60),
     };
-    let tiers =
-        crate::policy::defaults_and_bounds::compile_tiers(&spec, &crate::LimitOptions::default())
-            .expect("a valid spec");
+    let tiers = crate::policy::tiers::compile_tiers(&spec, &crate::LimitOptions::default())
+        .expect("a valid spec");
     for (plan, capacity) in [("pro", 6000), ("none", 0), ("free", 60)] {
         let rules = tiers.select(&attributes(&[("plan", plan)]));
         let rules = rules.expect("a limited tier");

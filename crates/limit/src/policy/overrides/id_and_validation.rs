@@ -3,17 +3,25 @@
 //! An override either changes the number of one limit, for one key or for all, or names no limit and is a *block*. A
 //! block refuses all *checks* (rate limit requests) with certain attributes, such as `user = bob`.
 //!
-//! This file decides which attributes an override has. [`stored_form`] converts their values, and hides credentials.
+//! [`compile_override`] checks the request itself, and [`stored_form`] converts its values and hides credentials.
+//! [`validate`] tests whether the result fits a node's policies. A new override is refused if it does not. A stored
+//! override becomes *inactive* instead, as when a reload renames its limit.
 
 use super::{
     Override, OverrideAttribute, OverrideId, OverrideSpec,
+    hash_table::Column,
     stored_values_and_masks::{Target, stored_form},
-    warnings,
 };
 use crate::{
     key::{HashKey, KeyHasher},
-    policy::{DEFAULT_POLICY, Limit, Policies, spec::SpecError},
-    request::{Attributes, is_listed},
+    policy::{
+        DEFAULT_POLICY, Limit, Policies, Policy,
+        defaults_and_bounds::MAX_KEY_ATTRIBUTES,
+        limit::rule_with_limit,
+        parse_network,
+        spec::{SpecError, TierNumber},
+    },
+    request::{AttributeRules, Attributes, is_listed, is_mask},
 };
 
 const MAX_NOTE_BYTES: usize = 500;
@@ -21,6 +29,8 @@ const MAX_NOTE_BYTES: usize = 500;
 const MAX_ATTRIBUTE_BYTES: usize = 2_048;
 /// About ten years.
 const MAX_LIFETIME_MS: u64 = 3_660 * 86_400_000;
+/// Reports such as `top` cut a value after this many characters, and append `…`.
+const REPORTED_CHARS: usize = 64;
 
 pub(super) fn compile_override(
     spec: OverrideSpec,
@@ -128,7 +138,7 @@ fn key_attributes(
     for name in limit.key() {
         let missing = || SpecError::in_attribute(name, "key attribute is missing", &expected);
         let value = given.value(name).ok_or_else(missing)?;
-        warnings::check_value(name, value, limit.attribute_rules())?;
+        check_value(name, value, limit.attribute_rules())?;
         attributes.push(stored_form(name, value, Target::Key(limit), hash_key));
     }
     if let Some((name, _)) = given.iter().find(|(name, _)| !is_listed(limit.key(), name)) {
@@ -151,7 +161,7 @@ fn block_attributes(
     for (name, value) in given.iter() {
         let mut forms = Vec::new();
         for policy in &policies {
-            warnings::check_value(name, value, policy.attribute_rules())?;
+            check_value(name, value, policy.attribute_rules())?;
             forms.push(stored_form(name, value, Target::Block(policy), hash_key));
         }
         if forms.iter().any(|form| Some(form) != forms.first()) {
@@ -162,4 +172,140 @@ fn block_attributes(
         attributes.extend(forms.pop());
     }
     Ok(attributes)
+}
+
+/// Refuses a value that is surely a mistake.
+fn check_value(name: &str, value: &str, rules: &AttributeRules) -> Result<(), SpecError> {
+    let is_cut = value.ends_with('…') && value.chars().count() == REPORTED_CHARS + 1;
+    let is_credential = rules.is_masked(name);
+    let (problem, expected) = match name {
+        _ if is_credential && is_mask(value) => return Ok(()),
+        _ if is_credential && value.starts_with("***") => (
+            "is an incomplete mask",
+            "the credential, or its whole mask with 8 or 16 digits, such as ***cdef#fbaafe90",
+        ),
+        _ if is_cut => (
+            "was cut short by a report",
+            "the whole value, which the status page's buttons use and /v1/cluster/traffic lists",
+        ),
+        "path" if value.contains('*') => (
+            "has a *, but overrides and blocks have no wildcards",
+            "one exact path with %2A for a literal *, or `route` with a template of the policy",
+        ),
+        // `normalize_checks` strips the query from every check's path, so not even a caller could match this value.
+        "path" if value.contains('?') && rules.normalize_checks => (
+            "has a query, which is not part of a path",
+            "the path alone, and `query.NAME` for a parameter",
+        ),
+        "host" | "method" if value.contains('*') => (
+            "has a *, but overrides and blocks have no wildcards",
+            "one exact value",
+        ),
+        _ => return Ok(()),
+    };
+    Err(SpecError::in_attribute(name, problem, expected))
+}
+
+/// Tests whether a new or stored override can apply under these policies.
+pub(super) fn validate(entry: &Override, policies: &Policies) -> Result<(), SpecError> {
+    if entry.is_block() {
+        for policy in entry.distinct_policies(policies)? {
+            validate_block(entry, policy)?;
+        }
+        return Ok(());
+    }
+    let limit = entry.find_limit(policies)?;
+    validate_number(entry.value, limit)?;
+    validate_key(entry, limit)?;
+    for attribute in &entry.attributes {
+        validate_key_network(attribute, limit)?;
+    }
+    Ok(())
+}
+
+/// The limit's algorithm must be able to take the number.
+fn validate_number(number: TierNumber, limit: &Limit) -> Result<(), SpecError> {
+    let Some(rule) = limit.representative_rule() else {
+        let problem = format!(
+            "limit `{}` is an exemption and counts nothing",
+            limit.name()
+        );
+        return Err(SpecError::new(
+            "value",
+            problem,
+            "another limit, or a block",
+        ));
+    };
+    if let TierNumber::Units(units) = number {
+        rule_with_limit(rule, units)?;
+    }
+    Ok(())
+}
+
+/// An override has either no attributes, or exactly those that its limit counts by. Compiling a new override ensures
+/// that, so this fails only if the limit has been edited since.
+fn validate_key(entry: &Override, limit: &Limit) -> Result<(), SpecError> {
+    let is_whole_key = entry.attributes.len() == limit.key().len()
+        && entry
+            .attribute_names()
+            .all(|name| limit.key().contains(name));
+    if entry.attributes.is_empty() || is_whole_key {
+        return Ok(());
+    }
+    let expected = format!("the limit's key attributes: {}", limit.key().join(", "));
+    Err(SpecError::new(
+        "attributes",
+        "the limit's key has changed",
+        expected,
+    ))
+}
+
+/// An override of a limit is for one counter. So it may hold a network only if the limit counts by that very network,
+/// such as an IPv6 /64. The limit must then turn the network's first address back into that network.
+fn validate_key_network(attribute: &OverrideAttribute, limit: &Limit) -> Result<(), SpecError> {
+    let OverrideAttribute { name, value, .. } = attribute;
+    if limit.attribute_rules().is_address(name)
+        && let Some(network) = parse_network(value)
+        && limit.counted_value(name, &network.addr().to_string()) != *value
+    {
+        let problem = "the limit does not count by this network";
+        let expected = "one address; only a block takes networks";
+        return Err(SpecError::in_attribute(name, problem, expected));
+    }
+    Ok(())
+}
+
+/// A block has a bounded number of attributes, of which at most one is an address or a network.
+fn validate_block(block: &Override, policy: &Policy) -> Result<(), SpecError> {
+    if !(1..=MAX_KEY_ATTRIBUTES).contains(&block.attributes.len()) {
+        let expected = "from 1 to 16 attributes of the checks to refuse";
+        return Err(SpecError::new(
+            "attributes",
+            "missing, or too many",
+            expected,
+        ));
+    }
+    let rules = policy.attribute_rules();
+    let mut networks = block
+        .attributes
+        .iter()
+        .filter(|it| Column::for_block(it, rules) == Column::Network);
+    if let Some(first) = networks.next()
+        && parse_network(&first.value).is_none()
+    {
+        let expected = "an address, or a network such as 203.0.113.0/24";
+        return Err(SpecError::in_attribute(
+            &first.name,
+            "invalid address",
+            expected,
+        ));
+    }
+    if let Some(second) = networks.next() {
+        return Err(SpecError::in_attribute(
+            &second.name,
+            "a second address",
+            "only one",
+        ));
+    }
+    Ok(())
 }

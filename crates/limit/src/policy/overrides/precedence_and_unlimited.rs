@@ -16,8 +16,8 @@ use super::{
     FixedVerdict, Override, OverrideError, OverrideId, OverrideSpec,
     blocks::{BlockBudget, Blocks},
     hash_table::{Column, OverrideTable, Row},
-    id_and_validation::compile_override,
-    validation, warnings,
+    id_and_validation::{compile_override, validate},
+    warnings,
 };
 use crate::{
     key::{HashKey, KeyHash},
@@ -153,7 +153,7 @@ impl OverrideIndex {
     /// # Errors
     /// [`SpecError`] says why it cannot.
     pub fn validate(&self, entry: &Override) -> Result<(), SpecError> {
-        validation::validate(entry, &self.policies)
+        validate(entry, &self.policies)
     }
 
     /// Adds an override, or counts it as inactive if it does not fit the policies. It must not be in the index yet.

@@ -1,4 +1,4 @@
-//! Finds overrides that would not select the checks that the operator has in mind.
+//! Warns of accepted overrides that may not select the checks that the operator has in mind.
 //!
 //! An *override* is an operator's run-time change for the checks with certain attributes. It either gives one limit
 //! another number, or is a *block*, which refuses those checks. A mistyped override would silently match nothing.
@@ -6,7 +6,6 @@
 //! An override never stores a credential, such as an API token. It stores the credential's *mask*: at most the last
 //! four characters and a hash, as in `***cdef#fbaafe90`. Reports show masks too, so an operator may give either one.
 //!
-//! - [`check_value`] refuses a value that is surely a mistake, such as half of a mask.
 //! - [`warnings`] and [`OverrideSpec::credential_warnings`] only warn. They find names and values that are unlikely in
 //!   a *proxied* request, whose attributes the node extracts from HTTP. But a caller of the check API can pass any
 //!   attribute, so the override may be intended.
@@ -22,50 +21,11 @@ use crate::{
     policy::{
         DEFAULT_POLICY, Policies, Policy, parse_network,
         route::{self, ROUTE},
-        spec::SpecError,
     },
     request::{AttributeRules, is_derived_from_requests, is_mask, same_name},
 };
 
-/// Reports such as `top` cut a value after this many characters, and append `…`.
-const REPORTED_CHARS: usize = 64;
 const NO_WILDCARDS: &str = "* is not a wildcard here, and matches only a *";
-
-/// Refuses a value that is surely a mistake.
-pub(super) fn check_value(
-    name: &str,
-    value: &str,
-    rules: &AttributeRules,
-) -> Result<(), SpecError> {
-    let is_cut = value.ends_with('…') && value.chars().count() == REPORTED_CHARS + 1;
-    let is_credential = rules.is_masked(name);
-    let (problem, expected) = match name {
-        _ if is_credential && is_mask(value) => return Ok(()),
-        _ if is_credential && value.starts_with("***") => (
-            "is an incomplete mask",
-            "the credential, or its whole mask with 8 or 16 digits, such as ***cdef#fbaafe90",
-        ),
-        _ if is_cut => (
-            "was cut short by a report",
-            "the whole value, which the status page's buttons use and /v1/cluster/traffic lists",
-        ),
-        "path" if value.contains('*') => (
-            "has a *, but overrides and blocks have no wildcards",
-            "one exact path with %2A for a literal *, or `route` with a template of the policy",
-        ),
-        // `normalize_checks` strips the query from every check's path, so not even a caller could match this value.
-        "path" if value.contains('?') && rules.normalize_checks => (
-            "has a query, which is not part of a path",
-            "the path alone, and `query.NAME` for a parameter",
-        ),
-        "host" | "method" if value.contains('*') => (
-            "has a *, but overrides and blocks have no wildcards",
-            "one exact value",
-        ),
-        _ => return Ok(()),
-    };
-    Err(SpecError::in_attribute(name, problem, expected))
-}
 
 /// Why an accepted override may not select the intended checks.
 pub(super) fn warnings(entry: &Override, policies: &Policies) -> Vec<String> {
