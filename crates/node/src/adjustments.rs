@@ -7,10 +7,7 @@
 //! retries. That takes a place in the queue, which the caller must have reserved beforehand. The reservation is called
 //! `room` below. Without one, the adjustment is dropped.
 //!
-//! An adjustment does not always go to the owner. Say that B is unreachable, so node C decides a check in its place. C
-//! is the *standby*: it keeps a replica of B's counters, and charges that replica. B learns of the charge only when C
-//! reports it. Until then, a rollback of the charge must go to C. So a rollback names the *boot* (one run of a node's
-//! process) that made the charge, and goes to that boot if it is a standby.
+//! An adjustment for a charge that the owner did not make may go elsewhere: see `standby_and_fallback_refunds`.
 //!
 //! A peer *rejects* an adjustment if it does not have the counter, for example because the key has moved. The
 //! adjustment then returns to the backlog, with a [`Rejection`] that names the peer.
@@ -19,13 +16,13 @@ mod execute_and_reset;
 mod refund_settle_report;
 mod refusals_towards_ban;
 mod single_use_receipts;
+mod standby_and_fallback_refunds;
 
 use std::sync::{Arc, Weak};
 
 use thiserror::Error;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope, SlotState};
-use tollgate_limit::{Ask, Change, Cost, Nanos, NodeId, Rule, SlotId, Verdict};
-use tollgate_wire::identity::{BootId, Phase};
+use tollgate_limit::{Ask, Change, Cost, Nanos, NodeId, Rule, Verdict};
 use tracing::debug;
 
 pub(crate) use self::{execute_and_reset::Actions, refusals_towards_ban::count_refusals};
@@ -41,11 +38,6 @@ use crate::{
     routes::{RouteTable, Routes, Target},
 };
 
-/// How long an adjustment waits for an unresponsive standby, before it goes to the owner instead.
-///
-/// Gossip normally removes a crashed node sooner. A standby that is still a member after this time is probably alive,
-/// and only cut off from this node. It should therefore have reported its charges to the owner.
-const STANDBY_TIMEOUT: Nanos = Nanos::from_millis(8_000);
 /// How often the idle task checks whether its node still exists.
 const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
 
@@ -72,12 +64,6 @@ pub(crate) struct Adjuster {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) control: Control,
-}
-
-/// A standby that has charged its replica.
-enum Standby<'a> {
-    ThisNode,
-    Peer(&'a Arc<Link>),
 }
 
 /// The result of one attempt to deliver an adjustment.
@@ -281,7 +267,7 @@ impl Adjuster {
         if self.must_await_restore(&envelope) {
             return Some(queued);
         }
-        let recipient = self.recipient(now, routes, &queued);
+        let recipient = standby_and_fallback_refunds::recipient(&self.local, now, routes, &queued);
         if let Target::Peer(link) = recipient
             && let Some(Rejection { peer, not_before }) = &queued.rejection
             && peer == link.peer()
@@ -298,67 +284,6 @@ impl Adjuster {
             Delivery::Applied | Delivery::Sent { .. } => None,
             Delivery::Undelivered(room) => room.map(|room| QueuedAdjustment { room, ..queued }),
         }
-    }
-
-    /// The node that should apply an adjustment now, or `Unavailable` if it must wait.
-    fn recipient<'a>(
-        &self,
-        now: Nanos,
-        routes: &'a Routes,
-        queued: &QueuedAdjustment,
-    ) -> Target<'a> {
-        let slot = queued.envelope.slot();
-        let boot = queued.envelope.boot;
-        let standby = boot.and_then(|boot| self.charging_standby(routes, slot, boot));
-        let owner = self.local.target(routes, slot);
-        let link = match standby {
-            None => return owner,
-            Some(Standby::ThisNode) => return Target::Local,
-            Some(Standby::Peer(link)) => link,
-        };
-        let rejected_by = queued.rejection.as_ref().map(|it| &it.peer);
-        if rejected_by == Some(link.peer()) {
-            // The standby says that it does not have the charge, which leaves only the owner.
-            return owner;
-        }
-        if link.is_responsive(now) {
-            return Target::Peer(link);
-        }
-        // The standby is unresponsive. A remote owner gets the adjustment after a timeout, or at once if this node is
-        // leaving the cluster.
-        let has_waited = now >= queued.queued_at.saturating_add(STANDBY_TIMEOUT);
-        let cannot_wait = routes.view.phase() == Phase::Leaving;
-        match owner {
-            Target::Peer(_) if has_waited || cannot_wait => owner,
-            // If this node is the owner, it keeps waiting. The standby is cut off from this node, so the standby's
-            // report of the charge cannot have arrived here.
-            Target::Local | Target::Peer(_) | Target::Unavailable => Target::Unavailable,
-        }
-    }
-
-    /// Finds the node whose process `charged_by` made a charge in `slot`, the partition of the keys that has the key.
-    ///
-    /// Returns that node if it is a standby that may still have the charge. `None` means that only the owner can help.
-    fn charging_standby<'a>(
-        &self,
-        routes: &'a Routes,
-        slot: SlotId,
-        charged_by: BootId,
-    ) -> Option<Standby<'a>> {
-        let local = &self.local;
-        if charged_by == local.boot {
-            // A node that *holds* a slot decides it as the owner.
-            let is_standby =
-                !local.slot_states.holds(slot) && local.unreported.has_replica_charges(slot);
-            return is_standby.then_some(Standby::ThisNode);
-        }
-        if routes.owner_boot(slot) == Some(charged_by) {
-            return None;
-        }
-        // No member has this boot if the process has left the cluster or restarted.
-        let mut members = routes.view.members.iter();
-        let member = members.find(|it| it.boot == charged_by)?;
-        routes.link_to(&member.node).map(Standby::Peer)
     }
 }
 

@@ -4,13 +4,15 @@
 //! While the node runs:
 //!
 //! - `write_interval_and_snapshots` appends changed counters to a log on disk, and compacts that log with snapshots.
+//! - `write_stall_and_retry` deals with a disk that hangs or fails.
 //! - `roster` and `stale_disk` record changes of membership, from which a later start tells which counters are stale.
 //!
 //! At the next start, while the node already serves checks:
 //!
 //! 1. `replay_and_downtime` reads the log into a [`Replay`].
-//! 2. `missing_nodes` finds the members that kept running, and so have newer counters.
+//! 2. `stale_disk` finds the members that kept running, and so have newer counters.
 //! 3. `restore_to_owners` discards the saved counters that those members held, and sends the rest to their owners.
+//! 4. `missing_nodes` decides how long to wait for the saved counters of the other members.
 //!
 //! Invariant: the log of the previous run is kept until the current owners have had time to save its counters.
 
@@ -29,7 +31,7 @@ use tollgate_wire::peer::StateEntry;
 
 pub use self::replay_and_downtime::Replay;
 pub(crate) use self::{persister::Persister, write_interval_and_snapshots::JOURNAL_LAG};
-use crate::config::ControlHost;
+use crate::{config::ControlHost, persistence_state::SaveFilter};
 
 /// A durable log of blocks. With [`ControlHost::OwnThread`] it gets a thread and may block.
 pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
@@ -92,10 +94,10 @@ pub struct Persistence {
 }
 
 impl Persistence {
-    /// The default [`interval`](Self::interval).
-    pub const INTERVAL: Duration = Duration::from_secs(1);
-    /// The default [`min_window`](Self::min_window).
-    pub const MIN_WINDOW: Duration = Duration::from_secs(60);
+    /// The default [`interval`](Self::interval): one second.
+    pub const INTERVAL: Duration = write_interval_and_snapshots::DEFAULT_INTERVAL;
+    /// The default [`min_window`](Self::min_window): one minute.
+    pub const MIN_WINDOW: Duration = SaveFilter::DEFAULT_MIN_WINDOW;
 
     /// Persistence with the default settings.
     #[must_use]

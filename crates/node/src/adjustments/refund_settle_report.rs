@@ -15,12 +15,15 @@ use std::{cmp::Ordering, sync::Arc};
 use smallvec::SmallVec;
 use tollgate_cluster::Adjustment;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, AppliedLimit, Ask, Change, ChargedAt, Cost, Counted, Ending,
-    Nanos, Receipt, ReceiptItem,
+    Action, ActionError, AmendedLimit, AppliedLimit, Ask, Change, Cost, Counted, Ending, Nanos,
+    Receipt, ReceiptItem,
 };
 use tollgate_wire::identity::BootId;
 
-use super::CounterReading;
+use super::{
+    CounterReading,
+    standby_and_fallback_refunds::{ChargeHolder, holder_of},
+};
 
 /// A placeholder for the age that a rollback states. The real age of the charge is filled in on delivery.
 const UNKNOWN_AGE: Nanos = Nanos::MAX;
@@ -40,22 +43,9 @@ pub(super) struct CounterUpdate {
     pub(super) charged_by: Option<BootId>,
 }
 
-/// The counter that has the original charge.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ChargeHolder {
-    /// The counter on the node that owns the key.
-    Owner,
-    /// The replica on the key's standby, which decided because the owner was unreachable.
-    Standby,
-    /// A fallback counter on the node that issued the receipt, which decided because neither of those responded.
-    Fallback,
-    /// The charge is a permit. The owner has it, and so does the standby if that granted it.
-    Permit { granted_by: BootId },
-}
-
 impl CounterUpdate {
     /// The refund of a cost for which the client has no receipt. It subtracts the cost from the owner's counter.
-    pub(super) fn refund_without_receipt(applied: &AppliedLimit) -> Self {
+    fn refund_without_receipt(applied: &AppliedLimit) -> Self {
         let (ask, change) = (applied.ask(), Change::Refund);
         Self {
             limit_name: applied.limit.name().into(),
@@ -84,7 +74,7 @@ pub(super) fn updates_for(
     own_boot: BootId,
 ) -> Result<Updates, ActionError> {
     let is_own_receipt = receipt.id.boot == own_boot.0;
-    let mut updates = Updates::new();
+    let (mut updates, mut is_out_of_reach) = (Updates::new(), false);
     for item in receipt.items.iter().filter(|item| affects(action, item)) {
         let adjustment = match action {
             Action::Refund | Action::Release | Action::Report(Ending::Success) => {
@@ -99,23 +89,34 @@ pub(super) fn updates_for(
                 None => continue,
             },
         };
+        let Some(holder) = holder_of(item, action, is_own_receipt) else {
+            is_out_of_reach = true;
+            continue;
+        };
         let is_rollback = adjustment.is_some_and(|it| it.is_rollback());
         updates.push(CounterUpdate {
             limit_name: item.limit.as_str().into(),
             charge: ask_of(item, item.charge.cost),
-            holder: holder_of(item, action, is_own_receipt),
+            holder,
             adjustment,
             charged_by: is_rollback.then_some(BootId(item.charge.boot)),
         });
     }
+    if is_out_of_reach {
+        return Err(ActionError::Unknown);
+    }
     if updates.is_empty() {
         check_empty_action(receipt, action)?;
     }
-    // No other process can reach the fallback counters of the one that issued the receipt.
-    if !is_own_receipt && updates.iter().any(|it| it.holder == ChargeHolder::Fallback) {
-        return Err(ActionError::Unknown);
-    }
     Ok(updates)
+}
+
+/// The updates for a refund without a receipt. It skips concurrency limits, because only a receipt identifies a permit.
+pub(super) fn updates_without_receipt(applied: &[AppliedLimit]) -> Updates {
+    let refundable = applied.iter().filter(|it| !it.limit.is_concurrency());
+    refundable
+        .map(CounterUpdate::refund_without_receipt)
+        .collect()
 }
 
 fn affects(action: &Action, item: &ReceiptItem) -> bool {
@@ -125,21 +126,6 @@ fn affects(action: &Action, item: &ReceiptItem) -> bool {
         Action::Release => item.is_permit(),
         Action::Settle(_) => !item.is_permit(),
         Action::Report(_) => is_charged && item.counted != Counted::Requests,
-    }
-}
-
-fn holder_of(item: &ReceiptItem, action: &Action, is_own_receipt: bool) -> ChargeHolder {
-    // Another process's fallback counter is out of reach. A report of a failed request does not need that counter,
-    // because the owner imposes the bans. Such a report is treated as if the owner had the charge.
-    let skips_fallback = !is_own_receipt && *action == Action::Report(Ending::Failure);
-    match item.at {
-        ChargedAt::Local if !skips_fallback => ChargeHolder::Fallback,
-        ChargedAt::Owner | ChargedAt::Standby | ChargedAt::Local if item.is_permit() => {
-            let granted_by = BootId(item.charge.boot);
-            ChargeHolder::Permit { granted_by }
-        }
-        ChargedAt::Standby => ChargeHolder::Standby,
-        ChargedAt::Owner | ChargedAt::Local => ChargeHolder::Owner,
     }
 }
 

@@ -9,20 +9,29 @@
 //! used receipts can therefore displace other counters.
 //!
 //! Only the key's *owner*, the node that decides its checks, decides a claim. A claim never fails over, because a slow
-//! owner and its replica would each accept one use. Without the owner it stays undecided.
+//! owner and its replica would each accept one use. Without the owner it stays undecided: the client is told that its
+//! action is *pending*, and this node retries the claim every second until the receipt expires.
 
-use std::sync::Arc;
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use tollgate_cluster::{Adjustment, sabotage::NodeMutant};
 use tollgate_limit::{
-    ActionError, AlgorithmSpec, Attributes, CallKind, Cost, DecidedBy, Decision, Fallback, HashKey,
-    Limit, LimitDecision, LimitNumber, LimitSpec, Mode, Nanos, Question, Receipt, SpecError,
-    Subject,
+    ActionError, AlgorithmSpec, AmendedLimit, Attributes, CallKind, Cost, DecidedBy, Decision,
+    Fallback, HashKey, Limit, LimitDecision, LimitNumber, LimitSpec, Mode, Nanos, Question,
+    Receipt, SpecError, Subject,
 };
 use tollgate_wire::identity::BootId;
+use tracing::debug;
 
-use super::Adjuster;
-use crate::check::Checker;
+use super::{
+    Adjuster,
+    execute_and_reset::{Actions, Timing},
+    refund_settle_report::Updates,
+};
+use crate::{adjustment_backlog::BacklogRoom, check::Checker, clock::Clock as _};
 
 /// A receipt's lifetime is rounded up to one of these, so that three limits cover all receipts.
 const LIFETIMES: [Nanos; 3] = [
@@ -32,12 +41,15 @@ const LIFETIMES: [Nanos; 3] = [
 ];
 /// Added to each window, to allow for clock skew between nodes.
 const CLOCK_SKEW: Nanos = Nanos::from_millis(60_000);
+/// The interval between attempts to claim a receipt. An attempt that timed out may still have marked the receipt as
+/// used, and the interval leaves time for the link to undo that mark when the owner's late reply arrives.
+const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The attribute that holds the id.
 const ID: &str = "id";
 
 /// The result of a claim that was not refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Claim {
+enum Claim {
     /// This is the receipt's first use.
     First,
     /// The owner did not respond, or may be missing counts. The receipt is not marked, and the caller may retry.
@@ -82,7 +94,7 @@ impl Claims {
     }
 
     /// Marks a receipt as used. Fails with [`ActionError::Used`] if it already was.
-    pub(super) async fn claim(&self, now: Nanos, receipt: &Receipt) -> Result<Claim, ActionError> {
+    async fn claim(&self, now: Nanos, receipt: &Receipt) -> Result<Claim, ActionError> {
         let mut key = Attributes::new();
         key.insert(ID, receipt.id.to_string())
             .map_err(|_never| ActionError::Unknown)?;
@@ -128,6 +140,73 @@ impl Claims {
             match routes.link_to(&limit.node) {
                 Some(link) => link.roll_back(now, age, rollback, Some(boot)),
                 None => backlog.queue_rollback(now, age, rollback, boot),
+            }
+        }
+    }
+}
+
+/// An action whose receipt has not been claimed yet. Its room in the retry queue bounds the number of such actions.
+pub(super) struct UnclaimedAction {
+    /// The timing of the client's request.
+    pub(super) timing: Timing,
+    pub(super) receipt: Receipt,
+    pub(super) updates: Updates,
+    pub(super) room: BacklogRoom,
+}
+
+impl UnclaimedAction {
+    /// Applies the action if the receipt can be claimed now. Otherwise responds that it is pending, and keeps trying.
+    pub(super) async fn claim_and_apply(
+        self,
+        actions: Arc<Actions>,
+    ) -> Result<Vec<AmendedLimit>, ActionError> {
+        match actions.claims.claim(self.timing.now, &self.receipt).await? {
+            Claim::First => Ok(actions
+                .apply_all(self.timing, self.updates, self.room)
+                .await),
+            Claim::Undecided => {
+                // A response without a reading means "pending".
+                let pending = self.updates.iter().map(|it| it.response(None)).collect();
+                tokio::spawn(self.retry(Arc::downgrade(&actions)));
+                Ok(pending)
+            }
+        }
+    }
+
+    /// Applies the action as soon as the receipt can be claimed. Gives up if the receipt expires or turns out to be
+    /// used, or if the node stops.
+    async fn retry(self, actions: Weak<Actions>) {
+        loop {
+            tokio::time::sleep(CLAIM_RETRY_INTERVAL).await;
+            let Some(actions) = actions.upgrade() else {
+                return;
+            };
+            let now = actions.clock.now();
+            let mut timing = actions.receipt_timing(now, &self.receipt);
+            // An age in whole seconds is too coarse for a short window: an expired charge could seem live, and undoing
+            // it would remove another request's charge. The time waited here is exact, so use it too, and allow no
+            // extra second as `act` does.
+            let waited = now.saturating_sub(self.timing.now);
+            timing.min_charge_age = timing
+                .min_charge_age
+                .max(self.timing.min_charge_age.saturating_add(waited));
+            if timing.min_charge_age >= self.receipt.lifetime() {
+                debug!("a receipt expired before it could be claimed");
+                return;
+            }
+            match actions.claims.claim(now, &self.receipt).await {
+                Ok(Claim::First) => {
+                    let applied = actions.apply_all(timing, self.updates, self.room);
+                    drop(applied.await);
+                    return;
+                }
+                Ok(Claim::Undecided) => {}
+                Err(ActionError::Used) => {
+                    debug!("a pending receipt was used on another node");
+                    return;
+                }
+                // The other errors mean that the claim's own request is malformed, which cannot happen.
+                Err(_never) => return,
             }
         }
     }

@@ -26,14 +26,13 @@ use tollgate_limit::{Nanos, SlotSet, StoreStats};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
 
 use super::{
-    Persistence, PersistenceReport,
+    Persistence, PersistenceReport, missing_nodes,
     replay_and_downtime::Loader,
     restore_to_owners::Recovery,
     roster::{Roster, are_counters_in_place},
     spawn_writer,
     stale_disk::{self, DepartureTracker},
-    write_interval_and_snapshots::Writer,
-    write_stall_and_retry::{FinalChanges, OldLog, WriterState},
+    write_interval_and_snapshots::{FinalChanges, OldLog, Writer, WriterState},
 };
 use crate::{
     clock::Clock as _,
@@ -173,7 +172,7 @@ impl Persister {
                 let was_complete = recovery.is_complete();
                 recovery.advance(now, view, &self.local, &self.persistence);
                 if recovery.is_complete() && !was_complete {
-                    restart.unrestored_members = recovery.missing_members();
+                    restart.unrestored_members = missing_nodes::absences(recovery.former_cluster());
                 }
                 // Once the owners have had time to save the counters, wake the writer to delete the old log.
                 if writer_state.old_log == OldLog::Needed && recovery.may_delete_log(now) {
@@ -346,8 +345,6 @@ fn may_replace_roster(restart: &RestartState, writer_state: &WriterState) -> boo
 /// Creates the [`PersistenceState`] and gives it to its other users. Replication queues changed counters in it.
 /// `Degradation` reads from it which limits are saved, because a recovery degrades only those.
 fn attach_persistence_state(local: &LocalNode, min_window: Nanos) -> Arc<PersistenceState> {
-    // A receipt entitles a caller to one refund, and a special counter marks it as used. Those counters are saved
-    // however short their window is, or a restart would allow a second refund.
     let receipt_rules = local.degradation.receipt_rules.get().into_iter().flatten();
     let filter = SaveFilter {
         min_window,
@@ -358,13 +355,11 @@ fn attach_persistence_state(local: &LocalNode, min_window: Nanos) -> Arc<Persist
         staging: Staging::default(),
         recovery: RecoveryStatuses::new(local.boot),
     });
-    local
-        .replicator
-        .persistence
-        .get_or_init(|| Arc::clone(&persistence));
-    local
-        .degradation
-        .persistence
-        .get_or_init(|| Arc::clone(&persistence));
+    for user in [
+        &local.replicator.persistence,
+        &local.degradation.persistence,
+    ] {
+        user.get_or_init(|| Arc::clone(&persistence));
+    }
     persistence
 }

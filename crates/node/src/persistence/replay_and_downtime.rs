@@ -15,7 +15,7 @@ use super::{
     Storage,
     restore_to_owners::Recovery,
     roster::RosterReader,
-    write_stall_and_retry::{ReplaySummary, WriterState},
+    write_interval_and_snapshots::{ReplaySummary, WriterState},
 };
 use crate::{
     clock::{Clock as _, TokioClock},

@@ -1,23 +1,19 @@
 //! The state machine that, after a restart, sends the counters in this node's log on disk to their current owners.
 //!
-//! Saved counters may be stale. Say that a key is at 90 when this node stops, and another node then resets it. Sending
-//! the 90 could undo the reset. Recovery therefore discards the counters of which a *survivor* had a copy: a member
-//! that kept running after this node stopped.
-//!
-//! A member that stopped along with this node is *missing* until it has sent its own saved counters. Counts may be
-//! too low until then, so recovery also waits for missing members. [`Stage`] lists the stages; responses are degraded
-//! until the last one.
+//! It first discards the counters of which a *survivor*, a member that kept running, has a newer copy (`stale_disk`).
+//! Afterwards it waits for the *missing* members, which stopped too and have yet to send theirs (`missing_nodes`).
+//! [`Stage`] lists the stages; responses are degraded until the last one.
 
 use std::collections::BTreeMap;
 
 use tollgate_cluster::Placement;
 use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, SlotSet};
-use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
-use tracing::{info, warn};
+use tollgate_wire::{identity::Phase, replica::saved::Progress};
+use tracing::info;
 
 use super::{
-    Replay,
-    missing_nodes::{FormerCluster, MISSING_TIMEOUT},
+    Replay, missing_nodes,
+    stale_disk::{self, FormerCluster},
 };
 use crate::{
     clock::Clock as _,
@@ -26,8 +22,6 @@ use crate::{
     view::View,
 };
 
-/// How long a node waits for its peers' recovery statuses before it assumes that its saved counters are needed.
-const STATUS_TIMEOUT: Nanos = Nanos::from_millis(5_000);
 /// The time allowed for an owner to write the counters that it has received to its disk, on top of the save interval.
 const WRITE_TIME: Nanos = Nanos::from_millis(2_000);
 
@@ -117,7 +111,15 @@ impl Recovery {
             self.stage = self.send_counters(&input);
         }
         if self.stage == Stage::AwaitingMissing {
-            self.stage = self.await_missing(&input);
+            let (former, waited) = (self.former.as_ref(), now.saturating_sub(self.started_at));
+            if missing_nodes::is_wait_over(
+                former,
+                self.is_log_damaged,
+                waited,
+                &input.peer_statuses,
+            ) {
+                self.stage = Stage::Complete;
+            }
         }
         // Peers mark their responses as degraded while this is true.
         let is_incomplete = view.phase() == Phase::Active && !self.is_complete();
@@ -151,29 +153,15 @@ impl Recovery {
             return Stage::AwaitingStatuses { active_since: None };
         }
         let active_since = active_since.unwrap_or(input.now);
-        if self.may_start_sending(input, active_since) {
+        let since_start = input.now.saturating_sub(self.started_at);
+        let since_active = input.now.saturating_sub(active_since);
+        let (former, statuses) = (self.former.as_ref(), &input.peer_statuses);
+        if stale_disk::may_restore(former, input.view, statuses, since_start, since_active) {
             return Stage::Sending;
         }
         Stage::AwaitingStatuses {
             active_since: Some(active_since),
         }
-    }
-
-    /// Whether every peer has sent its status, or the wait for them has timed out.
-    fn may_start_sending(&self, input: &Inputs<'_>, active_since: Nanos) -> bool {
-        let has_timed_out = |since| input.now.saturating_sub(since) >= STATUS_TIMEOUT;
-        let peers = &input.view.members;
-        if peers.is_empty() {
-            // A node without seeds is active before the cluster has found it, so it waits if it used to have peers.
-            let former = self.former.as_ref();
-            let had_peers =
-                former.is_some_and(|it| it.had_members_besides(&input.view.identity.node));
-            return !had_peers || has_timed_out(self.started_at);
-        }
-        let has_all_statuses = peers
-            .iter()
-            .all(|it| input.peer_statuses.contains_key(&it.node));
-        has_all_statuses || has_timed_out(active_since)
     }
 
     fn send_counters(&mut self, input: &Inputs<'_>) -> Stage {
@@ -207,26 +195,6 @@ impl Recovery {
         }
     }
 
-    fn await_missing(&self, input: &Inputs<'_>) -> Stage {
-        let waited = input.now.saturating_sub(self.started_at);
-        let has_enough_counters = match &self.former {
-            Some(former) => former.can_do_without_missing(waited, &input.peer_statuses),
-            // Without a member list, no member is known to be missing. But a damaged log may have lost its list, so
-            // wait until some peer shows that this node has found its cluster.
-            None => !self.is_log_damaged || !input.peer_statuses.is_empty(),
-        };
-        if has_enough_counters {
-            return Stage::Complete;
-        }
-        if waited < MISSING_TIMEOUT {
-            return Stage::AwaitingMissing;
-        }
-        let missing = self.former.iter().flat_map(FormerCluster::missing);
-        let nodes: Vec<_> = missing.map(|it| it.node.as_str()).collect();
-        warn!(?nodes, "no longer waiting for saved counters");
-        Stage::Complete
-    }
-
     fn progress(&self) -> Progress {
         match self.stage {
             Stage::AwaitingStatuses { .. } | Stage::Sending => Progress::Restoring,
@@ -254,20 +222,6 @@ impl Recovery {
 
     pub(super) const fn former_cluster(&self) -> Option<&FormerCluster> {
         self.former.as_ref()
-    }
-
-    /// The missing members, each as an [`Absence`]: a record of a member that disappeared without leaving. This node
-    /// cannot tell whether such a member has stopped, or is running behind a partition.
-    pub(super) fn missing_members(&self) -> Vec<Absence> {
-        let missing = self.former.iter().flat_map(FormerCluster::missing);
-        let absences = missing.map(|member| {
-            // The saved member list has no addresses, and the absence counts from now.
-            let (address, age) = (None, Nanos::ZERO);
-            let mut absence = Absence::new(member.node.clone(), address, age);
-            absence.boot = Some(member.boot);
-            absence
-        });
-        absences.collect()
     }
 }
 

@@ -1,38 +1,184 @@
-//! Tells a restarted node that the counters on its disk are stale.
+//! Decides which counters on a restarted node's disk are stale, so that the node discards them.
 //!
-//! Say that node A stops. Node B has a copy of one of A's counters, takes it over, and later resets it. If A restarted
-//! and restored that counter from its disk, it would undo the reset.
+//! Say that nodes A and B crash together while C keeps running. C has a copy of one of A's counters, takes it over, and
+//! later resets it. If A restarted and restored that counter, it would undo the reset. So A sorts the members that it
+//! last saved ([`FormerCluster`]):
 //!
-//! To prevent that, B creates a [`Departure`]: a record that the cluster has continued without A's *boot* (one run of a
-//! node process). B saves the record and sends it to its peers. When A restarts, it receives the record too. A then
-//! assumes that the other members kept running, and discards each saved counter of which one of them had a copy.
+//! - C is a *survivor*. Its counters are newer than A's saved ones, so A discards those of which C had a copy.
+//! - B is *missing*. The cluster may lack counters that only A and B saved, so A restores those.
+//! - B becomes *restored* once it has restarted and sent its saved counters to their owners. A is in its own list, so A
+//!   also counts as missing until it has sent its counters.
 //!
-//! Three fields limit what A discards:
+//! A can recognise C as a survivor in two ways:
 //!
-//! - `lost_with` lists the boots that crashed together with A. Their copies were lost too, so A does not rely on them.
+//! 1. C still runs the *boot* (one run of a node process) that the saved list names.
+//! 2. A peer sends a [`Departure`]: a record that the cluster has continued without A's previous boot. Every other
+//!    member then counts as a survivor, even if it has since been restarted or replaced.
+//!
+//! Three fields of a departure limit what A discards:
+//!
+//! - `lost_with` lists the boots that crashed together with A, here B's. Their copies were lost too.
 //! - `saved_before_ms` is a cutoff. A ignores the departure if it saved its member list at or after that time, because
 //!   A was then still part of the cluster.
 //! - `effective_at_ms` ends a grace period. A ignores the departure until then.
 //!
-//! A node creates departures on two occasions:
+//! A node creates departures, saves them and sends them to its peers on two occasions:
 //!
 //! - A peer has vanished from the member list: [`DepartureTracker`].
 //! - The node itself has restarted, and has finished restoring counters: [`announce_after_recovery`].
 
-use tollgate_limit::Nanos;
+use std::collections::{BTreeMap, BTreeSet};
+
+use tollgate_cluster::Placement;
+use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::{
-    identity::{BootId, Phase},
-    replica::saved::Departure,
+    identity::{BootId, Identity, Phase},
+    replica::saved::{Departure, Manifest, Progress, SavedMember},
 };
 
-use super::missing_nodes::{FormerCluster, MISSING_TIMEOUT};
-use crate::{clock::Clock as _, owner::LocalNode, persistence_state::PersistenceState, view::View};
+use super::missing_nodes::MISSING_TIMEOUT;
+use crate::{
+    clock::Clock as _,
+    owner::LocalNode,
+    persistence_state::{PeerRecovery, PersistenceState, RecoveryStatuses},
+    view::View,
+};
 
+/// How long a node waits for its peers' recovery statuses before it assumes that its saved counters are needed.
+const STATUS_TIMEOUT: Nanos = Nanos::from_millis(5_000);
 /// Members that crash within this time of each other count as lost together: neither is assumed to have taken over the
 /// other's counters.
 const CRASH_WINDOW: Nanos = Nanos::from_millis(10_000);
 /// The [`Departure::effective_at_ms`] of a departure without a grace period.
 const EFFECTIVE_AT_ONCE: u64 = 0;
+
+/// The cluster as this node last saved it. A member that is in neither `survivors` nor `restored` is missing.
+#[derive(Debug)]
+pub(super) struct FormerCluster {
+    /// The Unix time of the last record that this node saved.
+    stopped_at_ms: u64,
+    /// The member list that this node saved.
+    pub(super) manifest: Manifest,
+    /// Which members held each slot (partition of the keys) at that time.
+    placement: Placement,
+    pub(super) survivors: BTreeSet<NodeId>,
+    restored: BTreeSet<NodeId>,
+}
+
+impl FormerCluster {
+    pub(super) const fn new(manifest: Manifest, placement: Placement, stopped_at_ms: u64) -> Self {
+        Self {
+            stopped_at_ms,
+            manifest,
+            placement,
+            survivors: BTreeSet::new(),
+            restored: BTreeSet::new(),
+        }
+    }
+
+    const fn previous_boot(&self) -> BootId {
+        self.manifest.boot
+    }
+
+    fn had_members_besides(&self, node: &NodeId) -> bool {
+        self.manifest.members.iter().any(|it| it.node != *node)
+    }
+
+    /// The departure of this node's previous boot, if the cluster has one that applies at the time `unix_ms`.
+    pub(super) fn own_departure(
+        &self,
+        unix_ms: u64,
+        recovery: &RecoveryStatuses,
+    ) -> Option<Departure> {
+        let departure = recovery.departure_of(self.previous_boot())?;
+        // A departure says that the boot was gone by `saved_before_ms`. If the boot saved a manifest after that, it had
+        // only been cut off and has rejoined, so the departure is out of date.
+        let has_rejoined_since = self.manifest.saved_at_ms >= departure.saved_before_ms;
+        // If the whole cluster stopped and the others restarted first, they accept this node's counters for a while.
+        let is_in_grace_period = unix_ms < departure.effective_at_ms;
+        (!has_rejoined_since && !is_in_grace_period).then_some(departure)
+    }
+
+    /// Looks for survivors and restored members. Returns whether it found a new survivor.
+    ///
+    /// `peer_statuses` has the latest message in which each peer named its boot and its progress in restoring.
+    pub(super) fn classify_members(
+        &mut self,
+        current_peers: &[Identity],
+        peer_statuses: &BTreeMap<NodeId, PeerRecovery>,
+        own_departure: Option<&Departure>,
+    ) -> bool {
+        let previous_boot = self.previous_boot();
+        let mut has_new_survivor = false;
+        let members = self.manifest.members.iter();
+        for SavedMember { node, boot, .. } in members.filter(|it| it.boot != previous_boot) {
+            let status = peer_statuses.get(node);
+            // The member list can still show a boot that has just crashed. A status proves that the boot was running
+            // after this node restarted.
+            let is_staying = |it: &Identity| it.boot == *boot && it.phase != Phase::Leaving;
+            let is_still_running =
+                status.is_some_and(|it| it.boot == *boot) && current_peers.iter().any(is_staying);
+            // This also holds for a member that left gracefully, or that crashed well before this node. The rest of the
+            // cluster is assumed to have taken over that member's counters.
+            let is_survivor_per_departure =
+                own_departure.is_some_and(|it| !it.lost_with.contains(boot));
+            if is_still_running || is_survivor_per_departure {
+                has_new_survivor |= self.survivors.insert(node.clone());
+            } else if status.is_some_and(|it| it.progress == Progress::Restored) {
+                self.restored.insert(node.clone());
+            }
+        }
+        has_new_survivor
+    }
+
+    pub(super) fn mark_restored(&mut self, node: &NodeId) {
+        self.restored.insert(node.clone());
+    }
+
+    /// Those of `slots` of which a survivor had a copy.
+    ///
+    /// Up to three members have one: the slot's owner, its standby, and its successor, which is next in line to own the
+    /// slot. The last two are the same member unless the cluster has zones.
+    pub(super) fn held_by_survivors(&self, slots: &SlotSet) -> SlotSet {
+        let placement = &self.placement;
+        let members = placement.members().iter();
+        let survived: Vec<bool> = members
+            .map(|it| self.survivors.contains(&it.node))
+            .collect();
+        let held = slots.iter().filter(|slot| {
+            let holders = [
+                placement.owner(*slot),
+                placement.standby(*slot),
+                placement.successor(*slot),
+            ];
+            holders.into_iter().flatten().any(|it| survived[it.index()])
+        });
+        held.collect()
+    }
+
+    pub(super) fn missing(&self) -> impl Iterator<Item = &SavedMember> {
+        let members = self.manifest.members.iter();
+        members.filter(|it| !self.survivors.contains(&it.node) && !self.restored.contains(&it.node))
+    }
+}
+
+/// Whether the search for survivors is over, so that the remaining counters may be restored: every peer has sent its
+/// status, or the wait for them has timed out. The times count from the start of recovery, and from becoming active.
+pub(super) fn may_restore(
+    former: Option<&FormerCluster>,
+    view: &View,
+    peer_statuses: &BTreeMap<NodeId, PeerRecovery>,
+    since_start: Nanos,
+    since_active: Nanos,
+) -> bool {
+    let peers = &view.members;
+    if peers.is_empty() {
+        // A node without seeds is active before the cluster has found it, so it waits if it used to have peers.
+        let had_peers = former.is_some_and(|it| it.had_members_besides(&view.identity.node));
+        return !had_peers || since_start >= STATUS_TIMEOUT;
+    }
+    peers.iter().all(|it| peer_statuses.contains_key(&it.node)) || since_active >= STATUS_TIMEOUT
+}
 
 /// Announces a departure for each peer that has been gone for [`CRASH_WINDOW`].
 ///

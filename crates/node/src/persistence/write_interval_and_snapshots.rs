@@ -20,17 +20,20 @@
 use std::{
     io,
     sync::{Arc, Weak},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout_at};
-use tollgate_limit::{Nanos, SEND_AFTER, SHARD_COUNT, SlotSet, Store};
+use tollgate_limit::{Nanos, SEND_AFTER, SHARD_COUNT, Series, SlotSet, Store, StoreStats};
 use tracing::error;
 
 use super::{
     Replay, Storage,
     replay_and_downtime::Loader,
-    write_stall_and_retry::{FinalChanges, OldLog, WriterState},
+    restore_to_owners::Recovery,
+    roster::Roster,
+    write_stall_and_retry::{Backoff, WriterHealth, final_attempts},
 };
 use crate::{
     clock::{Clock as _, TokioClock},
@@ -39,17 +42,13 @@ use crate::{
     telemetry::memory_warnings::live_evictions,
 };
 
+/// The default save interval: the longest that a change waits for its write to start, and so what a crash can lose.
+pub(super) const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a change takes to reach the journal. Replication feeds the journal: it sends a change after [`SEND_AFTER`],
 /// and looks for such changes every 50 ms.
 pub(crate) const JOURNAL_LAG: Nanos = SEND_AFTER.saturating_add(Nanos::from_millis(50));
 /// How often the writer wakes without changes to save. Counters expire meanwhile, so a snapshot may shrink the log.
 const IDLE_CHECK: Nanos = Nanos::from_millis(60_000);
-/// The pause after a failed write doubles from the first of these values to the second.
-const MIN_BACKOFF: Nanos = Nanos::from_millis(500);
-const MAX_BACKOFF: Nanos = Nanos::from_millis(16_000);
-/// How often the write at shutdown is repeated, and after what pause. A shutdown has a few seconds to spare.
-const FINAL_WRITE_RETRIES: usize = 4;
-const FINAL_WRITE_PAUSE: Nanos = Nanos::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct Writer {
@@ -65,8 +64,7 @@ pub(super) struct Writer {
     max_journal_wait: Nanos,
     /// Set when a write fails or the journal has overflowed. Cleared when a snapshot starts.
     has_gap: bool,
-    backoff: Nanos,
-    retry_at: Nanos,
+    backoff: Backoff,
     size: LogSize,
 }
 
@@ -86,8 +84,7 @@ impl Writer {
             clock: local.clock.clone(),
             max_journal_wait: save_interval.saturating_sub(JOURNAL_LAG),
             has_gap: false,
-            backoff: MIN_BACKOFF,
-            retry_at: Nanos::ZERO,
+            backoff: Backoff::default(),
             size: LogSize::default(),
         }
     }
@@ -132,10 +129,10 @@ impl Writer {
         let idle_until = self.clock.now().saturating_add(IDLE_CHECK);
         while self.state.lock().final_changes.is_none() {
             let write_at = if self.is_snapshot_urgent() {
-                self.retry_at
+                self.backoff.retry_at
             } else {
                 let journal_due = journal.due(self.max_journal_wait);
-                journal_due.unwrap_or(idle_until).max(self.retry_at)
+                journal_due.unwrap_or(idle_until).max(self.backoff.retry_at)
             };
             if write_at <= self.clock.now() {
                 return;
@@ -174,7 +171,7 @@ impl Writer {
     /// Saves the last changes at shutdown. No later write could repair a gap, so this one is retried a few times.
     async fn write_final(&mut self, store: &Store, changes: &FinalChanges) {
         let FinalChanges { stopped_at, series } = changes;
-        for retries_left in (0..=FINAL_WRITE_RETRIES).rev() {
+        for pause in final_attempts() {
             self.persistence.journal.push_series(*stopped_at, series);
             // The next start needs the time of the shutdown, even if nothing has changed.
             self.persistence.save_timestamp(*stopped_at);
@@ -195,8 +192,10 @@ impl Writer {
                 }
                 return;
             }
-            if result.is_err() && retries_left > 0 {
-                sleep(FINAL_WRITE_PAUSE.into()).await;
+            if result.is_err()
+                && let Some(pause) = pause
+            {
+                sleep(pause.into()).await;
             }
         }
         error!("stopping before the last counters were saved");
@@ -217,11 +216,10 @@ impl Writer {
         if let Err(error) = result {
             health.record_failure(error.to_string());
             self.has_gap = true;
-            self.retry_at = now.saturating_add(self.backoff);
-            self.backoff = self.backoff.saturating_add(self.backoff).min(MAX_BACKOFF);
+            self.backoff.handle_failure(now);
         } else if !self.has_gap && health.error.is_some() {
             health.record_repair(now);
-            self.backoff = MIN_BACKOFF;
+            self.backoff.handle_repair();
         }
     }
 
@@ -312,6 +310,55 @@ impl Writer {
         }
         Ok(())
     }
+}
+
+/// The state through which the node and its writer communicate. Its mutex is never held during I/O.
+#[derive(Debug, Default)]
+pub(super) struct WriterState {
+    /// What the old log contained; all zero until it has been read.
+    pub(super) replayed: ReplaySummary,
+    /// The state machine that sends the old log's counters to their owners. The writer creates it after reading that
+    /// log. The node takes it from here and runs it.
+    pub(super) new_recovery: Option<Recovery>,
+    pub(super) old_log: OldLog,
+    /// How many of the old log's counters did not fit in memory. Zero until the writer has backed up that log.
+    pub(super) evicted_during_restore: u64,
+    /// The last saved member list, which the writer repeats in each snapshot.
+    pub(super) roster: Option<Roster>,
+    /// The node sets this at shutdown. The writer saves the changes and stops.
+    pub(super) final_changes: Option<FinalChanges>,
+    pub(super) health: WriterHealth,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ReplaySummary {
+    pub(super) stats: StoreStats,
+    pub(super) is_damaged: bool,
+}
+
+impl ReplaySummary {
+    pub(super) const fn has_counters(&self) -> bool {
+        // All counts in the old log were made by other processes, which makes them `foreign` to the store.
+        self.stats.foreign > 0
+    }
+}
+
+/// The life of the previous run's log. It passes through these states in order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum OldLog {
+    /// It may hold the only copy of a counter, so the writer deletes nothing.
+    #[default]
+    Needed,
+    /// The node has restored the counters, so the writer replaces the old log with a snapshot of all counters.
+    Obsolete,
+    Deleted,
+}
+
+/// The last changes of a node that has stopped deciding checks.
+#[derive(Debug)]
+pub(super) struct FinalChanges {
+    pub(super) stopped_at: Nanos,
+    pub(super) series: Vec<Series>,
 }
 
 /// Compares the size of the log with that of the store, to decide when a snapshot is worth its cost.

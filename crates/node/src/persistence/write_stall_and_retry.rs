@@ -1,62 +1,42 @@
-//! The state through which the node and its disk writer communicate.
-//!
-//! The writer is a task, usually on a thread of its own, that reads the log of the previous run and then saves counters
-//! to a new log. Both sides share one [`WriterState`] behind a mutex, which is never held during I/O.
+//! Decides when a write of counters to the disk counts as stalled, and when the writer retries after a failure.
 
-use tollgate_limit::{Nanos, Series, StoreStats};
+use std::iter;
+
+use tollgate_limit::Nanos;
 use tracing::{error, info};
-
-use super::{restore_to_owners::Recovery, roster::Roster};
 
 /// A write that makes no progress for this long counts as a failure.
 const STALLED_AFTER: Nanos = Nanos::from_millis(5_000);
+/// The pause after a failed write doubles from the first of these values to the second.
+const MIN_BACKOFF: Nanos = Nanos::from_millis(500);
+const MAX_BACKOFF: Nanos = Nanos::from_millis(16_000);
+/// How often the write at shutdown is repeated, and after what pause. A shutdown has a few seconds to spare.
+const FINAL_WRITE_RETRIES: usize = 4;
+const FINAL_WRITE_PAUSE: Nanos = Nanos::from_millis(500);
 
+/// Delays the next write after a failure.
 #[derive(Debug, Default)]
-pub(super) struct WriterState {
-    /// What the old log contained; all zero until it has been read.
-    pub(super) replayed: ReplaySummary,
-    /// The state machine that sends the old log's counters to their owners. The writer creates it after reading that
-    /// log. The node takes it from here and runs it.
-    pub(super) new_recovery: Option<Recovery>,
-    pub(super) old_log: OldLog,
-    /// How many of the old log's counters did not fit in memory. Zero until the writer has backed up that log.
-    pub(super) evicted_during_restore: u64,
-    /// The last saved member list, which the writer repeats in each snapshot.
-    pub(super) roster: Option<Roster>,
-    /// The node sets this at shutdown. The writer saves the changes and stops.
-    pub(super) final_changes: Option<FinalChanges>,
-    pub(super) health: WriterHealth,
+pub(super) struct Backoff {
+    /// The last pause; zero while saving works.
+    pause: Nanos,
+    pub(super) retry_at: Nanos,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ReplaySummary {
-    pub(super) stats: StoreStats,
-    pub(super) is_damaged: bool,
-}
+impl Backoff {
+    pub(super) fn handle_failure(&mut self, now: Nanos) {
+        let doubled = self.pause.saturating_add(self.pause);
+        self.pause = doubled.clamp(MIN_BACKOFF, MAX_BACKOFF);
+        self.retry_at = now.saturating_add(self.pause);
+    }
 
-impl ReplaySummary {
-    pub(super) const fn has_counters(&self) -> bool {
-        // All counts in the old log were made by other processes, which makes them `foreign` to the store.
-        self.stats.foreign > 0
+    pub(super) const fn handle_repair(&mut self) {
+        self.pause = Nanos::ZERO;
     }
 }
 
-/// The life of the previous run's log. It passes through these states in order.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum OldLog {
-    /// It may hold the only copy of a counter, so the writer deletes nothing.
-    #[default]
-    Needed,
-    /// The node has restored the counters, so the writer replaces the old log with a snapshot of all counters.
-    Obsolete,
-    Deleted,
-}
-
-/// The last changes of a node that has stopped deciding checks.
-#[derive(Debug)]
-pub(super) struct FinalChanges {
-    pub(super) stopped_at: Nanos,
-    pub(super) series: Vec<Series>,
+/// The attempts at the write at shutdown, each with the pause that follows its failure.
+pub(super) fn final_attempts() -> impl Iterator<Item = Option<Nanos>> {
+    iter::repeat_n(Some(FINAL_WRITE_PAUSE), FINAL_WRITE_RETRIES).chain([None])
 }
 
 /// Whether saving works, for the node's status and metrics.

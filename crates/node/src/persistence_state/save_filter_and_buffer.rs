@@ -7,6 +7,7 @@
 use std::{
     borrow::Cow,
     sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -43,7 +44,7 @@ pub(crate) struct Journal {
 pub(crate) struct SaveFilter {
     pub(crate) min_window: Nanos,
     /// A receipt is a token for one refund or release, and a special counter marks it as used. These are the algorithms
-    /// of those counters, which are saved however short their window is.
+    /// of those counters, which are saved however short their window is, or a restart would allow a second refund.
     pub(crate) receipts: Vec<Algorithm>,
 }
 
@@ -58,6 +59,8 @@ pub(crate) struct Pending {
 }
 
 impl SaveFilter {
+    pub(crate) const DEFAULT_MIN_WINDOW: Duration = Duration::from_secs(60);
+
     pub(crate) fn includes(&self, algorithm: &Algorithm) -> bool {
         algorithm.window().span() >= self.min_window || self.receipts.contains(algorithm)
     }
