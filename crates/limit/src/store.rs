@@ -1,8 +1,7 @@
-//! The counter store: all counters of a node within a fixed memory budget, and atomic checks of several limits.
+//! The counter store: all counters of a node within a fixed memory budget.
 //!
 //! A key hashes to one of 65,536 *slots*, and 64 consecutive slots form a *shard* with its own lock. No counter is used
-//! outside that lock, so an eviction or a transfer to another node cannot lose an update (guarantee P1). A check of
-//! several limits locks all their shards, tests every limit, and then charges all of them or none (guarantee P4).
+//! outside that lock, so an eviction or a transfer to another node cannot lose an update (guarantee P1).
 //!
 //! Stores also send their counts to each other. Say this store has admitted 7 units for a key, and node B admitted 2
 //! while the link was down. The counts of one store are called a *series*, and a key can use three kinds of record:
@@ -11,7 +10,7 @@
 //! - The *total* is this store's own counts plus the foreign series, here 9. Checks are decided on the total.
 //! - A *tombstone* marks a series as deleted, so that a late copy of the series is rejected.
 //!
-//! This file has the methods that decide checks, adjust counters and report statistics.
+//! This file creates the store, locks its shards and reports statistics.
 //!
 //! # Modules
 //!
@@ -24,13 +23,12 @@
 //! | `shard` | The state behind one lock, and insertion within the budget |
 //! | `memory_budget` | The memory that all shards share, and which of them evicts next |
 //! | `eviction`, `clock_set_back` | Which counters to drop; fixed windows after a clock correction |
-//! | `ban` | The length and escalation of bans |
+//! | `ban` | When a key is banned, for how long, and what its checks get |
 //! | `table`, `hash_index`, `arena` | A shard's hash table, its index and its memory |
 //! | `cell` | The stored form of a total, a foreign series or a tombstone |
 
 mod adjust;
 mod arena;
-mod ask;
 mod atomic_check;
 mod ban;
 mod bulk_load;
@@ -53,33 +51,30 @@ use std::sync::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use smallvec::SmallVec;
 
+pub use self::{
+    adjust::Change,
+    atomic_check::Ask,
+    compaction::ClusterState,
+    replication::outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER},
+};
 use self::{
     adjust::NO_PERMIT,
-    ask::pending_before,
     memory_budget::{Budget, ReclaimOutcome},
     replication::{outbox::Outbox, retirement, signals::Signals},
     shard::{Shard, room},
     slot_mask::SlotMask,
 };
-pub use self::{
-    ask::{Ask, Change},
-    compaction::ClusterState,
-    replication::outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER},
-};
 use crate::{
     key::{KeyHash, SLOT_COUNT},
     rule::{Algorithm, Rule},
     units::Nanos,
-    verdict::{Mode, Verdict},
+    verdict::Verdict,
 };
 
 /// The number of shards in a store.
 pub const SHARD_COUNT: usize = 1024;
 const SLOTS_PER_SHARD: usize = SLOT_COUNT / SHARD_COUNT;
-/// A check of up to this many limits is decided without allocating.
-const INLINE_ASKS: usize = 4;
 
 /// The settings of a [`Store`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -219,58 +214,6 @@ impl Store {
         }
     }
 
-    /// Decides one limit. A refusal or a peek charges nothing, and reports the current usage.
-    pub fn decide(&self, now: Nanos, ask: &Ask, mode: Mode) -> Verdict {
-        let permit = self.issue_permit(&ask.rule);
-        let mut shard = self.lock_to_write(now, ask.key);
-        shard.decide(now, ask, mode, permit)
-    }
-
-    /// Decides all limits of one check atomically, and appends one verdict for each ask, in order.
-    ///
-    /// If an enforced limit refuses, nothing is charged, and the other verdicts report the usage without this check. A
-    /// shadow (unenforced) limit that refuses skips only its own charge. The costs of asks for the same counter add up.
-    /// Allocates only for checks of more than four limits.
-    pub fn decide_all(&self, now: Nanos, asks: &[Ask], mode: Mode, out: &mut impl Extend<Verdict>) {
-        if let [ask] = asks {
-            out.extend([self.decide(now, ask, mode)]);
-            return;
-        }
-        let mut locked = LockedShards::new(self, now, asks);
-        self.decide_locked(&mut locked, now, asks, mode, out);
-    }
-
-    /// Two passes: the first tests whether every enforced limit admits, and the second charges them or only previews.
-    fn decide_locked(
-        &self,
-        locked: &mut LockedShards<'_>,
-        now: Nanos,
-        asks: &[Ask],
-        mode: Mode,
-        out: &mut impl Extend<Verdict>,
-    ) {
-        let admits = |(index, ask): (usize, &Ask)| {
-            // Earlier asks of this check may be for the same counter. This ask must fit on top of their cost.
-            let pending = pending_before(asks, index);
-            let shard = locked.shard(ask.key);
-            !ask.rule.is_enforced()
-                || shard.is_some_and(|shard| shard.would_admit(now, ask, pending))
-        };
-        let should_charge = mode == Mode::Consume && asks.iter().enumerate().all(admits);
-        for (index, ask) in asks.iter().enumerate() {
-            let permit = self.issue_permit(&ask.rule);
-            let Some(shard) = locked.shard_mut(ask.key) else {
-                continue;
-            };
-            let verdict = if should_charge {
-                shard.decide(now, ask, mode, permit)
-            } else {
-                shard.preview(now, ask, pending_before(asks, index))
-            };
-            out.extend([verdict]);
-        }
-    }
-
     /// Applies an adjustment of `ask.cost` units. Returns false if a refund found nothing to subtract.
     pub fn adjust(&self, now: Nanos, ask: &Ask, change: Change) -> bool {
         let permit = self.issue_permit(&ask.rule);
@@ -407,42 +350,6 @@ impl Store {
     )]
     fn lock(&self, shard: usize) -> MutexGuard<'_, Shard> {
         self.shards[shard].0.lock()
-    }
-}
-
-/// The locks on all shards that one check needs. `INV-LOCK-ORDER`: each shard is locked once, in ascending order, so
-/// that checks which share several shards cannot deadlock.
-struct LockedShards<'a> {
-    guards: SmallVec<[(usize, MutexGuard<'a, Shard>); INLINE_ASKS]>,
-}
-
-impl<'a> LockedShards<'a> {
-    fn new(store: &'a Store, now: Nanos, asks: &[Ask]) -> Self {
-        store.reclaim(now);
-        let mut shards: SmallVec<[usize; INLINE_ASKS]> =
-            asks.iter().map(|ask| shard_of(ask.key)).collect();
-        shards.sort_unstable();
-        shards.dedup();
-        let guards = shards.into_iter().map(|shard| (shard, store.lock(shard)));
-        Self {
-            guards: guards.collect(),
-        }
-    }
-
-    fn shard(&self, key: KeyHash) -> Option<&Shard> {
-        let (_, guard) = self.guards.get(self.position(key)?)?;
-        Some(guard)
-    }
-
-    fn shard_mut(&mut self, key: KeyHash) -> Option<&mut Shard> {
-        let position = self.position(key)?;
-        let (_, guard) = self.guards.get_mut(position)?;
-        Some(guard)
-    }
-
-    fn position(&self, key: KeyHash) -> Option<usize> {
-        let wanted = shard_of(key);
-        self.guards.iter().position(|(shard, _)| *shard == wanted)
     }
 }
 

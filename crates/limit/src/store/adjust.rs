@@ -1,5 +1,5 @@
 //! Applies *adjustments*: the changes to a counter that are not checks. They are refunds, forced charges, resets, and
-//! reported failures, which may start a ban. [`set_baseline`] is here too, because it is a forced charge.
+//! reported failures, which go to [`ban`]. [`set_baseline`] is here too, because it is a forced charge.
 //!
 //! An adjustment writes the counter's *total*, the sum of this store's counts and read-only counts from other stores.
 //! If a counter has only read-only counts, [`sum::materialize`] first creates a total from them.
@@ -8,13 +8,15 @@
 //! charge's *position*. A refund that names the position subtracts from exactly that slice. Without a position, a
 //! window subtracts from its oldest counts. A bucket then refunds the 10 units minus what may have drained meanwhile.
 
+use smallvec::SmallVec;
+
 use super::{
-    Ask, Change, ban,
+    Ask, ban,
     cell::{
         self, CounterId, Part,
         foreign::SeriesHeader,
         length,
-        total::{self, NewTotal, Written},
+        total::{self, Written},
     },
     replication::{retirement, sum, tombstones},
     shard::{Shard, insert},
@@ -23,16 +25,57 @@ use super::{
     write,
 };
 use crate::{
-    algorithm::admission::Usage as _,
-    counter::{self, ClockReading, CounterUsage, merge},
+    counter::{self, ClockReading, merge},
     key::KeyHash,
-    rule::{Algorithm, Ban, Rule},
+    rule::{Algorithm, Rule},
     series::{BASELINE_WRITER, SeriesWords},
     units::Nanos,
 };
 
 /// The permit number of a charge that grants no permit of a concurrency limit.
 pub(super) const NO_PERMIT: u64 = 0;
+
+/// An *adjustment*: a change to a counter other than a check. [`Store::adjust`](crate::Store::adjust) applies it.
+///
+/// A refund should return only what its charge still adds to the counter. Say that a charge of 10 goes into an empty
+/// bucket that drains 1 unit per second. After 4 s only 6 are left, and refunding 10 could erase later charges. The
+/// three refunds differ in how much the caller knows about the charge:
+///
+/// | Variant | The caller knows |
+/// | --- | --- |
+/// | `GiveBack` | That this store made the charge, where in the counter it went, and how long ago |
+/// | `RefundOf` | Only how long ago the charge was made |
+/// | `Refund` | Nothing, so the whole cost is subtracted |
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Rolls back one charge of this store, down to zero, or releases a *permit* (a unit of a concurrency limit). Does
+    /// nothing once the charge has expired.
+    ///
+    /// A bucket refunds only the part of the charge that has not drained; older charges drain first. Where it cannot
+    /// tell that part exactly, it refunds less, but at least the cost minus what can drain in `age`.
+    GiveBack {
+        /// Where in the counter the charge went, such as a window's time slice: its
+        /// [`Verdict::charged_slice`](crate::Verdict::charged_slice).
+        slice: u64,
+        /// An upper bound on the time since the charge.
+        age: Nanos,
+    },
+    /// Refunds the cost from the oldest counts, down to zero. Releases no permit.
+    Refund,
+    /// Like `Refund`, for a charge that another store made, whose `charged_slice` means nothing here.
+    ///
+    /// A bucket refunds the cost minus what can drain in `age`: possibly too little, never too much.
+    RefundOf {
+        /// The time since the charge.
+        age: Nanos,
+    },
+    /// Charges the cost even if that exceeds the limit.
+    Charge,
+    /// Counts the cost as failures. If the rule has a ban, reaching the limit bans the key.
+    Failure,
+    /// Deletes all counts of the key, and its ban.
+    Reset,
+}
 
 /// Applies an adjustment. Returns false if a refund found nothing to subtract. A forced charge of a concurrency limit
 /// gives the number `permit` to the permit that it grants.
@@ -57,11 +100,11 @@ pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, pe
             true
         }
         Change::Failure => {
-            record_failure(shard, clock, ask);
+            ban::record_failure(shard, clock, ask);
             true
         }
         Change::Reset => {
-            tombstones::delete_key(shard, clock, ask.key);
+            reset(shard, clock, ask.key);
             true
         }
     }
@@ -163,7 +206,7 @@ fn refund(
 }
 
 /// Charges units without checking the limit.
-fn force_charge(
+pub(super) fn force_charge(
     shard: &mut Shard,
     clock: ClockReading,
     id: CounterId,
@@ -199,50 +242,13 @@ fn force_charge(
     });
 }
 
-/// Counts a reported failure, and bans the key if its failures reach the limit. Failures during a ban are ignored.
-/// A key's charges, its failures and its ban are three separate counters.
-fn record_failure(shard: &mut Shard, clock: ClockReading, ask: &Ask) {
-    let (key, rule) = (ask.key, &ask.rule);
-    let Some(terms) = rule.ban else { return };
-    if ban::remaining_for_key(&shard.table, clock.now, key) > Nanos::ZERO {
-        return;
-    }
-    let id = CounterId::new(key, rule, Part::Failures);
-    force_charge(shard, clock, id, rule, ask.cost.units(), NO_PERMIT);
-    let cell = shard.table.total(id).unwrap_or_default();
-    let failures = total::read(cell).map_or(0, |state| {
-        CounterUsage::at(rule, state, total::clock(cell, clock)).used()
+/// Deletes all counters of a key: its charges, its reported failures and its ban.
+fn reset(shard: &mut Shard, at: ClockReading, key: KeyHash) {
+    let mut ids: SmallVec<[CounterId; 4]> = SmallVec::new();
+    shard.table.visit_key(key, |_, cell| {
+        ids.extend(CounterId::of_cell(cell).filter(|id| !ids.contains(id)));
     });
-    if failures >= rule.capacity() {
-        begin_ban(shard, clock, key, rule, &terms);
+    for id in ids {
+        tombstones::delete_counter(shard, at, id);
     }
-}
-
-/// Deletes a key's charges and failures and bans it, escalating from its earlier bans in any store.
-fn begin_ban(shard: &mut Shard, clock: ClockReading, key: KeyHash, rule: &Rule, terms: &Ban) {
-    for part in [Part::Charges, Part::Failures] {
-        tombstones::delete_counter(shard, clock, CounterId::new(key, rule, part));
-    }
-    let (now, id) = (clock.now, CounterId::ban(key));
-    let earlier_bans = ban::of_key(&shard.table, now, key).unwrap_or_default();
-    if shard.table.total(id).is_none() {
-        let new = NewTotal {
-            id,
-            recorded_capacity: rule.capacity(),
-            updated_at: now,
-            body_len: ban::WORDS,
-            // This is set if the store stands in for the key's owner. It tells the other stores whose ban this is.
-            explicit_writer: shard.failover_writer(key),
-        };
-        insert::empty_total(shard, now, new);
-    }
-    write::update_total(shard, now, id, rule, |state, _| {
-        if let Some(words) = state.words.get_mut(..ban::WORDS) {
-            words.copy_from_slice(&earlier_bans);
-        }
-        ban::begin(state.words, terms, now);
-        *state.updated_at = now.max(*state.updated_at);
-        // A large charge is sent to the other stores at once, so report the largest. No count changes.
-        Written::Charge(u64::MAX)
-    });
 }

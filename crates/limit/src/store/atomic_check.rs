@@ -1,9 +1,12 @@
-//! Decides one limit of a check on one *shard* (one lock's part of the store).
+//! Decides a check: charges all of its limits or none (guarantee P4).
+//!
+//! [`Store::decide_all`] locks the *shards* (parts of the store) of all limits, and asks each limit whether it
+//! [`would_admit`](Shard::would_admit). If one refuses, [`preview`](Shard::preview) supplies the verdicts.
 //!
 //! Several nodes may have charged the same key. If this store has charged 4 units and has received 5 from store B, the
 //! algorithm must see 9. That sum is the counter's *total*, which is stored in a *cell*, a slice of words.
 //!
-//! [`Shard::decide`] is the only entry point that charges. It takes these steps:
+//! Only [`Shard::decide`] charges. It takes these steps for one limit:
 //!
 //! 1. If the key is banned, refuse.
 //! 2. If the key has just moved to another node, make the counts that were handed over read-only.
@@ -11,20 +14,20 @@
 //! 4. Run the algorithm on the total. If there is no total, create one only if the check charges.
 //! 5. After a charge, queue the key for replication.
 //!
-//! The other entry points only read. A check with several limits first asks each limit whether it
-//! [`would_admit`](Shard::would_admit). If one refuses, [`preview`](Shard::preview) supplies the verdicts.
-//! [`read`](Shard::read) reports a key's usage outside any check.
-//!
 //! Invariant: a check that is refused, or that only peeks, changes no count.
 
+use parking_lot::MutexGuard;
+use smallvec::SmallVec;
+
 use super::{
-    Ask, ban,
+    Store, ban,
     cell::{
-        CounterId, Part, length,
+        CounterId, Identity, Part, length,
         total::{self, Written},
     },
     replication::{outbox::Urgency, retirement, sum},
     shard::{Shard, insert},
+    shard_of,
     slot_mask::SlotMask,
     table::Lookup,
     write,
@@ -33,12 +36,133 @@ use crate::{
     counter::{self, ClockReading, CounterRef},
     key::KeyHash,
     rule::Rule,
-    units::{Cost, Nanos},
-    verdict::{Mode, Outcome, Reason, Verdict},
+    units::{Cost, MAX_UNITS, Nanos},
+    verdict::{Mode, Outcome, Verdict},
 };
 
+/// A check of up to this many limits is decided without allocating.
+const INLINE_ASKS: usize = 4;
 /// Says that no earlier limit of the same check is about to charge the same counter.
 const NOTHING_PENDING: Cost = Cost::ZERO;
+
+/// A request to charge one counter. A check has one ask for each limit that applies to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ask {
+    /// The counter's key.
+    pub key: KeyHash,
+    /// The algorithm and its parameters.
+    pub rule: Rule,
+    /// The units to charge. A check of [`Cost::ZERO`] is admitted and not counted.
+    pub cost: Cost,
+}
+
+impl Ask {
+    fn shares_counter_with(&self, other: &Self) -> bool {
+        let identity = |ask: &Self| Identity::of(&ask.rule.algorithm, Part::Charges);
+        self.key == other.key && identity(self) == identity(other)
+    }
+}
+
+/// The units that the asks before `asks[index]` will charge to the same counter.
+fn pending_before(asks: &[Ask], index: usize) -> Cost {
+    let Some((before, [ask, ..])) = asks.split_at_checked(index) else {
+        return Cost::ZERO;
+    };
+    let same = before.iter().filter(|other| other.shares_counter_with(ask));
+    let units = same.fold(0_u64, |sum, other| sum.saturating_add(other.cost.units()));
+    // No limit exceeds `MAX_UNITS`, so clamping cannot change the outcome. `Cost::new` accepts any clamped value.
+    Cost::new(units.min(MAX_UNITS)).unwrap_or(Cost::ZERO)
+}
+
+impl Store {
+    /// Decides one limit. A refusal or a peek charges nothing, and reports the current usage.
+    pub fn decide(&self, now: Nanos, ask: &Ask, mode: Mode) -> Verdict {
+        let permit = self.issue_permit(&ask.rule);
+        let mut shard = self.lock_to_write(now, ask.key);
+        shard.decide(now, ask, mode, permit)
+    }
+
+    /// Decides all limits of one check atomically, and appends one verdict for each ask, in order.
+    ///
+    /// If an enforced limit refuses, nothing is charged, and the other verdicts report the usage without this check. A
+    /// shadow (unenforced) limit that refuses skips only its own charge. The costs of asks for the same counter add up.
+    /// Allocates only for checks of more than four limits.
+    pub fn decide_all(&self, now: Nanos, asks: &[Ask], mode: Mode, out: &mut impl Extend<Verdict>) {
+        if let [ask] = asks {
+            out.extend([self.decide(now, ask, mode)]);
+            return;
+        }
+        let mut locked = LockedShards::new(self, now, asks);
+        self.decide_locked(&mut locked, now, asks, mode, out);
+    }
+
+    /// Two passes: the first tests whether every enforced limit admits, and the second charges them or only previews.
+    pub(super) fn decide_locked(
+        &self,
+        locked: &mut LockedShards<'_>,
+        now: Nanos,
+        asks: &[Ask],
+        mode: Mode,
+        out: &mut impl Extend<Verdict>,
+    ) {
+        let admits = |(index, ask): (usize, &Ask)| {
+            // Earlier asks of this check may be for the same counter. This ask must fit on top of their cost.
+            let pending = pending_before(asks, index);
+            let shard = locked.shard(ask.key);
+            !ask.rule.is_enforced()
+                || shard.is_some_and(|shard| shard.would_admit(now, ask, pending))
+        };
+        let should_charge = mode == Mode::Consume && asks.iter().enumerate().all(admits);
+        for (index, ask) in asks.iter().enumerate() {
+            let permit = self.issue_permit(&ask.rule);
+            let Some(shard) = locked.shard_mut(ask.key) else {
+                continue;
+            };
+            let verdict = if should_charge {
+                shard.decide(now, ask, mode, permit)
+            } else {
+                shard.preview(now, ask, pending_before(asks, index))
+            };
+            out.extend([verdict]);
+        }
+    }
+}
+
+/// The locks on all shards that one check needs. `INV-LOCK-ORDER`: each shard is locked once, in ascending order, so
+/// that checks which share several shards cannot deadlock.
+pub(super) struct LockedShards<'a> {
+    guards: SmallVec<[(usize, MutexGuard<'a, Shard>); INLINE_ASKS]>,
+}
+
+impl<'a> LockedShards<'a> {
+    pub(super) fn new(store: &'a Store, now: Nanos, asks: &[Ask]) -> Self {
+        store.reclaim(now);
+        let mut shards: SmallVec<[usize; INLINE_ASKS]> =
+            asks.iter().map(|ask| shard_of(ask.key)).collect();
+        shards.sort_unstable();
+        shards.dedup();
+        let guards = shards.into_iter().map(|shard| (shard, store.lock(shard)));
+        Self {
+            guards: guards.collect(),
+        }
+    }
+
+    pub(super) fn shard(&self, key: KeyHash) -> Option<&Shard> {
+        let (_, guard) = self.guards.get(self.position(key)?)?;
+        Some(guard)
+    }
+
+    fn shard_mut(&mut self, key: KeyHash) -> Option<&mut Shard> {
+        let position = self.position(key)?;
+        let (_, guard) = self.guards.get_mut(position)?;
+        Some(guard)
+    }
+
+    fn position(&self, key: KeyHash) -> Option<usize> {
+        let wanted = shard_of(key);
+        self.guards.iter().position(|(shard, _)| *shard == wanted)
+    }
+}
 
 impl Shard {
     /// Decides one limit, and charges it if the check is admitted and consumes. A concurrency limit gives the number
@@ -47,7 +171,7 @@ impl Shard {
     pub(super) fn decide(&mut self, now: Nanos, ask: &Ask, mode: Mode, permit: u64) -> Verdict {
         // `at` is `now` together with the offset to Unix time, which fixed windows need.
         let at = self.clock(now);
-        if let Some(refusal) = self.refusal_if_banned(at, ask, NOTHING_PENDING) {
+        if let Some(refusal) = ban::refusal(self, at, ask, NOTHING_PENDING) {
             return refusal;
         }
         // When keys move to another node, that node takes over their counts and adds to them. This store must then
@@ -105,7 +229,7 @@ impl Shard {
     /// The verdict that one limit would give, without charging it.
     pub(super) fn preview(&self, now: Nanos, ask: &Ask, pending: Cost) -> Verdict {
         let at = self.clock(now);
-        let refusal = self.refusal_if_banned(at, ask, pending);
+        let refusal = ban::refusal(self, at, ask, pending);
         refusal.unwrap_or_else(|| self.verdict_ignoring_ban(at, ask, pending))
     }
 
@@ -124,7 +248,7 @@ impl Shard {
             rule: *rule,
             cost: Cost::ONE,
         };
-        if let Some(refusal) = self.refusal_if_banned(at, &one, NOTHING_PENDING) {
+        if let Some(refusal) = ban::refusal(self, at, &one, NOTHING_PENDING) {
             return Some(refusal);
         }
         let verdict = sum::with_total(&self.table, at, key, rule, |state, at| {
@@ -143,38 +267,15 @@ impl Shard {
 
     /// The verdict that the algorithm would give. `sum::with_total` supplies the stored total, or else a temporary sum
     /// of the received counts.
-    fn verdict_ignoring_ban(&self, at: ClockReading, ask: &Ask, pending: Cost) -> Verdict {
+    pub(super) fn verdict_ignoring_ban(
+        &self,
+        at: ClockReading,
+        ask: &Ask,
+        pending: Cost,
+    ) -> Verdict {
         sum::with_total(&self.table, at, ask.key, &ask.rule, |state, at| {
             let state = state.unwrap_or_else(|| CounterRef::empty(&ask.rule, at.now));
             counter::peek(&ask.rule, state, at, (ask.cost, pending))
-        })
-    }
-
-    /// The verdict for a banned key: nothing remains, and every wait lasts at least until the ban ends.
-    #[inline]
-    fn refusal_if_banned(&self, at: ClockReading, ask: &Ask, pending: Cost) -> Option<Verdict> {
-        // Only a rule with a ban looks for one.
-        ask.rule.ban?;
-        let ban_left = ban::remaining_for_key(&self.table, at.now, ask.key);
-        (ban_left > Nanos::ZERO).then(|| {
-            // The counter itself may demand a longer wait than the ban, for example if it is over its limit.
-            let unbanned = self.verdict_ignoring_ban(at, ask, pending);
-            // `more_after` is the wait until `remaining` grows. If units are left, that happens as the ban ends.
-            let more_after = match unbanned.remaining {
-                0 => unbanned.more_after,
-                1.. => Nanos::ZERO,
-            };
-            Verdict {
-                outcome: Outcome::Refuse(Reason::Banned),
-                used: unbanned.used.max(ask.rule.capacity()),
-                remaining: 0,
-                retry_after: unbanned.retry_after.map(|wait| wait.max(ban_left)),
-                more_after: more_after.max(ban_left),
-                reset_after: unbanned.reset_after.max(ban_left),
-                delay: Nanos::ZERO,
-                // This tells a refund where the charge went, and nothing was charged.
-                charged_slice: 0,
-            }
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Bans: how long a key is refused after too many failures, and how repeated bans escalate.
+//! Bans: when reported failures ban a key, how its checks are then refused, and how repeated bans escalate.
 //!
 //! A key's *level* counts its recent bans. A ban at level n lasts `length · escalation^n`, at most `longest`. Each ban
 //! raises the level by one, and each period of `longest` without one lowers it. With a length of 1 hour, an escalation
@@ -8,14 +8,25 @@
 //! key, the latest end and the highest level apply.
 
 use super::{
-    cell::{self, CounterId, Role, foreign, total},
+    Ask,
+    adjust::{self, NO_PERMIT},
+    cell::{
+        self, CounterId, Part, Role, foreign,
+        total::{self, NewTotal, Written},
+    },
+    replication::tombstones,
+    shard::{Shard, insert},
     table::Table,
+    write,
 };
 use crate::{
+    algorithm::admission::Usage as _,
+    counter::{ClockReading, CounterUsage},
     key::KeyHash,
-    rule::Ban,
+    rule::{Ban, Rule},
     series::add_clock_offset,
-    units::{Nanos, Window},
+    units::{Cost, Nanos, Window},
+    verdict::{Outcome, Reason, Verdict},
 };
 
 pub(super) const WORDS: usize = 3;
@@ -23,6 +34,88 @@ pub(super) const WORDS: usize = 3;
 pub(super) const MAX_LEVEL: u64 = 64;
 /// [`Ban::escalation`] is in thousandths.
 const THOUSAND: u128 = 1000;
+
+/// The verdict for a banned key, whatever its count: nothing remains, and every wait lasts at least until the ban ends.
+/// `pending` is what earlier limits of the same check will charge to the counter.
+#[inline]
+pub(super) fn refusal(
+    shard: &Shard,
+    at: ClockReading,
+    ask: &Ask,
+    pending: Cost,
+) -> Option<Verdict> {
+    // Only a rule with a ban looks for one.
+    ask.rule.ban?;
+    let ban_left = remaining_for_key(&shard.table, at.now, ask.key);
+    (ban_left > Nanos::ZERO).then(|| {
+        // The counter itself may demand a longer wait than the ban, for example if it is over its limit.
+        let unbanned = shard.verdict_ignoring_ban(at, ask, pending);
+        // `more_after` is the wait until `remaining` grows. If units are left, that happens as the ban ends.
+        let more_after = match unbanned.remaining {
+            0 => unbanned.more_after,
+            1.. => Nanos::ZERO,
+        };
+        Verdict {
+            outcome: Outcome::Refuse(Reason::Banned),
+            used: unbanned.used.max(ask.rule.capacity()),
+            remaining: 0,
+            retry_after: unbanned.retry_after.map(|wait| wait.max(ban_left)),
+            more_after: more_after.max(ban_left),
+            reset_after: unbanned.reset_after.max(ban_left),
+            delay: Nanos::ZERO,
+            // This tells a refund where the charge went, and nothing was charged.
+            charged_slice: 0,
+        }
+    })
+}
+
+/// Counts a reported failure, and bans the key if its failures reach the limit. Failures during a ban are ignored.
+/// A key's charges, its failures and its ban are three separate counters.
+pub(super) fn record_failure(shard: &mut Shard, clock: ClockReading, ask: &Ask) {
+    let (key, rule) = (ask.key, &ask.rule);
+    let Some(terms) = rule.ban else { return };
+    if remaining_for_key(&shard.table, clock.now, key) > Nanos::ZERO {
+        return;
+    }
+    let id = CounterId::new(key, rule, Part::Failures);
+    adjust::force_charge(shard, clock, id, rule, ask.cost.units(), NO_PERMIT);
+    let cell = shard.table.total(id).unwrap_or_default();
+    let failures = total::read(cell).map_or(0, |state| {
+        CounterUsage::at(rule, state, total::clock(cell, clock)).used()
+    });
+    if failures >= rule.capacity() {
+        begin_ban(shard, clock, key, rule, &terms);
+    }
+}
+
+/// Deletes a key's charges and failures and bans it, escalating from its earlier bans in any store.
+fn begin_ban(shard: &mut Shard, clock: ClockReading, key: KeyHash, rule: &Rule, terms: &Ban) {
+    for part in [Part::Charges, Part::Failures] {
+        tombstones::delete_counter(shard, clock, CounterId::new(key, rule, part));
+    }
+    let (now, id) = (clock.now, CounterId::ban(key));
+    let earlier_bans = of_key(&shard.table, now, key).unwrap_or_default();
+    if shard.table.total(id).is_none() {
+        let new = NewTotal {
+            id,
+            recorded_capacity: rule.capacity(),
+            updated_at: now,
+            body_len: WORDS,
+            // This is set if the store stands in for the key's owner. It tells the other stores whose ban this is.
+            explicit_writer: shard.failover_writer(key),
+        };
+        insert::empty_total(shard, now, new);
+    }
+    write::update_total(shard, now, id, rule, |state, _| {
+        if let Some(words) = state.words.get_mut(..WORDS) {
+            words.copy_from_slice(&earlier_bans);
+        }
+        begin(state.words, terms, now);
+        *state.updated_at = now.max(*state.updated_at);
+        // A large charge is sent to the other stores at once, so report the largest. No count changes.
+        Written::Charge(u64::MAX)
+    });
+}
 
 /// The words of a ban.
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +178,7 @@ pub(super) fn remaining_for_key(table: &Table, now: Nanos, key: KeyHash) -> Nano
 }
 
 /// Starts a ban at the current level, and raises the level.
-pub(super) fn begin(words: &mut [u64], ban: &Ban, now: Nanos) {
+fn begin(words: &mut [u64], ban: &Ban, now: Nanos) {
     let Some(earlier) = BanState::from_words(words) else {
         return;
     };
@@ -101,7 +194,7 @@ pub(super) fn begin(words: &mut [u64], ban: &Ban, now: Nanos) {
 /// The three words of a key's ban, or `None` if it has none. A ban is stored like a counter: this store's own ban has
 /// the role `Total`, and bans received from other stores have the role `Foreign`. This combines them all.
 #[inline]
-pub(super) fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WORDS]> {
+fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WORDS]> {
     let mut combined = None;
     table.visit_counter(CounterId::ban(key), |_, cell| match cell::role(cell) {
         Role::Total => {

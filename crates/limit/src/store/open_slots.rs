@@ -17,7 +17,8 @@
 //! lock one shard at a time.
 
 use super::{
-    Ask, Change, LockedShards, Store, adjust,
+    Ask, Change, Store, adjust,
+    atomic_check::LockedShards,
     replication::export::{self, CounterFilter, Scope},
     slot_mask::SlotMask,
 };

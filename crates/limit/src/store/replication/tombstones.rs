@@ -42,17 +42,6 @@ pub(super) const MAX_TOMBSTONES: usize = 32;
 /// The minimum lifetime of the tombstone of a ban, which has no window to derive one from.
 const BAN_TOMBSTONE_LIFETIME: Nanos = Nanos::from_millis(3_600_000);
 
-/// Deletes all counters of a key.
-pub(in crate::store) fn delete_key(shard: &mut Shard, at: ClockReading, key: KeyHash) {
-    let mut ids: SmallVec<[CounterId; 4]> = SmallVec::new();
-    shard.table.visit_key(key, |_, cell| {
-        ids.extend(CounterId::of_cell(cell).filter(|id| !ids.contains(id)));
-    });
-    for id in ids {
-        delete_counter(shard, at, id);
-    }
-}
-
 /// Replaces each series of a counter with a tombstone, and queues the counter to be sent at once.
 pub(in crate::store) fn delete_counter(shard: &mut Shard, at: ClockReading, id: CounterId) {
     // This store's own series is stored in the counter's total, the sum of all series.
