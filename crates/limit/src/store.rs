@@ -56,12 +56,15 @@ pub use self::{
     adjust::Change,
     atomic_check::Ask,
     compaction::ClusterState,
-    replication::outbox::{MIN_REPLICATED_WINDOW, SEND_AFTER},
+    replication::when_to_replicate::{MIN_REPLICATED_WINDOW, SEND_AFTER},
 };
 use self::{
     adjust::NO_PERMIT,
     memory_budget::{Budget, ReclaimOutcome},
-    replication::{outbox::Outbox, retirement, signals::Signals},
+    replication::{
+        outbox::{Outbox, Signals},
+        retirement,
+    },
     shard::{Shard, room},
     slot_mask::SlotMask,
 };

@@ -1,7 +1,8 @@
-//! Remembers the *absent* nodes: members that disappeared without leaving, and may still be running behind a partition.
+//! Decides how long compaction waits for an *absent* node: a member that disappeared without leaving, and may still be
+//! running behind a partition.
 //!
 //! Say that A disappears and B takes over its counters. A counter has one record for each node that has charged it,
-//! and the second record costs memory. To combine them, B adds its counts to A's record and writes that record from
+//! and the second record costs memory. To *compact* them, B adds its counts to A's record and writes that record from
 //! then on. If A is still running, both nodes write the record, and one overwrites the other. So B *awaits* A, until a
 //! member appears with A's id (A is back) or with A's address (A has stopped).
 //!
@@ -30,6 +31,12 @@ const HOUR_MS: u64 = 3_600_000;
 const PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(HOUR_MS);
 /// If a partition lasts longer, the majority and the minority both write the same counts, and some are lost.
 const MAJORITY_PRESUMED_STOPPED_AFTER: Nanos = Nanos::from_millis(24 * HOUR_MS);
+/// How long this node is in a minority before it records that the absent nodes are the majority.
+///
+/// Say that C is cut off from A and B. C must not take over records, because A and B will. But the quorum only counts
+/// nodes that were lost in the last five minutes, so the minority ends while C is still cut off. Shortly before that,
+/// C therefore marks A and B as the majority. C then holds back while they are absent, for up to 24 hours.
+const LASTING_MINORITY: Nanos = Nanos::from_millis(240_000);
 /// How long an entry stays, so that its return is noticed.
 const REMEMBERED_FOR: Nanos = Nanos::from_millis(7 * 24 * HOUR_MS);
 /// How long the status warns of lost counts.
@@ -74,8 +81,11 @@ impl Absences {
         }
     }
 
-    /// Called once this node has been in a minority for minutes: the nodes that it awaits must be the majority.
-    pub(crate) fn mark_absent_as_majority(&self, now: Nanos) {
+    /// Records that this node is in a minority. After [`LASTING_MINORITY`], the nodes that it awaits are the majority.
+    pub(crate) fn record_minority(&self, now: Nanos, since: Nanos) {
+        if now.saturating_sub(since) < LASTING_MINORITY {
+            return;
+        }
         for entry in self.entries.lock().values_mut() {
             if entry.is_awaited(now) {
                 entry.absence.is_in_majority = true;

@@ -15,8 +15,8 @@ use super::{
     Store,
     cell::{self, Role, foreign},
     replication::{
-        incoming::{Incoming, Payload},
-        merge::merge_series,
+        merge_series::merge_series,
+        merge_series::{Incoming, Payload},
     },
     shard::{Shard, insert, room},
     shard_of,

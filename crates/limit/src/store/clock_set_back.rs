@@ -16,7 +16,7 @@ use super::{
         self, Role,
         total::{self, Written},
     },
-    replication::outbox::Urgency,
+    replication::when_to_replicate::Urgency,
     table::Table,
 };
 use crate::{

@@ -15,9 +15,10 @@
 //!
 //! | Job | Module | Responsibility |
 //! | --- | --- | --- |
-//! | Sending | `outbox`, `signals` | Queue a changed counter, and tell the sender which shards have some |
+//! | Sending | `when_to_replicate` | Decides whether a changed counter is sent, and how soon |
+//! | | `outbox` | Queues a changed counter, and tells the sender which shards have some |
 //! | | `export` | Turns a stored counter into series |
-//! | Receiving | `incoming`, `merge` | Validate and store a series |
+//! | Receiving | `merge_series` | Validates and stores a series |
 //! | | `conflict` | Handles a series that has this store's own writer id |
 //! | | `sum` | Adds up the received series, so that checks can be decided |
 //! | Saving memory | `retirement` | Stops writing a series |
@@ -28,14 +29,13 @@
 mod conflict;
 pub(super) mod continuation;
 pub(super) mod export;
-pub(super) mod incoming;
-pub(super) mod merge;
+pub(super) mod merge_series;
 pub(super) mod outbox;
 pub(super) mod retirement;
 mod series_cap;
-pub(super) mod signals;
 pub(super) mod sum;
 pub(super) mod tombstones;
+pub(super) mod when_to_replicate;
 
 use std::sync::atomic::Ordering;
 
@@ -106,7 +106,7 @@ impl Store {
     /// Stores a received series if it is newer than the stored one of the same writer.
     pub fn merge(&self, now: Nanos, series: &Series) -> MergeOutcome {
         let mut shard = self.lock_to_write(now, series.key);
-        merge::merge_series(&mut shard, now, series, &self.conflicts)
+        merge_series::merge_series(&mut shard, now, series, &self.conflicts)
     }
 
     /// The number of *conflicts* since the last call: another store took over a series that this one was still writing.

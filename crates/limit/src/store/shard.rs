@@ -37,7 +37,10 @@ use super::{
     clock_set_back::ClockSteps,
     eviction::{DropCounts, Evictor, victim_cache::VictimCache},
     memory_budget::{Budget, Priority},
-    replication::outbox::{Outbox, QueueBounds, Urgency},
+    replication::{
+        outbox::{Outbox, QueueBounds},
+        when_to_replicate::Urgency,
+    },
     slot_mask::SlotMask,
     table::Table,
 };

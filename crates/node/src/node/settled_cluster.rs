@@ -15,7 +15,7 @@
 //! | State | Condition | Keys whose series the store continues |
 //! | --- | --- | --- |
 //! | `MixedReleases` | a member is older than [`EXCLUSIVE_VERSION`], and may write after handing keys over | none |
-//! | `CutOff` | this node is in a minority, or a [long partition](LASTING_MINORITY) has not healed | none |
+//! | `CutOff` | this node is in a minority, or a partition of several minutes has not healed | none |
 //! | `Unsettled` | a node is absent, or the cluster [`is_in_transition`] | those already found safe, as by a handover |
 //! | `Alone` | there is no other member | all keys that this node owns |
 //! | `Unsettled` | the last change was less than [`STABLE_AFTER`] ago | those already found safe |
@@ -37,12 +37,6 @@ use crate::{compaction_delay::AbsentNodes, owner::LocalNode, view::View};
 
 /// Gives a member that has returned the time to send the counts that it made while it was away.
 const STABLE_AFTER: Nanos = Nanos::from_millis(3_000);
-/// How long this node is in a minority before it records that the absent nodes are the majority.
-///
-/// Say that C is cut off from A and B. C must not continue series, because A and B will. But `is_minority` only counts
-/// nodes that were lost in the last five minutes, so it turns false while C is still cut off. Shortly before that, C
-/// therefore marks A and B as the majority. C then stays `CutOff` while they are absent, for up to 24 hours.
-const LASTING_MINORITY: Nanos = Nanos::from_millis(240_000);
 
 /// Tracks the [`ClusterState`].
 #[derive(Debug, Default)]
@@ -123,8 +117,8 @@ impl ClusterStateTracker {
         let still_absent = absences.update(now, view);
         if !is_minority {
             self.minority_since = None;
-        } else if now.saturating_sub(*self.minority_since.get_or_insert(now)) >= LASTING_MINORITY {
-            absences.mark_absent_as_majority(now);
+        } else {
+            absences.record_minority(now, *self.minority_since.get_or_insert(now));
         }
         still_absent
     }

@@ -16,7 +16,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{export, incoming::Incoming, retirement, tombstones};
+use super::{export, merge_series::Incoming, retirement, tombstones};
 use crate::{
     counter::{ClockReading, merge},
     series::{MergeOutcome, SeriesRef},

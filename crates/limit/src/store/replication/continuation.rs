@@ -51,6 +51,18 @@ const FAILOVER_IDLE: Nanos = Nanos::from_millis(3_600_000);
 
 type SeriesList = SmallVec<[OwnedSeries; 2]>;
 
+/// Called before this store first writes a counter that it has only received. Returns false if the store must start a
+/// series of its own, because an earlier holder may still be writing or no series can be continued.
+pub(super) fn continue_if_allowed(
+    shard: &mut Shard,
+    at: ClockReading,
+    id: CounterId,
+    rule: &Rule,
+) -> bool {
+    let continuable = shard.slots.continuable(room::pressure(shard));
+    continuable.contains(id.key) && continue_counter(shard, at, id, rule)
+}
+
 /// Makes the change that the tables above show. Returns false if the counter stays as it is.
 ///
 /// Call it only in a slot that `Slots::continuable` names. There, the key's earlier holders are taken to have stopped

@@ -1,9 +1,9 @@
-//! Decides when a changed counter is replicated, and queues it until then.
+//! Queues changed counters until the replication task, the *sender*, takes them.
 //!
-//! A write makes a counter *due*: it is queued, to be sent within [`SEND_AFTER`]. The counter becomes *urgent* (to be
-//! sent at once) when its unsent units reach 1/32 of its limit. Each *shard* (one lock's part of the store) has one
-//! deadline, set by its oldest write, so one visit sends all its changes. The outbox raises [`Signals`] to call in the
-//! replication task, the *sender*.
+//! A counter is *due* (to be sent by a deadline) or *urgent* (to be sent at once), as [`when_to_replicate`] decides.
+//! Each *shard* (one lock's part of the store) has an [`Outbox`] with one deadline, set by its oldest write, so one
+//! visit sends all its changes. Polling all shards would contend with checks. Instead, an outbox raises [`Signals`],
+//! and the sender locks only the shards that have done so.
 //!
 //! The queues are only hints, since each *cell* (a stored piece of a counter) records whether it is unsent. A duplicate
 //! entry costs one lookup, and an entry that does not fit causes a scan of the shard.
@@ -11,78 +11,20 @@
 //! Invariant: a queue has at most one entry for every [`CELLS_PER_ENTRY`] cells, or
 //! [`MIN_QUEUE_LIMIT`] entries in a small shard. Beyond that, a scan is no more expensive.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, Ordering},
+};
 
-use super::signals::Signals;
-use crate::units::{Nanos, Window};
+use super::when_to_replicate::{self, Urgency};
+use crate::{store::SHARD_COUNT, units::Nanos};
 
-/// The longest time that a charge waits before it is ready to be sent.
-pub const SEND_AFTER: Nanos = Nanos::from_millis(250);
-/// Counters with a shorter window are not replicated, because they would expire before a replica is useful. They are
-/// still transferred when their key moves to another node.
-pub const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2000);
-
-/// A counter is urgent when its unsent units reach its limit divided by this.
-const URGENT_DIVISOR: u64 = 32;
-/// The most unsent units that a cell can record. The threshold for urgency is capped at this value, so that a counter
-/// with a huge limit can still reach it.
-pub(in crate::store) const MAX_UNSENT: u64 = (1 << 32) - 1;
-/// Deadlines are rounded down to a multiple of this, so that many shards share one packet.
-const DEADLINE_STEP_NANOS: u64 = 25_000_000;
 const CELLS_PER_ENTRY: usize = 8;
 const MIN_QUEUE_LIMIT: usize = 32;
 /// A full queue grows by its length divided by this.
 const GROWTH_DIVISOR: usize = 4;
-
-/// Which queue a counter must join after a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum Urgency {
-    /// Neither: it is already queued, or it is not replicated.
-    None,
-    /// To be sent within [`SEND_AFTER`].
-    Due,
-    /// To be sent at once.
-    Urgent,
-}
-
-impl Urgency {
-    /// The urgency of a write that raised a counter's unsent units from `before` to `after`. Only the first write and
-    /// the one that crosses [`urgent_threshold`] queue the counter. `window_word` is the counter's encoded window.
-    #[inline]
-    pub(in crate::store) fn after_write(
-        window_word: u64,
-        limit: u64,
-        before: u64,
-        after: u64,
-    ) -> Self {
-        let threshold = urgent_threshold(limit);
-        let is_first_write = before == 0;
-        let crosses_threshold = before < threshold && after >= threshold;
-        let must_queue = is_first_write || crosses_threshold;
-        if !must_queue || !is_replicated(window_word) {
-            return Self::None;
-        }
-        if after >= threshold {
-            Self::Urgent
-        } else {
-            Self::Due
-        }
-    }
-}
-
-#[inline]
-pub(in crate::store) fn urgent_threshold(limit: u64) -> u64 {
-    (limit / URGENT_DIVISOR).clamp(1, MAX_UNSENT)
-}
-
-/// Whether a counter is replicated, given its encoded window.
-///
-/// `window_word` is normally the window's length in nanoseconds. Values below `Window::MIN` are codes instead, for a
-/// ban or a calendar window. Those counters are always replicated.
-#[inline]
-pub(in crate::store) const fn is_replicated(window_word: u64) -> bool {
-    window_word < Window::MIN.as_nanos() || window_word >= MIN_REPLICATED_WINDOW.as_nanos()
-}
+const SHARDS_PER_WORD: usize = 64;
+const BITSET_WORDS: usize = SHARD_COUNT / SHARDS_PER_WORD;
 
 /// One shard's queues of changed keys. A key is a 128-bit hash, and an entry is its low 64 bits.
 #[derive(Debug)]
@@ -157,8 +99,7 @@ impl Outbox {
     /// Queues a key to be sent by the shard's deadline, which the first such key sets.
     pub(in crate::store) fn push_due(&mut self, now: Nanos, hash: u64, bounds: QueueBounds) {
         if !self.has_due() {
-            let past_step = Nanos::new(now.as_nanos() % DEADLINE_STEP_NANOS);
-            self.deadline = now.saturating_sub(past_step).saturating_add(SEND_AFTER);
+            self.deadline = when_to_replicate::deadline(now);
             self.signals.signal_due_at(self.shard, self.deadline);
         }
         self.due_overflowed |= !try_push(&mut self.due, hash, bounds);
@@ -246,149 +187,126 @@ fn try_push(queue: &mut Vec<u64>, hash: u64, bounds: QueueBounds) -> bool {
     fits
 }
 
-/// When a changed counter is sent.
-#[cfg(test)]
-mod tests {
-    use super::SEND_AFTER;
-    use crate::{
-        rule::OldestSlice,
-        store::{SHARD_COUNT, tests::*},
-        units::Nanos,
-        verdict::Mode,
-    };
+/// Tells the sender which shards have counters to send.
+#[derive(Debug)]
+pub(in crate::store) struct Signals {
+    /// Each shard's deadline.
+    due_at: [AtomicU64; SHARD_COUNT],
+    urgent: ShardSet,
+    due: ShardSet,
+    /// Whether any shard may be urgent.
+    any_urgent: AtomicBool,
+}
 
-    fn just_before(instant: Nanos) -> Nanos {
-        instant.saturating_sub(Nanos::new(1))
-    }
-
-    #[test]
-    fn changes_within_one_step_are_sent_together_and_in_time() {
-        let store = store_of(1);
-        let at = |millis| NOW.saturating_add(Nanos::from_millis(millis));
-        for millis in [1, 24, 25] {
-            let ask = ask(key_in_shard(millis, 1), per_minute(320), 1);
-            store.decide(at(millis), &ask, Mode::Consume);
+impl Default for Signals {
+    fn default() -> Self {
+        Self {
+            due_at: [const { AtomicU64::new(0) }; SHARD_COUNT],
+            urgent: ShardSet::default(),
+            due: ShardSet::default(),
+            any_urgent: AtomicBool::new(false),
         }
-        for (deadline, series) in [(250, 2), (275, 1)] {
-            assert_eq!(store.next_due(), Some(at(deadline)));
-            assert_eq!(due(&store, at(deadline)).len(), series);
+    }
+}
+
+impl Signals {
+    /// If a shard is urgent or past its deadline, clears its signals and returns true. The caller must then visit it.
+    ///
+    /// `shard` must come from [`Self::pending`]. Any other shard has a stale deadline, and would seem ready.
+    pub(super) fn take_if_ready(&self, now: Nanos, shard: usize) -> bool {
+        let has_passed = |at: &AtomicU64| at.load(Ordering::Relaxed) <= now.as_nanos();
+        let is_ready = self.urgent.take(shard) || self.due_at.get(shard).is_some_and(has_passed);
+        if is_ready {
+            self.due.take(shard);
         }
-        assert_eq!(store.next_due(), None);
+        is_ready
     }
 
-    #[test]
-    fn a_counter_is_urgent_once_a_large_part_of_its_limit_is_unsent() {
-        let store = store_of(1);
-        let wide = ask(key(1), per_minute(320), 1);
-        store.decide(NOW, &wide, Mode::Consume);
-        assert!(!store.has_urgent());
-        let then = NOW.saturating_add(SEND_AFTER);
-        assert!(due(&store, just_before(then)).is_empty());
-        for _ in 0..8 {
-            store.decide(NOW, &wide, Mode::Consume);
+    /// The earliest deadline of the pending shards.
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        let deadlines = self.pending(0).filter_map(|shard| self.due_at.get(shard));
+        deadlines
+            .map(|at| Nanos::new(at.load(Ordering::Relaxed)))
+            .min()
+    }
+
+    pub(super) fn has_urgent(&self) -> bool {
+        self.any_urgent.load(Ordering::Relaxed)
+    }
+
+    /// Clears and returns the store-wide flag. Call it before visiting the shards, so that a write during the visits
+    /// sets the flag again. The flag only makes the sender come sooner: the shards' own bits record what to send.
+    pub(super) fn take_any_urgent(&self) -> bool {
+        self.any_urgent.swap(false, Ordering::Relaxed)
+    }
+
+    pub(super) fn set_any_urgent(&self) {
+        self.any_urgent.store(true, Ordering::Relaxed);
+    }
+
+    /// The shards that are due or urgent, starting at `first` and wrapping around.
+    pub(super) fn pending(&self, first: usize) -> impl Iterator<Item = usize> {
+        let mut words = [0; BITSET_WORDS];
+        for (word, (due, urgent)) in words.iter_mut().zip(self.due.0.iter().zip(&self.urgent.0)) {
+            *word = due.load(Ordering::Relaxed) | urgent.load(Ordering::Relaxed);
         }
-        assert!(!store.has_urgent(), "nine of ten");
-        assert_eq!(due(&store, then).len(), 1);
-        assert!(due(&store, then).is_empty(), "it is sent once");
-        for _ in 0..9 {
-            store.decide(then, &wide, Mode::Consume);
-        }
-        assert!(!store.has_urgent());
-        store.decide(then, &wide, Mode::Consume);
-        assert!(store.has_urgent());
-        assert_eq!(due(&store, then).len(), 1);
-        assert!(!store.has_urgent());
-        // With a small limit every charge is urgent, and so is every refund.
-        let narrow = ask(key(2), per_minute(10), 1);
-        let slice = store.decide(then, &narrow, Mode::Consume).charged_slice;
-        assert!(store.has_urgent());
-        assert_eq!(due(&store, then).len(), 1);
-        store.adjust(then, &narrow, refund_at(slice));
-        assert!(store.has_urgent());
-        let standby = store_of(2);
-        merge_all(&standby, then, &due(&store, then));
-        assert_eq!(used_at(&standby, then, &narrow), 0);
-    }
-
-    #[test]
-    fn peeks_and_refusals_are_not_sent() {
-        let store = store_of(1);
-        let one = ask(key(1), per_minute(1), 1);
-        store.decide(NOW, &one, Mode::Peek);
-        assert!(store.decide(NOW, &one, Mode::Consume).is_allowed());
-        assert_eq!(due(&store, NOW).len(), 1);
-        assert!(!store.decide(NOW, &one, Mode::Consume).is_allowed());
-        store.decide(NOW, &one, Mode::Peek);
-        assert!(due(&store, later(1)).is_empty());
-    }
-
-    #[test]
-    fn a_short_window_is_sent_only_in_a_handoff() {
-        let store = store_of(1);
-        let short = ask(key(1), rule(10, 1, 10, OldestSlice::Weighted), 1);
-        let long = ask(key(1), rule(10, 2, 10, OldestSlice::Weighted), 1);
-        store.decide(NOW, &short, Mode::Consume);
-        assert!(!store.has_urgent());
-        store.decide(NOW, &long, Mode::Consume);
-        assert_eq!(due(&store, NOW).len(), 1);
-        let mut sealed = Vec::new();
-        store.close(&slot_of(&short));
-        store.seal(NOW, &slot_of(&short), false, &mut sealed);
-        assert_eq!(sealed.len(), 1, "the long one was sent");
-        let standby = store_of(2);
-        merge_all(&standby, NOW, &sealed);
-        assert_eq!((used(&standby, &short), used(&standby, &long)), (1, 0));
-    }
-
-    #[test]
-    fn an_owner_passes_on_the_series_that_it_merges() {
-        let (owner, standby, other) = (store_of(1), store_of(2), store_of(3));
-        let ask = ask(key(1), per_minute(20), 1);
-        standby.decide(NOW, &ask, Mode::Consume);
-        let series = due(&standby, NOW);
-        merge_all(&owner, NOW, &series);
-        merge_all(&other, NOW, &due(&owner, NOW.saturating_add(SEND_AFTER)));
-        assert_eq!(used(&other, &ask), 1);
-        // A replica does not pass it on.
-        let replica = store_of(4);
-        replica.close(&slot_of(&ask));
-        merge_all(&replica, NOW, &series);
-        assert!(due(&replica, later(1)).is_empty());
-    }
-
-    /// Far more keys than a queue holds, first in one shard and then in all.
-    #[test]
-    fn keys_that_overflow_the_queues_are_still_sent() {
-        for shards in [1, SHARD_COUNT as u64] {
-            for limit in [10, 1000] {
-                let (store, replica) = (store_of(1), store_of(2));
-                let keys = 5000;
-                let ask_of =
-                    |number| ask(key_in_shard(number % shards, number), per_minute(limit), 1);
-                for number in 0..keys {
-                    store.decide(NOW, &ask_of(number), Mode::Consume);
-                }
-                assert_eq!(store.has_urgent(), limit == 10);
-                let (mut out, mut calls) = (Vec::new(), 0);
-                while store.take_due(later(1), 100, &mut out) {
-                    calls += 1;
-                    assert!(
-                        out.len() <= 400,
-                        "about as many as asked for: {}",
-                        out.len()
-                    );
-                    merge_all(&replica, later(1), &out);
-                    out.clear();
-                }
-                merge_all(&replica, later(1), &out);
-                assert!(calls > 10, "{calls} calls, {shards} shards, limit {limit}");
-                assert!(!store.has_urgent());
-                for number in 0..keys {
-                    assert_eq!(used(&replica, &ask_of(number)), 1, "key {number}");
-                }
-                assert!(due(&store, later(2)).is_empty(), "each was sent once");
-                assert_eq!(store.stats().due, 0);
+        // Yields the set bits of the snapshot in ascending order: `word & (word - 1)` clears the lowest.
+        let mut index: usize = 0;
+        let shards = std::iter::from_fn(move || {
+            while *words.get(index)? == 0 {
+                index = index.checked_add(1)?;
             }
+            let word = words.get_mut(index)?;
+            let bit = usize::try_from(word.trailing_zeros()).ok()?;
+            *word &= word.wrapping_sub(1);
+            index.checked_mul(SHARDS_PER_WORD)?.checked_add(bit)
+        });
+        let before = shards.clone().take_while(move |shard| *shard < first);
+        shards.skip_while(move |shard| *shard < first).chain(before)
+    }
+
+    /// Signals a shard as due, with the deadline `at`.
+    fn signal_due_at(&self, shard: usize, at: Nanos) {
+        if let Some(due_at) = self.due_at.get(shard) {
+            due_at.store(at.as_nanos(), Ordering::Relaxed);
         }
+        self.signal_due_again(shard);
+    }
+
+    /// Signals a shard as due again, with its previous deadline.
+    fn signal_due_again(&self, shard: usize) {
+        self.due.set(shard);
+    }
+
+    fn signal_urgent(&self, shard: usize) {
+        self.urgent.set(shard);
+        self.set_any_urgent();
+    }
+}
+
+/// An atomic bit for each shard. A thread that changes a counter sets the bit under the shard's lock, and the sender
+/// clears it before taking that lock, so it misses no write.
+#[derive(Debug, Default)]
+struct ShardSet([AtomicU64; BITSET_WORDS]);
+
+impl ShardSet {
+    fn set(&self, shard: usize) {
+        if let Some(word) = self.0.get(shard / SHARDS_PER_WORD) {
+            word.fetch_or(Self::bit(shard), Ordering::Relaxed);
+        }
+    }
+
+    /// Clears a shard's bit, and returns whether it was set.
+    fn take(&self, shard: usize) -> bool {
+        let bit = Self::bit(shard);
+        let Some(word) = self.0.get(shard / SHARDS_PER_WORD) else {
+            return false;
+        };
+        word.load(Ordering::Relaxed) & bit != 0
+            && word.fetch_and(!bit, Ordering::Relaxed) & bit != 0
+    }
+
+    fn bit(shard: usize) -> u64 {
+        1_u64.unbounded_shl(u32::try_from(shard % SHARDS_PER_WORD).unwrap_or(0))
     }
 }

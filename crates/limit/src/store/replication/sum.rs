@@ -4,7 +4,7 @@
 //! stores. A replica keeps only the foreign series, say 4 units from A and 5 from B. If it must then decide a check:
 //!
 //! - a read-only check sums them into a temporary total of 9 ([`with_total`]);
-//! - a charge of 1 first stores that total ([`materialize`]), then raises it to 10. From then on, `merge` updates the
+//! - a charge of 1 first stores that total ([`materialize`]), then raises it to 10. From then on, a merge updates the
 //!   stored total whenever a foreign series changes.
 //!
 //! Invariant: a total marked `includes_foreign` contains exactly the stored foreign series, so the store can find its
@@ -76,8 +76,7 @@ pub(in crate::store) fn materialize(
     if shard.table.look_up(id) != Lookup::ForeignOnly {
         return;
     }
-    let continuable = shard.slots.continuable(room::pressure(shard));
-    if continuable.contains(id.key) && continuation::continue_counter(shard, at, id, rule) {
+    if continuation::continue_if_allowed(shard, at, id, rule) {
         return;
     }
     // `writer` is a separate id if this store only stands in for the key's owner, and `None` for its usual id.

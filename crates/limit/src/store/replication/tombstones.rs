@@ -15,7 +15,7 @@
 
 use smallvec::SmallVec;
 
-use super::outbox::Urgency;
+use super::when_to_replicate::Urgency;
 use crate::{
     counter::{ClockReading, merge},
     key::KeyHash,

@@ -6,7 +6,7 @@ use crate::{
     store::{
         ClusterState,
         cell::{CounterId, Part},
-        replication::{export, merge},
+        replication::{export, merge_series},
         shard::Shard,
     },
 };
@@ -384,7 +384,7 @@ fn an_evicted_series_is_not_sent_on_as_the_stores_own() {
         charge(&old, NOW, &received);
         for series in exported(&old, NOW, &slot_of(&received)) {
             if series.key == received.key {
-                merge::merge_series(&mut shard, NOW, &series, &AtomicU64::new(0));
+                merge_series::merge_series(&mut shard, NOW, &series, &AtomicU64::new(0));
             }
         }
         shard.decide(NOW, &ask(received.key, limit, 10), Mode::Consume, 0);

@@ -1,0 +1,223 @@
+//! Decides whether a changed counter is replicated, and how soon.
+//!
+//! A write makes a counter *due*: it is sent within [`SEND_AFTER`], in a batch with others. The counter becomes
+//! *urgent*, and is sent at once, when its unsent units reach 1/32 of its limit. A counter whose window is shorter than
+//! [`MIN_REPLICATED_WINDOW`] is not replicated. The `outbox` module queues the counters until they are sent.
+
+use crate::units::{Nanos, Window};
+
+/// The longest time that a charge waits before it is ready to be sent.
+pub const SEND_AFTER: Nanos = Nanos::from_millis(250);
+/// Counters with a shorter window are not replicated, because they would expire before a replica is useful. They are
+/// still transferred when their key moves to another node.
+pub const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2000);
+
+/// A counter is urgent when its unsent units reach its limit divided by this.
+const URGENT_DIVISOR: u64 = 32;
+/// The most unsent units that a stored counter can record. The threshold for urgency is capped at this value, so that a counter
+/// with a huge limit can still reach it.
+pub(in crate::store) const MAX_UNSENT: u64 = (1 << 32) - 1;
+/// Deadlines are rounded down to a multiple of this, so that many shards share one packet.
+const DEADLINE_STEP_NANOS: u64 = 25_000_000;
+
+/// Which queue a counter must join after a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) enum Urgency {
+    /// Neither: it is already queued, or it is not replicated.
+    None,
+    /// To be sent within [`SEND_AFTER`].
+    Due,
+    /// To be sent at once.
+    Urgent,
+}
+
+impl Urgency {
+    /// The urgency of a write that raised a counter's unsent units from `before` to `after`. Only the first write and
+    /// the one that crosses [`urgent_threshold`] queue the counter. `window_word` is the counter's encoded window.
+    #[inline]
+    pub(in crate::store) fn after_write(
+        window_word: u64,
+        limit: u64,
+        before: u64,
+        after: u64,
+    ) -> Self {
+        let threshold = urgent_threshold(limit);
+        let is_first_write = before == 0;
+        let crosses_threshold = before < threshold && after >= threshold;
+        let must_queue = is_first_write || crosses_threshold;
+        if !must_queue || !is_replicated(window_word) {
+            return Self::None;
+        }
+        if after >= threshold {
+            Self::Urgent
+        } else {
+            Self::Due
+        }
+    }
+}
+
+#[inline]
+pub(in crate::store) fn urgent_threshold(limit: u64) -> u64 {
+    (limit / URGENT_DIVISOR).clamp(1, MAX_UNSENT)
+}
+
+/// Whether a counter is replicated, given its encoded window.
+///
+/// `window_word` is normally the window's length in nanoseconds. Values below `Window::MIN` are codes instead, for a
+/// ban or a calendar window. Those counters are always replicated.
+#[inline]
+pub(in crate::store) const fn is_replicated(window_word: u64) -> bool {
+    window_word < Window::MIN.as_nanos() || window_word >= MIN_REPLICATED_WINDOW.as_nanos()
+}
+
+/// When a counter that becomes due at `now` must be sent.
+pub(super) const fn deadline(now: Nanos) -> Nanos {
+    let past_step = Nanos::new(now.as_nanos() % DEADLINE_STEP_NANOS);
+    now.saturating_sub(past_step).saturating_add(SEND_AFTER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SEND_AFTER;
+    use crate::{
+        rule::OldestSlice,
+        store::{SHARD_COUNT, tests::*},
+        units::Nanos,
+        verdict::Mode,
+    };
+
+    fn just_before(instant: Nanos) -> Nanos {
+        instant.saturating_sub(Nanos::new(1))
+    }
+
+    #[test]
+    fn changes_within_one_step_are_sent_together_and_in_time() {
+        let store = store_of(1);
+        let at = |millis| NOW.saturating_add(Nanos::from_millis(millis));
+        for millis in [1, 24, 25] {
+            let ask = ask(key_in_shard(millis, 1), per_minute(320), 1);
+            store.decide(at(millis), &ask, Mode::Consume);
+        }
+        for (deadline, series) in [(250, 2), (275, 1)] {
+            assert_eq!(store.next_due(), Some(at(deadline)));
+            assert_eq!(due(&store, at(deadline)).len(), series);
+        }
+        assert_eq!(store.next_due(), None);
+    }
+
+    #[test]
+    fn a_counter_is_urgent_once_a_large_part_of_its_limit_is_unsent() {
+        let store = store_of(1);
+        let wide = ask(key(1), per_minute(320), 1);
+        store.decide(NOW, &wide, Mode::Consume);
+        assert!(!store.has_urgent());
+        let then = NOW.saturating_add(SEND_AFTER);
+        assert!(due(&store, just_before(then)).is_empty());
+        for _ in 0..8 {
+            store.decide(NOW, &wide, Mode::Consume);
+        }
+        assert!(!store.has_urgent(), "nine of ten");
+        assert_eq!(due(&store, then).len(), 1);
+        assert!(due(&store, then).is_empty(), "it is sent once");
+        for _ in 0..9 {
+            store.decide(then, &wide, Mode::Consume);
+        }
+        assert!(!store.has_urgent());
+        store.decide(then, &wide, Mode::Consume);
+        assert!(store.has_urgent());
+        assert_eq!(due(&store, then).len(), 1);
+        assert!(!store.has_urgent());
+        // With a small limit every charge is urgent, and so is every refund.
+        let narrow = ask(key(2), per_minute(10), 1);
+        let slice = store.decide(then, &narrow, Mode::Consume).charged_slice;
+        assert!(store.has_urgent());
+        assert_eq!(due(&store, then).len(), 1);
+        store.adjust(then, &narrow, refund_at(slice));
+        assert!(store.has_urgent());
+        let standby = store_of(2);
+        merge_all(&standby, then, &due(&store, then));
+        assert_eq!(used_at(&standby, then, &narrow), 0);
+    }
+
+    #[test]
+    fn peeks_and_refusals_are_not_sent() {
+        let store = store_of(1);
+        let one = ask(key(1), per_minute(1), 1);
+        store.decide(NOW, &one, Mode::Peek);
+        assert!(store.decide(NOW, &one, Mode::Consume).is_allowed());
+        assert_eq!(due(&store, NOW).len(), 1);
+        assert!(!store.decide(NOW, &one, Mode::Consume).is_allowed());
+        store.decide(NOW, &one, Mode::Peek);
+        assert!(due(&store, later(1)).is_empty());
+    }
+
+    #[test]
+    fn a_short_window_is_sent_only_in_a_handoff() {
+        let store = store_of(1);
+        let short = ask(key(1), rule(10, 1, 10, OldestSlice::Weighted), 1);
+        let long = ask(key(1), rule(10, 2, 10, OldestSlice::Weighted), 1);
+        store.decide(NOW, &short, Mode::Consume);
+        assert!(!store.has_urgent());
+        store.decide(NOW, &long, Mode::Consume);
+        assert_eq!(due(&store, NOW).len(), 1);
+        let mut sealed = Vec::new();
+        store.close(&slot_of(&short));
+        store.seal(NOW, &slot_of(&short), false, &mut sealed);
+        assert_eq!(sealed.len(), 1, "the long one was sent");
+        let standby = store_of(2);
+        merge_all(&standby, NOW, &sealed);
+        assert_eq!((used(&standby, &short), used(&standby, &long)), (1, 0));
+    }
+
+    #[test]
+    fn an_owner_passes_on_the_series_that_it_merges() {
+        let (owner, standby, other) = (store_of(1), store_of(2), store_of(3));
+        let ask = ask(key(1), per_minute(20), 1);
+        standby.decide(NOW, &ask, Mode::Consume);
+        let series = due(&standby, NOW);
+        merge_all(&owner, NOW, &series);
+        merge_all(&other, NOW, &due(&owner, NOW.saturating_add(SEND_AFTER)));
+        assert_eq!(used(&other, &ask), 1);
+        // A replica does not pass it on.
+        let replica = store_of(4);
+        replica.close(&slot_of(&ask));
+        merge_all(&replica, NOW, &series);
+        assert!(due(&replica, later(1)).is_empty());
+    }
+
+    /// Far more keys than a queue holds, first in one shard and then in all.
+    #[test]
+    fn keys_that_overflow_the_queues_are_still_sent() {
+        for shards in [1, SHARD_COUNT as u64] {
+            for limit in [10, 1000] {
+                let (store, replica) = (store_of(1), store_of(2));
+                let keys = 5000;
+                let ask_of =
+                    |number| ask(key_in_shard(number % shards, number), per_minute(limit), 1);
+                for number in 0..keys {
+                    store.decide(NOW, &ask_of(number), Mode::Consume);
+                }
+                assert_eq!(store.has_urgent(), limit == 10);
+                let (mut out, mut calls) = (Vec::new(), 0);
+                while store.take_due(later(1), 100, &mut out) {
+                    calls += 1;
+                    assert!(
+                        out.len() <= 400,
+                        "about as many as asked for: {}",
+                        out.len()
+                    );
+                    merge_all(&replica, later(1), &out);
+                    out.clear();
+                }
+                merge_all(&replica, later(1), &out);
+                assert!(calls > 10, "{calls} calls, {shards} shards, limit {limit}");
+                assert!(!store.has_urgent());
+                for number in 0..keys {
+                    assert_eq!(used(&replica, &ask_of(number)), 1, "key {number}");
+                }
+                assert!(due(&store, later(2)).is_empty(), "each was sent once");
+                assert_eq!(store.stats().due, 0);
+            }
+        }
+    }
+}
