@@ -85,6 +85,13 @@ impl<'a> CounterUsage<'a> {
         }
     }
 
+    fn queue_delay(&self, rule: &Rule, outcome: Outcome, pending: Cost) -> Nanos {
+        match self {
+            Self::Bucket(usage) => usage.queue_delay(rule, outcome, pending),
+            Self::Sliding(_) | Self::Log(_) | Self::Fixed(_) => Nanos::ZERO,
+        }
+    }
+
     /// The number of words that the counter must grow to before the next charge, if any. Only logs grow.
     pub(crate) fn words_to_grow(&self) -> Option<usize> {
         match self {
@@ -148,7 +155,7 @@ pub(crate) fn peek(
     let admission = Admission::of(rule);
     let outcome = admission.outcome(&usage, cost, pending);
     Verdict {
-        delay: queue_delay(rule, &usage, outcome, pending),
+        delay: usage.queue_delay(rule, outcome, pending),
         ..admission.verdict(&usage, outcome, cost, pending)
     }
 }
@@ -173,7 +180,7 @@ pub(crate) fn decide(
 
     let before = CounterUsage::at(rule, counter.view(), clock);
     let outcome = admission.outcome(&before, cost, Cost::ZERO);
-    let delay = queue_delay(rule, &before, outcome, Cost::ZERO);
+    let delay = before.queue_delay(rule, outcome, Cost::ZERO);
     if !should_charge(outcome, cost, mode) {
         return Verdict {
             delay,
@@ -297,16 +304,6 @@ pub(crate) fn refund_without_position(
             let charge = bucket::refund::Charge { cost, max_age };
             bucket::refund::by_age(BucketParams::from_rule(rule), counter, now, charge)
         }
-    }
-}
-
-/// How long a leaky bucket delays an admitted request: until the backlog before it has drained.
-fn queue_delay(rule: &Rule, before: &CounterUsage<'_>, outcome: Outcome, pending: Cost) -> Nanos {
-    match (&rule.algorithm, before) {
-        (Algorithm::LeakyBucket(_), CounterUsage::Bucket(bucket)) if outcome == Outcome::Allow => {
-            bucket.backlog(pending)
-        }
-        _ => Nanos::ZERO,
     }
 }
 

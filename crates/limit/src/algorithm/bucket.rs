@@ -20,7 +20,6 @@ pub(crate) mod merge;
 mod params;
 
 pub(crate) mod refund;
-mod starting_point;
 mod tier_switch;
 
 pub(crate) use self::{
@@ -29,10 +28,16 @@ pub(crate) use self::{
     params::BucketParams,
 };
 use self::{
-    history::History, params::Parts, starting_point::StartingPoint, tier_switch::TierSwitch,
+    history::History,
+    params::Parts,
+    tier_switch::{StartingPoint, TierSwitch},
 };
 use super::{CounterMut, CounterRef, admission};
-use crate::units::{Cost, Nanos};
+use crate::{
+    rule::{Algorithm, Rule},
+    units::{Cost, Nanos},
+    verdict::Outcome,
+};
 
 /// A bucket's usage at one instant, as one tier sees it.
 #[derive(Clone, Copy, Debug)]
@@ -71,8 +76,17 @@ impl BucketUsage {
         }
     }
 
+    /// How long a request is delayed. A leaky bucket delays an admitted one until the backlog before it has drained.
+    pub(crate) fn queue_delay(&self, rule: &Rule, outcome: Outcome, pending: Cost) -> Nanos {
+        if matches!(rule.algorithm, Algorithm::LeakyBucket(_)) && outcome == Outcome::Allow {
+            self.backlog(pending)
+        } else {
+            Nanos::ZERO
+        }
+    }
+
     /// The time for the level plus `pending` to drain.
-    pub(crate) fn backlog(&self, pending: Cost) -> Nanos {
+    fn backlog(&self, pending: Cost) -> Nanos {
         let level = self.after_charge(pending.units()).level;
         let wait = self.params.time_to_drain(level);
         wait.saturating_add(self.clock_regression)

@@ -124,11 +124,14 @@ pub(crate) fn charge(
     {
         ring.set_cost(newest_index, newest.cost.saturating_add_unsigned(units));
     } else {
-        ring.push(Entry {
-            instant,
-            cost: units.cast_signed(),
-            permit_id,
-        });
+        append(
+            &mut ring,
+            Entry {
+                instant,
+                cost: units.cast_signed(),
+                permit_id,
+            },
+        );
     }
     instant
 }
@@ -190,7 +193,30 @@ pub(crate) fn copy_to(words: &[u64], longer: &mut [u64]) {
 fn overwrite(words: &mut [u64], entries: impl Iterator<Item = Entry>) {
     words.fill(0);
     let mut ring = RingMut::new(words);
-    entries.for_each(|entry| ring.push(entry));
+    entries.for_each(|entry| append(&mut ring, entry));
+}
+
+/// Appends an entry. The store lets a full ring grow beforehand, unless that would evict a key at its limit. In that
+/// case the two oldest entries become one that expires with the younger. This can only over-count, so a lack of memory
+/// cannot reset a limit (P7 in `docs/guarantees.md`).
+fn append(ring: &mut RingMut<'_>, entry: Entry) {
+    if ring.view().is_full() {
+        merge_two_oldest(ring);
+    }
+    ring.push(entry);
+}
+
+/// Adds the oldest entry's units to the next entry, and drops the oldest. Its permit id, if any, is lost.
+fn merge_two_oldest(ring: &mut RingMut<'_>) {
+    let oldest_units = ring.view().entry(0).map_or(0, |oldest| oldest.units());
+    // A negative cost in either entry is discarded, which can only over-count.
+    if oldest_units > 0
+        && let Some(next) = ring.view().entry(1)
+    {
+        ring.set_cost(1, next.units().saturating_add(oldest_units).cast_signed());
+    }
+    let remaining_sum = ring.view().header().sum.saturating_sub(oldest_units);
+    ring.drop_oldest(1, remaining_sum);
 }
 
 #[cfg(test)]

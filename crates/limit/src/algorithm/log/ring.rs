@@ -11,8 +11,6 @@
 //! Invariants:
 //! - Entries are in order of time.
 //! - No entry has a zero cost, so a refunded entry frees its place.
-//! - If the ring is full, its two oldest entries become one that expires with the younger. This can only over-count,
-//!   so a lack of memory cannot reset a limit (P7 in `docs/guarantees.md`).
 
 use std::num::NonZeroU64;
 
@@ -148,11 +146,8 @@ impl<'a> RingMut<'a> {
         Ring::new(self.words)
     }
 
-    /// Appends an entry. In a full ring, the two oldest entries are merged first.
+    /// Appends an entry. The ring must not be full.
     pub(super) fn push(&mut self, entry: Entry) {
-        if self.view().is_full() {
-            self.merge_two_oldest();
-        }
         let header = self.view().header();
         self.write_entry(header.length, entry);
         self.write_header(Header {
@@ -203,19 +198,6 @@ impl<'a> RingMut<'a> {
             sum: sum_of_others.saturating_add(new.units()),
             ..header
         });
-    }
-
-    /// Adds the oldest entry's units to the next entry, and drops the oldest. Its permit id, if any, is lost.
-    fn merge_two_oldest(&mut self) {
-        let oldest_units = self.view().entry(0).map_or(0, |oldest| oldest.units());
-        // A negative cost in either entry is discarded, which can only over-count.
-        if oldest_units > 0
-            && let Some(next) = self.view().entry(1)
-        {
-            self.set_cost(1, next.units().saturating_add(oldest_units).cast_signed());
-        }
-        let remaining_sum = self.view().header().sum.saturating_sub(oldest_units);
-        self.drop_oldest(1, remaining_sum);
     }
 
     /// Removes a zero-cost entry by shifting the older ones, which costs no more than the search that found it.
