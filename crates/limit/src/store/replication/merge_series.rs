@@ -150,7 +150,7 @@ fn store_copy(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &[u
 
 /// A received series that has passed validation, so that nothing in it can cause a panic.
 ///
-/// It belongs to one of a key's three counters: its charges, its reported failures (such as wrong passwords) or its ban.
+/// It belongs to one of a key's three counters: its charges, its reported failures or its ban.
 pub(in crate::store) struct Incoming<'a> {
     pub(in crate::store) id: CounterId,
     /// `None` for a ban.

@@ -14,8 +14,8 @@ pub const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2000);
 
 /// A counter is urgent when its unsent units reach its limit divided by this.
 const URGENT_DIVISOR: u64 = 32;
-/// The most unsent units that a stored counter can record. The threshold for urgency is capped at this value, so that a counter
-/// with a huge limit can still reach it.
+/// The most unsent units that a stored counter can record. The threshold for urgency is capped at this value, so that
+/// a counter with a huge limit can still reach it.
 pub(in crate::store) const MAX_UNSENT: u64 = (1 << 32) - 1;
 /// Deadlines are rounded down to a multiple of this, so that many shards share one packet.
 const DEADLINE_STEP_NANOS: u64 = 25_000_000;
