@@ -2,8 +2,7 @@
 """Measures the CPU time that 100,000 overrides and 10,000 blocked networks add to a check, and the time to a join.
 
 A node with overrides and one without share a CPU and are loaded at the same time, so that changes in the machine's
-speed affect both. With --baseline, a node without overrides is also compared with a release that has none. Requires
-Linux.
+speed affect both. Requires Linux.
 """
 
 import argparse
@@ -23,8 +22,8 @@ from typing import Any
 
 import servers
 
-OVERRIDES, NETWORKS, LOADED_KEYS = 100_000, 10_000, 10_000
-CHECK_TARGET, EMPTY_TARGET, JOIN_TARGET_SECONDS = 1.15, 1.02, 2.0
+OVERRIDES, NETWORKS = 100_000, 10_000
+CHECK_TARGET, JOIN_TARGET_SECONDS = 1.15, 2.0
 POLICIES = '[[limit]]\nname = "quota"\nkey = ["ip"]\nlimit = 1000000\nwindow = "1d"\n'
 Cluster = dict[str, Any]
 
@@ -47,31 +46,20 @@ def require_all(url: str) -> None:
         raise SystemExit(f"{url} lacks overrides")
 
 
-def nanos_per_check(binary: str, cluster: Cluster, protocol: str, seconds: int) -> float:
-    node = cluster["nodes"][0]
-    target = (
-        servers.quic_options(node["quic"], Path(cluster["dir"])) if protocol == "QUIC" else [f"--to={node['http']}"]
-    )
-    checks, nanos = servers.metric(node["http"], "tollgate_limit_checks_total"), servers.cpu_nanos(node["pid"])
-    servers.load(binary, "bench", *target, f"--clients={LOADED_KEYS}", f"--seconds={seconds}")
-    nanos = servers.cpu_nanos(node["pid"]) - nanos
-    return nanos / (servers.metric(node["http"], "tollgate_limit_checks_total") - checks)
-
-
-def compare(options: argparse.Namespace, name: str, baseline: str, first_key: str | None) -> None:
-    target = CHECK_TARGET if first_key else EMPTY_TARGET
+def compare(options: argparse.Namespace, name: str, first_key: str) -> None:
     with (
-        servers.dev(baseline, "--nodes=1", options.policies) as without,
+        servers.dev(options.binary, "--nodes=1", options.policies) as without,
         servers.dev(options.binary, "--nodes=1", options.policies) as measured,
         ThreadPoolExecutor() as pool,
     ):
-        if first_key:
-            fill(options.binary, measured, first_key)
+        fill(options.binary, measured, first_key)
         for protocol in ("HTTP", "QUIC"):
             rounds = []
             for _ in range(options.rounds):
-                clusters = (without, measured)
-                runs = [pool.submit(nanos_per_check, options.binary, it, protocol, options.seconds) for it in clusters]
+                runs = [
+                    pool.submit(servers.nanos_per_check, options.binary, it, protocol, options.seconds)
+                    for it in (without, measured)
+                ]
                 rounds.append([run.result() for run in runs])
             ratios = [after / before for before, after in rounds]
             ratio = statistics.median(ratios)
@@ -79,7 +67,7 @@ def compare(options: argparse.Namespace, name: str, baseline: str, first_key: st
                 f"{name}, {protocol}: {ratio:.2f} times the baseline of "
                 f"{statistics.median(before for before, _ in rounds):.0f} ns "
                 f"(rounds {min(ratios):.2f} to {max(ratios):.2f}); "
-                f"target {target}: {'met' if ratio <= target else 'missed'}"
+                f"target {CHECK_TARGET}: {'met' if ratio <= CHECK_TARGET else 'missed'}"
             )
 
 
@@ -124,7 +112,6 @@ def wait_until(condition: Callable[[], bool]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", help="path of the tollgate binary")
-    parser.add_argument("--baseline", help="path of a binary from before overrides")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=5, help="length of each run")
     options = parser.parse_args()
@@ -132,10 +119,8 @@ def main() -> None:
         policies.write(POLICIES)
         policies.flush()
         options.policies = f"--policies={policies.name}"
-        if options.baseline:
-            compare(options, "no overrides", options.baseline, None)
-        compare(options, "overrides of other keys", options.binary, "11.0.0.0")
-        compare(options, "every checked key overridden", options.binary, "10.0.0.0")
+        compare(options, "overrides of other keys", "11.0.0.0")
+        compare(options, "every checked key overridden", "10.0.0.0")
         empty, filled = join_seconds(options, is_filled=False), join_seconds(options, is_filled=True)
         print(
             f"join: {filled:.2f} s, against {empty:.2f} s without overrides; "

@@ -51,6 +51,20 @@ def load(*command: str) -> str:
     return result.stdout
 
 
+def nanos_per_check(binary: str, cluster: dict[str, Any], protocol: str, seconds: int) -> float:
+    """Loads the first node of a `dev` cluster with 10,000 keys, and divides the CPU time of all nodes by the checks."""
+    node = cluster["nodes"][0]
+    target = quic_options(node["quic"], Path(cluster["dir"])) if protocol == "QUIC" else [f"--to={node['http']}"]
+
+    def totals() -> tuple[int, float]:
+        return sum(cpu_nanos(it["pid"]) for it in cluster["nodes"]), metric(node["http"], "tollgate_limit_checks_total")
+
+    nanos_before, checks_before = totals()
+    load(binary, "bench", *target, "--clients=10000", f"--seconds={seconds}")
+    nanos, checks = totals()
+    return (nanos - nanos_before) / (checks - checks_before)
+
+
 @contextmanager
 def running(*command: str, cpus: int = 1) -> Iterator[subprocess.Popen[str]]:
     with subprocess.Popen(pinned(CPUS[:cpus], *command), stdout=subprocess.PIPE, text=True) as process:
