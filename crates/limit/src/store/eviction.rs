@@ -15,31 +15,35 @@
 //! too. They belong to no group while the total needs them, and are removed together with it.
 //!
 //! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of group 1, and then cells of group 2 until the
-//! batch is 1/16 of the shard. Group 3 would need a scan for each victim, so a [`VictimCache`] lists the next ones.
+//! batch is 1/16 of the shard.
+//!
+//! # The victim cache
+//!
+//! Group 3 would need a scan for each victim. So a scan that leaves only group 3 saves the first keys to recover in a
+//! [`VictimCache`]. At that moment every key is at its limit. Only two things can change that:
+//!
+//! - A write, which may add a key or refund one. The cache lists the written keys as *dirty*. Each eviction first
+//!   *refreshes* the cache: it ranks the dirty keys that are at their limit, and takes them off the list. The keys that
+//!   stay dirty are below their limit, so they are evicted first.
+//! - Time. The cache is dropped as soon as its first key recovers.
+//!
+//! The cache is also dropped when it runs out of victims, or when its dirty list overflows.
 
+pub(super) mod class;
 pub(super) mod victim_cache;
 
 use std::cmp::Ordering;
 
-use self::victim_cache::{VictimCache, key_state, pop_victim};
+use self::{
+    class::EvictionClass,
+    victim_cache::{KeyState, VictimCache},
+};
 use super::{
     arena::Handle,
-    ban,
-    cell::{
-        self, CounterId, Role, foreign,
-        tombstone::{Tombstone, TombstoneKind},
-        total,
-    },
+    cell::{self, CounterId, Role, total},
     table::Table,
 };
-use crate::{
-    algorithm::admission::Usage as _,
-    counter::{ClockReading, CounterRef, CounterUsage, merge},
-    key::KeyHash,
-    rule::{Algorithm, Rule},
-    series::SeriesRef,
-    units::Nanos,
-};
+use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
 
 const BATCH_DIVISOR: usize = 16;
 
@@ -242,6 +246,48 @@ impl Evictor<'_> {
     }
 }
 
+/// Takes entries from the cache until one still describes a cell, and returns that cell and its key.
+fn pop_victim(
+    table: &Table,
+    at: ClockReading,
+    cache: &mut VictimCache,
+) -> Option<(Handle, KeyHash)> {
+    while let Some((recovers_at, key)) = cache.pop() {
+        // If the key was written or removed since it was ranked, none of its cells may recover at that time any more.
+        let mut found = None;
+        visit_classes(table, at, key, |handle, class| {
+            if let EvictionClass::AtLimit { recovers_after } = class
+                && at.now.saturating_add(recovers_after) == recovers_at
+            {
+                found = Some(handle);
+            }
+        });
+        if let Some(handle) = found {
+            return Some((handle, key));
+        }
+    }
+    None
+}
+
+/// Sums up a key's cells for the cache. The key is below its limit if any of its cells is. Otherwise the key recovers
+/// when its first cell does.
+fn key_state(table: &Table, at: ClockReading, key: KeyHash) -> KeyState {
+    let mut state = KeyState::Removed;
+    visit_classes(table, at, key, |_, class| {
+        let EvictionClass::AtLimit { recovers_after } = class else {
+            state = KeyState::BelowLimit;
+            return;
+        };
+        let recovers_at = at.now.saturating_add(recovers_after);
+        match &mut state {
+            KeyState::Removed => state = KeyState::AtLimit { recovers_at },
+            KeyState::AtLimit { recovers_at: first } => *first = recovers_at.min(*first),
+            KeyState::BelowLimit => {}
+        }
+    });
+    state
+}
+
 fn least_used_cell(table: &Table, at: ClockReading, key: KeyHash) -> Option<Candidate> {
     let mut least: Option<Candidate> = None;
     visit_classes(table, at, key, |handle, class| {
@@ -327,208 +373,6 @@ fn select_victims(candidates: &mut Vec<Candidate>, wanted: usize) -> usize {
 
 fn add(count: &mut u64, cells: usize) {
     *count = count.saturating_add(u64::try_from(cells).unwrap_or(u64::MAX));
-}
-
-/// What the eviction of a cell would lose. The classes are evicted in this order.
-///
-/// A cell is judged under the rule that last charged it. A cell without a rule holds a ban. The parameter `local` is
-/// the time on this store's clock. A cell that keeps its times on another clock has its usage computed on that clock,
-/// but the times in its class are local.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum EvictionClass {
-    /// Removing the cell changes no decision, so it may go at any time.
-    Empty,
-    /// A tombstone that is still of use. It stays until memory is full.
-    Tombstone,
-    BelowLimit {
-        used: u64,
-        limit: u64,
-        /// The time of the last charge, by which equally used cells are ranked.
-        updated_at: Nanos,
-    },
-    /// A counter at its limit, which is evicted only as a last resort. An active ban ranks here too, and so does a
-    /// tombstone that the replicas must still receive.
-    AtLimit {
-        /// The time until the counter has room for one unit, the ban ends, or the tombstone expires.
-        recovers_after: Nanos,
-    },
-}
-
-impl EvictionClass {
-    /// The class of any cell, or `None` if it cannot be evicted on its own.
-    pub(super) fn of(table: &Table, cell: &[u64], local: ClockReading) -> Option<Self> {
-        match cell::role(cell) {
-            Role::Total => Some(Self::of_total(cell, local)),
-            Role::Tombstone => Some(Self::of_tombstone(cell, local.now)),
-            Role::Foreign => {
-                let class = Self::of_foreign(cell, local);
-                let id = CounterId::of_cell(cell)?;
-                // A total includes the counts of its foreign series, so they are evicted together. An empty series adds
-                // nothing to the total any more, so it may go alone.
-                let goes_with_total = class != Self::Empty && table.total(id).is_some();
-                (!goes_with_total).then_some(class)
-            }
-        }
-    }
-
-    fn of_tombstone(cell: &[u64], now: Nanos) -> Self {
-        let Some(tombstone) = Tombstone::read(cell) else {
-            return Self::Empty;
-        };
-        match tombstone.kind {
-            // A reset deleted the series. The tombstone expires after the deleted counts, so it is then of no use.
-            TombstoneKind::Lasting if tombstone.expiry <= now => Self::Empty,
-            TombstoneKind::Lasting => Self::Tombstone,
-            // To save memory, this store took B's 5 units into its own counts, and now sends 9 instead of 4. A replica
-            // that received the 9 without the tombstone would keep B's 5 too, and count 14.
-            TombstoneKind::Brief if cell::is_unsent(cell) => Self::AtLimit {
-                recovers_after: tombstone.expiry.saturating_sub(now),
-            },
-            // This kind expires after 30 s, long before B's counts would. A node that is down could still bring them
-            // back. Only a background task knows whether a node is down, so that task removes the expired tombstone.
-            TombstoneKind::Brief => Self::Tombstone,
-        }
-    }
-
-    /// Whether [`of`](Self::of) gives `Empty`. This is faster for a foreign series, where only the expiry matters.
-    pub(super) fn is_empty(table: &Table, cell: &[u64], local: ClockReading) -> bool {
-        if let Some(series) = foreign::read(cell)
-            && let Some(rule) = cell::rule_of(cell)
-        {
-            return merge::expires_at(&rule, local, series) <= local.now;
-        }
-        Self::of(table, cell, local) == Some(Self::Empty)
-    }
-
-    pub(super) fn of_total(cell: &[u64], local: ClockReading) -> Self {
-        let Some(state) = total::read(cell) else {
-            return Self::Empty;
-        };
-        let Some(rule) = cell::rule_of(cell) else {
-            return Self::of_ban(state.words, local.now);
-        };
-        // A total that holds a sliding window from another store runs its clock ahead, by its *clock lead*. That keeps
-        // the boundaries of the window's slices. For all other totals the lead is zero.
-        let total_clock = total::clock(cell, local);
-        let usage = CounterUsage::at(&rule, state, total_clock);
-        if usage.used() == 0 && !may_hide_a_refund(cell, &rule, state, total_clock) {
-            return Self::Empty;
-        }
-        let clock_lead = Nanos::new(total::clock_lead(cell));
-        let local_updated_at = state.updated_at.saturating_sub(clock_lead);
-        Self::of_usage(&usage, rule.capacity(), local_updated_at)
-    }
-
-    /// The class of a foreign series, ignoring the counter's other series. Counts are `Empty` only once expired.
-    pub(super) fn of_foreign(cell: &[u64], local: ClockReading) -> Self {
-        let Some(series) = foreign::read(cell) else {
-            return Self::Empty;
-        };
-        let writer_now = to_writer_clock(series, local.now);
-        let Some(rule) = cell::rule_of(cell) else {
-            return Self::of_ban(series.words, writer_now);
-        };
-        if merge::expires_at(&rule, local, series) <= local.now {
-            return Self::Empty;
-        }
-        let local_updated_at = to_local_clock(series, series.updated_at);
-        // If B refunds a charge that C made, B's series has a negative count. That is no usage, so it ranks lowest.
-        if has_negative_count(&rule, series) {
-            return Self::BelowLimit {
-                used: 0,
-                limit: 1,
-                updated_at: local_updated_at,
-            };
-        }
-        let (updated_at, now) = match &rule.algorithm {
-            // A fixed window is aligned to Unix time, which can be derived only from local times.
-            Algorithm::FixedWindow(_) => (local_updated_at, local.now),
-            // The other algorithms store times on the writer's clock.
-            Algorithm::SlidingWindow(_)
-            | Algorithm::SlidingLog(_)
-            | Algorithm::TokenBucket(_)
-            | Algorithm::LeakyBucket(_)
-            | Algorithm::Concurrency(_) => (series.updated_at, writer_now),
-        };
-        let state = CounterRef {
-            recorded_capacity: rule.recorded_capacity(),
-            updated_at,
-            words: series.words,
-        };
-        let usage = CounterUsage::at(&rule, state, ClockReading { now, ..local });
-        Self::of_usage(&usage, rule.capacity(), local_updated_at)
-    }
-
-    /// An active ban ranks like a counter at its limit. An ended ban still has a *level*: the number of recent bans,
-    /// which makes the next ban longer. The level counts as usage until it has decayed to zero.
-    pub(super) fn of_ban(words: &[u64], now: Nanos) -> Self {
-        let recovers_after = ban::remaining(words, now);
-        if recovers_after > Nanos::ZERO {
-            return Self::AtLimit { recovers_after };
-        }
-        match ban::level(words, now) {
-            0 => Self::Empty,
-            used => Self::BelowLimit {
-                used,
-                limit: ban::MAX_LEVEL.saturating_add(1),
-                updated_at: ban::end(words),
-            },
-        }
-    }
-
-    fn of_usage(usage: &CounterUsage<'_>, limit: u64, updated_at: Nanos) -> Self {
-        let used = usage.used();
-        if used < limit {
-            return Self::BelowLimit {
-                used,
-                limit,
-                updated_at,
-            };
-        }
-        Self::AtLimit {
-            recovers_after: usage.wait_until_within(limit.saturating_sub(1)),
-        }
-    }
-}
-
-/// Whether a total of zero may hold a refund that must not be lost. There are two such cases:
-///
-/// - B charged 5 and this store refunded them. Without the total, B's charge would count again.
-/// - This store charged 5 and refunded them, but has not sent the refund yet. The replicas would keep the charge.
-///
-/// In both cases, the total is needed only until the charge would have expired.
-fn may_hide_a_refund(
-    cell: &[u64],
-    rule: &Rule,
-    state: CounterRef<'_>,
-    total_clock: ClockReading,
-) -> bool {
-    let counts = SeriesRef::from_total(state.updated_at, state.words);
-    (total::includes_foreign(cell) || cell::is_unsent(cell))
-        && total_clock.now < merge::expires_at(rule, total_clock, counts)
-}
-
-/// Converts a local time to the clock of the store that wrote a series. The offset may be negative, so this wraps.
-const fn to_writer_clock(series: SeriesRef<'_>, local_time: Nanos) -> Nanos {
-    Nanos::new(local_time.as_nanos().wrapping_sub(series.clock_offset))
-}
-
-const fn to_local_clock(series: SeriesRef<'_>, writer_time: Nanos) -> Nanos {
-    Nanos::new(writer_time.as_nanos().wrapping_add(series.clock_offset))
-}
-
-/// Whether a series has a count below zero. Only the words of a window are plain counts that can be tested.
-fn has_negative_count(rule: &Rule, series: SeriesRef<'_>) -> bool {
-    let counts: &[u64] = match &rule.algorithm {
-        Algorithm::SlidingWindow(_) => series.words,
-        // The first two words are the window's start and end.
-        Algorithm::FixedWindow(_) => series.words.get(2..).unwrap_or_default(),
-        Algorithm::SlidingLog(_)
-        | Algorithm::Concurrency(_)
-        | Algorithm::TokenBucket(_)
-        | Algorithm::LeakyBucket(_) => &[],
-    };
-    counts.iter().any(|count| count.cast_signed() < 0)
 }
 
 #[cfg(test)]

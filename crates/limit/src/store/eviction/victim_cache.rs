@@ -5,26 +5,12 @@
 //! recover first, and the *dirty* keys, which were written after the scan and may be below their limit. It stores keys
 //! rather than locations, because a counter's storage *cells* move.
 //!
-//! The cache is built when every key is at its limit. Only two things can change that:
-//!
-//! - A write, which may add a key or refund one. Each eviction therefore first *refreshes* the cache: it queues the
-//!   dirty keys that are at their limit. The keys that stay dirty are below their limit, so they are evicted first.
-//! - Time. The cache is dropped as soon as its first key recovers.
-//!
-//! The cache is also dropped when it runs out of victims, or when its dirty list overflows.
-//!
 //! The *horizon* is the latest recovery time in the queue.
 //!
 //! Invariant: a key that is not dirty stays at its limit until its time in the queue. If it is not queued, it stays at
 //! its limit at least until the horizon.
 
-use super::{EvictionClass, visit_classes};
-use crate::{
-    counter::ClockReading,
-    key::KeyHash,
-    store::{arena::Handle, table::Table},
-    units::Nanos,
-};
+use crate::{key::KeyHash, units::Nanos};
 
 const MIN_CAPACITY: usize = 4;
 
@@ -114,7 +100,7 @@ impl VictimCache {
 
     /// Takes the entry that recovers first. A key that was queued again keeps its old entry too, so the caller must
     /// check that the entry is still true.
-    fn pop(&mut self) -> Option<(Nanos, KeyHash)> {
+    pub(super) fn pop(&mut self) -> Option<(Nanos, KeyHash)> {
         self.queue.pop()
     }
 
@@ -136,46 +122,4 @@ impl VictimCache {
             }
         }
     }
-}
-
-/// Takes entries from the cache until one still describes a cell, and returns that cell and its key.
-pub(super) fn pop_victim(
-    table: &Table,
-    at: ClockReading,
-    cache: &mut VictimCache,
-) -> Option<(Handle, KeyHash)> {
-    while let Some((recovers_at, key)) = cache.pop() {
-        // If the key was written or removed since it was ranked, none of its cells may recover at that time any more.
-        let mut found = None;
-        visit_classes(table, at, key, |handle, class| {
-            if let EvictionClass::AtLimit { recovers_after } = class
-                && at.now.saturating_add(recovers_after) == recovers_at
-            {
-                found = Some(handle);
-            }
-        });
-        if let Some(handle) = found {
-            return Some((handle, key));
-        }
-    }
-    None
-}
-
-/// Sums up a key's cells for the cache. The key is below its limit if any of its cells is. Otherwise the key recovers
-/// when its first cell does.
-pub(super) fn key_state(table: &Table, at: ClockReading, key: KeyHash) -> KeyState {
-    let mut state = KeyState::Removed;
-    visit_classes(table, at, key, |_, class| {
-        let EvictionClass::AtLimit { recovers_after } = class else {
-            state = KeyState::BelowLimit;
-            return;
-        };
-        let recovers_at = at.now.saturating_add(recovers_after);
-        match &mut state {
-            KeyState::Removed => state = KeyState::AtLimit { recovers_at },
-            KeyState::AtLimit { recovers_at: first } => *first = recovers_at.min(*first),
-            KeyState::BelowLimit => {}
-        }
-    });
-    state
 }
