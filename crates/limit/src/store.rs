@@ -17,7 +17,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `open_slots`, `bulk_load` | The store's methods for moving slots between nodes, and for loading saved counters |
-//! | `atomic_check`, `adjust`, `write` | Checks and adjustments on one shard, and the steps that they share |
+//! | `atomic_check`, `adjust`, `write` | Checks of one or several limits, adjustments, and the steps that they share |
 //! | `replication` | Exporting, merging, combining and deleting series |
 //! | `compaction` | Background work that frees surplus series, and the cluster states that allow it |
 //! | `shard` | The state behind one lock, and insertion within the budget |

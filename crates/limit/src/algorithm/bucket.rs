@@ -20,6 +20,7 @@ pub(crate) mod merge;
 mod params;
 
 pub(crate) mod refund;
+mod starting_point;
 mod tier_switch;
 
 pub(crate) use self::{
@@ -28,9 +29,7 @@ pub(crate) use self::{
     params::BucketParams,
 };
 use self::{
-    history::History,
-    params::Parts,
-    tier_switch::{StartingPoint, TierSwitch},
+    history::History, params::Parts, starting_point::StartingPoint, tier_switch::TierSwitch,
 };
 use super::{CounterMut, CounterRef, admission};
 use crate::{
@@ -77,6 +76,7 @@ impl BucketUsage {
     }
 
     /// How long a request is delayed. A leaky bucket delays an admitted one until the backlog before it has drained.
+    #[inline]
     pub(crate) fn queue_delay(&self, rule: &Rule, outcome: Outcome, pending: Cost) -> Nanos {
         if matches!(rule.algorithm, Algorithm::LeakyBucket(_)) && outcome == Outcome::Allow {
             self.backlog(pending)

@@ -4,7 +4,7 @@
 //! be admitted around a boundary.
 //!
 //! A counter stays in its window until that ends. This holds even for a window that has not yet begun locally, which a
-//! node with a faster clock can replicate here. `store::wall_clock` handles clock corrections.
+//! node with a faster clock can replicate here. `store::clock_set_back` handles clock corrections.
 
 pub(crate) mod merge;
 

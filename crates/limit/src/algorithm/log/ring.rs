@@ -148,6 +148,10 @@ impl<'a> RingMut<'a> {
 
     /// Appends an entry. The ring must not be full.
     pub(super) fn push(&mut self, entry: Entry) {
+        debug_assert!(
+            !self.view().is_full(),
+            "a full ring merges two entries first"
+        );
         let header = self.view().header();
         self.write_entry(header.length, entry);
         self.write_header(Header {
