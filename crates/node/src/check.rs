@@ -304,32 +304,6 @@ impl Checker {
         }
     }
 
-    /// Decides the limits of any kind of check.
-    #[inline]
-    fn run(
-        self: &Arc<Self>,
-        params: CheckParams,
-        applied: &mut AppliedLimits,
-        observers: Observers,
-    ) -> Checked {
-        // An operator's override can give a limit a constant verdict. `select` puts such limits last.
-        if applied
-            .last()
-            .is_some_and(blocks_and_switches::is_uncounted)
-        {
-            return self.run_with_uncounted(params, applied, observers);
-        }
-        if self.switches.is_killed() {
-            return Checked::Now(self.pipeline.bypass(params, std::mem::take(applied)));
-        }
-        let checked = self.pipeline.run(params, applied);
-        if observers.sample.is_none() && observers.span.is_none() {
-            return checked;
-        }
-        let checker = Arc::clone(self);
-        checked.on_decision(move |decision| checker.notify(observers, decision))
-    }
-
     fn notify(&self, observers: Observers, decision: &Decision) {
         if let Some(sample) = observers.sample {
             self.traffic.hot.record(self.clock.now(), *sample, decision);

@@ -18,13 +18,12 @@ use tollgate_cluster::SlotStates;
 use tollgate_limit::{Ask, MIN_REPLICATED_WINDOW, Nanos, Rule};
 
 use crate::{
-    link::Health, lost_slots::LostSlots, persistence_state::PersistenceState, routes::Routes,
+    gossip::DETECTION_BOUND, link::Health, lost_slots::LostSlots,
+    persistence_state::PersistenceState, routes::Routes,
 };
 
 /// A peer that responds after a failure counts as unreliable, not dead, for this long.
 const UNRELIABLE_FOR: Nanos = Nanos::from_millis(5_000);
-/// A crashed node has left the membership after this much silence, in a cluster of up to a thousand.
-const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
 /// How long responses stay marked as degraded after the cluster was last found to refuse this node.
 const DEGRADED_AFTER_REFUSAL: Nanos = Nanos::from_millis(1_500);
 

@@ -45,7 +45,7 @@ use tollgate_wire::identity::Identity;
 pub use self::identity::first_identity;
 pub(crate) use self::{
     discovery::{DiscoveryReport, list},
-    swim_intervals::SMALL_CLUSTER,
+    swim_intervals::{DETECTION_BOUND, SMALL_CLUSTER},
 };
 use self::{
     driver::Driver,

@@ -14,17 +14,17 @@
 //! | [`send_adjustments`] | Deliver *adjustments*: later changes to a counter, such as refunds |
 //! | [`late_reply_rollback`] | Undo what the peer charged for a check that had timed out |
 //! | [`announcer`] | Tell the peer this node's status, overrides and switches |
-//! | [`round_trip_and_redial`] | Track the peer's silence and round trips; ping it, and resend what it has missed |
+//! | [`silence_and_redial`] | Track the peer's silence and round trips; ping it, and resend what it has missed |
 //! | [`send_queue`] | Buffer outgoing frames and number their rules |
 
 mod announcer;
 mod connection;
 mod late_reply_rollback;
 mod requests;
-mod round_trip_and_redial;
 mod send_adjustments;
 mod send_queue;
 mod session;
+mod silence_and_redial;
 
 use std::sync::{
     Arc,
@@ -47,10 +47,10 @@ pub(crate) use self::{
     connection::{Dialler, Replicate, run},
     late_reply_rollback::HandledCharges,
     requests::{AskGroup, PeerCheck, RequestId, Response, SentRequest},
-    round_trip_and_redial::Health,
     send_adjustments::AdjustmentRejected,
     send_queue::MAX_SHAPES,
     session::open_stream,
+    silence_and_redial::Health,
 };
 use crate::{
     activity::Activity,

@@ -22,13 +22,13 @@
 mod handoff_driver;
 mod handoff_pacing;
 mod order_queue;
+mod overdue_handoff;
 mod stream_table;
 mod unreported_counts;
 
 use std::sync::{Arc, atomic::Ordering};
 
 use parking_lot::Mutex;
-use tokio::time::timeout_at;
 use tollgate_cluster::{
     Adjustment, Handoff, PauseWatch, ProvisionalCharges, SlotState, SlotStates,
 };
@@ -150,45 +150,6 @@ impl LocalNode {
             self.slot_state(&[ask]),
             SlotState::NotHeld | SlotState::HandedOff(_)
         )
-    }
-
-    /// Waits until each slot of these keys is decided either here or elsewhere, and returns whether that happened by
-    /// `until`. If not, the awaited slots become `Overdue`.
-    pub(crate) async fn await_handoff(&self, asks: &[Ask], until: Nanos) -> bool {
-        let slots: SlotSet = asks.iter().map(|ask| ask.key.slot()).collect();
-        loop {
-            // Subscribe first, so that a change right after the test is not missed.
-            let changed = self.handoff.changed();
-            if !self.is_in_handoff(&slots) {
-                return true;
-            }
-            let wait = timeout_at(self.clock.instant(until), changed);
-            if wait.await.is_err() {
-                self.stop_waiting_for(&slots);
-                return false;
-            }
-        }
-    }
-
-    /// Makes the awaited ones among `slots` overdue.
-    fn stop_waiting_for(&self, slots: &SlotSet) {
-        // This node is about to count in slots that it does not hold. If the placement changes again, another node ends
-        // up with those slots, and needs these counts. So mark the slots as unreported. The store opens them only after
-        // this closure has returned, so the mark precedes the first charge.
-        self.handoff_event(|machine, _now| {
-            let overdue = machine.handle_overdue(slots);
-            self.unreported.record_replica_charges(overdue.iter());
-        });
-    }
-
-    /// Whether any slot is awaited, or is closed in the store while its `SlotState` lags behind.
-    fn is_in_handoff(&self, slots: &SlotSet) -> bool {
-        let open = self.store.open_subset(slots);
-        slots.iter().any(|slot| match self.slot_states.state(slot) {
-            SlotState::Awaiting => true,
-            SlotState::Held | SlotState::Overdue => !open.contains(slot),
-            SlotState::HandedOff(_) | SlotState::NotHeld => false,
-        })
     }
 
     /// Decides a group of limits atomically. Returns false, with nothing charged, if a handoff has just closed a slot.

@@ -158,9 +158,32 @@ impl Checker {
         }))
     }
 
+    /// Decides the limits of any kind of check. While the operator's *kill switch* is on, it admits them uncounted.
+    #[inline]
+    pub(super) fn run(
+        self: &Arc<Self>,
+        params: CheckParams,
+        applied: &mut AppliedLimits,
+        observers: Observers,
+    ) -> Checked {
+        // An operator's override can give a limit a constant verdict. `select` puts such limits last.
+        if applied.last().is_some_and(is_uncounted) {
+            return self.run_with_uncounted(params, applied, observers);
+        }
+        if self.switches.is_killed() {
+            return Checked::Now(self.pipeline.bypass(params, std::mem::take(applied)));
+        }
+        let checked = self.pipeline.run(params, applied);
+        if observers.sample.is_none() && observers.span.is_none() {
+            return checked;
+        }
+        let checker = Arc::clone(self);
+        checked.on_decision(move |decision| checker.notify(observers, decision))
+    }
+
     /// Decides the counted limits, and appends the uncounted ones to their decision.
     #[cold]
-    pub(super) fn run_with_uncounted(
+    fn run_with_uncounted(
         self: &Arc<Self>,
         mut params: CheckParams,
         applied: &mut AppliedLimits,

@@ -33,6 +33,8 @@ const ANNOUNCE_DOWN_MEMBERS: usize = 2;
 const MAX_TRANSMISSIONS: u8 = 48;
 /// Above this many members, nodes gossip, ping peers after a membership change and repeat handoff requests less often.
 pub(crate) const SMALL_CLUSTER: usize = 16;
+/// The longest time that gossip takes to declare a crashed member down, in a cluster of up to a thousand.
+pub(crate) const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
 /// How long a down member is remembered and contacted.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// The largest packet: the smallest datagram that QUIC guarantees, less its overhead.

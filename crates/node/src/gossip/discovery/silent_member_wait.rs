@@ -6,12 +6,10 @@
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::{Identity, Phase};
 
-use crate::gossip::LastHeard;
+use crate::gossip::{DETECTION_BOUND, LastHeard};
 
 /// A joining node assumes that a member has crashed once it has left requests unanswered for this long.
 const PRESUMED_CRASHED_AFTER: Nanos = Nanos::from_millis(1_000);
-/// The longest time that gossip takes to declare a crashed member down.
-const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
 
 #[derive(Debug)]
 pub(super) struct SilentMemberWait {
