@@ -1,12 +1,11 @@
 //! [`Node`], the facade through which the front ends use a running node.
 //!
 //! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `pings_and_reachability`,
-//! `inherited_minority`, `settled_cluster`, `detour_start_and_relay`), report its state (`report`) and that of all
-//! members (`inspection`), change the operator state (`operator_facade`) and stop it (`leave`).
+//! `voter_removal_and_inherited_minority`, `settled_cluster`, `detour_start_and_relay`), report its state (`report`)
+//! and that of all members (`inspection`), change the operator state (`operator_facade`) and stop it (`leave`).
 
 mod detour_start_and_relay;
 mod forget_member;
-mod inherited_minority;
 mod inspection;
 mod leave;
 mod maintenance;
@@ -19,6 +18,7 @@ mod settled_cluster;
 mod start;
 #[cfg(test)]
 pub(crate) mod tests;
+mod voter_removal_and_inherited_minority;
 
 use std::{
     net::IpAddr,

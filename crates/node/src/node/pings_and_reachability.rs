@@ -22,7 +22,7 @@ use tracing::warn;
 use super::{
     Node,
     detour_start_and_relay::DetourStarter,
-    inherited_minority::{Reachability, Voters},
+    voter_removal_and_inherited_minority::{Reachability, Voters},
 };
 use crate::{
     activity::Activity,
