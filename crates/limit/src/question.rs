@@ -18,7 +18,8 @@ pub struct Question<'a> {
     pub cost: Cost,
     /// Whether the check charges its cost or only reads the counters.
     pub mode: Mode,
-    /// The kind of call. [`CallKind::Acquire`] also takes permits from concurrency limits, which [`CallKind::Check`] skips.
+    /// The kind of call. [`CallKind::Acquire`] also takes permits from concurrency limits, which [`CallKind::Check`]
+    /// skips.
     pub call: CallKind,
     /// The sampled trace that the check belongs to.
     pub trace: Option<TraceContext>,

@@ -1,7 +1,8 @@
 //! Decides when a *handoff*, which brings the counters of a *slot* (partition of the keys) to this node, is overdue.
 //!
 //! There is no timer for that. A check waits for the counters, and if its time runs out first, the slot becomes
-//! `Overdue`. This node then decides on the counts that it has and marks its responses degraded, until the handoff ends.
+//! `Overdue`. This node then decides on the counts that it has and marks its responses degraded, until the handoff
+//! ends.
 
 use tokio::time::timeout_at;
 use tollgate_cluster::SlotState;

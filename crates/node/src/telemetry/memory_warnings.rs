@@ -12,7 +12,8 @@ use super::LogThrottle;
 const WARN_AT_PERCENT: u64 = 80;
 /// The warning ends below this, so that usage which hovers around [`WARN_AT_PERCENT`] is logged once.
 pub(crate) const CLEAR_BELOW_PERCENT: u64 = 75;
-/// The same two thresholds for the usage with one member gone. They leave some room below the 98% at which eviction starts.
+/// The same two thresholds for the usage with one member gone. They leave some room below the 98% at which eviction
+/// starts.
 const FORECAST_WARN_AT_PERCENT: u64 = 90;
 const FORECAST_CLEAR_BELOW_PERCENT: u64 = 85;
 /// After a change of placement, the node still keeps counters that it has handed off. A forecast waits this long.

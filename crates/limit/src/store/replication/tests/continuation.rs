@@ -220,7 +220,8 @@ fn a_mixed_cluster_continues_nothing() {
     assert_eq!(cells(&new), (1, 1, 0));
 }
 
-/// Each node cuts time into slices by its own clock. Moving the counts to those slices would delay them at each handoff.
+/// Each node cuts time into slices by its own clock. Moving the counts to those slices would delay them at each
+/// handoff.
 #[test]
 fn daily_handoffs_do_not_delay_the_expiry_of_a_sliding_window() {
     for oldest in [OldestSlice::Full, OldestSlice::Weighted] {
