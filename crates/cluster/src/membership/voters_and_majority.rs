@@ -7,7 +7,9 @@
 //! | --- | --- | --- |
 //! | *present* | a member, and reachable | when it begins to leave |
 //! | *unreachable* | a member, but not reachable | when it begins to leave |
-//! | *down* | missing from the member list | after 10 s in a majority, or five minutes in a minority |
+//! | *down* | no longer a member | when it *expires*: after 10 s in a majority, or five minutes in a minority |
+//!
+//! A voter that is not present is *missing*: it is either unreachable or down.
 //!
 //! The survivors of an abrupt scale-down should not have to wait those five minutes. DNS can tell them that the other
 //! nodes were stopped on purpose: a node is *delisted* once the DNS name used to find peers no longer returns it.
@@ -17,27 +19,37 @@
 //! - `c` is listed, so it stops counting the delisted `a` and `b` at once, and is a majority alone.
 //! - But `a` and `b` may still be running, and two of three would be a second majority. They see that they are delisted
 //!   and that the listed `c` is missing, so they *yield*: they consider themselves the minority.
+//!
+//! One delisted voter that is present puts its whole side under the second rule. If DNS listed `b` as well, `a` and `b`
+//! would still yield, because their side has no more listed voters (`b`) than the other side (`c`).
 
 use std::collections::BTreeMap;
 
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Phase;
 
-/// How long after a voter was declared down a minority stops counting it. The minority can then become a majority.
+/// How long a minority counts a down voter, from its last report as a member. The minority can then become a majority.
 pub const MINORITY_TIMEOUT: Nanos = Nanos::from_millis(300_000);
 /// The same for a majority: long enough for this node to learn whether it lost other voters at the same time.
 const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
+/// How long an expired voter is remembered, from its last report. If it is running in a minority, it stops counting
+/// this side after the same time, whatever DNS lists.
+const EXPIRED_VOTER_RETENTION: Nanos = MINORITY_TIMEOUT;
 
 /// The voters as one node sees them.
 ///
-/// Use it like a roll call. Report every member, this node included, with [`handle_member`](Self::handle_member), then
-/// call [`update`](Self::update). All calls of one roll call take the same `now`, which identifies it.
+/// Use it like a roll call. All calls of one roll call take the same `now`, which identifies it.
+///
+/// 1. Report every member, this node included, with [`handle_member`](Self::handle_member).
+/// 2. Call [`update`](Self::update) or [`update_with_dns`](Self::update_with_dns), which decides this node's side.
+/// 3. Call [`expire_down_voters`](Self::expire_down_voters), whose timeout depends on that side. The next roll call
+///    counts without the voters that expired.
 #[derive(Debug, Default)]
 pub struct Quorum {
     voters: BTreeMap<NodeId, Voter>,
-    /// The voters that were removed for being down too long, and when each was last reported. They do not count towards
-    /// a majority, but one that DNS still lists may be running across a partition, so this side may have to yield to
-    /// it.
+    /// The voters that expired while this node was in a majority, and when each was last reported. They do not count
+    /// towards a majority, but one that DNS still lists may be running across a partition, so this side may have to
+    /// yield to it.
     expired_voters: BTreeMap<NodeId, Nanos>,
     is_minority: bool,
 }
@@ -96,8 +108,9 @@ impl Quorum {
         for (node, voter) in self.voters.extract_if(.., |_, voter| has_expired(voter)) {
             self.expired_voters.insert(node, voter.last_reported);
         }
+        // A voter that expires in a minority is already this old, so it is forgotten at once.
         self.expired_voters
-            .retain(|_, last_reported| now.saturating_sub(*last_reported) < MINORITY_TIMEOUT);
+            .retain(|_, reported| now.saturating_sub(*reported) < EXPIRED_VOTER_RETENTION);
     }
 
     /// Removes a voter that is known to be gone for good.
@@ -106,7 +119,7 @@ impl Quorum {
         self.expired_voters.remove(node);
     }
 
-    /// Ends the roll call at `now`, and updates [`is_minority`](Self::is_minority).
+    /// Counts the voters in the roll call at `now`, and updates [`is_minority`](Self::is_minority).
     pub fn update(&mut self, now: Nanos) {
         self.update_with_dns(now, |_| false);
     }
@@ -114,14 +127,22 @@ impl Quorum {
     /// As [`update`](Self::update), but takes DNS into account, which may remove voters.
     pub fn update_with_dns(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
         self.expired_voters.retain(|node, _| !is_delisted(node));
-        if self.present_voters(now).any(&is_delisted) {
-            // The other side may have stopped counting this side's delisted voters, even if there is only one.
+        let has_delisted_voter_here = self.present_voters(now).any(&is_delisted);
+        if has_delisted_voter_here {
+            // The other side may have stopped counting that voter, so a majority here is not enough. This side removes
+            // no voters: if DNS listed neither side, each would remove the other and both would be a majority.
             self.is_minority = self.must_yield(now, &is_delisted) || !self.has_majority(now);
         } else {
-            self.voters
-                .retain(|node, voter| !(voter.status(now) == Status::Down && is_delisted(node)));
+            // DNS lists this whole side, so these nodes are the survivors of any scale-down.
+            self.remove_scaled_down_voters(now, &is_delisted);
             self.is_minority = !self.has_majority(now);
         }
+    }
+
+    /// Removes the voters that are both down and delisted, without waiting for them to expire.
+    fn remove_scaled_down_voters(&mut self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) {
+        self.voters
+            .retain(|node, voter| !(voter.status(now) == Status::Down && is_delisted(node)));
     }
 
     /// Whether the listed nodes that this side cannot reach might be a majority, once they stop counting delisted ones.
@@ -129,7 +150,7 @@ impl Quorum {
     fn must_yield(&self, now: Nanos, is_delisted: impl Fn(&NodeId) -> bool) -> bool {
         let is_listed = |node: &&NodeId| !is_delisted(node);
         let listed_here = self.present_voters(now).filter(is_listed).count();
-        let listed_elsewhere = self.unreachable_voters(now).filter(is_listed).count();
+        let listed_elsewhere = self.missing_or_expired(now).filter(is_listed).count();
         listed_elsewhere > 0 && listed_elsewhere >= listed_here
     }
 
@@ -148,8 +169,7 @@ impl Quorum {
             .map(|(node, _)| node)
     }
 
-    /// The voters that are unreachable or down in the roll call at `now`, and those that expired recently.
-    pub fn unreachable_voters(&self, now: Nanos) -> impl Iterator<Item = &NodeId> {
+    fn missing_or_expired(&self, now: Nanos) -> impl Iterator<Item = &NodeId> {
         self.voters
             .iter()
             .filter(move |(_, voter)| voter.status(now) != Status::Present)
@@ -157,7 +177,13 @@ impl Quorum {
             .chain(self.expired_voters.keys())
     }
 
-    /// The number of voters.
+    /// Every node that may be on the other side in the roll call at `now`: not only the unreachable voters, but also
+    /// those that are down, and expired ones until [`MINORITY_TIMEOUT`] after their last report.
+    pub fn unreachable_voters(&self, now: Nanos) -> impl Iterator<Item = &NodeId> {
+        self.missing_or_expired(now)
+    }
+
+    /// The number of voters, present or missing. Expired ones are not included.
     #[must_use]
     pub fn voters(&self) -> usize {
         self.voters.len()
@@ -174,7 +200,7 @@ impl Quorum {
 mod tests {
     use super::*;
 
-    /// Each letter is a reachable member; a capital one is leaving.
+    /// Each step is a roll call: its time in seconds, and a letter per reachable member. A capital one is leaving.
     fn is_minority_after(steps: &[(u64, &str)]) -> bool {
         is_minority_with(steps, "")
     }
@@ -221,23 +247,27 @@ mod tests {
     }
 
     #[test]
-    fn no_dns_answer_gives_both_sides_of_a_partition_a_majority() {
+    fn at_most_one_side_is_a_majority_whichever_nodes_dns_lists() {
+        // A set of nodes is a bit mask, with `a` as the lowest bit.
+        const ALL: u32 = 0b11111;
         let letters = |bits: u32| -> String {
             let all = "abcde".chars().enumerate();
             all.filter(|(bit, _)| bits >> bit & 1 == 1)
                 .map(|it| it.1)
                 .collect()
         };
-        for (side, delisted) in (1..31).flat_map(|side| (0..31).map(move |it| (side, it))) {
+        // Each side has at least one node, and DNS lists at least one.
+        for (side, delisted) in (1..ALL).flat_map(|side| (0..ALL).map(move |it| (side, it))) {
+            let other_side = ALL ^ side;
             // DNS changes before or after the majority has dropped the other side.
             for later in [2, 12] {
-                let is_minority = |side| {
-                    let side = letters(side);
-                    let steps = [(0, "abcde"), (1, &side), (later, &side), (later + 1, &side)];
+                let is_minority = |nodes| {
+                    let here = letters(nodes);
+                    let steps = [(0, "abcde"), (1, &here), (later, &here), (later + 1, &here)];
                     is_minority_with(&steps, &letters(delisted))
                 };
                 assert!(
-                    is_minority(side) || is_minority(!side),
+                    is_minority(side) || is_minority(other_side),
                     "{side:b} {delisted:b}"
                 );
             }
@@ -257,6 +287,7 @@ mod tests {
 
     #[test]
     fn a_minority_becomes_the_cluster_after_five_minutes() {
+        // Voters expire at the end of a roll call, so it takes one more to see the effect.
         assert!(is_minority_after(&[(0, "abc"), (299, "c"), (299, "c")]));
         assert!(!is_minority_after(&[(0, "abc"), (300, "c"), (301, "c")]));
     }

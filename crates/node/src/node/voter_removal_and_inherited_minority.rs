@@ -1,4 +1,5 @@
-//! Decides whether this node is in a minority, in which case it marks its responses as degraded.
+//! Decides when a voter is removed early or kept past its timeout, and when a new node inherits a minority. A node in a
+//! minority marks its responses as degraded.
 //!
 //! Say a partition splits five nodes into A, B, C and D, E. Each side declares the other down and decides the same
 //! keys, and neither member list shows that anything is wrong. So each node also counts *voters*: the active members,
@@ -9,7 +10,8 @@
 //! minority from the members that announce missing voters.
 //!
 //! A voter that is down stops counting after a timeout, or when an operator calls [`Node::forget_member`]. It can stop
-//! sooner if DNS no longer lists its address, or another member has taken that address.
+//! sooner if DNS no longer lists its address, or another member has taken that address. No voter times out while this
+//! node's certificate is expired, so a minority with an expired certificate does not become the new cluster by waiting.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +29,7 @@ use crate::{routes::Routes, status::StatusBoard, view::View};
 #[derive(Debug, Default)]
 pub(super) struct Voters {
     quorum: Quorum,
-    /// The last address of each member, including this node, and of each unreachable voter.
+    /// The last address of each member, including this node, and of each missing voter.
     addresses: BTreeMap<NodeId, SocketAddr>,
     prior_members: PriorMembers,
 }
