@@ -14,7 +14,7 @@ use std::num::NonZeroU64;
 pub(crate) use crate::algorithm::{CounterMut, CounterRef};
 use crate::{
     algorithm::{
-        admission::{self, Admission, Usage as _},
+        admission_and_retry_after::{Admission, Usage},
         bucket::{self, BucketParams, BucketUsage},
         fixed_window::{self, FixedUsage},
         log::{self, Locator, LogUsage},
@@ -104,7 +104,7 @@ impl<'a> CounterUsage<'a> {
     }
 }
 
-impl admission::Usage for CounterUsage<'_> {
+impl Usage for CounterUsage<'_> {
     fn used(&self) -> u64 {
         match self {
             Self::Sliding(usage) => usage.used(),

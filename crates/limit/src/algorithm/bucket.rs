@@ -31,7 +31,7 @@ pub(crate) use self::{
 use self::{
     history::History, params::Parts, starting_point::StartingPoint, tier_switch::TierSwitch,
 };
-use super::{CounterMut, CounterRef, admission};
+use super::{CounterMut, CounterRef, admission_and_retry_after::Usage};
 use crate::{
     rule::{Algorithm, Rule},
     units::{Cost, Nanos},
@@ -104,7 +104,7 @@ impl BucketUsage {
     }
 }
 
-impl admission::Usage for BucketUsage {
+impl Usage for BucketUsage {
     fn used(&self) -> u64 {
         self.level.ceil_units(self.params.window)
     }

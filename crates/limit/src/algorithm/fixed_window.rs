@@ -8,10 +8,7 @@
 
 pub(crate) mod merge;
 
-use super::{
-    admission::{self, Usage as _},
-    units_in,
-};
+use super::{admission_and_retry_after::Usage, units_in};
 use crate::{
     rule::FixedWindow,
     units::{Cost, Nanos},
@@ -95,7 +92,7 @@ impl FixedUsage {
     }
 }
 
-impl admission::Usage for FixedUsage {
+impl Usage for FixedUsage {
     fn used(&self) -> u64 {
         units_in(self.current.count)
     }

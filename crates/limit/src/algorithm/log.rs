@@ -13,7 +13,7 @@ use std::num::NonZeroU64;
 
 pub(crate) use self::ring::words_for;
 use self::ring::{Entry, Ring, RingMut};
-use super::{CounterMut, admission};
+use super::{CounterMut, admission_and_retry_after::Usage};
 use crate::units::{Cost, Nanos, Window};
 
 const MIN_ENTRIES: usize = 3;
@@ -72,7 +72,7 @@ impl<'a> LogUsage<'a> {
     }
 }
 
-impl admission::Usage for LogUsage<'_> {
+impl Usage for LogUsage<'_> {
     fn used(&self) -> u64 {
         self.used
     }

@@ -20,7 +20,7 @@ use std::num::NonZeroU64;
 
 use super::{
     CounterMut,
-    admission::{self, Admission},
+    admission_and_retry_after::{Admission, Usage},
     grid::{Cursor, Grid, LiveCounts, units_at},
     to_u64, units_in,
 };
@@ -179,7 +179,7 @@ impl<'a> WindowUsage<'a> {
     }
 }
 
-impl admission::Usage for WindowUsage<'_> {
+impl Usage for WindowUsage<'_> {
     fn used(&self) -> u64 {
         self.used
     }

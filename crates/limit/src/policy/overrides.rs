@@ -1,9 +1,9 @@
 //! Overrides: an operator's run-time changes to the policies.
 //!
 //! An override either gives a limit another number, for one key or for all, or is a *block*, which refuses every check
-//! with certain attributes. This file defines the types. `id_and_validation` turns an operator's [`OverrideSpec`] into
-//! an [`Override`], `stored_values_and_masks` converts its values, and `warnings` looks for values that the operator
-//! probably mistyped. An [`OverrideIndex`] applies overrides to checks.
+//! with certain attributes. This file defines the types. `invalid_or_inactive` turns an operator's [`OverrideSpec`]
+//! into an [`Override`], `stored_values_and_masks` converts its values, and `warnings` looks for values that the
+//! operator probably mistyped. An [`OverrideIndex`] applies overrides to checks.
 //!
 //! Invariants:
 //! - An override's id depends only on its *target*: its policy, limit and attributes. A second override of the same
@@ -11,8 +11,8 @@
 //! - An override never holds a credential, only its *mask*: a short suffix and a keyed hash.
 
 mod blocks;
-mod hash_table;
-mod id_and_validation;
+mod invalid_or_inactive;
+mod match_by_value_or_network;
 mod precedence_and_unlimited;
 mod stored_values_and_masks;
 #[cfg(test)]

@@ -20,7 +20,7 @@ use super::{
     write,
 };
 use crate::{
-    algorithm::admission::Usage as _,
+    algorithm::admission_and_retry_after::Usage as _,
     counter::{ClockReading, CounterUsage},
     key::KeyHash,
     rule::{Ban, Rule},

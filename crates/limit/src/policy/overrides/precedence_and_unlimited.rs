@@ -15,8 +15,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::{
     FixedVerdict, Override, OverrideError, OverrideId, OverrideSpec,
     blocks::{BlockBudget, Blocks},
-    hash_table::{Column, OverrideTable, Row},
-    id_and_validation::{compile_override, validate},
+    invalid_or_inactive::{compile_override, validate},
+    match_by_value_or_network::{Column, OverrideTable, Row},
     warnings,
 };
 use crate::{

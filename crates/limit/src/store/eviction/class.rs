@@ -12,7 +12,7 @@
 //! another clock. Its usage is then computed on that clock, but the times in the resulting class are local.
 
 use crate::{
-    algorithm::admission::Usage as _,
+    algorithm::admission_and_retry_after::Usage as _,
     counter::{ClockReading, CounterRef, CounterUsage, merge},
     rule::{Algorithm, Rule},
     series::SeriesRef,

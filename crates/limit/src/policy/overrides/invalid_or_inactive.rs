@@ -9,7 +9,7 @@
 
 use super::{
     Override, OverrideAttribute, OverrideId, OverrideSpec,
-    hash_table::Column,
+    match_by_value_or_network::Column,
     stored_values_and_masks::{Target, stored_form},
 };
 use crate::{
