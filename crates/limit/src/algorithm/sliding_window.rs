@@ -1,8 +1,7 @@
 //! The sliding window: a *ring* of counts, one for each *slice* of time. `algorithm::grid` maintains the ring.
 //!
-//! The window rarely starts at a slice boundary, so its oldest slice lies partly outside it. `OldestSlice::Weighted`
-//! counts the share inside, rounded up, and `OldestSlice::Full` counts the whole slice. Newer slices count in full. For
-//! example, a 60 s window has slices of 10 s. At 64 s, 10 units charged in the slice from 0 s to 10 s weigh 6.
+//! The window rarely starts at a slice boundary, so its oldest slice lies partly outside it. [`hard_or_weighted`]
+//! decides how much of that slice counts, which is its *weight*. Newer slices count in full.
 //!
 //! Each count is an `i64`, stored in a `u64`.
 //!
@@ -14,10 +13,10 @@
 //! - No arithmetic overflows.
 //! - If the clock goes back, the time is clamped to that of the last charge.
 
+mod hard_or_weighted;
 pub(crate) mod merge;
 
-use std::num::NonZeroU64;
-
+use self::hard_or_weighted::{time_until_weight_fits, weight};
 use super::{
     CounterMut,
     admission_and_retry_after::{Admission, Usage},
@@ -25,7 +24,7 @@ use super::{
     to_u64, units_in,
 };
 use crate::{
-    rule::{OldestSlice, SlidingWindow},
+    rule::SlidingWindow,
     units::{Cost, Nanos},
     verdict::{Mode, Outcome, Verdict},
 };
@@ -133,10 +132,7 @@ impl<'a> WindowUsage<'a> {
         let unweighted = sum_units(older).saturating_add(sum_units(newer));
         let oldest_count = older.first().or_else(|| newer.first());
         let in_oldest = oldest_count.map_or(0, |count| units_in(count.cast_signed()));
-        let oldest_weight = match params.oldest {
-            OldestSlice::Full => in_oldest,
-            OldestSlice::Weighted => share_in_window(in_oldest, cursor),
-        };
+        let oldest_weight = weight(params.oldest, in_oldest, cursor);
         let in_others = unweighted.saturating_sub(in_oldest);
         Self {
             params,
@@ -152,23 +148,6 @@ impl<'a> WindowUsage<'a> {
         Verdict {
             charged_slice: self.cursor.current_slice,
             ..admission.verdict(self, outcome, cost, Cost::ZERO)
-        }
-    }
-
-    /// The oldest slice loses weight as it leaves the window. Returns how long it takes, from when a slice with `units`
-    /// becomes the oldest, until its weight is at most `room`. `None` if that happens only once it has left entirely.
-    fn time_until_weight_fits(&self, units: u64, room: u64) -> Option<Nanos> {
-        if units <= room {
-            return Some(Nanos::ZERO);
-        }
-        match self.params.oldest {
-            OldestSlice::Full => None,
-            // ceil(units · inside / width) <= room  ⇔  inside <= floor(room · width / units)
-            OldestSlice::Weighted => {
-                let width = self.cursor.grid.width.get();
-                let inside = scale(room, width, NonZeroU64::new(units)?, Rounding::Down);
-                (inside > 0).then(|| Nanos::new(width.saturating_sub(inside)))
-            }
         }
     }
 
@@ -196,7 +175,12 @@ impl Usage for WindowUsage<'_> {
             let in_oldest = units_in(count.cast_signed());
             in_others = in_others.saturating_sub(in_oldest);
             if let Some(room_for_oldest) = room.checked_sub(in_others)
-                && let Some(into_slice) = self.time_until_weight_fits(in_oldest, room_for_oldest)
+                && let Some(into_slice) = time_until_weight_fits(
+                    self.params.oldest,
+                    in_oldest,
+                    room_for_oldest,
+                    self.cursor,
+                )
             {
                 let slice_start = self.cursor.grid.start_of(future_slice);
                 return self.wait_until(slice_start.saturating_add(into_slice));
@@ -221,40 +205,6 @@ impl Usage for WindowUsage<'_> {
 fn sum_units(counts: &[u64]) -> u64 {
     let units = counts.iter().map(|count| units_in(count.cast_signed()));
     units.fold(0, u64::saturating_add)
-}
-
-/// The share of the oldest slice's `units` that is still in the window, rounded up.
-fn share_in_window(units: u64, cursor: Cursor) -> u64 {
-    if units == 0 {
-        return 0;
-    }
-    let width = cursor.grid.width;
-    let outside = cursor.clamped_now.as_nanos() % width;
-    let inside = width.get().saturating_sub(outside);
-    scale(units, inside, width, Rounding::Up)
-}
-
-#[derive(Clone, Copy)]
-enum Rounding {
-    Up,
-    Down,
-}
-
-/// `value · numerator / denominator`, exact, at most `u64::MAX`.
-fn scale(value: u64, numerator: u64, denominator: NonZeroU64, rounding: Rounding) -> u64 {
-    if let Some(product) = value.checked_mul(numerator) {
-        return match rounding {
-            Rounding::Up => product.div_ceil(denominator.get()),
-            Rounding::Down => product / denominator,
-        };
-    }
-    let product = u128::from(value).saturating_mul(u128::from(numerator));
-    let denominator = u128::from(denominator.get());
-    let scaled = match rounding {
-        Rounding::Up => product.div_ceil(denominator),
-        Rounding::Down => product.checked_div(denominator).unwrap_or(u128::MAX),
-    };
-    u64::try_from(scaled).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
