@@ -1,0 +1,140 @@
+//! Combines the verdicts of a check's limits: whether it is admitted, its delay, and which limit the response shows.
+//!
+//! A check is admitted if no enforced limit refuses it, and its delay is the longest of theirs. A *shadow* limit is
+//! reported but not enforced. The *headline* is the enforced limit that represents the whole response.
+
+use std::cmp::Reverse;
+
+use super::{Decision, LimitDecision};
+use crate::units::Nanos;
+
+impl LimitDecision {
+    /// Whether the limit refuses the check and is enforced.
+    #[must_use]
+    pub const fn refuses(&self) -> bool {
+        !self.verdict.is_allowed() && self.rule.is_enforced()
+    }
+}
+
+impl Decision {
+    /// Whether every limit that is enforced admits the check.
+    #[must_use]
+    pub fn is_allowed(&self) -> bool {
+        !self.limits.iter().any(LimitDecision::refuses)
+    }
+
+    /// How long the caller should delay the request: the longest delay of the enforced limits.
+    #[must_use]
+    pub fn delay(&self) -> Nanos {
+        let delays = self.enforced().map(|limit| limit.verdict.delay);
+        delays.max().unwrap_or(Nanos::ZERO)
+    }
+
+    /// The limit that represents the whole response; `None` if no enforced limit applies.
+    ///
+    /// For a refused check, this is the refusing limit with the longest wait, where "never" is longest. For an admitted
+    /// check, it is the limit with the least remaining, and among equals the one that resets last.
+    #[must_use]
+    pub fn headline(&self) -> Option<&LimitDecision> {
+        self.longest_refusal().or_else(|| self.tightest_limit())
+    }
+
+    /// The refusing limit with the longest wait; the first of them if several are equal.
+    fn longest_refusal(&self) -> Option<&LimitDecision> {
+        let refusing = self.limits.iter().filter(|limit| limit.refuses());
+        // `None`, which means never, sorts first. The waits follow in descending order.
+        refusing.min_by_key(|limit| limit.verdict.retry_after.map(Reverse))
+    }
+
+    /// The enforced limit with the fewest units left. The later reset breaks a tie, and then the earlier position.
+    fn tightest_limit(&self) -> Option<&LimitDecision> {
+        self.enforced()
+            .min_by_key(|limit| (limit.verdict.remaining, Reverse(limit.verdict.reset_after)))
+    }
+
+    fn enforced(&self) -> impl Iterator<Item = &LimitDecision> {
+        self.limits.iter().filter(|limit| limit.rule.is_enforced())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use crate::{
+        decision::{CheckId, Decision, LimitDecision, NodeId},
+        key::KeyHash,
+        policy::{
+            Limit,
+            tests::{HASH_KEY, spec},
+        },
+        rule::Enforcement,
+        units::{Cost, Nanos},
+        verdict::{DecidedBy, Outcome, Reason, Verdict},
+    };
+
+    fn limit(name: &str, verdict: Verdict) -> LimitDecision {
+        let limit = Limit::new("p", spec(name, &[]), &HASH_KEY).unwrap();
+        LimitDecision {
+            key: KeyHash::from_halves(0, 0),
+            rule: *limit.representative_rule().unwrap(),
+            charged: Cost::ZERO,
+            limit: Arc::new(limit),
+            verdict,
+            decided_by: DecidedBy::Owner,
+            node: NodeId::new("n1").unwrap(),
+            boot: 1,
+            degraded: false,
+        }
+    }
+
+    fn verdict(outcome: Outcome, remaining: u64, wait: Option<u64>, reset: u64) -> Verdict {
+        Verdict {
+            outcome,
+            remaining,
+            retry_after: wait.map(Nanos::from_millis),
+            reset_after: Nanos::from_millis(reset),
+            ..Verdict::UNCOUNTED
+        }
+    }
+
+    fn check(verdicts: &[Verdict], headline: Option<&str>) {
+        let names = ["a", "b", "c"].iter().zip(verdicts);
+        let decision = Decision {
+            id: CheckId { boot: 0, number: 0 },
+            limits: names.map(|(name, verdict)| limit(name, *verdict)).collect(),
+        };
+        let found = decision.headline().map(|limit| limit.limit.name());
+        assert_eq!(found, headline, "{verdicts:?}");
+    }
+
+    #[test]
+    fn the_most_restrictive_limit_makes_the_headline() {
+        let allow = |remaining, reset| verdict(Outcome::Allow, remaining, Some(0), reset);
+        let exceeded = Outcome::Refuse(Reason::LimitExceeded);
+        let refuse = |wait| verdict(exceeded, 9, wait, 1);
+        check(&[], None);
+        check(&[allow(5, 1), allow(3, 1), allow(4, 9)], Some("b"));
+        check(&[allow(3, 1), allow(3, 7), allow(3, 2)], Some("b"));
+        check(&[allow(0, 1), refuse(Some(5)), refuse(Some(4))], Some("b"));
+        check(&[refuse(Some(5)), refuse(None), refuse(Some(9))], Some("b"));
+        check(&[refuse(None), refuse(Some(9)), allow(0, 99)], Some("a"));
+    }
+
+    #[test]
+    fn a_shadow_limit_never_denies_and_makes_no_headline() {
+        let refused = verdict(Outcome::Refuse(Reason::LimitExceeded), 0, Some(5), 1);
+        let mut shadow = limit("shadow", refused);
+        shadow.rule.enforcement = Enforcement::Shadow;
+        let other = limit("other", verdict(Outcome::Allow, 50, Some(0), 1));
+        let mut decision = Decision {
+            id: CheckId { boot: 0, number: 0 },
+            limits: vec![shadow, other],
+        };
+        assert!(decision.is_allowed());
+        let headline = decision.headline().map(|limit| limit.limit.name());
+        assert_eq!(headline, Some("other"));
+        decision.limits.pop();
+        assert!(decision.is_allowed() && decision.headline().is_none());
+    }
+}
