@@ -22,7 +22,7 @@ use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 use smallvec::SmallVec;
 
 pub use self::{
-    defaults_and_bounds::{DEFAULT_SLICES, MAX_LIMITS_PER_POLICY, PolicyError},
+    defaults_and_bounds::{DEFAULT_POLICY, DEFAULT_SLICES, MAX_LIMITS_PER_POLICY, PolicyError},
     limit::{CounterSelection, Limit, LimitDescription},
     match_patterns::{Pattern, parse_network},
     matching_and_exemptions::{CallKind, Mismatch, MismatchCause},
@@ -37,9 +37,6 @@ use crate::{
     store::Ask,
     units::Cost,
 };
-
-/// The policy of a check that names none.
-pub const DEFAULT_POLICY: &str = "default";
 
 /// A limit that applies to a check, and the key of its counter.
 #[derive(Clone, Debug)]

@@ -20,6 +20,8 @@ use crate::{
     units::{MAX_UNITS, Nanos, Window},
 };
 
+/// The policy of a check that names none.
+pub const DEFAULT_POLICY: &str = "default";
 /// The default number of slices in a sliding window.
 pub const DEFAULT_SLICES: u64 = 10;
 /// The maximum number of limits in a policy.
