@@ -49,11 +49,11 @@
 //! Checks do not call the machine, unless they time out. They read each slot's [`SlotState`], which the machine sets.
 
 mod accept_offer;
-mod assigned_slots;
 mod handed_off_slots;
 mod ledger;
 mod locate_counters;
 mod old_owner;
+mod owned_and_replicated_slots;
 mod placement_change;
 mod recovery;
 mod retention;
@@ -71,9 +71,9 @@ use tollgate_wire::identity::BootId;
 
 use self::{
     accept_offer::{EarlyOffers, OfferHandler},
-    assigned_slots::View,
     ledger::Ledger,
     old_owner::{GiveHandler, Takes},
+    owned_and_replicated_slots::View,
     placement_change::ViewHandler,
     recovery::RecoveryHandler,
     retention::Retention,
@@ -81,7 +81,7 @@ use self::{
     subscriptions::Subscriptions,
 };
 pub use self::{
-    assigned_slots::HandoffView,
+    owned_and_replicated_slots::HandoffView,
     retention::FORGET_AFTER,
     slot_states::{SlotState, SlotStates},
     take_requests::RETRY,

@@ -30,16 +30,18 @@
 mod adjustment_age_and_expiry;
 mod adjustment_resend_and_dedup;
 mod check;
-mod checks_after_pause;
 mod circuit_breaker;
 mod deprecated;
+mod failover_reports;
 mod handoff;
 mod membership;
 mod overload_timeouts;
 mod override_merge_and_tombstones;
+mod pause_and_late_checks;
 mod placement;
-mod replication;
+mod replication_stream;
 pub mod sabotage;
+mod series_transfer;
 mod switch_registers;
 #[cfg(test)]
 mod testing;
@@ -69,8 +71,11 @@ pub use self::{
         },
         verdict_ring::{DedupRing, MAX_RING, MIN_RING},
     },
-    checks_after_pause::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
     circuit_breaker::{Breaker, BreakerTransition, OpenReason, PING_INTERVAL, TIMEOUTS_IN_A_ROW},
+    failover_reports::{
+        MAX_REPORTS, MAX_WITHDRAWN, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
+        ReportScheduler, ReportTo, UnreportedSlots,
+    },
     handoff::{FORGET_AFTER, Handoff, HandoffAction, HandoffView, RETRY, SlotState, SlotStates},
     membership::{
         Change, GRACE, MemberState, MemberView, Membership, RemovalReason, VETO,
@@ -81,16 +86,10 @@ pub use self::{
     },
     overload_timeouts::TimeoutSlack,
     override_merge_and_tombstones::{Author, MAX_TOMBSTONES, StateChange, StateMap},
+    pause_and_late_checks::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
-    replication::{
-        MergeCounts,
-        failover_reports::{
-            MAX_REPORTS, MAX_WITHDRAWN, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
-            ReportScheduler, ReportTo, UnreportedSlots,
-        },
-        merge_series,
-        stream::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender},
-    },
+    replication_stream::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender},
+    series_transfer::{MergeCounts, merge_series},
     switch_registers::{Switch, SwitchBoard},
 };
 

@@ -11,7 +11,7 @@
 //! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every platform and
 //! after any order of events. Hence it uses fixed hash keys and integer arithmetic, and breaks ties by node id.
 
-mod zones_and_standby;
+mod zones_and_replicas;
 
 use std::{cmp::Reverse, hash::Hasher as _};
 
@@ -19,8 +19,8 @@ use siphasher::sip::SipHasher13;
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 use tollgate_wire::identity::{Identity, Phase, ZoneId};
 
-pub use self::zones_and_standby::Zone;
-use self::zones_and_standby::{standby_of, zones_in_use};
+pub use self::zones_and_replicas::Zone;
+use self::zones_and_replicas::{standby_of, zones_in_use};
 
 /// The most members of a placement.
 pub const MAX_MEMBERS: usize = 1_000;

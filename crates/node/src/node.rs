@@ -1,17 +1,18 @@
 //! [`Node`], the facade through which the front ends use a running node.
 //!
-//! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `pings_and_reachability`,
-//! `voter_removal_and_inherited_minority`, `settled_cluster`, `detour_start_and_relay`), report its state (`report`)
-//! and that of all members (`inspection`), change the operator state (`operator_facade`) and stop it (`leave`).
+//! The submodules start it (`start`), run its background tasks (`router`, `maintenance`,
+//! `reachability_and_routine_pings`, `voter_removal_and_inherited_minority`, `settled_cluster`,
+//! `detour_start_and_relay`), report its state (`report`) and that of all members (`inspection`), change the operator
+//! state (`operator_facade`) and stop it (`leave`).
 
 mod detour_start_and_relay;
 mod forget_member;
+mod heartbeat_and_stalls;
 mod inspection;
 mod leave;
 mod maintenance;
 mod operator_facade;
-mod pause_and_stall_detection;
-mod pings_and_reachability;
+mod reachability_and_routine_pings;
 mod report;
 mod router;
 mod settled_cluster;

@@ -7,8 +7,8 @@
 //!
 //! Invariant: a change is acknowledged only once it is on this node's disk, if the node has persistence.
 
-mod disk;
 mod pull_and_catch_up;
+mod save_and_acknowledge;
 
 use std::{
     collections::BTreeSet,
@@ -32,7 +32,7 @@ use tollgate_wire::{
 };
 use tracing::{info, warn};
 
-use self::{disk::DiskStatus, pull_and_catch_up::PullQueue};
+use self::{pull_and_catch_up::PullQueue, save_and_acknowledge::DiskStatus};
 use crate::{
     clock::{Clock as _, TokioClock},
     routes::RouteTable,

@@ -23,8 +23,8 @@ mod handoff_driver;
 mod handoff_pacing;
 mod order_queue;
 mod overdue_handoff;
+mod report_fallback_counts;
 mod stream_table;
-mod unreported_counts;
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -39,7 +39,7 @@ use tollgate_wire::{identity::BootId, peer::Decider};
 
 pub use self::stream_table::FollowerReport;
 use self::{
-    handoff_driver::HandoffDriver, stream_table::Replicator, unreported_counts::Unreported,
+    handoff_driver::HandoffDriver, report_fallback_counts::Unreported, stream_table::Replicator,
 };
 pub(crate) use self::{order_queue::OrderQueue, stream_table::FollowerStream};
 use crate::{

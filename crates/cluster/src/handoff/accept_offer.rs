@@ -22,7 +22,7 @@
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 
 use super::{
-    assigned_slots::View, ledger::Ledger, old_owner::DOUBT_LIFETIME,
+    ledger::Ledger, old_owner::DOUBT_LIFETIME, owned_and_replicated_slots::View,
     slots_by_member::SlotsByMember, take_requests::RETRY,
 };
 

@@ -23,7 +23,7 @@ use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    HandoffAction, Output, assigned_slots::View, handed_off_slots::Transfers,
+    HandoffAction, Output, handed_off_slots::Transfers, owned_and_replicated_slots::View,
     slot_states::NewState, slots_by_member::SlotsByMember, take_requests::Incoming,
 };
 use crate::sabotage::{self, Sabotage};

@@ -21,7 +21,7 @@
 
 use tollgate_limit::{NodeId, SlotId, SlotSet};
 
-use super::{assigned_slots::View, slots_by_member::SlotsByMember};
+use super::{owned_and_replicated_slots::View, slots_by_member::SlotsByMember};
 use crate::placement::MemberIndex;
 
 /// Picks the member to ask for each of the `newly_owned` slots. A slot is left out if there is no member to ask: either

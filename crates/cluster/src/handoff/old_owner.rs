@@ -26,7 +26,9 @@ use std::collections::BTreeMap;
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
-use super::{HandoffAction, assigned_slots::View, handed_off_slots::Transfers, ledger::Ledger};
+use super::{
+    HandoffAction, handed_off_slots::Transfers, ledger::Ledger, owned_and_replicated_slots::View,
+};
 use crate::placement::MAX_MEMBERS;
 
 /// How long a doubt delays the answer. It counts from when the requester last added a slot to its `Take`.

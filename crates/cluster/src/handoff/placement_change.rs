@@ -19,7 +19,7 @@ use tollgate_limit::{Nanos, SlotId, SlotSet};
 use tollgate_wire::identity::Phase;
 
 use super::{
-    HandoffAction, assigned_slots::View, ledger::Ledger, locate_counters,
+    HandoffAction, ledger::Ledger, locate_counters, owned_and_replicated_slots::View,
     recovery::RecoveryHandler, slot_states::SlotStates, slots_by_member::SlotsByMember,
     subscriptions::Subscriptions,
 };

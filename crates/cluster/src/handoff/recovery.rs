@@ -23,8 +23,8 @@ use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    assigned_slots::View,
     ledger::Ledger,
+    owned_and_replicated_slots::View,
     slot_states::{NewState, SlotStates},
     slots_by_member::SlotsByMember,
 };

@@ -12,7 +12,7 @@ use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
 
 use super::{
-    assigned_slots::View, slot_states::SlotStates, slots_by_member::SlotsByMember,
+    owned_and_replicated_slots::View, slot_states::SlotStates, slots_by_member::SlotsByMember,
     take_requests::Incoming,
 };
 

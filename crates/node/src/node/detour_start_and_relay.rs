@@ -13,7 +13,7 @@ use rand::{rngs::StdRng, seq::IteratorRandom as _};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::relay::{Hop, Relayed};
 
-use super::pings_and_reachability::{OVERDUE_AFTER, Peer};
+use super::reachability_and_routine_pings::{OVERDUE_AFTER, Peer};
 use crate::{
     routes::RouteTable,
     transport::{

@@ -13,10 +13,8 @@ use tracing::warn;
 
 use super::{
     Node,
-    pause_and_stall_detection::{
-        IDLE_FULL_RUN_INTERVAL, PauseTracker, Schedule, WakeWindow, sleep,
-    },
-    pings_and_reachability::Monitor,
+    heartbeat_and_stalls::{IDLE_FULL_RUN_INTERVAL, PauseTracker, Schedule, WakeWindow, sleep},
+    reachability_and_routine_pings::Monitor,
     settled_cluster::ClusterStateTracker,
 };
 use crate::{clock::Clock as _, telemetry::memory_warnings::CLEAR_BELOW_PERCENT};

@@ -22,7 +22,7 @@ use tollgate_wire::identity::BootId;
 
 use super::{
     Node, detour_start_and_relay::Relay, inspection::MAX_INSPECTIONS, maintenance,
-    pings_and_reachability::LinkEvidence, router::Router,
+    reachability_and_routine_pings::LinkEvidence, router::Router,
 };
 use crate::{
     adjustments::{Actions, Adjuster},

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 
 use tollgate_limit::{Body, Nanos, Series, SlotSet};
 
-use crate::replication::WaitingSeries;
+use crate::series_transfer::WaitingSeries;
 
 /// The most queued series per follower. Further series are dropped, and their slots get a full copy later.
 pub const MAX_QUEUED: usize = 65_536;

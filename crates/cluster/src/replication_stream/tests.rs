@@ -7,7 +7,7 @@ use tollgate_limit::{
 use tollgate_wire::replica::{Delivery, MAX_BATCH};
 
 use super::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender};
-use crate::replication::{MergeCounts, merge_series};
+use crate::series_transfer::{MergeCounts, merge_series};
 use crate::testing::{at, key_in, rule, slots, window};
 
 /// A store also writes under the ids that follow its own, so the ids are far apart.

@@ -1,10 +1,7 @@
-//! Copying counters between nodes.
+//! What happens to a *series* (one node's part of a counter) on its way to another node.
 //!
-//! `stream` sends *series* (one node's part of a counter) to a member that keeps replicas, and [`merge_series`] merges
-//! them there. `failover_reports` sends counts that a node made during failover or fallback back to the key's owner.
-
-pub(crate) mod failover_reports;
-pub(crate) mod stream;
+//! The sender holds it as a [`WaitingSeries`], which keeps the age of its counts right. The receiver passes it to
+//! [`merge_series`]. The senders are `replication_stream` and `failover_reports`.
 
 use tollgate_limit::{MergeOutcome, Nanos, Series, Store};
 
@@ -39,15 +36,15 @@ pub fn merge_series(store: &Store, now: Nanos, series: &[Series]) -> MergeCounts
 
 /// A series that has been read from a store, and waits to be sent.
 #[derive(Debug)]
-struct WaitingSeries {
-    since: Nanos,
-    series: Series,
+pub(crate) struct WaitingSeries {
+    pub(crate) since: Nanos,
+    pub(crate) series: Series,
 }
 
 impl WaitingSeries {
     /// A series carries the sender's clock, from which the receiver works out the age of the counts. The clock was
     /// stamped when the series was read from the store, so this adds the time that the series has waited since.
-    fn into_series(mut self, now: Nanos) -> Series {
+    pub(crate) fn into_series(mut self, now: Nanos) -> Series {
         let waited = now.saturating_sub(self.since);
         self.series.clock = self.series.clock.wrapping_add(waited.as_nanos());
         self.series

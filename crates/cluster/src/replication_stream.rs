@@ -38,8 +38,8 @@ use self::{
     full_copy::Progress,
     mutants::LateSeries,
 };
-use super::WaitingSeries;
 use crate::sabotage::{self, Sabotage};
+use crate::series_transfer::WaitingSeries;
 
 /// Arguments for [`Store::seal`], which exports either all counters of closed slots or only the unsent ones.
 const ALL_COUNTERS: bool = true;

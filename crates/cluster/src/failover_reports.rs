@@ -29,7 +29,7 @@ use std::{
 
 use tollgate_limit::{Nanos, NodeId, SLOT_COUNT, Series, SlotId, SlotSet};
 
-use super::WaitingSeries;
+use crate::series_transfer::WaitingSeries;
 
 /// The most slots in one report.
 pub const REPORT_SLOTS: usize = 256;
