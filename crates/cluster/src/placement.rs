@@ -11,6 +11,7 @@
 //! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every platform and
 //! after any order of events. Hence it uses fixed hash keys and integer arithmetic, and breaks ties by node id.
 
+mod member_cap;
 mod zones_and_replicas;
 
 use std::{cmp::Reverse, hash::Hasher as _};
@@ -19,11 +20,14 @@ use siphasher::sip::SipHasher13;
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 use tollgate_wire::identity::{Identity, Phase, ZoneId};
 
-pub use self::zones_and_replicas::Zone;
-use self::zones_and_replicas::{standby_of, zones_in_use};
-
-/// The most members of a placement.
-pub const MAX_MEMBERS: usize = 1_000;
+use self::{
+    member_cap::normalized,
+    zones_and_replicas::{standby_of, zones_in_use},
+};
+pub use self::{
+    member_cap::{MAX_MEMBERS, Member},
+    zones_and_replicas::Zone,
+};
 
 /// A member's index in one placement, in the order of node ids. It is not valid in any other placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,15 +51,6 @@ impl MemberIndex {
     fn to_option(self) -> Option<Self> {
         (self != Self::NONE).then_some(self)
     }
-}
-
-/// A member and its weight.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
-    /// The node.
-    pub node: NodeId,
-    /// Its share of slots, relative to the others', at least 1.
-    pub weight: u8,
 }
 
 /// An immutable table from slot to owner and standby: 256 KiB, or 384 KiB with zones.
@@ -254,22 +249,6 @@ impl Placement {
             fingerprint,
         }
     }
-}
-
-/// Applies the rules of [`Placement::new`], and sorts by node id.
-fn normalized(members: &[(NodeId, u8)]) -> Vec<Member> {
-    let mut members: Vec<Member> = members
-        .iter()
-        .map(|(node, weight)| Member {
-            node: node.clone(),
-            weight: (*weight).max(1),
-        })
-        .collect();
-    // A stable sort, so that the first duplicate is kept.
-    members.sort_by(|one, other| one.node.cmp(&other.node));
-    members.dedup_by(|later, first| later.node == first.node);
-    members.truncate(MAX_MEMBERS);
-    members
 }
 
 /// Pairs a list that has one item for each member with the members' indexes.
