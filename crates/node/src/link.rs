@@ -14,13 +14,15 @@
 //! | [`send_adjustments`] | Deliver *adjustments*: later changes to a counter, such as refunds |
 //! | [`late_reply_rollback`] | Undo what the peer charged for a check that had timed out |
 //! | [`announcer`] | Tell the peer this node's status, overrides and switches |
-//! | [`silence_and_redial`] | Track the peer's silence and round trips; ping it, and resend what it has missed |
+//! | [`silence_and_redial`] | Track the peer's silence; ping it, and resend what it has missed |
+//! | [`round_trip_estimate`] | Estimate the round trip from the latest pings |
 //! | [`send_queue`] | Buffer outgoing frames and number their rules |
 
 mod announcer;
 mod connection;
 mod late_reply_rollback;
 mod requests;
+mod round_trip_estimate;
 mod send_adjustments;
 mod send_queue;
 mod session;

@@ -148,7 +148,13 @@ fn attach(link: &Link, connection: &Connection) -> Arc<StreamHandle> {
     state.tunnel = None;
     state.logged_unsupported = false;
     let handshake_round_trip = Nanos::from(connection.rtt());
-    link.set_round_trip(state.health.round_trip().unwrap_or(handshake_round_trip));
+    link.set_round_trip(
+        state
+            .health
+            .round_trips
+            .shortest()
+            .unwrap_or(handshake_round_trip),
+    );
     link.update_usable(&state);
     drop(state);
     if link.is_usable() {

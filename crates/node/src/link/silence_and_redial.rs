@@ -1,7 +1,6 @@
-//! Tracks whether a peer responds and how fast, pings it while it is failing, and resends what it has missed.
+//! Tracks whether a peer responds, pings it while it is failing, and resends what it has missed.
 //!
 //! A peer's *silence* starts when this node expects a response, and ends with any response. An idle peer is not silent.
-//! Its *round trip* is the shortest of the last three pings, so one slow ping does not raise it.
 //!
 //! The node calls [`Link::tick`] every [`PING_INTERVAL`] for as long as a link has work. A pong closes the link's
 //! circuit breaker and measures the round trip.
@@ -19,14 +18,12 @@ use tollgate_limit::Nanos;
 use tollgate_wire::peer::Request;
 use tracing::debug;
 
-use super::{Fingerprints, Link, session::FrameId};
+use super::{Fingerprints, Link, round_trip_estimate::RoundTrips, session::FrameId};
 use crate::transport::close::CloseCode;
 
 /// By this time QUIC has backed off so far that a new connection recovers sooner. The link also tracks a timed-out
 /// check for only 2 s, so it could not roll back the charge of one that the old connection delivered later.
 const REDIAL_AFTER: Nanos = Nanos::from_millis(2_000);
-/// Round trips below this never affect a timeout.
-const SHORT_ROUND_TRIP: Nanos = Nanos::from_millis(8);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Health {
@@ -34,9 +31,7 @@ pub(crate) struct Health {
     /// Since when a response has been expected and none has arrived.
     pub(crate) silent_since: Option<Nanos>,
     pub(crate) last_ping: Nanos,
-    /// The latest round trips, newest first.
-    samples: [Option<Nanos>; 3],
-    sampled_at: Nanos,
+    pub(crate) round_trips: RoundTrips,
     /// When the peer last showed that it is running without serving this node.
     pub(crate) last_unreliable: Option<Nanos>,
 }
@@ -54,12 +49,6 @@ impl Health {
         self.silent_since = None;
     }
 
-    pub(super) fn handle_round_trip(&mut self, now: Nanos, sample: Nanos) {
-        self.sampled_at = now;
-        self.samples.rotate_right(1);
-        self.samples[0] = Some(sample);
-    }
-
     /// The peer is running but did not serve this node: it responded late or rejected a connection.
     pub(super) const fn handle_unreliable(&mut self, now: Nanos) {
         self.last_unreliable = Some(now);
@@ -67,36 +56,6 @@ impl Health {
 
     pub(crate) fn silence(&self, now: Nanos) -> Nanos {
         now.saturating_sub(self.silent_since.unwrap_or(now))
-    }
-
-    /// The shortest recent round trip, which leaves out queueing and retransmission.
-    pub(crate) fn round_trip(&self) -> Option<Nanos> {
-        self.samples.into_iter().flatten().min()
-    }
-
-    /// As [`round_trip`](Self::round_trip), but only with three samples: the first samples of a connection
-    /// include its setup.
-    pub(crate) fn confirmed_round_trip(&self) -> Option<Nanos> {
-        // `None` sorts before `Some`, so one missing sample makes the result `None`.
-        self.samples.into_iter().min().flatten()
-    }
-
-    /// The latest round trip, if it ended after `since`.
-    pub(crate) fn sample_since(&self, since: Nanos) -> Option<Nanos> {
-        self.samples[0].filter(|_| self.sampled_at > since)
-    }
-
-    /// Whether to ping again, because there is no sample or a long one may be an outlier. A long sample is trusted once
-    /// both earlier ones are within a quarter of it: 40 ms is trusted after 35 and 45 ms, but not after 2 and 45 ms.
-    pub(crate) fn needs_sample(&self) -> bool {
-        let Some(latest) = self.samples[0] else {
-            return true;
-        };
-        let confirms = |sample: &Option<Nanos>| {
-            sample
-                .is_some_and(|it| it.as_nanos().abs_diff(latest.as_nanos()) < latest.as_nanos() / 4)
-        };
-        latest > SHORT_ROUND_TRIP && !self.samples.iter().all(confirms)
     }
 }
 
@@ -177,25 +136,11 @@ impl Link {
         state.fingerprints = Some(fingerprints);
         state
             .health
-            .handle_round_trip(now, now.saturating_sub(sent_at));
-        self.set_round_trip(state.health.round_trip().unwrap_or_default());
+            .round_trips
+            .record(now, now.saturating_sub(sent_at));
+        self.set_round_trip(state.health.round_trips.shortest().unwrap_or_default());
         if let Some(transition) = state.breaker.handle_pong() {
             self.handle_breaker_change(&state, transition);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_slow_ping_confirms_no_round_trip() {
-        let mut health = Health::default();
-        let confirmed = [200, 2, 3].map(|millis| {
-            health.handle_round_trip(Nanos::ZERO, Nanos::from_millis(millis));
-            health.confirmed_round_trip()
-        });
-        assert_eq!(confirmed, [None, None, Some(Nanos::from_millis(2))]);
     }
 }

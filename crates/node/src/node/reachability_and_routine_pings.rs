@@ -150,7 +150,7 @@ fn typical_round_trip(now: Nanos, peers: &[Peer<'_>]) -> Nanos {
     let since = now.saturating_sub(SAMPLE_LIFETIME);
     let mut samples: Vec<_> = peers
         .iter()
-        .filter_map(|it| it.health.sample_since(since))
+        .filter_map(|it| it.health.round_trips.sample_since(since))
         .collect();
     samples.sort_unstable();
     let faster_half = &samples[..samples.len() / 2];
@@ -285,7 +285,7 @@ impl Pinger {
         // Ignoring pongs from before `next_fetch` also limits the rate of fetches.
         let pongs_since = self.converged_at.max(self.next_fetch);
         let differs = |peer: &&Peer<'_>| {
-            let has_new_pong = peer.health.sample_since(pongs_since).is_some();
+            let has_new_pong = peer.health.round_trips.sample_since(pongs_since).is_some();
             has_new_pong && peer.link.fingerprints().map(|it| it.placement) != Some(own_placement)
         };
         if let Some(peer) = peers.iter().find(differs) {
@@ -299,7 +299,7 @@ impl Pinger {
 fn send_routine_pings(timeouts: &Timeouts, now: Nanos, peers: &[&Peer<'_>]) {
     let to_measure = peers.iter().skip(1).find(|peer| {
         let is_too_slow = || timeouts.advice(peer.link.round_trip()).is_some();
-        peer.health.needs_sample() || is_too_slow()
+        peer.health.round_trips.needs_sample() || is_too_slow()
     });
     for peer in peers.first().into_iter().chain(to_measure) {
         peer.link.ping(now);

@@ -156,10 +156,11 @@ impl Node {
             let relay = self.transport.socket.detour_via(member.address());
             PeerPath {
                 id: member.node.clone(),
-                round_trip: health.round_trip().map(Duration::from),
+                round_trip: health.round_trips.shortest().map(Duration::from),
                 relayed_by: relay.filter(|_| link.is_responsive(self.now())),
                 advice: health
-                    .confirmed_round_trip()
+                    .round_trips
+                    .confirmed()
                     .and_then(|it| self.config.timeouts.advice(it)),
             }
         });

@@ -1,0 +1,66 @@
+//! Estimates the *round trip* to a peer as the shortest of the last three pings, so one slow ping does not raise it.
+
+use tollgate_limit::Nanos;
+
+/// Round trips below this never affect a timeout.
+const SHORT_ROUND_TRIP: Nanos = Nanos::from_millis(8);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RoundTrips {
+    /// The latest round trips, newest first.
+    samples: [Option<Nanos>; 3],
+    sampled_at: Nanos,
+}
+
+impl RoundTrips {
+    pub(super) fn record(&mut self, now: Nanos, sample: Nanos) {
+        self.sampled_at = now;
+        self.samples.rotate_right(1);
+        self.samples[0] = Some(sample);
+    }
+
+    /// The shortest recent round trip, which leaves out queueing and retransmission.
+    pub(crate) fn shortest(&self) -> Option<Nanos> {
+        self.samples.into_iter().flatten().min()
+    }
+
+    /// As [`shortest`](Self::shortest), but only with three samples: the first samples of a connection
+    /// include its setup.
+    pub(crate) fn confirmed(&self) -> Option<Nanos> {
+        // `None` sorts before `Some`, so one missing sample makes the result `None`.
+        self.samples.into_iter().min().flatten()
+    }
+
+    /// The latest round trip, if it ended after `since`.
+    pub(crate) fn sample_since(&self, since: Nanos) -> Option<Nanos> {
+        self.samples[0].filter(|_| self.sampled_at > since)
+    }
+
+    /// Whether to ping again, because there is no sample or a long one may be an outlier. A long sample is trusted once
+    /// both earlier ones are within a quarter of it: 40 ms is trusted after 35 and 45 ms, but not after 2 and 45 ms.
+    pub(crate) fn needs_sample(&self) -> bool {
+        let Some(latest) = self.samples[0] else {
+            return true;
+        };
+        let confirms = |sample: &Option<Nanos>| {
+            sample
+                .is_some_and(|it| it.as_nanos().abs_diff(latest.as_nanos()) < latest.as_nanos() / 4)
+        };
+        latest > SHORT_ROUND_TRIP && !self.samples.iter().all(confirms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_slow_ping_confirms_no_round_trip() {
+        let mut round_trips = RoundTrips::default();
+        let confirmed = [200, 2, 3].map(|millis| {
+            round_trips.record(Nanos::ZERO, Nanos::from_millis(millis));
+            round_trips.confirmed()
+        });
+        assert_eq!(confirmed, [None, None, Some(Nanos::from_millis(2))]);
+    }
+}
