@@ -1,31 +1,23 @@
 //! This node's copy of the *operator state*: the overrides, blocks and switches of the whole cluster.
 //!
 //! The replicated map is the truth. Each change to it is *published*, under the map's lock, to what checks read: the
-//! index of overrides and the switch board. `disk` saves the map, and `pull_and_catch_up` replicates it: a node
-//! *announces* a hash of its map, and a peer with another hash pulls the entries that it lacks. A node has *caught up*
-//! once it has received the cluster's map since it started. Until then it neither lists nor changes overrides.
-//!
-//! Invariant: a change is acknowledged only once it is on this node's disk, if the node has persistence.
+//! index of overrides and the switch board. `override_edits_and_cap` changes the map's overrides,
+//! `save_and_acknowledge` saves the map, and `pull_and_catch_up` replicates it: a node *announces* a hash of its map,
+//! and a peer with another hash pulls the entries that it lacks.
 
+mod override_edits_and_cap;
 mod pull_and_catch_up;
 mod save_and_acknowledge;
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicBool, Ordering},
 };
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use tokio::{sync::watch, time::timeout};
+use tokio::sync::watch;
 use tollgate_cluster::{Author, StateChange, StateMap, Switch, SwitchBoard};
-use tollgate_limit::{
-    MAX_OVERRIDES, NodeId, Override, OverrideError, OverrideId, OverrideIndex, OverrideSpec,
-    Policies, TierNumber,
-};
+use tollgate_limit::{NodeId, OverrideIndex, Policies};
 use tollgate_wire::{
     identity::BootId,
     peer::{Register, StateEntry, StateMessage, StateValue, StateVersion, Switches},
@@ -46,8 +38,6 @@ const SHADOW_ID: u64 = 1;
 /// An entry's version includes the *boot id*, which identifies one run of the node that wrote it. Older releases drop
 /// that id when they pass a switch on. Every switch therefore uses this id, so that its version survives the trip.
 const SWITCH_BOOT: u64 = 0;
-/// The longest that an acknowledgement waits for a peer to have the change.
-const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most overrides that expire in one call, to keep it short. Checks ignore expired overrides that remain.
 const MAX_EXPIRED_AT_ONCE: usize = 2_000;
 
@@ -124,68 +114,6 @@ impl OperatorState {
 
     pub(crate) fn unix_ms(&self) -> u64 {
         self.context.clock.unix_millis(self.context.clock.now())
-    }
-
-    /// Sets all of these overrides or none.
-    pub(crate) fn set_overrides(
-        &self,
-        specs: Vec<OverrideSpec>,
-    ) -> Result<Vec<Arc<Override>>, OverrideError> {
-        let unix_ms = self.unix_ms();
-        let compiled = self.index().compile(specs, unix_ms)?;
-        let older = older_members(&self.context.routes.load().view);
-        if !older.is_empty() {
-            let names = older.iter().map(ToString::to_string).collect();
-            return Err(OverrideError::OlderMembers(names));
-        }
-        self.require_caught_up()?;
-        let compiled: Vec<_> = compiled.into_iter().map(Arc::new).collect();
-        let mut map = self.map.lock();
-        let added = count_new_ids(&map, &compiled);
-        if added > 0 && map.override_count() + added > MAX_OVERRIDES {
-            return Err(OverrideError::Full);
-        }
-        for new in &compiled {
-            let value = StateValue::Override(Arc::clone(new));
-            let change = map.write(unix_ms, self.author(), new.id.number(), value);
-            self.publish(&map, change);
-        }
-        drop(map);
-        self.announce();
-        compiled.iter().for_each(|it| log(it, "override set"));
-        Ok(compiled)
-    }
-
-    /// Removes an override. Unlike setting one, it works while the cluster has older members.
-    pub(crate) fn remove_override(&self, id: OverrideId) -> Result<(), OverrideError> {
-        self.require_caught_up()?;
-        let unix_ms = self.unix_ms();
-        let mut map = self.map.lock();
-        let removed = match stored_override(&map, id) {
-            Some(stored) if !stored.has_expired(unix_ms) => Arc::clone(stored),
-            Some(_) | None => return Err(OverrideError::UnknownId),
-        };
-        let change = map.write(unix_ms, self.author(), id.number(), StateValue::Tombstone);
-        self.publish(&map, change);
-        drop(map);
-        self.announce();
-        log(&removed, "override removed");
-        Ok(())
-    }
-
-    /// At most `count` overrides in the order of their ids, starting after `after`.
-    pub(crate) fn list_overrides(
-        &self,
-        after: Option<OverrideId>,
-        count: usize,
-    ) -> Result<Vec<Arc<Override>>, OverrideError> {
-        self.require_caught_up()?;
-        let unix_ms = self.unix_ms();
-        let map = self.map.lock();
-        let entries = map.entries_after(after.map(OverrideId::number));
-        let overrides = entries.filter_map(|it| it.as_override());
-        let live = overrides.filter(|it| !it.has_expired(unix_ms));
-        Ok(live.take(count).cloned().collect())
     }
 
     pub(crate) fn set_switch(&self, switch: Switch, on: bool) {
@@ -301,35 +229,6 @@ impl OperatorState {
         }
     }
 
-    /// Waits until the changes so far are on this node's disk. If a peer is reachable, it first waits up to
-    /// [`PEER_TIMEOUT`] for a peer to have them. That wait may time out without causing an error.
-    pub(crate) async fn commit(&self) -> Result<(), OverrideError> {
-        let sequence = self.current_sequence();
-        let routes = self.context.routes.load_full();
-        let mut peers = routes.peers();
-        if peers
-            .any(|(peer, link)| replicates_operator_state(peer.newest_version) && link.is_usable())
-        {
-            let mut replicated = self.replicated_up_to.subscribe();
-            let is_replicated = replicated.wait_for(|it| *it >= sequence);
-            drop(timeout(PEER_TIMEOUT, is_replicated).await);
-        }
-        self.await_saved(sequence).await
-    }
-
-    /// Waits until the changes so far are on this node's disk.
-    pub(crate) async fn wait_until_saved(&self) -> Result<(), OverrideError> {
-        let sequence = self.current_sequence();
-        self.await_saved(sequence).await
-    }
-
-    async fn await_saved(&self, sequence: u64) -> Result<(), OverrideError> {
-        match self.disk.get() {
-            Some(disk) => disk.wait_until_saved(sequence).await,
-            None => Ok(()),
-        }
-    }
-
     fn current_sequence(&self) -> u64 {
         *self.sequence.borrow()
     }
@@ -346,31 +245,6 @@ impl OperatorState {
             older_members: older_members(&self.context.routes.load().view),
         }
     }
-
-    fn require_caught_up(&self) -> Result<(), OverrideError> {
-        if self.update_caught_up() {
-            Ok(())
-        } else {
-            Err(OverrideError::CatchingUp)
-        }
-    }
-
-    fn author(&self) -> Author<'_> {
-        Author::new(self.context.node.as_str(), self.context.boot.0)
-    }
-}
-
-fn stored_override(map: &StateMap, id: OverrideId) -> Option<&Arc<Override>> {
-    map.entry(id.number())?.as_override()
-}
-
-/// How many overrides the map would gain. The others replace a stored one, or each other.
-fn count_new_ids(map: &StateMap, overrides: &[Arc<Override>]) -> usize {
-    let ids = overrides.iter().map(|it| it.id);
-    let new_ids: BTreeSet<_> = ids
-        .filter(|id| stored_override(map, *id).is_none())
-        .collect();
-    new_ids.len()
 }
 
 /// Converts a switch from the format of older releases. `None` if it was never set.
@@ -414,18 +288,4 @@ fn older_members(view: &View) -> Vec<NodeId> {
     let members = view.members.iter();
     let older = members.filter(|it| !replicates_operator_state(it.newest_version));
     older.map(|it| it.node.clone()).collect()
-}
-
-fn log(entry: &Override, message: &str) {
-    let attributes = entry.attributes.iter();
-    let attributes: Vec<_> = attributes
-        .map(|it| format!("{}={}", it.name, it.value))
-        .collect();
-    let number = match entry.value {
-        _ if entry.is_block() => "block".to_owned(),
-        TierNumber::Units(units) => units.to_string(),
-        TierNumber::Unlimited => "unlimited".to_owned(),
-    };
-    info!(id = %entry.id, policy = entry.policy, limit = entry.limit, attributes = attributes.join(", "),
-        value = number, expires_at_ms = entry.expires_at_ms, note = entry.note, "{message}");
 }

@@ -3,6 +3,8 @@
 //!
 //! Each change is appended at once. Replay merges the entries, so their order does not matter. A *snapshot* replaces
 //! the log at the first write of a run, after a failure, and when the log has twice as many entries as the map.
+//!
+//! Invariant: a change is acknowledged only once it is on this node's disk, if the node has persistence.
 
 use std::{
     io,
@@ -18,12 +20,14 @@ use tollgate_limit::OverrideError;
 use tollgate_wire::peer::StateEntry;
 use tracing::{error, info};
 
-use super::OperatorState;
+use super::{OperatorState, replicates_operator_state};
 use crate::{
     config::ControlHost,
     persistence::{SavedOperatorState, Storage, spawn_writer},
 };
 
+/// The longest that an acknowledgement waits for a peer to have the change.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest that the response to an operator's change waits for the disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,6 +35,35 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_LOG_ENTRIES: usize = 4_096;
 
 impl OperatorState {
+    /// Waits until the changes so far are on this node's disk. If a peer is reachable, it first waits up to
+    /// [`PEER_TIMEOUT`] for a peer to have them. That wait may time out without causing an error.
+    pub(crate) async fn commit(&self) -> Result<(), OverrideError> {
+        let sequence = self.current_sequence();
+        let routes = self.context.routes.load_full();
+        let mut peers = routes.peers();
+        if peers
+            .any(|(peer, link)| replicates_operator_state(peer.newest_version) && link.is_usable())
+        {
+            let mut replicated = self.replicated_up_to.subscribe();
+            let is_replicated = replicated.wait_for(|it| *it >= sequence);
+            drop(timeout(PEER_TIMEOUT, is_replicated).await);
+        }
+        self.await_saved(sequence).await
+    }
+
+    /// Waits until the changes so far are on this node's disk.
+    pub(crate) async fn wait_until_saved(&self) -> Result<(), OverrideError> {
+        let sequence = self.current_sequence();
+        self.await_saved(sequence).await
+    }
+
+    async fn await_saved(&self, sequence: u64) -> Result<(), OverrideError> {
+        match self.disk.get() {
+            Some(disk) => disk.wait_until_saved(sequence).await,
+            None => Ok(()),
+        }
+    }
+
     /// Merges the saved entries, and saves every later change.
     pub(crate) fn restore_and_start_saving(
         self: &Arc<Self>,
@@ -74,7 +107,7 @@ impl DiskStatus {
     }
 
     /// Waits until the changes up to this sequence number are saved, a write fails, or the time is up.
-    pub(super) async fn wait_until_saved(&self, sequence: u64) -> Result<(), OverrideError> {
+    async fn wait_until_saved(&self, sequence: u64) -> Result<(), OverrideError> {
         let mut updates = self.0.clone();
         let saved_or_failed = updates.wait_for(|it| it.sequence >= sequence || it.error.is_some());
         drop(timeout(SAVE_TIMEOUT, saved_or_failed).await);

@@ -1,0 +1,118 @@
+//! Decides whether an operator may set, remove or list overrides and blocks, and applies the change to this node's map.
+//!
+//! All three need a node that has *caught up*: it has received the cluster's map since it started. Setting also needs
+//! every member's release to support overrides, and the cluster to stay within [`MAX_OVERRIDES`].
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use tollgate_cluster::{Author, StateMap};
+use tollgate_limit::{
+    MAX_OVERRIDES, Override, OverrideError, OverrideId, OverrideSpec, TierNumber,
+};
+use tollgate_wire::peer::StateValue;
+use tracing::info;
+
+use super::{OperatorState, older_members};
+
+impl OperatorState {
+    /// Sets all of these overrides or none.
+    pub(crate) fn set_overrides(
+        &self,
+        specs: Vec<OverrideSpec>,
+    ) -> Result<Vec<Arc<Override>>, OverrideError> {
+        let unix_ms = self.unix_ms();
+        let compiled = self.index().compile(specs, unix_ms)?;
+        let older = older_members(&self.context.routes.load().view);
+        if !older.is_empty() {
+            let names = older.iter().map(ToString::to_string).collect();
+            return Err(OverrideError::OlderMembers(names));
+        }
+        self.require_caught_up()?;
+        let compiled: Vec<_> = compiled.into_iter().map(Arc::new).collect();
+        let mut map = self.map.lock();
+        let added = count_new_ids(&map, &compiled);
+        if added > 0 && map.override_count() + added > MAX_OVERRIDES {
+            return Err(OverrideError::Full);
+        }
+        for new in &compiled {
+            let value = StateValue::Override(Arc::clone(new));
+            let change = map.write(unix_ms, self.author(), new.id.number(), value);
+            self.publish(&map, change);
+        }
+        drop(map);
+        self.announce();
+        compiled.iter().for_each(|it| log(it, "override set"));
+        Ok(compiled)
+    }
+
+    /// Removes an override. Unlike setting one, it works while the cluster has older members.
+    pub(crate) fn remove_override(&self, id: OverrideId) -> Result<(), OverrideError> {
+        self.require_caught_up()?;
+        let unix_ms = self.unix_ms();
+        let mut map = self.map.lock();
+        let removed = match stored_override(&map, id) {
+            Some(stored) if !stored.has_expired(unix_ms) => Arc::clone(stored),
+            Some(_) | None => return Err(OverrideError::UnknownId),
+        };
+        let change = map.write(unix_ms, self.author(), id.number(), StateValue::Tombstone);
+        self.publish(&map, change);
+        drop(map);
+        self.announce();
+        log(&removed, "override removed");
+        Ok(())
+    }
+
+    /// At most `count` overrides in the order of their ids, starting after `after`.
+    pub(crate) fn list_overrides(
+        &self,
+        after: Option<OverrideId>,
+        count: usize,
+    ) -> Result<Vec<Arc<Override>>, OverrideError> {
+        self.require_caught_up()?;
+        let unix_ms = self.unix_ms();
+        let map = self.map.lock();
+        let entries = map.entries_after(after.map(OverrideId::number));
+        let overrides = entries.filter_map(|it| it.as_override());
+        let live = overrides.filter(|it| !it.has_expired(unix_ms));
+        Ok(live.take(count).cloned().collect())
+    }
+
+    fn require_caught_up(&self) -> Result<(), OverrideError> {
+        if self.update_caught_up() {
+            Ok(())
+        } else {
+            Err(OverrideError::CatchingUp)
+        }
+    }
+
+    fn author(&self) -> Author<'_> {
+        Author::new(self.context.node.as_str(), self.context.boot.0)
+    }
+}
+
+fn stored_override(map: &StateMap, id: OverrideId) -> Option<&Arc<Override>> {
+    map.entry(id.number())?.as_override()
+}
+
+/// How many overrides the map would gain. The others replace a stored one, or each other.
+fn count_new_ids(map: &StateMap, overrides: &[Arc<Override>]) -> usize {
+    let ids = overrides.iter().map(|it| it.id);
+    let new_ids: BTreeSet<_> = ids
+        .filter(|id| stored_override(map, *id).is_none())
+        .collect();
+    new_ids.len()
+}
+
+fn log(entry: &Override, message: &str) {
+    let attributes = entry.attributes.iter();
+    let attributes: Vec<_> = attributes
+        .map(|it| format!("{}={}", it.name, it.value))
+        .collect();
+    let number = match entry.value {
+        _ if entry.is_block() => "block".to_owned(),
+        TierNumber::Units(units) => units.to_string(),
+        TierNumber::Unlimited => "unlimited".to_owned(),
+    };
+    info!(id = %entry.id, policy = entry.policy, limit = entry.limit, attributes = attributes.join(", "),
+        value = number, expires_at_ms = entry.expires_at_ms, note = entry.note, "{message}");
+}
