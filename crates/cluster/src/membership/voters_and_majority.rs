@@ -12,16 +12,17 @@
 //! A voter that is not present is *missing*: it is either unreachable or down.
 //!
 //! The survivors of an abrupt scale-down should not have to wait those five minutes. DNS can tell them that the other
-//! nodes were stopped on purpose: a node is *delisted* once the DNS name used to find peers no longer returns it.
+//! nodes were stopped on purpose: a node is *delisted* once the DNS name used to find peers no longer returns it. That
+//! adds two rules, the second of which keeps the first from creating two majorities:
 //!
-//! Say the voters are `a`, `b` and `c`, DNS lists only `c`, and `c` has lost the other two.
+//! 1. A side whose present voters are all listed removes the voters that are down and delisted, at once.
+//! 2. Any other side removes none. It also *yields* (considers itself the minority) if it misses listed voters, and
+//!    they are at least as many as its own listed voters. Those nodes may have become a majority by rule 1.
 //!
-//! - `c` is listed, so it stops counting the delisted `a` and `b` at once, and is a majority alone.
-//! - But `a` and `b` may still be running, and two of three would be a second majority. They see that they are delisted
-//!   and that the listed `c` is missing, so they *yield*: they consider themselves the minority.
+//! Say the voters are `a`, `b` and `c`, DNS lists only `c`, and a partition cuts `c` off. Once `c` has declared `a` and
+//! `b` down, it is a majority alone by rule 1. `a` and `b` are two of three, but they yield by rule 2.
 //!
-//! One delisted voter that is present puts its whole side under the second rule. If DNS listed `b` as well, `a` and `b`
-//! would still yield, because their side has no more listed voters (`b`) than the other side (`c`).
+//! A partition can outlast the 10 s in which a majority expires a voter. So rule 2 also counts recently expired voters.
 
 use std::collections::BTreeMap;
 
@@ -30,10 +31,9 @@ use tollgate_wire::identity::Phase;
 
 /// How long a minority counts a down voter, from its last report as a member. The minority can then become a majority.
 pub const MINORITY_TIMEOUT: Nanos = Nanos::from_millis(300_000);
-/// The same for a majority: long enough for this node to learn whether it lost other voters at the same time.
+/// How long a majority counts a down voter: long enough to learn whether it lost other voters at the same time.
 const MAJORITY_TIMEOUT: Nanos = Nanos::from_millis(10_000);
-/// How long an expired voter is remembered, from its last report. If it is running in a minority, it stops counting
-/// this side after the same time, whatever DNS lists.
+/// How long rule 2 still counts an expired voter, from its last report.
 const EXPIRED_VOTER_RETENTION: Nanos = MINORITY_TIMEOUT;
 
 /// The voters as one node sees them.
@@ -129,11 +129,10 @@ impl Quorum {
         self.expired_voters.retain(|node, _| !is_delisted(node));
         let has_delisted_voter_here = self.present_voters(now).any(&is_delisted);
         if has_delisted_voter_here {
-            // The other side may have stopped counting that voter, so a majority here is not enough. This side removes
-            // no voters: if DNS listed neither side, each would remove the other and both would be a majority.
+            // Rule 2. Removing voters here would be unsafe: two delisted sides would remove each other.
             self.is_minority = self.must_yield(now, &is_delisted) || !self.has_majority(now);
         } else {
-            // DNS lists this whole side, so these nodes are the survivors of any scale-down.
+            // Rule 1. Without DNS no node is delisted, and this removes nothing.
             self.remove_scaled_down_voters(now, &is_delisted);
             self.is_minority = !self.has_majority(now);
         }
@@ -177,8 +176,8 @@ impl Quorum {
             .chain(self.expired_voters.keys())
     }
 
-    /// Every node that may be on the other side in the roll call at `now`: not only the unreachable voters, but also
-    /// those that are down, and expired ones until [`MINORITY_TIMEOUT`] after their last report.
+    /// The voters that are missing in the roll call at `now`, whether unreachable or down, and those that have expired
+    /// but were reported within [`MINORITY_TIMEOUT`].
     pub fn unreachable_voters(&self, now: Nanos) -> impl Iterator<Item = &NodeId> {
         self.missing_or_expired(now)
     }
