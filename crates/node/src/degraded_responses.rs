@@ -5,9 +5,11 @@
 //! they are still on a disk, because another node is counting the same key, or because all their copies were lost.
 //!
 //! A *standby* decides on its replica when the owner does not respond. Its response is also degraded if the replica is
-//! incomplete or the owner seems to be running.
+//! incomplete or the owner seems to be running. [`standby_when_owner_runs`] decides that.
 //!
 //! On a healthy node the test costs four atomic reads.
+
+mod standby_when_owner_runs;
 
 use std::sync::{
     Arc, OnceLock,
@@ -15,15 +17,10 @@ use std::sync::{
 };
 
 use tollgate_cluster::SlotStates;
-use tollgate_limit::{Ask, MIN_REPLICATED_WINDOW, Nanos, Rule};
+use tollgate_limit::{Ask, Nanos, Rule};
 
-use crate::{
-    gossip::DETECTION_BOUND, link::Health, lost_slots::LostSlots,
-    persistence_state::PersistenceState, routes::Routes,
-};
+use crate::{lost_slots::LostSlots, persistence_state::PersistenceState};
 
-/// A peer that responds after a failure counts as unreliable, not dead, for this long.
-const UNRELIABLE_FOR: Nanos = Nanos::from_millis(5_000);
 /// How long responses stay marked as degraded after the cluster was last found to refuse this node.
 const DEGRADED_AFTER_REFUSAL: Nanos = Nanos::from_millis(1_500);
 
@@ -59,30 +56,6 @@ impl Degradation {
     #[inline]
     pub(crate) fn is_degraded_as_owner(&self, now: Nanos, slots: &SlotStates, ask: &Ask) -> bool {
         !slots.holds(ask.key.slot()) || self.is_degraded(now, ask)
-    }
-
-    /// Whether a standby's replica has all counts of the key, so that its decision is not degraded.
-    ///
-    /// All of these must hold:
-    ///
-    /// - The window is long enough to be replicated.
-    /// - Nothing else degrades this node's decisions, such as being in a minority.
-    /// - The replica is a full copy from the owner's current boot.
-    /// - The unresponsive owner does not seem to be serving other nodes, whose charges the replica could lack.
-    pub(crate) fn is_replica_exact(
-        &self,
-        now: Nanos,
-        routes: &Routes,
-        slots: &SlotStates,
-        ask: &Ask,
-    ) -> bool {
-        let slot = ask.key.slot();
-        let owner_boot = routes.owner_boot(slot);
-        let owner_link = routes.owner(slot).and_then(|owner| routes.link(owner));
-        ask.rule.window().span() >= MIN_REPLICATED_WINDOW
-            && !self.is_degraded(now, ask)
-            && owner_boot.is_some_and(|boot| slots.has_complete_replica(slot, boot))
-            && !owner_link.is_some_and(|link| seems_to_be_running(now, &link.health()))
     }
 
     /// A node that is alone while the cluster refuses it keeps separate counts for keys that the cluster also counts.
@@ -174,13 +147,4 @@ impl Degradation {
         self.contested_until
             .fetch_max(until.as_nanos(), Ordering::Relaxed);
     }
-}
-
-/// Whether an unresponsive owner probably still serves others: it recently responded late or rejected a connection.
-///
-/// It is also so after a long silence. The owner is still a member, and gossip would have removed a crashed node by
-/// then. So other nodes must be hearing from it.
-fn seems_to_be_running(now: Nanos, owner: &Health) -> bool {
-    let is_recent = |at: Nanos| now < at.saturating_add(UNRELIABLE_FOR);
-    owner.last_unreliable.is_some_and(is_recent) || owner.silence(now) > DETECTION_BOUND
 }

@@ -81,7 +81,7 @@ pub(crate) struct Link {
     state: Mutex<State>,
     /// A copy of "connected, and the breaker is closed" that checks read without the lock.
     usable: AtomicBool,
-    /// A copy of [`Health::round_trip`] that checks read without the lock.
+    /// A copy of `RoundTrips::shortest` that checks read without the lock.
     round_trip: AtomicU64,
     became_usable: Notify,
     /// Wakes the timeout task when the earliest deadline of the requests changes.

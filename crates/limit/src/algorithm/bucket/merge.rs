@@ -39,9 +39,8 @@ use self::{
     progress::WriterProgress,
 };
 use super::{
-    charge_sum,
-    history::History,
-    layout,
+    charge_sum, layout,
+    out_of_order_refunds::History,
     params::{Parts, Tier},
 };
 use crate::{

@@ -156,7 +156,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::{MAX_LEVEL, WORDS, begin, is_valid, level_zero_at, merge, remaining};
-    use crate::{rule::Ban, store::eviction::class::EvictionClass, units::Nanos};
+    use crate::{rule::Ban, store::eviction::cell_summary::EvictionClass, units::Nanos};
 
     const HOUR: u64 = 3_600_000;
 

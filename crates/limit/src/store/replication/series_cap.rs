@@ -31,7 +31,7 @@ use crate::{
             foreign::{self, OwnedSeries, SeriesHeader},
             tombstone::{Tombstone, TombstoneKind},
         },
-        eviction::class::EvictionClass,
+        eviction::cell_summary::EvictionClass,
         shard::{Shard, insert},
         table::Table,
     },
