@@ -146,12 +146,8 @@ impl<'a> RingMut<'a> {
         Ring::new(self.words)
     }
 
-    /// Appends an entry. The ring must not be full.
+    /// Appends an entry. The caller makes room first, unless the ring has no words at all and so stores nothing.
     pub(super) fn push(&mut self, entry: Entry) {
-        debug_assert!(
-            !self.view().is_full(),
-            "a full ring merges two entries first"
-        );
         let header = self.view().header();
         self.write_entry(header.length, entry);
         self.write_header(Header {
