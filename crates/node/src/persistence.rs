@@ -31,7 +31,7 @@ use tollgate_wire::peer::StateEntry;
 
 pub use self::replay_and_downtime::Replay;
 pub(crate) use self::{persister::Persister, write_interval_and_snapshots::JOURNAL_LAG};
-use crate::{config::ControlHost, persistence_state::SaveFilter};
+use crate::config::ControlHost;
 
 /// A durable log of blocks. With [`ControlHost::OwnThread`] it gets a thread and may block.
 pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
@@ -95,9 +95,9 @@ pub struct Persistence {
 
 impl Persistence {
     /// The default [`interval`](Self::interval): one second.
-    pub const INTERVAL: Duration = write_interval_and_snapshots::DEFAULT_INTERVAL;
+    pub const INTERVAL: Duration = Duration::from_secs(1);
     /// The default [`min_window`](Self::min_window): one minute.
-    pub const MIN_WINDOW: Duration = SaveFilter::DEFAULT_MIN_WINDOW;
+    pub const MIN_WINDOW: Duration = Duration::from_secs(60);
 
     /// Persistence with the default settings.
     #[must_use]

@@ -20,7 +20,6 @@
 use std::{
     io,
     sync::{Arc, Weak},
-    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -42,8 +41,6 @@ use crate::{
     telemetry::memory_warnings::live_evictions,
 };
 
-/// The default save interval: the longest that a change waits for its write to start, and so what a crash can lose.
-pub(super) const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a change takes to reach the journal. Replication feeds the journal: it sends a change after [`SEND_AFTER`],
 /// and looks for such changes every 50 ms.
 pub(crate) const JOURNAL_LAG: Nanos = SEND_AFTER.saturating_add(Nanos::from_millis(50));

@@ -7,7 +7,6 @@
 use std::{
     borrow::Cow,
     sync::atomic::{AtomicU64, Ordering},
-    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -59,8 +58,6 @@ pub(crate) struct Pending {
 }
 
 impl SaveFilter {
-    pub(crate) const DEFAULT_MIN_WINDOW: Duration = Duration::from_secs(60);
-
     pub(crate) fn includes(&self, algorithm: &Algorithm) -> bool {
         algorithm.window().span() >= self.min_window || self.receipts.contains(algorithm)
     }
