@@ -42,10 +42,13 @@ class Calls:
         return (yield from _after_delay((yield from self.decide(path, body, max_wait))))
 
     def decide_request(self, fields: dict[str, Any]) -> Operation[Decision]:
+        """The field `reading` is sent as a header, because older nodes reject unknown fields."""
+        reading = fields.pop("reading", None)
+        headers = b"tollgate-reading: %b\r\n" % reading.encode() if reading else b""
         body = _encode(fields)
         if len(body) > MAX_BODY_BYTES:
             return request_too_large()
-        return (yield from _after_delay((yield from self._decide_once(b"/v1/check-request", body))))
+        return (yield from _after_delay((yield from self._decide_once(b"/v1/check-request", body, 0, headers))))
 
     def settle(self, decision: Decision, attributes: Attributes | None, cost: int | None) -> Operation[bool]:
         if attributes is None and cost is None:
@@ -84,8 +87,10 @@ class Calls:
             return False
         return (yield from self.adjust(path, _encode({"id": receipt, **fields})))
 
-    def _decide_once(self, path: bytes, request: bytes, extra_time: float = 0) -> Operation[Decision]:
-        if result := (yield from self.transport.post(path, request, extra_time)):
+    def _decide_once(
+        self, path: bytes, request: bytes, extra_time: float = 0, headers: bytes = b""
+    ) -> Operation[Decision]:
+        if result := (yield from self.transport.post(path, request, extra_time, headers)):
             node, (status, head, body) = result
             # Inside a JSON string the quotes would be escaped, and each limit has an `allowed` only in a decision.
             if status == 200 and body.startswith(b'{"id":"') and b'"allowed":true' in body:

@@ -128,7 +128,9 @@ class Transport:
         self._unreported = 0
         self._next_warning = 0.0
 
-    def post(self, path: bytes, body: bytes, extra_time: float = 0) -> Operation[tuple[Node, Response] | None]:
+    def post(
+        self, path: bytes, body: bytes, extra_time: float = 0, headers: bytes = b""
+    ) -> Operation[tuple[Node, Response] | None]:
         """Returns None if no node responded. `extra_time` is how long the node may hold the response."""
         # Some servers fork without running Python's fork hooks.
         if self._process != os.getpid():
@@ -150,7 +152,12 @@ class Transport:
                     continue
                 # A blocked event loop may have used up the deadline, which says nothing about the node.
                 deadline = max(deadline, monotonic() + self._timeout / 2)
-            request = b"POST %b HTTP/1.1\r\n%bcontent-length: %d\r\n\r\n%b" % (path, node.headers, len(body), body)
+            request = b"POST %b HTTP/1.1\r\n%bcontent-length: %d\r\n\r\n%b" % (
+                path,
+                node.headers + headers,
+                len(body),
+                body,
+            )
             try:
                 response = yield from connection.exchange(request, deadline + extra_time)
             except OSError as error:

@@ -7,7 +7,8 @@ from typing import Any
 
 from ._calls import DEFAULT_URL
 from ._decision import Decision
-from ._middleware import AsyncAttributesFunction, ClientOrUrls, RequestChecker, describe_scope, refusal
+from ._describe import describe_scope
+from ._middleware import AsyncAttributesFunction, ClientOrUrls, RequestChecker, refusal
 
 __all__ = ["TollgateMiddleware"]
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 
-from ._middleware import RequestChecker, describe_environ, describe_scope, refusal
+from ._describe import describe_django
+from ._middleware import RequestChecker, refusal
 
 __all__ = ["TollgateMiddleware"]
 
@@ -24,7 +24,7 @@ class TollgateMiddleware:
         self._checker = RequestChecker(**getattr(settings, "TOLLGATE", {}))
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
-        decision = self._checker.check(_describe(request), request)
+        decision = self._checker.check(describe_django(request), request)
         if not decision.allowed:
             headers, body = refusal(decision)
             return HttpResponse(body, status=decision.status, headers=headers)
@@ -33,10 +33,3 @@ class TollgateMiddleware:
         for name, value in decision.headers.items():
             response.setdefault(name, value)
         return response
-
-
-def _describe(request: HttpRequest) -> dict[str, Any]:
-    if scope := getattr(request, "scope", None):
-        return describe_scope(scope, request.path_info)
-    # Django replaces the environ's path with decoded text.
-    return describe_environ(request.META, request.path_info.encode("utf-8", "replace"))

@@ -7,7 +7,8 @@ from http.client import responses
 from typing import Any
 
 from ._calls import DEFAULT_URL
-from ._middleware import AttributesFunction, ClientOrUrls, RequestChecker, describe_environ, refusal
+from ._describe import describe_environ
+from ._middleware import AttributesFunction, ClientOrUrls, RequestChecker, refusal
 
 __all__ = ["TollgateMiddleware"]
 
