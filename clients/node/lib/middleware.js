@@ -5,6 +5,7 @@ const net = require('node:net');
 
 const { Client, checkRequest } = require('./client');
 const { waitOutDelay } = require('./decision');
+const { describe } = require('./describe');
 const { RequestError } = require('./errors');
 const { checkOptions, presentAttributes } = require('./validate');
 
@@ -59,9 +60,7 @@ function admission(options = {}) {
     const description = {
       policy,
       peer,
-      method: request.method,
-      target: routedTarget(request),
-      headers: headerLines(request),
+      ...describe(request),
       trusted_proxies: trustedProxies,
       attributes: attributes && wellFormed(presentAttributes((await attributes(request)) ?? {})),
     };
@@ -104,26 +103,10 @@ function peerAddress(socket) {
   return socket.destroyed || socket.localAddress ? undefined : '127.0.0.1';
 }
 
-/**
- * The request target. If it has a fragment, Express and `URL` drop that and read the path's backslashes as slashes,
- * so `/login\#a` reaches the handler of `/login/`. The node would not try that combination of readings.
- */
-function routedTarget(request) {
-  // Express removes the mount path from `url`.
-  const target = request.originalUrl ?? request.url;
-  if (!target.includes('#')) return target;
-  return target.split('#', 1)[0].replace(/^[^?]*/, (path) => path.replaceAll('\\', '/'));
-}
-
-/** The compatibility API of `node:http2` reports the host as `:authority`. */
-function headerLines({ authority, rawHeaders }) {
-  return typeof authority === 'string' ? [...rawHeaders, 'host', authority] : rawHeaders;
-}
-
 /** Node.js silently drops the last of too many headers, which may be the address that a proxy appended. */
 function mayHaveLostHeaders(request) {
   const max = request.socket.server?.maxHeadersCount ?? DEFAULT_MAX_HEADERS;
-  return max > 0 && request.rawHeaders.length >= 2 * max;
+  return max > 0 && request.rawHeaders?.length >= 2 * max;
 }
 
 /** Replaces unpaired surrogates, which a parsed JSON body can contain and the node rejects. */

@@ -39,15 +39,17 @@ class Transport {
 
   /**
    * Posts the JSON text `body`. Resolves to the response with its parsed `json`, or to null if the call is unavailable.
-   * `waitMs` is how long the node may hold the response.
+   * `waitMs` is how long the node may hold the response. `headers` holds further header lines.
    */
-  post(path, body, { waitMs = 0, isAdjustment = false }) {
+  post(path, body, { waitMs = 0, isAdjustment = false, headers = '' }) {
     return new Promise((resolve, reject) => {
       const length = Buffer.byteLength(body);
       // The node may reset the connection instead of reading such a body, which would look like an outage.
       if (length > MAX_BODY_BYTES) throw new RequestError(413, 'the request is larger than 1 MiB');
       const remainingMs = this.#timeoutMs + waitMs;
-      const call = { path, body, length, waitMs, remainingMs, isAdjustment, resolve, reject, queuedAt: 0, next: null };
+      const call = {
+        path, headers, body, length, waitMs, remainingMs, isAdjustment, resolve, reject, queuedAt: 0, next: null,
+      };
       // A call that waits for its turn takes no slot, so that it cannot hold up other calls.
       if (waitMs > 0) this.#attempt(call, 0);
       else if (this.#active < MAX_ACTIVE_CALLS && !this.#firstQueued) this.#start(call);
@@ -97,7 +99,7 @@ class Transport {
     }
     const pool = this.#pools[index];
     const request =
-      `POST ${call.path} HTTP/1.1\r\nhost: ${pool.host}\r\n${this.#commonHeaders}` +
+      `POST ${call.path} HTTP/1.1\r\nhost: ${pool.host}\r\n${this.#commonHeaders}${call.headers}` +
       `content-length: ${call.length}\r\n\r\n${call.body}`;
     pool.send(request, call, (call.remainingMs - call.waitMs) / candidates, (error, response) => {
       if (!error) this.#receive(call, pool, response);
