@@ -37,7 +37,10 @@ fn the_commands_and_the_policy_work() {
     // The last command started a cluster with the README's policy.
     for (check, remaining) in [
         ("ip=203.0.113.7", 29),
-        ("--policy api path=/v1/orders api_key=k1 plan=pro", 5999),
+        (
+            "--policy api path=/v1/orders header.x-api-key=k1 plan=pro",
+            5999,
+        ),
     ] {
         let output = terminal.run(&format!("tollgate check {check}"));
         let response: Value = serde_json::from_str(&output).unwrap();

@@ -5,11 +5,12 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from cluster import PACKAGE, dev_cluster, free_port, is_listening, process, send, wait_until
+from cluster import PACKAGE, binary, dev_cluster, free_port, is_listening, process, send, wait_until
 
 ROOT = PACKAGE.parents[1]
 SERVERS = {"python": "uvicorn app:app --port 8000\n", "node": "node app.js\n"}
@@ -74,17 +75,26 @@ def test_the_tutorial(source, tmp_path):
                         cluster.signal(0, 9)
                         wait_until(lambda: not is_listening(ports["7600"]))
                     else:
-                        output += subprocess.check_output(command, shell=True, env=environment, text=True)
+                        script = re.sub("^tollgate ", lambda _: f"{binary()} ", command)
+                        output += subprocess.check_output(script, shell=True, env=environment, text=True)
     assert compared == sum(language == "text" for language, _ in blocks) > 0
 
 
-def test_the_three_lines_of_the_readme(tmp_path):
-    (lines,) = [text for language, text in code_blocks("README.md") if language == "python"]
-    assert len(lines.splitlines()) == 3
-    (tmp_path / "policies.toml").write_text('[[limit]]\nname = "a"\nkey = ["ip"]\nlimit = 1\nwindow = "1h"\n')
+@pytest.mark.parametrize(("option", "limit", "refill_per_second"), [("", 30, 0), ('policy="api"', 60, 1)])
+def test_the_middleware_of_the_readme_enforces_its_policies(option, limit, refill_per_second, tmp_path):
+    blocks = code_blocks("README.md")
+    (app,) = [text for language, text in blocks if language == "python"]
+    (policies,) = [text for language, text in blocks if language == "toml"]
+    assert option in (ROOT / "README.md").read_text()
+    (tmp_path / "policies.toml").write_text(policies)
     port = free_port()
     with dev_cluster(tmp_path / "policies.toml") as cluster:
-        (tmp_path / "app.py").write_text("from fastapi import FastAPI\n" + localise(lines, {"7600": cluster.ports[0]}))
+        app = localise(app, {"7600": cluster.ports[0]}).removesuffix(")\n") + f", {option})\n"
+        (tmp_path / "app.py").write_text(app + 'app.get("/v1/orders")(lambda: [])\n')
         with process([sys.executable, "-m", "uvicorn", "app:app", "--port", str(port)], cwd=tmp_path):
             wait_until(lambda: is_listening(port))
-            assert [send(port, "/docs")[0] for _ in range(2)] == [200, 429]
+            start = time.monotonic()
+            statuses = [send(port, "/v1/orders", [("X-API-Key", "k1")])[0] for _ in range(100)]
+            refilled = (time.monotonic() - start) * refill_per_second
+    assert set(statuses) == {200, 429}
+    assert limit <= statuses.count(200) <= limit + refilled
