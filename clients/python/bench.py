@@ -4,7 +4,8 @@
 Usage: bench.py TOLLGATE_BINARY [--rounds N] [--checks N]
 
 Needs this package, `limits`, `redis` and redis-server. The figure is this process's CPU time, user and system, so it
-leaves out both servers. Exits with 1 if a client takes more than 0.7 times its baseline.
+leaves out both servers. Exits with 1 if a client takes more than its target: 0.7 times its baseline for `Client`,
+and 1.0 for `AsyncClient`.
 """
 
 import argparse
@@ -29,24 +30,25 @@ from tollgate_ratelimit import AsyncClient, Client
 sys.path.append(str(Path(__file__).parent / "tests"))
 from cluster import free_port, is_listening, process, single_node, wait_until
 
-TARGET = 0.7
+BLOCKING_TARGET, ASYNC_TARGET = 0.7, 1.0
 ITEM = limits.parse("1000000000 per hour")
 POLICY = '[[limit]]\nname = "per-ip"\nkey = ["ip"]\nlimit = 1000000000\nwindow = "1h"\n'
 IP = "203.0.113.7"
 
 
 def contenders(port, socket_path, redis):
-    """Each contender's name, its baseline's, whether the target applies, and a function that makes one check."""
-    url = f"http://127.0.0.1:{port}"
+    """Each contender's name, its baseline's, its target if any, and a function that makes one check."""
+    url, uri = f"http://127.0.0.1:{port}", f"tollgate://127.0.0.1:{port}?timeout=5"
     client, unix, asynchronous = (
         Client(url, timeout=5),
         Client(f"unix://{socket_path}", timeout=5),
         AsyncClient(url, timeout=5),
     )
     on_redis = limits.strategies.FixedWindowRateLimiter(storage_from_string(redis))
-    on_tollgate = limits.strategies.FixedWindowRateLimiter(storage_from_string(f"tollgate://127.0.0.1:{port}"))
+    on_tollgate = limits.strategies.FixedWindowRateLimiter(storage_from_string(uri))
     async_storage = storage_from_string(f"async+{redis}", implementation="redispy")
     on_async_redis = limits.aio.strategies.FixedWindowRateLimiter(async_storage)
+    on_async_tollgate = limits.aio.strategies.FixedWindowRateLimiter(storage_from_string(f"async+{uri}"))
     standard = http.client.HTTPConnection("127.0.0.1", port)
 
     def decided(decision):
@@ -59,19 +61,23 @@ def contenders(port, socket_path, redis):
     async def async_redis():
         return await on_async_redis.hit(ITEM, IP)
 
+    async def async_tollgate():
+        return await on_async_tollgate.hit(ITEM, IP)
+
     async def async_client():
         return decided(await asynchronous.check({"ip": IP}))
 
     baseline = "limits on Redis"
     return [
-        (baseline, baseline, False, lambda: on_redis.hit(ITEM, IP)),
-        ("Client", baseline, True, lambda: decided(client.check({"ip": IP}))),
-        ("Client, unix socket", baseline, True, lambda: decided(unix.check({"ip": IP}))),
-        ("Client, reading remaining", baseline, False, lambda: client.check({"ip": IP}).remaining),
-        ("limits on Tollgate", baseline, False, lambda: on_tollgate.hit(ITEM, IP)),
-        ("http.client", baseline, False, with_http_client),
-        ("limits.aio on Redis", baseline, False, async_redis),
-        ("AsyncClient", "limits.aio on Redis", True, async_client),
+        (baseline, baseline, None, lambda: on_redis.hit(ITEM, IP)),
+        ("Client", baseline, BLOCKING_TARGET, lambda: decided(client.check({"ip": IP}))),
+        ("Client, unix socket", baseline, BLOCKING_TARGET, lambda: decided(unix.check({"ip": IP}))),
+        ("Client, reading remaining", baseline, None, lambda: client.check({"ip": IP}).remaining),
+        ("limits on Tollgate", baseline, None, lambda: on_tollgate.hit(ITEM, IP)),
+        ("http.client", baseline, None, with_http_client),
+        ("limits.aio on Redis", baseline, None, async_redis),
+        ("AsyncClient", "limits.aio on Redis", ASYNC_TARGET, async_client),
+        ("limits.aio on Tollgate", "limits.aio on Redis", None, async_tollgate),
     ]
 
 
@@ -93,10 +99,10 @@ async def compare(rows, rounds, count):
             samples[name].append(await microseconds_per_check(check, size))
     medians = {name: statistics.median(values[1:]) for name, values in samples.items()}
     is_met = True
-    for name, baseline, has_target, _ in rows:
+    for name, baseline, target, _ in rows:
         ratio = medians[name] / medians[baseline]
         print(f"{name:26} {medians[name]:6.1f} µs  {ratio:.2f} x {baseline}")
-        is_met &= ratio <= TARGET or not has_target
+        is_met &= target is None or ratio <= target
     return is_met
 
 

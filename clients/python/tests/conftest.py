@@ -6,6 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 from cluster import CASES, PACKAGE, PATIENCE, dev_cluster
+from tls_proxy import make_certificates
 
 from tollgate_ratelimit import AsyncClient, Client
 
@@ -16,6 +17,13 @@ def cluster(tmp_path_factory):
     policies.write_text("\n".join([(PACKAGE / "tests/policies.toml").read_text(), *CASES["policies"]]))
     with dev_cluster(policies) as cluster:
         yield cluster
+
+
+@pytest.fixture(scope="session")
+def certificates(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("certificates")
+    make_certificates(folder)
+    return folder
 
 
 @pytest.fixture

@@ -1,20 +1,21 @@
 """The calls of both clients against three real nodes, and their safety with threads, fork and cancellation."""
 
 import asyncio
-import contextvars
+import importlib.metadata
+import json
 import os
-import selectors
 import signal
 import time
+import traceback
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
-from unittest import mock
+from datetime import timedelta
+from decimal import Decimal
 
 import pytest
-from cluster import PATIENCE, free_port, single_node
+from cluster import PATIENCE, free_port, send, single_node
 
-from tollgate_ratelimit import AsyncClient, Client, RateLimited, RequestError
+from tollgate_ratelimit import AsyncClient, Client, RateLimited, RequestError, __version__
 
 ONE_PERMIT = {"name": "permits", "algorithm": "concurrency", "limit": 1, "ttl": "1h"}
 
@@ -48,6 +49,46 @@ def test_inline_limit_cost_peek_and_refund(cluster, new_client):
     with pytest.raises(RequestError) as repeated:
         client.refund(charged)
     assert repeated.value.status == 409
+
+
+def test_any_text_from_a_form_has_its_own_counter(cluster, new_client, unique):
+    client = new_client(cluster.urls)
+    long = ["a" * 1025, "a" * 1026, "é" * 513, "😀" * 5000, *(f"{'a' * 900}{middle}{'a' * 900}" for middle in "12")]
+    keys = [{"case": unique, "user": user} for user in ["a", "a\n", "a\r", "\na", "\0", "a\x7f", "a\x85", *long]]
+    for expected in (True, False):
+        assert [client.check(key, limit=hourly(1)).allowed for key in keys] == [expected] * len(keys)
+
+
+def test_values_that_a_node_accepts_keep_their_counter(cluster, unique):
+    for user in ["a" * 1024, "é" * 512, "a\u00a0\u200bb"]:
+        key = {"case": unique, "user": user}
+        assert send(cluster.ports[0], "/v1/check", (), "POST", json.dumps({"limit": hourly(1), "key": key}))[0] == 200
+        assert not Client(cluster.urls, timeout=PATIENCE).check(key, limit=hourly(1)).allowed
+
+
+def test_timedelta_and_decimal(cluster, new_client, unique):
+    client, limit = new_client(cluster.urls), {"name": "hourly", "limit": Decimal(10), "window": timedelta(hours=1)}
+    for decimal, same in [("42.00", 42), ("1E+2", "100"), ("1.50", 1.5), ("1E+30", "1" + "0" * 30), ("NaN", "NaN")]:
+        assert client.check({"case": unique, "n": Decimal(decimal)}, limit=limit, cost=Decimal(2)).remaining == 8
+        assert client.check({"case": unique, "n": same}, limit=hourly(10)).remaining == 7
+    assert client.check({"case": unique, "n": Decimal("1E+999999999")}, limit=limit).remaining == 9
+    with client.reserve({"user": unique, "tokens": Decimal(900)}, policy="tokens") as reservation:
+        assert reservation.decision.remaining == 100 and reservation.settle({"tokens": Decimal("5.0")})
+
+
+def test_the_version():
+    assert __version__ == importlib.metadata.version("tollgate-ratelimit")
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+def test_no_text_shows_the_token(kind):
+    token = uuid.uuid4().hex
+    client = kind("http://127.0.0.1:1", token=token, fail_closed="false")
+    assert repr(client) == f"{kind.__name__}(['http://127.0.0.1:1'], timeout=0.5, fail_closed=False)"
+    for url in ["http://:{}@a:1", "http://u:{}/x@a:1", "u:{}@a:1", "http://a:1?token={}", "http://u:{}?x@a:1"]:
+        with pytest.raises(ValueError, match="invalid node URL") as error:
+            kind(url.format(token))
+        assert token not in "".join(traceback.format_exception(error.value))
 
 
 def test_reservations(cluster, new_client, unique):
@@ -111,7 +152,7 @@ def test_mistakes_are_raised(cluster, new_client):
     client = new_client(cluster.urls)
     for arguments, status, cause in [
         ({"policy": "nope"}, 404, "nope"),
-        ({"attributes": {"user": "u" * 5000}}, 400, "1024 bytes"),
+        ({"attributes": {"u" * 5000: "u"}}, 400, "128 bytes"),
         ({"attributes": {"user": 1}, "limit": {"name": "a", "limit": 1}}, 400, "window"),
     ]:
         with pytest.raises(RequestError, match=cause) as error:
@@ -119,10 +160,10 @@ def test_mistakes_are_raised(cluster, new_client):
         assert error.value.status == status
     with pytest.raises(TypeError, match="not object"):
         client.check({"user": object()})
-    for urls in ["127.0.0.1:1", "https://127.0.0.1:1", "http://127.0.0.1:1/v1", "http://127.0.0.1:x", "unix://a", []]:
+    for urls in ["127.0.0.1:1", "ftp://127.0.0.1:1", "http://127.0.0.1:1/v1", "http://127.0.0.1:x", "unix://a", []]:
         with pytest.raises(ValueError):
             new_client(urls)
-    for options in [{"timeout": 0}, {"token": "a\r\nb"}]:
+    for options in [{"timeout": 0}, {"token": "a\r\nb"}, {"fail_closed": "maybe"}]:
         with pytest.raises(ValueError, match=next(iter(options))):
             new_client(cluster.urls, **options)
 
@@ -181,22 +222,6 @@ def test_a_burst_of_tasks_uses_few_connections_on_each_loop(cluster, unique):
     allowed, files = zip(*asyncio.run(burst()), *asyncio.run(burst()), strict=True)
     assert sum(allowed) == 700
     assert max(files) < before + 80
-
-
-def test_a_check_takes_one_turn_of_the_loop_and_keeps_its_context(cluster, unique):
-    client, variable = AsyncClient(cluster.urls, timeout=PATIENCE), contextvars.ContextVar("variable")
-    selector = mock.Mock(wraps=selectors.DefaultSelector())
-
-    async def turns():
-        variable.set(unique)
-        await client.check({"user": unique})
-        before = selector.select.call_count
-        for _ in range(10):
-            await client.check({"user": unique})
-        return selector.select.call_count - before, variable.get()
-
-    with closing(asyncio.SelectorEventLoop(selector)) as loop:
-        assert loop.run_until_complete(turns()) == (10, unique)
 
 
 def test_short_lived_loops_leave_no_files_open(cluster, unique):

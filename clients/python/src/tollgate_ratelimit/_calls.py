@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from decimal import Decimal
 from ipaddress import IPv4Address, IPv6Address
 from json.encoder import encode_basestring as _quote
 from typing import Any
@@ -13,22 +17,36 @@ from uuid import UUID
 from ._connection import Operation, pause
 from ._decision import Decision, failed_closed, failed_open, request_too_large
 from ._errors import RequestError
+from ._tls import TlsFiles
 from ._transport import Transport, logger
 
-Attributes = Mapping[str, str | int | float | bool | UUID | IPv4Address | IPv6Address | None]
+Attributes = Mapping[str, str | int | float | Decimal | bool | UUID | IPv4Address | IPv6Address | None]
 InlineLimit = Mapping[str, Any]
 
 DEFAULT_URL = "http://127.0.0.1:7600"
 DEFAULT_TIMEOUT = 0.5
 MAX_BODY_BYTES = 1 << 20
+MAX_VALUE_BYTES = 1024
+_KEPT_CHARACTERS = 119
+"""At each end of a shortened value. With four bytes for each, they and the hash fit in `MAX_VALUE_BYTES`."""
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 class Calls:
     """Builds requests and interprets responses."""
 
-    def __init__(self, urls: str | Sequence[str], timeout: float, fail_closed: bool, token: str | None) -> None:
-        self.transport = Transport(urls, timeout, token)
-        self._fail_closed = fail_closed
+    def __init__(
+        self, urls: str | Sequence[str], timeout: float, fail_closed: bool, token: str | None, files: TlsFiles
+    ) -> None:
+        self.transport = Transport(urls, timeout, token, files)
+        self._timeout = timeout
+        self._fail_closed = parse_flag("fail_closed", fail_closed)
+        self.outage_behaviour = "failing closed" if self._fail_closed else "failing open"
+        """For the warning about unavailable checks."""
+
+    def describe(self) -> str:
+        """The arguments for a client's `repr`, without the token."""
+        return f"{self.transport.urls}, timeout={self._timeout}, fail_closed={self._fail_closed}"
 
     def decide(self, path: bytes, body: bytes, max_wait: float | None = None) -> Operation[Decision]:
         if max_wait is None:
@@ -100,7 +118,7 @@ class Calls:
             if status < 500:
                 raise _rejection(node.url, status, body)
             self.transport.mark_down(node, f"status {status}")
-        self.transport.warn_unavailable("failing closed" if self._fail_closed else "failing open")
+        self.transport.warn_unavailable(self.outage_behaviour)
         return failed_closed() if self._fail_closed else failed_open()
 
     def _wait_for_turn(self, path: bytes, request: bytes, max_wait: float) -> Operation[Decision]:
@@ -119,7 +137,7 @@ def check_body(
     members = []
     for name, value in attributes.items() if attributes else ():
         if value is not None:
-            members.append(f"{_quote(name)}:{_quote(value) if type(value) is str else _to_json(value)}")
+            members.append(f"{_quote(name)}:{_quote(_fit(value)) if isinstance(value, str) else _to_json(value)}")
     text = '{"attributes":{' if limit is None else f'{{"limit":{_to_json(dict(limit))},"key":{{'
     text += ",".join(members) + "}"
     if policy is not None:
@@ -133,6 +151,27 @@ def present(values: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value is not None}
 
 
+def parse_flag(name: str, value: object) -> bool:
+    """Settings often arrive as text, in which "false" must not count as true."""
+    if not isinstance(value, str):
+        return bool(value)
+    text = value.strip().lower()
+    if text not in ("true", "yes", "on", "1", "false", "no", "off", "0", ""):
+        raise ValueError(f"{name} must be true or false")
+    return text in ("true", "yes", "on", "1")
+
+
+def _fit(value: str) -> str:
+    """Turns a value that a node would reject into its beginning, hash and end, so different values stay different."""
+    if len(value) <= MAX_VALUE_BYTES // 4 and value.isprintable():
+        return value
+    encoded, legal = value.encode("utf-8", "replace"), _CONTROL_CHARACTER.sub("", value)
+    if len(encoded) <= MAX_VALUE_BYTES and len(legal) == len(value):
+        return value
+    head, tail = legal[:_KEPT_CHARACTERS], legal[_KEPT_CHARACTERS:][-_KEPT_CHARACTERS:]
+    return f"{head}~{hashlib.sha256(encoded).hexdigest()}~{tail}"
+
+
 def _after_delay(decision: Decision) -> Operation[Decision]:
     if decision.allowed and decision.delay:
         yield from pause(decision.delay)
@@ -140,14 +179,29 @@ def _after_delay(decision: Decision) -> Operation[Decision]:
     return decision
 
 
-def _as_text(value: object) -> str:
-    # Other objects may print as their address in memory, which would give each request its own counter.
+def _as_json(value: object) -> str | int:
     if isinstance(value, UUID | IPv4Address | IPv6Address):
         return str(value)
-    raise TypeError(f"an attribute must be a string, a number or a boolean, not {type(value).__name__}")
+    if isinstance(value, timedelta):
+        return f"{round(value / timedelta(milliseconds=1))}ms"
+    if isinstance(value, Decimal):
+        return _from_decimal(value)
+    # Other objects may print as their address in memory, which would give each request its own counter.
+    advice = "convert an identifier with str()"
+    raise TypeError(f"a value must be a string, a number or a boolean, not {type(value).__name__}; {advice}")
 
 
-_to_json = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"), default=_as_text).encode
+def _from_decimal(value: Decimal) -> str | int:
+    """Equal numbers get equal text, and a whole number can be a cost."""
+    # Without its exponent, a number such as 1E+999999999 would fill the memory.
+    if not value.is_finite() or abs(value.adjusted()) > MAX_VALUE_BYTES:
+        return _fit(str(value))
+    if value != value.to_integral_value():
+        return _fit(f"{value:f}".rstrip("0"))
+    return int(value) if value.adjusted() < 18 else _fit(str(int(value)))
+
+
+_to_json = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"), default=_as_json).encode
 
 
 def _encode(fields: dict[str, Any]) -> bytes:
@@ -164,5 +218,9 @@ def _json_object(body: bytes) -> dict[str, Any]:
 
 
 def _rejection(url: str, status: int, body: bytes) -> RequestError:
-    detail = _json_object(body).get("detail", "the response is not from a Tollgate node")
+    detail = _json_object(body).get("detail")
+    if detail is None:
+        # A proxy's error page names the cause, such as a missing client certificate.
+        title = re.search(rb"<title>([ -;=-~]{1,200})</title>", body)
+        detail = "the response is not from a Tollgate node" + (f" ({title[1].decode()})" if title else "")
     return RequestError(f"{url} responded with {status}: {detail}", status)

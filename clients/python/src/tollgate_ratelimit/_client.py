@@ -9,13 +9,16 @@ from ._calls import DEFAULT_TIMEOUT, DEFAULT_URL, Attributes, Calls, InlineLimit
 from ._connection import run
 from ._decision import Decision
 from ._errors import RateLimited
+from ._tls import Path, TlsFiles
 
 
 class Client:
     """A blocking client. Create one and share it: it is safe with threads and across `fork`.
 
-    `urls` are `http://HOST:PORT` or `unix:///PATH`, in order of preference. If no node responds within `timeout`
-    seconds, a check is admitted, or refused with `fail_closed`. A call that a node rejects raises `RequestError`.
+    `urls` are `http://HOST:PORT`, `https://HOST:PORT` or `unix:///PATH`, in order of preference. If no node responds
+    within `timeout` seconds, a check is admitted, or refused with `fail_closed`. A call that a node rejects raises
+    `RequestError`, and so does a wrong certificate. `ca_file` replaces the system's CAs, and `cert_file` and
+    `key_file` hold a client certificate.
     """
 
     def __init__(
@@ -25,8 +28,14 @@ class Client:
         timeout: float = DEFAULT_TIMEOUT,
         fail_closed: bool = False,
         token: str | None = None,
+        ca_file: Path | None = None,
+        cert_file: Path | None = None,
+        key_file: Path | None = None,
     ) -> None:
-        self._calls = Calls(urls, timeout, fail_closed, token)
+        self._calls = Calls(urls, timeout, fail_closed, token, TlsFiles(ca_file, cert_file, key_file))
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._calls.describe()})"
 
     def check(
         self,

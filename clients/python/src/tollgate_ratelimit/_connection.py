@@ -5,6 +5,8 @@ async client drives the same generator on its event loop. A connection belongs t
 
 `http.client` alone costs more CPU than a whole check through Redis, so responses are framed here. A node always sends
 `Content-Length`; a response without it is not from a node, and its body is not read.
+
+Whatever blocks is looked up in its module at each use, because eventlet and gevent may patch it after this import.
 """
 
 from __future__ import annotations
@@ -13,8 +15,9 @@ import errno
 import os
 import select
 import socket
-from collections.abc import Generator
-from time import monotonic, sleep
+import time
+from collections.abc import Callable, Generator
+from time import monotonic
 from typing import Any, TypeVar
 
 from ._errors import RequestError
@@ -28,22 +31,23 @@ Address = tuple[int, Any]
 Response = tuple[int, bytes, bytes]
 """Status, head and body."""
 
-READABLE = select.POLLIN
-WRITABLE = select.POLLOUT
+READABLE: int = getattr(select, "POLLIN", 1)
+WRITABLE: int = getattr(select, "POLLOUT", 4)
 MAX_RESPONSE_BYTES = 1 << 20
 MAX_IDLE_SECONDS = 60
 """A node closes an idle connection after 75 seconds, which must not race with a request."""
+_CONNECTING = {errno.EINPROGRESS, errno.EALREADY} | {
+    getattr(errno, name) for name in ("WSAEWOULDBLOCK", "WSAEINVAL") if hasattr(errno, name)
+}
 
 
 class Connection:
     """Carries one call at a time."""
 
-    __slots__ = ("_poller", "_reusable_until", "socket")
+    __slots__ = ("_reusable_until", "socket")
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
-        self._poller = select.poll()
-        self._poller.register(sock, READABLE)
         self._reusable_until = 0.0
 
     def __del__(self) -> None:
@@ -54,43 +58,55 @@ class Connection:
 
     def is_reusable(self, now: float) -> bool:
         """An idle connection that is readable has been closed by the node."""
-        return now < self._reusable_until and not self._poller.poll(0)
+        return now < self._reusable_until and not self.block(READABLE, 0)
 
-    def block(self, event: int, seconds: float) -> None:
-        poller = self._poller
-        if event != READABLE:
-            poller = select.poll()
-            poller.register(self.socket, event)
-        poller.poll(min(seconds, 3600) * 1000)
+    def block(self, event: int, seconds: float) -> bool:
+        """Waits for the event, and returns whether it occurred."""
+        seconds = min(seconds, 3600)
+        # Windows and eventlet have no `poll`. Elsewhere `select` fails for descriptors from 1024.
+        if not hasattr(select, "poll"):
+            readers, writers = ([self.socket], []) if event == READABLE else ([], [self.socket])
+            return any(select.select(readers, writers, writers, seconds))
+        poller = select.poll()
+        poller.register(self.socket, event)
+        return bool(poller.poll(seconds * 1000))
+
+    def handshake(self, deadline: float) -> Operation[None]:
+        """Prepares a connected socket for its first request."""
+        yield from ()
 
     def exchange(self, request: bytes, deadline: float) -> Operation[Response]:
         """Sends a request and reads its response. Closes the connection unless it can carry another."""
-        sock = self.socket
         self._reusable_until = 0.0
         try:
-            while request:
-                try:
-                    request = request[sock.send(request) :]
-                except BlockingIOError:
-                    _check_deadline(deadline)
-                    yield self, WRITABLE, deadline
-            received = b""
-            while True:
-                yield self, READABLE, deadline
-                # Read before looking at the clock: a stalled process must not mistake a response for a timeout.
-                try:
-                    chunk = sock.recv(65536)
-                except BlockingIOError:
-                    _check_deadline(deadline)
-                    continue
-                if not chunk:
-                    raise ConnectionResetError("the connection closed before the response was complete")
-                received += chunk
-                if response := self._parse(received):
-                    return response
+            received = yield from self._transfer(request, deadline)
+            while not (response := self._parse(received)):
+                received += yield from self._transfer(b"", deadline)
+            return response
         finally:
             if not self._reusable_until:
-                sock.close()
+                self.socket.close()
+
+    def _transfer(self, data: bytes, deadline: float) -> Operation[bytes]:
+        """Sends all of `data`, and returns the next bytes that arrive."""
+        sock = self.socket
+        while data:
+            try:
+                data = data[sock.send(data) :]
+            except BlockingIOError:
+                _check_deadline(deadline)
+                yield self, WRITABLE, deadline
+        while True:
+            yield self, READABLE, deadline
+            # Read before looking at the clock: a stalled process must not mistake a response for a timeout.
+            try:
+                chunk = sock.recv(65536)
+            except BlockingIOError:
+                _check_deadline(deadline)
+                continue
+            if not chunk:
+                raise ConnectionResetError("the connection closed before the response was complete")
+            return chunk
 
     def _parse(self, received: bytes) -> Response | None:
         """Returns None if the response is incomplete."""
@@ -114,31 +130,39 @@ class Connection:
         return status, head, body if length else b""
 
 
-def connect(addresses: list[Address], deadline: float) -> Operation[Connection]:
+def connect(
+    addresses: list[Address], wrap: Callable[[socket.socket], Connection], deadline: float
+) -> Operation[Connection]:
     """Connects to the first address that accepts. Each gets an equal share of the remaining time."""
     failure = OSError("the host name does not resolve")
     for index, address in enumerate(addresses):
         now = monotonic()
         try:
-            return (yield from _connect(address, now + (deadline - now) / (len(addresses) - index)))
+            return (yield from _connect(address, wrap, now + (deadline - now) / (len(addresses) - index)))
         except OSError as error:
             failure = error
     raise failure
 
 
-def _connect(address: Address, deadline: float) -> Operation[Connection]:
+def _connect(address: Address, wrap: Callable[[socket.socket], Connection], deadline: float) -> Operation[Connection]:
     family, target = address
-    connection = Connection(socket.socket(family, socket.SOCK_STREAM))
+    allowance = deadline - monotonic()
+    sock = socket.socket(family, socket.SOCK_STREAM)
+    connection = wrap(sock)
     try:
-        connection.socket.setblocking(False)
-        if family != socket.AF_UNIX:
-            connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        while (code := connection.socket.connect_ex(target)) in (errno.EINPROGRESS, errno.EALREADY):
-            if code == errno.EALREADY:
-                _check_deadline(deadline)
+        sock.setblocking(False)
+        if family in (socket.AF_INET, socket.AF_INET6):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        code = sock.connect_ex(target)
+        while code in _CONNECTING:
             yield connection, WRITABLE, deadline
+            code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) or sock.connect_ex(target)
+            if code in _CONNECTING:
+                _check_deadline(deadline)
         if code not in (0, errno.EISCONN):
             raise OSError(code, os.strerror(code))
+        # A blocked event loop may have used up the deadline, which says nothing about the node.
+        yield from connection.handshake(max(deadline, monotonic() + allowance / 2))
     except BaseException:
         connection.close()
         raise
@@ -163,7 +187,7 @@ def run(operation: Operation[T]) -> T:
             connection, event, until = next(operation)
             seconds = max(until - monotonic(), 0)
             if connection is None:
-                sleep(seconds)
+                time.sleep(seconds)
             else:
                 connection.block(event, seconds)
     except StopIteration as stop:

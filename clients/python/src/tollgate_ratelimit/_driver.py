@@ -1,27 +1,24 @@
-"""Runs operations on an asyncio event loop.
-
-Adding and removing a reader and a timer for each call would be a third of its CPU time. Each loop therefore has one
-timer for all calls, and on Linux watches one epoll object that holds their sockets. A registration fires once, so any
-loop or thread can use the connection next, and it ends when the socket is closed.
-"""
+"""Runs operations on asyncio or trio, whichever runs the calling task."""
 
 from __future__ import annotations
 
 import asyncio
-import math
-import select
+import sys
 import threading
-from collections.abc import Callable
-from contextvars import Context, copy_context
+from collections.abc import Callable, Coroutine
 from time import monotonic
 from typing import Any
-from weakref import WeakValueDictionary
 
-from ._connection import READABLE, Operation, T
-from ._transport import MAX_IDLE_CONNECTIONS
+from ._connection import READABLE, Connection, Operation, T
+from ._transport import MAX_IDLE_CONNECTIONS, logger
 
-_watchers: WeakValueDictionary[int, _Watcher] = WeakValueDictionary()
-"""By the id of their loop, which keeps its watcher alive until it closes."""
+Job = Callable[[], Coroutine[Any, Any, None]]
+
+_THREAD_WAIT_SECONDS = 0.05
+"""The longest time for which a cancelled call occupies a thread, on a loop that cannot watch sockets."""
+
+_background: set[asyncio.Task[None]] = set()
+"""A loop keeps only weak references to its tasks."""
 
 
 class Driver:
@@ -32,29 +29,20 @@ class Driver:
 
     async def run(self, operation: Operation[T], is_limited: bool = True) -> T:
         """Limited operations take turns at 64 connections, so that a burst cannot use up the process's files."""
-        loop = asyncio.get_running_loop()
-        state: tuple[_Watcher, asyncio.Semaphore] | None = getattr(self._local, "state", None)
-        if state is None or state[0].loop is not loop:
-            state = self._local.state = _watcher_of(loop), asyncio.Semaphore(MAX_IDLE_CONNECTIONS)
-        watcher, slots = state
+        runtime = self._runtime()
         if is_limited:
-            await slots.acquire()
+            await runtime.slots.acquire()
         try:
             while True:
                 connection, event, until = next(operation)
-                if connection is None:
-                    # A pause is an operation's last step, and needs no connection.
-                    if is_limited:
-                        slots.release()
-                        is_limited = False
-                    await asyncio.sleep(until - monotonic())
+                if connection is not None:
+                    await runtime.wait(connection, event, max(until - monotonic(), 0))
                     continue
-                descriptor = connection.socket.fileno()
-                ready = watcher.watch(descriptor, event, until)
-                try:
-                    await ready
-                finally:
-                    watcher.forget(descriptor, event)
+                # A pause is an operation's last step, and needs no connection.
+                if is_limited:
+                    runtime.slots.release()
+                    is_limited = False
+                await runtime.library.sleep(max(until - monotonic(), 0))
         except StopIteration as stop:
             result: T = stop.value
             return result
@@ -62,85 +50,118 @@ class Driver:
             # After a cancellation this closes the connection, so no other call reads its response.
             operation.close()
             if is_limited:
-                slots.release()
+                runtime.slots.release()
+
+    async def run_shielded(
+        self, operation: Operation[T], is_limited: bool = True, undo: Callable[[T], Operation[Any]] | None = None
+    ) -> T:
+        """Completes the operation even if the caller is cancelled. `undo` then receives the result."""
+        runtime = self._runtime()
+        done = runtime.library.Event()
+        results: list[T] = []
+        errors: list[BaseException] = []
+
+        async def complete() -> None:
+            try:
+                results.append(await self.run(operation, is_limited))
+            except Exception as error:  # noqa: BLE001
+                errors.append(error)
+            except BaseException as error:
+                errors.append(error)
+                raise
+            finally:
+                done.set()
+
+        async def clean_up() -> None:
+            await done.wait()
+            if undo and results:
+                try:
+                    await self.run(undo(results[0]))
+                except Exception as error:  # noqa: BLE001
+                    errors.append(error)
+            if errors and isinstance(errors[0], Exception):
+                logger.error("A call to Tollgate failed after its caller was cancelled: %s", errors[0])
+
+        runtime.spawn(complete, is_limited)
+        try:
+            await done.wait()
+        except runtime.cancelled:
+            runtime.spawn(clean_up, is_limited)
+            raise
+        if errors:
+            raise errors[0]
+        return results[0]
+
+    def _runtime(self) -> _Asyncio | _Trio:
+        kind: type[_Asyncio | _Trio]
+        try:
+            kind, loop = _Asyncio, asyncio.get_running_loop()
+        except RuntimeError:
+            if "trio" not in sys.modules:
+                raise
+            kind, loop = _Trio, sys.modules["trio"].lowlevel.current_trio_token()
+        runtime: _Asyncio | _Trio | None = getattr(self._local, "runtime", None)
+        if runtime is None or runtime.loop is not loop:
+            runtime = self._local.runtime = kind(loop)
+        return runtime
 
 
-class _Wakeup(asyncio.Future[None]):
-    """A future for one task, which `resume` runs at once. A plain future would cost another turn of the loop."""
+class _Asyncio:
+    """A driver's state on one asyncio loop."""
 
-    __slots__ = ("_task_context", "_task_step")
-
-    def add_done_callback(self, callback: Callable[[Any], object], /, *, context: Context | None = None) -> None:
-        self._task_step = callback
-        self._task_context = copy_context() if context is None else context
-
-    def cancel(self, msg: Any = None) -> bool:
-        if is_cancelled := super().cancel(msg):
-            self.get_loop().call_soon(self._task_step, self, context=self._task_context)
-        return is_cancelled
-
-    def resume(self) -> None:
-        """Must be called from a callback of the loop, because tasks cannot nest."""
-        if not self.done():
-            self.set_result(None)
-            self._task_context.run(self._task_step, self)
-
-
-class _Watcher:
-    """Wakes the operations of one loop when their socket is ready or their time has come."""
+    library = asyncio
+    cancelled = asyncio.CancelledError
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self._waiting: dict[int, tuple[_Wakeup, float]] = {}
-        self._timer_due = math.inf
-        self._epoll = select.epoll() if hasattr(select, "epoll") else None
-        if self._epoll:
-            loop.add_reader(self._epoll.fileno(), self._wake_ready, self._epoll)
+        self.slots = asyncio.Semaphore(MAX_IDLE_CONNECTIONS)
 
-    def watch(self, descriptor: int, event: int, until: float) -> _Wakeup:
-        if self._epoll:
-            try:
-                self._epoll.modify(descriptor, event | select.EPOLLONESHOT)
-            except FileNotFoundError:
-                self._epoll.register(descriptor, event | select.EPOLLONESHOT)
-        else:
-            (self.loop.add_reader if event == READABLE else self.loop.add_writer)(descriptor, self._wake, descriptor)
-        ready = _Wakeup(loop=self.loop)
-        self._waiting[descriptor] = ready, until
-        if until < self._timer_due:
-            self._set_timer(until)
-        return ready
-
-    def forget(self, descriptor: int, event: int) -> None:
-        del self._waiting[descriptor]
-        if not self._epoll:
-            (self.loop.remove_reader if event == READABLE else self.loop.remove_writer)(descriptor)
-
-    def _wake(self, descriptor: int) -> None:
-        if entry := self._waiting.get(descriptor):
-            entry[0].resume()
-
-    def _wake_ready(self, epoll: select.epoll) -> None:
-        for descriptor, _ in epoll.poll(0, MAX_IDLE_CONNECTIONS):
-            self._wake(descriptor)
-
-    def _wake_overdue(self, due: float) -> None:
-        # Superseded timers are left to fire. Keeping a handle would form a cycle, and so keep the epoll object open.
-        if due != self._timer_due:
+    async def wait(self, connection: Connection, event: int, seconds: float) -> None:
+        loop, descriptor = self.loop, connection.socket.fileno()
+        ready = loop.create_future()
+        try:
+            (loop.add_reader if event == READABLE else loop.add_writer)(descriptor, _wake, ready)
+        except NotImplementedError:
+            # The default loop of Windows.
+            await asyncio.to_thread(connection.block, event, min(seconds, _THREAD_WAIT_SECONDS))
             return
-        now, self._timer_due = monotonic(), math.inf
-        if later := [until for _, until in self._waiting.values() if until > now]:
-            self._set_timer(min(later))
-        for ready in [ready for ready, until in self._waiting.values() if until <= now]:
-            ready.resume()
+        timer = loop.call_later(seconds, _wake, ready)
+        try:
+            await ready
+        finally:
+            timer.cancel()
+            (loop.remove_reader if event == READABLE else loop.remove_writer)(descriptor)
 
-    def _set_timer(self, due: float) -> None:
-        self._timer_due = due
-        self.loop.call_later(due - monotonic(), self._wake_overdue, due)
+    def spawn(self, job: Job, is_brief: bool) -> None:
+        task = self.loop.create_task(job())
+        _background.add(task)
+        task.add_done_callback(_background.discard)
 
 
-def _watcher_of(loop: asyncio.AbstractEventLoop) -> _Watcher:
-    watcher = _watchers.get(id(loop))
-    if watcher is None:
-        watcher = _watchers[id(loop)] = _Watcher(loop)
-    return watcher
+def _wake(ready: asyncio.Future[None]) -> None:
+    if not ready.done():
+        ready.set_result(None)
+
+
+class _Trio:
+    """A driver's state in one `trio.run`. The application has imported trio, which this package does not require."""
+
+    def __init__(self, token: object) -> None:
+        self.loop = token
+        self.library = sys.modules["trio"]
+        self.cancelled: type[BaseException] = self.library.Cancelled
+        self.slots = self.library.Semaphore(MAX_IDLE_CONNECTIONS)
+
+    async def wait(self, connection: Connection, event: int, seconds: float) -> None:
+        lowlevel = self.library.lowlevel
+        with self.library.move_on_after(seconds):
+            await (lowlevel.wait_readable if event == READABLE else lowlevel.wait_writable)(connection.socket)
+
+    def spawn(self, job: Job, is_brief: bool) -> None:
+        """`trio.run` waits for a brief job before it returns, and cancels any other."""
+
+        async def run_job() -> None:
+            with self.library.CancelScope(shield=is_brief):
+                await job()
+
+        self.library.lowlevel.spawn_system_task(run_job)

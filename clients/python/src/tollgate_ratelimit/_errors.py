@@ -10,7 +10,7 @@ class TollgateError(Exception):
 
 
 class RequestError(TollgateError):
-    """A node rejected the call, or the URL is not a node's. The program or its configuration is wrong."""
+    """A node rejected the call, TLS failed, or the URL is not a node's. The program or its configuration is wrong."""
 
     def __init__(self, detail: str, status: int | None = None) -> None:
         super().__init__(detail)

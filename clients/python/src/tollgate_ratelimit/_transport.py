@@ -11,16 +11,20 @@ import math
 import os
 import re
 import socket
+import ssl
 import threading
+import time
 import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from time import monotonic, sleep
+from functools import partial
+from time import monotonic
 from urllib.parse import urlsplit
 
 from ._connection import Address, Connection, Operation, Response, connect, run
 from ._errors import RequestError
+from ._tls import TlsConnection, TlsFiles
 
 logger = logging.getLogger("tollgate_ratelimit")
 
@@ -29,20 +33,38 @@ PROBE_INTERVAL_SECONDS = 0.1
 WARNING_INTERVAL_SECONDS = 1
 
 
+class InvalidUrl(ValueError):
+    """A node's URL is malformed. The message omits the parts that may hold a token."""
+
+    @classmethod
+    def of(cls, url: str) -> InvalidUrl:
+        shown = re.sub(r"(?s)^([\w+]+://)?.*@.*|([?#]).*", r"\1\2***", url)
+        return cls(f"invalid node URL {shown!r}; expected http://HOST:PORT, https://HOST:PORT or unix:///PATH")
+
+
 class Node:
     """One node's address, idle connections and health."""
 
-    def __init__(self, url: str, token: str | None) -> None:
+    def __init__(self, url: str, token: str | None, tls: ssl.SSLContext | None) -> None:
         self.url = url
         self.addresses: list[Address] = []
+        self.wrap: Callable[[socket.socket], Connection] = Connection
         self._host_and_port: tuple[str, int] | None = None
-        parts, host = urlsplit(url), "localhost"
         if url.startswith("unix:///"):
-            self.addresses = [(socket.AF_UNIX, url.removeprefix("unix://"))]
-        elif parts.hostname and re.fullmatch(r"http://[\w.:\[\]-]+/?", url, re.ASCII):
-            self._host_and_port, host = (parts.hostname, parts.port or 80), parts.netloc
+            if not hasattr(socket, "AF_UNIX"):
+                raise ValueError("this system has no unix sockets; use http://HOST:PORT")
+            self.addresses, host = [(socket.AF_UNIX, url.removeprefix("unix://"))], "localhost"
         else:
-            raise ValueError(f"invalid node URL {url!r}; expected http://HOST:PORT or unix:///PATH")
+            try:
+                parts = urlsplit(url)
+                port = parts.port or (443 if parts.scheme == "https" else 80)
+            except ValueError:
+                raise InvalidUrl.of(url) from None
+            if not (parts.hostname and re.fullmatch(r"https?://[\w.:\[\]-]+/?", url, re.ASCII)):
+                raise InvalidUrl.of(url)
+            self._host_and_port, host = (parts.hostname, port), parts.netloc
+            if tls and parts.scheme == "https":
+                self.wrap = partial(TlsConnection, context=tls, host=parts.hostname, url=url)
         authorization = f"authorization: Bearer {token}\r\n" if token else ""
         self.headers = f"host: {host}\r\n{authorization}content-type: application/json\r\n".encode()
         self.resolve()
@@ -88,12 +110,12 @@ class Node:
         self.resolve()
         deadline = monotonic() + timeout
         try:
-            connection = run(connect(self.addresses, deadline))
+            connection = run(connect(self.addresses, self.wrap, deadline))
             status, _, _ = run(connection.exchange(b"GET /readyz HTTP/1.1\r\n%b\r\n" % self.headers, deadline))
         except OSError:
             return False
         except RequestError:
-            # Another program has the port. Calls must reach it, so that the mistake is raised.
+            # Another program has the port, or a certificate is wrong. Calls must reach it to raise the mistake.
             return True
         connection.close()
         return status < 500
@@ -107,22 +129,26 @@ def _probe(reference: weakref.ref[Node], timeout: float) -> None:
             node.is_down = False
             return
         del node
-        sleep(PROBE_INTERVAL_SECONDS)
+        time.sleep(PROBE_INTERVAL_SECONDS)
 
 
 class Transport:
     """Sends calls to the first node that is up. Safe to share between threads and event loops."""
 
-    def __init__(self, urls: str | Sequence[str], timeout: float, token: str | None) -> None:
+    def __init__(self, urls: str | Sequence[str], timeout: float, token: str | None, files: TlsFiles) -> None:
         if not 0 < timeout < math.inf:
             raise ValueError(f"timeout must be a positive number of seconds, not {timeout!r}")
         if token is not None:
             token = token.strip()
             if not re.fullmatch(r"[!-~]+", token):
                 raise ValueError("token must consist of visible ASCII characters")
-        self._nodes = [Node(url, token) for url in ([urls] if isinstance(urls, str) else urls)]
+        self.urls = [urls] if isinstance(urls, str) else list(urls)
+        tls = files.load() if any(url.startswith("https://") for url in self.urls) else None
+        self._nodes = [Node(url, token, tls) for url in self.urls]
         if not self._nodes:
             raise ValueError("a client needs at least one node URL")
+        if files and not tls:
+            raise ValueError("ca_file, cert_file and key_file need a node with an https URL")
         self._timeout = timeout
         self._process = os.getpid()
         self._unreported = 0
@@ -145,7 +171,7 @@ class Transport:
             if connection is None:
                 candidates = sum(not it.is_down for it in self._nodes[self._nodes.index(node) + 1 :]) + 1
                 try:
-                    connection = yield from connect(node.addresses, now + (deadline - now) / candidates)
+                    connection = yield from connect(node.addresses, node.wrap, now + (deadline - now) / candidates)
                 except OSError as error:
                     self.mark_down(node, error)
                     now = monotonic()
