@@ -10,6 +10,9 @@ alias that passes on its generic parameters. Signatures may then use either name
 called as a constructor, and `use Alias::Variant` does not compile. So an enum, a unit struct or a tuple
 struct with public fields needs a re-export.
 
+Rustdoc leaves out `#[doc(hidden)]` items, so they are outside the promise and may change. Hiding an item
+that a release documents counts as removing it.
+
 public_api_known.txt lists the breaks that do not fail the check.
 """
 
@@ -174,7 +177,8 @@ class Release:
         children, closed = [], None
         exhaustive = "non_exhaustive" not in item["attrs"]
         if kind == "enum":
-            children = closed = item.children(body["variants"])
+            children = item.children(body["variants"])
+            closed = None if body["has_stripped_variants"] else children
             if item == exported:
                 yield path, "has variants that can be imported"
         elif kind == "trait":

@@ -131,5 +131,20 @@ class Moves(unittest.TestCase):
         self.assertTrue(breaks(old, {"base": ENUM, "a": ENUM}))
 
 
+class HiddenItems(unittest.TestCase):
+    def test_a_hidden_item_may_change_or_go(self) -> None:
+        old = "pub struct S; impl S { #[doc(hidden)] pub fn m() {} } #[doc(hidden)] #[derive(Clone)] pub struct H;"
+        for new in ("pub struct S;", old.replace("m()", "m(_: u8)").replace("#[derive(Clone)]", "")):
+            self.assertEqual(breaks(old, new), set())
+
+    def test_a_released_item_may_not_be_hidden(self) -> None:
+        for item, path in [("pub fn take", "a::take"), ("pub const fn", "a::Old::method"), ("pub field", "a::Old::field")]:
+            self.assertIn(path, breaks(STRUCT, STRUCT.replace(item, f"#[doc(hidden)] {item}")))
+
+    def test_a_hidden_member_may_not_extend_a_closed_list(self) -> None:
+        for old, before, member in [(STRUCT, "pub field", "pub extra: u8,"), (ENUM, "Unit,", "Extra,")]:
+            self.assertIn("a::Old", breaks(old, old.replace(before, f"#[doc(hidden)] {member} {before}")))
+
+
 if __name__ == "__main__":
     unittest.main()
