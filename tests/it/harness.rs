@@ -15,12 +15,29 @@ pub(crate) use self::{
     wait::{now, until},
 };
 
-use std::process::{Command, Output};
+use std::{
+    ffi::OsString,
+    process::{Command, Output},
+};
 
 /// The program under test: `TOLLGATE_BINARY`, or else the one that Cargo built.
 pub(crate) fn tollgate() -> Command {
     let binary = std::env::var_os("TOLLGATE_BINARY");
     Command::new(binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_tollgate").into()))
+}
+
+/// The binary of an earlier release, from `TOLLGATE_PREVIOUS`.
+pub(crate) fn previous_release() -> OsString {
+    std::env::var_os("TOLLGATE_PREVIOUS")
+        .expect("set TOLLGATE_PREVIOUS to the binary of the previous release")
+}
+
+/// Whether the [`previous_release`] is `version` or later.
+pub(crate) fn previous_is_at_least(version: &str) -> bool {
+    let output = Command::new(previous_release()).arg("--version").output();
+    let printed = text(&output.unwrap().stdout);
+    let numbers = |it: &str| -> Vec<u32> { it.split('.').map(|it| it.parse().unwrap()).collect() };
+    numbers(printed.split_whitespace().nth(1).unwrap()) >= numbers(version)
 }
 
 /// Runs the program to its end.

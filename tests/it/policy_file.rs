@@ -1,5 +1,6 @@
 //! `policies.toml`, field by field: what is right is taken, what is wrong is told in one exact line.
 
+mod fingerprint;
 mod forms;
 mod meaning;
 mod random;

@@ -9,7 +9,12 @@ use super::{
     load::{Load, faulty, tallies},
     per_ip, until_settled, used,
 };
-use crate::harness::{Dev, DevOptions, PATIENT, text, tollgate, until};
+use crate::{
+    harness::{
+        Dev, DevOptions, PATIENT, previous_is_at_least, previous_release, text, tollgate, until,
+    },
+    overrides,
+};
 
 const NODES: [usize; 3] = [0, 1, 2];
 /// Enough keys that every node owns some.
@@ -18,8 +23,7 @@ const KEYS: u32 = 60;
 #[test]
 #[ignore = "long tier"]
 fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
-    let previous = std::env::var_os("TOLLGATE_PREVIOUS")
-        .expect("set TOLLGATE_PREVIOUS to the binary of the previous release");
+    let previous = previous_release();
     let current = tollgate().get_program().to_owned();
     let options = DevOptions {
         nodes: 3,
@@ -27,6 +31,8 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
         more: &PATIENT,
     };
     let mut cluster = Dev::start_program(Path::new(&previous), &options);
+    let has_overrides = previous_is_at_least("0.3.0");
+    let mut blocked = Vec::new();
     let urls: Vec<_> = cluster.nodes.iter().map(|node| node.http.clone()).collect();
     let load = Load::start(&urls, 200, |number| format!("192.0.2.{}", number % KEYS));
     for (round, (from, to)) in [(&previous, &current), (&current, &previous)]
@@ -39,6 +45,11 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
             let [spent, unspent, _kept] =
                 [(); 3].map(|()| cluster.node(number).check(&ip).unwrap().body["id"].clone());
             assert_eq!(refund(&cluster, number, &spent), 200);
+            if has_overrides {
+                let ip = format!("203.0.{round}.{number}");
+                overrides::set(&cluster, number, &format!("block ip={ip}"));
+                blocked.push(ip);
+            }
 
             cluster.stop(number);
             cluster.restart(number);
@@ -48,6 +59,7 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
             assert_eq!(refund(&cluster, number, &spent), 409);
             assert_eq!(refund(&cluster, number, &unspent), 200);
             until_used(&cluster, &ip, 1);
+            until_blocked(&cluster, &blocked);
             check_over_quic(from, &cluster, number);
             if round == 0 {
                 until_only_older_members_are_missing(&cluster, number);
@@ -77,8 +89,7 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
 #[test]
 #[ignore = "long tier"]
 fn owners_of_the_previous_release_keep_the_debt_of_envoy_counters() {
-    let previous = std::env::var_os("TOLLGATE_PREVIOUS")
-        .expect("set TOLLGATE_PREVIOUS to the binary of the previous release");
+    let previous = previous_release();
     let options = DevOptions {
         nodes: 3,
         policies: "",
@@ -121,12 +132,11 @@ fn owners_of_the_previous_release_keep_the_debt_of_envoy_counters() {
     }
 }
 
-/// Each start of the previous release adds a series to every key, and this release continues one of them.
+/// Before 0.3.0, each start adds a series to every key, and this release continues one of them.
 #[test]
 #[ignore = "long tier"]
 fn saved_counts_survive_ten_restarts_an_upgrade_and_a_rollback() {
-    let previous = std::env::var_os("TOLLGATE_PREVIOUS")
-        .expect("set TOLLGATE_PREVIOUS to the binary of the previous release");
+    let previous = previous_release();
     let current = tollgate().get_program().to_owned();
     let limit = |algorithm| {
         format!("[[limit]]\nname = '{algorithm}'\nalgorithm = '{algorithm}'\n")
@@ -166,9 +176,50 @@ fn saved_counts_survive_ten_restarts_an_upgrade_and_a_rollback() {
     }
 }
 
-/// The cluster's traffic names the members after `upgraded`, which cannot report theirs.
+#[test]
+#[ignore = "long tier"]
+fn saved_overrides_survive_an_upgrade_and_a_rollback() {
+    let (previous, current) = (previous_release(), tollgate().get_program().to_owned());
+    let options = DevOptions {
+        nodes: 1,
+        policies: "[[limit]]\nname = 'a'\nkey = ['ip']\nlimit = 5\nwindow = '1h'\n",
+        more: &PATIENT,
+    };
+    let mut node = Dev::start_program(Path::new(&previous), &options);
+    let (mut blocked, mut raised) = (Vec::new(), Vec::new());
+    for (round, next) in [&current, &previous, &current].into_iter().enumerate() {
+        let [block, raise] = [1, 2].map(|network| format!("203.0.{network}.{round}"));
+        overrides::set(&node, 0, &format!("block ip={block}"));
+        overrides::set(&node, 0, &format!("set --limit a --value 77 ip={raise}"));
+        blocked.push(block);
+        raised.push(raise);
+        node.stop(0);
+        node.program = next.into();
+        node.restart(0);
+        until_blocked(&node, &blocked);
+        for ip in &raised {
+            let response = node.node(0).check(ip).unwrap();
+            assert_eq!(response.body["limits"][0]["limit"], 77, "round {round}");
+        }
+    }
+}
+
+fn until_blocked(cluster: &Dev, addresses: &[String]) {
+    for number in 0..cluster.nodes.len() {
+        for ip in addresses {
+            until(&format!("{ip} is blocked"), AGREE, || {
+                let response = cluster.node(number).check(ip).ok()?;
+                (response.status == 429).then_some(())
+            });
+        }
+    }
+}
+
+/// The cluster's traffic names the members after `upgraded`, if they are too old to report theirs.
 fn until_only_older_members_are_missing(cluster: &Dev, upgraded: usize) {
+    let reports_traffic = previous_is_at_least("0.3.0");
     let older = (upgraded + 2..=NODES.len())
+        .filter(|_| !reports_traffic)
         .map(|it| json!({"id": format!("n{it}"), "reason": "runs a release before 0.3.0"}));
     let older: Value = older.collect();
     until("only the older members are missing", AGREE, || {
