@@ -1,5 +1,6 @@
 //! `tollgate backtest` over the real program: what it prints, what it writes, how it exits.
 
+mod billing_periods;
 mod formats;
 mod inputs;
 

@@ -148,6 +148,30 @@ fn a_form_that_misleads_gets_one_warning() {
 }
 
 #[test]
+fn a_subtraction_in_a_cost_gets_a_warning_and_a_hyphenated_name_does_not() {
+    for cost in [
+        "'input-cached+output'",
+        "'total-cached'",
+        "['input−cached', 'output']",
+        "'query.pages-1'",
+        "'header.x-input-header.x-cached'",
+    ] {
+        let found = warnings(MINUTE, &format!("cost = {cost}"));
+        assert!(
+            matches!(&found[..], [only] if only.contains("a cost cannot subtract")),
+            "{cost}: {found:?}"
+        );
+    }
+    for lines in [
+        "cost = 'header.x-read+header.x-written'",
+        "cost = 'query.page-size'",
+        "cost = 'input-tokens'\n[attributes]\nfrom_caller = ['input-tokens']",
+    ] {
+        assert_eq!(warnings(MINUTE, lines), [""; 0], "{lines}");
+    }
+}
+
+#[test]
 fn a_parameter_in_a_path_gets_the_route_to_write() {
     let tokens = "[[limit]]\nname = 'b'\nlimit = 9\nwindow = '1m'\ncost = 'tokens'";
     for segment in [
@@ -230,6 +254,31 @@ fn a_cost_is_a_number_an_attribute_or_a_sum() {
             expected,
             "{cost} with {check}"
         );
+    }
+}
+
+#[test]
+fn a_stated_limit_of_unlimited_gets_the_line_that_allows_it() {
+    for (lines, value) in [
+        ("limit = { from = 'q', default = 1, max = 9 }", "unlimited"),
+        ("limit = { from = 'q', default = 1, max = 9 }", "-1"),
+        (
+            "limit = 1\nburst = { from = 'q', default = 1, max = 9 }",
+            "Infinity",
+        ),
+    ] {
+        let mut attributes = Attributes::new();
+        attributes.insert("q", value).unwrap();
+        let file = taken(&format!("{HEAD}{BUCKET}\n{lines}\n"));
+        let policy = file.policies.policy("default").unwrap();
+        let selected = policy.select(&attributes, Cost::ONE, CallKind::Check);
+        let error = selected.unwrap_err().to_string();
+        let (_, advice) = error.split_once("unlimited, add ").expect(&error);
+        let (line, _) = advice.split_once(" to the limit").unwrap();
+        let advised = format!("{BUCKET}\n{lines}\n{line}");
+        assert_eq!(warnings("", &advised), [""; 0]);
+        assert!(applied(&advised, &format!("q={value}")).is_none());
+        assert!(applied(&advised, "q=5").is_some() && applied(&advised, "").is_some());
     }
 }
 

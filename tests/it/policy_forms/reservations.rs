@@ -155,12 +155,12 @@ fn the_gateways_policy_has_no_warning_and_can_be_backtested() {
     let file = folder.path().join("llm.toml");
     let policies = excerpts("```toml\n", "```")[0];
     let path = file.to_str().unwrap();
-    fs::write(&file, policies).unwrap();
-    assert!(
-        run(&["policies", "check", "--strict", path])
-            .status
-            .success()
-    );
+    let with_long_calls = excerpts("```toml\n", "```").concat();
+    for policies in [policies, &with_long_calls] {
+        fs::write(&file, policies).unwrap();
+        let checked = run(&["policies", "check", "--strict", path]);
+        assert!(checked.status.success(), "{checked:?}");
+    }
     // The log has no customers.
     fs::write(&file, policies.replace("key = [\"customer\"]", "")).unwrap();
     let log = concat!(

@@ -33,7 +33,7 @@ pub struct PeriodStart {
 
 impl PeriodStart {
     /// Reads a start for periods of `unit`: a weekday, a day of the month or `MM-DD`, then a time of day. A date, a
-    /// timestamp or Unix seconds, such as those of a subscription, stand for their place in the unit in `zone`.
+    /// timestamp or a Unix time, such as those of a subscription, stand for their place in the unit in `zone`.
     /// For months, `2024-03-15` means the 15th.
     ///
     /// # Errors
@@ -209,7 +209,7 @@ fn parse_time(text: &str) -> Option<[u8; 3]> {
     Some(time)
 }
 
-/// Reads Unix seconds or an ISO 8601 date, with or without a time and an offset, as a local time of `zone`.
+/// Reads a Unix time or an ISO 8601 date, with or without a time and an offset, as a local time of `zone`.
 fn parse_datetime(text: &str, zone: Zone) -> Option<DateTime> {
     let instant = match text.as_bytes() {
         // A year and a hyphen begin an ISO 8601 date.
@@ -217,13 +217,26 @@ fn parse_datetime(text: &str, zone: Zone) -> Option<DateTime> {
             Ok(instant) => instant,
             Err(_no_offset) => return text.parse().ok(),
         },
-        // Unix seconds have 9 or 10 digits from 1973 to 2286.
-        digits if (9..=10).contains(&digits.len()) => {
-            Timestamp::from_second(text.parse().ok()?).ok()?
-        }
-        _ => return None,
+        _ => parse_unix_time(text)?,
     };
     Some(zone.with_time_zone(|zone| zone.to_datetime(instant)))
+}
+
+/// Reads seconds, milliseconds, microseconds or nanoseconds since 1970, and drops any fraction of a second.
+///
+/// From 1973 to 2286 the seconds have 9 or 10 digits. Each smaller unit adds three, so the length tells the unit.
+fn parse_unix_time(text: &str) -> Option<Timestamp> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    let is_digits = |it: &str| !it.is_empty() && it.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_digits(whole) || !is_digits(fraction) {
+        return None;
+    }
+    let seconds = match whole.len() {
+        9 | 12 | 15 | 18 => whole.get(..9)?,
+        10 | 13 | 16 | 19 => whole.get(..10)?,
+        _ => return None,
+    };
+    Timestamp::from_second(seconds.parse().ok()?).ok()
 }
 
 #[cfg(test)]
@@ -337,11 +350,16 @@ mod tests {
                     "1 00:30",
                     "2026-01-31T23:30:00Z",
                     "1769902200",
+                    "1769902200.75",
+                    "1769902200999",
+                    "1769902200000000",
+                    "1769902200000000000",
                     "2026-02-01T00:30",
                 ],
                 "1 00:30:00",
             ),
             (Year, &["02-29", "2-29", "2024-02-29"], "02-29 00:00:00"),
+            (Year, &["946684800", "946684800000"], "01-01 01:00:00"),
         ] {
             for text in texts.iter().chain([&expected]) {
                 let start = PeriodStart::parse(text, unit, zone).unwrap();
@@ -360,7 +378,9 @@ mod tests {
                     "1.5",
                     "-1",
                     "2026-02-30",
-                    "1769902200000",
+                    "17699022000",
+                    "1769902200.",
+                    "20260131233000",
                     "monday",
                 ],
             ),

@@ -159,6 +159,7 @@ impl PerCheckRule {
                 attribute,
                 field: "starts",
                 expected,
+                unlimited_as: None,
             };
             return PeriodStart::parse(text, unit, zone).map_err(invalid);
         }
@@ -207,10 +208,25 @@ impl Setting {
                 attribute: &source.attribute,
                 field,
                 expected,
+                unlimited_as: unlimited_spelling(text),
             });
         }
         Ok(Some(number.min(source.max)))
     }
+}
+
+/// The value, if it is a usual way to write "no limit". A check cannot lift its own limit, because `max` must hold for
+/// any value. The error therefore tells the caller how the policy can allow it.
+fn unlimited_spelling(text: &str) -> Option<&'static str> {
+    const SPELLINGS: [&str; 6] = [
+        "unlimited",
+        "Unlimited",
+        "UNLIMITED",
+        "Infinity",
+        "inf",
+        "-1",
+    ];
+    SPELLINGS.into_iter().find(|it| *it == text)
 }
 
 /// An attribute whose value cannot be used.
@@ -220,20 +236,28 @@ pub(super) struct InvalidValue<'a> {
     /// The field of the limit that reads it.
     field: &'static str,
     expected: &'static str,
+    /// The value, if it means "no limit".
+    unlimited_as: Option<&'static str>,
 }
 
 impl InvalidValue<'_> {
-    /// The error for the caller. It leaves out the value, because an end user may have written that.
+    /// The error for the caller. It leaves out any other value than a known word, because an end user may have written that.
     pub(super) fn to_error(&self, limit: &str) -> SpecError {
         let Self {
             attribute,
             field,
             expected,
+            unlimited_as,
         } = self;
         let problem = format!(
             "limit `{limit}` takes `{field}` from attribute `{attribute}`, whose value is invalid"
         );
-        SpecError::in_attribute(attribute, problem, expected)
+        let advice = unlimited_as.map(|value| {
+            format!(
+                "{expected}; to make this value unlimited, add except = {{ '{attribute}' = '{value}' }} to the limit"
+            )
+        });
+        SpecError::in_attribute(attribute, problem, advice.as_deref().unwrap_or(expected))
     }
 }
 

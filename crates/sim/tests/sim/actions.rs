@@ -1,7 +1,7 @@
 //! Refunds, settles, releases and reports for keys that another node owns.
 
 use tollgate_limit::{
-    Action, ActionError, BanSpec, Counted, Ending, LimitSpec, Nanos, Outcome, Reason,
+    Action, ActionError, AlgorithmSpec, BanSpec, Counted, Ending, LimitSpec, Nanos, Outcome, Reason,
 };
 use tollgate_node::Timeouts;
 use tollgate_sim::Simulation;
@@ -74,6 +74,35 @@ fn a_receipt_is_refunded_exactly_and_once_at_any_node() {
         let late = act(other, &old, Action::Refund).await;
         assert_eq!(late, Err(ActionError::Unknown));
     });
+}
+
+/// The manual's remedy for calls to a model that outlast the window.
+#[test]
+fn a_longer_limit_lets_a_late_settle_charge_the_shorter_one() {
+    let bucket = AlgorithmSpec::TokenBucket {
+        window: MINUTE,
+        burst: None,
+    };
+    for short in [window(MINUTE), bucket] {
+        let limits = [
+            limit("user", 1_000, short),
+            limit("team", 60_000, window(HOUR)),
+        ];
+        run(20, &limits, async |cluster| {
+            let entry = &cluster.nodes[ENTRY];
+            let alone = receipt(entry, &ask(entry, &[("user", "a")], 50).await);
+            let both = receipt(
+                entry,
+                &ask(entry, &[("user", "b"), ("team", "b")], 50).await,
+            );
+            pass(Nanos::from_millis(90_000)).await;
+            let late = act(entry, &alone, settling(850)).await;
+            assert_eq!(late, Err(ActionError::Unknown));
+            let settled = act(entry, &both, settling(850)).await.unwrap();
+            let used: Vec<_> = settled.iter().map(|it| it.now.unwrap().used).collect();
+            assert_eq!(used, [800, 850]);
+        });
+    }
 }
 
 #[test]

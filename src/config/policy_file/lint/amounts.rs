@@ -22,11 +22,20 @@ pub(super) fn warnings(
     }
     if let Some(cost) = &limit.cost {
         let names = cost.get_ref().attributes.iter();
-        for name in names.filter(|it| is_expression(it) && !from_caller.contains(it)) {
-            let text = format!(
-                "{name:?} is read as the name of an attribute; write a whole number, an attribute, or a sum \
-                 such as \"read+written\""
-            );
+        for name in names.filter(|it| !from_caller.contains(it)) {
+            let text = if is_expression(name) {
+                format!(
+                    "{name:?} is read as the name of an attribute; write a whole number, an attribute, or a sum \
+                     such as \"read+written\""
+                )
+            } else if may_be_difference(name) {
+                format!(
+                    "{name:?} is read as the name of an attribute, because a cost cannot subtract; pass the \
+                     difference in an attribute. If it is a name, write from_caller = [{name:?}] in [attributes]"
+                )
+            } else {
+                continue;
+            };
             warnings.push((cost.span(), "cost", text));
         }
     } else if let Some(attribute) = settled_attribute(limit, policy) {
@@ -51,7 +60,18 @@ fn is_set_by_end_user(name: &str) -> bool {
 /// Whether a term looks like a number or arithmetic. A `*` gets the warning for any name.
 fn is_expression(term: &str) -> bool {
     term.parse::<f64>().is_ok()
-        || (!term.contains('*') && term.contains(['+', '/', ',', '(', ' ', '{', '$']))
+        || (!term.contains('*')
+            && term.contains(['+', '/', ',', '(', ' ', '{', '$', '%', '^', '×', '÷']))
+}
+
+/// Whether a term has a minus sign. In the name of a header, query parameter or cookie, a hyphen is usual, so there it
+/// counts only before another such attribute or a number, as in `header.x-input-header.x-cached` or `query.n-1`.
+fn may_be_difference(term: &str) -> bool {
+    let mut subtrahends = term.split(['-', '−', '–']).skip(1);
+    if !is_set_by_end_user(term) {
+        return !term.contains('*') && subtrahends.next().is_some();
+    }
+    subtrahends.any(|it| (it.contains('.') && is_set_by_end_user(it)) || it.parse::<u64>().is_ok())
 }
 
 /// A cost attribute of the policy that callers may settle, if settling also affects `limit`.
