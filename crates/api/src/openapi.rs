@@ -59,7 +59,10 @@ fn document() -> Value {
         .components(Some(components()))
         .build();
     let mut document = json!(derived);
-    constraints::add(&mut document["components"]["schemas"]);
+    let schemas = &mut document["components"]["schemas"];
+    constraints::add(schemas);
+    // Release 0.2.0 had this schema under the name `Motion`, and a generated client has a class for each name.
+    schemas["Motion"] = schemas["Handoff"].clone();
     document
 }
 

@@ -388,7 +388,9 @@ async fn every_documented_field_of_an_operator_response_is_written() {
     let cluster = tester.get("/v1/cluster").await.json();
     assert_eq!(all(&[&cluster]), properties("Cluster"));
     assert_eq!(all(&[&cluster["members"][0]]), properties("Member"));
-    assert_eq!(all(&[&cluster["motion"]]), properties("Handoff"));
+    for name in ["Handoff", "Motion"] {
+        assert_eq!(all(&[&cluster["motion"]]), properties(name));
+    }
     assert_eq!(all(&[&cluster["switches"]]), properties("Switches"));
     let traffic = tester.get("/v1/traffic").await.json();
     assert_eq!(all(&[&traffic]), properties("Traffic"));
