@@ -11,6 +11,7 @@
 //! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every platform and
 //! after any order of events. Hence it uses fixed hash keys and integer arithmetic, and breaks ties by node id.
 
+mod best_draws;
 mod member_cap;
 mod zones_and_replicas;
 
@@ -21,6 +22,7 @@ use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 use tollgate_wire::identity::{Identity, Phase, ZoneId};
 
 use self::{
+    best_draws::BestDraws,
     member_cap::normalized,
     zones_and_replicas::{standby_of, zones_in_use},
 };
@@ -53,13 +55,16 @@ impl MemberIndex {
     }
 }
 
-/// An immutable table from slot to owner and standby: 256 KiB, or 384 KiB with zones.
+/// An immutable table from slot to owner and standby: 256 KiB, or 384 KiB with zones. Each member with a weight above
+/// 8 adds 64 KiB, which the placements derived from this one share.
 ///
 /// A lookup is one read of the table, whatever the number of members. A full build hashes every slot
 /// for every member; [`with_members`](Self::with_members) does so only for the members that join.
 #[derive(Clone, Debug)]
 pub struct Placement {
     members: Vec<Member>,
+    /// In the order of `members`.
+    weighted: Vec<Weighted>,
     /// In the order of `members`.
     slots_owned: Vec<usize>,
     ranks: Box<[Ranks]>,
@@ -75,7 +80,12 @@ impl Placement {
     /// counts as 1, and only the first [`MAX_MEMBERS`] by node id are placed.
     #[must_use]
     pub fn new(members: &[(NodeId, u8)]) -> Self {
-        Self::from_ranks(Vec::new(), vec![Ranks::EMPTY; SLOT_COUNT].into()).with_members(members)
+        Self::from_ranks(
+            Vec::new(),
+            Vec::new(),
+            vec![Ranks::EMPTY; SLOT_COUNT].into(),
+        )
+        .with_members(members)
     }
 
     /// The same result as [`new`](Self::new), computed from this placement in one pass for any number of changes. Only
@@ -85,14 +95,14 @@ impl Placement {
         let members = normalized(members);
         if members == self.members {
             // This is not a plain copy: the result has no zones.
-            return Self::from_ranks(members, self.ranks.clone());
+            return Self::from_ranks(members, self.weighted.clone(), self.ranks.clone());
         }
-        let change = MemberChange::between(&self.members, &members);
+        let change = MemberChange::between(self, &members);
         let mut table = self.ranks.clone();
         for (slot, ranks) in (0..=u16::MAX).zip(&mut table) {
             *ranks = change.rerank(slot, *ranks);
         }
-        Self::from_ranks(members, table)
+        Self::from_ranks(members, change.members, table)
     }
 
     /// The placement of the active ones among all `members` of a cluster; `None` if that is this placement.
@@ -195,9 +205,9 @@ impl Placement {
 
     /// The number of further slots that `member` keeps once `leaver` is gone. Only the leaver's slots are ranked again.
     fn slots_inherited(&self, member: MemberIndex, leaver: MemberIndex) -> usize {
-        let remaining = indexed(&self.members).filter(|(index, _)| *index != leaver);
+        let remaining = indexed(&self.weighted).filter(|(index, _)| *index != leaver);
         let (weighted, zones): (Vec<_>, Vec<_>) = remaining
-            .map(|(index, it)| (Weighted::from(it), self.zone(index)))
+            .map(|(index, it)| (it.clone(), self.zone(index)))
             .unzip();
         let index_after = if member > leaver {
             MemberIndex(member.0.saturating_sub(1))
@@ -231,7 +241,7 @@ impl Placement {
         weights
     }
 
-    fn from_ranks(members: Vec<Member>, ranks: Box<[Ranks]>) -> Self {
+    fn from_ranks(members: Vec<Member>, weighted: Vec<Weighted>, ranks: Box<[Ranks]>) -> Self {
         debug_assert_eq!(ranks.len(), SLOT_COUNT, "every slot has its ranks");
         let mut slots_owned = vec![0_usize; members.len()];
         for rank in &ranks {
@@ -242,6 +252,7 @@ impl Placement {
         let fingerprint = fingerprint_of(&members, &[]);
         Self {
             members,
+            weighted,
             slots_owned,
             ranks,
             zones: Vec::new(),
@@ -288,23 +299,27 @@ struct MemberChange {
 }
 
 impl MemberChange {
-    /// Both lists are sorted by node id.
-    fn between(old: &[Member], new: &[Member]) -> Self {
-        let mut new_indexes = vec![None; old.len()];
-        let mut joiners = Vec::new();
+    /// `new` is sorted by node id.
+    fn between(old: &Placement, new: &[Member]) -> Self {
+        let mut new_indexes = vec![None; old.members.len()];
+        let (mut members, mut joiners) = (Vec::new(), Vec::new());
         for (new_index, member) in indexed(new) {
             let position_in_old = old
+                .members
                 .binary_search_by(|it| (&it.node, it.weight).cmp(&(&member.node, member.weight)));
-            match position_in_old
+            let known = position_in_old
                 .ok()
-                .and_then(|old_index| new_indexes.get_mut(old_index))
-            {
-                Some(entry) => *entry = Some(new_index),
-                None => joiners.push(new_index),
+                .and_then(|at| new_indexes.get_mut(at).zip(old.weighted.get(at)));
+            if let Some((entry, weighted)) = known {
+                *entry = Some(new_index);
+                members.push(weighted.clone());
+            } else {
+                joiners.push(new_index);
+                members.push(Weighted::from(member));
             }
         }
         Self {
-            members: new.iter().map(Weighted::from).collect(),
+            members,
             new_indexes,
             joiners,
         }
@@ -383,10 +398,12 @@ fn rank_joiners(
 /// A member of weight k gets k *draws*, numbered from 0, and its score is the highest `mix(seed ^ point)` among them.
 /// The *seed* is the SipHash of its node id, the *point* is a hash of the slot and the draw's number, and `mix`
 /// scrambles 64 bits in a few nanoseconds. Never change the constants: that would change every placement.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Weighted {
     seed: u64,
     weight: u8,
+    /// `None` for a small weight, whose draws are cheap to repeat.
+    best_draws: Option<BestDraws>,
 }
 
 impl From<&Member> for Weighted {
@@ -394,6 +411,7 @@ impl From<&Member> for Weighted {
         Self {
             seed: seed_of(&member.node),
             weight: member.weight,
+            best_draws: BestDraws::for_weight(member.weight),
         }
     }
 }
@@ -401,10 +419,17 @@ impl From<&Member> for Weighted {
 impl Weighted {
     /// The best of `weight` draws, which makes a member's share of slots proportional to its weight.
     fn score(&self, slot: &HashedSlot) -> u64 {
+        let score_of = |draw| mix(self.seed ^ point(slot.number, draw));
+        if let Some(best_draws) = &self.best_draws {
+            let find = || {
+                (0..self.weight)
+                    .max_by_key(|draw| score_of(*draw))
+                    .unwrap_or(0)
+            };
+            return score_of(best_draws.get_or_find(slot.number, find));
+        }
         let first = mix(self.seed ^ slot.first_point);
-        (1..self.weight).fold(first, |best, draw| {
-            best.max(mix(self.seed ^ point(slot.number, draw)))
-        })
+        (1..self.weight).map(score_of).fold(first, u64::max)
     }
 }
 

@@ -6,8 +6,8 @@ use proptest::prelude::*;
 use tollgate_limit::{NodeId, SLOT_COUNT, SlotId};
 
 use super::{
-    MAX_MEMBERS, Member, MemberIndex, Placement, Ranks, Weighted, Zone, all_slots, rank_all,
-    rank_joiners,
+    HashedSlot, MAX_MEMBERS, Member, MemberIndex, Placement, Ranks, Weighted, Zone, all_slots,
+    rank_all, rank_joiners,
 };
 use crate::testing::{equal_members, nth_node as node};
 
@@ -140,6 +140,28 @@ fn the_placement_never_changes_between_releases() {
 }
 
 #[test]
+fn a_heavy_members_draws_are_made_once_and_give_the_same_scores() {
+    let first = Placement::new(&[(node(2), 9), (node(3), 255)]);
+    let later = first.with_member(&node(1), 1);
+    assert!(later.weighted[0].best_draws.is_none());
+    for cached in &later.weighted[1..] {
+        let uncached = Weighted {
+            best_draws: None,
+            ..cached.clone()
+        };
+        let best_draws = cached.best_draws.as_ref().unwrap();
+        for slot in 0..=u16::MAX {
+            best_draws.get_or_find(slot, || panic!("the first placement made these draws"));
+            let slot = HashedSlot::of(slot);
+            assert_eq!(cached.score(&slot), uncached.score(&slot));
+        }
+    }
+    let with_new_weight = later.with_member(&node(3), 20);
+    let from_scratch = Placement::new(&[(node(1), 1), (node(2), 9), (node(3), 20)]);
+    assert_same(&with_new_weight, &from_scratch);
+}
+
+#[test]
 fn the_member_list_is_sorted_cleaned_and_bounded() {
     let twice = Placement::new(&[(node(2), 1), (node(1), 0), (node(2), 7)]);
     assert_eq!(twice.weights(), [(node(1), 1), (node(2), 1)]);
@@ -228,7 +250,7 @@ fn equal_scores_rank_by_node_id() {
         node: node(1),
         weight: 1,
     };
-    let equals = [Weighted::from(&member); 3];
+    let equals = [&member; 3].map(Weighted::from);
     let ranks = |owner, successor| Ranks {
         owner: MemberIndex(owner),
         successor: MemberIndex(successor),

@@ -66,10 +66,9 @@ impl Placement {
         let standbys = if zones.is_empty() {
             Box::default()
         } else {
-            let weighted: Vec<Weighted> = self.members.iter().map(Weighted::from).collect();
             (0..=u16::MAX)
                 .zip(&self.ranks)
-                .map(|(slot, ranks)| standby_of(&weighted, &zones, slot, *ranks))
+                .map(|(slot, ranks)| standby_of(&self.weighted, &zones, slot, *ranks))
                 .collect()
         };
         Self {
