@@ -4,7 +4,7 @@
 
 use std::{future::Future, io, net::SocketAddr, pin::Pin, time::Duration};
 
-/// How long one look-up may take. The caller of a resolver applies this timeout.
+/// How long a discovery round waits for a lookup. A later round uses the answer of a slower one.
 pub const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most addresses of one seed name that the program tries when it works out this host's own IP address.
 pub const MAX_ADDRESSES: usize = 16;

@@ -114,6 +114,14 @@ impl Joining {
         }
     }
 
+    /// The seeds' addresses have only now become known, so the join timeout restarts.
+    #[doc(hidden)]
+    pub fn restart_search_timeout(&mut self, now: Nanos) {
+        if matches!(self.state, State::NoResponse | State::Accepted) {
+            self.deadline = self.deadline.max(now.saturating_add(self.join_timeout));
+        }
+    }
+
     /// The member list was fetched, which starts the wait for counters.
     pub fn handle_members_fetched(&mut self, now: Nanos) {
         if self.needs_members() {

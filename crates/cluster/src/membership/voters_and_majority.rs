@@ -188,6 +188,13 @@ impl Quorum {
         self.voters.len()
     }
 
+    /// The number of voters that are present in the roll call at `now`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn present_count(&self, now: Nanos) -> usize {
+        self.present_voters(now).count()
+    }
+
     /// Whether the last update put this node in the minority.
     #[must_use]
     pub const fn is_minority(&self) -> bool {

@@ -27,6 +27,7 @@
 mod dns_delisting;
 mod dns_ttl_wait;
 pub(super) mod duplicate_id;
+mod name_lookup;
 mod seed_dialling;
 mod seed_warnings;
 mod silent_member_wait;
@@ -138,8 +139,15 @@ impl Discovery {
     }
 
     /// The round has looked up the seeds, so its dials can start.
-    pub(super) fn handle_resolved(&mut self, lookups: Vec<Lookup>, known: KnownMembers) {
+    pub(super) fn handle_resolved(
+        &mut self,
+        now: Nanos,
+        lookups: Vec<Lookup>,
+        known: KnownMembers,
+    ) {
         self.rounds.start_dials(lookups, known, &self.join);
+        self.join
+            .handle_lookups(now, self.rounds.is_first_lookup_slow());
     }
 
     /// The node `responder` at a dialled address has returned a member list. The caller applies the list itself.
@@ -227,8 +235,8 @@ impl Discovery {
 /// - The search ends when a list names an active member, when all former peers have responded, or when the whole
 ///   cluster turns out to be starting.
 /// - The warm-up is extended while the counters of a crashed member are still to come.
-/// - The timeout is ignored while a duplicate is running. It is also ignored while a cached DNS answer may hide a
-///   running cluster, unless the seeds refuse this node anyway.
+/// - The timeout is ignored while a duplicate is running. It is also ignored while a cached DNS answer, or a name
+///   without a first result, may hide a running cluster, unless the seeds refuse this node anyway.
 #[derive(Debug)]
 pub(super) struct JoinProgress {
     joining: Joining,
@@ -239,6 +247,8 @@ pub(super) struct JoinProgress {
     unreached_former_peers: BTreeSet<SocketAddr>,
     /// The wait for a fresh DNS answer. `None` if no DNS TTL applies, and once the wait is over.
     dns_wait: Option<DnsWait>,
+    /// Whether the first lookup of a name has outlasted a round and is still running.
+    awaits_slow_lookup: bool,
     /// The duplicate's address.
     duplicate: Option<SocketAddr>,
     silent_member_wait: SilentMemberWait,
@@ -258,6 +268,7 @@ impl JoinProgress {
             accepted_by: BTreeSet::new(),
             unreached_former_peers: BTreeSet::new(),
             dns_wait: seeds.dns_ttl().map(|ttl| DnsWait::new(now, ttl)),
+            awaits_slow_lookup: false,
             duplicate: None,
             silent_member_wait: SilentMemberWait {
                 warm_up_started_at: now,
@@ -291,6 +302,14 @@ impl JoinProgress {
         if self.joining.needs_members() && self.accepted_by.insert(from.clone()) {
             self.joining.handle_accepted(now);
         }
+    }
+
+    /// A round has looked up the seeds. After a slow first lookup, the dials of its addresses get the whole timeout.
+    fn handle_lookups(&mut self, now: Nanos, is_first_lookup_slow: bool) {
+        if self.awaits_slow_lookup && !is_first_lookup_slow {
+            self.joining.restart_search_timeout(now);
+        }
+        self.awaits_slow_lookup = is_first_lookup_slow;
     }
 
     /// Moves on to the warm-up. The caller does this when a list names an active member.
@@ -420,7 +439,9 @@ impl JoinProgress {
 
     fn ignores_timeout(&self, attempts: &Attempts) -> bool {
         // A refused node's timeout only logs the refusal, and the operator needs that message during the DNS wait too.
-        self.has_duplicate() || (self.awaits_fresh_dns() && !self.is_refused(attempts))
+        let awaits_dns =
+            self.awaits_fresh_dns() || (self.awaits_slow_lookup && self.joining.needs_members());
+        self.has_duplicate() || (awaits_dns && !self.is_refused(attempts))
     }
 }
 

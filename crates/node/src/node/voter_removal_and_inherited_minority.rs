@@ -12,6 +12,9 @@
 //! A voter that is down stops counting after a timeout, or when an operator calls [`Node::forget_member`]. It can stop
 //! sooner if DNS no longer lists its address, or another member has taken that address. No voter times out while this
 //! node's certificate is expired, so a minority with an expired certificate does not become the new cluster by waiting.
+//!
+//! DNS counts only if its answers have room for the whole cluster. If a server returns three random records of five, D
+//! would otherwise remove A, B and C one by one, and both sides would be a majority.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,6 +34,9 @@ pub(super) struct Voters {
     quorum: Quorum,
     /// The last address of each member, including this node, and of each missing voter.
     addresses: BTreeMap<NodeId, SocketAddr>,
+    /// The number of nodes that DNS may have to list: the most voters that were present at once, as long as the missing
+    /// ones may still be running. A replacement does not add to it, because it is never present with its predecessor.
+    cluster_size: usize,
     prior_members: PriorMembers,
 }
 
@@ -105,9 +111,14 @@ impl Voters {
     /// address in DNS or to a member.
     fn recount(&mut self, node: &Node, now: Nanos, view: &View) {
         let discovery = node.control.discovery();
+        let present = self.quorum.present_count(now);
+        let missing = self.quorum.unreachable_voters(now).count();
+        self.cluster_size = self.cluster_size.clamp(present, present + missing);
+        let is_dns_complete = self.cluster_size <= discovery.dns_complete_up_to;
         let has_lost_address = |id: &NodeId| {
             self.addresses.get(id).is_some_and(|address| {
-                discovery.delisted.contains(address) || is_address_reused(view, id, *address)
+                (is_dns_complete && discovery.delisted.contains(address))
+                    || is_address_reused(view, id, *address)
             })
         };
         self.quorum.update_with_dns(now, has_lost_address);

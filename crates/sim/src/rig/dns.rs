@@ -9,6 +9,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use rand::{SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
 use tollgate_node::{
     Seed,
     seeds::{LookUp, Resolve},
@@ -34,6 +35,9 @@ struct State {
     /// The answer in each cache, and when it expires.
     caches: BTreeMap<u8, (BTreeSet<Seat>, Duration)>,
     is_down: bool,
+    /// The most addresses in one answer, and the generator that chooses them.
+    cap: Option<(usize, StdRng)>,
+    delay: Duration,
 }
 
 impl Dns {
@@ -71,6 +75,16 @@ impl Dns {
         self.state.lock().is_down = is_down;
     }
 
+    /// Makes every answer a random choice of at most `addresses`, as Consul and Route 53 do.
+    pub fn cap_answers(&self, addresses: usize, seed: u64) {
+        self.state.lock().cap = Some((addresses, StdRng::seed_from_u64(seed)));
+    }
+
+    /// Makes every lookup take this long, as a silent first name server does.
+    pub fn set_delay(&self, delay: Duration) {
+        self.state.lock().delay = delay;
+    }
+
     pub(super) fn resolver(&self, seat: Seat) -> Arc<dyn Resolve> {
         Arc::new(Resolver {
             dns: self.clone(),
@@ -90,7 +104,11 @@ impl Dns {
         if seats.is_empty() {
             return Err(io::ErrorKind::NotFound.into());
         }
-        Ok(seats.iter().map(|seat| seat.address()).collect())
+        let addresses = seats.iter().map(|seat| seat.address());
+        Ok(match &mut state.cap {
+            Some((most, random)) => addresses.sample(random, *most),
+            None => addresses.collect(),
+        })
     }
 }
 
@@ -102,9 +120,15 @@ struct Resolver {
 
 impl Resolve for Resolver {
     fn look_up<'a>(&'a self, host: &'a str, _port: u16) -> LookUp<'a> {
-        Box::pin(std::future::ready(match host {
-            HOST => self.dns.answer(self.cache),
-            _ => Err(io::ErrorKind::NotFound.into()),
-        }))
+        let delay = self.dns.state.lock().delay;
+        Box::pin(async move {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            match host {
+                HOST => self.dns.answer(self.cache),
+                _ => Err(io::ErrorKind::NotFound.into()),
+            }
+        })
     }
 }

@@ -231,6 +231,88 @@ fn a_failed_lookup_removes_no_voter() {
     });
 }
 
+/// Starts five nodes behind a name that returns three of them, and cuts `side` off until its voters expire.
+fn assert_partial_answers_remove_no_voter(dns_ttl: Option<Duration>, side: &[u8]) {
+    run(async |rig| {
+        let seats = [1, 2, 3, 4, 5];
+        let mut launch = Launch::pod();
+        launch.options.dns_ttl = dns_ttl;
+        rig.dns().cap_answers(3, 49);
+        seats.iter().for_each(|seat| rig.dns().list(Seat(*seat)));
+        for seat in seats {
+            rig.start_with(Seat(seat), launch.clone()).unwrap();
+        }
+        rig.settle(2 * PATIENCE).await.unwrap();
+        sleep(Duration::from_secs(2)).await;
+        let others: Vec<_> = seats.into_iter().filter(|it| !side.contains(it)).collect();
+        separate(rig, side, &others);
+        sleep(Duration::from_secs(10)).await;
+        for second in 10..300 {
+            assert_eq!(minority(rig), side, "after {second} s");
+            sleep(Duration::from_secs(1)).await;
+        }
+        let has_expired = || minority(rig).is_empty();
+        let expired = rig.wait_until("the voters expire", PATIENCE, has_expired);
+        expired.await.unwrap();
+    });
+}
+
+#[test]
+fn a_partial_dns_answer_removes_no_voter() {
+    assert_partial_answers_remove_no_voter(None, &[1]);
+}
+
+#[test]
+fn a_partial_dns_answer_removes_no_voter_although_dns_ttl_is_set() {
+    assert_partial_answers_remove_no_voter(Some(Dns::TTL), &[1]);
+}
+
+#[test]
+fn a_partial_dns_answer_does_not_make_the_larger_side_yield() {
+    assert_partial_answers_remove_no_voter(Some(Dns::TTL), &[1, 2]);
+}
+
+#[test]
+fn replacements_restore_the_majority_before_dns_has_listed_a_scale_up() {
+    with_pods(1, 1, async |rig, deployment| {
+        deployment.scale(3).await.unwrap();
+        rig.settle(PATIENCE).await.unwrap();
+        sleep(Duration::from_secs(2)).await;
+        [1, 2].into_iter().for_each(|it| deployment.kill(Seat(it)));
+        deployment.scale(3).await.unwrap();
+        sleep(Duration::from_secs(45)).await;
+        assert_eq!(minority(rig), [0; 0]);
+    });
+}
+
+#[test]
+fn a_node_waits_for_a_slow_lookup_and_joins_with_its_answer() {
+    for (seconds, dns_ttl) in [(5, None), (15, None), (5, Some(Dns::TTL))] {
+        with_pods(1, 1, async |rig, _| {
+            rig.dns().set_delay(Duration::from_secs(seconds));
+            let mut launch = Launch::pod();
+            launch.options.dns_ttl = dns_ttl;
+            let node = rig.start_with(Seat(2), launch).unwrap();
+            let ready = rig.wait_until("ready", PATIENCE, || node.is_active());
+            assert!(ready.await.unwrap() < Duration::from_secs(seconds + 2));
+            assert_counts(rig, Seat(2), 2).await;
+        });
+    }
+}
+
+#[test]
+fn a_node_starts_alone_if_its_lookup_never_ends() {
+    run(async |rig| {
+        rig.dns().set_delay(Duration::from_secs(3_600));
+        let mut launch = Launch::pod();
+        launch.options.dns_ttl = None;
+        let node = rig.start_with(Seat(1), launch).unwrap();
+        let ready = rig.wait_until("ready", Duration::from_secs(40), || node.is_active());
+        ready.await.unwrap();
+        assert!(warnings(rig, Seat(1)).contains("the lookup timed out"));
+    });
+}
+
 #[test]
 fn a_partition_has_one_majority_although_pods_start_on_its_smaller_side() {
     with_pods(5, 1, async |rig, deployment| {

@@ -4,6 +4,10 @@
 //! member that is down and delisted was removed on purpose, so it no longer counts when a node decides whether it is
 //! on the majority side of a partition.
 //!
+//! Only a name that lists every node can show that. The operator declares such names by setting `dns_ttl`. Even so, a
+//! server may cap its answers: Consul returns three random records, and Route 53 eight. So this module also reports
+//! the [largest cluster](SeedAddresses::complete_up_to) that the answers can be trusted for.
+//!
 //! A member may die before DNS ever lists it. So a new member's address is tracked at once, as *expected* in DNS.
 
 use std::{
@@ -27,6 +31,8 @@ pub(super) struct SeedAddresses {
     dns_ttl: Option<Nanos>,
     /// By seed: its address, or the last successful answer for its name.
     answers: Vec<BTreeSet<SocketAddr>>,
+    /// By seed: the most nodes that one answer has listed. A cap on the answers is at least this high.
+    longest_answers: Vec<usize>,
     failed_lookups: Vec<String>,
     /// The addresses that DNS has listed, or is expected to list.
     tracked: BTreeMap<SocketAddr, Tracked>,
@@ -55,6 +61,7 @@ impl SeedAddresses {
         });
         Self {
             answers: answers.collect(),
+            longest_answers: vec![0; seeds.len()],
             seeds,
             dns_ttl,
             failed_lookups: Vec::new(),
@@ -91,8 +98,31 @@ impl SeedAddresses {
         &self.failed_lookups
     }
 
+    /// The largest cluster for which the latest answers cannot have been cut short by a cap.
+    pub(super) fn complete_up_to(&self) -> usize {
+        let (mut listed, mut room, mut may_be_capped) = (BTreeSet::new(), 0, false);
+        for (index, seed) in self.seeds.iter().enumerate() {
+            if matches!(seed, Seed::Address(_)) {
+                continue;
+            }
+            let (answer, longest) = (&self.answers[index], self.longest_answers[index]);
+            may_be_capped |= node_count(answer) == longest;
+            // Names for different nodes, such as one for each zone, add up. Two names for the same nodes do not.
+            room = match listed.is_disjoint(answer) {
+                true => room + longest,
+                false => room.max(longest),
+            };
+            listed.extend(answer);
+        }
+        if may_be_capped { room } else { usize::MAX }
+    }
+
+    /// Empty without `dns_ttl`.
     pub(super) fn delisted(&self) -> BTreeSet<SocketAddr> {
         let mut delisted = BTreeSet::new();
+        if self.dns_ttl.is_none() {
+            return delisted;
+        }
         for (address, tracked) in &self.tracked {
             if tracked.misses >= MISSES && !self.answers.iter().any(|it| it.contains(address)) {
                 delisted.insert(*address);
@@ -148,6 +178,8 @@ impl SeedAddresses {
                     for address in &addresses {
                         self.track(*address, Source::Seed(seed_index), started_at);
                     }
+                    let longest = &mut self.longest_answers[seed_index];
+                    *longest = node_count(&addresses).max(*longest);
                     self.answers[seed_index] = addresses;
                     answered_seeds.insert(seed_index);
                 }
@@ -170,6 +202,12 @@ impl SeedAddresses {
             self.tracked.insert(address, tracked);
         }
     }
+}
+
+/// A node may have an address of each family, and a server caps each family separately.
+fn node_count(answer: &BTreeSet<SocketAddr>) -> usize {
+    let ipv4 = answer.iter().filter(|it| it.is_ipv4()).count();
+    ipv4.max(answer.len() - ipv4)
 }
 
 pub(super) fn name_of(seed: &Seed) -> String {
@@ -222,6 +260,44 @@ mod tests {
         assert_eq!(delisted(&[&[1, 2], &[1], &[1]], &[9]), [2]);
         assert_eq!(delisted(&[&[1, 2], &[1], &[1, 2], &[1]], &[9]), [0; 0]);
         assert_eq!(delisted(&[&[1, 2], &[], &[], &[1], &[]], &[9]), [0; 0]);
+    }
+
+    /// Each round has one answer for each name. A port from 100 on stands for an IPv6 address.
+    fn complete_up_to(rounds: &[&[&[u16]]]) -> usize {
+        let name = |_| Seed::Name {
+            host: "nodes".to_owned(),
+            port: 1,
+        };
+        let seeds = rounds[0].iter().map(name).chain([Seed::Address(at(7))]);
+        let mut seed_addresses = SeedAddresses::new(seeds.collect(), None);
+        let address = |port: &u16| match *port {
+            ..100 => at(*port),
+            100.. => SocketAddr::from(([0xfd00, 0, 0, 0, 0, 0, 0, 1], *port)),
+        };
+        for answers in rounds {
+            let lookups = answers
+                .iter()
+                .enumerate()
+                .map(|(seed_index, ports)| Lookup {
+                    seed_index,
+                    result: Ok(ports.iter().map(address).collect()),
+                });
+            seed_addresses.handle_lookups(Nanos::ZERO, lookups.collect(), &BTreeSet::new());
+        }
+        seed_addresses.complete_up_to()
+    }
+
+    #[test]
+    fn an_answer_may_be_capped_unless_a_longer_one_was_seen() {
+        assert_eq!(complete_up_to(&[&[&[1, 2, 3]], &[&[3, 4, 5]]]), 3);
+        assert_eq!(complete_up_to(&[&[&[1, 2, 3]], &[&[1, 2]]]), usize::MAX);
+        assert_eq!(complete_up_to(&[&[&[1, 2, 3, 101, 104, 105]]]), 3);
+    }
+
+    #[test]
+    fn only_names_for_different_nodes_add_up() {
+        assert_eq!(complete_up_to(&[&[&[1, 2, 3], &[4, 5]]]), 5);
+        assert_eq!(complete_up_to(&[&[&[1, 2, 3], &[3, 4, 5]]]), 3);
     }
 
     #[test]

@@ -16,18 +16,19 @@ use std::{
 
 use futures_util::{FutureExt as _, StreamExt as _, future::join_all, stream::FuturesUnordered};
 use rand::{RngExt as _, rngs::StdRng, seq::SliceRandom as _};
-use tokio::{sync::mpsc, task::JoinSet, time::timeout};
-use tollgate_cluster::MAX_MEMBERS;
+use tokio::{sync::mpsc, task::JoinSet};
 use tollgate_limit::{Nanos, NodeId};
 
-use super::{JoinProgress, KnownMembers, dns_delisting::SeedAddresses, duplicate_id};
+use super::{
+    JoinProgress, KnownMembers, dns_delisting::SeedAddresses, duplicate_id, name_lookup::NameLookup,
+};
 use crate::{
     config::Seed,
     gossip::{
         Event, Lookup, RoundProgress,
         list_transfer::{self, FetchError, MemberList},
     },
-    seeds::{LOOK_UP_TIMEOUT, Resolve},
+    seeds::Resolve,
     transport::{Transport, close::CloseCode, dial_pacing::Pacer},
 };
 
@@ -51,7 +52,10 @@ pub(in crate::gossip) struct Rounds {
     io: RoundIo,
     random: StdRng,
     running: Option<Round>,
+    /// By the seed's index: the lookups whose results no round has used yet.
+    lookups: BTreeMap<usize, NameLookup>,
     rounds_started: u64,
+    first_started_at: Option<Nanos>,
     next_urgent_at: Nanos,
     next_routine_at: Nanos,
 }
@@ -67,6 +71,7 @@ pub(in crate::gossip) struct Round {
     /// The round's tasks tag their events with it, so that those of an aborted round are ignored.
     number: u64,
     pub(in crate::gossip) urgency: Urgency,
+    /// When the round started, or the earliest of the lookups whose results it uses.
     pub(super) started_at: Nanos,
     pub(super) has_dns_answer: bool,
     /// Whether a dialled address did not respond, or refused.
@@ -97,7 +102,9 @@ impl Rounds {
             io,
             random,
             running: None,
+            lookups: BTreeMap::new(),
             rounds_started: 0,
+            first_started_at: None,
             next_urgent_at: now,
             next_routine_at: now,
         }
@@ -138,10 +145,17 @@ impl Rounds {
         self.next_urgent_at = now.saturating_add(URGENT_DISCOVERY_PERIOD);
         self.next_routine_at = now.saturating_add(routine_period);
         self.rounds_started += 1;
+        self.first_started_at.get_or_insert(now);
         let number = self.rounds_started;
-        let seeds = self.seeds.configured().to_vec();
+        for (index, seed) in self.seeds.configured().iter().enumerate() {
+            if let Seed::Name { host, port } = seed {
+                let start =
+                    || NameLookup::new(now, Arc::clone(&self.io.resolver), host.clone(), *port);
+                self.lookups.entry(index).or_insert_with(start);
+            }
+        }
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.io.clone().look_up_seeds(number, seeds));
+        tasks.spawn(self.io.clone().await_lookups(number, self.lookups.clone()));
         self.running = Some(Round {
             number,
             urgency,
@@ -151,6 +165,12 @@ impl Rounds {
             duplicate: None,
             tasks,
         });
+    }
+
+    /// Whether the first lookup of a name is still running, although a round has stopped waiting for it.
+    pub(super) fn is_first_lookup_slow(&self) -> bool {
+        let is_first = |lookup: &NameLookup| Some(lookup.started_at) == self.first_started_at;
+        self.lookups.values().any(is_first)
     }
 
     /// Records the running round's lookups and starts its dials.
@@ -163,6 +183,9 @@ impl Rounds {
         let Some(mut round) = self.running.take() else {
             return;
         };
+        for (_, finished) in self.lookups.extract_if(.., |_, it| it.is_finished()) {
+            round.started_at = round.started_at.min(finished.started_at);
+        }
         round.has_dns_answer = lookups.iter().any(|lookup| lookup.result.is_ok());
         let member_addresses = known.member_addresses();
         self.seeds
@@ -269,15 +292,13 @@ pub(in crate::gossip) struct RoundIo {
 }
 
 impl RoundIo {
-    /// Looks up all seeds that are names, at once.
-    async fn look_up_seeds(self, round: u64, seeds: Vec<Seed>) {
-        let mut lookups = Vec::new();
-        for (seed_index, seed) in seeds.iter().enumerate() {
-            if let Seed::Name { host, port } = seed {
-                let lookup = self.look_up(host, *port);
-                lookups.push(lookup.map(move |result| Lookup { seed_index, result }));
-            }
-        }
+    /// Waits for the lookups of all seeds that are names, at once.
+    async fn await_lookups(self, round: u64, lookups: BTreeMap<usize, NameLookup>) {
+        let lookups = lookups.into_iter().map(|(seed_index, lookup)| {
+            lookup
+                .wait()
+                .map(move |result| Lookup { seed_index, result })
+        });
         let lookups = join_all(lookups).await;
         self.report(round, RoundProgress::Resolved(lookups)).await;
     }
@@ -311,16 +332,6 @@ impl RoundIo {
             }
         }
         self.report(round, RoundProgress::Done).await;
-    }
-
-    async fn look_up(&self, host: &str, port: u16) -> Result<BTreeSet<SocketAddr>, String> {
-        match timeout(LOOK_UP_TIMEOUT, self.resolver.look_up(host, port)).await {
-            Ok(Ok(addresses)) if addresses.is_empty() => Err("the name has no address".to_owned()),
-            // A name may have an address of each family for every node.
-            Ok(Ok(addresses)) => Ok(addresses.into_iter().take(2 * MAX_MEMBERS).collect()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_elapsed) => Err("the lookup timed out".to_owned()),
-        }
     }
 
     async fn fetch_list(

@@ -23,6 +23,8 @@ const NAMED: usize = 4;
 pub(crate) struct DiscoveryReport {
     /// The addresses that have left the seeds' DNS answers. A down member at such an address was removed on purpose.
     pub(crate) delisted: BTreeSet<SocketAddr>,
+    /// In a cluster of more nodes than this, the DNS answers may be partial, and `delisted` means nothing.
+    pub(crate) dns_complete_up_to: usize,
     /// Whether this node cannot finish joining, because its seeds refuse it or another process has its id.
     pub(crate) is_refused: bool,
     /// Whether this node is alone and a seed refuses it. This can also be true after it has finished joining.
@@ -56,6 +58,7 @@ impl DiscoveryReport {
         };
         Self {
             delisted: rounds.seeds.delisted(),
+            dns_complete_up_to: rounds.seeds.complete_up_to(),
             is_refused: is_join_blocked,
             is_alone_and_refused: known.is_alone() && refusal.is_some(),
             warnings: refusal.into_iter().chain(unreached).collect(),
@@ -100,7 +103,7 @@ fn dns_wait_warning(rounds: &Rounds) -> String {
     format!(
         "this node has met no running member and waits for a fresh DNS answer ({cause}); \
          if this lasts longer than dns_ttl, check DNS, UDP and the listed nodes; it starts \
-         alone after five minutes"
+         alone after five minutes. The seeds' names must list nodes that are not ready yet"
     )
 }
 

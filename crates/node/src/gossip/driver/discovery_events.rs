@@ -74,7 +74,7 @@ pub(super) fn handle_round(
     match progress {
         RoundProgress::Resolved(lookups) => {
             let known = known_members(local);
-            local.discovery.handle_resolved(lookups, known);
+            local.discovery.handle_resolved(now, lookups, known);
         }
         RoundProgress::Response { address, result } => match result {
             Ok(list) => handle_list(local, now, urgency, address, *list),
