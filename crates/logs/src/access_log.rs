@@ -7,6 +7,7 @@
 //! held in memory.
 
 mod client;
+mod cloudflare;
 mod csv;
 mod entry;
 mod fields;

@@ -94,6 +94,7 @@ impl CheckReader {
     /// The problems found so far, also after [`Self::read`] has failed.
     pub fn into_problems(self) -> LogProblems {
         let mut warnings = self.converter.clients.warnings();
+        warnings.extend(self.logs.summary.visitors.warnings());
         if self.converter.full > 0 {
             warnings.push(format!(
                 "{} checks were cut off at {MAX_ATTRIBUTES} attributes. Pass --policies to send only \

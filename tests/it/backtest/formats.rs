@@ -405,6 +405,53 @@ fn cloudflare_records_are_read() {
 }
 
 #[test]
+fn only_the_visitors_in_a_cloudflare_log_count() {
+    let record = |more: &str| {
+        format!(
+            r#"{{"ClientIP":"$IP","ClientRequestURI":"/login","EdgeStartTimestamp":177253200$N{more}}}"#
+        )
+    };
+    let json_with = |source: &str| log(&record(&format!(r#","ClientRequestSource":"{source}""#)));
+    let csv_header = "EdgeStartTimestamp,ClientIP,ClientRequestURI,ClientRequestSource\n";
+    let csv_with = |source: &str| log(&format!("177253200$N,$IP,/login,{source}"));
+    let sources = ["edgeWorkerFetch", "eyeball", "healthcheck"];
+    for (text, warning) in [
+        (
+            sources.map(json_with).concat(),
+            "12 Cloudflare records were skipped",
+        ),
+        (
+            csv_header.to_owned() + &sources.map(csv_with).concat(),
+            "12 Cloudflare records were skipped",
+        ),
+        (log(&record("")), "Add the field ClientRequestSource"),
+    ] {
+        let report = json(&Files::new(&text, LOGIN).backtest(&["--json"]));
+        assert_eq!(report["log"]["requests"], 6, "{text}");
+        assert_eq!(report["policies"][0]["refused"], 2, "{text}");
+        let warnings = report["log"]["warnings"].to_string();
+        assert!(warnings.contains(warning), "{warnings}");
+    }
+    assert_rejected(
+        &Files::new(&json_with("purge"), LOGIN),
+        &[],
+        "6 Cloudflare records were skipped",
+    );
+}
+
+#[test]
+fn comments_in_a_log_format_directive_are_ignored() {
+    for format in [
+        "log_format main '$msec ' # the proxy's \"$time\"\n  '$remote_addr #$uri';",
+        "# Ours.\nlog_format # name:\n main '$msec $remote_addr '\r\n#  '$status '\r\n \"#$uri\"; # Don't change.",
+        "'$msec $remote_addr #$uri';# end",
+        "$msec $remote_addr #$uri",
+    ] {
+        assert_read(&["177253200$N $IP #/login"], &["--log-format", format]);
+    }
+}
+
+#[test]
 fn lines_wrapped_by_a_shipper_are_unwrapped() {
     for line in [format!("$IP {REST}\n"), CADDY.to_owned()] {
         let late = "2027-01-01T00:00:00Z";

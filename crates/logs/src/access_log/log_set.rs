@@ -12,6 +12,7 @@ use thiserror::Error;
 
 use super::{
     client::ClientResolver,
+    cloudflare::VisitorFilter,
     fields::{Fault, Fields},
     form::Form,
     input::{Input, is_stdin, stored_size},
@@ -86,6 +87,7 @@ pub(crate) struct ReadSummary {
     pub(crate) fields: BTreeSet<String>,
     /// Describes the first log that has more unreadable lines than requests.
     pub(crate) mostly_unreadable: Option<String>,
+    pub(crate) visitors: VisitorFilter,
 }
 
 /// Reading had to stop.
@@ -167,9 +169,13 @@ impl LogSet {
             }
         }
         if self.summary.requests == 0 {
+            let skipped = self.summary.visitors.warnings().join(" ");
             return Err(
                 match (&self.summary.mostly_unreadable, self.paths.as_slice()) {
                     (Some(why), _) => LogError::Invalid(why.clone()),
+                    (None, _) if !skipped.is_empty() => {
+                        LogError::Invalid(format!("the logs contain no requests. {skipped}"))
+                    }
                     (None, [path]) => invalid(path, "contains no requests"),
                     (None, _) => LogError::Invalid("the logs contain no requests".to_owned()),
                 },
@@ -199,10 +205,17 @@ impl LogSet {
             "mixed"
         };
         let (mut requests, mut unreadable, mut faults) = (0_u64, 0_u64, Vec::new());
+        let mut is_cloudflare = None;
         while let Some(row) = log.next_row().map_err(|error| read_error(path, &error))? {
             let Some(record) = row.record.transpose() else {
                 continue;
             };
+            if let Ok(record) = &record
+                && *is_cloudflare.get_or_insert_with(|| VisitorFilter::applies_to(record))
+                && !summary.visitors.keeps(record)
+            {
+                continue;
+            }
             let converted = record.and_then(|record| {
                 self.unseen.retain(|(attribute, _)| !record.has(attribute));
                 if requests + unreadable < SAMPLED_RECORDS {

@@ -158,6 +158,8 @@ impl Variable {
 
 /// The format in `log_format NAME [escape=KIND] STRING...;`, or in single-quoted strings alone.
 fn directive_format(text: &str) -> Option<String> {
+    let text = without_comments(text);
+    let text = text.trim();
     let mut rest = match word(text) {
         ("log_format", rest) => rest.split_once(char::is_whitespace)?.1.trim_start(),
         _ if text.starts_with('\'') => text,
@@ -182,6 +184,33 @@ fn directive_format(text: &str) -> Option<String> {
         }
     }
     Some(format)
+}
+
+/// Removes nginx's comments. One runs from a `#` that starts a token to the end of the line.
+fn without_comments(text: &str) -> String {
+    let (mut kept, mut quote) = (String::new(), None);
+    let mut characters = text.chars();
+    while let Some(character) = characters.next() {
+        let starts_token = || {
+            kept.chars()
+                .next_back()
+                .is_none_or(|it| it.is_whitespace() || "'\";".contains(it))
+        };
+        match (quote, character) {
+            (None, '#') if starts_token() => {
+                kept.extend(characters.find(|it| *it == '\n'));
+                continue;
+            }
+            (None, '\'' | '"') => quote = Some(character),
+            (Some(open), _) if open == character => quote = None,
+            _ => {}
+        }
+        kept.push(character);
+        if character == '\\' {
+            kept.extend(characters.next());
+        }
+    }
+    kept
 }
 
 #[cfg(test)]

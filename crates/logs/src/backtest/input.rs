@@ -27,7 +27,7 @@ pub(super) struct LogSummary {
     pub(super) to: String,
     /// The field names found in the logs.
     pub(super) fields: Vec<String>,
-    /// Assumptions that were made about client addresses.
+    /// Assumptions that were made about the records and their client addresses.
     pub(super) warnings: Vec<String>,
     #[serde(skip)]
     pub(super) has_costs: bool,
@@ -78,6 +78,8 @@ pub(super) fn read(
         return Err(LogError::Invalid(why));
     }
     let clients = converter.clients.iter().flatten();
+    let mut warnings = read.visitors.warnings();
+    warnings.extend(clients.flat_map(ClientResolver::warnings));
     let summary = LogSummary {
         form: read.form,
         requests: read.requests,
@@ -86,7 +88,7 @@ pub(super) fn read(
         from: format_time(first),
         to: format_time(last),
         fields: Vec::from_iter(read.fields),
-        warnings: clients.flat_map(ClientResolver::warnings).collect(),
+        warnings,
         has_costs,
     };
     Ok(Ordered {
