@@ -1,6 +1,11 @@
 //! The flags and `TOLLGATE_*` variables that override `node.toml`.
 
-use std::{ffi::OsString, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{
+    ffi::{OsStr, OsString},
+    net::SocketAddr,
+    path::PathBuf,
+    time::Duration,
+};
 
 use tollgate_cluster::Zone;
 use tollgate_limit::NodeId;
@@ -97,10 +102,7 @@ impl Environment {
             ("HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED", NONE),
         ]
         .into_iter()
-        .filter(|(name, _)| {
-            std::env::var_os(name)
-                .is_some_and(|value| !value.is_empty() && !value.eq_ignore_ascii_case("false"))
-        })
+        .filter(|(name, _)| std::env::var_os(name).is_some_and(|value| !is_off(name, &value)))
     }
 
     /// The set variables that the nodes of `tollgate dev` must not inherit.
@@ -111,6 +113,21 @@ impl Environment {
 }
 
 const LOG: &str = "TOLLGATE_LOG";
+
+/// Whether a variable of ratelimit is empty, or a boolean that Go's `strconv.ParseBool` reads as false.
+fn is_off(name: &str, value: &OsStr) -> bool {
+    // For these numbers, 0 differs from the default.
+    let is_number = [
+        "NEAR_LIMIT_RATIO",
+        "GRPC_MAX_CONNECTION_AGE",
+        "WEEK_RATE_LIMIT_RESET_DAY",
+    ]
+    .contains(&name);
+    let is_false = ["false", "f", "0"]
+        .iter()
+        .any(|it| value.eq_ignore_ascii_case(it));
+    value.is_empty() || (is_false && !is_number)
+}
 
 /// The flag's value, or else the variable's.
 fn or<T>(

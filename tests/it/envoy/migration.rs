@@ -140,6 +140,9 @@ fn invalid_settings_are_errors_and_variables_of_ratelimit_are_warnings() {
         .arg(config);
     command
         .env("SHADOW_MODE", "true")
+        .env("NEAR_LIMIT_RATIO", "0")
+        .env("MERGE_DOMAIN_CONFIG", "0")
+        .env("GRPC_SERVER_USE_TLS", "F")
         .env("QUOTA_MODE", "false");
     let log = text(&command.output().unwrap().stderr);
     let warnings: Vec<_> = log
@@ -147,7 +150,8 @@ fn invalid_settings_are_errors_and_variables_of_ratelimit_are_warnings() {
         .filter(|line| line.contains("ignoring a variable"))
         .collect();
     assert!(
-        matches!(warnings[..], [line] if line.contains("envoy.shadow_mode")),
+        matches!(warnings[..], [shadow, ratio]
+            if shadow.contains("envoy.shadow_mode") && ratio.contains("envoy.near_limit_ratio")),
         "{log}"
     );
 }
