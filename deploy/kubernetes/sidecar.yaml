@@ -82,19 +82,16 @@ data:
     seeds = ["dns:tollgate.tollgate.svc:7601"]
     max_memory_mb = 256
 
-    [http]
-    listen = "0.0.0.0:7600"
+    http.listen = "0.0.0.0:7600"
     # Checks need no authentication. Operator calls need this token.
-    token_file = "/etc/tollgate/cluster/token"
+    http.token_file = "/etc/tollgate/cluster/token"
 
-    [quic]
-    listen = "0.0.0.0:7601"
-    authority = "/etc/tollgate/cluster/authority.pem"
-    certificate = "/run/tollgate/tls.crt"
-    key = "/run/tollgate/tls.key"
+    quic.listen = "0.0.0.0:7601"
+    quic.authority = "/etc/tollgate/cluster/authority.pem"
+    quic.certificate = "/run/tollgate/tls.crt"
+    quic.key = "/run/tollgate/tls.key"
 
-    [log]
-    format = "json"
+    log.format = "json"
 ---
 # Nodes reload this file without a restart.
 apiVersion: v1
@@ -155,7 +152,7 @@ spec:
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: service
-        checksum/node: "b3d1d189dd195be4"
+        checksum/node: "8be582214b14282b"
     spec:
       automountServiceAccountToken: false
       # Covers 30 s for the service, which stops first, and up to 10 s of handoff.

@@ -119,7 +119,7 @@ fn the_files_in_the_manifests_are_valid() {
         let file = folder.path().join("etc/tollgate/node/node.toml");
         // In a pod, TOLLGATE_QUIC_ADVERTISE says it.
         let text = fs::read_to_string(&file).unwrap();
-        let advertised = text.replace("[quic]\n", "[quic]\nadvertise = \"10.0.0.1:7601\"\n");
+        let advertised = text + "quic.advertise = \"10.0.0.1:7601\"\n";
         fs::write(&file, advertised).unwrap();
         let environment = Environment {
             node_id: NodeId::new("pod-1"),

@@ -51,12 +51,13 @@ policies: |
 
 # Memory for counters, in MiB. Must be below resources.limits.memory; leave at least 128 MiB of headroom.
 maxMemoryMb: 256
-# Extra top-level lines for node.toml, such as `check_deadline_ms = 30`.
+# Extra lines for node.toml, such as `check_deadline_ms = 30`. Write the keys of a table with dots, not under a header:
+# `envoy.shadow_mode = true`. A line replaces the chart's own line for that key.
 settings: ""
 # Extra seeds for a cluster that spans namespaces: "dns:tollgate.OTHER-NAMESPACE.svc:7601". List every other namespace.
 seeds: []
 # How old a DNS answer can be, at most 4m. A new pod that meets no peer stays unready for this long.
-# Set it to "" if some nodes are not behind any of the seeds' DNS names.
+# Set it to "" if some nodes are not behind any of the seeds' DNS names. Lost pods then count as voters for five minutes.
 dnsTtl: 30s
 # A key's standby is in another zone than its owner. By default each host is a zone. Set at most one of these.
 zone:

@@ -64,6 +64,34 @@ fn ipv6_switches_both_listeners() {
 
 #[test]
 #[ignore = "needs helm"]
+fn settings_add_to_every_table_and_replace_the_charts_lines() {
+    let mut values = json!({
+        "mode": "statefulset",
+        "grpc": {"enabled": true},
+        "redis": {"enabled": true},
+        "envoy": {"configMap": "c"},
+    });
+    let mut expected = node_file(&render(&values).unwrap());
+    let mut settings = Vec::new();
+    for (table, key, value) in [
+        ("envoy", "shadow_mode", json!(true)),
+        ("grpc", "client_names", json!(["envoy"])),
+        ("http", "service_token_file", json!("/a")),
+        ("quic", "clients", json!("off")),
+        ("redis", "token_file", json!("/b")),
+        ("persistence", "interval", json!("5s")),
+        ("log", "format", json!("text")),
+    ] {
+        settings.push(format!("{table}.{key} = {value}"));
+        expected[table][key] = value;
+    }
+    values["settings"] = json!(settings.join("\n") + "\n[traces]\ncollector = 'c'");
+    expected["traces"] = json!({"collector": "c"});
+    assert_eq!(node_file(&render(&values).unwrap()), expected);
+}
+
+#[test]
+#[ignore = "needs helm"]
 fn the_zone_and_the_dns_ttl_are_environment_variables() {
     let variable = |values: Value, name: &str| {
         let objects = render(&values).unwrap();

@@ -1,6 +1,5 @@
 {{/* cluster.toml and node.toml, which nodes read only at startup. */}}
 {{- define "tollgate.nodeFiles" -}}
-{{- $host := ternary "0.0.0.0" "[::]" (not .Values.ipv6) -}}
 {{- $external := ne .Values.certificates.from "secret" -}}
 {{- if $external -}}
 cluster.toml: |
@@ -9,75 +8,85 @@ cluster.toml: |
   hash_key_file = "/etc/tollgate/cluster/hash.key"
 {{ end -}}
 node.toml: |
-  # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
-  data_dir = "/var/lib/tollgate"
-  policies = "/etc/tollgate/policies/policies.toml"
-  {{- if not $external }}
-  secret_file = "/etc/tollgate/cluster/secret"
+  {{- $settings := .Values.settings | default "" | trim }}
+  {{- /* TOML allows no key twice, so a key in `settings` replaces the chart's line. */}}
+  {{- range include "tollgate.nodeSettings" . | splitList "\n" }}
+  {{- $key := regexFind "^[a-z0-9_.]+" . }}
+  {{- if not . }}
+{{ "" }}
+  {{- else if not (and $key (regexMatch (printf `(?m)^\s*%s\s*=` (regexQuoteMeta $key)) $settings)) }}
+  {{ . }}
   {{- end }}
-  seeds = [{{ printf "dns:%s.%s.svc:7601" .Values.name .Release.Namespace | quote }}
-  {{- range .Values.seeds }}, {{ . | quote }}{{ end }}]
-  max_memory_mb = {{ int .Values.maxMemoryMb }}
-  {{- with .Values.settings }}
-  {{- trim . | nindent 2 }}
   {{- end }}
-  {{- if eq .Values.mode "statefulset" }}
+  {{- with $settings }}
+  {{- nindent 2 . }}
+  {{- end }}
+{{- end }}
 
-  [persistence]
-  interval = "{{ .Values.persistence.interval }}"
-  min_window = "{{ .Values.persistence.minWindow }}"
-  max_disk_mb = {{ int .Values.persistence.maxDiskMb }}
-  {{- end }}
+{{/* The chart's own lines of node.toml. They are dotted keys, because `settings` could not add to a table with a header. */}}
+{{- define "tollgate.nodeSettings" -}}
+{{- $host := ternary "0.0.0.0" "[::]" (not .Values.ipv6) -}}
+{{- $external := ne .Values.certificates.from "secret" -}}
+# node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
+data_dir = "/var/lib/tollgate"
+policies = "/etc/tollgate/policies/policies.toml"
+{{- if not $external }}
+secret_file = "/etc/tollgate/cluster/secret"
+{{- end }}
+seeds = [{{ printf "dns:%s.%s.svc:7601" .Values.name .Release.Namespace | quote }}
+{{- range .Values.seeds }}, {{ . | quote }}{{ end }}]
+max_memory_mb = {{ int .Values.maxMemoryMb }}
+{{- if eq .Values.mode "statefulset" }}
 
-  [http]
-  listen = "{{ $host }}:7600"
-  # Checks need no authentication. Operator calls need this token.
-  token_file = "/etc/tollgate/cluster/token"
-  {{- with .Values.trustedProxies }}
-  trusted_proxies = {{ toJson . }}
-  {{- end }}
-  {{- if .Values.unixSockets }}
-  {{- include "tollgate.socket" "http" | nindent 2 }}
-  {{- end }}
-  {{- range $name, $port := include "tollgate.protocolPorts" . | fromYaml }}
-  {{- $values := get $.Values $name }}
+persistence.interval = "{{ .Values.persistence.interval }}"
+persistence.min_window = "{{ .Values.persistence.minWindow }}"
+persistence.max_disk_mb = {{ int .Values.persistence.maxDiskMb }}
+{{- end }}
 
-  [{{ $name }}]
-  listen = "{{ $host }}:{{ $port }}"
-  {{- if $.Values.unixSockets }}
-  {{- include "tollgate.socket" $name | nindent 2 }}
-  {{- end }}
-  {{- if $values.tokenSecret }}
-  token_file = "/etc/tollgate/{{ $name }}-token/token"
-  {{- end }}
-  {{- if $values.tlsSecret }}
-  certificate = "/etc/tollgate/{{ $name }}-tls/tls.crt"
-  key = "/etc/tollgate/{{ $name }}-tls/tls.key"
-  {{- end }}
-  {{- if $values.clientCertificates }}
-  authority = "/etc/tollgate/{{ $name }}-tls/ca.crt"
-  {{- end }}
-  {{- end }}
-  {{- if (.Values.envoy).configMap }}
+http.listen = "{{ $host }}:7600"
+# Checks need no authentication. Operator calls need this token.
+http.token_file = "/etc/tollgate/cluster/token"
+{{- with .Values.trustedProxies }}
+http.trusted_proxies = {{ toJson . }}
+{{- end }}
+{{- if .Values.unixSockets }}
+{{- include "tollgate.socket" "http" | nindent 0 }}
+{{- end }}
+{{- range $name, $port := include "tollgate.protocolPorts" . | fromYaml }}
+{{- $values := get $.Values $name }}
 
-  [envoy]
-  config = "/etc/tollgate/envoy"
-  charge_refused = "{{ .Values.envoy.chargeRefused | default "all" }}"
-  merge_domains = {{ .Values.envoy.mergeDomains | default false }}
-  metadata = {{ .Values.envoy.metadata | default false }}
-  {{- end }}
+{{ $name }}.listen = "{{ $host }}:{{ $port }}"
+{{- if $.Values.unixSockets }}
+{{- include "tollgate.socket" $name | nindent 0 }}
+{{- end }}
+{{- if $values.tokenSecret }}
+{{ $name }}.token_file = "/etc/tollgate/{{ $name }}-token/token"
+{{- end }}
+{{- if $values.tlsSecret }}
+{{ $name }}.certificate = "/etc/tollgate/{{ $name }}-tls/tls.crt"
+{{ $name }}.key = "/etc/tollgate/{{ $name }}-tls/tls.key"
+{{- end }}
+{{- if $values.clientCertificates }}
+{{ $name }}.authority = "/etc/tollgate/{{ $name }}-tls/ca.crt"
+{{- end }}
+{{- end }}
+{{- if (.Values.envoy).configMap }}
 
-  [quic]
-  listen = "{{ $host }}:7601"
-  {{- if $external }}
-  authority = "/etc/tollgate/cluster/authority.pem"
-  certificate = "/run/tollgate/tls.crt"
-  key = "/run/tollgate/tls.key"
-  {{- end }}
-  {{- if eq (toString .Values.http3) "false" }}
-  http3 = false
-  {{- end }}
+envoy.config = "/etc/tollgate/envoy"
+envoy.charge_refused = "{{ .Values.envoy.chargeRefused | default "all" }}"
+envoy.merge_domains = {{ .Values.envoy.mergeDomains | default false }}
+envoy.metadata = {{ .Values.envoy.metadata | default false }}
+{{- end }}
 
-  [log]
-  format = "json"
+quic.listen = "{{ $host }}:7601"
+{{- if $external }}
+quic.authority = "/etc/tollgate/cluster/authority.pem"
+quic.certificate = "/run/tollgate/tls.crt"
+quic.key = "/run/tollgate/tls.key"
+{{- end }}
+{{- if eq (toString .Values.http3) "false" }}
+quic.http3 = false
+{{- end }}
+
+log.format = "json"
 {{- end }}

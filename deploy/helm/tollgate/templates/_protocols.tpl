@@ -27,6 +27,6 @@ envoy: { configMap: { name: {{ quote . }} } }
 
 {{/* A protocol's socket settings. The volume restricts access, because containers run as different users. */}}
 {{- define "tollgate.socket" -}}
-socket = "/run/tollgate-sockets/{{ . }}.sock"
-socket_mode = "666"
+{{ . }}.socket = "/run/tollgate-sockets/{{ . }}.sock"
+{{ . }}.socket_mode = "666"
 {{- end }}
