@@ -236,6 +236,14 @@ fn a_verified_claim_is_the_key_and_cannot_be_forged() {
         ] {
             expect(401, invalid);
         }
+        let preflight = [
+            "X-Jwt-Sub: bob",
+            "Origin: https://app.example.com",
+            "Access-Control-Request-Method: GET",
+        ];
+        proxy.client(2).expect(200, "OPTIONS /a", &preflight);
+        proxy.client(2).expect(401, "OPTIONS /a", &preflight[..1]);
+        proxy.client(2).expect(401, "GET /a", &preflight);
         expect(403, "other audience");
         expect(429, "no subject");
         for (status, token) in [(200, "alice"), (200, "alice again"), (429, "alice")] {
