@@ -44,10 +44,14 @@ _CONNECTING = {errno.EINPROGRESS, errno.EALREADY} | {
 class Connection:
     """Carries one call at a time."""
 
-    __slots__ = ("_reusable_until", "socket")
+    __slots__ = ("_poller", "_reusable_until", "socket")
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
+        # Windows and eventlet have no `poll`. Elsewhere `select` fails for descriptors from 1024.
+        self._poller = select.poll() if hasattr(select, "poll") else None
+        if self._poller:
+            self._poller.register(sock, READABLE)
         self._reusable_until = 0.0
 
     def __del__(self) -> None:
@@ -58,17 +62,17 @@ class Connection:
 
     def is_reusable(self, now: float) -> bool:
         """An idle connection that is readable has been closed by the node."""
-        return now < self._reusable_until and not self.block(READABLE, 0)
+        return now < self._reusable_until and not (self._poller.poll(0) if self._poller else self.block(READABLE, 0))
 
     def block(self, event: int, seconds: float) -> bool:
         """Waits for the event, and returns whether it occurred."""
-        seconds = min(seconds, 3600)
-        # Windows and eventlet have no `poll`. Elsewhere `select` fails for descriptors from 1024.
-        if not hasattr(select, "poll"):
+        poller, seconds = self._poller, min(seconds, 3600)
+        if not poller:
             readers, writers = ([self.socket], []) if event == READABLE else ([], [self.socket])
             return any(select.select(readers, writers, writers, seconds))
-        poller = select.poll()
-        poller.register(self.socket, event)
+        if event != READABLE:
+            poller = select.poll()
+            poller.register(self.socket, event)
         return bool(poller.poll(seconds * 1000))
 
     def handshake(self, deadline: float) -> Operation[None]:
