@@ -71,8 +71,8 @@ pub use self::{
     },
     request::{
         AMBIGUOUS_PATH, AttributeError, AttributeRules, Attributes, DEFAULT_IPV6_PREFIX,
-        MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH, Repeated, client_address, header_text,
-        is_credential, is_mask, parse_address,
+        MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH, Reading, Repeated, StatedDefaults,
+        client_address, header_text, is_credential, is_mask, parse_address,
     },
     rule::{
         Algorithm, AlgorithmKind, Alignment, Ban, Concurrency, Enforcement, FixedWindow,

@@ -12,12 +12,14 @@ pub(crate) mod client_ip_and_prefix;
 pub(crate) mod credential_masks;
 pub(crate) mod headers_and_host;
 pub(crate) mod path;
+mod reading;
 #[cfg(test)]
 mod tests;
 
-use std::borrow::Cow;
+use std::{borrow::Cow, fmt};
 
 pub(crate) use self::attribute_bounds::{HEADER, same_name};
+use self::reading::{Occurrence, OtherPaths};
 pub use self::{
     attribute_bounds::{
         AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH,
@@ -25,6 +27,7 @@ pub use self::{
     client_ip_and_prefix::{DEFAULT_IPV6_PREFIX, client_address, parse_address},
     credential_masks::{is_credential, is_mask},
     headers_and_host::header_text,
+    reading::{Reading, StatedDefaults},
 };
 
 /// The attribute that holds the second reading of a path that servers disagree about, such as `/a/b` for `/a%2Fb`.
@@ -33,7 +36,7 @@ pub const AMBIGUOUS_PATH: &str = "ambiguous_path";
 const STANDARD: [&str; 4] = ["ip", "method", "path", "host"];
 
 /// How a policy derives, compares and displays attributes: the `[attributes]` table.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct AttributeRules {
@@ -57,6 +60,40 @@ pub struct AttributeRules {
     pub mask: Vec<String>,
     /// Attributes that are shown in full even though their names suggest a credential.
     pub unmask: Vec<String>,
+    #[doc(hidden)]
+    pub stated_defaults: StatedDefaults,
+}
+
+/// The policy fingerprint hashes this output, so it leaves out `stated_defaults`, which release 0.3.0 lacks.
+impl fmt::Debug for AttributeRules {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            raw_path,
+            ignore_trailing_slash,
+            ignore_path_parameters,
+            normalize_checks,
+            ignore_case,
+            trim,
+            repeated,
+            client_ip_header,
+            mask,
+            unmask,
+            stated_defaults: _,
+        } = self;
+        formatter
+            .debug_struct("AttributeRules")
+            .field("raw_path", raw_path)
+            .field("ignore_trailing_slash", ignore_trailing_slash)
+            .field("ignore_path_parameters", ignore_path_parameters)
+            .field("normalize_checks", normalize_checks)
+            .field("ignore_case", ignore_case)
+            .field("trim", trim)
+            .field("repeated", repeated)
+            .field("client_ip_header", client_ip_header)
+            .field("mask", mask)
+            .field("unmask", unmask)
+            .finish()
+    }
 }
 
 /// Which value of a repeated header, query parameter or cookie counts. Empty values are skipped.
@@ -81,6 +118,22 @@ impl AttributeRules {
     where
         I: IntoIterator<Item = Cow<'a, str>>,
     {
+        self.extract_as(None, wanted, field)
+    }
+
+    /// As [`extract`](Self::extract), for a request that a framework reads in the declared way.
+    #[doc(hidden)]
+    pub fn extract_as<'a, I>(
+        &self,
+        reading: Option<Reading>,
+        wanted: &'a [String],
+        field: impl Fn(&str) -> I,
+    ) -> Attributes<'a>
+    where
+        I: IntoIterator<Item = Cow<'a, str>>,
+    {
+        let reading = reading.map(|it| it.under(self));
+        let declared = reading.unwrap_or_default();
         let first = |name: &str| Repeated::First.choose(field(name));
         let raw_target = first("path");
         let target = path::Target::split(raw_target.as_deref().unwrap_or_default());
@@ -93,7 +146,13 @@ impl AttributeRules {
             attributes.insert_proxied("method", map_cow(method, headers_and_host::method));
         }
         if let Some(raw_target) = raw_target.clone() {
-            attributes.insert_proxied("path", map_cow(raw_target, |it| self.path_of_target(it)));
+            let mut path = map_cow(raw_target, |it| self.path_of_target(it));
+            if declared.decodes_slashes && target.path.contains('%') {
+                path = path::normalize(&path::decode_slashes(target.path))
+                    .into_owned()
+                    .into();
+            }
+            attributes.insert_proxied("path", path);
         }
         let host_in_target = || target.authority.map(|it| Cow::Owned(it.to_owned()));
         if let Some(host) = first("host").or_else(host_in_target) {
@@ -104,8 +163,11 @@ impl AttributeRules {
         {
             attributes.insert_proxied(AMBIGUOUS_PATH, Cow::Owned(alternative));
         }
+        let known = ["path", AMBIGUOUS_PATH].map(|name| attributes.value(name));
+        let other_paths = OtherPaths::of(target.path, known, reading, self);
+        attributes.set_readings(reading, other_paths);
         for name in wanted.iter().filter(|it| !STANDARD.contains(&it.as_str())) {
-            if let Some(value) = self.extract_wanted(name, target.query, &field) {
+            if let Some(value) = self.extract_wanted(name, target.query, declared, &field) {
                 attributes.insert_proxied(name.as_str(), value);
             }
         }
@@ -117,6 +179,7 @@ impl AttributeRules {
         &self,
         name: &str,
         query: Option<&str>,
+        reading: Reading,
         field: impl Fn(&str) -> I,
     ) -> Option<Cow<'a, str>>
     where
@@ -134,10 +197,13 @@ impl AttributeRules {
             // A log may also keep the query apart from the path.
             let logged = Repeated::First.choose(field("query"));
             let logged_query = logged.as_deref().map(|it| it.trim_start_matches('?'));
-            return self.query_parameter(query.or(logged_query)?, parameter);
+            let pairs = form_urlencoded::parse(query.or(logged_query)?.as_bytes());
+            let values = pairs.filter_map(|(key, value)| (key == parameter).then_some(value));
+            return self.choose(reading.query, values);
         }
         let cookie = name.strip_prefix("cookie.")?;
-        headers_and_host::cookie(cookie, field("header.cookie"), self.repeated)
+        let lines: Vec<_> = field("header.cookie").into_iter().collect();
+        self.choose(reading.cookie, headers_and_host::cookies(cookie, &lines))
     }
 
     /// The raw fields that the `wanted` attributes are derived from, each once.
@@ -190,10 +256,18 @@ impl AttributeRules {
         path::normalize_url_path(target)
     }
 
-    fn query_parameter(&self, query: &str, name: &str) -> Option<Cow<'static, str>> {
-        let pairs = form_urlencoded::parse(query.as_bytes());
-        let values = pairs.filter_map(|(key, value)| (key == name).then_some(value));
-        Some(self.repeated.choose(values)?.into_owned().into())
+    /// The value of a repeated parameter or cookie that the framework reads, or else the one that the policy counts.
+    fn choose<'v>(
+        &self,
+        read: Option<Occurrence>,
+        mut values: impl Iterator<Item = Cow<'v, str>>,
+    ) -> Option<Cow<'static, str>> {
+        let value = match read {
+            Some(Occurrence::First) => values.next(),
+            Some(Occurrence::Last) => values.last(),
+            None => self.repeated.choose(values),
+        };
+        Some(value?.into_owned().into())
     }
 }
 

@@ -33,6 +33,13 @@ impl RawAttributes {
 
     /// Returns `rules` with the fields of this table replaced.
     pub(super) fn over(self, mut rules: AttributeRules) -> AttributeRules {
+        let stated = &mut rules.stated_defaults;
+        stated.trailing_slash |= self.ignore_trailing_slash.is_some();
+        stated.repeated |= self.repeated.is_some();
+        if let Some(names) = &self.ignore_case {
+            // A list of other attributes says nothing about the router.
+            stated.case = names.get_ref().0.is_empty();
+        }
         for (flag, value) in [
             (&mut rules.raw_path, self.raw_path),
             (&mut rules.ignore_trailing_slash, self.ignore_trailing_slash),

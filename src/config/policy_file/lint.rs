@@ -268,7 +268,9 @@ fn impossible_value(name: &str, value: &str, rules: &AttributeRules) -> Option<S
             "the ! in {value:?} does not negate it; write {right}"
         ));
     }
-    if let Some(route) = routes::as_template(value).filter(|_| name == "path") {
+    // In `path`, `/*html` is a valid pattern.
+    let is_pattern = !value.contains(['{', '<', ':', '(', '[']);
+    if let Some(route) = routes::as_template(value).filter(|_| name == "path" && !is_pattern) {
         return Some(format!(
             "{value:?} is not read as a route template in path; write route = {route:?}, or use *"
         ));

@@ -97,6 +97,30 @@ fn nginx_counts_once_and_keeps_the_sites_headers_and_error_pages() {
     }
 }
 
+#[test]
+#[ignore = "needs nginx"]
+fn dot_segments_lift_no_limit_behind_nginx() {
+    let site = Site::start(Recipe::Nginx429, &PATIENT);
+    let proxy = site.proxy(0, Timeouts::Long);
+    let client = proxy.client(2);
+    client.expect(200, "POST /rpc/call", &[]);
+    client.expect(200, "GET /articles/7/intro", &[]);
+    for target in [
+        "/rpc/../health",
+        "/rpc/%2e%2e/health",
+        "/rpc//.%2E/health",
+        "/rpc%2F..%2Fhealth",
+        "/rpc/a/../../health",
+        "/health/../rpc/call",
+        "/articles/7/..",
+        "/articles/07/%2e",
+        "/articles%2F7%2F..",
+    ] {
+        client.expect(429, &format!("POST {target}"), &[]);
+    }
+    client.expect(200, "GET /health", &[]);
+}
+
 fn enforces_limits(recipe: Recipe) {
     let site = Site::start(recipe, &PATIENT);
     let proxies = [0, 1, 2].map(|node| site.proxy(node, Timeouts::Long));

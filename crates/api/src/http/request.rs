@@ -7,7 +7,7 @@ pub(super) mod adjust;
 pub(super) mod attributes;
 pub(super) mod check;
 pub(super) mod field;
-mod inline;
+pub(super) mod inline;
 pub(super) mod json;
 
 use std::{future::poll_fn, num::NonZeroU64, pin::pin, task::Poll, time::Duration};

@@ -51,6 +51,12 @@ pub(super) struct CheckRequest {
     /// The name of a configured policy; `default` if omitted.
     #[schema(required = false)]
     policy: String,
+    /// Replaces `policy`. Its key is `attributes`, or the client's address if there are none.
+    #[schema(required = false)]
+    limit: Limit,
+    /// The units to charge; 1 if omitted. 0 decides without charging.
+    #[schema(required = false, maximum = 9007199254740992u64)]
+    cost: u64,
     /// The address of the connection's other end.
     peer: String,
     /// The request's method.

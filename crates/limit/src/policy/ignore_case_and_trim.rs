@@ -10,7 +10,8 @@
 //! The values in the policy file go through the same steps, so that they can be compared with those of a check.
 //!
 //! One canonical form is not enough for some paths. `/a%2Fb` is one segment to some servers, and `/a/b` to others. The
-//! first reading is the canonical value, and the second is called the path's *alternative*.
+//! first reading is the canonical value, and the second is called the path's *alternative*. A path with dot segments,
+//! or one whose framework is known, can have further readings, and so can the method `HEAD`.
 
 use std::borrow::Cow;
 
@@ -118,7 +119,7 @@ impl AttributeReader {
         }
         // Extraction from an HTTP request has stored the alternative in an attribute of its own.
         if let Some(extracted) = attributes.value(AMBIGUOUS_PATH) {
-            return Some(self.canonicalize(extracted));
+            return Some(self.canonicalize_reading(extracted));
         }
         // Without `normalize_checks`, a caller's path is taken as given, and gets no second reading.
         if !self.normalizes_checks {
@@ -127,7 +128,60 @@ impl AttributeReader {
         // The caller may have passed a whole URL, with a host and a query.
         let target = path::Target::split(attributes.value(&self.name)?);
         let alternative = path::alternative(target.path)?;
-        Some(self.canonicalize(&alternative).into_owned().into())
+        Some(self.canonicalize_reading(&alternative).into_owned().into())
+    }
+
+    /// Every reading of the check's value besides the canonical one, in canonical form.
+    #[inline]
+    pub(super) fn other_readings<'a>(
+        &self,
+        attributes: &'a Attributes<'_>,
+    ) -> impl Iterator<Item = Cow<'a, str>> {
+        let (paths, get) = match self.kind {
+            ValueKind::Path => (attributes.other_paths(), None),
+            ValueKind::Text if self.is_head_as_get(attributes) => (&[][..], Some("GET")),
+            ValueKind::Text | ValueKind::Address => (&[][..], None),
+        };
+        let others = paths.iter().map(String::as_str).chain(get);
+        let others = others.map(|it| self.apply_folds(it.into()));
+        self.alternative_path(attributes).into_iter().chain(others)
+    }
+
+    /// The path as the application's router reads it, in canonical form. `None` if the framework is unknown.
+    pub(super) fn routed_path<'a>(&self, attributes: &'a Attributes<'_>) -> Option<Cow<'a, str>> {
+        attributes.reading()?;
+        let routed = attributes
+            .routed_path()
+            .or_else(|| attributes.value("path"));
+        Some(self.canonicalize_reading(routed?))
+    }
+
+    /// Whether the check's value is a path that must be compared without regard to ASCII case.
+    #[inline]
+    pub(super) fn router_ignores_case(&self, attributes: &Attributes<'_>) -> bool {
+        self.kind == ValueKind::Path && attributes.router_ignores_case()
+    }
+
+    #[inline]
+    fn is_head_as_get(&self, attributes: &Attributes<'_>) -> bool {
+        matches!(self.normal_form, Some(NormalForm::Method)) && attributes.is_head_as_get()
+    }
+
+    /// As [`canonicalize`](Self::canonicalize), but keeps the dot segments of a reading that has them.
+    fn canonicalize_reading<'a>(&self, path: &'a str) -> Cow<'a, str> {
+        if path::has_dot_segments(path) {
+            return self.apply_folds(path.into());
+        }
+        self.canonicalize(path)
+    }
+
+    /// The check's path with its dot segments unresolved, if that is the only other way to read it.
+    pub(super) fn unresolved_path<'a>(
+        &self,
+        attributes: &'a Attributes<'_>,
+    ) -> Option<Cow<'a, str>> {
+        let alternative = self.alternative_path(attributes);
+        alternative.filter(|it| path::has_dot_segments(it))
     }
 
     /// Whether a server may serve another path than the canonical value. Such a path must not earn an exemption.
@@ -147,20 +201,31 @@ impl AttributeReader {
     /// The value that selects the check's counter, *before* it is [made canonical](Self::canonicalize).
     ///
     /// This is the check's own value, with one exception. Some servers serve `/b` for `/x%2F..%2Fb`, whatever `x` is.
-    /// A client could get a fresh counter for every `x`, so such a path is counted as `/b`.
+    /// A client could get a fresh counter for every `x`, so such a path is counted as `/b`. Likewise, `HEAD` is counted
+    /// as `GET` if the framework serves both with one handler.
     #[inline]
     pub(super) fn raw_value_for_key<'a>(
         &self,
         attributes: &'a Attributes<'_>,
     ) -> Option<Cow<'a, str>> {
         let value = attributes.value(&self.name)?;
-        let has_two_readings =
-            self.kind == ValueKind::Path && self.alternative_path(attributes).is_some();
-        // Not every such path has a part that the client can vary. `/a%2Fb` has none, and keeps its own counter.
-        if has_two_readings && let Some(resolved) = path::without_ignored_parts(value) {
-            return Some(resolved.into());
+        if self.is_head_as_get(attributes) {
+            return Some("GET".into());
         }
-        Some(value.into())
+        if self.alternative_path(attributes).is_none() {
+            return Some(value.into());
+        }
+        if attributes.reading().is_some() {
+            // A handler gets decoded arguments, so the key must not depend on which slashes were encoded.
+            let decoded = path::decode_slashes(value);
+            let decoded = path::normalize(path::without_final_newlines(&decoded));
+            return Some(decoded.into_owned().into());
+        }
+        if self.unresolved_path(attributes).is_some() {
+            return Some(value.into());
+        }
+        // Not every such path has a part that the client can vary. `/a%2Fb` has none, and keeps its own counter.
+        Some(path::without_ignored_parts(value).map_or(Cow::Borrowed(value), Cow::Owned))
     }
 }
 

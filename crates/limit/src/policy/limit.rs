@@ -24,7 +24,10 @@ use self::{
     missing_or_invalid_attribute::OnMissing,
     overridden_rule::Overridden,
 };
-pub(super) use self::{counter_identity::KeyBuilder, overridden_rule::rule_with_limit};
+pub(super) use self::{
+    counter_identity::{KeyBuilder, PartialKey},
+    overridden_rule::rule_with_limit,
+};
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
@@ -540,7 +543,11 @@ fn fingerprint_of(spec: &LimitSpec, options: &LimitOptions) -> u64 {
     hasher.part(format!("{spec:?}").as_bytes());
     // A file without options has the same fingerprint on a 0.1.0 node.
     if *options != LimitOptions::default() {
-        hasher.part(format!("{options:?}").as_bytes());
+        let text = format!("{options:?}");
+        // Stated defaults make options unequal, but do not show.
+        if text != format!("{:?}", LimitOptions::default()) {
+            hasher.part(text.as_bytes());
+        }
     }
     hasher.finish().high()
 }

@@ -1,20 +1,21 @@
 //! A condition on one attribute of a check, such as `path = ["/login", "/api/*"]` or `ip = "10.0.0.0/8"`.
 //!
 //! Servers disagree about some paths: `/a%2F..%2Fb` is one segment to some, while others serve `/b`. For such an
-//! *ambiguous* path, a condition may hold, but it never certainly holds.
+//! *ambiguous* path, a condition may hold, but it never certainly holds. A path with dot segments has just two readings,
+//! resolved and unresolved, so a condition certainly holds if it holds for both.
 //!
 //! A condition on `route` lists *templates* such as `/users/{id}`. If the check has a `route` attribute, the condition
 //! compares that attribute like any other. Otherwise it matches the check's path against the templates.
 
-use std::net::IpAddr;
+use std::{borrow::Cow, net::IpAddr};
 
 use ipnet::IpNet;
 
 use super::{
     ignore_case_and_trim::{AttributeReader, ValueKind},
-    route::{ROUTE, Routes},
+    route::{Case, ROUTE, Routes},
 };
-use crate::request::{AttributeRules, Attributes, parse_address, path};
+use crate::request::{AttributeRules, Attributes, ascii_lowercase, parse_address, path};
 
 /// The attribute's value must match one of the exact values, patterns or networks.
 #[derive(Debug)]
@@ -27,11 +28,24 @@ pub(super) struct Condition {
     networks: Option<Networks>,
     /// Set if the attribute is `route`, and some value is a template.
     routes: Option<Routes>,
+    /// For `path`: this condition in lower case, for routers that ignore case.
+    lowercase: Option<Box<Self>>,
 }
 
 impl Condition {
     /// A condition in which `*` is a wildcard.
     pub(super) fn new(name: &str, values: &[String], rules: &AttributeRules) -> Self {
+        let mut condition = Self::case_sensitive(name, values, rules);
+        if condition.reader.kind == ValueKind::Path {
+            let mut rules = rules.clone();
+            rules.ignore_case.push(name.to_owned());
+            condition.lowercase = Some(Box::new(Self::case_sensitive(name, values, &rules)));
+        }
+        condition
+    }
+
+    /// As [`new`](Self::new), without regard to a router's reading of case.
+    fn case_sensitive(name: &str, values: &[String], rules: &AttributeRules) -> Self {
         let mut condition = Self::literal(name, values, rules);
         condition.routes = Routes::new(name, values, rules);
         let kind = condition.reader.kind;
@@ -68,6 +82,7 @@ impl Condition {
             exact,
             patterns: Vec::new(),
             routes: None,
+            lowercase: None,
         }
     }
 
@@ -91,22 +106,18 @@ impl Condition {
     pub(super) fn may_hold(&self, attributes: &Attributes<'_>) -> bool {
         let comparison = self.comparison(attributes);
         let reader = comparison.reader();
-        reader
-            .canonical_value(attributes)
-            .is_some_and(|value| comparison.accepts(&value))
-            || reader
-                .alternative_path(attributes)
-                .is_some_and(|path| comparison.accepts(&path))
+        let case = Case::of(reader, attributes);
+        let accepts = |value: Cow<'_, str>| comparison.accepts(&value, case);
+        reader.canonical_value(attributes).is_some_and(accepts)
+            || reader.other_readings(attributes).any(accepts)
     }
 
     /// Whether the value matches however the server reads it. Use this where a match frees a check from a limit.
     pub(super) fn certainly_holds(&self, attributes: &Attributes<'_>) -> bool {
         let comparison = self.comparison(attributes);
         let reader = comparison.reader();
-        let Some(value) = reader
-            .canonical_value(attributes)
-            .filter(|it| comparison.accepts(it))
-        else {
+        let accepts = |value: &str| comparison.accepts(value, Case::Sensitive);
+        let Some(value) = reader.canonical_value(attributes).filter(|it| accepts(it)) else {
             return false;
         };
         if reader.kind != ValueKind::Path {
@@ -114,18 +125,22 @@ impl Condition {
         }
         // `/login;.css` matches `*.css`, but a servlet container serves `/login`. So a wildcard must also match without
         // the `;` parameters. An exact value need not, because the policy spells its parameters out.
-        !reader.is_ambiguous_path(attributes)
-            && (self.is_exact(&value) || comparison.accepts(&path::without_parameters(&value)))
+        let holds_for_every_reading = match reader.unresolved_path(attributes) {
+            Some(unresolved) => accepts(&unresolved),
+            None => !reader.is_ambiguous_path(attributes),
+        };
+        holds_for_every_reading
+            && (self.is_exact(&value) || accepts(&path::without_parameters(&value)))
     }
 
     pub(super) fn compares_path(&self, attributes: &Attributes<'_>) -> bool {
         self.comparison(attributes).reader().kind == ValueKind::Path
     }
 
+    /// Whether the condition compares a path that has readings besides those that [`may_hold`](Self::may_hold) tries.
     pub(super) fn compares_ambiguous_path(&self, attributes: &Attributes<'_>) -> bool {
-        self.comparison(attributes)
-            .reader()
-            .is_ambiguous_path(attributes)
+        let reader = self.comparison(attributes).reader();
+        reader.is_ambiguous_path(attributes) && reader.unresolved_path(attributes).is_none()
     }
 
     #[inline]
@@ -174,10 +189,15 @@ impl<'a> Comparison<'a> {
     }
 
     #[inline]
-    fn accepts(self, value: &str) -> bool {
+    fn accepts(self, value: &str, case: Case) -> bool {
         match self {
-            Self::AttributeWithValues(condition) => condition.matches_listed_value(value),
-            Self::PathWithTemplates(routes) => routes.accepts(value),
+            Self::AttributeWithValues(condition) => match (&condition.lowercase, case) {
+                (Some(lowercase), Case::Ignored) => {
+                    lowercase.matches_listed_value(&ascii_lowercase(value))
+                }
+                (Some(_), Case::Sensitive) | (None, _) => condition.matches_listed_value(value),
+            },
+            Self::PathWithTemplates(routes) => routes.accepts(value, case),
         }
     }
 }

@@ -2,11 +2,16 @@
 //!
 //! A parameter matches one segment, or the part of it between a fixed prefix and suffix, and is never empty. A `*` does
 //! the same without a name, but a final `/*` matches the rest of the path. Matching takes linear time.
+//! `{id:int}` matches only an [integer], and gives all its spellings one value.
 //!
 //! A limit can also count by a template: by `route`, the template that matched, or by a parameter, as in `route.id`.
 
+mod integer;
+
+use std::borrow::Cow;
+
 use super::ignore_case_and_trim::AttributeReader;
-use crate::request::{AttributeRules, Attributes};
+use crate::request::{AttributeRules, Attributes, path};
 
 /// The attribute whose values are templates.
 pub(super) const ROUTE: &str = "route";
@@ -25,6 +30,32 @@ impl<'a> RouteAttribute<'a> {
         match attribute {
             ROUTE => Some(Self::Template),
             _ => attribute.strip_prefix("route.").map(Self::Parameter),
+        }
+    }
+}
+
+/// How the ASCII letters of a path are compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Case {
+    Sensitive,
+    Ignored,
+}
+
+impl Case {
+    /// How the application's router compares the attribute of `reader`.
+    #[inline]
+    pub(super) fn of(reader: &AttributeReader, attributes: &Attributes<'_>) -> Self {
+        if reader.router_ignores_case(attributes) {
+            Self::Ignored
+        } else {
+            Self::Sensitive
+        }
+    }
+
+    fn equal(self, one: &str, other: &str) -> bool {
+        match self {
+            Self::Sensitive => one == other,
+            Self::Ignored => one.eq_ignore_ascii_case(other),
         }
     }
 }
@@ -51,10 +82,19 @@ enum Segment {
     Parameter {
         prefix: String,
         name: Option<String>,
+        kind: Kind,
         suffix: String,
     },
     /// This segment and all that follow.
     Rest,
+}
+
+/// What a parameter matches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Kind {
+    #[default]
+    Text,
+    Integer,
 }
 
 impl Routes {
@@ -72,9 +112,9 @@ impl Routes {
             };
             // `/café/{id}` must match as written and as HTTP encodes it, `/caf%C3%A9/7`.
             let spellings = path.spellings(&starred.text);
-            templates.push(Template::new(text, &spellings.written, &starred.names));
+            templates.push(Template::new(text, &spellings.written, &starred.stars));
             if spellings.normalized != spellings.written {
-                templates.push(Template::new(text, &spellings.normalized, &starred.names));
+                templates.push(Template::new(text, &spellings.normalized, &starred.stars));
             }
         }
         (!templates.is_empty()).then_some(Self { path, templates })
@@ -85,41 +125,65 @@ impl Routes {
         self.templates.iter().map(|it| it.text.as_str())
     }
 
-    pub(super) fn accepts(&self, path: &str) -> bool {
-        self.templates.iter().any(|it| it.matches(path))
+    pub(super) fn accepts(&self, path: &str, case: Case) -> bool {
+        self.templates.iter().any(|it| it.matches(path, case))
     }
 
     /// Derives `route` or `route.NAME` from a check's path, by the first template that matches and supplies it.
     ///
-    /// Servers disagree about some paths, so three forms are tried in order. For the template `/users/{id}`:
+    /// If the framework is known, the path as its router reads it comes first. Servers disagree about some paths, so
+    /// these forms follow in order. For the template `/users/{id}`:
     ///
     /// 1. The path with hidden dot segments *resolved*: `/users/x%2F..%2F7` has the id `7`. This comes first because a
     ///    client could otherwise get a fresh counter for every `x`.
     /// 2. The path as given: `/users/a%2F..` resolves to a path that does not match, so its id is `a%2F..`.
-    /// 3. The path as a lenient server reads it: `/users%2F7` matches only as `/users/7`.
+    /// 3. The other readings: `/users%2F7` matches only as `/users/7`, and `/users/..` only unresolved.
     pub(super) fn derive(&self, attribute: &str, attributes: &Attributes<'_>) -> Option<String> {
         let wanted = RouteAttribute::parse(attribute)?;
+        let case = Case::of(&self.path, attributes);
+        let derive = |path: Cow<'_, str>| self.derive_from_path(wanted, &path, case);
         let resolved = self.path.raw_value_for_key(attributes)?;
-        let as_given = || self.path.canonical_value(attributes);
-        let lenient = || self.path.alternative_path(attributes);
-        self.derive_from_path(wanted, &self.path.canonicalize(&resolved))
-            .or_else(|| self.derive_from_path(wanted, &as_given()?))
-            .or_else(|| self.derive_from_path(wanted, &lenient()?))
+        (self.path.routed_path(attributes).and_then(derive))
+            .or_else(|| self.derive_with_toggled_slash(wanted, attributes, case))
+            .or_else(|| derive(self.path.canonicalize(&resolved)))
+            .or_else(|| derive(self.path.canonical_value(attributes)?))
+            .or_else(|| self.path.other_readings(attributes).find_map(derive))
     }
 
-    fn derive_from_path(&self, wanted: RouteAttribute<'_>, path: &str) -> Option<String> {
-        let mut matching = self.templates.iter().filter(|it| it.matches(path));
+    /// Derives from the router's path with the trailing slash added or removed, if the router ignores that.
+    fn derive_with_toggled_slash(
+        &self,
+        wanted: RouteAttribute<'_>,
+        attributes: &Attributes<'_>,
+        case: Case,
+    ) -> Option<String> {
+        attributes
+            .reading()
+            .filter(|it| it.ignores_trailing_slash)?;
+        let toggled = path::toggle_trailing_slash(&self.path.routed_path(attributes)?);
+        self.derive_from_path(wanted, &toggled, case)
+    }
+
+    fn derive_from_path(
+        &self,
+        wanted: RouteAttribute<'_>,
+        path: &str,
+        case: Case,
+    ) -> Option<String> {
+        let mut matching = self.templates.iter().filter(|it| it.matches(path, case));
         matching.find_map(|template| match wanted {
             RouteAttribute::Template => Some(template.text.clone()),
-            RouteAttribute::Parameter(name) => template.capture(path, name).map(str::to_owned),
+            RouteAttribute::Parameter(name) => {
+                template.capture(path, name, case).map(Cow::into_owned)
+            }
         })
     }
 }
 
 impl Template {
-    /// For the `text` `/users/{id}`, `starred` is `/users/*`. `names` has the parameter's name, if any, for each star.
-    fn new(text: &str, starred: &str, names: &[Option<&str>]) -> Self {
-        let mut names = names.iter();
+    /// For the `text` `/users/{id}`, `starred` is `/users/*`, and `stars` describes each of its stars.
+    fn new(text: &str, starred: &str, stars: &[Star<'_>]) -> Self {
+        let mut stars = stars.iter().copied();
         let mut parts = starred.split('/').peekable();
         let mut segments = Vec::new();
         while let Some(part) = parts.next() {
@@ -127,11 +191,12 @@ impl Template {
                 segments.push(Segment::Literal(part.to_owned()));
                 continue;
             };
-            segments.push(match names.next().copied().flatten() {
-                None if part == "*" && parts.peek().is_none() => Segment::Rest,
-                name => Segment::Parameter {
+            segments.push(match stars.next().unwrap_or_default() {
+                Star { name: None, .. } if part == "*" && parts.peek().is_none() => Segment::Rest,
+                Star { name, kind } => Segment::Parameter {
                     prefix: prefix.to_owned(),
                     name: name.map(str::to_owned),
+                    kind,
                     suffix: suffix.to_owned(),
                 },
             });
@@ -140,22 +205,22 @@ impl Template {
         Self { text, segments }
     }
 
-    fn matches(&self, path: &str) -> bool {
+    fn matches(&self, path: &str, case: Case) -> bool {
         let mut parts = path.split('/');
         let all_match = self.segments.iter().all(|segment| {
             parts.next().is_some_and(|part| match segment {
-                Segment::Literal(text) => text == part,
-                Segment::Parameter { .. } => segment.value_in(part).is_some(),
+                Segment::Literal(text) => case.equal(text, part),
+                Segment::Parameter { .. } => segment.value_in(part, case).is_some(),
                 Segment::Rest => true,
             })
         });
         all_match && (matches!(self.segments.last(), Some(Segment::Rest)) || parts.next().is_none())
     }
 
-    fn capture<'p>(&self, path: &'p str, wanted: &str) -> Option<&'p str> {
+    fn capture<'p>(&self, path: &'p str, wanted: &str, case: Case) -> Option<Cow<'p, str>> {
         let mut pairs = self.segments.iter().zip(path.split('/'));
         let (segment, part) = pairs.find(|(segment, _)| segment.name() == Some(wanted))?;
-        segment.value_in(part)
+        segment.value_in(part, case)
     }
 }
 
@@ -167,14 +232,25 @@ impl Segment {
         }
     }
 
-    fn value_in<'p>(&self, part: &'p str) -> Option<&'p str> {
-        let Self::Parameter { prefix, suffix, .. } = self else {
+    fn value_in<'p>(&self, part: &'p str, case: Case) -> Option<Cow<'p, str>> {
+        let Self::Parameter {
+            prefix,
+            kind,
+            suffix,
+            ..
+        } = self
+        else {
             return None;
         };
-        let value = part.strip_prefix(prefix.as_str())?;
-        value
-            .strip_suffix(suffix.as_str())
-            .filter(|it| !it.is_empty())
+        let (start, rest) = part.split_at_checked(prefix.len())?;
+        let (value, end) = rest.split_at_checked(rest.len().checked_sub(suffix.len())?)?;
+        if value.is_empty() || !case.equal(start, prefix) || !case.equal(end, suffix) {
+            return None;
+        }
+        match kind {
+            Kind::Text => Some(value.into()),
+            Kind::Integer => integer::canonical(value).map(Cow::Owned),
+        }
     }
 }
 
@@ -183,8 +259,8 @@ impl Segment {
 /// # Errors
 /// What keeps the text from being a template, as the rest of a sentence about it.
 pub fn route_parameters(template: &str) -> Result<Vec<&str>, &'static str> {
-    let names = StarredTemplate::parse(template)?.names;
-    Ok(names.into_iter().flatten().collect())
+    let stars = StarredTemplate::parse(template)?.stars;
+    Ok(stars.into_iter().filter_map(|it| it.name).collect())
 }
 
 /// Whether an attribute is `route` or `route.NAME`.
@@ -208,8 +284,14 @@ pub(super) fn supplies(template: &str, attribute: &str) -> bool {
 struct StarredTemplate<'a> {
     /// `/users/*/*` for `/users/{id}/*`.
     text: String,
-    /// The name of each `*`: `[Some("id"), None]` in that example.
-    names: Vec<Option<&'a str>>,
+    stars: Vec<Star<'a>>,
+}
+
+/// What a `*` stands for: a parameter, or itself if it has no name.
+#[derive(Clone, Copy, Default)]
+struct Star<'a> {
+    name: Option<&'a str>,
+    kind: Kind,
 }
 
 impl<'a> StarredTemplate<'a> {
@@ -229,28 +311,35 @@ impl<'a> StarredTemplate<'a> {
             return Ok(());
         };
         let (prefix, rest) = segment.split_at(start);
-        let (name, suffix) = if let Some(suffix) = rest.strip_prefix('*') {
-            (None, suffix)
-        } else {
-            let (name, suffix) = split_braced_name(rest)
-                .ok_or("has a parameter that is not a plain name in braces")?;
-            (Some(name), suffix)
+        let (star, suffix) = match rest.strip_prefix('*') {
+            Some(suffix) => (Star::default(), suffix),
+            None => {
+                split_parameter(rest).ok_or("has a parameter that is not a plain name in braces")?
+            }
         };
-        if name.is_some() && self.names.contains(&name) {
+        if star.name.is_some() && self.stars.iter().any(|it| it.name == star.name) {
             return Err("names a parameter twice");
         }
         if suffix.contains(['{', '}', '*']) {
             return Err("has more than one parameter or * in a segment");
         }
         self.text.extend([prefix, "*", suffix]);
-        self.names.push(name);
+        self.stars.push(star);
         Ok(())
     }
 }
 
-/// Splits `{id}.json` into `id` and `.json`.
-fn split_braced_name(text: &str) -> Option<(&str, &str)> {
-    let (name, suffix) = text.strip_prefix('{')?.split_once('}')?;
+/// Splits `{id}.json` or `{id:int}.json` into the parameter and `.json`.
+fn split_parameter(text: &str) -> Option<(Star<'_>, &str)> {
+    let (parameter, suffix) = text.strip_prefix('{')?.split_once('}')?;
+    let (name, kind) = match parameter.strip_suffix(":int") {
+        Some(name) => (name, Kind::Integer),
+        None => (parameter, Kind::Text),
+    };
+    let star = Star {
+        name: Some(name),
+        kind,
+    };
     let is_legal = |it: char| it.is_ascii_alphanumeric() || matches!(it, '_' | '-');
-    (!name.is_empty() && name.chars().all(is_legal)).then_some((name, suffix))
+    (!name.is_empty() && name.chars().all(is_legal)).then_some((star, suffix))
 }

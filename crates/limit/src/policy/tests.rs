@@ -1,6 +1,7 @@
 //! Tests of policies: which limits apply to a check.
 
 mod applying;
+mod readings;
 mod specs;
 mod switching_tiers;
 

@@ -24,7 +24,7 @@ use crate::{
         set_aside::SetAsideShare,
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError, TierNumber},
     },
-    request::{Attributes, parse_address},
+    request::{Attributes, ascii_lowercase, parse_address},
     rule::{Ban, Enforcement, Rule, bucket_ceiling},
 };
 
@@ -82,9 +82,7 @@ impl Tiers {
             } => match listed.find(attributes) {
                 Some(Tier::Limited(rules)) => Some(rules),
                 // With an ambiguous path, a client could claim an unlimited tier and be served a limited resource.
-                Some(Tier::Unlimited) if listed.reader.is_ambiguous_path(attributes) => {
-                    default.rules()
-                }
+                Some(Tier::Unlimited) if !listed.has_one_entry_for(attributes) => default.rules(),
                 Some(Tier::Unlimited) => None,
                 None => default.rules(),
             },
@@ -253,6 +251,8 @@ impl TierRules {
 pub(super) struct TierMap<T> {
     reader: AttributeReader,
     by_value: HashMap<String, T>,
+    /// For `path`: the values in lower case, for routers that ignore case.
+    by_lowercase: HashMap<String, T>,
     /// The values that are networks, longest prefix first.
     by_network: Vec<NetworksOfLength<T>>,
 }
@@ -265,7 +265,7 @@ struct NetworksOfLength<T> {
 
 impl<T: Copy> TierMap<T> {
     pub(super) fn new(reader: AttributeReader, listed: Vec<(String, T)>) -> Self {
-        let mut by_value = HashMap::new();
+        let (mut by_value, mut by_lowercase) = (HashMap::new(), HashMap::new());
         let mut by_length: BTreeMap<u8, HashMap<IpNet, T>> = BTreeMap::new();
         for (value, tier) in listed {
             if reader.kind == ValueKind::Address
@@ -277,6 +277,9 @@ impl<T: Copy> TierMap<T> {
             // A host that is listed as `Example.org` also matches the normalised `example.org`. If both are listed,
             // the exact spelling wins.
             let spellings = reader.spellings(&value);
+            if reader.kind == ValueKind::Path {
+                by_lowercase.insert(spellings.normalized.to_ascii_lowercase(), tier);
+            }
             by_value.insert(spellings.written, tier);
             by_value.entry(spellings.normalized).or_insert(tier);
         }
@@ -288,6 +291,7 @@ impl<T: Copy> TierMap<T> {
         Self {
             reader,
             by_value,
+            by_lowercase,
             by_network: by_network.collect(),
         }
     }
@@ -309,9 +313,24 @@ impl<T: Copy> TierMap<T> {
             });
         }
         self.by_value.get(&*value).or_else(|| {
-            // An ambiguous path may be listed under its other reading.
-            let alternative = self.reader.alternative_path(attributes)?;
-            self.by_value.get(&*alternative)
+            let ignores_case = self.reader.router_ignores_case(attributes);
+            let mut readings = std::iter::once(value).chain(self.reader.other_readings(attributes));
+            readings.find_map(|it| {
+                if ignores_case {
+                    return self.by_lowercase.get(&*ascii_lowercase(&it));
+                }
+                self.by_value.get(&*it)
+            })
         })
+    }
+
+    /// Whether the entry that [`find`](Self::find) returned applies however a server reads the check's value.
+    fn has_one_entry_for(&self, attributes: &Attributes<'_>) -> bool {
+        let is_listed_as_sent = || {
+            let value = self.reader.canonical_value(attributes);
+            value.is_some_and(|it| self.by_value.contains_key(&*it))
+        };
+        self.reader.kind == ValueKind::Address
+            || (!self.reader.is_ambiguous_path(attributes) && is_listed_as_sent())
     }
 }

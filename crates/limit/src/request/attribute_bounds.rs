@@ -7,7 +7,11 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 use thiserror::Error;
 
-use super::credential_masks::Mask;
+use super::{
+    AMBIGUOUS_PATH,
+    credential_masks::Mask,
+    reading::{OtherPaths, Reading},
+};
 
 /// The prefix of attributes that are request headers.
 pub(crate) const HEADER: &str = "header.";
@@ -24,6 +28,10 @@ pub struct Attributes<'a> {
     pairs: SmallVec<[(Cow<'a, str>, Cow<'a, str>); 4]>,
     proxied: bool,
     accepts_masks: bool,
+    /// How the application's framework reads the request, if its middleware says so.
+    reading: Option<Reading>,
+    /// Boxed, because most checks have none.
+    other_paths: Option<Box<OtherPaths>>,
 }
 
 impl<'a> Attributes<'a> {
@@ -38,6 +46,68 @@ impl<'a> Attributes<'a> {
             proxied: true,
             ..Self::default()
         }
+    }
+
+    pub(super) fn set_readings(&mut self, reading: Option<Reading>, other_paths: OtherPaths) {
+        self.reading = reading;
+        self.other_paths = (!other_paths.all.is_empty()).then(|| Box::new(other_paths));
+    }
+
+    pub(crate) const fn reading(&self) -> Option<Reading> {
+        self.reading
+    }
+
+    /// Whether the framework's router ignores the case of the path.
+    pub(crate) fn router_ignores_case(&self) -> bool {
+        self.reading.is_some_and(|it| it.ignores_case)
+    }
+
+    /// Whether this is a `HEAD` request that the framework may pass to a `GET` handler.
+    pub(crate) fn is_head_as_get(&self) -> bool {
+        self.reading.is_some_and(|it| it.head_is_get) && self.value("method") == Some("HEAD")
+    }
+
+    /// The path as the framework's router reads it, if that differs from `path`.
+    pub(crate) fn routed_path(&self) -> Option<&str> {
+        self.other_paths.as_ref()?.routed.as_deref()
+    }
+
+    /// The paths besides `path` and `ambiguous_path` by which a server may route the request.
+    pub(crate) fn other_paths(&self) -> &[String] {
+        self.other_paths.as_ref().map_or(&[], |it| &it.all)
+    }
+
+    /// A copy for each combination of a path and a method by which a server may route the request. Each copy has that
+    /// one reading. There are none if these attributes have only one.
+    pub(crate) fn each_reading(&self) -> Vec<Attributes<'_>> {
+        let get = self.is_head_as_get().then_some("GET");
+        let others = self.other_paths().iter().map(String::as_str);
+        let others = self.value(AMBIGUOUS_PATH).into_iter().chain(others);
+        if get.is_none() && others.clone().next().is_none() {
+            return Vec::new();
+        }
+        let mut copies = Vec::new();
+        for path in self.value("path").into_iter().chain(others) {
+            for method in [self.value("method").unwrap_or_default()]
+                .into_iter()
+                .chain(get)
+            {
+                let pairs = self.iter().filter(|(name, _)| *name != AMBIGUOUS_PATH);
+                let pairs = pairs.map(|(name, value)| match name {
+                    "path" => (name.into(), path.into()),
+                    "method" => (name.into(), method.into()),
+                    _ => (name.into(), value.into()),
+                });
+                copies.push(Attributes {
+                    pairs: pairs.collect(),
+                    proxied: self.proxied,
+                    accepts_masks: self.accepts_masks,
+                    reading: self.router_ignores_case().then_some(Reading::IGNORES_CASE),
+                    other_paths: None,
+                });
+            }
+        }
+        copies
     }
 
     /// Adds an attribute.

@@ -6,6 +6,13 @@
 
 use std::borrow::Cow;
 
+use base64::{
+    Engine as _, alphabet,
+    engine::{
+        GeneralPurpose,
+        general_purpose::{NO_PAD, STANDARD},
+    },
+};
 use percent_encoding::percent_decode_str;
 
 use super::{HEADER, Repeated, ascii_lowercase, is_credential, map_cow, path::before};
@@ -68,11 +75,20 @@ pub(crate) fn is_authorization(attribute: &str) -> bool {
     names.iter().any(|it| it.eq_ignore_ascii_case(attribute))
 }
 
-/// The scheme in its usual spelling, one space, and the credentials unchanged.
+/// The scheme in its usual spelling, one space, and the credentials. Only Basic credentials are respelled.
 pub(crate) fn authorization(value: &str) -> Cow<'_, str> {
-    let Some((scheme, credentials)) = value.trim().split_once([' ', '\t']) else {
-        return Cow::Borrowed(value.trim());
+    // Python also counts some control characters as white space.
+    let is_blank = |it: char| it.is_whitespace() || it.is_control();
+    let value = value.trim_matches(is_blank);
+    let Some((scheme, credentials)) = value.split_once(is_blank) else {
+        return Cow::Borrowed(value);
     };
+    let credentials = credentials.trim_start_matches(is_blank);
+    if scheme.eq_ignore_ascii_case("basic")
+        && let Some(canonical) = canonical_basic(credentials)
+    {
+        return Cow::Owned(format!("Basic {canonical}"));
+    }
     let mut canonical = scheme.to_ascii_uppercase();
     if let Some(&known) = SCHEMES.iter().find(|it| it.eq_ignore_ascii_case(scheme)) {
         known.clone_into(&mut canonical);
@@ -80,7 +96,36 @@ pub(crate) fn authorization(value: &str) -> Cow<'_, str> {
         // An unknown scheme is capitalised like `Bearer`. One with a hyphen stays in upper case.
         rest.make_ascii_lowercase();
     }
-    Cow::Owned(format!("{canonical} {}", credentials.trim_start()))
+    Cow::Owned(format!("{canonical} {credentials}"))
+}
+
+/// Basic credentials in canonical Base64. Decoders ignore stray characters, the padding and its unused bits, so each
+/// password has many spellings. `None` if the result is not text, as when a service calls a plain token `Basic`.
+fn canonical_basic(credentials: &str) -> Option<String> {
+    const LENIENT: GeneralPurpose = GeneralPurpose::new(
+        &alphabet::STANDARD,
+        NO_PAD.with_decode_allow_trailing_bits(true),
+    );
+    let mut digits = Vec::new();
+    for byte in credentials.bytes() {
+        match byte {
+            // Padding is possible only after the second or third digit of a group.
+            b'=' if digits.len() % 4 >= 2 => break,
+            b'+' | b'/' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => digits.push(byte),
+            _ => {}
+        }
+    }
+    let decoded = LENIENT.decode(digits).ok()?;
+    // A password in Latin-1 or with a tab is text. Random bytes almost never are.
+    let is_text = match (
+        decoded.contains(&b':'),
+        std::str::from_utf8(&decoded).is_ok(),
+    ) {
+        (true, true) => true,
+        (true, false) | (false, true) => !decoded.iter().any(u8::is_ascii_control),
+        (false, false) => false,
+    };
+    (is_text && !decoded.is_empty()).then(|| STANDARD.encode(decoded))
 }
 
 /// The value of the attribute `header.NAME`, given in lower case, from the lines of that header.
@@ -122,18 +167,41 @@ fn split_joined<'a>(attribute: &str, line: &'a str, repeated: Repeated) -> Cow<'
     canonical(line)
 }
 
-/// The value of one cookie, unquoted and percent-decoded as web frameworks do.
-pub(super) fn cookie<'a>(
-    name: &str,
-    lines: impl IntoIterator<Item = Cow<'a, str>>,
-    repeated: Repeated,
-) -> Option<Cow<'a, str>> {
-    let lines: Vec<_> = lines.into_iter().collect();
+/// The values of one cookie, unquoted and percent-decoded as web frameworks do.
+pub(super) fn cookies<'a>(
+    name: &'a str,
+    lines: &'a [Cow<'_, str>],
+) -> impl Iterator<Item = Cow<'a, str>> {
     let pairs = lines.iter().flat_map(|line| line.split(';'));
-    let values = pairs.filter_map(|pair| {
-        let (key, value) = pair.split_once('=')?;
-        let value = percent_decode_str(value.trim().trim_matches('"'));
-        (key.trim() == name).then(|| value.decode_utf8_lossy())
-    });
-    Some(repeated.choose(values)?.into_owned().into())
+    let pairs = pairs.filter_map(|pair| pair.split_once('='));
+    let values = pairs.filter(move |(key, _)| key.trim() == name);
+    values.map(|(_, value)| {
+        map_cow(unquote(value.trim()), |it| {
+            percent_decode_str(it).decode_utf8_lossy()
+        })
+    })
+}
+
+/// Removes a cookie's quotes, and the backslash escapes that Python's frameworks read between them: `\k` and `\153`.
+fn unquote(value: &str) -> Cow<'_, str> {
+    let quoted = value.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+    let Some(quoted) = quoted.filter(|it| it.contains('\\')) else {
+        return Cow::Borrowed(value.trim_matches('"'));
+    };
+    let (mut bytes, mut rest) = (Vec::new(), quoted.as_bytes());
+    loop {
+        let (byte, tail) = match rest {
+            [
+                b'\\',
+                high @ b'0'..=b'3',
+                middle @ b'0'..=b'7',
+                low @ b'0'..=b'7',
+                tail @ ..,
+            ] => ((high & 7) << 6 | (middle & 7) << 3 | low & 7, tail),
+            [b'\\', byte, tail @ ..] | [byte, tail @ ..] => (*byte, tail),
+            [] => return Cow::Owned(header_text(&bytes).into_owned()),
+        };
+        bytes.push(byte);
+        rest = tail;
+    }
 }

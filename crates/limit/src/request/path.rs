@@ -5,7 +5,8 @@
 //! decoded twice. Every function takes time linear in the length of the path.
 //!
 //! A path is ambiguous if it hides structure that only some servers see, as `/a%2Fb` and `/a/..;/b` do. [`alternative`]
-//! returns the path that those servers would serve.
+//! returns the path that those servers would serve. So is a path with dot segments, because most routers do not resolve
+//! them: a handler mounted at `/rpc` serves `/rpc/../health`.
 
 use std::borrow::Cow;
 
@@ -69,12 +70,48 @@ pub(crate) fn alternative(path: &str) -> Option<String> {
     if path.contains('#') || has_hidden_structure(&encoded) {
         return Some(resolve_leniently(&encoded));
     }
-    if !encoded.contains("//") {
+    if !has_dot_segments(&encoded) {
         return None;
     }
     // In RFC 3986, `..` removes an empty segment. nginx merges slashes first. So `/a//../b` is `/a/b` or `/b`.
     let strict = map_cow(resolve(&encoded, Slashes::Keep), normalize);
-    (strict != normalize(&encoded)).then(|| strict.into_owned())
+    if strict != normalize(&encoded) {
+        return Some(strict.into_owned());
+    }
+    Some(unresolved(path).into_owned())
+}
+
+/// Normalises percent-encoding and merges repeated slashes, but keeps dot segments.
+pub(crate) fn unresolved(path: &str) -> Cow<'_, str> {
+    let encoded = encode(path);
+    if !encoded.contains("//") {
+        return encoded;
+    }
+    let mut previous = None;
+    let is_kept = |it: &char| previous.replace(*it) != Some('/') || *it != '/';
+    encoded.chars().filter(is_kept).collect()
+}
+
+/// Whether a normalised path, or one from [`unresolved`], has a `.` or `..` segment.
+pub(crate) fn has_dot_segments(encoded: &str) -> bool {
+    encoded.starts_with('/') && encoded.contains("/.") && encoded.split('/').any(is_dot)
+}
+
+/// Normalises percent-encoding, and turns `%2F` into a separator.
+pub(crate) fn decode_slashes(path: &str) -> String {
+    encode(path).replace("%2F", "/")
+}
+
+pub(crate) fn without_final_newlines(encoded: &str) -> &str {
+    encoded.trim_end_matches("%0A")
+}
+
+/// `/a/` for `/a`, and `/a` for `/a/`.
+pub(crate) fn toggle_trailing_slash(path: &str) -> String {
+    if path.ends_with('/') {
+        return without_trailing_slash(path).into_owned();
+    }
+    format!("{path}/")
 }
 
 /// Whether a raw path could escape its directory, by a dot segment or by hidden structure.

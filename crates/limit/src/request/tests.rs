@@ -28,13 +28,13 @@ fn attribute(name: &str, fields: &[(&str, &str)]) -> String {
 #[test]
 fn paths_have_a_canonical_form_and_at_most_one_alternative() {
     for (target, path, alternative) in [
-        ("/static/../login", "/login", ""),
-        ("/static/%2e%2E/login?a=/b", "/login", ""),
+        ("/static/../login", "/login", "/static/../login"),
+        ("/static/%2e%2E/login?a=/b", "/login", "/static/../login"),
         ("///%6cogin", "/login", ""),
-        ("/../../login/.", "/login/", ""),
-        ("/a/..", "/", ""),
+        ("/../../login/.", "/login/", "/../../login/."),
+        ("/a/..", "/", "/a/.."),
         ("/.well-known/.../a", "/.well-known/.../a", ""),
-        ("HTTP://user@host:80//a/./b?c", "/a/b", ""),
+        ("HTTP://user@host:80//a/./b?c", "/a/b", "/a/./b"),
         ("/café", "/caf%C3%A9", ""),
         ("/caf%c3%a9", "/caf%C3%A9", ""),
         ("/%40me%3Ax y", "/@me:x%20y", ""),
@@ -65,6 +65,15 @@ fn header_values_are_normalised() {
         ("Authorization", &["bEARER \t K1"][..], "Bearer K1"),
         ("authorization", &["Bearer k1,bearer other"], "Bearer k1"),
         ("authorization", &["basic YQ==, x"], "Basic YQ=="),
+        ("authorization", &["Basic dTpwdx=="], "Basic dTpwdw=="),
+        ("authorization", &["Basic d!T=p wdw"], "Basic dTpwdw=="),
+        ("authorization", &["Basic dTpwdw==junk"], "Basic dTpwdw=="),
+        (
+            "authorization",
+            &["Basic my-api-token"],
+            "Basic my-api-token",
+        ),
+        ("authorization", &["Token\u{b}\u{1c}k1"], "Token k1"),
         ("authorization", &["digest a=1, b=2"], "Digest a=1, b=2"),
         (
             "authorization",
@@ -108,6 +117,17 @@ fn a_setting_chooses_among_repeated_values() {
             assert_eq!(with_rules(&rules, name, &fields), expected, "{name}");
         }
     }
+}
+
+#[test]
+fn a_quoted_cookie_loses_its_escapes() {
+    for line in [r#"k="\1531""#, r#"k="\k1""#, r#"k="k%31""#] {
+        assert_eq!(attribute("cookie.k", &[("header.cookie", line)]), "k1");
+    }
+    assert_eq!(
+        attribute("cookie.k", &[("header.cookie", r"k=\k1")]),
+        r"\k1"
+    );
 }
 
 #[test]

@@ -71,23 +71,47 @@ fn is_bare_parameter(name: &str, templates: &[String]) -> bool {
 
 /// Rewrites a path with parameters in the spelling of any common framework; `None` if it has none.
 pub(super) fn as_template(path: &str) -> Option<String> {
-    let path = path.replace("[^/]", ".");
+    let path = path.replace("[^/]", "[.]");
     let mut parameters = 0;
-    let segments = path.strip_prefix('/')?.split('/').map(|segment| {
+    let mut segments = path.strip_prefix('/')?.split('/').peekable();
+    let mut template = String::new();
+    while let Some(segment) = segments.next() {
+        template.push('/');
+        if segments.peek().is_none() && is_rest_of_path(segment) {
+            parameters += 1;
+            template.push('*');
+            continue;
+        }
         let Some(name) = parameter_name(segment) else {
-            return segment.to_owned();
+            template.push_str(segment);
+            continue;
         };
         parameters += 1;
-        match name {
+        let is_integer = segment.starts_with("<int:") || segment.ends_with(":int}");
+        template.push_str(&match name {
             "" if parameters == 1 => "{id}".to_owned(),
             "" => format!("{{id{parameters}}}"),
-            // `{*rest}` and `[...rest]` stand for the rest of the path.
-            _ if segment.contains("{*") || segment.contains("...") => "*".to_owned(),
+            _ if is_rest_of_path(segment) => "*".to_owned(),
+            name if is_integer => format!("{{{name}:int}}"),
             name => format!("{{{name}}}"),
-        }
-    });
-    let template = format!("/{}", segments.collect::<Vec<_>>().join("/"));
+        });
+    }
     (parameters > 0).then_some(template)
+}
+
+/// Whether some framework reads this segment as a parameter that spans slashes.
+fn is_rest_of_path(segment: &str) -> bool {
+    const MARKERS: [&str; 8] = [":path}", "<path:", "{*", "...", ".*", ".+", "+}", "*}"];
+    let is_name =
+        |it: &str| !it.is_empty() && it.chars().all(|it| it.is_ascii_alphabetic() || it == '_');
+    let is_repeated = |marker: &&str| match *marker {
+        // `{proxy+}` repeats the segment, whereas `{id:[0-9]+}` repeats a digit.
+        "+}" | "*}" => !segment.contains(':') && segment.ends_with(marker),
+        _ => segment.contains(marker),
+    };
+    segment.strip_prefix('*').is_some_and(is_name)
+        || (segment.starts_with(':') && segment.ends_with(['*', '+']))
+        || (parameter_name(segment).is_some() && MARKERS.iter().any(is_repeated))
 }
 
 /// The name of the parameter that is this whole segment. A regular expression may have an empty one.

@@ -181,7 +181,7 @@ impl QuestionOptions {
 }
 
 /// `OnlyConcurrency` blames the `policy` field, which an inline check lacks. Blames the algorithm instead.
-fn blame_algorithm(error: CheckError) -> CheckError {
+pub(crate) fn blame_algorithm(error: CheckError) -> CheckError {
     if error != CheckError::OnlyConcurrency {
         return error;
     }

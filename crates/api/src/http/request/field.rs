@@ -87,7 +87,7 @@ pub(super) fn units(field: &str, value: &Value<'_>) -> Result<u64, Fault> {
     }
 }
 
-pub(super) fn cost(value: &Value<'_>) -> Result<Cost, Fault> {
+pub(crate) fn cost(value: &Value<'_>) -> Result<Cost, Fault> {
     let units = units("cost", value)?;
     Cost::new(units).map_err(|_error| Fault::new("cost", value.describe(), UNITS))
 }

@@ -7,7 +7,8 @@ mod algorithm;
 
 use std::borrow::Cow;
 
-use serde::de::{IgnoredAny, MapAccess};
+use serde::de::{DeserializeSeed as _, IgnoredAny, MapAccess};
+use serde_json::value::RawValue;
 use tollgate_limit::{AlgorithmKind, CalendarUnit, Fallback, LimitNumber, LimitSpec, Nanos};
 
 use self::algorithm::{ALGORITHM, AlgorithmFields, CALENDAR, SLICES, TTL, WINDOW};
@@ -24,6 +25,14 @@ use crate::{
 };
 
 const FIELDS: &str = "one of `name`, `limit`, `algorithm`, `window`, `calendar`, `time_zone`, `slices`, `hard`, `burst`, `queue`, `ttl`, `shadow`, `fallback`, `share`";
+
+/// Parses the field `limit` of a body whose syntax has been checked. `key` names the key attributes.
+pub(crate) fn parse(limit: &RawValue, key: Vec<String>) -> Result<LimitSpec, Fault> {
+    let mut body = InlineBody::default();
+    let shape = Object(&mut body).deserialize(limit);
+    let shape = shape.map_err(|error| Fault::new("limit", error.to_string(), "an object"))?;
+    body.unless_faulty(shape)?.finish(key)
+}
 
 /// The fields of `limit` during parsing.
 #[derive(Debug, Default)]
@@ -55,11 +64,16 @@ impl<'a> InlineBody<'a> {
     pub(super) fn read<A: MapAccess<'a>>(map: &mut A) -> Result<Result<Self, Fault>, A::Error> {
         let mut limit = Self::default();
         let shape = map.next_value_seed(Object(&mut limit))?;
-        Ok(match (shape, limit.fault.take()) {
+        Ok(limit.unless_faulty(shape))
+    }
+
+    /// `shape` holds the value that was found in place of an object, if any.
+    fn unless_faulty(mut self, shape: Result<(), Value<'_>>) -> Result<Self, Fault> {
+        match (shape, self.fault.take()) {
             (Err(value), _) => Err(not_an_object("limit", &value)),
             (Ok(()), Some(fault)) => Err(*fault),
-            (Ok(()), None) => Ok(limit),
-        })
+            (Ok(()), None) => Ok(self),
+        }
     }
 
     /// Builds the spec, with `key` as its key attributes.

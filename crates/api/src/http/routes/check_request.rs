@@ -8,20 +8,23 @@
 use std::{borrow::Cow, collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use axum::{body::Body, extract::State};
-use http::{Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use ipnet::IpNet;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{json, value::RawValue};
 use tollgate_limit::{
-    Attributes, CallKind, Cost, MAX_ATTRIBUTES, Mode, Policy, Question, Subject, client_address,
-    header_text, parse_address,
+    AttributeRules, Attributes, CallKind, Cost, MAX_ATTRIBUTES, Mode, Policy, Question, Reading,
+    Subject, TraceContext, client_address, header_text, parse_address,
 };
 
 use crate::{
     fault::Fault,
     http::{
         Shared, auth,
-        request::{IncomingBody, attributes::canonical, json::Value, json_body, not_json},
+        request::{
+            IncomingBody, attributes::canonical, check::blame_algorithm, field, inline,
+            json::Value, json_body, not_json,
+        },
         response::{
             decision::{RefusalStatus, respond_to_middleware},
             problem::{PROBLEM_JSON, Problem, boxed},
@@ -34,6 +37,10 @@ use crate::{
 
 const EXAMPLE: &str =
     "a JSON object such as {\"peer\": \"203.0.113.7\", \"method\": \"GET\", \"target\": \"/\"}";
+/// The request header in which middleware says how its framework reads requests.
+const READING: &str = "tollgate-reading";
+/// The response header with advice that middleware logs once.
+const WARNING: &str = "tollgate-warning";
 const MAX_TRUSTED_PROXIES: usize = 256;
 const NETWORKS: &str = "up to 256 addresses or networks, such as \"10.0.0.0/8\"";
 
@@ -42,8 +49,10 @@ pub(super) async fn check_request<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response<Body> {
+    let reading = request.headers().get(READING);
+    let reading = reading.map(|it| Reading::parse(&header_text(it.as_bytes())));
     let result = match auth::reject_rebinding(&shared, &request) {
-        Ok(()) => decide(&shared, IncomingBody::new(request)).await,
+        Ok(()) => decide(&shared, reading, IncomingBody::new(request)).await,
         Err(problem) => Err(problem),
     };
     result.unwrap_or_else(|problem| boxed(problem.into_response()))
@@ -51,32 +60,37 @@ pub(super) async fn check_request<C: Checker, O: Operator>(
 
 async fn decide<C: Checker, O>(
     shared: &Shared<C, O>,
+    reading: Option<Reading>,
     incoming: IncomingBody<Body>,
 ) -> Result<Response<Body>, Problem> {
     let (checker, trace) = (&*shared.checker, incoming.trace);
     let body = json_body(shared.body_limits(), incoming, EXAMPLE).await?;
     let request = DescribedRequest::parse(&body)?;
-    let name = request.fields.policy.as_deref().unwrap_or("default");
+    let name = request.policy();
     let statuses = RefusalStatus {
         decided: checker.deny_status(name),
         undecided: checker.undecided_status(name),
     };
-    let checked = {
+    let mut warning = None;
+    let checked = if let Some(limit) = request.fields.limit {
+        let key = request.inline_key();
+        let spec = inline::parse(limit, key.iter().map(|(name, _)| name.to_owned()).collect())?;
+        let limit = checker.inline_limit(spec)?;
+        let question = request.question(Subject::Inline { limit, key }, trace);
+        checker
+            .check(checker.now(), &question)
+            .map_err(blame_algorithm)
+    } else {
         let policies = checker.policies();
         let policy = policies.policy(name);
         let wanted = policy.map(|it| super::forward_auth::wanted_attributes(checker, it));
         let wanted = wanted.unwrap_or_default();
-        let attributes = policy.map(|it| request.attributes(it, &wanted));
-        let question = Question {
-            subject: Subject::Policy {
-                name,
-                attributes: attributes.unwrap_or_default(),
-            },
-            cost: Cost::ONE,
-            mode: Mode::Consume,
-            call: CallKind::Check,
-            trace,
-        };
+        let attributes = policy.map(|it| request.attributes(it, reading, &wanted));
+        let attributes = attributes.unwrap_or_default();
+        if let Some((policy, reading)) = policy.zip(reading) {
+            warning = unfolded_key_warning(policy, reading, &attributes);
+        }
+        let question = request.question(Subject::Policy { name, attributes }, trace);
         checker.check(checker.now(), &question)
     };
     let decision = match checked {
@@ -90,7 +104,32 @@ async fn decide<C: Checker, O>(
         }
     };
     let response = respond_to_middleware(&decision, checker.headers(name), checker, statuses);
-    Ok(response.map(Body::new))
+    let mut response = response.map(Body::new);
+    response
+        .headers_mut()
+        .extend(warning.map(|it| (HeaderName::from_static(WARNING), it)));
+    Ok(response)
+}
+
+/// Warns if a limit counts by the path as sent, although the framework's router treats several spellings alike.
+fn unfolded_key_warning(
+    policy: &Policy,
+    reading: Reading,
+    attributes: &Attributes<'_>,
+) -> Option<HeaderValue> {
+    let settings = reading.settings_for_path_keys(policy.attribute_rules())?;
+    let mut by_path = policy
+        .limits()
+        .iter()
+        .filter(|it| it.key().iter().any(|name| name == "path"));
+    let limit = by_path.find(|it| it.matches(attributes))?;
+    let text = format!(
+        "limit `{}/{}` counts by `path`, so each spelling that your router accepts gets its own counter; \
+         set {settings} in [attributes]",
+        limit.policy(),
+        limit.name(),
+    );
+    text.try_into().ok()
 }
 
 /// Refuses a request for an attribute that the end user omitted or malformed. An error would blame the application.
@@ -110,6 +149,9 @@ fn refuse(attribute: &str, status: StatusCode) -> Response<Body> {
 #[serde(deny_unknown_fields, bound = "Value<'a>: Deserialize<'de>")]
 struct Fields<'a> {
     policy: Option<String>,
+    #[serde(borrow)]
+    limit: Option<&'a RawValue>,
+    cost: Option<Value<'a>>,
     peer: String,
     method: String,
     target: String,
@@ -126,6 +168,7 @@ struct Fields<'a> {
 #[derive(Debug)]
 struct DescribedRequest<'a> {
     fields: Fields<'a>,
+    cost: Cost,
     trusted: Vec<IpNet>,
     /// The application's own attributes, which replace derived ones.
     given: Vec<(String, Cow<'a, str>)>,
@@ -155,6 +198,11 @@ impl<'a> DescribedRequest<'a> {
         if fields.attributes.len() > MAX_ATTRIBUTES {
             return Err(Fault::new("attributes", "too many", "at most 64 attributes").into());
         }
+        if fields.policy.is_some() && fields.limit.is_some() {
+            let problem = "cannot be combined with `limit`";
+            return Err(Fault::new("policy", problem, "either `policy` or `limit`").into());
+        }
+        let cost = fields.cost.as_ref().map_or(Ok(Cost::ONE), field::cost)?;
         let trusted = fields.trusted_proxies.iter().map(|it| network(it));
         let trusted = trusted.collect::<Result<_, _>>()?;
         let mut given = Vec::new();
@@ -166,13 +214,56 @@ impl<'a> DescribedRequest<'a> {
         }
         Ok(Self {
             fields,
+            cost,
             trusted,
             given,
         })
     }
 
-    fn attributes<'r>(&'r self, policy: &Policy, wanted: &'r [String]) -> Attributes<'r> {
-        policy.attribute_rules().extract(wanted, |field| {
+    /// The policy that selects the response's statuses and headers; empty for an inline limit.
+    fn policy(&self) -> &str {
+        match (&self.fields.policy, self.fields.limit) {
+            (Some(name), _) => name,
+            (None, Some(_)) => "",
+            (None, None) => "default",
+        }
+    }
+
+    /// A cost of 0 peeks at a cost of 1, as in a check.
+    fn question<'q>(&self, subject: Subject<'q>, trace: Option<TraceContext>) -> Question<'q> {
+        let (cost, mode) = match self.cost {
+            Cost::ZERO => (Cost::ONE, Mode::Peek),
+            cost => (cost, Mode::Consume),
+        };
+        Question {
+            subject,
+            cost,
+            mode,
+            call: CallKind::Check,
+            trace,
+        }
+    }
+
+    /// The key of an inline limit: the application's attributes, or the client's address if it gave none.
+    fn inline_key(&self) -> Attributes<'_> {
+        let mut key = Attributes::new();
+        for (name, value) in self.given.iter().filter(|(_, value)| !value.is_empty()) {
+            key.insert_proxied(name.as_str(), value.as_ref());
+        }
+        if key.iter().next().is_none() {
+            key.insert_proxied("ip", self.ip(&AttributeRules::default()));
+        }
+        key
+    }
+
+    fn attributes<'r>(
+        &'r self,
+        policy: &Policy,
+        reading: Option<Reading>,
+        wanted: &'r [String],
+    ) -> Attributes<'r> {
+        let rules = policy.attribute_rules();
+        rules.extract_as(reading, wanted, |field| {
             let header = field.strip_prefix("header.");
             let is_field = |name: &str| {
                 name == field || (header.is_some() && name.eq_ignore_ascii_case(field))
@@ -181,7 +272,7 @@ impl<'a> DescribedRequest<'a> {
                 return vec![Cow::Borrowed(value.as_ref())];
             }
             match field {
-                "ip" => vec![self.ip(policy).into()],
+                "ip" => vec![self.ip(rules).into()],
                 "method" => vec![self.fields.method.as_str().into()],
                 "path" => vec![decode(&self.fields.target)],
                 "host" => self.lines("host"),
@@ -191,12 +282,12 @@ impl<'a> DescribedRequest<'a> {
     }
 
     /// A peer that is not an address, such as a test client's name, counts as written.
-    fn ip(&self, policy: &Policy) -> String {
+    fn ip(&self, rules: &AttributeRules) -> String {
         let Some(peer) = parse_address(&self.fields.peer) else {
             return self.fields.peer.clone();
         };
         let is_trusted = |address: IpAddr| self.trusted.iter().any(|it| it.contains(&address));
-        let header = policy.attribute_rules().client_ip_header.as_deref();
+        let header = rules.client_ip_header.as_deref();
         let header = header.unwrap_or("x-forwarded-for");
         let forwarded = is_trusted(peer).then(|| self.lines(header));
         forwarded

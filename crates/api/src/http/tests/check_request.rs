@@ -72,6 +72,43 @@ async fn two_spellings_of_a_key_share_a_counter() {
 }
 
 #[tokio::test]
+async fn an_inline_limit_counts_by_the_attributes_or_else_by_address() {
+    let (tester, long) = (tester(), "a\n".repeat(2500));
+    for (peer, attributes, cost, status) in [
+        ("192.0.2.1", json!({}), 2, 200),
+        ("192.0.2.1", json!({"user": ""}), 2, 429),
+        ("192.0.2.1", json!({}), 0, 200),
+        ("192.0.2.1", json!({}), 1, 200),
+        ("192.0.2.2", json!({}), 3, 200),
+        ("192.0.2.1", json!({"user": long}), 3, 200),
+        ("192.0.2.3", json!({"user": long}), 1, 429),
+    ] {
+        let body = json!({
+            "limit": {"name": "view", "limit": 3, "window": "1h"}, "cost": cost,
+            "peer": peer, "method": "GET", "target": "/", "attributes": attributes,
+        });
+        assert_eq!(violations("CheckRequest", &body), [""; 0]);
+        assert_eq!(send(&tester, &body).await.status, status, "{peer} {cost}");
+    }
+    for (fields, field) in [
+        (
+            json!({"limit": {"name": "a", "limit": 1, "window": "1s"}}),
+            "policy",
+        ),
+        (
+            json!({"policy": null, "limit": {"name": "a", "limit": 1}}),
+            "limit.window",
+        ),
+        (json!({"policy": null, "limit": "1/s"}), "limit"),
+        (json!({"cost": -1}), "cost"),
+    ] {
+        let response = send(&tester, &described("ip", &fields)).await;
+        assert_eq!(response.status, 400, "{fields}");
+        assert_eq!(response.json()["field"], field);
+    }
+}
+
+#[tokio::test]
 async fn a_missing_required_attribute_is_a_refusal() {
     let response = send(&tester(), &described("needs", &json!({}))).await;
     assert_eq!(response.status, 429);

@@ -107,11 +107,13 @@ impl Blocks {
                 continue;
             }
             let known_key = None;
-            table.for_each_match(attributes, known_key, unix_ms, |row| {
+            let mut keep_longest = |row| {
                 if longest.is_none_or(|(longest, _)| rank(row) > rank(longest)) {
                     longest = Some((row, &table.limit));
                 }
-            });
+            };
+            table.for_each_match(attributes, known_key, unix_ms, &mut keep_longest);
+            table.for_each_match_of_other_readings(attributes, unix_ms, keep_longest);
         }
         let (block, placeholder) = longest?;
         refusal(block, placeholder, policy_name, attributes, unix_ms)

@@ -25,7 +25,13 @@ use super::{
 };
 use crate::{
     key::{HashKey, KeyHash},
-    policy::{Limit, parse_network, spec::TierNumber},
+    policy::{
+        Limit,
+        limit::PartialKey,
+        parse_network,
+        route::{Case, is_route_attribute},
+        spec::TierNumber,
+    },
     request::{
         AttributeRules, Attributes,
         credential_masks::{Mask, MaskLength},
@@ -164,11 +170,50 @@ impl OverrideTable {
         attributes: &Attributes<'_>,
         known_key: Option<KeyHash>,
         unix_ms: u64,
+        visit: impl FnMut(&'t Row),
+    ) {
+        if let Some(value_hash) = self.value_hash_of_check(attributes, known_key) {
+            self.for_each_row(value_hash, attributes, unix_ms, visit);
+        }
+    }
+
+    /// Visits the blocks that match another reading of a check's path or method than the one in its key.
+    #[inline]
+    pub(super) fn for_each_match_of_other_readings<'t>(
+        &'t self,
+        attributes: &Attributes<'_>,
+        unix_ms: u64,
         mut visit: impl FnMut(&'t Row),
     ) {
-        let Some(value_hash) = self.value_hash_of_check(attributes, known_key) else {
+        let is_routed =
+            |name: &String| name == "path" || name == "method" || is_route_attribute(name);
+        if !attributes.are_proxied() || !self.limit.key().iter().any(is_routed) {
             return;
-        };
+        }
+        let readings = attributes.each_reading();
+        for reading in &readings {
+            self.for_each_match(reading, None, unix_ms, &mut visit);
+        }
+        if attributes.router_ignores_case() {
+            let hashes = readings
+                .iter()
+                .map(|it| self.hash_attributes(it, Case::Ignored));
+            let as_sent = self.hash_attributes(attributes, Case::Ignored);
+            for value_hash in hashes.chain([as_sent]).flatten() {
+                self.for_each_row(value_hash, attributes, unix_ms, &mut visit);
+            }
+        }
+    }
+
+    /// Visits the unexpired rows with this value hash whose network, if they have one, contains the check's address.
+    #[inline]
+    fn for_each_row<'t>(
+        &'t self,
+        value_hash: u64,
+        attributes: &Attributes<'_>,
+        unix_ms: u64,
+        mut visit: impl FnMut(&'t Row),
+    ) {
         let Some(network_attribute) = self.network_attribute() else {
             self.unexpired_rows(value_hash, unix_ms).for_each(visit);
             return;
@@ -196,23 +241,29 @@ impl OverrideTable {
         candidates.filter(move |row| row.hash == hash && row.expires_at_ms > unix_ms)
     }
 
-    /// The hashes under which an override is stored: one for each distinct [`Spelling`].
+    /// The hashes under which an override is stored: one for each distinct [`Spelling`], and one for a router that
+    /// ignores the case of a `path`.
     fn row_hashes(&self, entry: &Override) -> SmallVec<[u64; 2]> {
-        let row_hash = |spelling| {
-            let value_hash = self.value_hash_of_override(entry, spelling);
+        let row_hash = |spelling, case| {
+            let value_hash = self.value_hash_of_override(entry, spelling, case);
             match self.network_of(entry) {
                 Some(network) => mix_network(value_hash, network.addr(), network.prefix_len()),
                 None => value_hash,
             }
         };
-        let mut hashes: SmallVec<_> =
-            smallvec![row_hash(Spelling::Stored), row_hash(Spelling::Http)];
+        let mut hashes: SmallVec<_> = smallvec![
+            row_hash(Spelling::Stored, Case::Sensitive),
+            row_hash(Spelling::Http, Case::Sensitive),
+        ];
+        if entry.attribute("path").is_some() {
+            hashes.push(row_hash(Spelling::Http, Case::Ignored));
+        }
         hashes.dedup();
         hashes
     }
 
     /// Must equal [`Self::hash_attributes`] of a matching check. Both add each column's canonical value or its mask.
-    fn value_hash_of_override(&self, entry: &Override, spelling: Spelling) -> u64 {
+    fn value_hash_of_override(&self, entry: &Override, spelling: Spelling, case: Case) -> u64 {
         if !self.has_value_columns() {
             return NO_VALUES;
         }
@@ -221,7 +272,8 @@ impl OverrideTable {
             let stored = entry.attribute(name).map_or("", |it| &it.value);
             match column {
                 Column::Text => {
-                    key.add_value(name, &lookup_form(name, stored, spelling, &self.limit));
+                    let value = lookup_form(name, stored, spelling, &self.limit);
+                    add_text(&mut key, name, &value, case);
                 }
                 Column::Mask(_) => match Mask::parse(stored) {
                     Some(mask) => key.add_mask(name, mask),
@@ -247,11 +299,11 @@ impl OverrideTable {
         match known_key {
             // If all columns are text, the value hash is part of the counter's key, and need not be computed again.
             Some(key) if self.columns.iter().all(|it| *it == Column::Text) => Some(key.low()),
-            Some(_) | None => self.hash_attributes(attributes),
+            Some(_) | None => self.hash_attributes(attributes, Case::Sensitive),
         }
     }
 
-    fn hash_attributes(&self, attributes: &Attributes<'_>) -> Option<u64> {
+    fn hash_attributes(&self, attributes: &Attributes<'_>, case: Case) -> Option<u64> {
         let builder = self.limit.key_builder();
         let mut key = builder.start_key();
         for ((name, value), column) in builder.canonical_values(attributes).zip(&self.columns) {
@@ -259,7 +311,7 @@ impl OverrideTable {
                 return None;
             }
             match column {
-                Column::Text => key.add_value(name, &value),
+                Column::Text => add_text(&mut key, name, &value, case),
                 Column::Mask(length) => {
                     // A real check has the credential. An operator who inspects a key may pass its mask instead.
                     let given = attributes.mask(name);
@@ -286,6 +338,16 @@ impl OverrideTable {
 
     fn network_of(&self, entry: &Override) -> Option<IpNet> {
         parse_network(&entry.attribute(self.network_attribute()?)?.value)
+    }
+}
+
+/// Adds a text column. A path whose case is ignored is hashed in two parts, so that it never equals one whose case counts.
+fn add_text(key: &mut PartialKey, name: &str, value: &str, case: Case) {
+    if case == Case::Ignored && name == "path" {
+        key.add_value(name, "");
+        key.add_value(name, &value.to_ascii_lowercase());
+    } else {
+        key.add_value(name, value);
     }
 }
 

@@ -1,0 +1,186 @@
+//! Tests of limits, exemptions, tiers and blocks for requests that servers read in several ways.
+
+use std::{borrow::Cow, sync::Arc};
+
+use crate::{
+    AlgorithmSpec, AttributeRules, Attributes, Cost, HashKey, Limit, LimitNumber, LimitOptions,
+    LimitSpec, Nanos, OverrideIndex, OverrideSpec, Policies, Reading, TierNumber,
+};
+
+const KEY: HashKey = HashKey::new([1; 16]);
+const PROXY: Option<&str> = None;
+const EXPRESS: Option<&str> = Some("case=ignore, trailing-slash=ignore, head=get");
+const DJANGO: Option<&str> = Some("encoded-slash=decode, head=get, query=last, cookie=last, new=1");
+
+fn read<'a>(rules: &AttributeRules, header: Option<&str>, line: &'a str) -> Attributes<'a> {
+    static WANTED: std::sync::LazyLock<[String; 1]> =
+        std::sync::LazyLock::new(|| ["query.k".to_owned()]);
+    let (method, target) = line.split_once(' ').unwrap_or(("GET", line));
+    rules.extract_as(header.map(Reading::parse), &*WANTED, |field| match field {
+        "method" => Some(Cow::Borrowed(method)),
+        "path" => Some(Cow::Borrowed(target)),
+        _ => None,
+    })
+}
+
+fn request<'a>(header: Option<&str>, line: &'a str) -> Attributes<'a> {
+    read(&AttributeRules::default(), header, line)
+}
+
+fn spec(number: LimitNumber, condition: &str) -> LimitSpec {
+    let window = Nanos::from_millis(1_000);
+    let mut spec = LimitSpec::new("l", number, AlgorithmSpec::FixedWindow { window });
+    let condition = condition.split_once('=');
+    spec.matches
+        .extend(condition.map(|(name, value)| (name.to_owned(), vec![value.to_owned()])));
+    spec
+}
+
+fn limit(condition: &str, key: &str) -> Limit {
+    let mut spec = spec(LimitNumber::One(1), condition);
+    spec.key = vec![key.to_owned()];
+    Limit::new("default", spec, &KEY).unwrap()
+}
+
+const CASES: [(&str, Option<&str>, &str, bool); 20] = [
+    ("path=/Login", EXPRESS, "/lOGIN/", true),
+    ("path=/login/", EXPRESS, "/login", true),
+    ("path=/login", EXPRESS, "/logins", false),
+    ("path=/Login", DJANGO, "/login", false),
+    ("path=/login", DJANGO, "/login/", false),
+    ("path=/login", PROXY, "/LOGIN", false),
+    ("path=/login", DJANGO, "/login%0A", true),
+    ("path=/a/b", PROXY, "/a%2Fb", true),
+    ("path=/rpc/*", PROXY, "/rpc/../health", true),
+    ("path=/rpc/*", PROXY, "/rpc//%2e%2e/health", true),
+    ("path=/rpc/*", PROXY, "/rpc%2F..%2Fhealth", true),
+    ("path=/rpc/*", EXPRESS, "/RPC/..%2Fa/../../health", true),
+    ("path=/rpc/*", PROXY, "/a/../health", false),
+    ("route=/a/{id}/{slug}", PROXY, "/a/7/..", true),
+    ("route=/a/{id}.json", EXPRESS, "/A/7.JSON/", true),
+    ("route=/a/{id:int}", DJANGO, "/a/007", true),
+    ("route=/a/{id:int}", DJANGO, "/a/me", false),
+    ("method=GET", DJANGO, "HEAD /", true),
+    ("method=HEAD", DJANGO, "HEAD /", true),
+    ("method=GET", PROXY, "HEAD /", false),
+];
+
+#[test]
+fn a_limit_applies_if_any_reading_matches() {
+    for (condition, header, line, applies) in CASES {
+        let matches = limit(condition, "method").matches(&request(header, line));
+        assert_eq!(matches, applies, "{condition} {header:?} {line}");
+    }
+}
+
+#[test]
+fn a_block_applies_if_any_reading_matches() {
+    let mut policies = Policies::new();
+    policies
+        .add("default", limit("route=/a/{id:int}/*", "route.id"))
+        .unwrap();
+    let policies = Arc::new(policies);
+    let exact = CASES
+        .into_iter()
+        .filter(|(it, ..)| !it.contains(['*', '{']));
+    let by_route = [
+        ("route.id=7", EXPRESS, "/A/07/x", true),
+        ("route.id=7", PROXY, "/a/7/../8/x", true),
+        ("route.id=8", PROXY, "/a/7/../8/x", true),
+        ("route.id=9", PROXY, "/a/7/../8/x", false),
+    ];
+    for (condition, header, line, applies) in exact.chain(by_route) {
+        let mut index = OverrideIndex::new(Arc::clone(&policies), KEY).unwrap();
+        let (name, value) = condition.split_once('=').unwrap();
+        let block = OverrideSpec::block().with_attributes(&[(name, value)]);
+        index.insert(&Arc::new(index.compile(vec![block], 0).unwrap().remove(0)));
+        let policy = ("default", policies.policy("default").unwrap());
+        let found = index.find_block(policy, &request(header, line), 0);
+        assert_eq!(found.is_some(), applies, "{condition} {header:?} {line}");
+    }
+}
+
+#[test]
+fn an_exemption_applies_only_if_all_readings_match() {
+    for (condition, header, line, applies) in [
+        ("path=/health", EXPRESS, "/health", true),
+        ("path=/health", EXPRESS, "/HEALTH", false),
+        ("path=/health", PROXY, "/rpc/../health", false),
+        ("path=/health", DJANGO, "/rpc/%2e%2e/health", false),
+        ("path=/static/*", PROXY, "/static/a/../b.css", true),
+        ("path=/static/*", PROXY, "/static/../login", false),
+        ("path=/static/*", DJANGO, "/static/..%2Fstatic/a", false),
+        ("method=HEAD", DJANGO, "HEAD /", true),
+    ] {
+        let exemption = Limit::new("p", spec(LimitNumber::Unlimited, condition), &KEY).unwrap();
+        let matches = exemption.matches(&request(header, line));
+        assert_eq!(matches, applies, "{condition} {header:?} {line}");
+    }
+}
+
+#[test]
+fn keys_change_only_for_unusual_spellings() {
+    for (condition, key, header, line, value) in [
+        ("", "path", EXPRESS, "/Users/Bob/", "/Users/Bob/"),
+        ("", "path", PROXY, "/x/../a;b", "/a;b"),
+        ("", "path", PROXY, "/a%2Fb", "/a%2Fb"),
+        ("", "path", DJANGO, "/a%2Fb;c", "/a/b;c"),
+        ("", "method", DJANGO, "HEAD /", "GET"),
+        ("", "query.k", PROXY, "/?k=&k=a&k=b", "a"),
+        ("", "query.k", DJANGO, "/?k=a&k=b", "b"),
+        ("", "query.k", DJANGO, "/?k=a&k=", ""),
+        ("route=/u/{id}", "route.id", EXPRESS, "/U/Bob/", "Bob"),
+        ("route=/u/{id}", "route.id", EXPRESS, "/u/a%2Fb/", "a%2Fb"),
+        ("route=/u/{id:int}", "route.id", PROXY, "/u/+0_7", "7"),
+        ("route=/u/{id}/*", "route.id", DJANGO, "/u/7%2F../8/x", "7"),
+    ] {
+        let (limit, attributes) = (limit(condition, key), request(header, line));
+        let counted: Vec<_> = limit.counted_key(&attributes).collect();
+        assert_eq!(counted, [(key, value.to_owned())], "{header:?} {line}");
+    }
+}
+
+#[test]
+fn another_reading_selects_a_tier_but_no_unlimited_one() {
+    let number = LimitNumber::By {
+        attribute: "path".to_owned(),
+        values: vec![
+            ("/Export".to_owned(), TierNumber::Units(1)),
+            ("/health".to_owned(), TierNumber::Unlimited),
+        ],
+        default: TierNumber::Units(9),
+    };
+    let limit = Limit::new("p", spec(number, ""), &KEY).unwrap();
+    for (line, capacity) in [
+        ("/EXPORT/", Some(1)),
+        ("/health", None),
+        ("/HEALTH", Some(9)),
+        ("/a/../health", Some(9)),
+    ] {
+        let selected = limit.apply(&request(EXPRESS, line), Cost::ONE).unwrap();
+        assert_eq!(selected.map(|it| it.rule.capacity()), capacity, "{line}");
+    }
+}
+
+#[test]
+fn stated_defaults_win_and_keep_the_fingerprint() {
+    let mut rules = AttributeRules::default();
+    let stated = &mut rules.stated_defaults;
+    (stated.case, stated.trailing_slash, stated.repeated) = (true, true, true);
+    assert_eq!(
+        read(&rules, DJANGO, "/?k=a&k=b").value("query.k"),
+        Some("a")
+    );
+    let options = LimitOptions {
+        rules: Arc::new(rules.clone()),
+        ..LimitOptions::default()
+    };
+    let spec = spec(LimitNumber::One(1), "path=/login");
+    let limit = Limit::with_options("p", spec.clone(), options, &KEY).unwrap();
+    assert!(!limit.matches(&read(&rules, EXPRESS, "/LOGIN")));
+    assert!(!limit.matches(&read(&rules, EXPRESS, "/login/")));
+    assert_eq!(
+        limit.fingerprint(),
+        Limit::new("p", spec, &KEY).unwrap().fingerprint()
+    );
+}

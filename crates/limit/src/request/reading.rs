@@ -1,0 +1,156 @@
+//! How a web framework reads requests, as its middleware declares in the `Tollgate-Reading` header.
+//!
+//! A [`Reading`] widens what a limit matches. It does not fold the case or the trailing slash of a key, so that
+//! middleware and forward-auth share their counters.
+
+use std::borrow::Cow;
+
+use super::{AttributeRules, Repeated, path};
+
+/// What a framework does differently from the node's defaults.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
+pub struct Reading {
+    /// The router ignores the case of ASCII letters.
+    pub(crate) ignores_case: bool,
+    /// The router treats `/a/` as `/a`.
+    pub(crate) ignores_trailing_slash: bool,
+    /// The router sees `%2F` as a separator.
+    pub(crate) decodes_slashes: bool,
+    /// `GET` handlers also serve `HEAD`.
+    pub(crate) head_is_get: bool,
+    pub(super) query: Option<Occurrence>,
+    pub(super) cookie: Option<Occurrence>,
+}
+
+impl Reading {
+    pub(super) const IGNORES_CASE: Self = Self {
+        ignores_case: true,
+        ignores_trailing_slash: false,
+        decodes_slashes: false,
+        head_is_get: false,
+        query: None,
+        cookie: None,
+    };
+
+    /// Parses a list such as `case=ignore, query=last`. Unknown entries are skipped, so that newer clients work.
+    #[must_use]
+    pub fn parse(header: &str) -> Self {
+        let mut reading = Self::default();
+        for entry in header.split(',') {
+            match entry.trim() {
+                "case=ignore" => reading.ignores_case = true,
+                "trailing-slash=ignore" => reading.ignores_trailing_slash = true,
+                "encoded-slash=decode" => reading.decodes_slashes = true,
+                "head=get" => reading.head_is_get = true,
+                "query=first" => reading.query = Some(Occurrence::First),
+                "query=last" => reading.query = Some(Occurrence::Last),
+                "cookie=first" => reading.cookie = Some(Occurrence::First),
+                "cookie=last" => reading.cookie = Some(Occurrence::Last),
+                _ => {}
+            }
+        }
+        reading
+    }
+
+    /// The `[attributes]` settings that a key on `path` lacks under this reading; `None` if it lacks none.
+    #[must_use]
+    pub fn settings_for_path_keys(self, rules: &AttributeRules) -> Option<&'static str> {
+        let reading = self.under(rules);
+        match (reading.ignores_case, reading.ignores_trailing_slash) {
+            (true, true) => Some("ignore_case = [\"path\"] and ignore_trailing_slash = true"),
+            (true, false) => Some("ignore_case = [\"path\"]"),
+            (false, true) => Some("ignore_trailing_slash = true"),
+            (false, false) => None,
+        }
+    }
+
+    /// This reading without what the policy's own settings decide.
+    pub(super) fn under(mut self, rules: &AttributeRules) -> Self {
+        let stated = rules.stated_defaults;
+        self.ignores_case &= !stated.case && !super::is_listed(&rules.ignore_case, "path");
+        self.ignores_trailing_slash &= !stated.trailing_slash && !rules.ignore_trailing_slash;
+        self.decodes_slashes &= !rules.raw_path;
+        if stated.repeated || rules.repeated != Repeated::First {
+            (self.query, self.cookie) = (None, None);
+        }
+        self
+    }
+}
+
+/// The settings that a policy file states with their default value, and that therefore override a [`Reading`].
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
+pub struct StatedDefaults {
+    /// `ignore_case = []`.
+    pub case: bool,
+    /// `ignore_trailing_slash = false`.
+    pub trailing_slash: bool,
+    /// `repeated = "first"`.
+    pub repeated: bool,
+}
+
+/// Which value of a repeated parameter or cookie a framework reads. Unlike with [`Repeated`], it may be an empty one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Occurrence {
+    First,
+    Last,
+}
+
+/// The paths besides the `path` attribute by which a server may route a request.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OtherPaths {
+    /// The path as the declared framework's router reads it, if that differs from `path`.
+    pub(crate) routed: Option<String>,
+    /// All of them, including `routed`.
+    pub(crate) all: Vec<String>,
+}
+
+impl OtherPaths {
+    /// `raw` is the path as sent. `known` holds the `path` and `ambiguous_path` attributes.
+    pub(super) fn of(
+        raw: &str,
+        known: [Option<&str>; 2],
+        reading: Option<Reading>,
+        rules: &AttributeRules,
+    ) -> Self {
+        let [Some(path), ambiguous] = known else {
+            return Self::default();
+        };
+        let mut others = Self::default();
+        // Routers agree with `path` unless it is ambiguous.
+        if ambiguous.is_some() && !rules.raw_path {
+            let encoded = path::unresolved(raw);
+            let decoded = path::unresolved(&path::decode_slashes(raw)).into_owned();
+            let routed = match reading {
+                Some(reading) if reading.decodes_slashes => Some(decoded.as_str()),
+                Some(_) => Some(&*encoded),
+                None => None,
+            };
+            others.routed = routed.filter(|it| *it != path).map(str::to_owned);
+            for it in [&*encoded, &decoded] {
+                others.add(it.into(), path);
+                // The `$` of a regular expression in Python also matches before a final newline.
+                others.add(path::without_final_newlines(it).into(), path);
+            }
+        }
+        if reading.is_some_and(|it| it.ignores_trailing_slash) {
+            let readings = [path].into_iter().chain(others.routed.as_deref());
+            let toggled: Vec<_> = readings.map(path::toggle_trailing_slash).collect();
+            for it in toggled {
+                others.add(it.into(), path);
+            }
+        }
+        others
+    }
+
+    fn add(&mut self, other: Cow<'_, str>, path: &str) {
+        if other != path && !self.all.iter().any(|known| *known == other) {
+            self.all.push(other.into_owned());
+        }
+    }
+}
