@@ -13,6 +13,12 @@ export interface ClientOptions {
   token?: string;
   /** Where warnings go. Default: `console`. */
   logger?: { warn(message: string): unknown };
+  /** A PEM file of the CAs to trust for `https://` URLs. Default: those of Node.js. */
+  caFile?: string;
+  /** A PEM file with the client certificate and its chain. */
+  certFile?: string;
+  /** A PEM file with the client certificate's key. Default: `certFile`. */
+  keyFile?: string;
 }
 
 /** A limit that the call defines itself. The fields are those of the HTTP API. */
@@ -107,7 +113,8 @@ export interface Reservation {
 
 export class Client {
   /**
-   * @param urls `http://HOST:PORT` or `unix:///PATH`, in order of preference. Default: `http://127.0.0.1:7600`.
+   * @param urls `http://HOST:PORT`, `https://HOST:PORT` or `unix:///PATH`, in order of preference.
+   * Default: `http://127.0.0.1:7600`.
    * @throws TypeError if a URL or option is invalid.
    */
   constructor(urls?: string | readonly string[], options?: ClientOptions);
@@ -136,7 +143,7 @@ export class Client {
 /** A mistake in the program or its configuration, such as an unknown policy. It never fails open. */
 export class RequestError extends Error {
   private constructor();
-  /** The node's status. Absent if the response was not valid HTTP. */
+  /** The node's status. Absent if the response was not valid HTTP, or TLS failed. */
   readonly status?: number;
   /** The node's explanation. */
   readonly detail: string;
@@ -148,26 +155,36 @@ export class RateLimited extends Error {
   readonly decision: Decision;
 }
 
-export interface MiddlewareOptions<Request = IncomingMessage> {
+export interface MiddlewareOptions<Request = IncomingMessage, Response = ServerResponse> {
   /** A client, or its URL or URLs. Default: a client of the local node. */
   client?: Client | string | readonly string[];
   /** Default: `'default'`. */
   policy?: string;
+  /** Replaces `policy`. Its key is the result of `attributes`, or the end user's address if there are none. */
+  limit?: InlineLimit;
+  /** A whole number. Default: 1. */
+  cost?: number | ((request: Request) => number | Promise<number>);
   /** The addresses or networks of your reverse proxies. Default: none, so `X-Forwarded-For` is ignored. */
   trustedProxies?: readonly string[];
   /** Returns more attributes, such as `user` or `plan`. */
   attributes?: (request: Request) => Attributes | undefined | Promise<Attributes | undefined>;
+  /** Admits the request without a check or a decision if it returns true. */
+  skip?: (request: Request) => boolean | undefined | Promise<boolean | undefined>;
+  /** Responds to a refused request, or throws. The status and the rate limit headers are already set. */
+  onRefusal?: (request: Request, response: Response, decision: Decision) => unknown;
+  /** Sees each decision, before the handler or `onRefusal`. */
+  onDecision?: (request: Request, decision: Decision) => unknown;
 }
 
 /** Middleware for Express. The handler finds the decision in `request.tollgate`. */
-export function rateLimit<Request = IncomingMessage>(
-  options?: MiddlewareOptions<Request>,
+export function rateLimit<Request = IncomingMessage, Response = ServerResponse>(
+  options?: MiddlewareOptions<Request, Response>,
 ): (request: Request, response: unknown, next: (error?: unknown) => void) => void;
 
-/** Wraps a request listener of `node:http`. The handler finds the decision in `request.tollgate`. */
+/** Wraps a request listener of `node:http`. The handler finds the decision in `request.tollgate`, unless skipped. */
 export function withRateLimit<Request = IncomingMessage, Response = ServerResponse>(
   handler: (request: Request & { tollgate: Decision }, response: Response) => unknown,
-  options?: MiddlewareOptions<Request>,
+  options?: MiddlewareOptions<Request, Response>,
 ): (request: Request, response: Response) => void;
 
 declare global {

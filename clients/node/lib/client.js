@@ -3,15 +3,18 @@
 
 const { toDecision, toRequestError, waitOutDelay } = require('./decision');
 const { RateLimited, RequestError } = require('./errors');
+const { secureContext } = require('./tls');
 const { Transport } = require('./transport');
 const { checkMilliseconds, checkOptions, presentAttributes } = require('./validate');
 
 const CHARGE_OPTIONS = ['policy', 'limit', 'cost', 'maxWaitMs'];
 const CHECK_OPTIONS = [...CHARGE_OPTIONS, 'peek'];
+const TLS_OPTIONS = ['caFile', 'certFile', 'keyFile'];
 const NEEDS_NO_ESCAPE = /^[ !#-[\]-~]*$/;
 
-/** The key of the method that the middleware calls. It is not part of the package's API. */
+// The keys of the methods that the middleware calls. They are not part of the package's API.
 const checkRequest = Symbol('checkRequest');
+const warn = Symbol('warn');
 
 class Client {
   #transport;
@@ -19,14 +22,18 @@ class Client {
   #logger;
 
   constructor(urls = 'http://127.0.0.1:7600', options = {}) {
-    checkOptions(options, ['timeoutMs', 'failClosed', 'token', 'logger']);
+    checkOptions(options, ['timeoutMs', 'failClosed', 'token', 'logger', ...TLS_OPTIONS]);
     const { timeoutMs = 500, failClosed = false, token, logger = console } = options;
     const list = Array.isArray(urls) ? urls : [urls];
     if (list.length === 0) throw new TypeError('a Tollgate client needs at least one URL');
     checkMilliseconds('timeoutMs', timeoutMs, 1);
     if (typeof failClosed !== 'boolean') throw new TypeError('failClosed must be true or false');
     if (typeof logger?.warn !== 'function') throw new TypeError('logger must have a warn method');
-    this.#transport = new Transport(list, { timeoutMs, failClosed, token: parseToken(token), logger });
+    const usesTls = list.some((url) => /^\s*https:/i.test(url));
+    const unused = !usesTls && TLS_OPTIONS.find((name) => options[name] !== undefined);
+    if (unused) throw new TypeError(`${unused} needs an https:// URL`);
+    const settings = { timeoutMs, failClosed, token: parseToken(token), logger };
+    this.#transport = new Transport(list, { ...settings, secureContext: usesTls ? secureContext(options) : undefined });
     this.#failClosed = failClosed;
     this.#logger = logger;
   }
@@ -76,6 +83,10 @@ class Client {
     const headers = reading ? `tollgate-reading: ${reading}\r\n` : '';
     const response = await this.#transport.post('/v1/check-request', JSON.stringify(fields), { headers });
     return { decision: toDecision(response, this.#failClosed), response };
+  }
+
+  [warn](message) {
+    this.#logger.warn(`tollgate: ${message}`);
   }
 
   #ask(path, attributes, options) {
@@ -143,4 +154,4 @@ function parseToken(token) {
   return token.trim();
 }
 
-module.exports = { Client, checkRequest };
+module.exports = { Client, checkRequest, warn };

@@ -2,8 +2,10 @@
 // One persistent HTTP/1.1 connection to a node, with one request at a time.
 
 const net = require('node:net');
+const tls = require('node:tls');
 
 const { parseResponse } = require('./response');
+const { tlsMistake } = require('./tls');
 
 // All connections read into one buffer, which bypasses the socket's stream. Each read is copied before the next.
 const READ_BUFFER = Buffer.allocUnsafe(64 * 1024);
@@ -27,22 +29,28 @@ class Connection {
   #exchange = null;
   #partial = '';
 
-  /** `address` holds the options of `net.connect`. */
+  /** `address` holds the options of `net.connect`, or of `tls.connect` if it has a `secureContext`. */
   constructor(address) {
     const onread = { buffer: READ_BUFFER, callback: (length) => this.#read(READ_BUFFER.toString('latin1', 0, length)) };
-    this.#socket = net.connect({ ...address, noDelay: true, onread });
-    this.#socket.on('connect', () => {
+    this.#socket = (address.secureContext ? tls : net).connect({ ...address, onread }).setNoDelay();
+    this.#socket.on(address.secureContext ? 'secureConnect' : 'connect', () => {
       this.#connected = true;
+      // Each further address of a host name gets a new handle, which the first `unref` did not reach.
+      this.#socket.unref();
       if (this.#exchange) this.#socket.write(this.#exchange.request);
     });
-    this.#socket.on('error', (error) => this.close(error.code ?? error.message));
+    this.#socket.on('error', (error) => {
+      const mistake = tlsMistake(this.#socket, error);
+      if (mistake) this.#fail(new Error(mistake));
+      else this.close(error.code ?? error.message);
+    });
     this.#socket.on('end', () => this.close('the node closed the connection'));
     // An idle connection must not keep the process alive. During a call, the watchdog's timer does.
     this.#socket.unref();
   }
 
   /**
-   * Sends `request` and calls `done(error, response)` once. Any error but a `TransportError` is a malformed response.
+   * Sends `request` and calls `done(error, response)` once. Any error but a `TransportError` is a mistake in the set-up.
    * Elapsed time is subtracted from `budget.remainingMs`, of which connecting may use `connectMs`.
    */
   send(request, budget, connectMs, done) {
@@ -74,6 +82,11 @@ class Connection {
     if (this.#exchange) this.#finish(new TransportError(cause, this.#connected));
   }
 
+  #fail(error) {
+    this.#destroy();
+    if (this.#exchange) this.#finish(error);
+  }
+
   #read(chunk) {
     // An unrequested response must never be taken for the decision of the next request.
     if (!this.#exchange) {
@@ -85,8 +98,7 @@ class Connection {
     try {
       response = parseResponse(text);
     } catch (error) {
-      this.#destroy();
-      this.#finish(error);
+      this.#fail(error);
       return;
     }
     this.#partial = response ? '' : text;

@@ -60,8 +60,12 @@ function toDecision(response, failClosed) {
   return new Decision(json, head, false, json.limits.some((limit) => limit.degraded));
 }
 
-function toRequestError({ url, status, json }) {
-  if (typeof json?.detail !== 'string') return new RequestError(status, `${url} is not a Tollgate node`);
+function toRequestError({ url, status, json, body }) {
+  if (typeof json?.detail !== 'string') {
+    // A proxy's error page names the cause in its title, such as a missing client certificate.
+    const [, title] = /<title>([ -;=-~]{1,100})<\/title>/i.exec(body) ?? [];
+    return new RequestError(status, `${url} is not a Tollgate node${title ? `; its page says "${title}"` : ''}`);
+  }
   // The body was parsed byte by byte. Only this field can hold more than ASCII.
   return new RequestError(status, Buffer.from(json.detail, 'latin1').toString());
 }

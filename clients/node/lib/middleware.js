@@ -1,15 +1,16 @@
 'use strict';
 // Middleware for Express and `node:http`. It describes the request as received, and the node derives the attributes.
 
-const net = require('node:net');
-
-const { Client, checkRequest } = require('./client');
+const { Client, checkRequest, warn } = require('./client');
 const { waitOutDelay } = require('./decision');
 const { describe } = require('./describe');
 const { RequestError } = require('./errors');
+const { TrustedProxies } = require('./proxies');
+const { warningOf } = require('./response');
 const { checkOptions, presentAttributes } = require('./validate');
 
-const MAX_TRUSTED_PROXIES = 256;
+const FUNCTION_OPTIONS = ['attributes', 'skip', 'onRefusal', 'onDecision'];
+const MAX_WARNINGS = 64;
 // Node.js keeps this many header lines unless the server sets `maxHeadersCount`.
 const DEFAULT_MAX_HEADERS = 1000;
 
@@ -17,10 +18,13 @@ const TOO_LARGE = { status: 431, error: 'request_too_large', message: 'The reque
 const UNDECIDED = { status: 503, error: 'temporarily_undecided', message: 'Temporarily unavailable, retry in 1 second' };
 const FAILED = { status: 500, error: 'internal_error', message: 'Internal server error' };
 
+/** The key under which a response holds the decision whose headers it has. */
+const strictest = Symbol('strictest');
+
 function rateLimit(options) {
-  const admit = admission(options);
+  const limiter = new Limiter(options);
   return function tollgate(request, response, next) {
-    admit(request, response).then(
+    limiter.admit(request, response).then(
       (admitted) => admitted && next(),
       // Express would send the `status` of a RequestError, such as 404, to the end user.
       (error) => next(error instanceof RequestError ? new Error(error.message, { cause: error }) : error || new Error()),
@@ -30,9 +34,9 @@ function rateLimit(options) {
 
 function withRateLimit(handler, options) {
   if (typeof handler !== 'function') throw new TypeError('the handler must be a function');
-  const admit = admission(options);
+  const limiter = new Limiter(options);
   return (request, response) =>
-    admit(request, response).then(
+    limiter.admit(request, response).then(
       (admitted) => (admitted ? handler(request, response) : undefined),
       (error) => {
         console.error(error);
@@ -41,49 +45,109 @@ function withRateLimit(handler, options) {
     );
 }
 
-/** Returns a function that either resolves to true or has responded to the request itself. */
-function admission(options = {}) {
-  checkOptions(options, ['client', 'policy', 'trustedProxies', 'attributes']);
-  const { policy, trustedProxies, attributes } = options;
-  if (policy !== undefined && typeof policy !== 'string') throw new TypeError('policy must be a string');
-  if (attributes !== undefined && typeof attributes !== 'function') throw new TypeError('attributes must be a function');
-  if (trustedProxies !== undefined) checkNetworks(trustedProxies);
-  const client = options.client instanceof Client ? options.client : new Client(options.client);
+class Limiter {
+  #options;
+  #client;
+  #proxies;
+  #warned = new Set();
 
-  return async (request, response) => {
+  constructor(options = {}) {
+    checkOptions(options, ['client', 'policy', 'limit', 'cost', 'trustedProxies', ...FUNCTION_OPTIONS]);
+    const { client, policy, limit, cost, trustedProxies } = options;
+    if (policy !== undefined && typeof policy !== 'string') throw new TypeError('policy must be a string');
+    if (limit !== undefined && (limit?.name === undefined || limit.limit === undefined)) {
+      throw new TypeError("limit must be an object such as { name: 'search', limit: 60, window: '1m' }");
+    }
+    if (limit !== undefined && policy !== undefined) throw new TypeError('give either policy or limit, not both');
+    if (typeof cost !== 'function') validCost(cost);
+    for (const name of FUNCTION_OPTIONS) {
+      if (!['undefined', 'function'].includes(typeof options[name])) throw new TypeError(`${name} must be a function`);
+    }
+    this.#options = { ...options };
+    this.#proxies = new TrustedProxies(trustedProxies);
+    this.#client = client instanceof Client ? client : new Client(client);
+  }
+
+  /** Resolves to whether the handler may run. If not, the request has a response or its end user has left. */
+  async admit(request, response) {
+    const { skip, onDecision, onRefusal } = this.#options;
     const peer = peerAddress(request.socket);
+    if (skip && (await skip(request))) return true;
     if (!peer) {
       response.destroy();
       return false;
     }
-    if (mayHaveLostHeaders(request)) return refuse(response, TOO_LARGE);
+    const result = mayHaveLostHeaders(request) ? null : await this.#check(request, peer);
+    if (!result) return refuse(response, TOO_LARGE);
+    const { decision, response: fromNode } = result;
+    // eslint-disable-next-line require-atomic-updates
+    request.tollgate = decision;
+    if (onDecision) await onDecision(request, decision);
+    // Other middleware, such as a timeout, may have responded in the meantime.
+    if (response.headersSent) return false;
+    setHeadersIfStrictest(response, decision);
+    if (decision.allowed) {
+      if (decision.delayMs === 0) return true;
+      await waitOutDelay(decision);
+      return !response.headersSent && !request.socket.destroyed && !response.stream?.destroyed;
+    }
+    const refusal = fromNode ? { ...fromNode.json, status: fromNode.status } : UNDECIDED;
+    if (!onRefusal) return refuse(response, refusal);
+    response.statusCode = refusal.status;
+    await onRefusal(request, response, decision);
+    return false;
+  }
+
+  /** Resolves to null if the request is too large for the node. */
+  async #check(request, peer) {
+    const { policy, limit, cost, trustedProxies, attributes } = this.#options;
+    if (!this.#warned.has('proxy') && this.#proxies.isUnlisted(peer, request.headers?.['x-forwarded-for'])) {
+      const problem = `X-Forwarded-For from ${peer} is ignored, so all end users behind that proxy count as one address`;
+      this.#warnOnce(`${problem}; if it is your proxy, add it to trustedProxies`, 'proxy');
+    }
     const description = {
       policy,
+      limit,
       peer,
       ...describe(request),
       trusted_proxies: trustedProxies,
       attributes: attributes && wellFormed(presentAttributes((await attributes(request)) ?? {})),
+      cost: typeof cost === 'function' ? validCost(await cost(request)) : cost,
     };
-    return enforce(client, description, request, response);
-  };
+    let result;
+    try {
+      result = await this.#client[checkRequest](description);
+    } catch (error) {
+      if (!(error instanceof RequestError)) throw error;
+      if (error.status === 413) return null;
+      const [, option] = /unknown field `(limit|cost)`, expected one of `policy`/.exec(error.detail) ?? [];
+      throw option ? new RequestError(error.status, `the option ${option} needs nodes of 0.4.0 or later`) : error;
+    }
+    const warning = result.response && warningOf(result.response.head);
+    if (warning) this.#warnOnce(warning);
+    return result;
+  }
+
+  #warnOnce(text, key = text) {
+    if (this.#warned.has(key) || this.#warned.size === MAX_WARNINGS) return;
+    this.#warned.add(key);
+    this.#client[warn](text);
+    if (this.#warned.size < MAX_WARNINGS) return;
+    this.#client[warn](`this limiter has logged ${MAX_WARNINGS} different warnings, and logs no more`);
+  }
 }
 
-async function enforce(client, description, request, response) {
-  let result;
-  try {
-    result = await client[checkRequest](description);
-  } catch (error) {
-    if (error instanceof RequestError && error.status === 413) return refuse(response, TOO_LARGE);
-    throw error;
+/** With stacked limiters, the response has the headers of a refusal, or else of the decision with the least room. */
+function setHeadersIfStrictest(response, decision) {
+  const previous = response[strictest];
+  if (previous) {
+    const [left, leftBefore] = [decision, previous].map(({ remaining }) => remaining ?? Infinity);
+    const isLooser = left === leftBefore ? decision.resetAfterMs < previous.resetAfterMs : left > leftBefore;
+    if (decision.allowed && isLooser) return;
+    for (const name in previous.headers) response.removeHeader(name);
   }
-  const { decision, response: fromNode } = result;
-  request.tollgate = decision;
-  // Other middleware, such as a timeout, may have responded in the meantime.
-  if (response.headersSent) return false;
+  response[strictest] = decision;
   for (const name in decision.headers) response.setHeader(name, decision.headers[name]);
-  if (!decision.allowed) return refuse(response, fromNode ? { ...fromNode.json, status: fromNode.status } : UNDECIDED);
-  if (decision.delayMs > 0) await waitOutDelay(decision);
-  return true;
 }
 
 function refuse(response, { status, error, message }) {
@@ -117,17 +181,10 @@ function wellFormed(attributes) {
   return attributes;
 }
 
-function checkNetworks(networks) {
-  if (!Array.isArray(networks) || networks.length > MAX_TRUSTED_PROXIES) {
-    throw new TypeError(`trustedProxies must be an array of at most ${MAX_TRUSTED_PROXIES} addresses or networks`);
-  }
-  for (const network of networks) {
-    const [, address = '', prefix = 0] = /^([^/%]+)(?:\/(\d{1,3}))?$/.exec(network) ?? [];
-    const version = net.isIP(address);
-    if (version === 0 || Number(prefix) > (version === 4 ? 32 : 128)) {
-      throw new TypeError(`invalid trusted proxy "${network}"; expected an address or a network such as 10.0.0.0/8`);
-    }
-  }
+/** JSON would turn NaN into null, which the node would not charge as intended. */
+function validCost(cost) {
+  if (cost === undefined || (Number.isSafeInteger(cost) && cost >= 0)) return cost;
+  throw new TypeError('cost must be a whole number that is not negative');
 }
 
 module.exports = { rateLimit, withRateLimit };

@@ -1,6 +1,7 @@
 'use strict';
 // The connections to one node, and whether that node is marked down.
 
+const net = require('node:net');
 const { performance } = require('node:perf_hooks');
 
 const { Connection, TransportError, Watchdog } = require('./connection');
@@ -22,8 +23,8 @@ class Pool {
   #probes;
   #stopProbing = () => {};
 
-  constructor(url, { timeoutMs, logger }) {
-    const { address, host } = parseUrl(url);
+  constructor(url, { timeoutMs, logger, secureContext }) {
+    const { address, host } = parseUrl(url, secureContext);
     this.url = url;
     this.host = host;
     this.#address = address;
@@ -67,7 +68,7 @@ class Pool {
     this.#probes.send(connection, request, { remainingMs: this.#timeoutMs }, Infinity, (error, response) => {
       connection.close();
       if (!this.down) return;
-      // If another program has the port, calls must reach it, so that the mistake is raised.
+      // If another program has the port, or the certificate is wrong, calls must reach it, so that the mistake is raised.
       if (error ? !(error instanceof TransportError) : response.status < 500) {
         this.down = false;
         this.#logger.warn(`tollgate: ${this.url} is back`);
@@ -95,9 +96,12 @@ class Pool {
   }
 }
 
-/** Returns the options for `net.connect` and the value of the Host header. */
-function parseUrl(text) {
-  const invalid = () => new TypeError(`invalid Tollgate URL "${text}"; expected http://HOST:PORT or unix:///PATH`);
+/** Returns the address for a `Connection` and the value of the Host header. */
+function parseUrl(text, secureContext) {
+  // A password or a query may hold a token.
+  const shown = String(text).replace(/(\/\/|^)[^/].*@/s, '$1***@').replace(/\?.*/s, '?***');
+  const invalid = () =>
+    new TypeError(`invalid Tollgate URL "${shown}"; expected http://HOST:PORT, https://HOST:PORT or unix:///PATH`);
   if (typeof text !== 'string') throw invalid();
   if (/^unix:\/\/\/[^\0]+$/.test(text)) return { address: { path: text.slice('unix://'.length) }, host: 'localhost' };
   let url;
@@ -106,8 +110,12 @@ function parseUrl(text) {
   } catch {
     throw invalid();
   }
-  if (url.href !== `http://${url.host}/`) throw invalid();
-  return { address: { host: url.hostname.replace(/^\[|\]$/g, ''), port: Number(url.port || 80) }, host: url.host };
+  if (!/^https?:$/.test(url.protocol) || url.href !== `${url.origin}/`) throw invalid();
+  const host = url.hostname.replace(/^\[|\]$/g, '');
+  if (url.protocol === 'http:') return { address: { host, port: Number(url.port || 80) }, host: url.host };
+  // `tls.connect` sends no server name by itself, and an address may not be one.
+  const servername = net.isIP(host) ? undefined : host;
+  return { address: { host, port: Number(url.port || 443), servername, secureContext }, host: url.host };
 }
 
 module.exports = { Pool };

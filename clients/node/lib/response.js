@@ -9,6 +9,7 @@ const STATUS_LINE = /^HTTP\/1\.[01] [2-5]\d\d[ \r]/;
 const CONTENT_LENGTH = /\r\ncontent-length: *(\d+) *\r/i;
 const CONNECTION_CLOSE = /\r\nconnection: *close/i;
 const RATE_LIMIT_HEADER = /\r\n((?:x-)?ratelimit(?:-[a-z]+)?|retry-after|tollgate-degraded): *([ -~]*)(?=\r)/gi;
+const WARNING_HEADER = /\r\ntollgate-warning: *([ -~]*)/i;
 
 // The usual body, exactly as a node writes it: admitted, with no degraded limit. Whatever matches is valid JSON.
 const COUNT = '(?:0|[1-9]\\d*)';
@@ -79,4 +80,9 @@ function rateLimitHeaders(head) {
   return headers;
 }
 
-module.exports = { UsualBody, parseBody, parseResponse, rateLimitHeaders };
+/** The node's warning about the application's set-up, if any. It is not for the end user. */
+function warningOf(head) {
+  return WARNING_HEADER.exec(head)?.[1];
+}
+
+module.exports = { UsualBody, parseBody, parseResponse, rateLimitHeaders, warningOf };

@@ -29,8 +29,8 @@ class Transport {
   #unreported = 0;
   #warningTimer = null;
 
-  constructor(urls, { timeoutMs, token, logger, failClosed }) {
-    this.#pools = urls.map((url) => new Pool(url, { timeoutMs, logger }));
+  constructor(urls, { timeoutMs, token, logger, failClosed, secureContext }) {
+    this.#pools = urls.map((url) => new Pool(url, { timeoutMs, logger, secureContext }));
     this.#timeoutMs = timeoutMs;
     this.#logger = logger;
     this.#commonHeaders = `content-type: application/json\r\n${token ? `authorization: Bearer ${token}\r\n` : ''}`;
@@ -118,7 +118,7 @@ class Transport {
       if (!call.isAdjustment) pool.markDown(`status ${status}`);
       this.#giveUp(call);
     } else {
-      call.resolve({ url: pool.url, status, head, json });
+      call.resolve({ url: pool.url, status, head, body, json });
     }
   }
 

@@ -195,10 +195,24 @@ test('a call keeps the process alive, but idle connections and probes do not', a
   assert.equal(stdout, 'a\n');
 });
 
+test('an idle connection to the second address of a host name does not keep the process alive', async (t) => {
+  const url = (await startMock(t, admit)).url.replace('127.0.0.1', 'localhost');
+  // Nothing listens on the mock's port at the first address.
+  const script = `const addresses = ['127.0.0.2', '127.0.0.1'].map((address) => ({ address, family: 4 }));
+    require('node:dns').lookup = (host, options, done) => setImmediate(done, null, addresses);
+    const { Client } = require('tollgate-ratelimit');
+    new Client('${url}', { timeoutMs: 30000 }).check().then(({ id }) => console.log(id));`;
+  const { stdout } = await promisify(execFile)(process.execPath, ['--eval', script], { cwd: __dirname, timeout: 30_000 });
+  assert.equal(stdout, 'a\n');
+});
+
 test('invalid arguments are errors that name the cause', async (t) => {
   const mock = await startMock(t, admit);
-  for (const url of ['localhost:1', 'https://a', 'http://a/v1', 'http://u:p@a', 'unix://relative', '', null, {}]) {
+  for (const url of ['localhost:1', 'ftp://a', 'http://a/v1', 'http://u:p@a', 'unix://relative', '', null, {}]) {
     assert.throws(() => new Client(url), /invalid Tollgate URL/);
+  }
+  for (const url of ['http://u:secret@a', 'u:secret@a:1', 'https://a?token=secret']) {
+    assert.throws(() => new Client(url), ({ message }) => /invalid Tollgate URL/.test(message) && !/secret/.test(message));
   }
   assert.throws(() => new Client([]), /at least one URL/);
   assert.throws(() => new Client(mock.url, { timeout: 1 }), /unknown option "timeout"/);

@@ -31,5 +31,15 @@ export const byHeader = rateLimit({ attributes: (request) => ({ method: request.
 export const byUser = rateLimit({ attributes: async (request: SessionRequest) => ({ user: request.user.id }) });
 export const remaining = (request: SessionRequest): number | undefined => request.tollgate?.remaining;
 export const listener = withRateLimit((request) => request.tollgate.allowed, { client: ['unix:///run/t.sock'] });
+export const inline = rateLimit({
+  client: new Client('https://localhost', { caFile: 'ca.pem', certFile: 'app.pem', keyFile: 'app.key' }),
+  limit: { name: 'search', limit: 60, window: '1m' },
+  cost: async (request: SessionRequest) => request.user.id.length,
+  skip: (request) => request.user.id === 'root',
+  onDecision: (request, decision) => decision.allowed,
+  onRefusal: (request, response: { send(body: string): void }, decision) => response.send(`${decision.reason}`),
+});
+// @ts-expect-error An inline limit is an object.
+export const bare = rateLimit({ limit: 60 });
 // @ts-expect-error The option is `timeoutMs`.
 export const misspelled = new Client('http://localhost', { timeout: 1 });

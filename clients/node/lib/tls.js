@@ -1,0 +1,52 @@
+'use strict';
+// The TLS settings of `https://` URLs.
+
+const { X509Certificate } = require('node:crypto');
+const fs = require('node:fs');
+const tls = require('node:tls');
+
+/** Reads the PEM files. Without `caFile`, Node.js's own CAs are trusted. */
+function secureContext({ caFile, certFile, keyFile }) {
+  if (keyFile !== undefined && certFile === undefined) throw new TypeError('keyFile needs certFile');
+  const ca = readCertificates('caFile', caFile);
+  const cert = readCertificates('certFile', certFile);
+  const key = keyFile === undefined ? cert : read('keyFile', keyFile);
+  try {
+    return tls.createSecureContext({ ca, cert, key });
+  } catch (cause) {
+    const problem = `"${keyFile ?? certFile}" does not hold the unencrypted PEM key of certFile`;
+    throw new TypeError(`${problem}: ${cause.reason ?? cause.message}`, { cause });
+  }
+}
+
+/** Explains a socket's error if a certificate or the protocol is wrong, which waiting would not cure. */
+function tlsMistake(socket, error) {
+  const isProtocolError = /^(ERR_SSL_(?!UNEXPECTED_EOF)|ERR_TLS_|EPROTO$)/.test(error.code);
+  return socket.authorizationError || isProtocolError ? `TLS failed: ${error.reason ?? error.message}` : undefined;
+}
+
+function readCertificates(option, file) {
+  if (file === undefined) return undefined;
+  const text = read(option, file);
+  try {
+    // `createSecureContext` ignores CAs that it cannot parse.
+    new X509Certificate(text);
+  } catch (cause) {
+    throw new TypeError(`${option} "${file}" holds no PEM certificate`, { cause });
+  }
+  return text;
+}
+
+function read(option, file) {
+  if (typeof file !== 'string' && !(file instanceof URL)) throw new TypeError(`${option} must be the path of a file`);
+  // The error of a failed read would repeat the key.
+  if (String(file).includes('-----BEGIN')) throw new TypeError(`${option} must be the path of a file, not its content`);
+  try {
+    // Files that were joined may each have a byte order mark.
+    return fs.readFileSync(file, 'utf8').replaceAll('\ufeff', '').replace(/\r\n?/g, '\n');
+  } catch (cause) {
+    throw new TypeError(`cannot read ${option} "${file}": ${cause.code}`, { cause });
+  }
+}
+
+module.exports = { secureContext, tlsMistake };
