@@ -35,7 +35,7 @@ def environ_user(environ):
 def fastapi_app(is_dependency=False):
     from fastapi import Depends, FastAPI, Request
 
-    from tollgate_ratelimit.fastapi import RateLimit
+    from tollgate_ratelimit.fastapi import RateLimit, Refusal, refusal_response
 
     async def handler(request: Request):
         return request.state.tollgate.allowed
@@ -45,7 +45,7 @@ def fastapi_app(is_dependency=False):
 
     apps = {}
     for name, settings in options():
-        app = apps[name] = FastAPI(openapi_url=None)
+        app = apps[name] = FastAPI(openapi_url=None, exception_handlers={Refusal: refusal_response})
         if is_dependency:
             app.router.dependencies.append(Depends(RateLimit(**settings, attributes=request_user)))
         else:

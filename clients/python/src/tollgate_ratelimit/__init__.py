@@ -1,6 +1,6 @@
 """Client for Tollgate, a distributed rate limiter.
 
-The submodules `asgi`, `wsgi`, `django`, `fastapi` and `limits` connect it to frameworks.
+The submodules `asgi`, `wsgi`, `django`, `fastapi`, `flask`, `rest_framework` and `limits` connect it to frameworks.
 """
 
 from ._async_client import AsyncClient, AsyncReservation

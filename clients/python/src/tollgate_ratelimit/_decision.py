@@ -7,6 +7,7 @@ import re
 from typing import Any, TypedDict
 
 _RATE_LIMIT_HEADER = re.compile(r"\n((?:x-)?ratelimit[a-z-]*|retry-after|tollgate-degraded): *([^\r]*)", re.IGNORECASE)
+_WARNING_HEADER = re.compile(rb"\ntollgate-warning: *([ -~]*)", re.IGNORECASE)
 
 
 class LimitState(TypedDict):
@@ -120,6 +121,11 @@ class Decision:
     def headers(self) -> dict[str, str]:
         """The rate limit headers for the end user's response, with lower-case names."""
         return {name.lower(): value for name, value in _RATE_LIMIT_HEADER.findall(self._head.decode("latin-1"))}
+
+    def _warning(self) -> str | None:
+        """The node's warning about the application's set-up, which is not for the end user."""
+        match = _WARNING_HEADER.search(self._head)
+        return match[1].decode() if match else None
 
     def _clear_delay(self) -> None:
         self._fields()["delay_ms"] = 0

@@ -1,63 +1,190 @@
-"""What all middleware shares: checking a described request, and the response to a refusal."""
+"""What all middleware and per-view limiters share: their options, checking a described request, and the response."""
 
 from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Awaitable, Callable, Sequence
-from ipaddress import ip_network
-from typing import Any
+import math
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
+from typing import Any, TypedDict
 
 from ._async_client import AsyncClient
-from ._calls import DEFAULT_URL, Attributes, present
+from ._calls import DEFAULT_URL, Attributes, InlineLimit, present
 from ._client import Client
 from ._connection import Operation, run
 from ._decision import Decision
 from ._driver import Driver
+from ._errors import RequestError
+from ._proxies import TrustedProxies
+from ._transport import logger
 
 ClientOrUrls = Client | AsyncClient | str | Sequence[str]
-AttributesFunction = Callable[[Any], Attributes | None]
-AsyncAttributesFunction = Callable[[Any], Attributes | Awaitable[Attributes | None] | None]
+Store = MutableMapping[str, Any]
+"""A request's WSGI environ or ASGI scope."""
 
-MAX_TRUSTED_PROXIES = 256
+MAX_WARNINGS = 64
+
+
+class Options(TypedDict, total=False):
+    """The options of every limiter. Each function takes the framework's request."""
+
+    policy: str | None
+    limit: InlineLimit | None
+    trusted_proxies: Sequence[str]
+    attributes: Callable[[Any], Attributes | Awaitable[Attributes | None] | None] | None
+    cost: int | Callable[[Any], int | Awaitable[int]] | None
+    skip: Callable[[Any], object] | None
+    on_refusal: Callable[[Any, Decision], Any] | None
+    on_decision: Callable[[Any, Decision], object] | None
 
 
 class RequestChecker:
-    """Checks requests against one policy."""
+    """Checks requests against one policy or inline limit, and calls the application's functions."""
 
-    def __init__(
-        self,
-        client: ClientOrUrls = DEFAULT_URL,
-        policy: str = "default",
-        trusted_proxies: Sequence[str] = (),
-        attributes: AsyncAttributesFunction | None = None,
-    ) -> None:
-        proxies = [trusted_proxies] if isinstance(trusted_proxies, str) else trusted_proxies
-        if len(proxies) > MAX_TRUSTED_PROXIES:
-            raise ValueError(f"trusted_proxies holds at most {MAX_TRUSTED_PROXIES} networks")
+    def __init__(self, client: ClientOrUrls = DEFAULT_URL, **options: Any) -> None:
+        if unknown := options.keys() - Options.__annotations__.keys():
+            raise TypeError(f"unknown option {min(unknown)!r}; expected client, {', '.join(Options.__annotations__)}")
+        options = present(options)
+        self._proxies = TrustedProxies(options.pop("trusted_proxies", ()))
+        self._fields: dict[str, Any] = {"trusted_proxies": self._proxies.names}
+        if "limit" not in options:
+            self._fields["policy"] = options.pop("policy", "default")
+        elif "policy" in options:
+            raise ValueError("give either policy or limit, not both")
+        elif isinstance(limit := options.pop("limit"), Mapping) and {"name", "limit"} <= limit.keys():
+            self._fields["limit"] = dict(limit)
+        else:
+            raise TypeError('limit must be a mapping such as {"name": "search", "limit": 60, "window": "1m"}')
+        if "cost" in options and not callable(options["cost"]):
+            self._fields["cost"] = _valid_cost(options.pop("cost"))
+        for name, function in options.items():
+            if not callable(function):
+                raise TypeError(f"{name} must be a function, not {type(function).__name__}")
+        self.functions: dict[str, Callable[..., Any]] = options
         self._calls = (client if isinstance(client, Client | AsyncClient) else Client(client))._calls
-        self._settings = {"policy": policy, "trusted_proxies": [str(ip_network(proxy)) for proxy in proxies]}
-        self._attributes = attributes
         self._driver = Driver()
+        self._warned: set[str] = set()
 
-    def check(self, description: dict[str, Any], request: object) -> Decision:
-        """`request` is passed to the `attributes` function."""
-        return run(self._decide(description, self._attributes and self._attributes(request)))
+    def check(self, description: dict[str, Any], request: object, decisions: Decisions) -> Decision | None:
+        """Returns None if the request is skipped."""
+        if self.call("skip", request):
+            return None
+        decision = run(self._decide(description, self.call("attributes", request), self.call("cost", request)))
+        decisions.add(decision)
+        self.call("on_decision", request, decision)
+        return decision
 
-    async def check_async(self, description: dict[str, Any], request: object) -> Decision:
-        attributes = self._attributes and self._attributes(request)
-        if inspect.isawaitable(attributes):
-            attributes = await attributes
-        return await self._driver.run(self._decide(description, attributes))
+    async def check_async(
+        self, description: dict[str, Any], request: object, decisions: Decisions, known: Mapping[str, Any] | None = None
+    ) -> Decision | None:
+        """`known` holds the values of `skip`, `attributes` or `cost` that the framework has computed."""
+        values = dict(known or ())
+        for name in ("skip", "attributes", "cost"):
+            if name in self.functions:
+                values[name] = await self.call_async(name, request)
+            if values.get("skip"):
+                return None
+        decision = await self._driver.run(self._decide(description, values.get("attributes"), values.get("cost")))
+        decisions.add(decision)
+        await self.call_async("on_decision", request, decision)
+        return decision
 
-    def _decide(self, description: dict[str, Any], attributes: Any) -> Operation[Decision]:
-        description.update(self._settings)
+    def call(self, name: str, *arguments: object) -> Any:
+        """Calls the function that an option names, if it is set."""
+        result = self.functions[name](*arguments) if name in self.functions else None
+        # A coroutine is true, so as the result of `skip` it would turn the limit off.
+        if inspect.iscoroutine(result):
+            result.close()
+            raise TypeError(f"{name} returned a coroutine, but this limiter is synchronous")
+        return result
+
+    async def call_async(self, name: str, *arguments: object) -> Any:
+        result = self.functions[name](*arguments) if name in self.functions else None
+        return await result if inspect.isawaitable(result) else result
+
+    def warn_once(self, text: str, key: str | None = None) -> None:
+        """Logs the first warning with this key, which is by default the text."""
+        if (key or text) in self._warned or len(self._warned) >= MAX_WARNINGS:
+            return
+        self._warned.add(key or text)
+        logger.warning("Tollgate: %s", text)
+        if len(self._warned) == MAX_WARNINGS:
+            logger.warning("Tollgate: this limiter has logged %d different warnings, and logs no more", MAX_WARNINGS)
+
+    def _decide(self, description: dict[str, Any], attributes: object, cost: object) -> Operation[Decision]:
+        if "proxy" not in self._warned and (proxy := self._proxies.unlisted(description)):
+            self.warn_once(
+                f"X-Forwarded-For from {proxy} is ignored, so all end users behind that proxy count as one address; "
+                "if it is your proxy, add it to trusted_proxies",
+                "proxy",
+            )
+        description.update(self._fields)
         if attributes:
-            description["attributes"] = present(attributes)
-        return self._calls.decide_request(description)
+            if not hasattr(attributes, "items"):
+                raise TypeError(
+                    f'attributes must return a mapping like {{"user": 42}}, not {type(attributes).__name__}'
+                )
+            description["attributes"] = present(attributes)  # type: ignore[arg-type]
+        if cost is not None:
+            description["cost"] = _valid_cost(cost)
+        try:
+            decision = yield from self._calls.decide_request(description)
+        except RequestError as error:
+            for name in ("limit", "cost"):
+                if f"unknown field `{name}`, expected one of `policy`" in str(error):
+                    raise RequestError(f"the option {name} needs nodes of 0.4.0 or later", error.status) from error
+            raise
+        if warning := decision._warning():
+            self.warn_once(warning)
+        return decision
+
+
+class Decisions:
+    """The decisions of all limiters about one request. The response has the headers of the strictest."""
+
+    def __init__(self) -> None:
+        self.latest: Decision | None = None
+        self._strictest: Decision | None = None
+        self._mirror: Any = None
+
+    @staticmethod
+    def of(store: Store) -> Decisions:
+        decisions: Decisions = store.setdefault("tollgate.decisions", Decisions())
+        return decisions
+
+    @property
+    def headers(self) -> dict[str, str]:
+        return {} if self._strictest is None else self._strictest.headers
+
+    def add(self, decision: Decision) -> None:
+        self.latest = decision
+        if self._strictest is not None and _leniency(decision) > _leniency(self._strictest):
+            return
+        if self._mirror is not None:
+            for name in self.headers:
+                if name in self._mirror:
+                    del self._mirror[name]
+            self._mirror.update(decision.headers)
+        self._strictest = decision
+
+    def mirror(self, headers: Any) -> None:
+        """Fills a mapping now and after each stricter decision, for limiters that never see the response."""
+        self._mirror = headers
+        headers.update(self.headers)
 
 
 def refusal(decision: Decision) -> tuple[dict[str, str], bytes]:
     """The headers and body of the response to a refused request."""
     body = json.dumps({"error": decision.error, "message": decision.message}, separators=(",", ":")).encode()
     return {**decision.headers, "content-type": "application/json", "content-length": str(len(body))}, body
+
+
+def _leniency(decision: Decision) -> tuple[bool, float, float]:
+    remaining = math.inf if decision.remaining is None else decision.remaining
+    return decision.allowed, remaining, -(decision.reset_after or 0)
+
+
+def _valid_cost(cost: object) -> int:
+    if not isinstance(cost, int) or isinstance(cost, bool) or cost < 0:
+        raise ValueError(f"cost must be a whole number that is not negative, not {cost!r}")
+    return cost

@@ -1,14 +1,19 @@
-"""Middleware for FastAPI, Starlette and any other ASGI application on asyncio."""
+"""Middleware for FastAPI, Starlette and any other ASGI application."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, MutableMapping, Sequence
-from typing import Any
+import traceback
+from collections.abc import Awaitable, Callable, MutableMapping
+from typing import TYPE_CHECKING, Any
 
 from ._calls import DEFAULT_URL
 from ._decision import Decision
 from ._describe import describe_scope
-from ._middleware import AsyncAttributesFunction, ClientOrUrls, RequestChecker, refusal
+from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, refusal
+from ._transport import logger
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 __all__ = ["TollgateMiddleware"]
 
@@ -22,45 +27,60 @@ _RESPONSE_STARTS = ("http.response.start", "websocket.accept", "websocket.http.r
 class TollgateMiddleware:
     """Checks each HTTP request and WebSocket handshake. The decision is `scope["state"]["tollgate"]`.
 
-    `attributes` takes the scope, and may be a coroutine function.
+    The options' functions take the scope, and may be coroutine functions. `on_refusal` returns an ASGI application,
+    such as a Starlette `Response`.
     """
 
     def __init__(
         self,
         app: Callable[[Message, Receive, Send], Awaitable[None]],
         client: ClientOrUrls = DEFAULT_URL,
-        *,
-        policy: str = "default",
-        trusted_proxies: Sequence[str] = (),
-        attributes: AsyncAttributesFunction | None = None,
+        **options: Unpack[Options],
     ) -> None:
         self.app = app
-        self._checker = RequestChecker(client, policy, trusted_proxies, attributes)
+        self._error: Exception | None = None
+        try:
+            self._checker = RequestChecker(client, **options)
+        except Exception as error:
+            # Starlette creates middleware during the lifespan call. Servers take an exception from that call to mean
+            # that the application has no lifespan, and start anyway.
+            if not any(frame.name == "build_middleware_stack" for frame in traceback.extract_stack()):
+                raise
+            logger.error("Tollgate's middleware is misconfigured: %s", error)
+            self._error = error
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if self._error is not None:
+            if scope["type"] == "lifespan":
+                await receive()
+                await send({"type": "lifespan.startup.failed", "message": f"TollgateMiddleware: {self._error}"})
+            raise self._error.with_traceback(None)
         if scope["type"] not in ("http", "websocket"):
             return await self.app(scope, receive, send)
-        decision = await self._checker.check_async(describe_scope(scope), scope)
-        if not decision.allowed:
-            return await _refuse(decision, scope, send)
-        scope.setdefault("state", {})["tollgate"] = decision
+        decisions = Decisions.of(scope)
+        decision = await self._checker.check_async(describe_scope(scope), scope, decisions)
+        scope.setdefault("state", {})["tollgate"] = decisions.latest
+        app = self.app
+        if decision is not None and not decision.allowed:
+            if scope["type"] == "websocket" and "websocket.http.response" not in (scope.get("extensions") or ()):
+                return await send({"type": "websocket.close", "code": 1013})
+            app = await self._checker.call_async("on_refusal", scope, decision)
+            if app is None:
+                return await _refuse(decision, scope, send)
 
         async def send_with_headers(message: Message) -> None:
             if message["type"] in _RESPONSE_STARTS:
                 headers = list(message.get("headers", ()))
-                # The application's own headers win, such as those of a stricter limit on one route.
                 own = {name.lower() for name, _ in headers}
-                headers += (header for header in _encode(decision.headers) if header[0] not in own)
+                headers += (header for header in _encode(decisions.headers) if header[0] not in own)
                 message = {**message, "headers": headers}
             await send(message)
 
-        await self.app(scope, receive, send_with_headers)
+        await app(scope, receive, send_with_headers)
 
 
 async def _refuse(decision: Decision, scope: Message, send: Send) -> None:
     kind = "http.response" if scope["type"] == "http" else "websocket.http.response"
-    if scope["type"] == "websocket" and kind not in (scope.get("extensions") or ()):
-        return await send({"type": "websocket.close", "code": 1013})
     headers, body = refusal(decision)
     await send({"type": f"{kind}.start", "status": decision.status, "headers": _encode(headers)})
     await send({"type": f"{kind}.body", "body": body})

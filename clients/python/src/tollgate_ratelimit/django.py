@@ -1,35 +1,105 @@
-"""Middleware for Django, under WSGI or ASGI. Its options are the keys of the `TOLLGATE` setting."""
+"""Middleware and a view decorator for Django, under WSGI or ASGI."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from functools import wraps
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
+from django.utils.decorators import method_decorator
 
-from ._describe import describe_django
-from ._middleware import RequestChecker, refusal
+from ._django import DjangoChecker, decisions_of, view_checker
+from ._middleware import ClientOrUrls, Options, refusal
 
-__all__ = ["TollgateMiddleware"]
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+__all__ = ["RateLimit", "TollgateMiddleware"]
+
+View = TypeVar("View", bound=Callable[..., Any])
 
 
 class TollgateMiddleware:
-    """Checks each request. The decision is `request.tollgate`, and `attributes` takes the request.
+    """Checks each request, with the options in the `TOLLGATE` setting. The decision is `request.tollgate`.
 
     It is synchronous, so that `attributes` can read `request.user`. Under ASGI, Django runs it in a thread.
     """
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response
-        self._checker = RequestChecker(**getattr(settings, "TOLLGATE", {}))
+        self._checker = DjangoChecker(**getattr(settings, "TOLLGATE", {}))
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
-        decision = self._checker.check(describe_django(request), request)
-        if not decision.allowed:
-            headers, body = refusal(decision)
-            return HttpResponse(body, status=decision.status, headers=headers)
-        request.tollgate = decision
-        response = self._get_response(request)
-        for name, value in decision.headers.items():
-            response.setdefault(name, value)
+        return _respond(self._checker, request, lambda: self._get_response(request))
+
+
+class RateLimit:
+    """Decorates a view function, method or class, which may be asynchronous. The decision is `request.tollgate`.
+
+    `client` and `trusted_proxies` default to those of the `TOLLGATE` setting. `on_refusal` returns a response.
+    """
+
+    def __init__(self, client: ClientOrUrls | None = None, **options: Unpack[Options]) -> None:
+        self._checker = view_checker(client, options)
+
+    def __call__(self, view: View) -> View:
+        if isinstance(view, type):
+            return cast(View, method_decorator(self, name="dispatch")(view))
+
+        @wraps(view)
+        async def limited_async(*arguments: Any, **keywords: Any) -> HttpResponse:
+            request = _request_among(arguments)
+            # In a thread, the options' functions can read `request.user`, which queries the database.
+            response = await sync_to_async(_refusal)(self._checker, request)
+            return _with_headers(request, await view(*arguments, **keywords) if response is None else response)
+
+        @wraps(view)
+        def limited(*arguments: Any, **keywords: Any) -> Any:
+            # The `dispatch` of an asynchronous class is a plain method that returns a coroutine.
+            if _is_on_event_loop():
+                return limited_async(*arguments, **keywords)
+            return _respond(self._checker, _request_among(arguments), lambda: view(*arguments, **keywords))
+
+        return cast(View, limited_async if iscoroutinefunction(view) else limited)
+
+
+def _respond(checker: DjangoChecker, request: HttpRequest, get_response: Callable[[], HttpResponse]) -> HttpResponse:
+    response = _refusal(checker, request)
+    if response is None:
+        user = getattr(request, "user", None)
+        response = get_response()
+        checker.warn_of_late_user(request, user)
+    return _with_headers(request, response)
+
+
+def _refusal(checker: DjangoChecker, request: HttpRequest) -> HttpResponse | None:
+    decision = checker.check_request(request)
+    if decision is None or decision.allowed:
+        return None
+    if (response := checker.call("on_refusal", request, decision)) is not None:
         return response
+    headers, body = refusal(decision)
+    return HttpResponse(body, status=decision.status, headers=headers)
+
+
+def _with_headers(request: HttpRequest, response: HttpResponse) -> HttpResponse:
+    for name, value in decisions_of(request).headers.items():
+        response.setdefault(name, value)
+    return response
+
+
+def _request_among(arguments: tuple[Any, ...]) -> HttpRequest:
+    """A method's first argument is the view. REST framework's request is not an `HttpRequest`."""
+    return arguments[0] if hasattr(arguments[0], "META") else arguments[1]
+
+
+def _is_on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

@@ -2,43 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from http.client import responses
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ._calls import DEFAULT_URL
 from ._describe import describe_environ
-from ._middleware import AttributesFunction, ClientOrUrls, RequestChecker, refusal
+from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, refusal
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 __all__ = ["TollgateMiddleware"]
 
 
 class TollgateMiddleware:
-    """Checks each request. The decision is `environ["tollgate"]`, and `attributes` takes the environ."""
+    """Checks each request. The decision is `environ["tollgate"]`.
+
+    The options' functions take the environ. `on_refusal` returns a WSGI application, such as a Werkzeug `Response`.
+    """
 
     def __init__(
-        self,
-        app: Callable[..., Iterable[bytes]],
-        client: ClientOrUrls = DEFAULT_URL,
-        *,
-        policy: str = "default",
-        trusted_proxies: Sequence[str] = (),
-        attributes: AttributesFunction | None = None,
+        self, app: Callable[..., Iterable[bytes]], client: ClientOrUrls = DEFAULT_URL, **options: Unpack[Options]
     ) -> None:
         self.app = app
-        self._checker = RequestChecker(client, policy, trusted_proxies, attributes)
+        self._checker = RequestChecker(client, **options)
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-        decision = self._checker.check(describe_environ(environ), environ)
-        if not decision.allowed:
-            headers, body = refusal(decision)
-            start_response(f"{decision.status} {responses.get(decision.status, 'Refused')}", list(headers.items()))
-            return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
-        environ["tollgate"] = decision
+        decisions = Decisions.of(environ)
+        decision = self._checker.check(describe_environ(environ), environ, decisions)
+        environ["tollgate"] = decisions.latest
+        app = self.app
+        if decision is not None and not decision.allowed:
+            app = self._checker.call("on_refusal", environ, decision)
+            if app is None:
+                headers, body = refusal(decision)
+                status = f"{decision.status} {responses.get(decision.status, 'Refused')}"
+                start_response(status, list(headers.items()))
+                return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
 
         def start_with_headers(status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Any:
             own = {name.lower() for name, _ in headers}
-            added = [header for header in decision.headers.items() if header[0] not in own]
+            added = [header for header in decisions.headers.items() if header[0] not in own]
             return start_response(status, [*headers, *added], exc_info)
 
-        return self.app(environ, start_with_headers)
+        return app(environ, start_with_headers)

@@ -1,0 +1,67 @@
+"""Checks a Django request, for the middleware, the view decorator and the REST framework throttle."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any
+
+from asgiref.sync import async_to_sync, iscoroutinefunction
+from django.conf import settings
+from django.http import HttpRequest
+
+from ._async_client import AsyncClient
+from ._calls import DEFAULT_URL
+from ._client import Client
+from ._decision import Decision
+from ._describe import describe_django
+from ._middleware import ClientOrUrls, Decisions, RequestChecker
+
+THROTTLED = "tollgate.throttled"
+"""A key of `request.META`, set once a throttle has checked the request."""
+
+_shared_client = lru_cache(maxsize=16)(Client)
+
+
+class DjangoChecker(RequestChecker):
+    """A synchronous checker that also accepts coroutine functions."""
+
+    def call(self, name: str, *arguments: object) -> Any:
+        if name in self.functions and iscoroutinefunction(self.functions[name]):
+            return async_to_sync(self.functions[name])(*arguments)
+        return super().call(name, *arguments)
+
+    def check_request(self, request: HttpRequest) -> Decision | None:
+        decisions = decisions_of(request)
+        decision = self.check(describe_django(request), request, decisions)
+        request.tollgate = decisions.latest
+        return decision
+
+    def warn_of_late_user(self, request: HttpRequest, user_at_check: object) -> None:
+        """Call this after the view. REST framework authenticates inside it, and then sets `user` and `auth`."""
+        if (
+            "attributes" in self.functions
+            and request.tollgate is not None
+            and hasattr(request, "auth")
+            and THROTTLED not in request.META
+            and getattr(getattr(request, "user", None), "is_authenticated", False)
+            and not getattr(user_at_check, "is_authenticated", False)
+        ):
+            self.warn_once(
+                "REST framework authenticated a user after the check, so `attributes` saw an anonymous user and "
+                "limits by user did not apply; use tollgate_ratelimit.rest_framework.throttle"
+            )
+
+
+def view_checker(client: ClientOrUrls | None, options: Mapping[str, Any]) -> DjangoChecker:
+    """A checker whose client and proxies default to those of the `TOLLGATE` setting."""
+    defaults = getattr(settings, "TOLLGATE", {})
+    if client is None:
+        client = defaults.get("client", DEFAULT_URL)
+    if not isinstance(client, Client | AsyncClient):
+        client = _shared_client(client if isinstance(client, str) else tuple(client))
+    return DjangoChecker(client, **{"trusted_proxies": defaults.get("trusted_proxies"), **options})
+
+
+def decisions_of(request: HttpRequest) -> Decisions:
+    return Decisions.of(getattr(request, "scope", request.META))

@@ -1,0 +1,78 @@
+"""A decorator for Flask, which limits single views or blueprints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from inspect import isfunction
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+from weakref import WeakSet
+
+from flask import Flask, Response, after_this_request, current_app, request, request_started
+
+from ._calls import DEFAULT_URL
+from ._describe import describe_environ
+from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, refusal
+from ._transport import logger
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+__all__ = ["RateLimit"]
+
+View = TypeVar("View", bound=Callable[..., Any])
+
+_undecorated: WeakSet[Callable[..., Any]] = WeakSet()
+"""The functions that `RateLimit` has wrapped. A route that leads straight to one of them bypasses its limit."""
+
+
+class RateLimit:
+    """Decorates a view function, method or class. The decision is `request.environ["tollgate"]`.
+
+    The options' functions take the request, and can use `session` and `g`. `on_refusal` returns what a view would.
+    """
+
+    def __init__(self, client: ClientOrUrls = DEFAULT_URL, **options: Unpack[Options]) -> None:
+        self._checker = RequestChecker(client, **options)
+
+    def __call__(self, view: View) -> View:
+        if isinstance(view, type):
+            # The first decorator is the innermost, so it runs after those that authenticate.
+            view.decorators = [self, *view.decorators]  # type: ignore[attr-defined]
+            return view
+
+        @wraps(view)
+        def limited(*arguments: Any, **keywords: Any) -> Any:
+            response = self.check()
+            return current_app.ensure_sync(view)(*arguments, **keywords) if response is None else response
+
+        if isfunction(view):
+            _undecorated.add(view)
+        return cast(View, limited)
+
+    def check(self) -> Any:
+        """Checks the current request, and returns the response if it is refused. It suits `before_request`."""
+        decisions = Decisions.of(request.environ)
+        decision = self._checker.check(describe_environ(request.environ), request, decisions)
+        request.environ["tollgate"] = decisions.latest
+
+        @after_this_request
+        def add_headers(response: Response) -> Response:
+            for name, value in decisions.headers.items():
+                response.headers.setdefault(name, value)
+            return response
+
+        if decision is None or decision.allowed:
+            return None
+        if (response := self._checker.call("on_refusal", request, decision)) is not None:
+            return response
+        headers, body = refusal(decision)
+        return body, decision.status, headers
+
+
+@request_started.connect
+def _warn_of_bypass(app: Flask, **_: object) -> None:
+    view = app.view_functions.get(request.endpoint or "")
+    if isfunction(view) and view in _undecorated:
+        _undecorated.discard(view)
+        logger.warning("Tollgate: the view %s is not limited; put @RateLimit below its @route", request.endpoint)

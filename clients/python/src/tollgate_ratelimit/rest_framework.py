@@ -1,0 +1,48 @@
+"""A throttle for Django REST framework, which runs after its authentication."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+from rest_framework.exceptions import Throttled
+from rest_framework.throttling import BaseThrottle
+
+from ._django import THROTTLED, decisions_of, view_checker
+from ._middleware import ClientOrUrls, Options
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+__all__ = ["throttle"]
+
+
+def throttle(client: ClientOrUrls | None = None, **options: Unpack[Options]) -> type[BaseThrottle]:
+    """Returns a class for `throttle_classes`. The decision is `request.tollgate`.
+
+    By default the attribute `user` is the primary key of the authenticated user, and `client` and `trusted_proxies`
+    are those of the `TOLLGATE` setting. A refusal raises `Throttled`, unless `on_refusal` raises another exception.
+    """
+    checker = view_checker(client, {"attributes": _user, **options})
+
+    class TollgateThrottle(BaseThrottle):  # type: ignore[misc]
+        def allow_request(self, request: Any, view: Any) -> bool:
+            request.META[THROTTLED] = True
+            decision = checker.check_request(request)
+            decisions_of(request).mirror(view.headers)
+            if decision is None or decision.allowed:
+                return True
+            if checker.call("on_refusal", request, decision) is not None:
+                checker.warn_once("a throttle cannot send the result of on_refusal; raise an APIException instead")
+            # After a result of False, the remaining throttles would be charged and the status would always be 429.
+            error = Throttled(detail=decision.message)
+            error.status_code = decision.status
+            error.wait = decision.retry_after and math.ceil(decision.retry_after)
+            raise error
+
+    return TollgateThrottle
+
+
+def _user(request: Any) -> dict[str, Any]:
+    # A user without a primary key raises an error here, instead of going uncounted.
+    return {"user": request.user.pk} if request.user and request.user.is_authenticated else {}
