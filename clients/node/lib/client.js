@@ -5,7 +5,7 @@ const { toDecision, toRequestError, waitOutDelay } = require('./decision');
 const { RateLimited, RequestError } = require('./errors');
 const { secureContext } = require('./tls');
 const { Transport } = require('./transport');
-const { checkMilliseconds, checkOptions, presentAttributes } = require('./validate');
+const { checkMilliseconds, checkOptions, fitValues, presentAttributes } = require('./validate');
 
 const CHARGE_OPTIONS = ['policy', 'limit', 'cost', 'maxWaitMs'];
 const CHECK_OPTIONS = [...CHARGE_OPTIONS, 'peek'];
@@ -90,7 +90,7 @@ class Client {
   }
 
   #ask(path, attributes, options) {
-    const body = checkBody(presentAttributes(attributes), options);
+    const body = checkBody(fitValues(presentAttributes(attributes)), options);
     const { maxWaitMs } = options;
     if (maxWaitMs === undefined) return this.#transport.post(path, body, {});
     checkMilliseconds('maxWaitMs', maxWaitMs, 0);

@@ -1,7 +1,13 @@
 'use strict';
 // Checks of the caller's arguments. A misspelled option or a value that JSON drops would silently skip a limit.
 
+const { createHash } = require('node:crypto');
+
 const MAX_TIMER_MS = 2 ** 31 - 1;
+const MAX_VALUE_BYTES = 1024;
+// At each end of a shortened value. With four bytes for each, they and the hash fit in `MAX_VALUE_BYTES`.
+const KEPT_CHARACTERS = 119;
+const PLAIN_VALUE = /^[ -~]{0,1024}$/;
 
 /** Throws unless `options` is an object whose keys are all among `names`. */
 function checkOptions(options, names) {
@@ -36,4 +42,19 @@ function presentAttributes(attributes) {
   return present;
 }
 
-module.exports = { MAX_TIMER_MS, checkMilliseconds, checkOptions, presentAttributes };
+/** Turns each value that a check would reject into its beginning, hash and end, exactly as the Python client does. */
+function fitValues(attributes) {
+  for (const name of Object.keys(attributes)) {
+    if (typeof attributes[name] !== 'string' || PLAIN_VALUE.test(attributes[name])) continue;
+    const value = (attributes[name] = attributes[name].replace(/\p{Surrogate}/gu, '?'));
+    const legal = value.replace(/\p{Control}/gu, '');
+    if (legal === value && Buffer.byteLength(value) <= MAX_VALUE_BYTES) continue;
+    // A character has at most two code units.
+    const head = [...legal.slice(0, 2 * KEPT_CHARACTERS)].slice(0, KEPT_CHARACTERS).join('');
+    const tail = [...legal.slice(head.length).slice(-2 * KEPT_CHARACTERS)].slice(-KEPT_CHARACTERS).join('');
+    attributes[name] = `${head}~${createHash('sha256').update(value).digest('hex')}~${tail}`;
+  }
+  return attributes;
+}
+
+module.exports = { MAX_TIMER_MS, checkMilliseconds, checkOptions, fitValues, presentAttributes };

@@ -89,7 +89,8 @@ test('only failures count towards a limit on failures', async (t) => {
 test('a configuration error is loud and is not an outage', async (t) => {
   const client = newClient(t, cluster.urls);
   await assert.rejects(client.check({}, { policy: 'nope' }), { name: 'RequestError', status: 404, message: /nope/ });
-  await assert.rejects(client.check({ é: 'x'.repeat(5000) }), { name: 'RequestError', status: 400, message: /é/ });
+  const limit = { name: 'a', limit: 1, window: '1h', é: 1 };
+  await assert.rejects(client.check({ user: 1 }, { limit }), { name: 'RequestError', status: 400, message: /é/ });
   assert.deepEqual(client.warnings, []);
 });
 
@@ -129,5 +130,14 @@ test('maxWaitMs admits only when the turn has come, and a refusal charges nothin
     }
     // Only a lower bound, which a busy machine cannot break.
     assert.ok(performance.now() - start >= 390);
+  }
+});
+
+test('any value from a login form has a counter of its own', async (t) => {
+  const client = newClient(t, cluster.urls);
+  const limit = { name: 'any-value', limit: 1, window: '1h' };
+  const long = '\u{1f600}'.repeat(300);
+  for (const user of ['a', 'a\n', 'a\0', 'a\x85', 'a\ud800', 'a'.repeat(1025), `${long}1${long}`, `${long}2${long}`]) {
+    for (const allowed of [true, false]) assert.equal((await client.check({ user }, { limit })).allowed, allowed);
   }
 });

@@ -84,20 +84,27 @@ test('concurrent responses that arrive byte by byte stay apart', async (t) => {
   assert.deepEqual(decisions.map((decision) => decision.id), ['id1', 'id2', 'id3']);
 });
 
-test('any name or value reaches the node unchanged', async (t) => {
+test('any name, and any value that a node accepts, reaches the node unchanged', async (t) => {
   const mock = await startMock(t, admit);
   const client = newClient(t, mock.url);
   const texts = ['', 'a', '","b":"', '\\', 'a\n', '\0', '\ud800'];
-  const sent = texts.map((text) => ({ policy: text, attributes: { [text]: text, number: -1e21, flag: false } }));
+  const values = [...texts.slice(0, 4), 'é'.repeat(512), 'a'.repeat(1024), '\u2028'];
+  const sent = texts.map((text, at) => ({ policy: text, attributes: { [text]: values[at], number: -1e21, flag: false } }));
   for (const { policy, attributes } of sent) await client.check(attributes, { policy });
   await client.check();
   assert.deepEqual(mock.requests.map((request) => request.body), [...sent, { attributes: {} }]);
 });
 
+test('a value is shortened as in the Python client', async (t) => {
+  const mock = await startMock(t, admit);
+  await newClient(t, mock.url).check({ user: 'a\n' });
+  assert.equal(mock.requests[0].body.attributes.user, 'a~87428fc522803d31065e7bce3cf03fe475096631e5e07bbd7a0fde60c4cf25c7~');
+});
+
 test('oversized requests and responses are errors, not outages', async (t) => {
   const mock = await startMock(t, (socket) => socket.write(jsonResponse(200, 'x'.repeat(1 << 20))));
   const client = newClient(t, mock.url);
-  await assert.rejects(client.check({ user: 'x'.repeat(1 << 20) }), { name: 'RequestError', status: 413 });
+  await assert.rejects(client.check({ ['x'.repeat(1 << 20)]: 1 }), { name: 'RequestError', status: 413 });
   await assert.rejects(client.check(), /response is larger than 1 MiB/);
   assert.deepEqual(client.warnings, []);
 });

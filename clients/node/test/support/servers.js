@@ -35,7 +35,7 @@ async function startMock(t, respond) {
       const [, target, length, body] = /^POST (\S+).*?content-length: (\d+)\r\n\r\n(.*)$/s.exec(text) ?? [];
       if (body?.length !== Number(length)) return;
       text = '';
-      mock.requests.push({ target, body: JSON.parse(body) });
+      mock.requests.push({ target, body: JSON.parse(Buffer.from(body, 'latin1')) });
       respond(socket, mock.requests.at(-1));
     });
   });
