@@ -1,20 +1,97 @@
 'use strict';
 // Describes a request to the node, which derives the attributes.
 
+const url = require('node:url');
+
+const PLAIN_COOKIES = /^(?:[!#-:<>-~]+=(?!j(?::|%3a)|%6a)[!#-:<-~]*(?:; ?|$))*$/i;
+// Express's query parsers read no more parameters than this, and nest no deeper.
+const MAX_PARAMETERS = 1000;
+const MAX_DEPTH = 6;
+
 /** `reading` tells the node how the framework reads requests. It is sent as the header `tollgate-reading`. */
 function describe(request) {
-  return { method: request.method, target: routedTarget(request), headers: headerLines(request), reading: undefined };
+  const { method } = request;
+  if (typeof request.app?.enabled !== 'function') {
+    return { method, target: withoutFragment(request.originalUrl ?? request.url), headers: headerLines(request) };
+  }
+  const [target, headers] = [expressTarget(request), withPlainCookies(headerLines(request))];
+  return { method, target, headers, reading: expressReading(request.app) };
 }
 
-/**
- * The request target. If it has a fragment, Express and `URL` drop that and read the path's backslashes as slashes,
- * so `/login\#a` reaches the handler of `/login/`. The node would not try that combination of readings.
- */
-function routedTarget(request) {
-  // Express removes the mount path from `url`.
-  const target = request.originalUrl ?? request.url;
+/** `URL` drops a fragment and reads the path's backslashes as slashes. The node would not try that combination. */
+function withoutFragment(target) {
   if (!target.includes('#')) return target;
   return target.split('#', 1)[0].replace(/^[^?]*/, (path) => path.replaceAll('\\', '/'));
+}
+
+/** A router or an application below this one ignores case and a trailing slash, whatever this one's settings say. */
+function expressReading(app) {
+  const isStrict = (setting) => app.enabled(setting) && hasOneRouter(app);
+  const ignored = isStrict('case sensitive routing') ? '' : 'case=ignore, ';
+  return `${ignored}${isStrict('strict routing') ? '' : 'trailing-slash=ignore, '}head=get, cookie=first`;
+}
+
+/** False if in doubt, which makes limits apply more widely. */
+function hasOneRouter(app) {
+  const router = app._router ?? app.router;
+  const isLeaf = (layer) => layer.route || (!layer.handle?.stack && layer.name !== 'mounted_app');
+  // The settings have no effect if they were changed after the router was created.
+  const isCurrent =
+    Boolean(router?.caseSensitive) === app.enabled('case sensitive routing') &&
+    Boolean(router?.strict) === app.enabled('strict routing');
+  return !app.parent && isCurrent && Boolean(router.stack?.every(isLeaf));
+}
+
+/** The target as Express reads it, in a spelling that the node reads in the same way. */
+function expressTarget(request) {
+  // Express removes the mount path from `url`.
+  let target = request.originalUrl ?? request.url;
+  if (!target.startsWith('/')) {
+    target = url.parse(target).path ?? target;
+  } else if (/[#\s]/.test(request.url)) {
+    // Each router would parse the rest of such a target anew, and could take `//a@b` in it for a host.
+    const escape = (space) => `%${space.charCodeAt(0).toString(16)}`;
+    request.url = (url.parse(request.url).path ?? '/').replace(/\s/g, escape);
+    target = (request.baseUrl ?? '') + request.url;
+  }
+  const start = target.indexOf('?') + 1;
+  if (start === 0) return target;
+  const pairs = target.slice(start).split('&');
+  if (pairs.length <= MAX_PARAMETERS && !/[[\]]|%5[bd]/i.test(target.slice(start))) return target;
+  // `?[key]=1` is `?key=1` to Express 4. The pairs as sent follow, for names such as `ids[]` and for parameters that
+  // the application has removed from `query`.
+  const asSent = pairs.slice(0, MAX_PARAMETERS).filter((pair) => !/=.*(\]|%5d)=/i.test(pair));
+  return target.slice(0, start) + [new URLSearchParams(flatten(request.query)), ...asSent].join('&');
+}
+
+function flatten(value, name = '', depth = 0) {
+  if (typeof value === 'string') return [[name, value]];
+  if (typeof value !== 'object' || value === null || depth > MAX_DEPTH) return [];
+  const nameOf = (key) => (Array.isArray(value) ? name : depth === 0 ? key : `${name}[${key}]`);
+  return Object.entries(value).flatMap(([key, member]) => flatten(member, nameOf(key), depth + 1));
+}
+
+/** Gives unusual cookies the plain spelling of the value that cookie-parser reads. */
+function withPlainCookies(lines) {
+  const isUnusual = (value, at) => at % 2 === 1 && /^cookie$/i.test(lines[at - 1]) && !PLAIN_COOKIES.test(value);
+  return lines.map((value, at) => (isUnusual(value, at) ? value.split(';').flatMap(plainCookie).join('; ') : value));
+}
+
+function plainCookie(pair) {
+  const equals = pair.indexOf('=');
+  if (equals < 0) return [];
+  let value = pair.slice(equals + 1).trim();
+  // Older versions of the `cookie` package do not check the closing quote.
+  if (value.startsWith('"')) value = value.slice(1, -1);
+  try {
+    const decoded = decodeURIComponent(value);
+    const json = decoded.startsWith('j:') && JSON.parse(decoded.slice(2));
+    if (json && typeof json === 'string') value = encodeURIComponent(json);
+  } catch {
+    // cookie-parser also keeps such a value as it is.
+  }
+  const escape = (text) => text.replace(/[^!#-~]/g, (it) => `%${it.charCodeAt(0).toString(16).padStart(2, '0')}`);
+  return [`${escape(pair.slice(0, equals).trim())}=${escape(value)}`];
 }
 
 function headerLines({ authority, rawHeaders, headers }) {

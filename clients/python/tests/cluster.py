@@ -57,7 +57,7 @@ def send(port, target="/", headers=(), method="GET", body=""):
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers)
     with socket.create_connection(("127.0.0.1", port), PATIENCE) as connection:
         connection.sendall(f"{method} {target} HTTP/1.1\r\n{lines}\r\n{body}".encode("latin-1"))
-        with http.client.HTTPResponse(connection) as response:
+        with http.client.HTTPResponse(connection, method=method) as response:
             response.begin()
             return response.status, response.headers, response.read()
 

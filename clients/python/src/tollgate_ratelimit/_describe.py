@@ -1,6 +1,7 @@
 """Describes a request to the node.
 
-The node derives the attributes, so nothing is normalised here. Strings hold one byte in each character, as in WSGI.
+The node derives the attributes, and `_reading` says how the framework reads them. Strings hold one byte in each
+character, as in WSGI.
 """
 
 from __future__ import annotations
@@ -9,11 +10,16 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
+from . import _reading
+from ._reading import Reading
+
 UNIX_PEER = "127.0.0.1"
 _LOOPBACK = ("127.", "::1", "::ffff:127.")
 
 
-def describe_environ(environ: Mapping[str, Any], path: bytes | None = None) -> dict[str, Any]:
+def describe_environ(
+    environ: Mapping[str, Any], path: bytes | None = None, reading: Reading | None = None
+) -> dict[str, Any]:
     """Describes a WSGI request. `path` replaces `PATH_INFO`.
 
     The path excludes `SCRIPT_NAME`, which an end user can choose with a header if gunicorn is behind a local proxy.
@@ -31,17 +37,20 @@ def describe_environ(environ: Mapping[str, Any], path: bytes | None = None) -> d
         raw = _spell(path)
     target = f"{raw}?{environ.get('QUERY_STRING', '')}"
     peer = environ.get("REMOTE_ADDR") or UNIX_PEER
-    return {"peer": peer, "method": environ["REQUEST_METHOD"], "target": target, "headers": headers}
+    return _description(peer, environ["REQUEST_METHOD"], target, headers, reading or _reading.of_wsgi())
 
 
-def describe_scope(scope: Mapping[str, Any], path: str | None = None) -> dict[str, Any]:
+def describe_scope(
+    scope: Mapping[str, Any], path: str | None = None, reading: Reading | None = None, root_path: str = ""
+) -> dict[str, Any]:
     """Describes an ASGI request or WebSocket handshake. `path` is what the router gets, if the framework says so.
 
     The path excludes the application's root path, because routers accept a request both with and without it.
+    `root_path` is the one that the application is about to put in the scope.
     """
     if path is None:
         # Below a Starlette mount, `root_path` includes the mount's own path.
-        path, root = scope["path"], scope.get("app_root_path", scope.get("root_path"))
+        path, root = scope["path"], root_path or scope.get("app_root_path", scope.get("root_path"))
         if root and f"{path}/".startswith(f"{root}/"):
             path = path[len(root) :]
     if path == scope["path"] and (raw := scope.get("raw_path")):
@@ -51,7 +60,14 @@ def describe_scope(scope: Mapping[str, Any], path: str | None = None) -> dict[st
     if (query := scope.get("query_string")) and "?" not in target:
         target += "?" + query.decode("latin-1")
     headers = [part.decode("latin-1") for header in scope["headers"] for part in header]
-    return {"peer": _peer(scope), "method": scope.get("method", "GET"), "target": target, "headers": headers}
+    return _description(_peer(scope), scope.get("method", "GET"), target, headers, reading or _reading.of_asgi())
+
+
+def _description(peer: str, method: str, target: str, headers: list[str], reading: Reading) -> dict[str, Any]:
+    reading.respell(headers)
+    # The server has removed any fragment, so the framework takes a `#` that is left for an ordinary character.
+    target = target.replace("#", "%23")
+    return {"peer": peer, "method": method, "target": target, "headers": headers, "reading": reading.header}
 
 
 def _spell(path: bytes) -> str:
@@ -78,6 +94,14 @@ def _peer(scope: Mapping[str, Any]) -> str:
 
 def describe_django(request: Any) -> dict[str, Any]:
     if scope := getattr(request, "scope", None):
-        return describe_scope(scope, request.path_info)
+        description = describe_scope(scope, request.path_info, _reading.UNKNOWN)
+        # Django joins repeated cookie lines in a way of its own.
+        pairs = zip(description["headers"][::2], description["headers"][1::2], strict=True)
+        headers = [part for pair in pairs if pair[0] != "cookie" for part in pair]
+        if "HTTP_COOKIE" in request.META:
+            headers += ("cookie", request.META["HTTP_COOKIE"])
+        return _description(
+            description["peer"], description["method"], description["target"], headers, _reading.DJANGO_ASGI
+        )
     # Django replaces the environ's path with decoded text.
-    return describe_environ(request.META, request.path_info.encode("utf-8", "replace"))
+    return describe_environ(request.META, request.path_info.encode("utf-8", "replace"), _reading.DJANGO_WSGI)

@@ -58,7 +58,9 @@ class TollgateMiddleware:
         if scope["type"] not in ("http", "websocket"):
             return await self.app(scope, receive, send)
         decisions = Decisions.of(scope)
-        decision = await self._checker.check_async(describe_scope(scope), scope, decisions)
+        # A FastAPI application that this middleware wraps has yet to set its root path.
+        description = describe_scope(scope, root_path=getattr(self.app, "root_path", ""))
+        decision = await self._checker.check_async(description, scope, decisions)
         scope.setdefault("state", {})["tollgate"] = decisions.latest
         app = self.app
         if decision is not None and not decision.allowed:
