@@ -182,3 +182,24 @@ def test_websocket_handshakes_and_lifespan(cluster, unique):
         ("websocket.http.response.start", 429),
         ("websocket.http.response.body", None),
     ]
+
+
+def test_a_wrapped_application_is_limited_with_and_without_its_root_path(cluster, unique):
+    from fastapi import FastAPI
+
+    app = FastAPI(root_path="/v1")
+    app.post("/login")(lambda: "in")
+    wrapped = asgi.TollgateMiddleware(app, Client(cluster.urls, timeout=PATIENCE), policy="login")
+    statuses = []
+
+    async def receive():
+        return {"type": "http.request"}
+
+    async def record(message):
+        if message["type"] == "http.response.start":
+            statuses.append(message["status"])
+
+    for path in ("/v1/login", "/login"):
+        scope = {"type": "http", "method": "POST", "path": path, "raw_path": path.encode(), "query_string": b""}
+        asyncio.run(wrapped({**scope, "headers": [(b"x-case", unique.encode())]}, receive, record))
+    assert statuses == [200, 429]
