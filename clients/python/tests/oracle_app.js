@@ -17,7 +17,7 @@ const credentials = (request, scheme) => new RegExp(`^${scheme} +(\\S+)$`, 'i').
 app.post('/login', report(() => ['login']));
 app.get('/login', report(() => ['form']));
 for (const name of ['health', 'users', 'report']) app.get(`/${name}`, report(() => [name]));
-app.get('/users/:id(\\d+)', report(({ params }) => ['user', Number(params.id)]));
+app.get('/users/:id', report(({ params }) => ['user', Number(params.id)]));
 app.use('/articles', express.Router().get('/:id/:slug', report(({ params }) => ['article', params.id])));
 app.get('/files/:name(.*)', report(({ params }) => ['file', params.name]));
 app.use('/rpc', report(() => ['rpc']));

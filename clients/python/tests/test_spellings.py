@@ -54,7 +54,7 @@ SERVERS = {
 
 PATH_ENDS = ["/", "//", "%0A", "%2F", "/.", "/..", "/../health", "/%2e%2e/health", "%2F..%2Fhealth", ";a", "#", "\\#"]
 SLASHES = ["//", "%2F", "%2f", "\\", "/./", "/x/../", "//a@x/"]
-INTEGERS = ["042", "%2B42", "+42", "4_2", "42.0", "%2042", "42%0A", "%D9%A4%D9%A2", "0_42"]
+INTEGERS = ["042", "%2B42", "+42", "4_2", "42.0", "%2042", "42%0A", "%D9%A4%D9%A2", "0_42", "0x2a", "4.2e1"]
 SLUGS = ["..", ".", "%2e%2E", "..;", "a%5Cb", "a;b", "%0A"]
 NAMES = ["key", "%6bey", "[key]", "%5Bkey%5D", "[key]x", "key[]", "KEY", "key+"]
 QUERY_DECOYS = ["key=decoy", "key=", "key", "a=#", "a=b;key=decoy", "[key]=decoy", "key=x]=y", "a&" * 1000 + "a"]

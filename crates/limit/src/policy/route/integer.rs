@@ -15,10 +15,16 @@ const ZEROS: [u32; 77] = [
 
 /// The shortest decimal form of a percent-encoded integer of any size; `None` if the text is not one.
 ///
-/// `042`, `+42`, `4_2`, `42.0`, `%2042` and `٤٢` are all 42.
+/// `042`, `+42`, `4_2`, `42.0`, `%2042`, `٤٢`, `0x2a` and `4.2e1` are all 42.
 pub(super) fn canonical(encoded: &str) -> Option<String> {
     let decoded = percent_decode_str(encoded).decode_utf8().ok()?;
-    let text = decoded.trim_matches(|it: char| it.is_whitespace() || it.is_control());
+    let text =
+        decoded.trim_matches(|it: char| it.is_whitespace() || it.is_control() || it == '\u{feff}');
+    as_python_reads(text).or_else(|| as_javascript_reads(text))
+}
+
+/// What `int` and pydantic accept.
+fn as_python_reads(text: &str) -> Option<String> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
     let digits = whole.chars().filter(|it| *it != '_').map(ascii_digit);
@@ -31,6 +37,24 @@ pub(super) fn canonical(encoded: &str) -> Option<String> {
         magnitude if text.starts_with('-') => format!("-{magnitude}"),
         magnitude => magnitude.to_owned(),
     })
+}
+
+/// What else `Number` accepts: other bases, and floating-point numbers that round to an integer.
+fn as_javascript_reads(text: &str) -> Option<String> {
+    const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
+    let radix = match text.as_bytes() {
+        [b'0', b'x' | b'X', ..] => 16,
+        [b'0', b'o' | b'O', ..] => 8,
+        [b'0', b'b' | b'B', ..] => 2,
+        _ => {
+            let number = text
+                .parse::<f64>()
+                .ok()
+                .filter(|it| it.abs() <= MAX_EXACT)?;
+            return as_python_reads(&number.to_string());
+        }
+    };
+    Some(u64::from_str_radix(text.get(2..)?, radix).ok()?.to_string())
 }
 
 fn ascii_digit(character: char) -> Option<char> {
@@ -54,12 +78,20 @@ mod tests {
             "%2042%0A",
             "%D9%A4%D9%A2",
             "4２",
+            "0x2A",
+            "0o52",
+            "0b101010",
+            "4.2e1",
+            "420E-1",
+            "42.00000000000000001",
         ] {
             assert_eq!(canonical(text).as_deref(), Some("42"), "{text}");
         }
         assert_eq!(canonical("-007").as_deref(), Some("-7"));
         assert_eq!(canonical("-0").as_deref(), Some("0"));
-        for text in ["", "me", "2fa", "4.2", "_", "+", ".0", "%FF", "²", "4:"] {
+        for text in [
+            "", "me", "2fa", "4.2", "_", "+", "1e99", "inf", "NaN", "0x", "%FF", "²", "4:",
+        ] {
             assert_eq!(canonical(text), None, "{text}");
         }
     }
