@@ -59,6 +59,7 @@ class Limiter {
       throw new TypeError("limit must be an object such as { name: 'search', limit: 60, window: '1m' }");
     }
     if (limit !== undefined && policy !== undefined) throw new TypeError('give either policy or limit, not both');
+    if (limit !== undefined) checkPeriod(limit);
     if (typeof cost !== 'function') validCost(cost);
     for (const name of FUNCTION_OPTIONS) {
       if (!['undefined', 'function'].includes(typeof options[name])) throw new TypeError(`${name} must be a function`);
@@ -179,6 +180,13 @@ function wellFormed(attributes) {
     if (typeof value === 'string') attributes[name] = value.replace(/\p{Surrogate}/gu, '\ufffd');
   }
   return attributes;
+}
+
+/** Finds the usual mistake at start-up. The node checks the other fields with each request. */
+function checkPeriod({ window, ttl, calendar }) {
+  const period = window ?? ttl;
+  if (period === undefined ? calendar !== undefined : /^(\d+(ms|[smhdw]))+$/.test(period)) return;
+  throw new TypeError(`limit needs a window such as '10s', '1m' or '1d', not ${JSON.stringify(period)}`);
 }
 
 /** JSON would turn NaN into null, which the node would not charge as intended. */

@@ -52,9 +52,9 @@ test('the calls print what their comments say', async () => {
   assert.equal(stdout, expected.join(''));
 });
 
-test("the settings for Express cover its router's spellings", async (t) => {
+test("a limit on a path covers Express's spellings without settings", async (t) => {
   const limit = 'limit = [{ name = "login", match = { path = "/login" }, limit = 1, window = "1h" }]';
-  const single = await startCluster(`${limit}\n${blocks('toml')[0]}`, 1);
+  const single = await startCluster(limit, 1);
   t.after(() => single.stop());
   const app = express().use(rateLimit({ client: newClient(t, single.urls) }));
   const port = await listen(t, http.createServer(app.get('/login', (request, response) => response.end())));

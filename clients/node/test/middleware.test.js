@@ -197,3 +197,9 @@ test('Express: its routing settings decide which spellings count, unless a route
     assert.equal((await request({ method: 'POST', target })).status, status, `${settings} ${target}`);
   }
 });
+
+test('an inline limit without a valid window is rejected at once', () => {
+  for (const period of [{}, { window: '1 day' }, { window: 60000 }, { windw: '1m' }]) {
+    assert.throws(() => rateLimit({ limit: { name: 'a', limit: 1, ...period } }), /limit needs a window/);
+  }
+});

@@ -209,6 +209,8 @@ def test_the_command_unlocks_one_user(tmp_path):
         assert clear(uri, "ann").endswith("'LIMITER/ann/login/3/5/year': 3 cleared\nexit 0")
         assert clear(uri, "anne").endswith("check the limits, the identifiers and key_prefix\nexit 1")
         assert clear(f"tollgate://127.0.0.1:{port}", "bob").endswith("tollgate://:TOKEN@HOST:PORT\nexit 1")
+        misplaced = [sys.executable, "-m", "tollgate_ratelimit.limits", uri]
+        assert uri not in subprocess.run(misplaced, capture_output=True, text=True, check=False).stderr
         assert attempts("ann", "right") + attempts("bob", "right") == [302, 429]
     assert clear(uri, "bob").endswith("error: no Tollgate node responded\nexit 1")
 

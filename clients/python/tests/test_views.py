@@ -104,11 +104,33 @@ def test_an_unlisted_proxy_is_reported_once(servers, kind):
 
 
 @pytest.mark.parametrize(
-    ("kind", "name"), [*product(["flask", "django"], ["async", "class", "method"]), ("django", "async-class")]
+    ("kind", "name"),
+    [
+        *product(["flask", "django"], ["async", "class", "method"]),
+        *product(["django"], ["async-class", "whole-async-class"]),
+    ],
 )
 def test_async_and_class_based_views(servers, kind, name):
     for user in ("ada", "bob"):
         assert servers[kind].outcomes(f"/{name}", 2, x_user=user) == [(200, 0), (429, 0)]
+
+
+def test_a_django_class_is_limited_after_authentication(servers):
+    for token in ("ada", "bob"):
+        assert servers["django"].outcomes("/api-class", 2, authorization=f"Token {token}") == [(200, 0), (429, 0)]
+    assert servers["django"].outcomes("/login-class") == [(302,)]
+
+
+def test_asynchronous_django_classes_under_wsgi(cluster, tmp_path):
+    port = free_port()
+    command = [sys.executable, "-m", "gunicorn", "--bind", f"127.0.0.1:{port}", "views:django_app(is_asgi=False)"]
+    environment = {**os.environ, "NODE": cluster.urls[0], "HOME": str(tmp_path)}
+    with process(command, cwd=PACKAGE / "tests", env=environment):
+        wait_until(lambda: is_listening(port))
+        server = Server(port, None)
+        assert server.get("/set-up")[0] == 200
+        for name in ("async-class", "whole-async-class"):
+            assert server.outcomes(f"/{name}", 2, x_user="wsgi") == [(200, 0), (429, 0)]
 
 
 def test_a_flask_blueprint_whose_view_fails(servers):
@@ -178,6 +200,8 @@ def test_a_mistake_in_add_middleware_stops_uvicorn(tmp_path, option, message):
         ({"client": "127.0.0.1:1"}, "invalid node URL"),
         ({"limit": "5/minute"}, "limit must be a mapping"),
         ({"limit": {"name": "a", "limit": 1}, "policy": "a"}, "either policy or limit"),
+        ({"limit": {"name": "a", "limit": 1, "window": "1 day"}}, "limit needs a window"),
+        ({"limit": {"name": "a", "limit": 1, "windw": "1d"}}, "limit needs a window"),
         ({"cost": 0.5}, "cost must be"),
         ({"skip": True}, "skip must be a function"),
     ],

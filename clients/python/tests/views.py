@@ -165,11 +165,12 @@ def run_recipe(first_line, namespace):
     return namespace
 
 
-def django_app():
+def django_app(is_asgi=True):
     """Has the manual's middleware and throttle. Each user's token and password are the user's name."""
     import django
     from django.conf import settings
     from django.core.handlers.asgi import ASGIHandler
+    from django.core.handlers.wsgi import WSGIHandler
 
     sessions = "django.contrib.sessions.middleware.SessionMiddleware"
     recipes = {"MIDDLEWARE": (sessions, "django.contrib.auth.middleware.AuthenticationMiddleware")}
@@ -189,10 +190,11 @@ def django_app():
     sys.modules["throttles"] = types.ModuleType("throttles")
     run_recipe("# throttles.py", vars(sys.modules["throttles"]))
     add_django_views()
-    return ASGIHandler()
+    return ASGIHandler() if is_asgi else WSGIHandler()
 
 
 def add_django_views():
+    from django.contrib.auth.mixins import LoginRequiredMixin
     from django.contrib.auth.models import User
     from django.core.management import call_command
     from django.http import HttpResponse
@@ -249,6 +251,24 @@ def add_django_views():
         async def get(self, _):
             return HttpResponse("ok")
 
+    @once("whole-async-class")
+    class WholeAsynchronous(View):
+        async def get(self, _):
+            return HttpResponse("ok")
+
+    by_name = RateLimit(
+        limit={"name": "django.by-name", "limit": 1, "window": "1h"},
+        attributes=lambda it: {"user": it.user.email or it.user.pk},
+    )
+
+    @by_name
+    class Authenticated(Api):
+        throttle_classes = ()
+
+    @by_name
+    class Private(LoginRequiredMixin, Whole):
+        pass
+
     class Method(View):
         @once("method")
         async def get(self, _):
@@ -259,6 +279,9 @@ def add_django_views():
         "async": once("async")(asynchronous),
         "class": Whole.as_view(),
         "async-class": Asynchronous.as_view(),
+        "whole-async-class": WholeAsynchronous.as_view(),
+        "api-class": Authenticated.as_view(),
+        "login-class": Private.as_view(),
         "method": Method.as_view(),
         "recipe": Api.as_view(),
         "unthrottled": Api.as_view(throttle_classes=[]),

@@ -18,7 +18,7 @@ from ._describe import describe_django
 from ._middleware import ClientOrUrls, Decisions, RequestChecker
 
 THROTTLED = "tollgate.throttled"
-"""A key of `request.META`, set once a throttle has checked the request."""
+"""A key of `request.META`, set once a limiter has checked the request after REST framework's authentication."""
 
 _shared_client = lru_cache(maxsize=16)(Client)
 
@@ -32,6 +32,9 @@ class DjangoChecker(RequestChecker):
         return super().call(name, *arguments)
 
     def check_request(self, request: HttpRequest) -> Decision | None:
+        # Only REST framework's request has this, and it has been authenticated by now.
+        if hasattr(type(request), "auth"):
+            request.META[THROTTLED] = True
         decisions = decisions_of(request)
         decision = self.check(describe_django(request), request, decisions)
         request.tollgate = decisions.latest

@@ -5,7 +5,9 @@ from __future__ import annotations
 import inspect
 import json
 import math
+import re
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
+from datetime import timedelta
 from typing import Any, TypedDict
 
 from ._async_client import AsyncClient
@@ -23,6 +25,7 @@ Store = MutableMapping[str, Any]
 """A request's WSGI environ or ASGI scope."""
 
 MAX_WARNINGS = 64
+_DURATION = r"([0-9]+(ms|[smhdw]))+"
 
 
 class Options(TypedDict, total=False):
@@ -52,7 +55,7 @@ class RequestChecker:
         elif "policy" in options:
             raise ValueError("give either policy or limit, not both")
         elif isinstance(limit := options.pop("limit"), Mapping) and {"name", "limit"} <= limit.keys():
-            self._fields["limit"] = dict(limit)
+            self._fields["limit"] = _with_valid_period(dict(limit))
         else:
             raise TypeError('limit must be a mapping such as {"name": "search", "limit": 60, "window": "1m"}')
         if "cost" in options and not callable(options["cost"]):
@@ -182,6 +185,15 @@ def refusal(decision: Decision) -> tuple[dict[str, str], bytes]:
 def _leniency(decision: Decision) -> tuple[bool, float, float]:
     remaining = math.inf if decision.remaining is None else decision.remaining
     return decision.allowed, remaining, -(decision.reset_after or 0)
+
+
+def _with_valid_period(limit: dict[str, Any]) -> dict[str, Any]:
+    """Finds the usual mistake at start-up. The node checks the other fields with each request."""
+    period = limit.get("window", limit.get("ttl"))
+    is_duration = isinstance(period, timedelta) or (isinstance(period, str) and re.fullmatch(_DURATION, period))
+    if not is_duration and (period is not None or "calendar" not in limit):
+        raise ValueError(f'limit needs a window such as "10s", "1m" or "1d", not {period!r}')
+    return limit
 
 
 def _valid_cost(cost: object) -> int:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
-from django.utils.decorators import method_decorator
 
 from ._django import DjangoChecker, decisions_of, view_checker
 from ._middleware import ClientOrUrls, Options, refusal
@@ -48,7 +47,7 @@ class RateLimit:
 
     def __call__(self, view: View) -> View:
         if isinstance(view, type):
-            return cast(View, method_decorator(self, name="dispatch")(view))
+            return cast(View, self._limit_handlers(view))
 
         @wraps(view)
         async def limited_async(*arguments: Any, **keywords: Any) -> HttpResponse:
@@ -60,11 +59,28 @@ class RateLimit:
         @wraps(view)
         def limited(*arguments: Any, **keywords: Any) -> Any:
             # The `dispatch` of an asynchronous class is a plain method that returns a coroutine.
-            if _is_on_event_loop():
+            owner = getattr(getattr(view, "func", view), "__self__", arguments[0])
+            if getattr(owner, "view_is_async", False) or _is_on_event_loop():
                 return limited_async(*arguments, **keywords)
             return _respond(self._checker, _request_among(arguments), lambda: view(*arguments, **keywords))
 
         return cast(View, limited_async if iscoroutinefunction(view) else limited)
+
+    def _limit_handlers(self, view: Any) -> Any:
+        """Limits the method that `dispatch` calls, because mixins and REST framework authenticate in `dispatch`."""
+        dispatch = view.dispatch
+
+        @wraps(dispatch)
+        def limited(instance: Any, request: HttpRequest, *arguments: Any, **keywords: Any) -> Any:
+            name = request.method.lower()
+            if name not in instance.http_method_names or not hasattr(instance, name):
+                # The class may serve such a request in its own `dispatch`.
+                return self(dispatch)(instance, request, *arguments, **keywords)
+            setattr(instance, name, self(getattr(instance, name)))
+            return dispatch(instance, request, *arguments, **keywords)
+
+        view.dispatch = limited
+        return view
 
 
 def _respond(checker: DjangoChecker, request: HttpRequest, get_response: Callable[[], HttpResponse]) -> HttpResponse:

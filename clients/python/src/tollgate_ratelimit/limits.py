@@ -6,10 +6,11 @@ Importing this module registers `tollgate://` and `async+tollgate://`. Running i
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 import time
 from dataclasses import replace
-from typing import Any, get_args
+from typing import Any, NoReturn, get_args
 
 try:
     from limits import parse_many
@@ -144,8 +145,14 @@ def _sliding_window(usage: Usage, expiry: int) -> tuple[int, float, int, float]:
     return 0, 0.0, usage.used, min(usage.wait, expiry - 0.001)
 
 
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        # The message may repeat a misplaced URI, which can hold the token.
+        super().error(re.sub(r"://\S+", "://...", message))
+
+
 def _main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tollgate_ratelimit.limits")
+    parser = _Parser(prog="python -m tollgate_ratelimit.limits")
     summary = "Unlock one user. Exits with 1 if the user has no hits or the call fails."
     clear = parser.add_subparsers(required=True, dest="command").add_parser("clear", help=summary, description=summary)
     clear.add_argument("uri", help="the application's storage URI, with its token and key_prefix")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from rest_framework.exceptions import Throttled
 from rest_framework.throttling import BaseThrottle
 
-from ._django import THROTTLED, decisions_of, view_checker
+from ._django import decisions_of, view_checker
 from ._middleware import ClientOrUrls, Options
 
 if TYPE_CHECKING:
@@ -27,7 +27,6 @@ def throttle(client: ClientOrUrls | None = None, **options: Unpack[Options]) -> 
 
     class TollgateThrottle(BaseThrottle):  # type: ignore[misc]
         def allow_request(self, request: Any, view: Any) -> bool:
-            request.META[THROTTLED] = True
             decision = checker.check_request(request)
             decisions_of(request).mirror(view.headers)
             if decision is None or decision.allowed:
