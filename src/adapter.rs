@@ -55,6 +55,8 @@ pub(crate) struct NodeAdapter {
     pub(crate) long_limits: LongLimits,
     pub(crate) envoy_reloads: Reloads,
     pub(crate) grpc_tls_reloads: Reloads,
+    /// The names of the enabled front ends that blocks do not apply to.
+    pub(crate) front_ends_without_policies: Mutex<Vec<&'static str>>,
     log: Arc<LogQueue>,
     leaving: AtomicBool,
     address_warning: Mutex<Option<String>>,
@@ -77,6 +79,7 @@ impl NodeAdapter {
             certificates: ActiveCertificate::new(certificate, identity),
             envoy_reloads: Reloads::default(),
             grpc_tls_reloads: Reloads::default(),
+            front_ends_without_policies: Mutex::default(),
             log,
             leaving: AtomicBool::new(false),
             address_warning: Mutex::default(),

@@ -21,7 +21,16 @@ pub(crate) fn line(text: impl fmt::Display) -> io::Result<()> {
 
 /// Writes one line of JSON to standard output.
 pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
-    line(serde_json::to_string(value).map_err(io::Error::other)?)
+    let json = serde_json::to_string(value).map_err(io::Error::other)?;
+    let mut escaped = String::with_capacity(json.len());
+    for character in json.chars() {
+        // JSON allows these in a string, but a terminal or a reader of lines would act on them.
+        match tollgate_logs::format::is_unprintable(character) {
+            true => escaped.push_str(&format!("\\u{:04x}", u32::from(character))),
+            false => escaped.push(character),
+        }
+    }
+    line(escaped)
 }
 
 /// Writes one line to standard error. A failure is ignored, since it could not be reported.

@@ -3,10 +3,10 @@
 use std::{pin::Pin, sync::Arc};
 
 use tollgate_api::{OverrideMetrics, OverrideStore};
-use tollgate_limit::{NodeId, Override, OverrideError, OverrideId, OverrideSpec, SpecError};
+use tollgate_limit::{DecidedBy, NodeId, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError};
 use tollgate_node::Node;
 
-use super::{NodeAdapter, metrics::to_u64};
+use super::{NodeAdapter, metrics::to_u64, switches};
 
 pub(super) type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -49,7 +49,43 @@ impl OverrideStore for NodeAdapter {
         metrics.inactive = to_u64(report.inactive);
         metrics.tombstones = to_u64(report.tombstones);
         metrics.is_save_failing = report.save_error.is_some();
+        metrics.is_damaged = report.damaged_file.is_some();
         metrics
+    }
+
+    fn change(&self, specs: Vec<OverrideSpec>) -> Pending<'_, Result<Vec<OverrideChange>, OverrideError>> {
+        Box::pin(self.node.change_overrides(specs))
+    }
+
+    fn change_warnings(&self, value: &Override) -> Vec<String> {
+        let mut warnings = self.node.network_warnings(value);
+        let mut uncovered = self.front_ends_without_policies.lock().clone();
+        let inline = self.node.inline_tally();
+        if inline.allowed(DecidedBy::Owner) + inline.refused(DecidedBy::Owner) > 0 {
+            uncovered.push("inline limits (such as those of the Python `limits` storage)");
+        }
+        if value.is_block() && !uncovered.is_empty() {
+            warnings.push(format!(
+                "blocks do not apply to {}, where checks name no policy",
+                uncovered.join(" or ")
+            ));
+        }
+        let switches = switches(&self.node);
+        if switches.kill || switches.shadow {
+            let name = if switches.kill { "kill" } else { "shadow" };
+            warnings.push(format!(
+                "the {name} switch is on, so no check is refused; `tollgate switch {name} off` ends that"
+            ));
+        }
+        warnings
+    }
+
+    fn reach_warning(&self) -> Option<&'static str> {
+        self.node.reach_warning()
+    }
+
+    fn has_attributes(&self, value: &Override, given: &[(String, String)]) -> bool {
+        self.node.override_has_attributes(value, given)
     }
 }
 
@@ -73,6 +109,13 @@ pub(super) fn warnings(node: &Node) -> Vec<String> {
         warnings.push(format!(
             "members of an older release ignore the overrides and blocks: {}",
             names.join(", ")
+        ));
+    }
+    if let Some(file) = &report.damaged_file {
+        warnings.push(format!(
+            "the saved overrides were damaged, so blocks may be lost unless another member had them; \
+             check `tollgate overrides list`, and then delete {}",
+            file.display()
         ));
     }
     let failure = report.save_error;

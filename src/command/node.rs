@@ -304,8 +304,13 @@ fn start_front_ends(
         Arc::clone(adapter),
     ));
     let mut front_ends = FrontEnds::new(descriptors);
+    let without_policies = &adapter.front_ends_without_policies;
     if let Some(service) = &grpc.envoy {
         http.enable_envoy(Arc::clone(service));
+        without_policies.lock().push("Envoy's rate limit service");
+    }
+    if file.redis.addresses.listen.is_some() || file.redis.addresses.socket.is_some() {
+        without_policies.lock().push("the Redis protocol");
     }
     grpc.budget = budget.clone();
     grpc.unauthenticated = unauthenticated.clone();

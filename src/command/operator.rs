@@ -111,5 +111,5 @@ pub(super) fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, Failure
 }
 
 pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
+    text.replace(tollgate_logs::format::is_unprintable, "\u{fffd}")
 }

@@ -164,7 +164,7 @@ fn table(overrides: &[Value]) -> Table {
         let left = one["expires_at_ms"].as_u64().map(|at| {
             let seconds = (at / 1000).saturating_sub(now);
             let span = Nanos::from_millis(seconds.saturating_mul(1000));
-            format!("in {}", duration::render(span))
+            format!("in {}", duration::render_rounded(span))
         });
         let inactive = one["inactive"].as_str().map(printable);
         let inactive = inactive.map(|why| format!("INACTIVE: {why}. "));

@@ -81,6 +81,19 @@ pub fn render(span: Nanos) -> String {
     text
 }
 
+/// As [`render`], rounded to two units for people: `7d` or `1h30m`.
+#[doc(hidden)]
+#[must_use]
+pub fn render_rounded(span: Nanos) -> String {
+    let millis = span.ceil_millis();
+    let unit = match millis {
+        86_400_000.. => 3_600_000,
+        3_600_000.. => 60_000,
+        _ => 1_000,
+    };
+    render(Nanos::from_millis((millis + unit / 2) / unit * unit))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -18,7 +18,10 @@ pub fn exclusion(policy: &Policy, limit: &Limit, attributes: &Attributes<'_>) ->
             MismatchCause::Absent => "is excluded by `absent`",
         };
         return Some(match attributes.value(attribute) {
-            Some(value) => format!("{attribute}={} {cause}", value.escape_debug()),
+            Some(value) => {
+                let value = limit.display_value(attribute, value);
+                format!("{attribute}={} {cause}", value.escape_debug())
+            }
             None if limit.has_attribute(attribute, attributes) => {
                 format!("the path's {attribute} {cause}")
             }

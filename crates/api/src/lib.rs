@@ -22,6 +22,7 @@ mod openapi;
 mod operator;
 mod receipts;
 pub mod redis;
+mod repeated_member;
 mod token;
 
 pub use self::{
@@ -41,6 +42,7 @@ pub use self::{
         Readiness, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch, Switches,
         TrafficView,
     },
+    repeated_member::repeated_member,
     token::{Token, TokenError},
 };
 

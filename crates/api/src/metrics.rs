@@ -134,7 +134,9 @@ impl Collector for Scrape {
         self.encode_peers(&mut encoder)?;
         cluster::encode_connectivity(&self.connectivity, &mut encoder)?;
         if let Some(view) = &self.persistence {
-            cluster::encode_persistence(view, &mut encoder)?;
+            let mut view = view.clone();
+            view.damaged |= self.overrides.is_some_and(|it| it.is_damaged);
+            cluster::encode_persistence(&view, &mut encoder)?;
         }
         if let Some(overrides) = &self.overrides {
             cluster::encode_overrides(overrides, &mut encoder)?;

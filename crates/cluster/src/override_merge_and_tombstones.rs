@@ -37,6 +37,8 @@ pub struct StateMap {
     /// The XOR of all buckets' digests.
     digest: u64,
     sequence: u64,
+    /// The id of each entry, by the number of the change that stored it.
+    ids_by_sequence: BTreeMap<u64, u64>,
     override_count: usize,
     /// The overrides that expire, by the time of their expiry.
     expiries: BTreeSet<TimedId>,
@@ -114,6 +116,7 @@ impl Default for StateMap {
             bucket_digests: vec![0; StateMessage::BUCKETS],
             digest: 0,
             sequence: 0,
+            ids_by_sequence: BTreeMap::new(),
             override_count: 0,
             expiries: BTreeSet::new(),
             tombstones: BTreeSet::new(),
@@ -189,6 +192,7 @@ impl StateMap {
             digest_before,
         };
         self.entries.insert(entry.id, stored);
+        self.ids_by_sequence.insert(self.sequence, entry.id);
         if self.tombstones.len() > self.max_tombstones
             && let Some(&oldest) = self.tombstones.first()
         {
@@ -198,7 +202,8 @@ impl StateMap {
     }
 
     fn remove(&mut self, id: u64) -> Option<Arc<StateEntry>> {
-        let entry = self.entries.remove(&id)?.entry;
+        let StoredEntry { entry, sequence, .. } = self.entries.remove(&id)?;
+        self.ids_by_sequence.remove(&sequence);
         self.xor_into_digests(&entry);
         if entry.as_override().is_some() {
             self.override_count = self.override_count.saturating_sub(1);
@@ -243,6 +248,15 @@ impl StateMap {
     pub fn changed_since(&self, sequence: u64) -> impl Iterator<Item = &Arc<StateEntry>> {
         let entries = self.entries.values();
         entries.filter_map(move |stored| (stored.sequence > sequence).then_some(&stored.entry))
+    }
+
+    /// As [`changed_since`](Self::changed_since), in the order of the changes and with the number of each. It reads no
+    /// other entries.
+    #[doc(hidden)]
+    pub fn changes_after(&self, sequence: u64) -> impl Iterator<Item = (u64, &Arc<StateEntry>)> {
+        let later = (Bound::Excluded(sequence), Bound::Unbounded);
+        let ids = self.ids_by_sequence.range(later);
+        ids.filter_map(|(sequence, id)| Some((*sequence, self.entry(*id)?)))
     }
 
     /// The entries of a bucket that a peer may lack, given the peer's digest of it.

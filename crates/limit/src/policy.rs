@@ -17,7 +17,11 @@ mod set_aside;
 pub(crate) mod spec;
 mod tiers;
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
 
 use smallvec::SmallVec;
 
@@ -134,6 +138,8 @@ impl Policy {
 pub struct Policies {
     /// Not a hash map: there are few policies, and comparing a few names is faster than hashing one.
     policies: BTreeMap<String, Policy>,
+    /// Caches the names of [`Self::with_distinct_rules`].
+    distinct: OnceLock<Vec<String>>,
 }
 
 impl Policies {
@@ -148,6 +154,7 @@ impl Policies {
     /// # Errors
     /// [`PolicyError`] if the policy is full or the name is taken. The limit is not added.
     pub fn add(&mut self, policy: &str, limit: Limit) -> Result<(), PolicyError> {
+        self.distinct.take();
         let policy = self.policies.entry(policy.to_owned()).or_default();
         validate_new_limit(policy, limit.name())?;
         for name in limit.attributes() {
@@ -194,6 +201,20 @@ impl Policies {
     #[must_use]
     pub fn policy(&self, name: &str) -> Option<&Policy> {
         self.policies.get(name)
+    }
+
+    /// One policy for each distinct `[attributes]` table.
+    fn with_distinct_rules(&self) -> impl Iterator<Item = &Policy> {
+        let names = self.distinct.get_or_init(|| {
+            let mut distinct: Vec<(&str, &AttributeRules)> = Vec::new();
+            for (name, policy) in self.iter() {
+                if !distinct.iter().any(|it| it.1 == policy.attribute_rules()) {
+                    distinct.push((name, policy.attribute_rules()));
+                }
+            }
+            distinct.iter().map(|it| it.0.to_owned()).collect()
+        });
+        names.iter().filter_map(|name| self.policy(name))
     }
 
     /// Whether there are no policies.

@@ -174,6 +174,22 @@ impl AttributeRules {
         attributes
     }
 
+    /// As [`extract`](Self::extract), but keeps the `wanted` attributes beyond [`MAX_ATTRIBUTES`]. A node uses it for the
+    /// requests that it decides itself, so that a client cannot displace an attribute by sending many others.
+    #[doc(hidden)]
+    pub fn extract_all<'a, I>(&self, wanted: &'a [String], field: impl Fn(&str) -> I) -> Attributes<'a>
+    where
+        I: IntoIterator<Item = Cow<'a, str>>,
+    {
+        let mut attributes = self.extract(wanted, &field);
+        if attributes.is_full() {
+            for some in wanted.chunks(MAX_ATTRIBUTES / 2) {
+                attributes.add_missing(self.extract(some, &field));
+            }
+        }
+        attributes
+    }
+
     /// The value of an attribute other than the [standard](STANDARD) ones. `query` is that of the request target.
     fn extract_wanted<'a, I>(
         &self,
@@ -241,6 +257,13 @@ impl AttributeRules {
     pub(crate) fn is_masked(&self, attribute: &str) -> bool {
         is_listed(&self.mask, attribute)
             || (is_credential(attribute) && !is_listed(&self.unmask, attribute))
+    }
+
+    /// Whether a path or URL has a query parameter that reports would mask.
+    pub(crate) fn has_masked_query(&self, target: &str) -> bool {
+        let query = target.split_once('?').map_or("", |(_, query)| query);
+        form_urlencoded::parse(query.as_bytes())
+            .any(|(name, value)| !value.is_empty() && self.is_masked(&format!("query.{name}")))
     }
 
     /// Whether both rules treat the case and the surrounding white space of an attribute's values alike.

@@ -36,6 +36,7 @@ pub(crate) use self::{
     text::{attributes_as_given, fit_value},
 };
 pub use self::{
+    csv::csv_rows,
     entry::Entry,
     fields::{Fault, Fields},
     form::Form,

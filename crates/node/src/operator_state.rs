@@ -4,27 +4,36 @@
 //! index of overrides and the switch board. `override_edits_and_cap` changes the map's overrides,
 //! `save_and_acknowledge` saves the map, and `pull_and_catch_up` replicates it: a node *announces* a hash of its map,
 //! and a peer with another hash pulls the entries that it lacks.
+//!
+//! Invariant: the map's lock and the index's lock are held only for a bounded number of entries, because the threads
+//! that serve checks take both.
 
+mod expiry_clock;
 mod override_edits_and_cap;
 mod pull_and_catch_up;
+mod reindex;
 mod save_and_acknowledge;
+mod saved_switches;
 
-use std::sync::{
-    Arc, OnceLock,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tollgate_cluster::{Author, StateChange, StateMap, Switch, SwitchBoard};
-use tollgate_limit::{NodeId, OverrideIndex, Policies};
+use tollgate_limit::{Nanos, NodeId, OverrideIndex};
 use tollgate_wire::{
     identity::BootId,
     peer::{Register, StateEntry, StateMessage, StateValue, StateVersion, Switches},
 };
 use tracing::{info, warn};
 
-use self::{pull_and_catch_up::PullQueue, save_and_acknowledge::DiskStatus};
+use self::{expiry_clock::ExpiryClock, pull_and_catch_up::PullQueue, reindex::Reindexing, save_and_acknowledge::DiskStatus, saved_switches::SavedSwitches};
 use crate::{
     clock::{Clock as _, TokioClock},
     routes::RouteTable,
@@ -40,6 +49,8 @@ const SHADOW_ID: u64 = 1;
 const SWITCH_BOOT: u64 = 0;
 /// The most overrides that expire in one call, to keep it short. Checks ignore expired overrides that remain.
 const MAX_EXPIRED_AT_ONCE: usize = 2_000;
+/// The most entries that a reload or a save reads under one lock.
+const MAX_READ_AT_ONCE: usize = 256;
 
 #[derive(Debug)]
 pub(crate) struct OperatorState {
@@ -52,6 +63,11 @@ pub(crate) struct OperatorState {
     sequence: watch::Sender<u64>,
     /// The latest sequence number whose changes some peer is known to have.
     replicated_up_to: watch::Sender<u64>,
+    /// Whether the last change that was committed timed out waiting for a peer.
+    is_unconfirmed: AtomicBool,
+    saved_switches: SavedSwitches,
+    reindexing: Reindexing,
+    expiry_clock: Mutex<ExpiryClock>,
     /// Set if the node has persistence.
     disk: OnceLock<DiskStatus>,
     pulls: PullQueue,
@@ -62,6 +78,9 @@ pub(crate) struct OperatorState {
 pub(crate) struct Context {
     pub(crate) node: NodeId,
     pub(crate) boot: BootId,
+    /// The generation with which this run of the node started.
+    pub(crate) first_generation: u64,
+    pub(crate) started_at: Nanos,
     pub(crate) clock: TokioClock,
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) statuses: Arc<StatusBoard>,
@@ -82,6 +101,8 @@ pub struct OverridesReport {
     pub tombstones: usize,
     /// Why changes are not being saved.
     pub save_error: Option<String>,
+    /// A damaged file of overrides that was set aside, until the operator deletes it.
+    pub damaged_file: Option<PathBuf>,
     /// The members whose release is too old to apply overrides. While any exist, none can be set.
     pub older_members: Vec<NodeId>,
 }
@@ -95,6 +116,10 @@ impl OperatorState {
             switches: Arc::default(),
             sequence: watch::Sender::new(0),
             replicated_up_to: watch::Sender::new(0),
+            is_unconfirmed: AtomicBool::new(false),
+            saved_switches: SavedSwitches::default(),
+            reindexing: Reindexing::default(),
+            expiry_clock: Mutex::default(),
             disk: OnceLock::new(),
             pulls: PullQueue::default(),
             context,
@@ -128,10 +153,11 @@ impl OperatorState {
     }
 
     /// Merges the switches of a peer whose release has no operator state.
-    pub(crate) fn merge_switches(&self, switches: Switches) {
-        let kill = entry_of_register(KILL_ID, switches.kill);
-        let shadow = entry_of_register(SHADOW_ID, switches.shadow);
+    pub(crate) fn merge_switches(&self, peer: &NodeId, switches: Switches) {
+        let kill = entry_of_register(KILL_ID, switches.kill.clone());
+        let shadow = entry_of_register(SHADOW_ID, switches.shadow.clone());
         self.merge(kill.into_iter().chain(shadow));
+        self.handle_older_members_switches(peer, switches);
     }
 
     fn merge(&self, entries: impl IntoIterator<Item = Arc<StateEntry>>) {
@@ -145,11 +171,10 @@ impl OperatorState {
 
     /// Turns expired overrides into tombstones. Call it regularly.
     pub(crate) fn expire(&self) {
-        // A policy reload holds the lock for longer than the caller may wait.
-        let Some(mut map) = self.map.try_lock() else {
-            return;
-        };
-        let unix_ms = self.unix_ms();
+        let now = self.context.clock.now();
+        let unix_ms = self.context.clock.unix_millis(now);
+        let unix_ms = self.expiry_clock.lock().update(now, unix_ms);
+        let mut map = self.map.lock();
         let mut count = 0;
         while count < MAX_EXPIRED_AT_ONCE
             && let Some(change) = map.poll_expired(unix_ms)
@@ -162,39 +187,13 @@ impl OperatorState {
         }
     }
 
-    /// Builds the index for new policies. Checks use the old one until it is complete.
-    pub(crate) fn replace_policies(&self, policies: Arc<Policies>) {
-        let map = self.map.lock();
-        let replaced = self.index();
-        let mut index = replaced.for_policies(policies);
-        let overrides = map.entries_after(None).filter_map(|it| it.as_override());
-        overrides.for_each(|it| index.carry_over(it, &replaced));
-        drop(replaced);
-        let (inactive, stale_masks) = (index.inactive_count(), index.stale_mask_count());
-        let old = std::mem::replace(&mut *self.index.write(), index);
-        // Freeing a large index takes long, so it happens after both locks are released.
-        drop(map);
-        drop(old);
-        if inactive > 0 {
-            warn!(
-                count = inactive,
-                "overrides do not fit the policies and are inactive"
-            );
-        }
-        if stale_masks > 0 {
-            warn!(
-                count = stale_masks,
-                "overrides of credentials may no longer match"
-            );
-        }
-    }
-
     /// Publishes a change of the map, if there was one. The caller holds the map's lock, which keeps changes in order.
     fn publish(&self, map: &StateMap, change: Option<StateChange>) {
         let Some(change) = change else {
             return;
         };
         self.update_index(&change);
+        self.reindexing.record(&change);
         self.has_overrides
             .store(map.override_count() > 0, Ordering::Relaxed);
         self.context.statuses.set_state_digest(map.digest());
@@ -216,6 +215,7 @@ impl OperatorState {
 
     fn publish_switches(&self, switches: &Switches) {
         self.switches.merge(switches);
+        self.saved_switches.record(switches);
         let (kill, shadow) = (self.switches.is_killed(), self.switches.is_shadow());
         warn!(kill, shadow, "the switches of the cluster were set");
         // Every node passes a switch on, because older members cannot pull it.
@@ -242,6 +242,7 @@ impl OperatorState {
             stale_masks: index.stale_mask_count(),
             tombstones: map.tombstone_count(),
             save_error: self.disk.get().and_then(DiskStatus::error),
+            damaged_file: self.disk.get().and_then(DiskStatus::damaged_file),
             older_members: older_members(&self.context.routes.load().view),
         }
     }

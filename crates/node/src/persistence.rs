@@ -73,6 +73,16 @@ pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
 
     /// The space in use.
     fn bytes(&self) -> u64;
+
+    /// Whether stored blocks have disappeared, as when the operator removes the files of a running node.
+    fn has_lost_blocks(&self) -> bool {
+        false
+    }
+
+    /// A damaged file that was set aside, until the operator deletes it.
+    fn damaged_file(&self) -> Option<PathBuf> {
+        None
+    }
 }
 
 /// What a node needs to save and restore its counters.

@@ -268,6 +268,22 @@ impl Log {
             .sum()
     }
 
+    /// Whether a segment has been removed behind this log's back, so that the next start would not find its blocks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_lost_segments(&self) -> bool {
+        let current = self.current.as_ref().map(|it| &it.path);
+        self.closed.iter().chain(current).any(|path| !path.exists())
+    }
+
+    /// A damaged segment that this run or an earlier one set aside, and that the operator has not deleted yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn damaged_file(&self) -> Option<PathBuf> {
+        let mut segments = self.entries_named("v").ok()?.into_iter();
+        segments.find(|path| path.extension().is_some_and(|it| it == DAMAGED))
+    }
+
     /// Replaces the [`TRIMMED`] marker. Every segment but the current one has been deleted.
     fn mark_trimmed(&self) -> io::Result<()> {
         let number = match self.current {

@@ -115,4 +115,12 @@ impl Storage for Disk {
     fn bytes(&self) -> u64 {
         self.0.bytes()
     }
+
+    fn has_lost_blocks(&self) -> bool {
+        self.0.has_lost_segments()
+    }
+
+    fn damaged_file(&self) -> Option<PathBuf> {
+        self.0.damaged_file()
+    }
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
-use tollgate_limit::{Override, OverrideError, OverrideId, OverrideSpec, SpecError, TierNumber};
+use tollgate_limit::{Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError, TierNumber};
 use utoipa::ToSchema;
 
 /// The cluster's overrides and blocks, through one node.
@@ -39,6 +39,31 @@ pub trait OverrideStore: Send + Sync {
 
     /// The numbers for `GET /metrics`.
     fn override_metrics(&self) -> OverrideMetrics;
+
+    /// As [`set`](Self::set), and also returns what each override replaced.
+    #[doc(hidden)]
+    fn change(&self, specs: Vec<OverrideSpec>) -> BoxFuture<'_, Result<Vec<OverrideChange>, OverrideError>> {
+        let change = |entry| OverrideChange { entry, replaced: None };
+        Box::pin(async move { Ok(self.set(specs).await?.into_iter().map(change).collect()) })
+    }
+
+    /// What the operator should know about an override that was just set, in addition to its [`warnings`](Self::warnings).
+    #[doc(hidden)]
+    fn change_warnings(&self, _value: &Override) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Why the change that was just made may be missing on most of the cluster.
+    #[doc(hidden)]
+    fn reach_warning(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Whether an override has exactly these attributes, in any spelling.
+    #[doc(hidden)]
+    fn has_attributes(&self, _value: &Override, _given: &[(String, String)]) -> bool {
+        false
+    }
 }
 
 /// The numbers of a node's overrides.
@@ -53,6 +78,8 @@ pub struct OverrideMetrics {
     pub tombstones: u64,
     /// Whether changes are not being saved.
     pub is_save_failing: bool,
+    /// Whether a damaged file of overrides was set aside, and has not been deleted.
+    pub is_damaged: bool,
 }
 
 /// An override or a block.

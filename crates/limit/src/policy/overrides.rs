@@ -12,7 +12,9 @@
 
 mod blocks;
 mod invalid_or_inactive;
+mod mask_index;
 mod match_by_value_or_network;
+mod network_warnings;
 mod precedence_and_unlimited;
 mod stored_values_and_masks;
 #[cfg(test)]
@@ -140,13 +142,7 @@ impl Override {
             })?;
             return Ok(vec![policy]);
         }
-        let mut distinct: Vec<&Policy> = Vec::new();
-        for (_, policy) in policies.iter() {
-            let rules = policy.attribute_rules();
-            if !distinct.iter().any(|it| it.attribute_rules() == rules) {
-                distinct.push(policy);
-            }
-        }
+        let distinct: Vec<_> = policies.with_distinct_rules().collect();
         if distinct.is_empty() {
             return Err(SpecError::new(
                 "policy",
@@ -199,6 +195,16 @@ impl OverrideAttribute {
             is_masked,
         }
     }
+}
+
+/// An override that was set.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct OverrideChange {
+    /// The new override.
+    pub entry: Arc<Override>,
+    /// The override of the same key that applied before.
+    pub replaced: Option<Arc<Override>>,
 }
 
 /// A limit that an override decides without a counter: a block, or a limit that is overridden to `unlimited`.

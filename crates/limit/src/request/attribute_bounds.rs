@@ -161,6 +161,19 @@ impl<'a> Attributes<'a> {
         }
     }
 
+    pub(crate) fn is_full(&self) -> bool {
+        self.pairs.len() >= MAX_ATTRIBUTES
+    }
+
+    /// Adds the attributes of `other` that this set lacks, even beyond [`MAX_ATTRIBUTES`].
+    pub(crate) fn add_missing(&mut self, other: Self) {
+        for (name, value) in other.pairs {
+            if !self.pairs.iter().any(|(known, _)| *known == name) {
+                self.pairs.push((name, value));
+            }
+        }
+    }
+
     /// Whether these come from an HTTP request that a proxy passed on. Bad values are then not the caller's fault.
     #[must_use]
     pub const fn are_proxied(&self) -> bool {

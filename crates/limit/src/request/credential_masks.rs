@@ -117,6 +117,11 @@ impl<'a> Mask<'a> {
         }
     }
 
+    /// The part of the hash that both lengths have.
+    pub(crate) const fn short_hash(self) -> u64 {
+        self.short().hash
+    }
+
     pub(crate) const fn length(self) -> MaskLength {
         self.length
     }

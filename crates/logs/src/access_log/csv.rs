@@ -140,6 +140,21 @@ impl<R: BufRead> CsvReader<R> {
     }
 }
 
+/// The rows of a CSV text, each with the number of its first line. A row that is too long has no cells.
+#[doc(hidden)]
+pub fn csv_rows(text: &str, separator: u8) -> impl Iterator<Item = (u64, Option<Vec<String>>)> {
+    let mut reader = CsvReader::new(text.as_bytes(), separator);
+    std::iter::from_fn(move || {
+        // Reading from memory cannot fail.
+        let row = reader.next_row().ok()??;
+        let cells = row.columns.map(|columns| {
+            let cells = (0..columns.count()).filter_map(|at| columns.column(at));
+            cells.map(Cow::into_owned).collect()
+        });
+        Some((row.line, cells))
+    })
+}
+
 fn line_ends(input: &[u8], read: usize) -> u64 {
     let input = input.get(..read).unwrap_or_default();
     input.iter().filter(|byte| **byte == b'\n').count() as u64

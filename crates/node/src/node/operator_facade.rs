@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tollgate_cluster::Switch;
 use tollgate_limit::{
-    Attributes, FixedVerdict, Limit, Override, OverrideError, OverrideId, OverrideSpec, SpecError,
+    Attributes, FixedVerdict, Limit, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError,
 };
 use tollgate_wire::peer::Switches;
 
@@ -22,8 +22,42 @@ impl Node {
         &self,
         specs: Vec<OverrideSpec>,
     ) -> Result<Vec<Arc<Override>>, OverrideError> {
-        let set = self.operator_state.set_overrides(specs)?;
-        self.operator_state.commit().await.map(|()| set)
+        let changes = self.change_overrides(specs).await?;
+        Ok(changes.into_iter().map(|it| it.entry).collect())
+    }
+
+    /// As [`set_overrides`](Self::set_overrides), and also returns what each override replaced.
+    ///
+    /// # Errors
+    /// [`OverrideError`].
+    #[doc(hidden)]
+    pub async fn change_overrides(
+        &self,
+        specs: Vec<OverrideSpec>,
+    ) -> Result<Vec<OverrideChange>, OverrideError> {
+        let changes = self.operator_state.set_overrides(specs)?;
+        self.operator_state.commit().await.map(|()| changes)
+    }
+
+    /// Why the change that was just committed may be missing on most of the cluster.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reach_warning(&self) -> Option<&'static str> {
+        self.operator_state.reach_warning(self.local.degradation.is_minority())
+    }
+
+    /// Why a new block of an address may refuse more callers, or fewer, than the operator expects.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn network_warnings(&self, value: &Override) -> Vec<String> {
+        self.operator_state.index().network_warnings(value)
+    }
+
+    /// Whether an override has exactly these attributes, in any spelling.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn override_has_attributes(&self, value: &Override, given: &[(String, String)]) -> bool {
+        self.operator_state.index().has_attributes(value, given)
     }
 
     /// Removes an override. Returns when that is [committed](Self::commit_operator_state).

@@ -309,6 +309,8 @@ impl Startup {
         let context = operator_state::Context {
             node: config.node.clone(),
             boot,
+            started_at: clock.now(),
+            first_generation: network.control.view().identity.generation,
             clock: clock.clone(),
             routes: Arc::clone(&network.routes),
             statuses: Arc::clone(&statuses),
@@ -429,7 +431,7 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
     node.transport.workers.spawn(pulls);
     let router = Router {
         local: Arc::clone(&node.local),
-        switches: Arc::clone(&node.checker.switches),
+        switches: node.operator_state.switches_for_older_members(),
         statuses: Arc::clone(&node.statuses),
         dialler,
         adjustments: Arc::clone(&node.adjuster.backlog),

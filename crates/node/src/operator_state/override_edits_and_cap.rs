@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use tollgate_cluster::{Author, StateMap};
 use tollgate_limit::{
-    MAX_OVERRIDES, Override, OverrideError, OverrideId, OverrideSpec, TierNumber,
+    MAX_OVERRIDES, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, TierNumber,
 };
 use tollgate_wire::peer::StateValue;
 use tracing::info;
@@ -19,7 +19,7 @@ impl OperatorState {
     pub(crate) fn set_overrides(
         &self,
         specs: Vec<OverrideSpec>,
-    ) -> Result<Vec<Arc<Override>>, OverrideError> {
+    ) -> Result<Vec<OverrideChange>, OverrideError> {
         let unix_ms = self.unix_ms();
         let compiled = self.index().compile(specs, unix_ms)?;
         let older = older_members(&self.context.routes.load().view);
@@ -34,15 +34,20 @@ impl OperatorState {
         if added > 0 && map.override_count() + added > MAX_OVERRIDES {
             return Err(OverrideError::Full);
         }
-        for new in &compiled {
-            let value = StateValue::Override(Arc::clone(new));
-            let change = map.write(unix_ms, self.author(), new.id.number(), value);
+        let mut changes = Vec::new();
+        for entry in compiled {
+            let applied = self.index().override_of_same_key(&entry, unix_ms).cloned();
+            let stored = stored_override(&map, entry.id).filter(|it| !it.has_expired(unix_ms));
+            let replaced = applied.or_else(|| stored.cloned());
+            let value = StateValue::Override(Arc::clone(&entry));
+            let change = map.write(unix_ms, self.author(), entry.id.number(), value);
             self.publish(&map, change);
+            changes.push(OverrideChange { entry, replaced });
         }
         drop(map);
         self.announce();
-        compiled.iter().for_each(|it| log(it, "override set"));
-        Ok(compiled)
+        changes.iter().for_each(|it| log(&it.entry, "override set"));
+        Ok(changes)
     }
 
     /// Removes an override. Unlike setting one, it works while the cluster has older members.

@@ -263,7 +263,7 @@ impl<'a> DescribedRequest<'a> {
         wanted: &'r [String],
     ) -> Attributes<'r> {
         let rules = policy.attribute_rules();
-        rules.extract_as(reading, wanted, |field| {
+        rules.extract_all(reading, wanted, |field| {
             let header = field.strip_prefix("header.");
             let is_field = |name: &str| {
                 name == field || (header.is_some() && name.eq_ignore_ascii_case(field))

@@ -125,7 +125,7 @@ pub(super) fn wanted_attributes<'p, C: Checker>(
     let mut wanted = Cow::Borrowed(policy.attributes());
     for name in checker.block_attributes().as_deref().unwrap_or_default() {
         // Every request gets `ip`, so the most common block needs no copy.
-        if name != "ip" && !wanted.contains(name) {
+        if name != "ip" && !policy.attributes().contains(name) {
             wanted.to_mut().push(name.clone());
         }
     }
@@ -223,7 +223,7 @@ struct ProxiedRequest<'r> {
 
 impl<'r> ProxiedRequest<'r> {
     fn attributes(&self, policy: &Policy, wanted: &'r [String]) -> Attributes<'r> {
-        policy.attribute_rules().extract(wanted, |field| {
+        policy.attribute_rules().extract_all(wanted, |field| {
             let single = match field {
                 "ip" => self.ip(policy).map(Cow::Owned),
                 "method" => self

@@ -3,6 +3,7 @@
 //! All three require operator access. `body` parses the requests.
 
 mod body;
+mod change_warnings;
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use axum::{
 };
 use http::{Request, StatusCode, Uri};
 use tollgate_limit::{
-    DEFAULT_POLICY, Outcome, OverrideError, OverrideId, OverrideSpec, Policies, Reason, TierNumber,
+    DEFAULT_POLICY, Outcome, Override, OverrideError, OverrideId, OverrideSpec, Policies, Reason, TierNumber,
 };
 
 use super::admin::no_content;
@@ -54,13 +55,21 @@ pub(super) async fn set<C: Checker, O: Operator>(
         let bytes = request::json_body(shared.body_limits(), incoming, EXAMPLE).await?;
         let json = serde_json::from_slice(&bytes);
         let json = json.map_err(|error| request::not_json(&bytes, &error, EXAMPLE))?;
+        body::reject_repeated(&bytes)?;
         let (specs, is_batch) = body::parse(json)?;
         let policies = shared.checker.policies();
-        let set = store.set(specs.clone()).await;
-        let set = set.map_err(|error| problem(error, is_batch))?;
-        let mut overrides: Vec<_> = set.iter().map(|it| OverrideBody::new(it, store)).collect();
-        for (body, spec) in overrides.iter_mut().zip(&specs) {
+        let changes = store.change(specs.clone()).await;
+        let changes = changes.map_err(|error| problem(error, is_batch))?;
+        let reach = store.reach_warning();
+        let mut overrides = bodies(changes.iter().map(|it| &it.entry).collect(), store).await;
+        for ((body, spec), change) in overrides.iter_mut().zip(&specs).zip(&changes) {
+            tokio::task::consume_budget().await;
             body.warnings.extend(spec.credential_warnings(&policies));
+            body.warnings.extend(change_warnings::replaced(change));
+            body.warnings.extend(reach.map(str::to_owned));
+            body.warnings.extend(store.change_warnings(&change.entry));
+            let proxies = &shared.config.trusted_proxies;
+            body.warnings.extend(change_warnings::trusted_proxy(&change.entry, proxies));
             // Finding a ban takes a request to the key's owner, which a batch cannot afford.
             if let Some(inspector) = shared.operator.inspector().filter(|_| !is_batch) {
                 body.warnings
@@ -76,6 +85,19 @@ pub(super) async fn set<C: Checker, O: Operator>(
         })
     };
     json_response(setting.await)
+}
+
+/// Describes overrides. It yields now and then, because checks share the thread.
+async fn bodies<'a>(
+    overrides: Vec<&'a Arc<Override>>,
+    store: &dyn OverrideStore,
+) -> Vec<OverrideBody<'a>> {
+    let mut bodies = Vec::new();
+    for entry in overrides {
+        tokio::task::consume_budget().await;
+        bodies.push(OverrideBody::new(entry, store));
+    }
+    bodies
 }
 
 /// Warns if an override gives a new number to a banned key, because the ban stays.
@@ -107,18 +129,19 @@ pub(super) async fn list<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response {
-    let listed = authorized_store(&shared, &request).and_then(|store| {
-        let (after, size) = page_query(request.uri())?;
+    let (store, query) = (authorized_store(&shared, &request), page_query(request.uri()));
+    let listing = async {
+        let (store, (after, size)) = (store?, query?);
         let found = store.list(after, size + 1);
         let found = found.map_err(|error| problem(error, false))?;
         let page = found.iter().take(size);
         let last = found.get(size - 1).filter(|_| found.len() > size);
         Ok(to_json(&OverridesBody {
-            overrides: page.map(|it| OverrideBody::new(it, store)).collect(),
+            overrides: bodies(page.collect(), store).await,
             next: last.map(|it| it.id.to_string()),
         }))
-    });
-    std::future::ready(json_response(listed)).await
+    };
+    json_response(listing.await)
 }
 
 /// `DELETE /v1/overrides/{id}`.

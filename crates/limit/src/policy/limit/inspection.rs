@@ -8,10 +8,12 @@
 //! mask, so both the original check and the operator's query yield it. The node that reported the
 //! mask remembers the pair of alias and key.
 
+use ipnet::IpNet;
+
 use super::Limit;
 use crate::{
     key::{HashKey, KeyHash},
-    policy::spec::{LimitNumber, LimitOptions, LimitSpec, TierNumber},
+    policy::{parse_network, spec::{LimitNumber, LimitOptions, LimitSpec, TierNumber}},
     request::{Attributes, credential_masks::Mask},
 };
 
@@ -26,6 +28,8 @@ pub struct LimitDescription {
     pub conditions: Vec<String>,
     /// Its *tiers*: each listed attribute value with its number, such as `pro` and 600.
     pub tiers: Vec<(String, TierNumber)>,
+    /// The networks that it matches, if it is an exemption. They are sorted and disjoint.
+    pub(crate) exempt_networks: Vec<IpNet>,
 }
 
 impl LimitDescription {
@@ -48,7 +52,13 @@ impl LimitDescription {
         });
         let absent = options.absent.iter().map(|name| format!("no {name}"));
         let matches = spec.matches.iter().map(condition);
+        let exempts = matches!(spec.limit, LimitNumber::Unlimited);
+        let addresses = spec.matches.iter();
+        let addresses = addresses.filter(|(name, _)| exempts && options.rules.is_address(name));
+        let values = addresses.flat_map(|(_, values)| values);
+        let networks = values.filter_map(|it| parse_network(it)).collect();
         Self {
+            exempt_networks: IpNet::aggregate(&networks),
             conditions: matches.chain(exceptions).chain(absent).collect(),
             tiers: match &spec.limit {
                 LimitNumber::By {
@@ -82,6 +92,19 @@ impl Limit {
     #[must_use]
     pub fn masks(&self, attribute: &str) -> bool {
         self.attribute_rules().is_masked(attribute)
+    }
+
+    /// A value as reports show it: a credential is masked, and a query that holds one is cut off.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn display_value(&self, attribute: &str, value: &str) -> String {
+        if self.masks(attribute) && Mask::parse(value).is_none() {
+            return self.mask(&self.counted_value(attribute, value));
+        }
+        match value.split_once('?') {
+            Some((path, _)) if self.attribute_rules().has_masked_query(value) => format!("{path}?…"),
+            Some(_) | None => value.to_owned(),
+        }
     }
 
     /// The first key attribute that an operator gave as a mask. See [`Attributes::accept_masks`].

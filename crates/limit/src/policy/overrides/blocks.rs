@@ -12,7 +12,7 @@
 //! called `blocked`, allows 0, and counts by the table's attributes.
 
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     sync::Arc,
 };
 
@@ -44,7 +44,10 @@ pub(super) struct Blocks {
     hash_key: HashKey,
     /// One more placeholder, without a table. All the others add their refusals to its metrics.
     pub(super) metrics_limit: Arc<Limit>,
-    tables: Vec<BlockTable>,
+    /// The tables whose scope names no policy.
+    shared_tables: Vec<BlockTable>,
+    /// The other tables, by the name of their policy.
+    policy_tables: BTreeMap<String, Vec<BlockTable>>,
     /// The attributes that the tables use.
     pub(super) attributes: Arc<[String]>,
 }
@@ -81,13 +84,15 @@ impl Blocks {
         Self {
             hash_key,
             metrics_limit,
-            tables: Vec::new(),
+            shared_tables: Vec::new(),
+            policy_tables: BTreeMap::new(),
             attributes: Arc::default(),
         }
     }
 
-    pub(super) fn tables(&self) -> impl Iterator<Item = &OverrideTable> {
-        self.tables.iter().map(|it| &it.table)
+    fn tables(&self) -> impl Iterator<Item = &BlockTable> {
+        let of_policies = self.policy_tables.values().flatten();
+        self.shared_tables.iter().chain(of_policies)
     }
 
     /// The refusal of a check, if a block matches it. The verdict is *fixed*, which means that no counter is consulted.
@@ -102,10 +107,10 @@ impl Blocks {
         // A permanent block has the largest expiry. The id breaks a tie, so that all nodes choose the same block.
         let rank = |row: &Row| (row.expires_at_ms, row.id);
         let mut longest: Option<(&Row, &Limit)> = None;
-        for BlockTable { scope, table } in &self.tables {
-            if !scope.includes(policy_name, policy) {
-                continue;
-            }
+        let shared = self.shared_tables.iter();
+        let shared = shared.filter(|it| it.scope.attribute_rules == policy.attribute_rules);
+        let own = self.policy_tables.get(policy_name).into_iter().flatten();
+        for BlockTable { table, .. } in shared.chain(own) {
             let known_key = None;
             let mut keep_longest = |row| {
                 if longest.is_none_or(|(longest, _)| rank(row) > rank(longest)) {
@@ -126,26 +131,34 @@ impl Blocks {
         policies: &Policies,
         change: impl Fn(&mut OverrideTable),
     ) -> Result<(), SpecError> {
+        let mut has_other_tables = false;
         for scope in Scope::all_of(block, policies)? {
-            let count_before = self.tables.len();
-            if let Some(existing) = self.tables.iter_mut().find(|it| it.is_for(block, &scope)) {
-                change(&mut existing.table);
-            } else {
-                let mut table = self.new_table(block, &scope)?;
-                change(&mut table);
-                self.tables.push(BlockTable { scope, table });
+            let existing = self.tables_of(&scope).iter().position(|it| it.is_for(block, &scope));
+            let created = existing.is_none().then(|| self.new_table(block, &scope));
+            let tables = self.tables_of(&scope);
+            let count_before = tables.len();
+            if let Some(table) = created.transpose()? {
+                tables.push(BlockTable { scope, table });
             }
-            self.tables.retain(|it| !it.table.is_empty());
-            if self.tables.len() != count_before {
-                self.refresh_attributes();
+            if let Some(edited) = tables.get_mut(existing.unwrap_or(count_before)) {
+                change(&mut edited.table);
             }
+            tables.retain(|it| !it.table.is_empty());
+            has_other_tables |= tables.len() != count_before;
+        }
+        if has_other_tables {
+            let keys = self.tables().flat_map(|it| it.table.limit.key());
+            self.attributes = BTreeSet::from_iter(keys).into_iter().cloned().collect();
         }
         Ok(())
     }
 
-    fn refresh_attributes(&mut self) {
-        let names: BTreeSet<_> = self.tables().flat_map(|it| it.limit.key()).collect();
-        self.attributes = names.into_iter().cloned().collect();
+    /// The list that holds the tables of a scope.
+    fn tables_of(&mut self, scope: &Scope) -> &mut Vec<BlockTable> {
+        match &scope.policy {
+            Some(policy) => self.policy_tables.entry(policy.clone()).or_default(),
+            None => &mut self.shared_tables,
+        }
     }
 
     fn new_table(&self, block: &Override, scope: &Scope) -> Result<OverrideTable, SpecError> {
@@ -199,6 +212,9 @@ impl Scope {
                 template: None,
             });
         }
+        if !block.attribute_names().any(|it| route::is_route_attribute(it)) {
+            return Ok(scopes);
+        }
         // A block on `route.id` also needs a table for each template that yields an `id`. A template belongs to one
         // policy, so that table is for this policy alone.
         for (name, policy) in policies.iter().filter(|(name, _)| block.covers(name)) {
@@ -213,14 +229,6 @@ impl Scope {
         Ok(scopes)
     }
 
-    #[inline]
-    fn includes(&self, policy_name: &str, policy: &Policy) -> bool {
-        match &self.policy {
-            Some(name) => name == policy_name,
-            None => self.attribute_rules == policy.attribute_rules,
-        }
-    }
-
     fn columns_of(&self, block: &Override) -> Vec<Column> {
         let attributes = block.attributes.iter();
         attributes
@@ -229,15 +237,12 @@ impl Scope {
     }
 }
 
-/// The policy's templates that supply all of a block's route attributes; none if the block has no such attribute.
+/// The policy's templates that supply all of a block's route attributes.
 fn templates_for<'p>(block: &Override, policy: &'p Policy) -> BTreeSet<&'p str> {
     let needed: Vec<_> = block
         .attribute_names()
         .filter(|name| route::is_route_attribute(name))
         .collect();
-    if needed.is_empty() {
-        return BTreeSet::new();
-    }
     let supplies_all = |template: &&str| needed.iter().all(|name| route::supplies(template, name));
     policy.route_templates().filter(supplies_all).collect()
 }
@@ -299,8 +304,7 @@ pub(super) struct BlockBudget(HashSet<Combination>);
 impl BlockBudget {
     pub(super) fn new(existing: &Blocks) -> Self {
         // Every block is in a table without a template, and all blocks in such a table have the same combination.
-        let tables = existing.tables.iter();
-        let tables = tables.filter(|it| it.scope.template.is_none());
+        let tables = existing.tables().filter(|it| it.scope.template.is_none());
         let one_of_each = tables.filter_map(|it| it.table.overrides().next());
         Self(one_of_each.map(Combination::of).collect())
     }

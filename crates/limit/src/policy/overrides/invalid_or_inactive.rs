@@ -21,7 +21,7 @@ use crate::{
         parse_network,
         spec::{SpecError, TierNumber},
     },
-    request::{AttributeRules, Attributes, is_listed, is_mask},
+    request::{AttributeRules, Attributes, is_listed, is_mask, same_name},
 };
 
 const MAX_NOTE_BYTES: usize = 500;
@@ -83,6 +83,10 @@ fn id_of(entry: &Override, hash_key: &HashKey) -> OverrideId {
 fn checked_attributes(pairs: &[(String, String)]) -> Result<Attributes<'_>, SpecError> {
     let mut attributes = Attributes::new();
     for (name, value) in pairs {
+        if attributes.iter().any(|(known, _)| known != name && same_name(known, name)) {
+            let expected = "each header once; their names ignore case";
+            return Err(SpecError::in_attribute(name, "is given twice", expected));
+        }
         let inserted = attributes.insert(name.as_str(), value.as_str());
         inserted
             .map_err(|it| SpecError::new("attributes", it.to_string(), "names and their values"))?;
@@ -115,7 +119,7 @@ fn expiry_of(spec: &OverrideSpec, unix_ms: u64) -> Result<Option<u64>, SpecError
             unix_ms.saturating_add(span.ceil_millis()),
             "a duration from 1ms to 3660d",
         ),
-        (None, Some(at)) => ("expires_at_ms", at, "a time within the next 3660 days"),
+        (None, Some(at)) => ("expires_at_ms", at, "a time within the next 3660 days, in Unix milliseconds (not seconds)"),
         (None, None) => return Ok(None),
     };
     if !(1..=MAX_LIFETIME_MS).contains(&expiry.saturating_sub(unix_ms)) {
@@ -142,7 +146,12 @@ fn key_attributes(
         attributes.push(stored_form(name, value, Target::Key(limit), hash_key));
     }
     if let Some((name, _)) = given.iter().find(|(name, _)| !is_listed(limit.key(), name)) {
-        let problem = "is not a key attribute";
+        let problem = match limit.tier_attribute() {
+            Some(tier) if same_name(tier, name) => {
+                "is not a key attribute, and an override replaces the number of every tier, so leave it out"
+            }
+            Some(_) | None => "is not a key attribute",
+        };
         return Err(SpecError::in_attribute(name, problem, &expected));
     }
     Ok(attributes)
@@ -196,6 +205,10 @@ fn check_value(name: &str, value: &str, rules: &AttributeRules) -> Result<(), Sp
         "path" if value.contains('?') && rules.normalize_checks => (
             "has a query, which is not part of a path",
             "the path alone, and `query.NAME` for a parameter",
+        ),
+        _ if !is_credential && rules.has_masked_query(value) => (
+            "has a credential in its query, which would be stored and logged in full",
+            "the value without the query, and `query.NAME` for the credential",
         ),
         "host" | "method" if value.contains('*') => (
             "has a *, but overrides and blocks have no wildcards",

@@ -124,13 +124,6 @@ impl OverrideTable {
         self.rows.iter().map(|row| &*row.entry)
     }
 
-    /// The masks that its overrides store.
-    pub(super) fn masks(&self) -> impl Iterator<Item = &str> {
-        let attributes = self.overrides().flat_map(|entry| &entry.attributes);
-        let masked = attributes.filter(|it| it.is_masked);
-        masked.map(|it| it.value.as_str())
-    }
-
     pub(super) fn insert(&mut self, entry: &Arc<Override>) {
         if let Some(network) = self.network_of(entry) {
             let length = PrefixLength {

@@ -10,13 +10,19 @@
 //!
 //! An override that does not fit the policies, as after its limit was renamed, is *inactive* and in no table.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
 
 use super::{
-    FixedVerdict, Override, OverrideError, OverrideId, OverrideSpec,
+    FixedVerdict, Override, OverrideAttribute, OverrideError, OverrideId, OverrideSpec,
     blocks::{BlockBudget, Blocks},
     invalid_or_inactive::{compile_override, validate},
+    mask_index::MaskIndex,
     match_by_value_or_network::{Column, OverrideTable, Row},
+    network_warnings::network_warnings,
+    stored_values_and_masks::{Spelling, Target, is_spelling_of, lookup_form},
     warnings,
 };
 use crate::{
@@ -25,7 +31,7 @@ use crate::{
         AppliedLimit, AppliedLimits, CallKind, CheckError, Limit, Policies, Policy,
         spec::{SpecError, TierNumber},
     },
-    request::Attributes,
+    request::{Attributes, credential_masks::Mask, same_name},
     rule::{Enforcement, Rule},
     units::Cost,
     verdict::Verdict,
@@ -39,6 +45,7 @@ pub struct OverrideIndex {
     blocks: Blocks,
     /// The tables of overridden limits, by policy name.
     limit_tables: BTreeMap<String, Vec<OverrideTable>>,
+    masks: MaskIndex,
     inactive_count: usize,
     /// The overrides with a [stale mask](Self::stale_mask_count), each with the last policies that fitted its mask.
     stale_masks: BTreeMap<OverrideId, Arc<Policies>>,
@@ -69,6 +76,7 @@ impl OverrideIndex {
             hash_key,
             blocks,
             limit_tables: BTreeMap::new(),
+            masks: MaskIndex::new(),
             inactive_count: 0,
             stale_masks: BTreeMap::new(),
         }
@@ -111,6 +119,77 @@ impl OverrideIndex {
         warnings
     }
 
+    /// Why a new block of an address may refuse more callers, or fewer, than the operator expects.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn network_warnings(&self, entry: &Override) -> Vec<String> {
+        network_warnings(entry, &self.policies)
+    }
+
+    /// Whether an override has exactly these attributes, in any spelling that selects the same checks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_attributes(&self, entry: &Override, given: &[(String, String)]) -> bool {
+        let is_given = |stored: &OverrideAttribute| {
+            let typed = given.iter().find(|(name, _)| same_name(name, &stored.name));
+            typed.is_some_and(|(_, typed)| {
+                let fits = |target| is_spelling_of(typed, stored, target, &self.hash_key);
+                *typed == stored.value
+                    || match self.limit_of_key(entry) {
+                        Some(limit) => fits(Target::Key(limit)),
+                        None => entry
+                            .distinct_policies(&self.policies)
+                            .is_ok_and(|all| all.into_iter().any(|it| fits(Target::Block(it)))),
+                    }
+            })
+        };
+        entry.attributes.len() == given.len() && entry.attributes.iter().all(is_given)
+    }
+
+    /// The override that now applies to the key of a new one, in whichever form it stores that key.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn override_of_same_key(&self, new: &Override, unix_ms: u64) -> Option<&Arc<Override>> {
+        let limit = self.limit_of_key(new)?;
+        let mut attributes = Attributes::new();
+        attributes.accept_masks();
+        for it in &new.attributes {
+            let value = match it.is_masked {
+                true => self.full_mask(&it.value).unwrap_or(&it.value).to_owned(),
+                false => lookup_form(&it.name, &it.value, Spelling::Http, limit),
+            };
+            attributes.insert(it.name.as_str(), value).ok()?;
+        }
+        let found = self.find_override(limit, &attributes, unix_ms);
+        found.filter(|it| !it.attributes.is_empty())
+    }
+
+    /// The limit that an override changes for one key; `None` for a block, or an override of all keys.
+    fn limit_of_key(&self, entry: &Override) -> Option<&Arc<Limit>> {
+        let is_for_one_key = !entry.is_block() && !entry.attributes.is_empty();
+        is_for_one_key.then(|| entry.find_limit(&self.policies).ok())?
+    }
+
+    /// A key can have overrides in several forms, such as by its credential and by its mask, and the one with the
+    /// latest `set_at_ms` applies. This raises that time where a tie or another node's clock would favour an older one.
+    fn rank_in_order(&self, batch: &mut [Override], unix_ms: u64) {
+        let mut latest = HashMap::new();
+        for entry in batch {
+            let Some(limit) = self.limit_of_key(entry) else {
+                continue;
+            };
+            let values = entry.attributes.iter().map(|it| match Mask::parse(&it.value) {
+                Some(mask) => mask.short().to_string(),
+                None => lookup_form(&it.name, &it.value, Spelling::Http, limit),
+            });
+            let key = (limit.policy(), limit.name(), Vec::from_iter(values));
+            let stored = self.override_of_same_key(entry, unix_ms);
+            let earlier = latest.get(&key).copied().or_else(|| Some(stored?.set_at_ms));
+            entry.set_at_ms = earlier.map_or(unix_ms, |it| unix_ms.max(it.saturating_add(1)));
+            latest.insert(key, entry.set_at_ms);
+        }
+    }
+
     /// Validates an operator's requests at a Unix time, and turns them into overrides. It does not change the index.
     ///
     /// # Errors
@@ -131,6 +210,7 @@ impl OverrideIndex {
                 Err(error) => return Err(OverrideError::Invalid { index, error }),
             }
         }
+        self.rank_in_order(&mut compiled, unix_ms);
         Ok(compiled)
     }
 
@@ -158,6 +238,7 @@ impl OverrideIndex {
 
     /// Adds an override, or counts it as inactive if it does not fit the policies. It must not be in the index yet.
     pub fn insert(&mut self, entry: &Arc<Override>) {
+        self.masks.insert(entry);
         let inserted = self.edit_tables_of(entry, |table| table.insert(entry));
         if inserted.is_err() {
             self.inactive_count = self.inactive_count.saturating_add(1);
@@ -178,6 +259,7 @@ impl OverrideIndex {
     /// Removes an override that was added.
     pub fn remove(&mut self, entry: &Override) {
         self.stale_masks.remove(&entry.id);
+        self.masks.remove(entry);
         let removed = self.edit_tables_of(entry, |table| table.remove(entry));
         if removed.is_err() {
             self.inactive_count = self.inactive_count.saturating_sub(1);
@@ -239,15 +321,10 @@ impl OverrideIndex {
     }
 
     /// Reports show a credential as a *mask* with 8 hexadecimal digits of its hash, and overrides store
-    /// 16. Given the short mask, this returns the long one that some override has. It reads all overrides.
+    /// 16. Given the short mask, this returns the long one that some override has.
     #[must_use]
     pub fn full_mask(&self, mask: &str) -> Option<&str> {
-        let tables = self
-            .blocks
-            .tables()
-            .chain(self.limit_tables.values().flatten());
-        let mut masks = tables.flat_map(OverrideTable::masks);
-        masks.find(|it| it.len() > mask.len() && it.starts_with(mask))
+        self.masks.full_mask(mask)
     }
 
     /// Changes the limits that [`Policy::select`] returned for a check. An override with a number

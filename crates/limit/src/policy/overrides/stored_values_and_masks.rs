@@ -25,7 +25,7 @@ use super::OverrideAttribute;
 use crate::{
     key::HashKey,
     policy::{Limit, Policy, ignore_case_and_trim::AttributeReader, parse_network},
-    request::{AttributeRules, credential_masks::Mask, headers_and_host, path},
+    request::{AttributeRules, credential_masks::Mask, headers_and_host, is_credential, path},
 };
 
 /// What a value is part of.
@@ -73,11 +73,14 @@ impl<'a> Kind<'a> {
     fn of(name: &str, typed: &'a str, target: Target<'_>) -> Self {
         let rules = target.rules();
         let network = parse_network(typed).filter(|_| rules.is_address(name));
-        match (target, network) {
-            (Target::Block(_), Some(network)) => Self::BlockNetwork(network),
-            _ if rules.is_masked(name) => Mask::parse(typed).map_or(Self::Credential, Self::Mask),
-            (Target::Block(_), None) => Self::BlockText,
-            (Target::Key(_), _) => Self::KeyText,
+        // An export still has the mask of a credential that `unmask` has since made readable.
+        let mask = Mask::parse(typed).filter(|_| rules.is_masked(name) || is_credential(name));
+        match (target, network, mask) {
+            (Target::Block(_), Some(network), _) => Self::BlockNetwork(network),
+            (_, _, Some(mask)) => Self::Mask(mask),
+            _ if rules.is_masked(name) => Self::Credential,
+            (Target::Block(_), None, None) => Self::BlockText,
+            (Target::Key(_), _, None) => Self::KeyText,
         }
     }
 }
@@ -106,6 +109,28 @@ pub(super) fn stored_form(
     OverrideAttribute::new(name.to_owned(), value, is_masked)
 }
 
+/// Whether `typed` is a spelling of a stored value. A credential and both lengths of its mask count as spellings.
+pub(super) fn is_spelling_of(
+    typed: &str,
+    stored: &OverrideAttribute,
+    target: Target<'_>,
+    hash_key: &HashKey,
+) -> bool {
+    let (name, stored_value) = (stored.name.as_str(), stored.value.as_str());
+    let spelled = |value: &str| target.canonical(name, &http(name, value, target.rules()));
+    if let Some(mask) = Mask::parse(stored_value).filter(|_| stored.is_masked) {
+        let credential = spelled(typed);
+        let given = Mask::parse(typed).unwrap_or_else(|| Mask::of(&credential, hash_key));
+        return given == mask || given.short() == mask || given == mask.short();
+    }
+    match Kind::of(name, typed, target) {
+        Kind::BlockNetwork(network) => parse_network(stored_value) == Some(network),
+        Kind::KeyText | Kind::BlockText | Kind::Credential | Kind::Mask(_) => {
+            spelled(typed) == spelled(stored_value)
+        }
+    }
+}
+
 /// Text has two lookup forms, because checks come from two sources.
 #[derive(Clone, Copy)]
 pub(super) enum Spelling {
@@ -130,7 +155,7 @@ pub(super) fn is_respelled_before_masking(name: &str, typed: &str, rules: &Attri
     canonical(name, typed, rules) != canonical(name, &http(name, typed, rules), rules)
 }
 
-fn canonical(name: &str, value: &str, rules: &AttributeRules) -> String {
+pub(super) fn canonical(name: &str, value: &str, rules: &AttributeRules) -> String {
     let reader = AttributeReader::new(name, rules);
     reader.canonicalize(value).into_owned()
 }

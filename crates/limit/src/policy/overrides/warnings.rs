@@ -15,14 +15,14 @@
 
 use super::{
     Override, OverrideAttribute, OverrideSpec, one_of,
-    stored_values_and_masks::is_respelled_before_masking,
+    stored_values_and_masks::{canonical, is_respelled_before_masking},
 };
 use crate::{
     policy::{
         DEFAULT_POLICY, Policies, Policy, parse_network,
         route::{self, ROUTE},
     },
-    request::{AttributeRules, is_derived_from_requests, is_mask, same_name},
+    request::{AttributeRules, HEADER, headers_and_host::is_authorization, is_derived_from_requests, is_mask, same_name},
 };
 
 const NO_WILDCARDS: &str = "* is not a wildcard here, and matches only a *";
@@ -86,6 +86,13 @@ fn doubtful_value(attribute: &OverrideAttribute, policies: &[&Policy]) -> Option
         }
         _ if is_mask(value) => "this attribute is not masked, so the mask is compared as text",
         _ if value.contains('*') => NO_WILDCARDS,
+        _ if !is_address
+            && let Some(warning) = policies
+                .iter()
+                .find_map(|it| stray_characters(name, value, it.attribute_rules())) =>
+        {
+            warning
+        }
         _ if value.ends_with([',', '…']) => {
             "the value ends like one that was copied from a report"
         }
@@ -96,6 +103,24 @@ fn doubtful_value(attribute: &OverrideAttribute, policies: &[&Policy]) -> Option
         _ => return None,
     };
     Some(warning)
+}
+
+/// Warns of characters that copying a value tends to add, and that are compared like any other.
+fn stray_characters(name: &str, value: &str, rules: &AttributeRules) -> Option<&'static str> {
+    let compared = canonical(name, value, rules);
+    let is_invisible =
+        |it| matches!(it, '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}');
+    let is_quoted = |quote| value.strip_prefix(quote).is_some_and(|it: &str| it.ends_with(quote));
+    // A header's value is trimmed when it is read.
+    if compared.trim() != compared && !name.starts_with(HEADER) {
+        Some("the value starts or ends with white space, so it matches only a caller that sends that too")
+    } else if value.contains(is_invisible) {
+        Some("the value has an invisible character, so it matches only a caller that sends that too")
+    } else if is_quoted('"') || is_quoted('\'') {
+        Some("the value is in quotes, so it matches only a caller that sends them too")
+    } else {
+        None
+    }
 }
 
 impl OverrideSpec {
@@ -130,13 +155,20 @@ fn doubtful_credential(name: &str, value: &str, rules: &AttributeRules) -> Optio
         Some(NO_WILDCARDS)
     } else if is_mask(&format!("***{value}")) {
         Some("this looks like a mask without its leading ***, but was taken as the credential")
+    } else if is_authorization(name) && !value.trim().contains(' ') {
+        Some(
+            "the value has no scheme, so it does not match a request that sends `Bearer KEY`; \
+             give the whole value of the header",
+        )
+    } else if is_authorization(name) && value.starts_with("Basic ") && value.contains(':') {
+        Some("requests send Basic credentials in Base64; give the value as it is in the header")
     } else if is_respelled_before_masking(name, value, rules) {
         Some(
             "the credential was normalised as in a proxied request, for example `bearer x` to `Bearer x`; \
              if a caller passes your spelling to /v1/check, give the mask that `tollgate top` shows",
         )
     } else {
-        None
+        stray_characters(name, value, rules)
     }
 }
 

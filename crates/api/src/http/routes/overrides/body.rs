@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use tollgate_limit::{OverrideSpec, TierNumber};
 
 use super::{EXAMPLE, MAX_PAGE};
-use crate::{duration, fault::Fault};
+use crate::{duration, fault::Fault, repeated_member};
 
 const FIELDS: &str =
     "`policy`, `limit`, `attributes`, `value`, `block`, `for`, `expires_at_ms` or `note`";
@@ -34,6 +34,12 @@ pub(super) fn parse(body: Value) -> Result<(Vec<OverrideSpec>, bool), Fault> {
         spec.map_err(|fault| in_batch(index, fault))
     });
     Ok((specs.collect::<Result<_, _>>()?, true))
+}
+
+/// Refuses a body in which an object has a member twice.
+pub(super) fn reject_repeated(body: &[u8]) -> Result<(), Fault> {
+    let fault = |field| Fault::new(field, "is given twice", "each field and attribute once");
+    repeated_member(body).map(fault).map_or(Ok(()), Err)
 }
 
 /// Prefixes a fault's field with the position of its override.
