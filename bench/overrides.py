@@ -2,10 +2,11 @@
 """Measures the CPU time that 100,000 overrides and 10,000 blocked networks add to a check, and the time to a join.
 
 A node with overrides and one without share a CPU and are loaded at the same time, so that changes in the machine's
-speed affect both. Requires Linux.
+speed affect both. It also measures the slowest check during policy reloads, and the time of an import. Requires Linux.
 """
 
 import argparse
+import http.client
 import ipaddress
 import json
 import os
@@ -14,6 +15,7 @@ import signal
 import statistics
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -25,6 +27,14 @@ import servers
 OVERRIDES, NETWORKS = 100_000, 10_000
 CHECK_TARGET, JOIN_TARGET_SECONDS = 1.15, 2.0
 POLICIES = '[[limit]]\nname = "quota"\nkey = ["ip"]\nlimit = 1000000\nwindow = "1d"\n'
+DEADLINE_MS, RELOADS = 50, 5
+PAGE_POLLS = (
+    "/v1/cluster",
+    "/v1/cluster/traffic",
+    "/v1/traffic",
+    "/v1/policies",
+    "/v1/overrides?page_size=100",
+)
 Cluster = dict[str, Any]
 
 
@@ -32,12 +42,22 @@ def fill(binary: str, cluster: Cluster, first_key: str) -> None:
     """Imports overrides of consecutive addresses, and blocks of nine prefix lengths. The load starts at 10.0.0.0."""
     first, blocked = ipaddress.ip_address(first_key), ipaddress.ip_address("64.0.0.0")
     entries: list[dict[str, Any]] = [
-        {"limit": "quota", "attributes": {"ip": str(first + n)}, "value": 2_000_000} for n in range(OVERRIDES)
+        {"limit": "quota", "attributes": {"ip": str(first + n)}, "value": 2_000_000}
+        for n in range(OVERRIDES)
     ]
-    entries += [{"block": True, "attributes": {"ip": f"{blocked + (n << 16)}/{16 + n % 9}"}} for n in range(NETWORKS)]
+    entries += [
+        {"block": True, "attributes": {"ip": f"{blocked + (n << 16)}/{16 + n % 9}"}}
+        for n in range(NETWORKS)
+    ]
     url = cluster["nodes"][0]["http"]
     command = [binary, "overrides", "import", "-", f"--to={url}"]
-    subprocess.run(command, input=json.dumps(entries), text=True, check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(
+        command,
+        input=json.dumps(entries),
+        text=True,
+        check=True,
+        stdout=subprocess.DEVNULL,
+    )
     require_all(url)
 
 
@@ -57,7 +77,13 @@ def compare(options: argparse.Namespace, name: str, first_key: str) -> None:
             rounds = []
             for _ in range(options.rounds):
                 runs = [
-                    pool.submit(servers.nanos_per_check, options.binary, it, protocol, options.seconds)
+                    pool.submit(
+                        servers.nanos_per_check,
+                        options.binary,
+                        it,
+                        protocol,
+                        options.seconds,
+                    )
                     for it in (without, measured)
                 ]
                 rounds.append([run.result() for run in runs])
@@ -82,7 +108,10 @@ def join_seconds(options: argparse.Namespace, is_filled: bool) -> float:
         if is_filled:
             fill(options.binary, cluster, "10.0.0.0")
         start = time.monotonic()
-        with subprocess.Popen([options.binary, "node", f"--config={folder}/n2.toml"], stderr=subprocess.DEVNULL) as new:
+        with subprocess.Popen(
+            [options.binary, "node", f"--config={folder}/n2.toml"],
+            stderr=subprocess.DEVNULL,
+        ) as new:
             try:
                 wait_until(lambda: is_ready(node["http"]))
                 seconds = time.monotonic() - start
@@ -91,6 +120,94 @@ def join_seconds(options: argparse.Namespace, is_filled: bool) -> float:
             finally:
                 new.terminate()
         return seconds
+
+
+def poll_page(url: str, done: threading.Event) -> None:
+    while not done.wait(0.02):
+        for path in PAGE_POLLS:
+            servers.get(url + path)
+
+
+def time_checks(url: str, done: threading.Event) -> list[float]:
+    """Sends one check after another, and returns their times in milliseconds."""
+    connection, times = (
+        http.client.HTTPConnection(url.removeprefix("http://"), timeout=60),
+        [],
+    )
+    body = json.dumps({"attributes": {"ip": "10.0.0.1"}}).encode()
+    while not done.wait(0.001):
+        start = time.perf_counter()
+        connection.request(
+            "POST", "/v1/check", body, {"content-type": "application/json"}
+        )
+        response = connection.getresponse()
+        response.read()
+        times.append((time.perf_counter() - start) * 1000)
+        if response.status != http.client.OK:
+            raise SystemExit(f"a check got {response.status}")
+    return times
+
+
+def reload_stall(options: argparse.Namespace) -> None:
+    """Reports the slowest check while the policies are reloaded and the status page's calls are polled."""
+    with (
+        servers.dev(
+            options.binary, "--nodes=1", "--workers=1", options.policies, cpus=2
+        ) as cluster,
+        ThreadPoolExecutor() as pool,
+    ):
+        fill(options.binary, cluster, "10.0.0.0")
+        url, folder, done = (
+            cluster["nodes"][0]["http"],
+            Path(cluster["dir"]),
+            threading.Event(),
+        )
+        polls, checks = (
+            pool.submit(poll_page, url, done),
+            pool.submit(time_checks, url, done),
+        )
+        try:
+            for count in range(1, RELOADS + 1):
+                (folder / "policies.toml").write_text(
+                    POLICIES.replace("1000000", str(1_000_000 + count))
+                )
+                wait_until(
+                    lambda n=count: (
+                        (folder / "n1.log")
+                        .read_text()
+                        .count("new policies are in force")
+                        >= n
+                    )
+                )
+        finally:
+            done.set()
+        polls.result()
+        times = checks.result()
+    print(
+        f"{RELOADS} reloads: the slowest of {len(times)} checks took {max(times):.1f} ms, and the median "
+        f"{statistics.median(times):.1f} ms; deadline {DEADLINE_MS} ms: {'met' if max(times) <= DEADLINE_MS else 'missed'}"
+    )
+
+
+def import_list(options: argparse.Namespace, count: int) -> None:
+    """Reports the time to import a list of networks into an empty node."""
+    first = ipaddress.ip_address("64.0.0.0")
+    networks = "".join(f"{first + (n << 8)}/{24 + n % 9}\n" for n in range(count))
+    with servers.dev(options.binary, "--nodes=1", options.policies, cpus=2) as cluster:
+        node, start = cluster["nodes"][0], time.monotonic()
+        command = [options.binary, "overrides", "import", "-", f"--to={node['http']}"]
+        subprocess.run(
+            command, input=networks, text=True, check=True, capture_output=True
+        )
+        seconds, micros = (
+            time.monotonic() - start,
+            servers.cpu_nanos(node["pid"]) / 1000 / count,
+        )
+        if servers.metric(node["http"], "tollgate_overrides_entries") != count:
+            raise SystemExit("the node lacks networks")
+    print(
+        f"import of {count} networks: {seconds:.1f} s, and {micros:.0f} µs of the node's CPU for each"
+    )
 
 
 def is_ready(url: str) -> bool:
@@ -114,14 +231,29 @@ def main() -> None:
     parser.add_argument("binary", help="path of the tollgate binary")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=5, help="length of each run")
+    parser.add_argument(
+        "--only",
+        choices=["reload", "import"],
+        help="run this measurement instead of the others",
+    )
     options = parser.parse_args()
     with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
         policies.write(POLICIES)
         policies.flush()
         options.policies = f"--policies={policies.name}"
+        if options.only == "reload":
+            reload_stall(options)
+            return
+        if options.only == "import":
+            import_list(options, OVERRIDES // 10)
+            import_list(options, OVERRIDES)
+            return
         compare(options, "overrides of other keys", "11.0.0.0")
         compare(options, "every checked key overridden", "10.0.0.0")
-        empty, filled = join_seconds(options, is_filled=False), join_seconds(options, is_filled=True)
+        empty, filled = (
+            join_seconds(options, is_filled=False),
+            join_seconds(options, is_filled=True),
+        )
         print(
             f"join: {filled:.2f} s, against {empty:.2f} s without overrides; "
             f"target {JOIN_TARGET_SECONDS} s more: {'met' if filled - empty <= JOIN_TARGET_SECONDS else 'missed'}"

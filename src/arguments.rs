@@ -11,6 +11,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use clap::{ArgGroup, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tollgate_api::duration;
 
+pub(crate) use self::overrides::pair_or_address;
 pub use self::{
     logs::{BacktestArguments, LogMapping, MoreLogs, ReplayArguments},
     node::NodeArguments,
@@ -18,7 +19,9 @@ pub use self::{
         KeyArguments, KeysCommand, MembersCommand, OperatorTarget, SwitchArguments, SwitchName,
         SwitchState,
     },
-    overrides::{OverrideOptions, OverridesCommand},
+    overrides::{
+        ImportArguments, ImportDefaults, OverrideOptions, OverridesCommand, RemoveArguments,
+    },
     policies::{PoliciesCheckArguments, PoliciesCommand, PoliciesShowArguments},
 };
 use crate::http_client::{NodeUrl, UrlError};

@@ -3,7 +3,9 @@
 use std::{pin::Pin, sync::Arc};
 
 use tollgate_api::{OverrideMetrics, OverrideStore};
-use tollgate_limit::{DecidedBy, NodeId, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError};
+use tollgate_limit::{
+    DecidedBy, NodeId, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError,
+};
 use tollgate_node::Node;
 
 use super::{NodeAdapter, metrics::to_u64, switches};
@@ -53,7 +55,10 @@ impl OverrideStore for NodeAdapter {
         metrics
     }
 
-    fn change(&self, specs: Vec<OverrideSpec>) -> Pending<'_, Result<Vec<OverrideChange>, OverrideError>> {
+    fn change(
+        &self,
+        specs: Vec<OverrideSpec>,
+    ) -> Pending<'_, Result<Vec<OverrideChange>, OverrideError>> {
         Box::pin(self.node.change_overrides(specs))
     }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use tollgate_limit::{OverrideId, TierNumber};
+use tollgate_limit::{OverrideId, TierNumber, parse_network};
 
 use super::{OperatorTarget, pair};
 
@@ -35,7 +35,7 @@ pub enum OverridesCommand {
         #[arg(long, value_name = "NAME")]
         policy: Option<String>,
         /// Attributes such as ip=203.0.113.0/24, or a masked key from `tollgate top`
-        #[arg(value_name = "NAME=VALUE", value_parser = pair, required = true)]
+        #[arg(value_name = "NAME=VALUE", value_parser = pair_or_address, required = true)]
         attributes: Vec<(String, String)>,
         /// The expiry and note.
         #[command(flatten)]
@@ -50,13 +50,24 @@ pub enum OverridesCommand {
         #[command(flatten)]
         target: OperatorTarget,
     },
-    /// Remove an override or a block
+    /// Lift a block, by its attributes or its id
+    Unblock(RemoveArguments),
+    /// Remove an override or a block, by its id or its key
+    #[command(name = "remove")]
+    RemoveSelected {
+        /// Name of the limit, or POLICY/LIMIT; without a key, removes its override of all keys
+        #[arg(long, value_name = "NAME")]
+        limit: Option<String>,
+        /// What to remove.
+        #[command(flatten)]
+        arguments: RemoveArguments,
+    },
+    /// Removes by id. The command line yields [`RemoveSelected`](Self::RemoveSelected) instead.
+    #[command(skip)]
     Remove {
-        /// Its id, as `list` shows it
-        #[arg(value_parser = id)]
+        /// Its id.
         id: OverrideId,
         /// The node to call.
-        #[command(flatten)]
         target: OperatorTarget,
     },
     /// Print the overrides and blocks as JSON, one on each line
@@ -65,14 +76,73 @@ pub enum OverridesCommand {
         #[command(flatten)]
         target: OperatorTarget,
     },
-    /// Set the overrides and blocks in a file, and keep all others
+    /// Set the overrides and blocks in an export, an address list or a CSV file, and keep all others
+    #[command(name = "import")]
+    ImportFile(ImportArguments),
+    /// Imports without options. The command line yields [`ImportFile`](Self::ImportFile) instead.
+    #[command(skip)]
     Import {
-        /// The output of `export` or `list --json`; `-` reads standard input
+        /// The file.
         file: PathBuf,
         /// The node to call.
-        #[command(flatten)]
         target: OperatorTarget,
     },
+}
+
+/// The arguments that `remove` and `unblock` share.
+#[derive(Debug, Args)]
+#[non_exhaustive]
+pub struct RemoveArguments {
+    /// Only in this policy [default: any]
+    #[arg(long, value_name = "NAME")]
+    pub policy: Option<String>,
+    /// An id from `list`, attributes such as user=alice, or an address
+    #[arg(value_name = "ID | NAME=VALUE")]
+    pub words: Vec<String>,
+    /// The node to call.
+    #[command(flatten)]
+    pub target: OperatorTarget,
+}
+
+/// The arguments of `import`.
+#[derive(Debug, Args)]
+#[non_exhaustive]
+pub struct ImportArguments {
+    /// JSON as from `export`, addresses one on each line, or CSV with a header; `-` reads standard input
+    pub file: PathBuf,
+    /// What applies to the rows that do not state it.
+    #[command(flatten)]
+    pub defaults: ImportDefaults,
+    /// The node to call.
+    #[command(flatten)]
+    pub target: OperatorTarget,
+}
+
+/// What applies to the rows of an import that do not state it.
+#[derive(Debug, Default, Args)]
+#[non_exhaustive]
+pub struct ImportDefaults {
+    /// Block each row [default for addresses]
+    #[arg(long, conflicts_with_all = ["limit", "value"])]
+    pub block: bool,
+    /// Name of the limit to change, or POLICY/LIMIT
+    #[arg(long, value_name = "NAME")]
+    pub limit: Option<String>,
+    /// The new limit of rows that have none: a number or "unlimited"
+    #[arg(long, value_parser = value)]
+    pub value: Option<TierNumber>,
+    /// Policy of rows that name none
+    #[arg(long, value_name = "NAME")]
+    pub policy: Option<String>,
+    /// How long rows without an expiry last, such as 30m or 7d
+    #[arg(long = "for", value_name = "DURATION")]
+    pub lifetime: Option<String>,
+    /// Note of rows that have none
+    #[arg(long, value_name = "TEXT")]
+    pub note: Option<String>,
+    /// CSV columns to leave out
+    #[arg(long, value_name = "COLUMN", value_delimiter = ',')]
+    pub ignore: Vec<String>,
 }
 
 /// The arguments that `set` and `block` share.
@@ -101,6 +171,10 @@ fn value(text: &str) -> Result<TierNumber, &'static str> {
     units.ok_or("expected a whole number or \"unlimited\"")
 }
 
-fn id(text: &str) -> Result<OverrideId, &'static str> {
-    OverrideId::parse(text).ok_or("expected 16 hexadecimal digits")
+/// Reads `name=value`, or a bare address or network as `ip`.
+pub(crate) fn pair_or_address(text: &str) -> Result<(String, String), String> {
+    match parse_network(text) {
+        Some(_) => Ok(("ip".to_owned(), text.to_owned())),
+        None => pair(text),
+    }
 }

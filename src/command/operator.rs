@@ -68,11 +68,19 @@ pub(super) async fn switch(arguments: SwitchArguments) -> Result<Exit, Failure> 
 
 /// Makes one call. A 4xx response is a usage error, and any other failure a runtime error.
 pub(super) async fn send(target: &OperatorTarget, call: Call<'_>) -> Result<Answer, Failure> {
+    require_success(exchange(target, call).await?)
+}
+
+/// Makes one call, and returns a response of any status.
+pub(super) async fn exchange(target: &OperatorTarget, call: Call<'_>) -> Result<Answer, Failure> {
     let token = read_token(target.token_file.as_deref())?;
-    let response = Connection::new(target.to.clone())
+    Connection::new(target.to.clone())
         .call(call.with_token(token.as_deref()))
         .await
-        .map_err(|error| Failure::Runtime(error.to_string()))?;
+        .map_err(|error| Failure::Runtime(error.to_string()))
+}
+
+pub(super) fn require_success(response: Answer) -> Result<Answer, Failure> {
     let status = response.status;
     if status.is_success() {
         return Ok(response);

@@ -1,29 +1,34 @@
 //! `tollgate overrides`: sets, lists, removes, exports and imports overrides and blocks.
 
-use std::{collections::BTreeSet, io, path::Path};
+mod address_list;
+mod csv_table;
+mod import;
+mod import_file;
 
-use http::Method;
+use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tollgate_api::duration;
-use tollgate_limit::{Nanos, TierNumber};
+use tollgate_limit::{Nanos, OverrideId, TierNumber};
 use tollgate_logs::format::Table;
 use tollgate_node::TokioClock;
 
 use super::{
-    Exit, Failure, files,
-    operator::{parse, printable, send},
+    Exit, Failure,
+    operator::{exchange, parse, printable, require_success, send},
 };
 use crate::{
-    arguments::{OperatorTarget, OverrideOptions, OverridesCommand},
+    arguments::{
+        ImportDefaults, OperatorTarget, OverrideOptions, OverridesCommand, RemoveArguments,
+        pair_or_address,
+    },
     http_client::Call,
     output,
 };
 
 const PATH: &str = "/v1/overrides";
-/// The most overrides and bytes in one request of an import. The node accepts 1,000 and 1 MiB.
-const BATCH_OVERRIDES: usize = 1_000;
-const BATCH_BYTES: usize = 512 << 10;
+/// A node's clock that is further than this from the command's gets a warning.
+const MAX_CLOCK_DIFFERENCE_MS: u64 = 60_000;
 
 #[derive(Deserialize, Serialize)]
 struct Page {
@@ -41,17 +46,8 @@ pub(super) async fn run(command: OverridesCommand) -> Result<Exit, Failure> {
             attributes,
             options,
         } => {
-            let (policy, limit) = match (limit.split_once('/'), policy.as_deref()) {
-                (Some((named, limit)), given) if given.is_none_or(|it| it == named) => {
-                    (Some(named), limit)
-                }
-                (_, given) => (given, limit.as_str()),
-            };
-            let value = match value {
-                TierNumber::Units(units) => json!(units),
-                TierNumber::Unlimited => json!("unlimited"),
-            };
-            let body = json!({"policy": policy, "limit": limit, "value": value});
+            let (policy, limit) = split_limit(&limit, policy.as_deref());
+            let body = json!({"policy": policy, "limit": limit, "value": value_json(value)});
             set(body, attributes, &options).await?;
         }
         OverridesCommand::Block {
@@ -78,28 +74,49 @@ pub(super) async fn run(command: OverridesCommand) -> Result<Exit, Failure> {
                 false => output::line(table(&overrides))?,
             }
         }
-        OverridesCommand::Remove { id, target } => {
-            let path = format!("{PATH}/{id}");
-            let call = Call {
-                method: Method::DELETE,
-                ..Call::read(&path)
+        OverridesCommand::Remove { id, target } => remove_id(id, &target).await?,
+        OverridesCommand::RemoveSelected { limit, arguments } => {
+            let policy = arguments.policy.as_deref();
+            let body = match limit.as_deref().map(|it| split_limit(it, policy)) {
+                Some((policy, limit)) => json!({"policy": policy, "limit": limit}),
+                None => json!({"policy": policy}),
             };
-            send(&target, call).await?;
-            output::line(format_args!("removed {id}"))?;
+            remove(body, &arguments).await?;
+        }
+        OverridesCommand::Unblock(arguments) => {
+            remove(
+                json!({"policy": arguments.policy, "block": true}),
+                &arguments,
+            )
+            .await?;
         }
         OverridesCommand::Export { target } => {
             list(&target).await?.iter().try_for_each(output::json)?;
         }
-        OverridesCommand::Import { file, target } => import(&file, &target).await?,
+        OverridesCommand::Import { file, target } => {
+            import::run(&file, &ImportDefaults::default(), &target).await?;
+        }
+        OverridesCommand::ImportFile(it) => import::run(&it.file, &it.defaults, &it.target).await?,
     }
     Ok(Exit::Done)
 }
 
-async fn set(
-    mut body: Value,
-    attributes: Vec<(String, String)>,
-    options: &OverrideOptions,
-) -> Result<(), Failure> {
+/// Splits `POLICY/LIMIT`, unless another policy is given.
+fn split_limit<'a>(limit: &'a str, policy: Option<&'a str>) -> (Option<&'a str>, &'a str) {
+    match limit.split_once('/') {
+        Some((named, limit)) if policy.is_none_or(|it| it == named) => (Some(named), limit),
+        Some(_) | None => (policy, limit),
+    }
+}
+
+fn value_json(value: TierNumber) -> Value {
+    match value {
+        TierNumber::Units(units) => json!(units),
+        TierNumber::Unlimited => json!("unlimited"),
+    }
+}
+
+fn attributes_json(attributes: Vec<(String, String)>) -> Result<Value, Failure> {
     let mut members = Map::new();
     for (name, value) in attributes {
         if members.insert(name.clone(), value.into()).is_some() {
@@ -107,7 +124,65 @@ async fn set(
             return Err(Failure::Usage(format!("attribute `{name}` is given twice")));
         }
     }
-    body["attributes"] = json!((!members.is_empty()).then_some(members));
+    Ok(json!((!members.is_empty()).then_some(members)))
+}
+
+async fn remove(mut body: Value, arguments: &RemoveArguments) -> Result<(), Failure> {
+    let expected = || {
+        let forms = "expected one id of 16 hexadecimal digits, attributes such as user=alice, or an address";
+        Failure::Usage(forms.to_owned())
+    };
+    let id = match arguments.words.as_slice() {
+        [] if body["limit"].is_null() => return Err(expected()),
+        [only] => OverrideId::parse(only),
+        _ => None,
+    };
+    if let Some(id) = id {
+        body["id"] = json!(id.to_string());
+    } else {
+        let pairs: Option<_> = arguments
+            .words
+            .iter()
+            .map(|it| pair_or_address(it).ok())
+            .collect();
+        body["attributes"] = attributes_json(pairs.ok_or_else(expected)?)?;
+    }
+    let call = Call::post("/v1/overrides/remove", body.to_string().into());
+    let response = exchange(&arguments.target, call).await?;
+    if response.status == StatusCode::METHOD_NOT_ALLOWED {
+        let too_old = || {
+            Failure::Usage(
+                "this node's release removes only by id; `list` shows the ids".to_owned(),
+            )
+        };
+        return remove_id(id.ok_or_else(too_old)?, &arguments.target).await;
+    }
+    let removed: Page = parse(&require_success(response)?)?;
+    for one in &removed.overrides {
+        let id = printable(one["id"].as_str().unwrap_or_default());
+        output::line(format_args!("removed {id}"))?;
+        warnings(one).for_each(|it| output::note(format_args!("warning: {it}")));
+    }
+    Ok(())
+}
+
+/// Removes by the call that release 0.3.0 has, whose response has no warnings.
+async fn remove_id(id: OverrideId, target: &OperatorTarget) -> Result<(), Failure> {
+    let path = format!("{PATH}/{id}");
+    let call = Call {
+        method: Method::DELETE,
+        ..Call::read(&path)
+    };
+    send(target, call).await?;
+    Ok(output::line(format_args!("removed {id}"))?)
+}
+
+async fn set(
+    mut body: Value,
+    attributes: Vec<(String, String)>,
+    options: &OverrideOptions,
+) -> Result<(), Failure> {
+    body["attributes"] = attributes_json(attributes)?;
     body["for"] = json!(options.lifetime);
     body["note"] = json!(options.note);
     let call = Call::post(PATH, body.to_string().into());
@@ -116,8 +191,25 @@ async fn set(
         true => output::json(&set)?,
         false => output::line(table(std::slice::from_ref(&set)))?,
     }
-    warnings(&set).for_each(|it| output::note(format_args!("warning: {it}")));
+    let all = warnings(&set).chain(clock_warning(&set));
+    all.for_each(|it| output::note(format_args!("warning: {it}")));
     Ok(())
+}
+
+/// Warns if an override that was just set expires by a clock that differs from this machine's.
+fn clock_warning(set: &Value) -> Option<String> {
+    set["expires_at_ms"].as_u64()?;
+    let (there, here) = (
+        set["set_at_ms"].as_u64()?,
+        TokioClock::system_unix_seconds() * 1000,
+    );
+    let direction = if there < here { "behind" } else { "ahead of" };
+    (there.abs_diff(here) > MAX_CLOCK_DIFFERENCE_MS).then(|| {
+        format!(
+            "the node's clock is {direction} this machine's; if it is wrong, the expiry is off by {} on the other nodes",
+            duration::render_rounded(Nanos::from_millis(there.abs_diff(here)))
+        )
+    })
 }
 
 fn warnings(one: &Value) -> impl Iterator<Item = String> {
@@ -179,153 +271,4 @@ fn table(overrides: &[Value]) -> Table {
         ]);
     }
     table
-}
-
-async fn import(file: &Path, target: &OperatorTarget) -> Result<(), Failure> {
-    let text = match file == Path::new("-") {
-        true => io::read_to_string(io::stdin())
-            .map_err(|error| Failure::Usage(format!("standard input: {error}")))?,
-        false => files::read(file)?,
-    };
-    let all = read_overrides(&text);
-    let all = all.map_err(|error| Failure::Usage(format!("{}: {error}", file.display())))?;
-    let (mut next, mut progress) = (0, Import::default());
-    while next < all.len() {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while let Some(value) = all.get(next)
-            && batch.len() < BATCH_OVERRIDES
-            && bytes < BATCH_BYTES
-        {
-            next += 1;
-            bytes += value.to_string().len();
-            batch.push(FileEntry {
-                position: next,
-                value,
-            });
-        }
-        progress.send_batch(batch, target).await?;
-    }
-    let Import {
-        imported,
-        unfit,
-        warnings,
-    } = progress;
-    for warning in warnings {
-        output::note(format_args!("warning: {warning}"));
-    }
-    let expired = all.len() - imported - unfit;
-    let mut summary = format!("imported {imported}, skipped {expired} expired");
-    if unfit > 0 {
-        summary = format!("{summary} and {unfit} inactive");
-    }
-    output::line(summary)?;
-    Ok(())
-}
-
-/// The progress of an import.
-#[derive(Default)]
-struct Import {
-    imported: usize,
-    /// The exported overrides that were skipped, because they do not fit the node's policies.
-    unfit: usize,
-    /// The node's distinct warnings about the imported overrides.
-    warnings: BTreeSet<String>,
-}
-
-/// An override of the imported file.
-struct FileEntry<'a> {
-    /// Counted from 1.
-    position: usize,
-    value: &'a Value,
-}
-
-impl Import {
-    /// Sends a batch, which the node accepts whole or not at all.
-    ///
-    /// An exported override has an `id`, and was valid once. If the node refuses it, it no longer fits the policies and
-    /// is skipped. Any other refused override is a mistake in the file, and ends the import.
-    async fn send_batch(
-        &mut self,
-        batch: Vec<FileEntry<'_>>,
-        target: &OperatorTarget,
-    ) -> Result<(), Failure> {
-        let mut unsent = vec![batch];
-        while let Some(mut part) = unsent.pop() {
-            // An override that expires before its request arrives would fail the whole request.
-            let soon_ms = (TokioClock::system_unix_seconds() + 2) * 1000;
-            part.retain(|it| {
-                it.value["expires_at_ms"]
-                    .as_u64()
-                    .is_none_or(|at| at > soon_ms)
-            });
-            if part.is_empty() {
-                continue;
-            }
-            let values: Vec<_> = part.iter().map(|it| it.value).collect();
-            let body = json!({"overrides": values}).to_string();
-            let failure = match send(target, Call::post(PATH, body.into())).await {
-                Ok(response) => {
-                    let set: Page = parse(&response)?;
-                    self.warnings
-                        .extend(set.overrides.iter().flat_map(warnings));
-                    self.imported += part.len();
-                    continue;
-                }
-                Err(failure) => failure,
-            };
-            let Some((index, message)) = refused_entry(&failure, &part) else {
-                return Err(self.stopped(&failure, &failure.to_string()));
-            };
-            if part.remove(index).value["id"].is_null() {
-                return Err(self.stopped(&failure, &message));
-            }
-            output::note(format_args!("skipped: {message}"));
-            self.unfit += 1;
-            // Each response names only one override. Halving keeps the requests small if many are refused.
-            let second_half = part.split_off(part.len() / 2);
-            unsent.extend([second_half, part]);
-        }
-        Ok(())
-    }
-
-    fn stopped(&self, failure: &Failure, message: &str) -> Failure {
-        let imported = self.imported;
-        let message =
-            format!("{message} ({imported} were imported before this; importing again is safe)");
-        match failure.exit() == Exit::Usage {
-            true => Failure::Usage(message),
-            false => Failure::Runtime(message),
-        }
-    }
-}
-
-/// Reads a sequence of JSON values, each an override, a list of them, or a page of `GET /v1/overrides`.
-fn read_overrides(text: &str) -> Result<Vec<Value>, serde_json::Error> {
-    let text = text.trim_start_matches('\u{feff}');
-    let mut all = Vec::new();
-    for value in serde_json::Deserializer::from_str(text).into_iter::<Value>() {
-        let mut value = value?;
-        if let Some(page) = value.get_mut("overrides") {
-            value = page.take();
-        }
-        match value.as_array_mut() {
-            Some(list) => all.append(list),
-            None => all.push(value),
-        }
-    }
-    Ok(all)
-}
-
-/// The index of the override that the node refused among those `sent`, and the node's message, reworded to name the
-/// override by its position in the file.
-fn refused_entry(failure: &Failure, sent: &[FileEntry<'_>]) -> Option<(usize, String)> {
-    let message = failure.to_string();
-    let (before, rest) = message.split_once("overrides[")?;
-    let (index, after) = rest.split_once("].")?;
-    let index: usize = index.parse().ok()?;
-    let position = sent.get(index)?.position;
-    Some((
-        index,
-        format!("{before}override {position} of the file: {after}"),
-    ))
 }

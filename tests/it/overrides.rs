@@ -1,5 +1,9 @@
 //! Overrides and blocks with real processes: the commands, the responses and the disk.
 
+mod changes;
+mod import;
+mod state_files;
+
 use std::{fs, io, path::Path, time::Duration};
 
 use flate2::read::GzDecoder;
@@ -44,8 +48,12 @@ fn overrides(dev: &Dev, node: usize, arguments: &str) -> Result<String, String> 
     }
 }
 
+/// Sets an override, and returns it without the warnings about the change, which a listing does not repeat.
 pub(crate) fn set(dev: &Dev, node: usize, arguments: &str) -> Value {
-    serde_json::from_str(&overrides(dev, node, &format!("{arguments} --json")).unwrap()).unwrap()
+    let response = overrides(dev, node, &format!("{arguments} --json")).unwrap();
+    let mut set: Value = serde_json::from_str(&response).unwrap();
+    set["warnings"] = json!([]);
+    set
 }
 
 pub(crate) fn remove(dev: &Dev, node: usize, set: &Value) {
@@ -363,6 +371,31 @@ fn a_node_applies_the_saved_state_of_format_1() {
 /// `.ci/long upgrade` selects tests by this module's name.
 mod upgrade {
     use super::*;
+
+    #[test]
+    #[ignore = "long tier"]
+    fn an_upgraded_node_drops_a_saved_kill_switch_that_the_older_members_have_off() {
+        let previous = std::env::var_os("TOLLGATE_PREVIOUS")
+            .expect("set TOLLGATE_PREVIOUS to the binary of the previous release");
+        let mut dev = start_with(2, "[[limit]]\nname = 'all'\nlimit = 3\nwindow = '1h'\n");
+        command(&dev, "switch kill on");
+        let current = std::mem::replace(&mut dev.program, previous.into());
+        for node in 0..2 {
+            dev.stop(node);
+        }
+        (0..2).for_each(|node| dev.restart(node));
+        dev.until_seen(1, "both are active", PATIENCE, |it| it.active().len() == 2);
+        dev.program = current;
+        dev.stop(0);
+        dev.restart(0);
+        dev.until_logged(0, "turned a saved switch off", 1);
+        for node in 0..2 {
+            until("the switch is off", PATIENCE, || {
+                let cluster = dev.node(node).get("/v1/cluster").ok()?.body;
+                (cluster["switches"]["kill"] == false).then_some(())
+            });
+        }
+    }
 
     #[test]
     #[ignore = "long tier"]

@@ -96,6 +96,7 @@ fn components() -> Components {
         schemas_of::<requests::Switch>(),
         schemas_of::<overrides::NewOverrides>(),
         schemas_of::<overrides::SetOverrides>(),
+        schemas_of::<overrides::RemoveOverrides>(),
         schemas_of::<overrides::OverridesSet>(),
         schemas_of::<OverridesBody<'_>>(),
         schemas_of::<responses::Decision>(),

@@ -202,7 +202,9 @@ impl StateMap {
     }
 
     fn remove(&mut self, id: u64) -> Option<Arc<StateEntry>> {
-        let StoredEntry { entry, sequence, .. } = self.entries.remove(&id)?;
+        let StoredEntry {
+            entry, sequence, ..
+        } = self.entries.remove(&id)?;
         self.ids_by_sequence.remove(&sequence);
         self.xor_into_digests(&entry);
         if entry.as_override().is_some() {

@@ -55,8 +55,8 @@ pub use self::{
         DEFAULT_SLICES, Limit, LimitDescription, MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause,
         Pattern, Policies, Policy, PolicyError, Tally,
         overrides::{
-            FixedVerdict, MAX_OVERRIDES, Override, OverrideAttribute, OverrideChange, OverrideError, OverrideId,
-            OverrideIndex, OverrideSpec,
+            FixedVerdict, MAX_OVERRIDES, Override, OverrideAttribute, OverrideChange,
+            OverrideError, OverrideId, OverrideIndex, OverrideSpec,
         },
         parse_network, route_parameters,
         spec::{

@@ -177,7 +177,11 @@ impl AttributeRules {
     /// As [`extract`](Self::extract), but keeps the `wanted` attributes beyond [`MAX_ATTRIBUTES`]. A node uses it for the
     /// requests that it decides itself, so that a client cannot displace an attribute by sending many others.
     #[doc(hidden)]
-    pub fn extract_all<'a, I>(&self, wanted: &'a [String], field: impl Fn(&str) -> I) -> Attributes<'a>
+    pub fn extract_all<'a, I>(
+        &self,
+        wanted: &'a [String],
+        field: impl Fn(&str) -> I,
+    ) -> Attributes<'a>
     where
         I: IntoIterator<Item = Cow<'a, str>>,
     {

@@ -33,7 +33,10 @@ use tollgate_wire::{
 };
 use tracing::{info, warn};
 
-use self::{expiry_clock::ExpiryClock, pull_and_catch_up::PullQueue, reindex::Reindexing, save_and_acknowledge::DiskStatus, saved_switches::SavedSwitches};
+use self::{
+    expiry_clock::ExpiryClock, pull_and_catch_up::PullQueue, reindex::Reindexing,
+    save_and_acknowledge::DiskStatus, saved_switches::SavedSwitches,
+};
 use crate::{
     clock::{Clock as _, TokioClock},
     routes::RouteTable,

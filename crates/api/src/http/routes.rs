@@ -67,6 +67,10 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
             get(overrides::list::<C, O>).post(overrides::set::<C, O>),
         )
         .route(
+            "/v1/overrides/remove",
+            post(overrides::removal::remove::<C, O>),
+        )
+        .route(
             "/v1/overrides/{id}",
             axum::routing::delete(overrides::remove::<C, O>),
         )

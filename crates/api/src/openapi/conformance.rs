@@ -96,7 +96,7 @@ fn parsed(body: &[u8]) -> Value {
 
 /// The document's template for a request path.
 fn template(path: &str) -> &str {
-    if path.starts_with("/v1/overrides/") {
+    if path.starts_with("/v1/overrides/") && path != "/v1/overrides/remove" {
         return "/v1/overrides/{id}";
     }
     if path.starts_with("/v1/forward-auth/") {

@@ -4,7 +4,7 @@ use utoipa::{ToSchema, openapi::HttpMethod};
 
 use super::{
     envoy::EnvoyRequest,
-    overrides::{OverridesSet, SetOverrides},
+    overrides::{OverridesSet, RemoveOverrides, SetOverrides},
     requests, responses,
 };
 use crate::operator::json::{ClusterBody, ExplanationBody, SwitchesBody, TrafficBody};
@@ -273,6 +273,14 @@ fn overrides() -> Vec<Endpoint> {
             parameters: &[Parameter::After, Parameter::PageSize],
             error_statuses: &[400, 401, 503],
             ..get(PATH, ResponseKind::Json(name::<OverridesBody<'_>>()), list)
+        },
+        Endpoint {
+            error_statuses: &[400, 401, 404, 408, 409, 413, 415, 503],
+            ..post::<RemoveOverrides>(
+                "/v1/overrides/remove",
+                ResponseKind::Json(name::<OverridesBody<'_>>()),
+                "Removes overrides or blocks by id or by key, and returns them with warnings.",
+            )
         },
         Endpoint {
             methods: DELETE,

@@ -30,6 +30,18 @@ pub(super) struct NewOverride {
     note: Option<String>,
 }
 
+/// Selects the overrides or blocks to remove: by `id`, or by exactly their `attributes` in any spelling.
+#[derive(ToSchema)]
+pub(super) struct RemoveOverrides {
+    id: Option<String>,
+    /// Omit it, and give `limit`, for the override of all keys.
+    attributes: Option<BTreeMap<String, Attribute>>,
+    /// Selects only blocks, or only other overrides.
+    block: Option<bool>,
+    policy: Option<String>,
+    limit: Option<String>,
+}
+
 /// Overrides that are all set, or none.
 #[derive(ToSchema)]
 pub(super) struct NewOverrides {

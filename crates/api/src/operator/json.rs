@@ -371,6 +371,9 @@ pub(crate) struct ExplanationBody<'a> {
     pub(crate) limits: Vec<LimitExplanationBody<'a>>,
     /// The check's attributes that no limit of the policy uses.
     pub(crate) unused_attributes: Vec<&'a str>,
+    /// The id of a block that refuses the check before any limit counts it; absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) blocked_by: Option<String>,
 }
 
 /// Whether one limit applies to a check.

@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
-use tollgate_limit::{Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError, TierNumber};
+use tollgate_limit::{
+    Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError, TierNumber,
+};
 use utoipa::ToSchema;
 
 /// The cluster's overrides and blocks, through one node.
@@ -42,8 +44,14 @@ pub trait OverrideStore: Send + Sync {
 
     /// As [`set`](Self::set), and also returns what each override replaced.
     #[doc(hidden)]
-    fn change(&self, specs: Vec<OverrideSpec>) -> BoxFuture<'_, Result<Vec<OverrideChange>, OverrideError>> {
-        let change = |entry| OverrideChange { entry, replaced: None };
+    fn change(
+        &self,
+        specs: Vec<OverrideSpec>,
+    ) -> BoxFuture<'_, Result<Vec<OverrideChange>, OverrideError>> {
+        let change = |entry| OverrideChange {
+            entry,
+            replaced: None,
+        };
         Box::pin(async move { Ok(self.set(specs).await?.into_iter().map(change).collect()) })
     }
 

@@ -144,7 +144,7 @@ impl<'a> Customer<'a> {
     }
 
     /// The attributes with each network, such as the /64 that an IPv6 key stands for, replaced by its first address.
-    fn as_one_caller(&self, policy: &Policy) -> Attributes<'_> {
+    pub(crate) fn as_one_caller(&self, policy: &Policy) -> Attributes<'_> {
         let mut attributes = Attributes::new();
         attributes.accept_masks();
         for (name, value) in self.attributes.iter() {

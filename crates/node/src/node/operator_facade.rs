@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use tollgate_cluster::Switch;
 use tollgate_limit::{
-    Attributes, FixedVerdict, Limit, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, SpecError,
+    Attributes, FixedVerdict, Limit, Override, OverrideChange, OverrideError, OverrideId,
+    OverrideSpec, SpecError,
 };
 use tollgate_wire::peer::Switches;
 
@@ -43,7 +44,8 @@ impl Node {
     #[doc(hidden)]
     #[must_use]
     pub fn reach_warning(&self) -> Option<&'static str> {
-        self.operator_state.reach_warning(self.local.degradation.is_minority())
+        self.operator_state
+            .reach_warning(self.local.degradation.is_minority())
     }
 
     /// Why a new block of an address may refuse more callers, or fewer, than the operator expects.

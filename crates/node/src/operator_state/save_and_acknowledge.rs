@@ -90,7 +90,8 @@ impl OperatorState {
         };
         disk.inspections.send_modify(|it| *it += 1);
         let inspection = *disk.inspections.borrow();
-        disk.wait_until_saved(self.current_sequence(), inspection).await
+        disk.wait_until_saved(self.current_sequence(), inspection)
+            .await
     }
 
     /// Merges the saved entries, and saves every later change.

@@ -73,12 +73,20 @@ impl OperatorState {
             return;
         };
         // A generation is about the Unix time of a node's start, but runs ahead of it after quick restarts.
-        let is_joining = self.context.clock.now() < self.context.started_at.saturating_add(JOIN_TIME);
+        let is_joining =
+            self.context.clock.now() < self.context.started_at.saturating_add(JOIN_TIME);
         let was_running = is_joining || member.generation < self.context.first_generation;
-        let (own, announced) = (self.switches.registers(), self.saved_switches.announced.registers());
+        let (own, announced) = (
+            self.switches.registers(),
+            self.saved_switches.announced.registers(),
+        );
         for (switch, is_held_back, is_on_there) in [
             (Switch::Kill, own.kill != announced.kill, theirs.kill.on),
-            (Switch::Shadow, own.shadow != announced.shadow, theirs.shadow.on),
+            (
+                Switch::Shadow,
+                own.shadow != announced.shadow,
+                theirs.shadow.on,
+            ),
         ] {
             if is_held_back && was_running && !is_on_there {
                 warn!(?switch, %peer, "turned a saved switch off, because the running cluster has it off");
@@ -86,7 +94,11 @@ impl OperatorState {
             }
         }
         *reported = None;
-        if self.saved_switches.announced.merge(&self.switches.registers()) {
+        if self
+            .saved_switches
+            .announced
+            .merge(&self.switches.registers())
+        {
             self.announce();
         }
     }

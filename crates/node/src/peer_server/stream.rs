@@ -176,7 +176,9 @@ impl Stream {
             }
             Request::Ping => write_reply(out, id, &pong(server))?,
             Request::Switches(switches) => {
-                server.operator_state.merge_switches(&self.checks.peer, switches);
+                server
+                    .operator_state
+                    .merge_switches(&self.checks.peer, switches);
                 write_reply(out, id, &Reply::Done)?;
             }
             Request::Trace(trace) => self.checks.next_trace = Some((id, trace)),

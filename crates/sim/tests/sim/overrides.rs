@@ -393,3 +393,15 @@ fn the_cap_refuses_a_new_override_but_no_change_and_a_joining_node_gets_them_all
         assert_eq!(join(rig, 2).await.unwrap().len(), MAX_OVERRIDES);
     });
 }
+
+#[test]
+fn a_clock_that_is_briefly_fast_does_not_end_a_block_on_a_single_node() {
+    run(1, true, async |rig| {
+        let blocked = set(&node(rig, 1), lasting(block("a"), HOUR)).await;
+        for step in [DAY_MS.cast_signed(), -DAY_MS.cast_signed()] {
+            sleep(Duration::from_secs(10)).await;
+            rig.shift_wall_clock(step);
+        }
+        agree(rig, SPREAD, &[&blocked]).await;
+    });
+}

@@ -24,7 +24,7 @@ use crate::{
     },
     limiter::Checker,
     operator::{
-        Operator,
+        Inspector, Operator,
         json::{ExplanationBody, LimitExplanationBody},
     },
 };
@@ -37,11 +37,15 @@ pub(super) async fn explain<C: Checker, O: Operator>(
         return boxed(problem.into_response());
     }
     let body = json_body(shared.body_limits(), IncomingBody::new(request), EXAMPLE).await;
-    body.and_then(|body| respond_to(&*shared.checker, &body))
+    body.and_then(|body| respond_to(&*shared.checker, shared.operator.inspector(), &body))
         .unwrap_or_else(|problem| boxed(problem.into_response()))
 }
 
-fn respond_to(checker: &impl Checker, body: &[u8]) -> Result<Response, Problem> {
+fn respond_to(
+    checker: &impl Checker,
+    inspector: Option<&dyn Inspector>,
+    body: &[u8],
+) -> Result<Response, Problem> {
     let check = CheckRequest::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??;
     let attributes = check.attributes().ok_or_else(|| {
         let expected = "`policy` and `attributes`";
@@ -53,7 +57,9 @@ fn respond_to(checker: &impl Checker, body: &[u8]) -> Result<Response, Problem> 
         .ok_or_else(|| Problem::unknown_policy(check.policy(), &policies))?;
     let limits = policy.limits().iter();
     let names = attributes.iter().map(|(name, _)| name);
+    let block = inspector.and_then(|it| it.block_for(check.policy(), attributes));
     let body = ExplanationBody {
+        blocked_by: block.map(|it| it.id.to_string()),
         limits: limits
             // An exemption that applies is named in the reasons of the other limits.
             .filter(|limit| !limit.exempts())

@@ -4,6 +4,7 @@
 
 mod body;
 mod change_warnings;
+pub(super) mod removal;
 
 use std::sync::Arc;
 
@@ -14,7 +15,8 @@ use axum::{
 };
 use http::{Request, StatusCode, Uri};
 use tollgate_limit::{
-    DEFAULT_POLICY, Outcome, Override, OverrideError, OverrideId, OverrideSpec, Policies, Reason, TierNumber,
+    DEFAULT_POLICY, Outcome, Override, OverrideError, OverrideId, OverrideSpec, Policies, Reason,
+    TierNumber,
 };
 
 use super::admin::no_content;
@@ -69,7 +71,8 @@ pub(super) async fn set<C: Checker, O: Operator>(
             body.warnings.extend(reach.map(str::to_owned));
             body.warnings.extend(store.change_warnings(&change.entry));
             let proxies = &shared.config.trusted_proxies;
-            body.warnings.extend(change_warnings::trusted_proxy(&change.entry, proxies));
+            body.warnings
+                .extend(change_warnings::trusted_proxy(&change.entry, proxies));
             // Finding a ban takes a request to the key's owner, which a batch cannot afford.
             if let Some(inspector) = shared.operator.inspector().filter(|_| !is_batch) {
                 body.warnings
@@ -129,7 +132,10 @@ pub(super) async fn list<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response {
-    let (store, query) = (authorized_store(&shared, &request), page_query(request.uri()));
+    let (store, query) = (
+        authorized_store(&shared, &request),
+        page_query(request.uri()),
+    );
     let listing = async {
         let (store, (after, size)) = (store?, query?);
         let found = store.list(after, size + 1);

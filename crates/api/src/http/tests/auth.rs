@@ -15,7 +15,7 @@ use crate::{
 const TOKEN: &str = "a-long-enough-token";
 const SERVICE_TOKEN: &str = "a-token-for-services";
 /// Method, path, body, and the status for an authorized caller.
-const CALLS: [(&str, &str, &str, u16); 17] = [
+const CALLS: [(&str, &str, &str, u16); 18] = [
     ("GET", "/v1/cluster/traffic", "", 200),
     ("GET", "/v1/usage?attr.ip=a", "", 200),
     ("GET", "/v1/policies", "", 200),
@@ -48,6 +48,12 @@ const CALLS: [(&str, &str, &str, u16); 17] = [
         200,
     ),
     ("DELETE", "/v1/overrides/0123456789abcdef", "", 404),
+    (
+        "POST",
+        "/v1/overrides/remove",
+        "{\"id\":\"0123456789abcdef\"}",
+        404,
+    ),
 ];
 
 fn with_token() -> HttpConfig {

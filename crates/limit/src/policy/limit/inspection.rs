@@ -13,7 +13,10 @@ use ipnet::IpNet;
 use super::Limit;
 use crate::{
     key::{HashKey, KeyHash},
-    policy::{parse_network, spec::{LimitNumber, LimitOptions, LimitSpec, TierNumber}},
+    policy::{
+        parse_network,
+        spec::{LimitNumber, LimitOptions, LimitSpec, TierNumber},
+    },
     request::{Attributes, credential_masks::Mask},
 };
 
@@ -102,7 +105,9 @@ impl Limit {
             return self.mask(&self.counted_value(attribute, value));
         }
         match value.split_once('?') {
-            Some((path, _)) if self.attribute_rules().has_masked_query(value) => format!("{path}?…"),
+            Some((path, _)) if self.attribute_rules().has_masked_query(value) => {
+                format!("{path}?…")
+            }
             Some(_) | None => value.to_owned(),
         }
     }

@@ -133,7 +133,10 @@ impl Blocks {
     ) -> Result<(), SpecError> {
         let mut has_other_tables = false;
         for scope in Scope::all_of(block, policies)? {
-            let existing = self.tables_of(&scope).iter().position(|it| it.is_for(block, &scope));
+            let existing = self
+                .tables_of(&scope)
+                .iter()
+                .position(|it| it.is_for(block, &scope));
             let created = existing.is_none().then(|| self.new_table(block, &scope));
             let tables = self.tables_of(&scope);
             let count_before = tables.len();
@@ -212,7 +215,10 @@ impl Scope {
                 template: None,
             });
         }
-        if !block.attribute_names().any(|it| route::is_route_attribute(it)) {
+        if !block
+            .attribute_names()
+            .any(|it| route::is_route_attribute(it))
+        {
             return Ok(scopes);
         }
         // A block on `route.id` also needs a table for each template that yields an `id`. A template belongs to one

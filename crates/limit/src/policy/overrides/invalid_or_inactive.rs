@@ -83,7 +83,10 @@ fn id_of(entry: &Override, hash_key: &HashKey) -> OverrideId {
 fn checked_attributes(pairs: &[(String, String)]) -> Result<Attributes<'_>, SpecError> {
     let mut attributes = Attributes::new();
     for (name, value) in pairs {
-        if attributes.iter().any(|(known, _)| known != name && same_name(known, name)) {
+        if attributes
+            .iter()
+            .any(|(known, _)| known != name && same_name(known, name))
+        {
             let expected = "each header once; their names ignore case";
             return Err(SpecError::in_attribute(name, "is given twice", expected));
         }
@@ -119,7 +122,11 @@ fn expiry_of(spec: &OverrideSpec, unix_ms: u64) -> Result<Option<u64>, SpecError
             unix_ms.saturating_add(span.ceil_millis()),
             "a duration from 1ms to 3660d",
         ),
-        (None, Some(at)) => ("expires_at_ms", at, "a time within the next 3660 days, in Unix milliseconds (not seconds)"),
+        (None, Some(at)) => (
+            "expires_at_ms",
+            at,
+            "a time within the next 3660 days, in Unix milliseconds (not seconds)",
+        ),
         (None, None) => return Ok(None),
     };
     if !(1..=MAX_LIFETIME_MS).contains(&expiry.saturating_sub(unix_ms)) {

@@ -64,7 +64,11 @@ fn network_of<'b>(
     policies: &Policies,
 ) -> Option<(&'b OverrideAttribute, IpNet)> {
     let covered = block.distinct_policies(policies).ok()?;
-    let is_address = |name: &str| covered.iter().any(|it| it.attribute_rules().is_address(name));
+    let is_address = |name: &str| {
+        covered
+            .iter()
+            .any(|it| it.attribute_rules().is_address(name))
+    };
     let attribute = block.attributes.iter().find(|it| is_address(&it.name))?;
     let network = parse_network(&attribute.value).filter(|_| block.is_block())?;
     Some((attribute, network))
@@ -99,5 +103,8 @@ const fn ipv4(first: u8, second: u8, length: u8) -> IpNet {
 }
 
 const fn ipv6(first: u16, length: u8) -> IpNet {
-    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0)), length)
+    IpNet::new_assert(
+        IpAddr::V6(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0)),
+        length,
+    )
 }

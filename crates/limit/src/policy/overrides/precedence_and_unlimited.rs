@@ -178,13 +178,19 @@ impl OverrideIndex {
             let Some(limit) = self.limit_of_key(entry) else {
                 continue;
             };
-            let values = entry.attributes.iter().map(|it| match Mask::parse(&it.value) {
-                Some(mask) => mask.short().to_string(),
-                None => lookup_form(&it.name, &it.value, Spelling::Http, limit),
-            });
+            let values = entry
+                .attributes
+                .iter()
+                .map(|it| match Mask::parse(&it.value) {
+                    Some(mask) => mask.short().to_string(),
+                    None => lookup_form(&it.name, &it.value, Spelling::Http, limit),
+                });
             let key = (limit.policy(), limit.name(), Vec::from_iter(values));
             let stored = self.override_of_same_key(entry, unix_ms);
-            let earlier = latest.get(&key).copied().or_else(|| Some(stored?.set_at_ms));
+            let earlier = latest
+                .get(&key)
+                .copied()
+                .or_else(|| Some(stored?.set_at_ms));
             entry.set_at_ms = earlier.map_or(unix_ms, |it| unix_ms.max(it.saturating_add(1)));
             latest.insert(key, entry.set_at_ms);
         }

@@ -397,6 +397,7 @@ fn a_sure_mistake_is_refused() {
         ("api_key", "***cdef", "incomplete mask"),
         ("api_key", "***cdef#fbaafe9", "incomplete mask"),
         ("user", &cut, "cut short"),
+        ("path", "/a?token=hunter2", "credential in its query"),
     ] {
         for spec_of_key in [raise(50), OverrideSpec::block()] {
             let given = spec_of_key.with_attributes(&[(name, value)]);
@@ -426,6 +427,12 @@ fn a_doubtful_block_gets_one_warning() {
         ("api_key", "sk-*", Some("not a wildcard")),
         ("api_key", "cdef#fbaafe90", Some("without its leading")),
         ("header.authorization", "bearer abc", Some("normalised")),
+        ("header.authorization", "abc", Some("no scheme")),
+        ("header.authorization", "Basic ann:pw", Some("Base64")),
+        ("user", "mallory ", Some("white space")),
+        ("api_key", "\u{a0}k", Some("white space")),
+        ("user", "mal\u{200b}lory", Some("invisible")),
+        ("user", "\"mallory\"", Some("in quotes")),
         ("header.authorization", "Bearer abc", None),
         ("api_key", "***cdef#fbaafe90", None),
         ("user", "bob", None),
@@ -466,4 +473,25 @@ fn a_reload_that_folds_a_credential_differently_warns_until_it_is_undone() {
     }
     index.remove(&blocks[0]);
     assert_eq!(index.stale_mask_count(), 0);
+}
+
+#[test]
+fn of_two_forms_of_a_key_the_later_applies_even_within_a_millisecond() {
+    for number in 0..20 {
+        let secret = format!("{SECRET}{number}");
+        let key = &[("api_key", secret.as_str())];
+        let mut fixture = Fixture::new(&spec(&["api_key"]));
+        let limit = fixture.0.policy("default").unwrap().limit("l").unwrap();
+        let mask = limit.display_value("api_key", &secret);
+        let batch = vec![
+            raise(50).with_attributes(key),
+            raise(3).with_attributes(&[("api_key", &mask)]),
+        ];
+        for entry in fixture.1.compile(batch, 0).unwrap() {
+            fixture.1.insert(&Arc::new(entry));
+        }
+        assert_eq!(fixture.capacity(key), Some(3));
+        fixture.set(raise(7).with_attributes(key));
+        assert_eq!(fixture.capacity(key), Some(7));
+    }
 }

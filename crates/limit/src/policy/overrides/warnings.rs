@@ -22,7 +22,10 @@ use crate::{
         DEFAULT_POLICY, Policies, Policy, parse_network,
         route::{self, ROUTE},
     },
-    request::{AttributeRules, HEADER, headers_and_host::is_authorization, is_derived_from_requests, is_mask, same_name},
+    request::{
+        AttributeRules, HEADER, headers_and_host::is_authorization, is_derived_from_requests,
+        is_mask, same_name,
+    },
 };
 
 const NO_WILDCARDS: &str = "* is not a wildcard here, and matches only a *";
@@ -108,14 +111,21 @@ fn doubtful_value(attribute: &OverrideAttribute, policies: &[&Policy]) -> Option
 /// Warns of characters that copying a value tends to add, and that are compared like any other.
 fn stray_characters(name: &str, value: &str, rules: &AttributeRules) -> Option<&'static str> {
     let compared = canonical(name, value, rules);
-    let is_invisible =
-        |it| matches!(it, '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}');
-    let is_quoted = |quote| value.strip_prefix(quote).is_some_and(|it: &str| it.ends_with(quote));
+    let is_invisible = |it| matches!(it, '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}');
+    let is_quoted = |quote| {
+        value
+            .strip_prefix(quote)
+            .is_some_and(|it: &str| it.ends_with(quote))
+    };
     // A header's value is trimmed when it is read.
     if compared.trim() != compared && !name.starts_with(HEADER) {
-        Some("the value starts or ends with white space, so it matches only a caller that sends that too")
+        Some(
+            "the value starts or ends with white space, so it matches only a caller that sends that too",
+        )
     } else if value.contains(is_invisible) {
-        Some("the value has an invisible character, so it matches only a caller that sends that too")
+        Some(
+            "the value has an invisible character, so it matches only a caller that sends that too",
+        )
     } else if is_quoted('"') || is_quoted('\'') {
         Some("the value is in quotes, so it matches only a caller that sends them too")
     } else {

@@ -4,9 +4,12 @@
 //! only responses have are ignored.
 
 use serde_json::{Map, Value};
-use tollgate_limit::{OverrideSpec, TierNumber};
+use tollgate_limit::{OverrideId, OverrideSpec, TierNumber};
 
-use super::{EXAMPLE, MAX_PAGE};
+use super::{
+    EXAMPLE, ID, MAX_PAGE,
+    removal::{self, Selector},
+};
 use crate::{duration, fault::Fault, repeated_member};
 
 const FIELDS: &str =
@@ -34,6 +37,31 @@ pub(super) fn parse(body: Value) -> Result<(Vec<OverrideSpec>, bool), Fault> {
         spec.map_err(|fault| in_batch(index, fault))
     });
     Ok((specs.collect::<Result<_, _>>()?, true))
+}
+
+/// Parses the body of `POST /v1/overrides/remove`.
+pub(super) fn parse_selector(body: Value) -> Result<Selector, Fault> {
+    let mut fields = Fields::of(body)?;
+    let expected = "an object whose values are strings, whole numbers or booleans";
+    let selector = Selector {
+        id: fields.take("id", ID, |it| OverrideId::parse(it.as_str()?))?,
+        is_block: fields.take("block", "true or false", |it| it.as_bool())?,
+        policy: fields.take("policy", "the name of a policy", text)?,
+        limit: fields.take("limit", "the name of a limit", text)?,
+        attributes: fields
+            .take("attributes", expected, attributes)?
+            .unwrap_or_default(),
+    };
+    fields.finish(&[], "`id`, `block`, `policy`, `limit` or `attributes`")?;
+    match (selector.id, selector.attributes.is_empty(), &selector.limit) {
+        (Some(_), false, _) => Err(Fault::new(
+            "id",
+            "conflicts with `attributes`",
+            removal::EXAMPLE,
+        )),
+        (None, true, None) => Err(Fault::new("attributes", "missing", removal::EXAMPLE)),
+        _ => Ok(selector),
+    }
 }
 
 /// Refuses a body in which an object has a member twice.

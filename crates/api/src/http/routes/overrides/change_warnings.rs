@@ -19,19 +19,30 @@ pub(super) fn replaced(change: &OverrideChange) -> Option<String> {
     };
     let lifetime = old.expires_at_ms.map_or_else(
         || "permanent".to_owned(),
-        |at| format!("to expire in {}", duration::render_rounded(Nanos::from_millis(at.saturating_sub(new.set_at_ms)))),
+        |at| {
+            format!(
+                "to expire in {}",
+                duration::render_rounded(Nanos::from_millis(at.saturating_sub(new.set_at_ms)))
+            )
+        },
     );
     let note = match old.note.as_str() {
         "" => String::new(),
         note => format!(", with the note {note:?}"),
     };
-    let ends_sooner = new.expires_at_ms.is_some_and(|at| old.expires_at_ms.is_none_or(|it| at < it));
+    let ends_sooner = new
+        .expires_at_ms
+        .is_some_and(|at| old.expires_at_ms.is_none_or(|it| at < it));
     let afterwards = match (old.id == new.id, ends_sooner) {
         (true, true) => ", and does not return when the new one expires",
         (true, false) => "",
-        (false, _) => ", names the key in another form, and applies again if the new one ends first",
+        (false, _) => {
+            ", names the key in another form, and applies again if the new one ends first"
+        }
     };
-    Some(format!("this replaces an earlier {kind}; that was {value}{lifetime}{note}{afterwards}"))
+    Some(format!(
+        "this replaces an earlier {kind}; that was {value}{lifetime}{note}{afterwards}"
+    ))
 }
 
 /// Warns of a block of nothing but a network that has a trusted proxy.
@@ -40,7 +51,9 @@ pub(super) fn trusted_proxy(block: &Override, proxies: &[IpNet]) -> Option<Strin
         return None;
     };
     let network = parse_network(&only.value).filter(|_| block.is_block() && only.name == "ip")?;
-    let proxy = proxies.iter().find(|it| it.contains(&network) || network.contains(*it))?;
+    let proxy = proxies
+        .iter()
+        .find(|it| it.contains(&network) || network.contains(*it))?;
     Some(format!(
         "`ip`: this blocks a trusted proxy, and so every request that it passes on without a client's address; \
          {network} overlaps {proxy}"

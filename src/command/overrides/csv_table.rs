@@ -1,0 +1,187 @@
+//! Reads overrides from CSV. The header names the attributes, and fields such as `value` and `note`.
+//!
+//! An unknown column is an error. Taken as an attribute, it would give blocks that match no check.
+
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use tollgate_limit::MAX_OVERRIDES;
+use tollgate_logs::access_log::csv_rows;
+
+use super::import_file::{Place, Row};
+use crate::arguments::ImportDefaults;
+
+/// The header must be among this many rows. Spreadsheets often start with a title.
+const MAX_HEADER_ROW: usize = 32;
+const NO_HEADER: &str = "expected JSON as from `export`, an address or a network on each line, or CSV whose header \
+                         names the attributes, such as `user,value`";
+
+/// A limit, as `GET /v1/policies` lists it.
+#[derive(Deserialize)]
+pub(super) struct LoadedLimit {
+    policy: String,
+    name: String,
+    key: Vec<String>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Column {
+    Attribute(String),
+    Field(&'static str),
+    Ignored,
+    Unknown,
+}
+
+pub(super) fn read(
+    text: &str,
+    limits: &[LoadedLimit],
+    defaults: &ImportDefaults,
+) -> Result<Vec<Row>, String> {
+    let column = |name: &String| Column::of(name, limits, defaults);
+    let headers = b",;\t|".iter().filter_map(|&separator| {
+        let mut rows = csv_rows(text, separator).take(MAX_HEADER_ROW);
+        let is_attribute = |it: &String| matches!(column(it), Column::Attribute(_));
+        rows.find_map(|(line, cells)| {
+            Some((
+                line,
+                separator,
+                cells.filter(|it| it.iter().any(is_attribute))?,
+            ))
+        })
+    });
+    let best = headers.min_by_key(|(line, _, cells)| (*line, std::cmp::Reverse(cells.len())));
+    let (header_line, separator, header) = best.ok_or(NO_HEADER)?;
+    let mut columns: Vec<_> = header.iter().map(column).collect();
+    for (at, (name, it)) in header.iter().zip(&columns).enumerate() {
+        if *it == Column::Unknown && !name.trim().is_empty() {
+            return Err(format!(
+                "line {header_line}: no limit counts by the column `{name:.64}`; leave it out with --ignore, or name it \
+                 `attributes.NAME` if checks have it"
+            ));
+        }
+        if matches!(it, Column::Attribute(_) | Column::Field(_)) && columns[..at].contains(it) {
+            return Err(format!(
+                "line {header_line}: the column `{name:.64}` repeats an earlier one"
+            ));
+        }
+    }
+    // In a table such as `user,limit`, the limit is the number.
+    if !columns.contains(&Column::Field("value")) && defaults.value.is_none() {
+        let named_limit = columns
+            .iter_mut()
+            .filter(|it| **it == Column::Field("limit"));
+        named_limit.for_each(|it| *it = Column::Field("value"));
+    }
+    let mut rows = Vec::new();
+    for (line, cells) in csv_rows(text, separator).filter(|it| it.0 > header_line) {
+        let place = Place::Line(line);
+        let cells = cells
+            .ok_or_else(|| format!("{place}: the row is too long, or a quote is not closed"))?;
+        if cells == header || cells.iter().all(|it| it.trim().is_empty()) {
+            continue;
+        }
+        let mut value =
+            row_of(&columns, &cells).map_err(|problem| format!("{place}: {problem}"))?;
+        if value["limit"].is_null()
+            && defaults.limit.is_none()
+            && (!value["value"].is_null() || defaults.value.is_some())
+        {
+            let limit = only_limit(&value, limits, defaults)
+                .map_err(|problem| format!("{place}: {problem}"))?;
+            (value["policy"], value["limit"]) = (json!(limit.policy), json!(limit.name));
+        }
+        rows.push(Row::new(place, value));
+        if rows.len() > MAX_OVERRIDES {
+            break;
+        }
+    }
+    Ok(rows)
+}
+
+impl Column {
+    fn of(name: &str, limits: &[LoadedLimit], defaults: &ImportDefaults) -> Self {
+        let name = name.trim();
+        let folded = name.to_lowercase().replace([' ', '-'], "_");
+        let mut keys = limits.iter().flat_map(|it| &it.key);
+        if defaults
+            .ignore
+            .iter()
+            .any(|it| it.trim().eq_ignore_ascii_case(name))
+        {
+            return Self::Ignored;
+        }
+        if let Some(attribute) = name.strip_prefix("attributes.") {
+            return Self::Attribute(attribute.to_owned());
+        }
+        if let Some(key) =
+            keys.find(|it| it.eq_ignore_ascii_case(name) || it.eq_ignore_ascii_case(&folded))
+        {
+            return Self::Attribute(key.clone());
+        }
+        let fields = ["policy", "limit", "value", "for", "expires_at_ms", "note"];
+        match folded.as_str() {
+            "ip" | "ip_address" | "address" | "cidr" | "network" => {
+                Self::Attribute("ip".to_owned())
+            }
+            "method" | "path" | "host" | "route" => Self::Attribute(folded),
+            "comment" | "reason" | "notes" => Self::Field("note"),
+            _ => match name.split_once('.') {
+                Some(("header" | "query" | "cookie" | "route", _)) => {
+                    Self::Attribute(name.to_owned())
+                }
+                _ => fields
+                    .into_iter()
+                    .find(|it| *it == folded)
+                    .map_or(Self::Unknown, Self::Field),
+            },
+        }
+    }
+}
+
+fn row_of(columns: &[Column], cells: &[String]) -> Result<Value, String> {
+    let (mut row, mut attributes) = (json!({}), Map::new());
+    for at in 0..columns.len().max(cells.len()) {
+        let cell = cells.get(at).map_or("", |it| it.trim());
+        if cell.contains('\n') {
+            return Err("a cell has a line break, or its quote is not closed".to_owned());
+        }
+        match (columns.get(at).unwrap_or(&Column::Unknown), cell.is_empty()) {
+            // Without the attribute, the row would apply to more callers than it names.
+            (Column::Attribute(name), true) => return Err(format!("`{name}` is empty")),
+            (Column::Field("value"), true) => return Err("the new limit is empty".to_owned()),
+            (Column::Attribute(name), false) => drop(attributes.insert(name.clone(), cell.into())),
+            (Column::Field(name), false) => row[*name] = cell.into(),
+            (Column::Unknown, false) => {
+                return Err(format!("column {} has a value but no name", at + 1));
+            }
+            (Column::Ignored, _) | (Column::Field(_) | Column::Unknown, true) => {}
+        }
+    }
+    row["attributes"] = attributes.into();
+    Ok(row)
+}
+
+/// The one limit that counts by exactly a row's attributes.
+fn only_limit<'l>(
+    row: &Value,
+    limits: &'l [LoadedLimit],
+    defaults: &ImportDefaults,
+) -> Result<&'l LoadedLimit, String> {
+    let policy = row["policy"].as_str().or(defaults.policy.as_deref());
+    let count = row["attributes"].as_object().map_or(0, Map::len);
+    let fits = |it: &&LoadedLimit| {
+        policy.is_none_or(|policy| policy == it.policy)
+            && it.key.len() == count
+            && it.key.iter().all(|name| !row["attributes"][name].is_null())
+    };
+    match *limits.iter().filter(fits).collect::<Vec<_>>() {
+        [only] => Ok(only),
+        [] => Err(
+            "no limit counts by exactly these columns; leave the others out with --ignore"
+                .to_owned(),
+        ),
+        [one, other, ..] => Err(format!(
+            "several limits count by these columns, such as {}/{} and {}/{}; choose one with --limit",
+            one.policy, one.name, other.policy, other.name
+        )),
+    }
+}
