@@ -152,7 +152,7 @@ def reload_stall(options: argparse.Namespace) -> None:
     """Reports the slowest check while the policies are reloaded and the status page's calls are polled."""
     with (
         servers.dev(
-            options.binary, "--nodes=1", "--workers=1", options.policies, cpus=2
+            options.binary, "--nodes=1", options.policies, cpus=2
         ) as cluster,
         ThreadPoolExecutor() as pool,
     ):
