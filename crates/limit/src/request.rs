@@ -174,21 +174,22 @@ impl AttributeRules {
         attributes
     }
 
-    /// As [`extract`](Self::extract), but keeps the `wanted` attributes beyond [`MAX_ATTRIBUTES`]. A node uses it for the
+    /// As [`extract_as`](Self::extract_as), but keeps the `wanted` attributes beyond [`MAX_ATTRIBUTES`]. A node uses it for the
     /// requests that it decides itself, so that a client cannot displace an attribute by sending many others.
     #[doc(hidden)]
     pub fn extract_all<'a, I>(
         &self,
+        reading: Option<Reading>,
         wanted: &'a [String],
         field: impl Fn(&str) -> I,
     ) -> Attributes<'a>
     where
         I: IntoIterator<Item = Cow<'a, str>>,
     {
-        let mut attributes = self.extract(wanted, &field);
+        let mut attributes = self.extract_as(reading, wanted, &field);
         if attributes.is_full() {
             for some in wanted.chunks(MAX_ATTRIBUTES / 2) {
-                attributes.add_missing(self.extract(some, &field));
+                attributes.add_missing(self.extract_as(reading, some, &field));
             }
         }
         attributes

@@ -223,7 +223,7 @@ struct ProxiedRequest<'r> {
 
 impl<'r> ProxiedRequest<'r> {
     fn attributes(&self, policy: &Policy, wanted: &'r [String]) -> Attributes<'r> {
-        policy.attribute_rules().extract_all(wanted, |field| {
+        policy.attribute_rules().extract_all(None, wanted, |field| {
             let single = match field {
                 "ip" => self.ip(policy).map(Cow::Owned),
                 "method" => self
