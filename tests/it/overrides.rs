@@ -52,7 +52,9 @@ fn overrides(dev: &Dev, node: usize, arguments: &str) -> Result<String, String> 
 pub(crate) fn set(dev: &Dev, node: usize, arguments: &str) -> Value {
     let response = overrides(dev, node, &format!("{arguments} --json")).unwrap();
     let mut set: Value = serde_json::from_str(&response).unwrap();
-    set["warnings"] = json!([]);
+    let all = listed(dev, node).unwrap();
+    let mut all = all.as_array().unwrap().iter();
+    set["warnings"] = all.find(|it| it["id"] == set["id"]).unwrap()["warnings"].clone();
     set
 }
 

@@ -81,7 +81,7 @@ pub fn render(span: Nanos) -> String {
     text
 }
 
-/// As [`render`], rounded to two units for people: `7d` or `1h30m`.
+/// As [`render`], rounded to two units for people: `2d5h` or `1h30m`.
 #[doc(hidden)]
 #[must_use]
 pub fn render_rounded(span: Nanos) -> String {

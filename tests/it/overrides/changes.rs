@@ -21,13 +21,13 @@ fn a_change_says_what_it_replaces_and_what_it_misses() {
         (
             "set --limit l --value 20 --for 7d ip=192.0.2.1",
             &[
-                "in 7d",
+                "in 1w",
                 "that was 10, permanent, with the note \"vip\", and does not return",
             ],
         ),
         (
             "set --limit l --value 30 ip=192.0.2.1",
-            &["that was 20, to expire in 7d"],
+            &["that was 20, to expire in 1w"],
         ),
         (
             "block 2001:db8:1:2::10",

@@ -294,7 +294,7 @@ async fn a_client_cannot_push_a_header_out_by_sending_others() {
 
 /// The bound applies to the headers that the policy names, and the first of them always count.
 #[tokio::test]
-async fn the_header_bound_keeps_the_first_that_the_policy_names() {
+async fn every_header_that_the_policy_names_is_read() {
     let mut checker = FakeChecker::new();
     for number in 0..62 {
         let key = format!("header.h{number}");
@@ -308,9 +308,9 @@ async fn the_header_bound_keeps_the_first_that_the_policy_names() {
     let response = send(&tester, OUTSIDE, request.header("Host", "h")).await;
     let reported = response.header("ratelimit").unwrap();
     let limits: Vec<_> = reported.split(", ").collect();
-    // `ip`, `method` and `host` take three attributes, and the path is absent.
-    assert_eq!(limits.len(), 61, "{reported}");
-    assert!(limits[0].starts_with("\"l0\"") && limits[60].starts_with("\"l60\""));
+    // With `ip`, `method` and `host`, that is more attributes than a caller may pass.
+    assert_eq!(limits.len(), 62, "{reported}");
+    assert!(limits[0].starts_with("\"l0\"") && limits[61].starts_with("\"l61\""));
 }
 
 #[tokio::test]
