@@ -94,7 +94,20 @@ pub(super) fn read(
             break;
         }
     }
-    Ok(rows)
+    match rows.last() {
+        Some(last) if is_total(&last.value) => Err(format!(
+            "{}: this looks like a row of totals; remove it, or move it up if it is a key",
+            last.place
+        )),
+        Some(_) | None => Ok(rows),
+    }
+}
+
+/// Whether a row's key is the label that a spreadsheet gives to a sum.
+fn is_total(row: &Value) -> bool {
+    let attributes = row["attributes"].as_object().into_iter();
+    let mut values = attributes.flat_map(Map::values).filter_map(Value::as_str);
+    values.any(|it| matches!(it, "Total" | "TOTAL" | "Grand Total" | "Sum"))
 }
 
 impl Column {

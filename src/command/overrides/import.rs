@@ -51,6 +51,9 @@ pub(super) async fn run(
         false => Loaded::default(),
     };
     let rows = import_file::rows(&text, &loaded.limits, defaults).map_err(in_file)?;
+    if rows.is_empty() {
+        output::note("warning: the file has no rows");
+    }
     let mut import = Import::default();
     let sent = import.send_all(&rows, target).await;
     for (first, count) in import.warnings.values() {

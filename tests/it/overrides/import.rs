@@ -82,6 +82,7 @@ fn a_row_that_is_not_imported_fails_the_import() {
         ("user\nann\n", "pass --block"),
         ("user,limit\nann,5\n,6\n", "line 3: `user` is empty"),
         ("user,limit\nann,1.000\n", "a whole number"),
+        ("user,limit\nann,5\nTotal,5\n", "a row of totals"),
         ("<html>", "CSV whose header"),
         (
             r#"{"block": true, "attributes": {"user": "a"}, "expires_at_ms": 2000000000}"#,
