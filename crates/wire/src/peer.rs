@@ -18,7 +18,10 @@ mod switches;
 
 pub use self::{
     check::{CheckHead, MAX_ASKS, PeerAsk, Route},
-    inspection::{CheckCounts, Inspection, KeyCounts, LimitCounts, TrafficReport},
+    inspection::{
+        CheckCounts, Inspection, KeyCounts, LimitCounts, PeriodReport, RefusedKey, SkippedChecks,
+        TrafficReport,
+    },
     operator_state::{StateEntry, StateMessage, StateValue, StateVersion},
     reply::{
         Decider, PENDING_VERSION, Reply, Verdicts, is_pending, put_pending, put_reply,

@@ -8,7 +8,9 @@ use tollgate_limit::{
     AppliedLimit, Attributes, Cost, DecidedBy, KeyHash, Limit, LimitDecision, Override, OverrideId,
     TierNumber,
 };
-use tollgate_wire::peer::{CheckCounts, KeyCounts, LimitCounts, TrafficReport};
+use tollgate_wire::peer::{
+    CheckCounts, KeyCounts, LimitCounts, PeriodReport, RefusedKey, SkippedChecks, TrafficReport,
+};
 
 use super::{REFUSED, node};
 use crate::{CounterError, CounterView, Inspector, MemberTraffic};
@@ -31,6 +33,25 @@ fn report(millis: u64) -> TrafficReport {
     report
 }
 
+/// A report of a current release, in which the limit skipped 45 checks and the key was last refused a minute ago.
+fn report_with_period() -> TrafficReport {
+    let mut report = report(10_000);
+    let mut key = report.keys[0].clone();
+    key.refused = 500;
+    let refused = vec![RefusedKey {
+        key,
+        idle_ms: 60_000,
+        seen_with: vec![("customer".to_owned(), "acme".to_owned())],
+    }];
+    let skipped = vec![SkippedChecks {
+        policy: "api".to_owned(),
+        name: "per-key".to_owned(),
+        checks: 45,
+    }];
+    report.period = Some(PeriodReport { refused, skipped });
+    report
+}
+
 impl Inspector for FakeInspector {
     fn unix_ms(&self) -> u64 {
         1_700_000_001_500
@@ -38,7 +59,7 @@ impl Inspector for FakeInspector {
 
     fn cluster_traffic(&self, _step_ms: u32, _lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>> {
         Box::pin(ready(vec![
-            (node("n1"), Ok(report(10_000))),
+            (node("n1"), Ok(report_with_period())),
             (node("n2"), Ok(report(5_000))),
             (node("n3"), Err("unreachable".to_owned())),
         ]))

@@ -33,6 +33,12 @@ pub(crate) struct ClusterTrafficBody<'a> {
     /// Estimates over the last 10 to 20 seconds.
     hottest: Vec<KeyBody<'a>>,
     most_refused: Vec<KeyBody<'a>>,
+    /// The most refused keys of the whole period, estimated.
+    refused_keys: Vec<RefusedKeyBody<'a>>,
+    /// The limits that skipped checks in the period, because those lacked an attribute.
+    skipped: Vec<SkippedBody<'a>>,
+    /// The members of release 0.3.0. They add nothing to `skipped`, and only their last 10 to 20 seconds to `refused_keys`.
+    partial: Vec<&'a str>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -119,11 +125,43 @@ struct KeyBody<'a> {
     refused_per_second: f64,
 }
 
+#[derive(Serialize, ToSchema)]
+#[schema(as = RefusedKey)]
+struct RefusedKeyBody<'a> {
+    policy: &'a str,
+    limit: &'a str,
+    /// Whether a block refused these checks.
+    blocked: bool,
+    /// For display: long values are shortened, and credentials masked.
+    key: &'a str,
+    /// The key in a form that `/v1/usage`, `/v1/keys` and `/v1/overrides` accept; `null` if there is none.
+    #[schema(required = true)]
+    attributes: Option<BTreeMap<&'a str, &'a str>>,
+    /// The attribute that selected the tier of a refused check.
+    tier: BTreeMap<&'a str, &'a str>,
+    /// What the other limits of one refused check counted by, such as the customer of an API key.
+    seen_with: BTreeMap<&'a str, &'a str>,
+    /// Over the period.
+    refused: u64,
+    /// The time since its last refusal.
+    idle_ms: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = SkippedChecks)]
+struct SkippedBody<'a> {
+    policy: &'a str,
+    name: &'a str,
+    checks: u64,
+    /// Their share of the checks that the limit decided or skipped, from 0 to 1.
+    share: f64,
+}
+
 impl<'a> ClusterTrafficBody<'a> {
     /// Sums reports that were requested at `now_ms`, with steps that end on multiples of `step_ms`.
     pub(crate) fn new(gathered: &'a [MemberTraffic], now_ms: u64, step_ms: u64) -> Self {
         let (mut members, mut missing, mut reports) = (Vec::new(), Vec::new(), Vec::new());
-        let mut checks = Sums::default();
+        let (mut checks, mut partial) = (Sums::default(), Vec::new());
         for (node, report) in gathered {
             let id = node.as_str();
             match report {
@@ -141,6 +179,7 @@ impl<'a> ClusterTrafficBody<'a> {
                         per_second: own.per_second,
                         total: own.total,
                     });
+                    partial.extend(report.period.is_none().then_some(id));
                     reports.push(report);
                 }
                 Err(reason) => missing.push(MissingBody { id, reason }),
@@ -168,6 +207,9 @@ impl<'a> ClusterTrafficBody<'a> {
             limits: limits(&reports),
             hottest,
             most_refused,
+            refused_keys: refused_keys(&reports),
+            skipped: skipped(&reports),
+            partial,
         }
     }
 }
@@ -216,14 +258,9 @@ fn keys<'a>(reports: &[&'a TrafficReport]) -> Vec<KeyBody<'a>> {
     let mut sums = BTreeMap::new();
     for report in reports {
         for key in &report.keys {
-            let identity = (
-                &key.policy,
-                &key.limit,
-                key.is_block,
-                &key.name,
-                &key.attributes,
-            );
-            let sum = sums.entry(identity).or_insert_with(|| KeyBody::new(key));
+            let sum = sums
+                .entry(identity(key))
+                .or_insert_with(|| KeyBody::new(key));
             sum.checks_per_second += rate(key.checks, report.keys_ms);
             sum.refused_per_second += rate(key.refused, report.keys_ms);
         }
@@ -231,21 +268,119 @@ fn keys<'a>(reports: &[&'a TrafficReport]) -> Vec<KeyBody<'a>> {
     sums.into_values().collect()
 }
 
-impl<'a> KeyBody<'a> {
+fn refused_keys<'a>(reports: &[&'a TrafficReport]) -> Vec<RefusedKeyBody<'a>> {
+    let mut sums = BTreeMap::new();
+    let mut add = |key: &'a KeyCounts, idle_ms: u64, seen_with: &'a [(String, String)]| {
+        let sum = sums.entry(identity(key));
+        let sum = sum.or_insert_with(|| RefusedKeyBody::new(key));
+        sum.refused = sum.refused.saturating_add(key.refused);
+        sum.idle_ms = sum.idle_ms.min(idle_ms);
+        if sum.seen_with.is_empty() {
+            sum.seen_with = borrowed(seen_with);
+        }
+    };
+    for report in reports {
+        if let Some(period) = &report.period {
+            for it in &period.refused {
+                add(&it.key, it.idle_ms, &it.seen_with);
+            }
+        } else {
+            for key in report.keys.iter().filter(|it| it.refused > 0) {
+                add(key, report.keys_ms, &[]);
+            }
+        }
+    }
+    let mut keys: Vec<_> = sums.into_values().collect();
+    keys.sort_by_key(|it| Reverse(it.refused));
+    keys.truncate(MAX_KEYS);
+    keys
+}
+
+/// Leaves out the members that report no skipped checks, so that their decided checks do not lower a share.
+fn skipped<'a>(reports: &[&'a TrafficReport]) -> Vec<SkippedBody<'a>> {
+    let (mut skipped, mut decided) = (BTreeMap::new(), BTreeMap::new());
+    let add = |sum: &mut u64, checks: u64| *sum = sum.saturating_add(checks);
+    for report in reports {
+        let Some(period) = &report.period else {
+            continue;
+        };
+        for it in &period.skipped {
+            add(
+                skipped.entry((&it.policy, &it.name)).or_default(),
+                it.checks,
+            );
+        }
+        for it in &report.limits {
+            let checks = it.total.admitted.saturating_add(it.total.refused);
+            add(decided.entry((&it.policy, &it.name)).or_default(), checks);
+        }
+    }
+    let bodies = skipped.into_iter().map(|(limit @ (policy, name), checks)| {
+        let all = decided
+            .get(&limit)
+            .map_or(checks, |it: &u64| it.saturating_add(checks));
+        SkippedBody {
+            policy,
+            name,
+            checks,
+            share: share(checks, all),
+        }
+    });
+    bodies.collect()
+}
+
+/// What the reports of one key have in common on all members.
+fn identity(key: &KeyCounts) -> impl Ord {
+    (
+        &key.policy,
+        &key.limit,
+        key.is_block,
+        &key.name,
+        &key.attributes,
+    )
+}
+
+fn borrowed<'a>(
+    pairs: impl IntoIterator<Item = &'a (String, String)>,
+) -> BTreeMap<&'a str, &'a str> {
+    let pairs = pairs.into_iter();
+    pairs.map(|(name, value)| (&**name, &**value)).collect()
+}
+
+impl<'a> RefusedKeyBody<'a> {
     fn new(key: &'a KeyCounts) -> Self {
-        let borrow = |(name, value): &'a (String, String)| (name.as_str(), value.as_str());
-        let attributes = key.attributes.iter().map(borrow);
         Self {
             policy: &key.policy,
             limit: &key.limit,
             blocked: key.is_block,
             key: &key.name,
-            attributes: (!key.attributes.is_empty()).then(|| attributes.collect()),
-            tier: key.tier.iter().map(borrow).collect(),
+            attributes: (!key.attributes.is_empty()).then(|| borrowed(&key.attributes)),
+            tier: borrowed(&key.tier),
+            seen_with: BTreeMap::new(),
+            refused: 0,
+            idle_ms: u64::MAX,
+        }
+    }
+}
+
+impl<'a> KeyBody<'a> {
+    fn new(key: &'a KeyCounts) -> Self {
+        Self {
+            policy: &key.policy,
+            limit: &key.limit,
+            blocked: key.is_block,
+            key: &key.name,
+            attributes: (!key.attributes.is_empty()).then(|| borrowed(&key.attributes)),
+            tier: borrowed(&key.tier),
             checks_per_second: 0.0,
             refused_per_second: 0.0,
         }
     }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "shares are approximate")]
+fn share(part: u64, whole: u64) -> f64 {
+    part as f64 / whole.max(1) as f64
 }
 
 #[expect(clippy::cast_precision_loss, reason = "rates are approximate")]

@@ -67,7 +67,7 @@ impl Node {
             };
             Ok(*report)
         };
-        let request = Inspection::ReportTraffic { step_ms, lag_ms };
+        let request = Inspection::ReportPeriod { step_ms, lag_ms };
         let responses = self.query_all(&request).await.into_iter();
         responses
             .map(|(node, response)| (node, response.and_then(report)))
@@ -127,7 +127,16 @@ impl Node {
             return Err(InspectionError::OlderRelease);
         }
         let link = link.ok_or(InspectionError::Unreachable)?;
-        match timeout(TIMEOUT, self.exchange(link, request)).await {
+        let exchange = async {
+            let response = self.exchange(link, request).await;
+            // Release 0.3.0 responds to this request with a fault.
+            if let (None, &Inspection::ReportPeriod { step_ms, lag_ms }) = (&response, request) {
+                let older = Inspection::ReportTraffic { step_ms, lag_ms };
+                return self.exchange(link, &older).await;
+            }
+            response
+        };
+        match timeout(TIMEOUT, exchange).await {
             Ok(response) => response.ok_or(InspectionError::Unreachable),
             Err(_elapsed) => Err(InspectionError::TimedOut),
         }

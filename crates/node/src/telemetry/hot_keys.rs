@@ -7,11 +7,12 @@
 //! count of 100,000, the stride is 100,000 / 4,096 = 24, rounded up to a power of two: 32. The load may also rise
 //! within a period, so the stride doubles after every [`SAMPLES_PER_PERIOD`] samples.
 //!
-//! A report covers the current and the previous period. It shows a credential, such as an API key, only as a *mask*
+//! A report covers the current and the previous period; the [`refusals`] are kept for an hour. It shows a credential, such as an API key, only as a *mask*
 //! that hides most of it. An operator may later ask for the counter of a masked key. So the node remembers each such
 //! counter under an *alias*: a hash that can be computed from either the credential or its mask.
 
 mod key_name;
+mod refusals;
 
 use std::{
     cmp::Reverse,
@@ -26,9 +27,12 @@ use smallvec::SmallVec;
 use tollgate_limit::{
     AppliedLimit, AppliedLimits, Decision, DirectCounter, KeyHash, Limit, Nanos, Question, Subject,
 };
-use tollgate_wire::peer::{KeyCounts, TrafficReport};
+use tollgate_wire::peer::{KeyCounts, PeriodReport, RefusedKey, TrafficReport};
 
-use self::key_name::{AliasedKey, Aliases, KeyName};
+use self::{
+    key_name::{AliasedKey, Aliases, KeyName},
+    refusals::{Description, Refusals},
+};
 
 const PERIOD: Nanos = Nanos::from_millis(10_000);
 /// The target number of samples in a period.
@@ -51,6 +55,8 @@ struct Periods {
     previous: Period,
     /// The samples since the current period began or the stride last grew.
     samples: u64,
+    /// Shares the lock of the periods, so that a sample takes only one.
+    refusals: Refusals,
 }
 
 #[derive(Debug, Default)]
@@ -158,6 +164,17 @@ impl HotKeys {
         let Sample { names, weight } = sample;
         let mut periods = self.periods.lock();
         periods.rotate(now, &self.stride);
+        for limit in decision.limits.iter().filter(|it| !it.verdict.is_allowed()) {
+            if let Some((_, name)) = names.iter().find(|(key, _)| *key == limit.key) {
+                periods
+                    .refusals
+                    .add(now, limit.key, weight, || Description {
+                        limit: Arc::clone(&limit.limit),
+                        name: name.clone(),
+                        seen_with: name.other_attributes(names.iter().map(|(_, it)| it)),
+                    });
+            }
+        }
         for (key, name) in names {
             let mut limits = decision.limits.iter();
             let Some(limit) = limits.find(|limit| limit.key == key) else {
@@ -186,7 +203,7 @@ impl HotKeys {
     /// The most frequent keys of the current and the previous period.
     pub(crate) fn report(&self, now: Nanos) -> HotReport {
         let Ranking { length, keys } = self.rank(now);
-        self.remember_aliases(&keys);
+        self.remember_aliases(keys.iter().map(|it| &it.name));
         let keys = keys.into_iter().map(|entry| HotKey {
             limit: entry.limit,
             name: entry.name.text,
@@ -205,18 +222,35 @@ impl HotKeys {
             rest.sort_by_key(|it| Reverse(it.refused));
         }
         keys.truncate(TrafficReport::MAX_KEYS);
-        self.remember_aliases(&keys);
+        self.remember_aliases(keys.iter().map(|it| &it.name));
         let counts = keys.into_iter().map(|entry| {
-            let mut counts = KeyCounts::default();
-            entry.limit.policy().clone_into(&mut counts.policy);
-            entry.limit.name().clone_into(&mut counts.limit);
-            counts.is_block = entry.limit.is_block();
-            (counts.name, counts.attributes) = (entry.name.text, entry.name.attributes);
-            counts.tier = entry.name.tier;
+            let mut counts = zero_counts(&entry.limit, entry.name);
             (counts.checks, counts.refused) = (entry.checks, entry.refused);
             counts
         });
         (length, counts.collect())
+    }
+
+    /// The most refused keys of the last `span`, as many as a [`PeriodReport`] takes.
+    pub(super) fn most_refused(&self, now: Nanos, span: Nanos) -> Vec<RefusedKey> {
+        let mut totals = self.periods.lock().refusals.since(now.saturating_sub(span));
+        totals.truncate(PeriodReport::MAX_KEYS);
+        self.remember_aliases(totals.iter().map(|it| &it.description.name));
+        let keys = totals.iter().map(|total| {
+            let mut key = zero_counts(&total.description.limit, total.description.name.clone());
+            (key.checks, key.refused) = (total.refused, total.refused);
+            RefusedKey {
+                key,
+                idle_ms: now.saturating_sub(total.last_at).ceil_millis(),
+                seen_with: total.description.seen_with.clone(),
+            }
+        });
+        keys.collect()
+    }
+
+    /// Forgets the names of keys that were refused over an hour ago.
+    pub(super) fn expire(&self, now: Nanos) {
+        self.periods.lock().refusals.expire(now);
     }
 
     /// Those of the aliases that this node has reported or recently sampled, each with its counter's key.
@@ -235,9 +269,9 @@ impl HotKeys {
     }
 
     /// Keeps the aliases of reported keys, so that an operator can look those keys up after their period has ended.
-    fn remember_aliases(&self, reported: &[KeyCount]) {
+    fn remember_aliases<'a>(&self, reported: impl Iterator<Item = &'a KeyName>) {
         let mut aliases = self.reported_aliases.lock();
-        for aliased in reported.iter().flat_map(|it| it.name.aliases.iter()) {
+        for aliased in reported.flat_map(|it| it.aliases.iter()) {
             aliases.insert(aliased.alias, aliased.key);
         }
     }
@@ -258,6 +292,15 @@ impl HotKeys {
         });
         Ranking { length, keys }
     }
+}
+
+fn zero_counts(limit: &Limit, name: KeyName) -> KeyCounts {
+    let mut counts = KeyCounts::default();
+    limit.policy().clone_into(&mut counts.policy);
+    limit.name().clone_into(&mut counts.limit);
+    counts.is_block = limit.is_block();
+    (counts.name, counts.attributes, counts.tier) = (name.text, name.attributes, name.tier);
+    counts
 }
 
 impl Periods {
@@ -444,5 +487,12 @@ mod tests {
         // They are forgotten after two periods.
         let after = |periods: u64| now.saturating_add(Nanos::new(periods * PERIOD.as_nanos()));
         assert!(reported(after(1)).len() == 2 && reported(after(3)).is_empty());
+        // Their refusals are still known after ten minutes.
+        let minutes = |count: u64| Nanos::from_millis(count * 60_000);
+        let most_refused = |span| node.traffic.hot.most_refused(after(60), minutes(span));
+        let refused = &most_refused(15)[0].key;
+        assert_eq!(refused.name, "user=often");
+        assert!(close(refused.refused, many - 700), "{refused:?}");
+        assert_eq!(most_refused(5), []);
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! A check costs one atomic addition to a running total. Each limit has its own totals, called its *tally*. The
 //! maintenance task copies the totals into a [`History`], which covers the last hour. The history of all checks has a
-//! sample every second (128 KiB for the hour), and that of each limit has one every ten seconds (16 KiB).
+//! sample every second (128 KiB for the hour), and that of each limit has one every ten seconds (16 KiB, and 8 KiB
+//! for its skipped checks).
 
 use std::{
     cmp::Reverse,
@@ -12,7 +13,9 @@ use std::{
 
 use parking_lot::Mutex;
 use tollgate_limit::{DecidedBy, Limit, LimitDecision, Nanos, Tally};
-use tollgate_wire::peer::{CheckCounts, Inspection, LimitCounts, TrafficReport};
+use tollgate_wire::peer::{
+    CheckCounts, Inspection, LimitCounts, PeriodReport, SkippedChecks, TrafficReport,
+};
 
 use super::{hot_keys::HotKeys, metrics::MetricCounter};
 
@@ -39,7 +42,13 @@ struct Histories {
     checks: History,
     inline: History,
     /// By policy and name.
-    limits: BTreeMap<(String, String), (Arc<Limit>, History)>,
+    limits: BTreeMap<(String, String), (Arc<Limit>, LimitHistory)>,
+}
+
+#[derive(Debug)]
+struct LimitHistory {
+    decided: History,
+    skipped: History<u64>,
 }
 
 /// Divides the past into the steps of a chart: [`TrafficReport::STEPS`] complete ones, then the current one.
@@ -107,7 +116,10 @@ impl Traffic {
                 Some((old, history)) if std::ptr::eq(old.tally(), limit.tally()) => history,
                 Some(_) | None => {
                     let totals = totals_of(limit.tally());
-                    History::new(LIMIT_INTERVAL, Sample { at, totals })
+                    let decided = History::new(LIMIT_INTERVAL, Sample { at, totals });
+                    let totals = limit.tally().skipped();
+                    let skipped = History::new(LIMIT_INTERVAL, Sample { at, totals });
+                    LimitHistory { decided, skipped }
                 }
             };
             histories.limits.insert(name, (limit, history));
@@ -116,13 +128,15 @@ impl Traffic {
 
     /// Takes the samples that are due.
     pub(crate) fn sample(&self, now: Nanos) {
+        self.hot.expire(now);
         let mut histories = self.histories.lock();
         histories.checks.record(now, || self.totals());
         histories
             .inline
             .record(now, || totals_of(self.inline_tally));
         for (limit, history) in histories.limits.values_mut() {
-            history.record(now, || totals_of(limit.tally()));
+            history.decided.record(now, || totals_of(limit.tally()));
+            history.skipped.record(now, || limit.tally().skipped());
         }
     }
 
@@ -132,7 +146,9 @@ impl Traffic {
         if let Inspection::ResolveAliases(aliases) = request {
             return Some(Inspection::Aliases(self.hot.resolve(aliases)));
         }
-        let Inspection::ReportTraffic { step_ms, lag_ms } = *request else {
+        let (Inspection::ReportTraffic { step_ms, lag_ms }
+        | Inspection::ReportPeriod { step_ms, lag_ms }) = *request
+        else {
             return None;
         };
         let steps = Steps {
@@ -140,7 +156,14 @@ impl Traffic {
             // The last complete step ended `lag_ms` ago, so the current step has lasted that long.
             current_ms: lag_ms.into(),
         };
-        let report = self.report(now, steps);
+        let mut report = self.report(now, steps);
+        if matches!(request, Inspection::ReportPeriod { .. }) {
+            let span = steps.start_age(TrafficReport::STEPS);
+            report.period = Some(PeriodReport {
+                refused: self.hot.most_refused(now, span),
+                skipped: self.skipped_checks(now, span),
+            });
+        }
         Some(Inspection::Traffic(Box::new(report)))
     }
 
@@ -168,7 +191,8 @@ impl Traffic {
     /// The limits that had checks in the last `span`, busiest first.
     fn busiest_limits(&self, histories: &Histories, at: Nanos, span: Nanos) -> Vec<LimitCounts> {
         let limits = histories.limits.values();
-        let limits = limits.map(|(it, history)| (it.policy(), it.name(), it.tally(), history));
+        let limits =
+            limits.map(|(it, history)| (it.policy(), it.name(), it.tally(), &history.decided));
         let inline = ("", "inline", self.inline_tally, &histories.inline);
         let mut busiest = Vec::new();
         for (policy, name, tally, history) in limits.chain([inline]) {
@@ -184,6 +208,26 @@ impl Traffic {
         busiest.sort_by_key(|it| Reverse(it.total.admitted.saturating_add(it.total.refused)));
         busiest.truncate(TrafficReport::MAX_LIMITS);
         busiest
+    }
+
+    /// The limits that skipped checks in the last `span`, those with the most first.
+    fn skipped_checks(&self, at: Nanos, span: Nanos) -> Vec<SkippedChecks> {
+        let mut skipped = Vec::new();
+        for ((policy, name), (limit, history)) in &self.histories.lock().limits {
+            let totals = limit.tally().skipped();
+            let checks = history.skipped.counts_in_last(span, Sample { at, totals });
+            if checks > 0 {
+                let (policy, name) = (policy.clone(), name.clone());
+                skipped.push(SkippedChecks {
+                    policy,
+                    name,
+                    checks,
+                });
+            }
+        }
+        skipped.sort_by_key(|it| Reverse(it.checks));
+        skipped.truncate(TrafficReport::MAX_LIMITS);
+        skipped
     }
 
     fn totals(&self) -> CheckCounts {
@@ -216,26 +260,44 @@ fn totals_of(tally: &Tally) -> CheckCounts {
 }
 
 /// An hour plus a minute, because the longest report has 60 complete minutes and the current one.
-const RETENTION: Nanos = Nanos::from_millis(3_660_000);
+pub(super) const RETENTION: Nanos = Nanos::from_millis(3_660_000);
 
 /// An hour of running totals, from which the number of checks in any recent span can be read. A sample takes 32 bytes.
 #[derive(Debug)]
-struct History {
+struct History<T = CheckCounts> {
     /// The least time between two samples, which bounds their number.
     interval: Nanos,
     /// Never empty, oldest first.
-    samples: VecDeque<Sample>,
+    samples: VecDeque<Sample<T>>,
 }
 
 /// The running totals at one time.
 #[derive(Clone, Copy, Debug)]
-struct Sample {
+struct Sample<T = CheckCounts> {
     at: Nanos,
-    totals: CheckCounts,
+    totals: T,
 }
 
-impl History {
-    fn new(interval: Nanos, first: Sample) -> Self {
+/// One or more counts.
+trait Counts: Copy + PartialEq {
+    /// Combines each count with the same count of `other`.
+    fn zip(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self;
+}
+
+impl Counts for CheckCounts {
+    fn zip(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self {
+        Self::zip(self, other, combine)
+    }
+}
+
+impl Counts for u64 {
+    fn zip(self, other: Self, combine: impl Fn(Self, Self) -> Self) -> Self {
+        combine(self, other)
+    }
+}
+
+impl<T: Counts> History<T> {
+    fn new(interval: Nanos, first: Sample<T>) -> Self {
         Self {
             interval,
             samples: VecDeque::from([first]),
@@ -243,7 +305,7 @@ impl History {
     }
 
     /// Takes a sample if one is due, and drops those that are no longer needed.
-    fn record(&mut self, at: Nanos, totals: impl FnOnce() -> CheckCounts) {
+    fn record(&mut self, at: Nanos, totals: impl FnOnce() -> T) {
         let last = self.samples.back();
         if last.is_some_and(|last| at.saturating_sub(last.at) < self.interval) {
             return;
@@ -255,7 +317,7 @@ impl History {
             self.samples.pop_back();
         }
         self.samples.push_back(Sample { at, totals });
-        let is_old = |it: &Sample| at.saturating_sub(it.at) > RETENTION;
+        let is_old = |it: &Sample<T>| at.saturating_sub(it.at) > RETENTION;
         // Keep one sample that is too old, because the longest span starts between it and the next sample.
         while self.samples.get(1).is_some_and(is_old) {
             self.samples.pop_front();
@@ -263,7 +325,7 @@ impl History {
     }
 
     /// The checks in the `span` before `current`. Checks between two samples count as evenly spread.
-    fn counts_in_last(&self, span: Nanos, current: Sample) -> CheckCounts {
+    fn counts_in_last(&self, span: Nanos, current: Sample<T>) -> T {
         let start = current.at.saturating_sub(span);
         let next = self.samples.partition_point(|it| it.at <= start);
         let after = self.samples.get(next).unwrap_or(&current);
@@ -281,7 +343,7 @@ impl History {
 }
 
 /// Subtracts each count of `part` from the same count of `whole`.
-fn difference(whole: CheckCounts, part: CheckCounts) -> CheckCounts {
+fn difference<T: Counts>(whole: T, part: T) -> T {
     whole.zip(part, u64::saturating_sub)
 }
 

@@ -6,8 +6,11 @@ use tollgate_limit::{KeyHash, MAX_ATTRIBUTES};
 
 use crate::codec::{self, CodecError};
 
-/// The request number of all these messages.
+/// The request number of the messages of release 0.3.0.
 const VARIANT: u8 = 13;
+/// The request number of the messages about a [`PeriodReport`]. Release 0.3.0 answers an unknown request number with a
+/// fault, but closes the connection on an unknown message under [`VARIANT`].
+const PERIOD_VARIANT: u8 = 14;
 
 /// An operator's question to a peer, or its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +23,10 @@ pub enum Inspection {
         /// How long ago the last complete step ended. This aligns the steps of all nodes without comparing clocks.
         lag_ms: u32,
     },
-    /// The response to that request.
+    /// Like [`ReportTraffic`](Self::ReportTraffic), and also requests [`TrafficReport::period`].
+    #[doc(hidden)]
+    ReportPeriod { step_ms: u32, lag_ms: u32 },
+    /// The response to either request.
     Traffic(Box<TrafficReport>),
     /// Requests the counters that have these [aliases](tollgate_limit::Limit::alias_of).
     ResolveAliases(Vec<KeyHash>),
@@ -46,6 +52,39 @@ pub struct TrafficReport {
     pub keys_ms: u64,
     /// The most frequent and the most refused keys.
     pub keys: Vec<KeyCounts>,
+    /// `None` unless it was requested from a node of release 0.4.0 or later.
+    #[doc(hidden)]
+    pub period: Option<PeriodReport>,
+}
+
+/// The refused keys and the skipped limits during the history of a [`TrafficReport`].
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeriodReport {
+    /// Most refused first.
+    pub refused: Vec<RefusedKey>,
+    pub skipped: Vec<SkippedChecks>,
+}
+
+/// One of the most refused keys.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RefusedKey {
+    /// Only its refused checks are counted.
+    pub key: KeyCounts,
+    /// The time since its last sampled refusal.
+    pub idle_ms: u64,
+    /// The key attributes of the other limits of one refused check, with credentials masked.
+    pub seen_with: Vec<(String, String)>,
+}
+
+/// The checks that a limit skipped, because they lacked an attribute.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SkippedChecks {
+    pub policy: String,
+    pub name: String,
+    pub checks: u64,
 }
 
 /// Numbers of checks.
@@ -112,9 +151,16 @@ impl Inspection {
             Self::ReportTraffic { step_ms, lag_ms } => {
                 codec::put(body, &(VARIANT, 0_u8, step_ms, lag_ms))?;
             }
+            Self::ReportPeriod { step_ms, lag_ms } => {
+                codec::put(body, &(PERIOD_VARIANT, 0_u8, step_ms, lag_ms))?;
+            }
             Self::Traffic(report) => {
-                body.extend([VARIANT, 1]);
+                let variant = report.period.as_ref().map_or(VARIANT, |_| PERIOD_VARIANT);
+                body.extend([variant, 1]);
                 report.put(body)?;
+                if let Some(period) = &report.period {
+                    period.put(body)?;
+                }
             }
             Self::ResolveAliases(aliases) => {
                 body.extend([VARIANT, 2]);
@@ -135,18 +181,29 @@ impl Inspection {
     /// # Errors
     /// [`CodecError`] if it is malformed.
     pub fn read(body: &[u8]) -> Result<Option<Self>, CodecError> {
-        let Some(mut body) = body.strip_prefix(&[VARIANT]) else {
+        let Some((&variant @ (VARIANT | PERIOD_VARIANT), mut body)) = body.split_first() else {
             return Ok(None);
         };
         let body = &mut body;
-        let message = match codec::take::<u8>(body)? {
-            0 => {
+        let message = match (variant, codec::take::<u8>(body)?) {
+            (VARIANT, 0) => {
                 let (step_ms, lag_ms) = codec::take(body)?;
                 Self::ReportTraffic { step_ms, lag_ms }
             }
-            1 => Self::Traffic(Box::new(TrafficReport::take(body)?)),
-            2 => Self::ResolveAliases(codec::take_list(body, Self::MAX_ALIASES, take_hash)?),
-            3 => Self::Aliases(codec::take_list(body, Self::MAX_ALIASES, |body| {
+            (PERIOD_VARIANT, 0) => {
+                let (step_ms, lag_ms) = codec::take(body)?;
+                Self::ReportPeriod { step_ms, lag_ms }
+            }
+            (VARIANT, 1) => Self::Traffic(Box::new(TrafficReport::take(body)?)),
+            (PERIOD_VARIANT, 1) => {
+                let mut report = TrafficReport::take(body)?;
+                report.period = Some(PeriodReport::take(body)?);
+                Self::Traffic(Box::new(report))
+            }
+            (VARIANT, 2) => {
+                Self::ResolveAliases(codec::take_list(body, Self::MAX_ALIASES, take_hash)?)
+            }
+            (VARIANT, 3) => Self::Aliases(codec::take_list(body, Self::MAX_ALIASES, |body| {
                 Ok((take_hash(body)?, take_hash(body)?))
             })?),
             _ => return Err(CodecError::Malformed),
@@ -175,11 +232,7 @@ impl TrafficReport {
             put_counts(body, &it.recent)?;
             put_counts(body, &it.total)
         })?;
-        codec::put_list(body, Self::MAX_KEYS, &self.keys, |body, it| {
-            codec::put(body, &(&it.policy, &it.limit, it.is_block, &it.name))?;
-            codec::put(body, &(&it.tier, it.checks, it.refused))?;
-            codec::put_list(body, MAX_ATTRIBUTES, &it.attributes, codec::put)
-        })
+        codec::put_list(body, Self::MAX_KEYS, &self.keys, put_key)
     }
 
     fn take(body: &mut &[u8]) -> Result<Self, CodecError> {
@@ -200,7 +253,46 @@ impl TrafficReport {
                 })
             })?,
             keys: codec::take_list(body, Self::MAX_KEYS, take_key)?,
+            period: None,
         })
+    }
+}
+
+impl PeriodReport {
+    /// The most refused keys in a report.
+    pub const MAX_KEYS: usize = 40;
+
+    fn put(&self, body: &mut Vec<u8>) -> Result<(), CodecError> {
+        codec::put_list(body, Self::MAX_KEYS, &self.refused, |body, it| {
+            put_key(body, &it.key)?;
+            codec::put(body, &it.idle_ms)?;
+            codec::put_list(body, MAX_ATTRIBUTES, &it.seen_with, codec::put)
+        })?;
+        codec::put_list(
+            body,
+            TrafficReport::MAX_LIMITS,
+            &self.skipped,
+            |body, it| codec::put(body, &(&it.policy, &it.name, it.checks)),
+        )
+    }
+
+    fn take(body: &mut &[u8]) -> Result<Self, CodecError> {
+        let refused = codec::take_list(body, Self::MAX_KEYS, |body| {
+            Ok(RefusedKey {
+                key: take_key(body)?,
+                idle_ms: codec::take(body)?,
+                seen_with: take_attributes(body)?,
+            })
+        })?;
+        let skipped = codec::take_list(body, TrafficReport::MAX_LIMITS, |body| {
+            let (policy, name) = owned(codec::take(body)?);
+            Ok(SkippedChecks {
+                policy,
+                name,
+                checks: codec::take(body)?,
+            })
+        })?;
+        Ok(Self { refused, skipped })
     }
 }
 
@@ -235,6 +327,12 @@ fn take_counts(body: &mut &[u8]) -> Result<CheckCounts, CodecError> {
     Ok(CheckCounts::new(admitted, refused, by_fallback))
 }
 
+fn put_key(body: &mut Vec<u8>, it: &KeyCounts) -> Result<(), CodecError> {
+    codec::put(body, &(&it.policy, &it.limit, it.is_block, &it.name))?;
+    codec::put(body, &(&it.tier, it.checks, it.refused))?;
+    codec::put_list(body, MAX_ATTRIBUTES, &it.attributes, codec::put)
+}
+
 fn take_key(body: &mut &[u8]) -> Result<KeyCounts, CodecError> {
     let (policy, limit, is_block, name): (&str, &str, bool, &str) = codec::take(body)?;
     let (tier, checks, refused): (Option<(&str, &str)>, u64, u64) = codec::take(body)?;
@@ -243,11 +341,15 @@ fn take_key(body: &mut &[u8]) -> Result<KeyCounts, CodecError> {
         limit: limit.to_owned(),
         is_block,
         name: name.to_owned(),
-        attributes: codec::take_list(body, MAX_ATTRIBUTES, |it| codec::take(it).map(owned))?,
+        attributes: take_attributes(body)?,
         tier: tier.map(owned),
         checks,
         refused,
     })
+}
+
+fn take_attributes(body: &mut &[u8]) -> Result<Vec<(String, String)>, CodecError> {
+    codec::take_list(body, MAX_ATTRIBUTES, |it| codec::take(it).map(owned))
 }
 
 fn owned((one, other): (&str, &str)) -> (String, String) {
@@ -266,7 +368,10 @@ fn take_hash(body: &mut &[u8]) -> Result<KeyHash, CodecError> {
 mod tests {
     use tollgate_limit::KeyHash;
 
-    use super::{CheckCounts, Inspection, KeyCounts, LimitCounts, TrafficReport};
+    use super::{
+        CheckCounts, Inspection, KeyCounts, LimitCounts, PeriodReport, RefusedKey, SkippedChecks,
+        TrafficReport,
+    };
 
     fn report() -> TrafficReport {
         TrafficReport {
@@ -291,6 +396,24 @@ mod tests {
                 checks: 7,
                 refused: 8,
             }],
+            period: None,
+        }
+    }
+
+    fn report_with_period() -> TrafficReport {
+        let refused = vec![RefusedKey {
+            key: report().keys.remove(0),
+            idle_ms: 9,
+            seen_with: vec![("c".to_owned(), "d".to_owned())],
+        }];
+        let skipped = vec![SkippedChecks {
+            policy: "p".to_owned(),
+            name: "l".to_owned(),
+            checks: 3,
+        }];
+        TrafficReport {
+            period: Some(PeriodReport { refused, skipped }),
+            ..report()
         }
     }
 
@@ -300,7 +423,14 @@ mod tests {
         let (step_ms, lag_ms) = (5, 6);
         let traffic = b"\x0d\x01\x01\x02\x03\x04\x05\x06\x01\x07\x08\x09\x01\x01p\x01l\x01\x02\x03\x04\x05\x06\
                         \x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b";
-        let cases: [(Inspection, &[u8]); 4] = [
+        let period = b"\x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b\x09\x01\x01c\x01d\x01\x01p\x01l\x03";
+        let with_period = [&[14], &traffic[1..], period].concat();
+        let cases: [(Inspection, &[u8]); 6] = [
+            (Inspection::ReportPeriod { step_ms, lag_ms }, &[14, 0, 5, 6]),
+            (
+                Inspection::Traffic(Box::new(report_with_period())),
+                &with_period,
+            ),
             (
                 Inspection::ReportTraffic { step_ms, lag_ms },
                 &[13, 0, 5, 6],

@@ -141,7 +141,7 @@ enum RawMode {
 }
 
 /// The wire form of a [`Request`]. Only append variants. Variant 11 is taken by
-/// [`MemberStatus`](super::MemberStatus), 12 by [`StateMessage`](super::StateMessage), and 13 by
+/// [`MemberStatus`](super::MemberStatus), 12 by [`StateMessage`](super::StateMessage), and 13 and 14 by
 /// [`Inspection`](super::Inspection).
 #[derive(Serialize, Deserialize)]
 enum RawRequest<'a> {

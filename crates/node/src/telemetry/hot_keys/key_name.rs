@@ -8,6 +8,8 @@ use tollgate_limit::{Attributes, KeyHash, Limit, MAX_VALUE_LENGTH};
 const MAX_VALUE_CHARS: usize = 64;
 /// The most bytes of attributes that are kept in full for one key. An operator's override accepts no more.
 const MAX_ATTRIBUTE_BYTES: usize = 2_048;
+/// The most attributes of other keys that are reported with a refused key.
+const MAX_OTHER_ATTRIBUTES: usize = 4;
 
 /// What a report says about a key.
 #[derive(Clone, Debug, Default)]
@@ -49,6 +51,22 @@ impl KeyName {
             tier: tier_of(limit, given),
             aliases,
         }
+    }
+
+    /// The short attributes that `others` have and this key lacks, such as the customer who owns an API key.
+    pub(super) fn other_attributes<'a>(
+        &self,
+        others: impl Iterator<Item = &'a Self>,
+    ) -> Vec<(String, String)> {
+        let mut found = Vec::new();
+        for pair @ (name, value) in others.flat_map(|it| &it.attributes) {
+            let mut known = self.attributes.iter().chain(&found);
+            let is_new = !known.any(|(it, _)| it == name);
+            if is_new && value.len() <= MAX_VALUE_CHARS && found.len() < MAX_OTHER_ATTRIBUTES {
+                found.push(pair.clone());
+            }
+        }
+        found
     }
 }
 
