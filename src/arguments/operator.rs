@@ -73,12 +73,21 @@ pub struct KeyArguments {
     /// Use a counter of this Envoy domain; give the descriptor's entries in order
     #[arg(long, value_name = "NAME", conflicts_with_all = ["limit", "policy"])]
     pub domain: Option<String>,
-    /// The key's attributes, such as ip=203.0.113.7; a credential may be masked as in `tollgate top`
-    #[arg(value_name = "NAME=VALUE", value_parser = pair, required_unless_present_any = ["limit", "domain"])]
+    /// The key's attributes, such as ip=203.0.113.7; a credential may be masked as in `tollgate top`. Without
+    /// --limit, a bare value is looked up as every attribute that a limit counts by
+    #[arg(value_name = "NAME=VALUE", value_parser = pair_or_value, required_unless_present_any = ["limit", "domain"])]
     pub attributes: Vec<(String, String)>,
     /// The node to call.
     #[command(flatten)]
     pub target: OperatorTarget,
+}
+
+/// Parses `name=value`, or a bare value, which gets the empty name.
+fn pair_or_value(text: &str) -> Result<(String, String), String> {
+    match text.contains('=') || text.is_empty() {
+        true => pair(text),
+        false => Ok((String::new(), text.to_owned())),
+    }
 }
 
 /// Arguments of `tollgate switch`.

@@ -1,5 +1,7 @@
 //! `tollgate keys`: shows all limits of one customer, or shows or resets one counter.
 
+use std::collections::BTreeSet;
+
 use http::Method;
 use serde_json::Value;
 use tollgate_api::duration;
@@ -41,6 +43,7 @@ const HOW_TO_LIFT_A_BAN: &str =
     "only `tollgate keys reset` lifts the ban; it also clears the usage";
 
 const COUNTS_MISSING: &str = "saved counts may still be missing";
+const NO_USAGE: &str = "this key has no usage, override or block; check its spelling and case";
 
 pub(super) async fn run(command: KeysCommand) -> Result<Exit, Failure> {
     match command {
@@ -53,8 +56,13 @@ pub(super) async fn run(command: KeysCommand) -> Result<Exit, Failure> {
                 if is_banned(&body) {
                     output::note(HOW_TO_LIFT_A_BAN);
                 }
+            } else if key.attributes.iter().any(is_bare) {
+                output::line(search_text(&body))?;
             } else {
                 output::line(usage_text(&body))?;
+                if !list(&body, "limits").is_empty() && !has_usage(&body) {
+                    output::note(NO_USAGE);
+                }
             }
             if let Some(attribute) = body["assumed_tier"].as_str() {
                 output::note(format_args!("warning: {}", assumed_tier(attribute)));
@@ -104,7 +112,17 @@ const fn names_one_counter(key: &KeyArguments) -> bool {
     key.limit.is_some() || key.domain.is_some()
 }
 
+/// Whether a value was given without a name.
+const fn is_bare((name, _): &(String, String)) -> bool {
+    name.is_empty()
+}
+
 fn path(key: &KeyArguments) -> Result<String, Failure> {
+    let allowed_bare = usize::from(!names_one_counter(key));
+    if key.attributes.iter().filter(|it| is_bare(it)).count() > allowed_bare {
+        let advice = "expected name=value; only `keys show` without --limit takes one bare value";
+        return Err(Failure::Usage(advice.to_owned()));
+    }
     // No limit's name starts with a brace.
     let limit = key.limit.as_deref();
     let inline = limit.filter(|it| it.trim_start().starts_with('{'));
@@ -127,8 +145,11 @@ fn path(key: &KeyArguments) -> Result<String, Failure> {
     } else {
         "attr"
     };
-    for (name, value) in &key.attributes {
-        query.append_pair(&format!("{prefix}.{name}"), value);
+    for pair @ (name, value) in &key.attributes {
+        match is_bare(pair) {
+            true => query.append_pair("value", value),
+            false => query.append_pair(&format!("{prefix}.{name}"), value),
+        };
     }
     let resource = if names_one_counter(key) {
         "keys"
@@ -169,9 +190,91 @@ fn counter_table(counter: &Value) -> Table {
     table
 }
 
+fn list<'a>(usage: &'a Value, name: &str) -> &'a [Value] {
+    usage[name].as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Whether a limit of `GET /v1/usage` has something to tell about the customer, or may have.
+fn is_in_use(limit: &Value) -> bool {
+    let counter = &limit["counter"];
+    let is_own = limit["attributes"]
+        .as_object()
+        .is_some_and(|it| !it.is_empty());
+    is_own
+        && (counter["used"].as_u64().is_some_and(|it| it > 0)
+            || counter["reason"] == "banned"
+            || counter["degraded"] == true
+            || !limit["override"]["attributes"].is_null()
+            || (!limit["error"].is_null() && limit["unknown_mask"] != true))
+}
+
+fn has_usage(usage: &Value) -> bool {
+    let may_be_used = |it: &Value| is_in_use(it) || !it["error"].is_null() || it["rule"].is_null();
+    !list(usage, "blocks").is_empty() || list(usage, "limits").iter().any(may_be_used)
+}
+
+/// Renders the response for a bare value: the limits in use, under each attribute that it turned out to be. It never
+/// repeats the value as another attribute, because it may be a credential.
+fn search_text(usage: &Value) -> String {
+    let (used, unused): (Vec<_>, Vec<_>) =
+        list(usage, "limits").iter().partition(|it| is_in_use(it));
+    let key_of = |limit: &Value| {
+        let pairs = limit["attributes"].as_object().into_iter().flatten();
+        let pairs: Vec<_> = pairs
+            .map(|(name, it)| format!("{}={}", printable(name), text(it)))
+            .collect();
+        pairs.join(" ")
+    };
+    let block = |it| format!("{} is BLOCKED by {}", key_of(it), override_text(it));
+    let mut parts: Vec<_> = list(usage, "blocks").iter().map(block).collect();
+    let keys: BTreeSet<_> = used.iter().map(|it| key_of(it)).collect();
+    for key in &keys {
+        let limits: Vec<_> = used.iter().filter(|it| key_of(it) == *key).collect();
+        let table = usage_text(&serde_json::json!({ "limits": limits }));
+        parts.push(format!("{key}\n{table}"));
+    }
+    let (unknown, unused): (Vec<_>, Vec<_>) = unused
+        .into_iter()
+        .partition(|it| it["unknown_mask"] == true);
+    let (unlimited, unused): (Vec<_>, Vec<_>) =
+        unused.into_iter().partition(|it| it["rule"].is_null());
+    let mut notes = Vec::new();
+    if parts.is_empty() && unknown.is_empty() {
+        notes.push("no usage, override or block was found; check the spelling and case".to_owned());
+    }
+    for (limits, what) in [
+        (unused, "without usage"),
+        (unlimited, "that do not count this value"),
+        (
+            unknown,
+            "that no member has lately seen this mask use; give the credential itself",
+        ),
+    ] {
+        let names = limits.iter().filter_map(|it| it["attributes"].as_object());
+        let names: BTreeSet<_> = names
+            .flat_map(|it| it.keys().map(|it| printable(it)))
+            .collect();
+        if !limits.is_empty() {
+            let names = Vec::from_iter(names).join(", ");
+            notes.push(format!("limits {what}: {} (by {names})", limits.len()));
+        }
+    }
+    notes.extend(list(usage, "skipped").iter().map(skipped_text));
+    parts.extend((!notes.is_empty()).then(|| notes.join("\n")));
+    parts.join("\n\n")
+}
+
+fn skipped_text(limit: &Value) -> String {
+    format!(
+        "{}: not shown: {}",
+        full_name(limit),
+        text(&limit["reason"])
+    )
+}
+
 /// Renders the response of `GET /v1/usage`: blocks, a table of the limits, and notes on them.
 fn usage_text(usage: &Value) -> String {
-    let list = |name: &str| usage[name].as_array().map_or(&[][..], Vec::as_slice);
+    let list = |name: &str| list(usage, name);
     let block = |it| format!("BLOCKED by {}", override_text(it));
     let mut lines: Vec<_> = list("blocks").iter().map(block).collect();
     let (mut table, mut notes) = (Table::default(), Vec::new());
@@ -198,8 +301,7 @@ fn usage_text(usage: &Value) -> String {
             .to_owned(),
         false => table.to_string(),
     });
-    let skipped = |it: &Value| format!("{}: not shown: {}", full_name(it), text(&it["reason"]));
-    notes.extend(list("skipped").iter().map(skipped));
+    notes.extend(list("skipped").iter().map(skipped_text));
     if !notes.is_empty() {
         lines.push(format!("\n{}", notes.join("\n")));
     }

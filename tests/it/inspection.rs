@@ -47,6 +47,7 @@ fn one_node_answers_for_a_customer_and_for_all_members() {
     let masked = traffic_has_every_check_once(&cluster);
     let top = command(&cluster, &["top", "--count", "1"]);
     assert!(top.contains(&masked) && !top.contains(SECRET), "{top}");
+    a_bare_value_is_found_under_its_attribute(&cluster, &masked);
     a_masked_key_shows_every_limit(&cluster, &masked);
     overrides_of_the_credential_are_found_by_its_mask(&cluster, &masked);
     inline_limits_are_read_and_reset(&cluster);
@@ -95,7 +96,37 @@ fn traffic_has_every_check_once(cluster: &Dev) -> String {
         (&key["limit"], &key["tier"]),
         (&json!("hourly"), &json!({"plan": "pro"}))
     );
+    let in_period = &traffic["refused_keys"][0];
+    assert_eq!(
+        (&in_period["key"], &in_period["refused"]),
+        (&key["key"], &json!(4))
+    );
+    let skipped = json!([{"policy": "default", "name": "per-ip", "checks": 12, "share": 1.0}]);
+    assert_eq!(
+        (&traffic["skipped"], &traffic["partial"]),
+        (&skipped, &json!([]))
+    );
     key["key"].as_str().unwrap().to_owned()
+}
+
+fn a_bare_value_is_found_under_its_attribute(cluster: &Dev, masked: &str) {
+    for value in [SECRET, masked.strip_prefix("api_key=").unwrap()] {
+        let shown = command(cluster, &["keys", "show", value, "plan=pro"]);
+        let unused = "limits without usage: 1 (by ip)";
+        assert_has(
+            &shown,
+            &["api_key=***cdef#", "default/hourly 8 per hour 8 0", unused],
+        );
+        assert!(!shown.contains(SECRET), "{shown}");
+    }
+    for (words, expected) in [
+        (&["show", "203.0.113.9"][..], "no usage, override or block"),
+        (&["show", "ip=203.0.113.9"], "no usage, override or block"),
+        (&["show", "a", "b"], "one bare value"),
+        (&["reset", "--limit", "per-ip", "a"], "expected name=value"),
+    ] {
+        assert_has(&command(cluster, &[&["keys"], words].concat()), &[expected]);
+    }
 }
 
 fn a_masked_key_shows_every_limit(cluster: &Dev, masked: &str) {

@@ -92,6 +92,7 @@ pub(super) enum Parameter {
     Inline,
     /// The policy and the attributes of a customer.
     OnlyPolicy,
+    BareValue,
     CustomerAttributes,
     /// The length of a traffic history.
     Period,
@@ -250,7 +251,11 @@ fn inspection() -> Vec<Endpoint> {
             )
         },
         Endpoint {
-            parameters: &[Parameter::OnlyPolicy, Parameter::CustomerAttributes],
+            parameters: &[
+                Parameter::OnlyPolicy,
+                Parameter::BareValue,
+                Parameter::CustomerAttributes,
+            ],
             error_statuses: &[400, 401, 404],
             ..guarded("/v1/usage", name::<UsageBody<'_>>(), usage)
         },

@@ -102,6 +102,7 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
         Parameter::DenyStatus => status("deny_status"),
         Parameter::UndecidedStatus => status("undecided_status"),
         Parameter::Policy | Parameter::OnlyPolicy => text("policy"),
+        Parameter::BareValue => text("value"),
         Parameter::Limit => text("limit"),
         Parameter::Inline => text("inline"),
         Parameter::Period => text("period"),
@@ -140,6 +141,7 @@ const fn description_of(parameter: Parameter) -> &'static str {
         }
         Parameter::Policy => "The policy; `default` if omitted.",
         Parameter::OnlyPolicy => "The policy; all if omitted.",
+        Parameter::BareValue => "A value to try as each attribute that a limit counts by.",
         Parameter::Limit => "The limit. Required unless `inline` or `domain` is given.",
         Parameter::Inline => {
             "The `limit` object of a check as JSON, instead of `policy` and `limit`."

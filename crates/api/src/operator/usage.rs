@@ -3,7 +3,10 @@
 //! An operator knows a customer's id, but not the path or plan of each request. So a limit is listed if its key
 //! attributes are given and no given attribute excludes it, and the response marks a tier that had to be assumed.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use futures_util::future::join_all;
 use serde::Serialize;
@@ -28,6 +31,8 @@ pub(crate) const MAX_COUNTERS: usize = Inspection::MAX_ALIASES;
 pub(crate) struct Customer<'a> {
     inspector: &'a dyn Inspector,
     attributes: Attributes<'a>,
+    /// The attribute that a bare value is tried as. Only the limits that count by it are then listed.
+    guessed: Option<&'a str>,
 }
 
 /// A counter could not be identified or read.
@@ -64,23 +69,75 @@ struct Found<'p> {
     rule: Option<Rule>,
 }
 
+/// The counters that a query will read, and what it found without reading.
+struct Plan<'p> {
+    found: Vec<Found<'p>>,
+    skipped: Vec<(&'p Limit, String)>,
+    blocks: Vec<Arc<Override>>,
+}
+
+/// The attributes that a bare value may belong to: those that a limit counts by, and `ip` if it is an address.
+pub(crate) fn candidate_attributes<'p>(
+    policies: &[(&str, &'p Policy)],
+    value: &str,
+) -> BTreeSet<&'p str> {
+    let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+    let names = limits.flat_map(|it| it.key()).map(String::as_str);
+    let is_address = value.parse::<std::net::IpAddr>().is_ok() || parse_network(value).is_some();
+    names.chain(is_address.then_some("ip")).collect()
+}
+
+/// Reads each customer's counters in `policies`, and finds the blocks there. `None` if there are too many counters.
+pub(crate) async fn read_usage<'p>(
+    customers: &[Customer<'_>],
+    policies: &[(&str, &'p Policy)],
+) -> Option<Vec<Usage<'p>>> {
+    let (mut plans, mut counters) = (Vec::new(), 0);
+    for customer in customers {
+        let plan = customer.plan(policies);
+        counters += plan.found.len();
+        if counters > MAX_COUNTERS {
+            return None;
+        }
+        plans.push(customer.read(plan));
+    }
+    Some(join_all(plans).await)
+}
+
 impl<'a> Customer<'a> {
     pub(crate) fn new(
         inspector: &'a dyn Inspector,
         pairs: &'a [(String, String)],
     ) -> Result<Self, AttributeError> {
-        let mut attributes = Attributes::new();
-        attributes.accept_masks();
-        for (name, value) in pairs {
-            match is_mask(value).then(|| inspector.full_mask(value)).flatten() {
-                Some(full) => attributes.insert(name.as_str(), full)?,
-                None => attributes.insert(name.as_str(), value.as_str())?,
-            }
-        }
-        Ok(Self {
+        let mut customer = Self {
             inspector,
-            attributes,
-        })
+            attributes: Attributes::new(),
+            guessed: None,
+        };
+        customer.attributes.accept_masks();
+        for (name, value) in pairs {
+            customer.insert(name, value)?;
+        }
+        Ok(customer)
+    }
+
+    /// The same customer, with a bare value tried as the attribute `name`.
+    pub(crate) fn guessing(
+        mut self,
+        name: &'a str,
+        value: &'a str,
+    ) -> Result<Self, AttributeError> {
+        self.insert(name, value)?;
+        self.guessed = Some(name);
+        Ok(self)
+    }
+
+    fn insert(&mut self, name: &'a str, value: &'a str) -> Result<(), AttributeError> {
+        let full = is_mask(value).then(|| self.inspector.full_mask(value));
+        match full.flatten() {
+            Some(full) => self.attributes.insert(name, full),
+            None => self.attributes.insert(name, value),
+        }
     }
 
     /// The customer's counter of one limit. If an override lifts the limit, the counter has the policy's rule.
@@ -106,8 +163,7 @@ impl<'a> Customer<'a> {
         })
     }
 
-    /// Reads the customer's counters in `policies`, and finds the blocks there. `None` if there are too many counters.
-    pub(crate) async fn usage<'p>(&self, policies: &[(&str, &'p Policy)]) -> Option<Usage<'p>> {
+    fn plan<'p>(&self, policies: &[(&str, &'p Policy)]) -> Plan<'p> {
         let (mut found, mut skipped, mut blocks) = (Vec::new(), Vec::new(), Vec::new());
         for &(name, policy) in policies {
             let block = self.inspector.block_for(name, &self.as_one_caller(policy));
@@ -117,30 +173,47 @@ impl<'a> Customer<'a> {
             if policies.len() > 1 && !policy.attributes().iter().any(is_given) {
                 continue;
             }
-            for limit in policy.limits().iter().filter(|it| !it.exempts()) {
+            for limit in policy.limits().iter().filter(|it| self.is_listed(it)) {
                 match self.why_skipped(policy, limit) {
+                    Some(_) if self.is_wrong_guess(limit) => {}
                     Some(reason) => skipped.push((&**limit, reason)),
                     None => found.push(self.find(limit)),
                 }
             }
         }
-        if found.len() > MAX_COUNTERS {
-            return None;
+        Plan {
+            found,
+            skipped,
+            blocks,
         }
-        let keys = &self.resolve(&found).await;
-        let reads = found.into_iter().map(|found| async move {
+    }
+
+    fn is_listed(&self, limit: &Limit) -> bool {
+        let counts_by = |name: &str| limit.key().iter().any(|it| it == name);
+        !limit.exempts() && self.guessed.is_none_or(counts_by)
+    }
+
+    /// Whether a limit that was skipped simply does not apply to a bare value. The reason would quote that value,
+    /// which may be a credential.
+    fn is_wrong_guess(&self, limit: &Limit) -> bool {
+        let value = self.guessed.and_then(|name| self.attributes.value(name));
+        value.is_some_and(|it| parse_network(it).is_none()) && self.missing_key(limit).is_none()
+    }
+
+    async fn read<'p>(&self, plan: Plan<'p>) -> Usage<'p> {
+        let keys = &self.resolve(&plan.found).await;
+        let reads = plan.found.into_iter().map(|found| async move {
             let view = match self.identify(&found, keys) {
                 Ok(counter) => self.inspector.read(counter).await.map_err(UsageError::from),
                 Err(error) => Err(error),
             };
             (found, view)
         });
-        let limits = join_all(reads).await;
-        Some(Usage {
-            limits,
-            skipped,
-            blocks,
-        })
+        Usage {
+            limits: join_all(reads).await,
+            skipped: plan.skipped,
+            blocks: plan.blocks,
+        }
     }
 
     /// The attributes with each network, such as the /64 that an IPv6 key stands for, replaced by its first address.
@@ -256,7 +329,7 @@ fn is_known(attributes: &Attributes<'_>, name: &str) -> bool {
 }
 
 /// The limits and blocks that apply to some attributes.
-#[derive(Serialize, ToSchema)]
+#[derive(Default, Serialize, ToSchema)]
 #[schema(as = Usage)]
 pub(crate) struct UsageBody<'a> {
     /// For each policy, the block that lasts longest.
@@ -290,6 +363,8 @@ struct LimitBody<'a> {
     /// Why the counter could not be read.
     #[schema(required = true)]
     error: Option<String>,
+    /// Whether the error is only that no member has lately seen the masked credential use this limit.
+    unknown_mask: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -333,11 +408,39 @@ struct SkippedBody<'a> {
 }
 
 impl<'a> UsageBody<'a> {
+    /// Joins the results of [`read_usage`] for these customers.
     pub(crate) fn new(
+        usages: &'a [Usage<'_>],
+        customers: &'a [Customer<'_>],
+        store: &dyn OverrideStore,
+    ) -> Self {
+        let mut body = Self::default();
+        let (mut blocks, mut skipped) = (BTreeSet::new(), BTreeSet::new());
+        for (usage, customer) in usages.iter().zip(customers) {
+            body.add_limits(usage, customer, store);
+            for block in usage.blocks.iter().filter(|it| blocks.insert(it.id)) {
+                body.blocks.push(OverrideBody::new(block, store));
+            }
+            for (limit, reason) in &usage.skipped {
+                let (policy, name) = (limit.policy(), limit.name());
+                if skipped.insert((policy, name)) {
+                    body.skipped.push(SkippedBody {
+                        policy,
+                        name,
+                        reason,
+                    });
+                }
+            }
+        }
+        body
+    }
+
+    fn add_limits(
+        &mut self,
         usage: &'a Usage<'_>,
         customer: &'a Customer<'_>,
         store: &dyn OverrideStore,
-    ) -> Self {
+    ) {
         let given = &customer.attributes;
         let limits = usage.limits.iter().map(|(found, view)| {
             let limit = &**found.limit;
@@ -364,19 +467,10 @@ impl<'a> UsageBody<'a> {
                     .err()
                     .filter(|_| found.rule.is_some())
                     .map(ToString::to_string),
+                unknown_mask: matches!(view, Err(UsageError::UnknownMask { .. })),
             }
         });
-        let skipped = usage.skipped.iter().map(|(limit, reason)| SkippedBody {
-            policy: limit.policy(),
-            name: limit.name(),
-            reason,
-        });
-        let blocks = usage.blocks.iter();
-        Self {
-            blocks: blocks.map(|it| OverrideBody::new(it, store)).collect(),
-            limits: limits.collect(),
-            skipped: skipped.collect(),
-        }
+        self.limits.extend(limits);
     }
 }
 

@@ -8,6 +8,7 @@ use axum::{
     response::Response,
 };
 use http::{Request, StatusCode, Uri};
+use tollgate_limit::Policy;
 use tollgate_wire::peer::TrafficReport;
 
 use super::{keys::AttributeQuery, overrides::json_response};
@@ -24,7 +25,7 @@ use crate::{
         Inspector, Operator,
         cluster_traffic::ClusterTrafficBody,
         policies::PoliciesBody,
-        usage::{Customer, MAX_COUNTERS, UsageBody},
+        usage::{Customer, MAX_COUNTERS, UsageBody, candidate_attributes, read_usage},
     },
 };
 
@@ -51,38 +52,62 @@ pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
     json_response(body.await)
 }
 
-/// `GET /v1/usage?policy=&attr.<name>=`.
+/// `GET /v1/usage?policy=&value=&attr.<name>=`.
 pub(super) async fn usage<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
     request: Request<Body>,
 ) -> Response {
-    const PARAMETERS: &str = "`policy` and `attr.<name>`, each at most once";
+    const PARAMETERS: &str = "`policy`, `value` and `attr.<name>`, each at most once";
     let uri = authorize(&shared, &request).map(|()| request.uri().clone());
     let body = async {
-        let query = AttributeQuery::parse(&uri?, ["policy"], PARAMETERS)?;
+        let query = AttributeQuery::parse(&uri?, ["policy", "value"], PARAMETERS)?;
         let (inspector, loaded) = (inspector(&shared)?, shared.checker.policies());
         let store = shared.operator.overrides().ok_or_else(unsupported)?;
         let mut policies: Vec<_> = loaded.iter().collect();
         policies.sort_unstable_by_key(|(name, _)| *name);
-        if let [Some(wanted)] = &query.named {
+        let [policy, value] = &query.named;
+        if let Some(wanted) = policy {
             policies.retain(|(name, _)| *name == wanted.as_str());
             if policies.is_empty() {
                 return Err(Problem::unknown_policy(wanted, &loaded));
             }
         }
-        if query.attributes.is_empty() {
-            let expected = "at least one attribute, such as `attr.user=42`";
-            return Err(Fault::new("attr", "missing", expected).into());
-        }
-        let customer = Customer::new(inspector, &query.attributes);
-        let customer = customer.map_err(|error| Fault::attribute("attr", &error))?;
-        let usage = customer.usage(&policies).await.ok_or_else(|| {
+        let customers = customers(inspector, &policies, &query.attributes, value.as_deref())?;
+        let usage = read_usage(&customers, &policies).await.ok_or_else(|| {
             let problem = format!("more than {MAX_COUNTERS} limits apply");
             Fault::new("policy", problem, "the name of one policy")
         })?;
-        Ok(to_json(&UsageBody::new(&usage, &customer, store)))
+        Ok(to_json(&UsageBody::new(&usage, &customers, store)))
     };
     json_response(body.await)
+}
+
+/// The customer with these attributes or, if there is a bare value, one for each attribute that it may belong to.
+fn customers<'a>(
+    inspector: &'a dyn Inspector,
+    policies: &[(&str, &'a Policy)],
+    attributes: &'a [(String, String)],
+    value: Option<&'a str>,
+) -> Result<Vec<Customer<'a>>, Fault> {
+    const EXPECTED: &str = "the value of an attribute, such as `42`";
+    let given = || Customer::new(inspector, attributes).map_err(|it| Fault::attribute("attr", &it));
+    match value {
+        None if attributes.is_empty() => {
+            let expected = "at least one attribute, such as `attr.user=42`, or a `value`";
+            Err(Fault::new("attr", "missing", expected))
+        }
+        None => Ok(vec![given()?]),
+        Some("") => Err(Fault::new("value", "empty", EXPECTED)),
+        Some(value) => {
+            let names = candidate_attributes(policies, value).into_iter();
+            let names = names.filter(|name| attributes.iter().all(|(it, _)| it != name));
+            let guess = |name| {
+                let customer = given()?.guessing(name, value);
+                customer.map_err(|error| Fault::new("value", error.to_string(), EXPECTED))
+            };
+            names.map(guess).collect()
+        }
+    }
 }
 
 /// `GET /v1/policies`.

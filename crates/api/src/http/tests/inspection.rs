@@ -1,5 +1,7 @@
 //! The cluster's traffic, a customer's usage and the loaded policies. `Tester` checks each body against its schema.
 
+use std::collections::BTreeSet;
+
 use http::Request;
 use http_body_util::Full;
 use serde_json::json;
@@ -35,6 +37,33 @@ async fn traffic_is_summed_and_missing_members_are_named() {
 }
 
 #[tokio::test]
+async fn a_member_of_an_older_release_adds_its_recent_refusals_and_no_skipped_share() {
+    let traffic = Tester::new().get("/v1/cluster/traffic").await.json();
+    assert_eq!(traffic["partial"], json!(["n2"]));
+    let key = &traffic["refused_keys"][0];
+    assert_eq!(
+        (&key["refused"], &key["idle_ms"]),
+        (&json!(520), &json!(5_000))
+    );
+    assert_eq!(key["seen_with"], json!({"customer": "acme"}));
+    let skipped = json!([{"policy": "api", "name": "per-key", "checks": 45, "share": 0.75}]);
+    assert_eq!(traffic["skipped"], skipped);
+}
+
+#[tokio::test]
+async fn a_bare_value_is_tried_as_each_key_attribute() {
+    let tester = Tester::new();
+    let usage = tester.get("/v1/usage?value=blocked").await.json();
+    let limits = usage["limits"].as_array().unwrap().iter();
+    let names = limits.flat_map(|it| it["attributes"].as_object().unwrap().keys());
+    let names: BTreeSet<_> = names.map(String::as_str).collect();
+    assert!(names.is_superset(&["api_key", "ip"].into()), "{usage}");
+    assert_eq!(usage["blocks"].as_array().unwrap().len(), 1, "{usage}");
+    let narrowed = tester.get("/v1/usage?value=a&policy=default").await.json();
+    assert_eq!(narrowed["limits"][0]["attributes"], json!({"ip": "a"}));
+}
+
+#[tokio::test]
 async fn usage_masks_credentials_and_never_reads_an_unknown_mask_as_unused() {
     let tester = Tester::new();
     let usage = tester.get("/v1/usage?policy=api&attr.api_key=secret").await;
@@ -45,7 +74,7 @@ async fn usage_masks_credentials_and_never_reads_an_unknown_mask_as_unused() {
     let usage = tester.get(&format!("/v1/usage?{query}")).await.json();
     let limit = &usage["limits"][0];
     assert!(
-        limit["counter"].is_null() && limit["error"].is_string(),
+        limit["counter"].is_null() && limit["error"].is_string() && limit["unknown_mask"] == true,
         "{usage}"
     );
     let counter = tester.get(&format!("/v1/keys?limit=per-key&{query}")).await;
@@ -102,6 +131,8 @@ async fn an_invalid_query_names_its_field() {
         ("usage", 400, "attr"),
         ("usage?ip=a", 400, "ip"),
         ("usage?attr.ip=%00", 400, "attr.ip"),
+        ("usage?value=", 400, "value"),
+        ("usage?value=%00", 400, "value"),
         ("usage?policy=nope&attr.ip=a", 404, "policy"),
         ("keys?inline=%7B&attr.ip=a", 400, "inline"),
         ("keys?inline=%7B%7D&attr.ip=a", 400, "limit.name"),
