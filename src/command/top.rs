@@ -1,22 +1,26 @@
-//! `tollgate top`: a live view of the members, their check rates and the hottest keys.
+//! `tollgate top`: a live view of the cluster's warnings, most refused keys, limits and members.
 //!
-//! It calls only one node, which gathers the traffic of the others.
+//! It calls only one node, which gathers the traffic of the others. A terminal gets an interactive view, and anything
+//! else one frame of text after another.
 
 mod frame;
+mod panel;
+mod snapshot;
+mod terminal;
+mod view;
 
 use std::{
-    io::{self, IsTerminal as _, Write as _},
+    io::{self, Write as _},
     time::Duration,
 };
 
 use http::StatusCode;
 use serde::de::DeserializeOwned;
-use tokio::time::{MissedTickBehavior, timeout};
+use tokio::time::{Interval, MissedTickBehavior, timeout};
 
-use self::frame::{Frame, Traffic};
+use self::{frame::Frame, snapshot::Snapshot, view::Period};
 use super::{
     Exit, Failure,
-    api_bodies::ClusterResponse,
     operator::{describe_error, read_token},
 };
 use crate::{
@@ -26,51 +30,62 @@ use crate::{
 
 /// The timeout of one request. A node waits at most 4 s for the other members.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// ANSI escapes: move to the top left, erase the rest of the line, and erase the rest of the screen.
-const CURSOR_HOME: &str = "\x1b[H";
-const ERASE_LINE_END: &str = "\x1b[K\n";
-const ERASE_BELOW: &str = "\x1b[J";
+
+/// Fetches snapshots from one node.
+struct Poller {
+    node: Connection,
+    token: Option<String>,
+    ticks: Interval,
+}
 
 pub(super) async fn run(arguments: TopArguments) -> Result<Exit, Failure> {
-    let token = read_token(arguments.token_file.as_deref())?;
-    let mut node = Connection::new(arguments.to);
-    let is_terminal = io::stdout().is_terminal();
-    let mut ticks = tokio::time::interval(arguments.interval);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut poller = Poller {
+        token: read_token(arguments.token_file.as_deref())?,
+        node: Connection::new(arguments.to),
+        ticks: tokio::time::interval(arguments.interval),
+    };
+    (poller.ticks).set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The view leaves nothing on the screen when it ends, so a fixed number of frames is printed instead.
+    let is_interactive = arguments.count.is_none() && terminal::is_available();
     let mut shown = 0_u32;
     while arguments.count.is_none_or(|count| shown < count) {
-        ticks.tick().await;
-        match poll(&mut node, token.as_deref()).await {
-            Ok(frame) => {
-                show(is_terminal, &frame.to_string())?;
+        poller.tick().await;
+        match poller.poll(Period::default()).await {
+            Ok(snapshot) if is_interactive => {
+                terminal::run(poller, snapshot).await?;
+                break;
+            }
+            Ok(snapshot) => {
+                print(&Frame::new(&snapshot).to_string())?;
                 shown = shown.saturating_add(1);
             }
             // A node that has responded before may come back. Otherwise the URL is probably wrong.
-            Err(error) if shown > 0 => show(is_terminal, &format!("{error}; retrying"))?,
+            Err(error) if shown > 0 => print(&format!("{error}; retrying"))?,
             Err(error) => return Err(Failure::Runtime(error)),
         }
     }
     Ok(Exit::Done)
 }
 
-async fn poll(node: &mut Connection, token: Option<&str>) -> Result<Frame, String> {
-    let cluster: ClusterResponse = fetch(node, "/v1/cluster", token).await?;
-    let traffic: Traffic = fetch(node, "/v1/cluster/traffic", token).await?;
-    Ok(Frame::new(&cluster, &traffic))
+impl Poller {
+    /// Waits until the next refresh is due.
+    async fn tick(&mut self) {
+        self.ticks.tick().await;
+    }
+
+    async fn poll(&mut self, period: Period) -> Result<Snapshot, String> {
+        let (node, token) = (&mut self.node, self.token.as_deref());
+        let traffic = format!("/v1/cluster/traffic?period={}", period.as_str());
+        Ok(Snapshot {
+            cluster: fetch(node, "/v1/cluster", token).await?,
+            traffic: fetch(node, &traffic, token).await?,
+        })
+    }
 }
 
-/// Overwrites the previous frame on a terminal, and otherwise appends the frame.
-fn show(is_terminal: bool, text: &str) -> io::Result<()> {
+fn print(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    if is_terminal {
-        out.write_all(CURSOR_HOME.as_bytes())?;
-        for line in text.lines() {
-            write!(out, "{line}{ERASE_LINE_END}")?;
-        }
-        out.write_all(ERASE_BELOW.as_bytes())?;
-    } else {
-        writeln!(out, "{text}\n")?;
-    }
+    writeln!(out, "{text}\n")?;
     out.flush()
 }
 
@@ -85,6 +100,7 @@ async fn fetch<T: DeserializeOwned>(
     let response = response.map_err(|_elapsed| "the node did not respond".to_owned())?;
     let response = response.map_err(|error| error.to_string())?;
     if response.status == StatusCode::NOT_FOUND {
+        let path = path.split('?').next().unwrap_or(path);
         return Err(format!(
             "{path} is not found; --to must name a node of release 0.3.0 or later"
         ));

@@ -9,6 +9,7 @@ mod interop;
 pub(crate) mod page;
 mod proxies;
 mod redis;
+mod top;
 
 use std::{env, path::PathBuf};
 

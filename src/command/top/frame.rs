@@ -1,18 +1,18 @@
-//! Renders one frame of `tollgate top` as text.
+//! Renders one frame of `tollgate top` as text, for a pipe or a file.
 //!
 //! Clients choose the keys, so keys are escaped before they reach the terminal.
 
 use std::fmt;
 
-use serde::Deserialize;
 use tollgate_logs::format::{Table, printable};
 
+use super::snapshot::{Rates, Snapshot, Traffic, format_rate};
 use crate::command::api_bodies::ClusterResponse;
 
 /// The most rows in the tables of limits and keys.
 const MAX_ROWS: usize = 12;
 
-/// The content of the screen at one time.
+/// The text of one refresh.
 #[derive(Debug)]
 pub(super) struct Frame {
     summary: Vec<String>,
@@ -21,60 +21,9 @@ pub(super) struct Frame {
     keys: Table,
 }
 
-/// The response to `GET /v1/cluster/traffic`.
-#[derive(Debug, Deserialize)]
-pub(super) struct Traffic {
-    members: Vec<MemberRates>,
-    missing: Vec<MissingMember>,
-    per_second: Rates,
-    limits: Vec<LimitRates>,
-    hottest: Vec<KeyRates>,
-}
-
-#[derive(Debug, Deserialize)]
-struct MemberRates {
-    id: String,
-    per_second: Rates,
-}
-
-#[derive(Debug, Deserialize)]
-struct MissingMember {
-    id: String,
-    reason: String,
-}
-
-#[derive(Debug, Deserialize)]
-struct LimitRates {
-    policy: String,
-    name: String,
-    per_second: Rates,
-}
-
-#[derive(Debug, Deserialize)]
-struct KeyRates {
-    policy: String,
-    limit: String,
-    key: String,
-    checks_per_second: f64,
-    refused_per_second: f64,
-}
-
-/// Checks per second.
-#[derive(Clone, Copy, Debug, Deserialize)]
-struct Rates {
-    admitted: f64,
-    refused: f64,
-    by_fallback: f64,
-}
-
-impl Rates {
-    fn checks(self) -> f64 {
-        self.admitted + self.refused
-    }
-}
-
 impl Frame {
-    pub(super) fn new(cluster: &ClusterResponse, traffic: &Traffic) -> Self {
+    pub(super) fn new(snapshot: &Snapshot) -> Self {
+        let (cluster, traffic) = (&snapshot.cluster, &snapshot.traffic);
         let mut summary = vec![
             format!(
                 "{} of {} members active, as {} sees it",
@@ -89,13 +38,9 @@ impl Frame {
             ),
         ];
         summary.extend(cluster.notices());
-        let missing = traffic.missing.iter();
-        let missing: Vec<_> = missing
-            .map(|it| format!("{} ({})", it.id, it.reason))
-            .collect();
-        if !missing.is_empty() {
-            summary.push(format!("excluded from the totals: {}", missing.join(", ")));
-        }
+        summary.extend(traffic.exclusions());
+        let warnings = snapshot.warnings().into_iter();
+        summary.extend(warnings.map(|it| format!("warning: {it}")));
         Self {
             summary,
             members: members(cluster, traffic),
@@ -145,7 +90,7 @@ fn limits(traffic: &Traffic) -> Table {
     ]);
     for limit in limits.into_iter().take(MAX_ROWS) {
         table.row([
-            limit.name.clone(),
+            printable(&limit.name),
             policy_or_dash(&limit.policy),
             format_rate(limit.per_second.admitted),
             format_rate(limit.per_second.refused),
@@ -167,7 +112,7 @@ fn keys(traffic: &Traffic) -> Table {
     for key in traffic.hottest.iter().take(MAX_ROWS) {
         table.row([
             printable(&key.key),
-            key.limit.clone(),
+            printable(&key.limit),
             policy_or_dash(&key.policy),
             format_rate(key.checks_per_second),
             format_rate(key.refused_per_second),
@@ -177,15 +122,7 @@ fn keys(traffic: &Traffic) -> Table {
 }
 
 fn policy_or_dash(policy: &str) -> String {
-    if policy.is_empty() { "-" } else { policy }.to_owned()
-}
-
-fn format_rate(rate: f64) -> String {
-    if rate < 10.0 {
-        format!("{rate:.1}")
-    } else {
-        format!("{rate:.0}")
-    }
+    printable(if policy.is_empty() { "-" } else { policy })
 }
 
 impl fmt::Display for Frame {
@@ -223,7 +160,8 @@ mod tests {
             "hottest": [{"policy": "api", "limit": "per-ip", "key": "ip=\u{1b}[2J",
                          "checks_per_second": 40, "refused_per_second": 10}],
         });
-        let frame = Frame::new(&from_value(cluster).unwrap(), &from_value(traffic).unwrap());
+        let frame =
+            Frame::new(&from_value(json!({"cluster": cluster, "traffic": traffic})).unwrap());
         let frame = frame.to_string();
         let rows: Vec<Vec<_>> = frame
             .lines()

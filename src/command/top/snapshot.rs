@@ -1,0 +1,137 @@
+//! What `tollgate top` knows of the cluster after one refresh.
+
+use serde::Deserialize;
+use tollgate_logs::format::printable;
+
+use crate::command::api_bodies::ClusterResponse;
+
+/// The responses of one refresh.
+#[derive(Debug, Deserialize)]
+pub(super) struct Snapshot {
+    pub(super) cluster: ClusterResponse,
+    pub(super) traffic: Traffic,
+}
+
+/// The response to `GET /v1/cluster/traffic`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Traffic {
+    pub(super) members: Vec<MemberRates>,
+    pub(super) missing: Vec<MissingMember>,
+    pub(super) per_second: Rates,
+    pub(super) limits: Vec<LimitRates>,
+    pub(super) hottest: Vec<KeyRates>,
+    #[serde(default)]
+    pub(super) most_refused: Vec<KeyRates>,
+    // A node of release 0.3.0 omits the following fields.
+    pub(super) refused_keys: Option<Vec<RefusedKey>>,
+    #[serde(default)]
+    pub(super) skipped: Vec<SkippedChecks>,
+    #[serde(default)]
+    pub(super) partial: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct MemberRates {
+    pub(super) id: String,
+    pub(super) per_second: Rates,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct MissingMember {
+    id: String,
+    reason: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct LimitRates {
+    pub(super) policy: String,
+    pub(super) name: String,
+    pub(super) per_second: Rates,
+    #[serde(default)]
+    pub(super) total: Totals,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct KeyRates {
+    pub(super) policy: String,
+    pub(super) limit: String,
+    pub(super) key: String,
+    pub(super) checks_per_second: f64,
+    pub(super) refused_per_second: f64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct RefusedKey {
+    pub(super) policy: String,
+    pub(super) limit: String,
+    pub(super) key: String,
+    pub(super) refused: u64,
+    pub(super) idle_ms: u64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct SkippedChecks {
+    pub(super) policy: String,
+    pub(super) name: String,
+    pub(super) share: f64,
+}
+
+/// Checks per second.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+pub(super) struct Rates {
+    pub(super) admitted: f64,
+    pub(super) refused: f64,
+    pub(super) by_fallback: f64,
+}
+
+/// Checks in the period.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+pub(super) struct Totals {
+    pub(super) admitted: u64,
+    pub(super) refused: u64,
+}
+
+impl Snapshot {
+    /// The problems that the node reports, escaped for a terminal.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let cluster = &self.cluster;
+        let rejected = |what: &str, error: Option<&String>| {
+            error.map(|error| format!("the new {what} were rejected: {error}"))
+        };
+        let others = [
+            rejected("policies", cluster.policies_error.as_ref()),
+            rejected("certificates", cluster.certificates_error.as_ref()),
+            cluster.policy_difference(),
+            cluster.expiry_warning(),
+        ];
+        let warnings = cluster.warnings.iter().chain(others.iter().flatten());
+        warnings
+            .map(|it| printable(&it.replace('\n', " ")))
+            .collect()
+    }
+}
+
+impl Traffic {
+    /// Names the members whose traffic is missing, if there are any.
+    pub(super) fn exclusions(&self) -> Option<String> {
+        let missing = self.missing.iter();
+        let missing: Vec<_> = missing
+            .map(|it| format!("{} ({})", it.id, it.reason))
+            .collect();
+        (!missing.is_empty()).then(|| format!("excluded from the totals: {}", missing.join(", ")))
+    }
+}
+
+impl Rates {
+    pub(super) fn checks(self) -> f64 {
+        self.admitted + self.refused
+    }
+}
+
+pub(super) fn format_rate(rate: f64) -> String {
+    if rate < 10.0 {
+        format!("{rate:.1}")
+    } else {
+        format!("{rate:.0}")
+    }
+}
