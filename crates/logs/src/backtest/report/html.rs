@@ -7,7 +7,7 @@ mod chart;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::{LimitReport, PeakReport, PolicyReport, Report, SIZE_HEADINGS};
-use crate::format::{format_duration, grouped, per_period, percent, requests};
+use crate::format::{format_duration, grouped, per_period, percent, printable, requests};
 
 const STYLE: &str = concat!(
     include_str!("html/theme.css"),
@@ -29,7 +29,7 @@ impl Report {
                 }
                 body {
                     h1 { "Backtest report" }
-                    @for policy in &self.policies { p.answer { (policy.answer()) } }
+                    @for policy in &self.policies { p.answer { (unbroken(&policy.answer())) } }
                     (self.table())
                     (self.log_and_notes())
                     @for policy in &self.policies {
@@ -57,7 +57,7 @@ impl Report {
 
     fn table(&self) -> Markup {
         html! {
-            table {
+            table.limits {
                 tr {
                     th { "limit" } th { "algorithm" } th.n { "capacity" } th.n { "window" }
                     th.n { "admitted" } th.n { "refused" } th.n { "share" }
@@ -67,12 +67,14 @@ impl Report {
                     @for limit in &policy.limits {
                         tr {
                             td.name { (policy.name) "/" (limit.name) } td.name { (limit.algorithm) }
-                            td.n { (grouped(limit.capacity)) } td.n { (format_duration(limit.window)) }
-                            td.n { (grouped(limit.admitted)) } td.n { (grouped(limit.refused)) }
-                            td.n { (percent(limit.refused_share)) }
+                            (number("capacity", &grouped(limit.capacity)))
+                            (number("window", &format_duration(limit.window)))
+                            (number("admitted", &grouped(limit.admitted)))
+                            (number("refused", &grouped(limit.refused)))
+                            (number("share", &percent(limit.refused_share)))
                             @if self.has_costs {
-                                td.n { (grouped(limit.admitted_units)) }
-                                td.n { (grouped(limit.refused_units)) }
+                                (number("admitted units", &grouped(limit.admitted_units)))
+                                (number("refused units", &grouped(limit.refused_units)))
                             }
                         }
                     }
@@ -125,7 +127,7 @@ impl LimitReport {
                 table {
                     tr { th { "most refused" } th.n { (self.refused_title()) } }
                     @for key in &self.most_refused {
-                        tr { td { (key.name()) } td.n { (key.count()) } }
+                        tr { td { (printable(&key.name())) } td.n { (key.count()) } }
                     }
                 }
             }
@@ -138,7 +140,7 @@ impl PeakReport {
         let unit = if has_costs { "units" } else { "requests" };
         let axis = format!("a key's peak, in {unit} {}", per_period(self.period));
         html! {
-            p { (self.describe(has_costs)) "." }
+            p.advice { (unbroken(&self.describe(has_costs))) "." }
             figure {
                 figcaption {
                     @if self.exact { "Keys" } @else { "Sampled keys" }
@@ -150,6 +152,26 @@ impl PeakReport {
                 }
                 (chart::peaks(&self.histogram, self.limit, &axis))
             }
+        }
+    }
+}
+
+/// A cell of the table of limits. A narrow screen hides the headings, and shows `label` above the number.
+fn number(label: &str, text: &str) -> Markup {
+    html! { td.n data-label=(label) { (text) } }
+}
+
+/// Keeps a line from breaking inside a number of the sentence, such as `10 000` or `4.56 %`.
+fn unbroken(sentence: &str) -> Markup {
+    let is_in_number = |word: &str| word.starts_with(|it: char| it.is_ascii_digit() || it == '%');
+    let words: Vec<_> = sentence.split(' ').collect();
+    let runs = words.chunk_by(|one, next| {
+        is_in_number(one) && is_in_number(next) && !one.ends_with([':', ','])
+    });
+    html! {
+        @for (at, run) in runs.enumerate() {
+            @if at > 0 { " " }
+            @if run.len() > 1 { span.number { (run.join(" ")) } } @else { (run.join(" ")) }
         }
     }
 }

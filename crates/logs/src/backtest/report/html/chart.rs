@@ -1,6 +1,8 @@
 //! Bar charts as inline SVG.
 //!
-//! Lengths are integers in hundredths of an SVG unit, so a report has the same bytes on every platform.
+//! A chart stretches to the page's width without scaling its text: horizontal positions are percentages, and vertical
+//! ones pixels. Both are integers in hundredths, so a report has the same bytes on every platform. A narrow screen hides
+//! the labels of the class `minor`.
 
 use maud::{Markup, html};
 use tollgate_limit::Nanos;
@@ -13,21 +15,21 @@ use crate::{
     format::{format_time, grouped},
 };
 
-/// The size of a chart.
-const WIDTH: u64 = 720;
+/// The height of a chart.
 const HEIGHT: u64 = 210;
-/// The area of the bars. The margins hold the labels.
-const LEFT: u64 = 44;
-const PLOT_WIDTH: u64 = 644;
+/// The area of the bars. The labels beside it are in the margins that the style sheet sets.
+const PLOT_WIDTH: u64 = 100;
 const PLOT_HEIGHT: u64 = 130;
 const BASELINE: u64 = 162;
 /// The distance between two lines of labels.
 const LINE: u64 = 14;
-/// Hundredths per SVG unit.
+/// Hundredths per pixel or percent.
 const SCALE: u64 = 100;
 /// The most labels on the time axis, and under a histogram.
 const MAX_TICKS: u64 = 8;
 const MAX_BUCKET_LABELS: u64 = 16;
+/// The most labels under a histogram on a narrow screen.
+const MAX_NARROW_BUCKET_LABELS: u64 = 8;
 /// Round distances between the labels of the time axis, in seconds.
 const TICK_SECONDS: [u64; 18] = [
     1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 10_800, 21_600, 43_200, 86_400, 172_800,
@@ -51,10 +53,10 @@ pub(super) fn timeline(timeline: &Timeline) -> Markup {
         html! {
             @for level in [max / 2, max] {
                 @let y = BASELINE * SCALE - height(level);
-                line x1=(LEFT) x2=(LEFT + PLOT_WIDTH) y1=(hundredths(y)) y2=(hundredths(y)) {}
-                text x=(LEFT - 6) y=(y / SCALE + 4) text-anchor="end" { (abbreviate(level)) }
+                line x1="0" x2="100%" y1=(hundredths(y)) y2=(hundredths(y)) {}
+                text x="-6" y=(y / SCALE + 4) text-anchor="end" { (abbreviate(level)) }
             }
-            text x=(LEFT - 6) y=(BASELINE + 4) text-anchor="end" { "0" }
+            text x="-6" y=(BASELINE + 4) text-anchor="end" { "0" }
             @for (column, step) in (0..).zip(steps) {
                 @if all(step) > 0 {
                     g {
@@ -84,14 +86,17 @@ fn time_axis(start: u64, end: u64) -> Markup {
     let first = start.next_multiple_of(distance);
     let ticks = (0..MAX_TICKS).map(|number| first + number * distance);
     html! {
-        @for tick in ticks.take_while(|tick| *tick <= end) {
-            @let x = hundredths(LEFT * SCALE + proportion(tick - start, span, PLOT_WIDTH));
+        @for (number, tick) in (0_u64..).zip(ticks.take_while(|tick| *tick <= end)) {
+            @let x = percentage(proportion(tick - start, span, PLOT_WIDTH));
+            @let is_minor = !number.is_multiple_of(2);
             @let stamp = format_time(Nanos::new(tick * SECOND));
             @let time = stamp.get(if distance < 60 { 11..19 } else { 11..16 });
             line x1=(x) x2=(x) y1=(BASELINE) y2=(BASELINE + 5) {}
-            text x=(x) y=(BASELINE + LINE + 3) text-anchor="middle" { (time.unwrap_or_default()) }
-            @if tick == first || tick % 86_400 < distance {
-                text x=(x) y=(BASELINE + 2 * LINE + 3) text-anchor="middle" {
+            text.minor[is_minor] x=(x) y=(BASELINE + LINE + 3) text-anchor="middle" { (time.unwrap_or_default()) }
+            // Where the label of a new day is hidden, the next one has its date.
+            @let is_new_day = tick == first || tick % 86_400 < distance;
+            @if is_new_day || (!is_minor && tick % 86_400 < 2 * distance) {
+                text.minor[is_minor].narrow[!is_new_day] x=(x) y=(BASELINE + 2 * LINE + 3) text-anchor="middle" {
                     (stamp.get(..10).unwrap_or_default())
                 }
             }
@@ -104,34 +109,41 @@ pub(super) fn peaks(histogram: &[Bucket], limit: Option<u64>, axis: &str) -> Mar
     let max = histogram.iter().map(|it| logarithm(it.keys)).max();
     let count = histogram.len() as u64;
     let is_above = |bucket: &Bucket| limit.is_some_and(|limit| bucket.low > limit);
+    let label_step = count.div_ceil(MAX_BUCKET_LABELS);
+    let narrow_step = if count > MAX_NARROW_BUCKET_LABELS {
+        2 * label_step
+    } else {
+        1
+    };
     chart(
         "Keys by peak demand",
         html! {
             @for (column, bucket) in (0_u64..).zip(histogram) {
-                @let x = hundredths(LEFT * SCALE + proportion(column * 2 + 1, count * 2, PLOT_WIDTH));
+                @let x = percentage(proportion(column * 2 + 1, count * 2, PLOT_WIDTH));
+                @let is_minor = !column.is_multiple_of(narrow_step);
                 @let height = proportion(logarithm(bucket.keys), max.unwrap_or(0), PLOT_HEIGHT);
                 @if bucket.keys > 0 {
                     g {
                         title { "Peak of " (grouped(bucket.low)) " to " (grouped(bucket.high)) ": " (grouped(bucket.keys)) }
                         (bar(if is_above(bucket) { "refused" } else { "admitted" }, (column, count), 0, height))
                     }
-                    text x=(x) y=(BASELINE - height / SCALE - 4) text-anchor="middle" { (abbreviate(bucket.keys)) }
+                    text.minor[is_minor && count > MAX_BUCKET_LABELS] x=(x) y=(BASELINE - height / SCALE - 4) text-anchor="middle" { (abbreviate(bucket.keys)) }
                 }
-                @if column.is_multiple_of(count.div_ceil(MAX_BUCKET_LABELS)) {
-                    text x=(x) y=(BASELINE + LINE) text-anchor="middle" { (abbreviate(bucket.low)) }
+                @if column.is_multiple_of(label_step) {
+                    text.minor[is_minor] x=(x) y=(BASELINE + LINE) text-anchor="middle" { (abbreviate(bucket.low)) }
                     @if bucket.high > bucket.low {
-                        text x=(x) y=(BASELINE + 2 * LINE - 2) text-anchor="middle" { "to " (abbreviate(bucket.high)) }
+                        text.minor[is_minor] x=(x) y=(BASELINE + 2 * LINE - 2) text-anchor="middle" { "to " (abbreviate(bucket.high)) }
                     }
                 }
             }
-            text x=(LEFT + PLOT_WIDTH / 2) y=(HEIGHT - 4) text-anchor="middle" { (axis) }
+            text x="50%" y=(HEIGHT - 4) text-anchor="middle" { (axis) }
             @if let Some(limit) = limit {
                 @let within = histogram.iter().filter(|bucket| !is_above(bucket)).count() as u64;
-                @let x = LEFT + proportion(within, count, PLOT_WIDTH) / SCALE;
-                @let (beside, anchor) = if within * 2 > count { (x - 5, "end") } else { (x + 5, "start") };
+                @let x = percentage(proportion(within, count, PLOT_WIDTH));
+                @let (beside, anchor) = if within * 2 > count { (-5, "end") } else { (5, "start") };
                 g.limit {
                     line x1=(x) x2=(x) y1="2" y2=(BASELINE) {}
-                    text x=(beside) y="11" text-anchor=(anchor) { "limit: " (grouped(limit)) }
+                    text x=(x) dx=(beside) y="11" text-anchor=(anchor) { "limit: " (grouped(limit)) }
                 }
             }
         },
@@ -140,21 +152,21 @@ pub(super) fn peaks(histogram: &[Bucket], limit: Option<u64>, axis: &str) -> Mar
 
 fn chart(label: &str, content: Markup) -> Markup {
     html! {
-        svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } role="img" aria-label=(label) {
-            line x1=(LEFT) x2=(LEFT + PLOT_WIDTH) y1=(BASELINE) y2=(BASELINE) {}
+        svg height=(HEIGHT) role="img" aria-label=(label) {
+            line x1="0" x2="100%" y1=(BASELINE) y2=(BASELINE) {}
             (content)
         }
     }
 }
 
-/// The bar in column `column` of `columns`, between two heights. It is at least one unit high.
+/// The bar in column `column` of `columns`, between two heights. It is at least one pixel high.
 fn bar(class: &str, (column, columns): (u64, u64), bottom: u64, top: u64) -> Markup {
     let [left, right] = [column, column + 1].map(|it| proportion(it, columns, PLOT_WIDTH));
     // Leave a tenth of the column as a gap.
     let margin = (right - left) / 20;
     let top = top.max(bottom + SCALE);
     html! {
-        rect class=(class) x=(hundredths(LEFT * SCALE + left + margin)) width=(hundredths(right - left - 2 * margin))
+        rect class=(class) x=(percentage(left + margin)) width=(percentage(right - left - 2 * margin))
             y=(hundredths(BASELINE * SCALE - top)) height=(hundredths(top - bottom)) {}
     }
 }
@@ -184,6 +196,10 @@ fn hundredths(length: u64) -> String {
     format!("{}.{:02}", length / SCALE, length % SCALE)
 }
 
+fn percentage(length: u64) -> String {
+    format!("{}%", hundredths(length))
+}
+
 /// Shortens a number of five or more digits, rounding down: 8 191, 16k, 1 048k, 33M.
 fn abbreviate(mut number: u64) -> String {
     let mut units = ["", "k", "M", "G", "T", "P", "E"].into_iter();
@@ -209,7 +225,12 @@ mod tests {
         }
         let day = time_axis(80_000, 100_000).into_string();
         for label in [">23:00<", ">00:00<", ">1970-01-01<", ">1970-01-02<"] {
-            assert_eq!(day.matches(label).count(), 1, "{label}: {day}");
+            let wide = day.split("<text").filter(|it| !it.contains("narrow"));
+            assert_eq!(
+                wide.filter(|it| it.contains(label)).count(),
+                1,
+                "{label}: {day}"
+            );
         }
     }
 }
