@@ -3,6 +3,7 @@
 //! These tests run alone: as root, Chromium raises its own priority and starves other clusters.
 
 pub(super) mod browser;
+mod look_up;
 pub(crate) mod on_call;
 
 use std::{fs, path::Path, time::Duration};
@@ -10,7 +11,7 @@ use std::{fs, path::Path, time::Duration};
 use self::browser::{Page, SOON};
 use super::program;
 use crate::{
-    harness::{Dev, Signal, is_node, send_signal, until},
+    harness::{Dev, Signal, is_node, run, send_signal, until},
     listeners::redis,
     watching::cluster_with_traffic,
 };
@@ -58,6 +59,35 @@ fn shows_members_and_traffic() {
 #[ignore = "needs chromium"]
 fn a_key_is_blocked_and_lifted_under_load() {
     on_call::block_and_lift_under_load(3);
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn a_backtest_report_fits_a_phone() {
+    let folder = tempfile::tempdir().unwrap();
+    let [policies, report] =
+        ["policies.toml", "report.html"].map(|it| folder.path().join(it).display().to_string());
+    let limit = "[[limit]]\nname = 'per-ip'\nkey = ['ip']\nlimit = 5\nwindow = '1m'";
+    fs::write(&policies, limit).unwrap();
+    let log = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/access-excerpt.log");
+    let output = run(&[
+        "backtest",
+        "--log",
+        log,
+        "--policies",
+        &policies,
+        "--html",
+        &report,
+    ]);
+    assert!(output.status.success(), "{output:?}");
+    let mut page = Page::open(&program("chromium"), &format!("file://{report}"));
+    page.emulate(390, 844, "light");
+    page.until(
+        "bars are above the limit",
+        "!!document.querySelector('figure rect.refused')",
+    );
+    let outside = "[...document.querySelectorAll('td, rect, text')].filter(it => it.getBoundingClientRect().right > innerWidth).length";
+    assert_eq!(page.say(outside), Some(0.into()));
 }
 
 /// A switch set on the third node's page takes effect on the first node.

@@ -135,6 +135,13 @@ impl Page {
         self.until(&format!("{selector} can be clicked"), &click);
     }
 
+    /// Confirms the status page's dialog, and closes the warnings that may follow it.
+    pub(super) fn confirm(&mut self) {
+        self.click("#confirm");
+        self.until("the change is made", "!byId('dialog').open");
+        self.say("byId('outcome').close()");
+    }
+
     /// Clicks an input and types into it.
     pub(super) fn type_into(&mut self, selector: &str, text: &str) {
         self.click(selector);

@@ -101,7 +101,7 @@ pub(crate) fn block_and_lift_under_load(nodes: u16) {
         )
         .unwrap();
         page.click("#overrides .actions button");
-        page.click("#confirm");
+        page.confirm();
         until_all_nodes_say(&cluster, "limit_exceeded");
         page.until(
             "no override is listed",
@@ -134,7 +134,7 @@ fn block(page: &mut Page, cluster: &Dev) {
         peek["reason"], "limit_exceeded",
         "nothing changes before the confirmation"
     );
-    page.click("#confirm");
+    page.confirm();
     until_all_nodes_say(cluster, "banned");
     page.until(
         "the key is shown as blocked",
@@ -168,7 +168,7 @@ fn raise_and_reset(page: &mut Page, cluster: &Dev) {
     );
     page.say("byId('confirmation').elements.value.value = ''");
     page.type_into("[name=value]", "5000");
-    page.click("#confirm");
+    page.confirm();
     page.until(
         "the new limit is shown",
         "/5.000 per hour.*10 used/.test(byId('usage').textContent)",
@@ -178,7 +178,7 @@ fn raise_and_reset(page: &mut Page, cluster: &Dev) {
         "byId('usage').contains(document.activeElement)",
     );
     page.click("#usage button[aria-label^='Reset']");
-    page.click("#confirm");
+    page.confirm();
     until("another node has both changes", SOON, || {
         let limit = &check(&mut last, &abuser(), true)["limits"][0];
         (limit["limit"] == 5000 && limit["used"] == 0).then_some(())

@@ -1,7 +1,6 @@
 // The changes that an operator can make. Each one opens a dialog that names its target, and waits for a confirmation.
 
 const TOAST_MS = 5000;
-const WARNING_TOAST_MS = 30000;
 let toastTimer = null;
 
 /**
@@ -10,13 +9,14 @@ let toastTimer = null;
  */
 function confirmChange({ title, subject = "", text, fields = {}, verb, isDangerous = true, done, run }) {
   const form = byId("confirmation");
-  for (const [id, content] of Object.entries({ title, subject, text, error: "" })) setText(byId(`dialog-${id}`), content);
+  for (const [id, content] of Object.entries({ title, subject, text, caution: "", error: "" })) setText(byId(`dialog-${id}`), content);
   for (const label of form.querySelectorAll("[data-field]")) {
     label.hidden = label.control.disabled = !(label.dataset.field in fields);
     label.control.value = fields[label.dataset.field] ?? "";
   }
   setText(byId("confirm"), verb);
   byId("confirm").classList.toggle("danger", isDangerous);
+  form.oninput = null;
   form.onsubmit = async (event) => {
     event.preventDefault();
     const restoreFocus = rememberFocus();
@@ -24,10 +24,7 @@ function confirmChange({ title, subject = "", text, fields = {}, verb, isDangero
     try {
       const response = await run(Object.fromEntries([...new FormData(form)].filter(([, value]) => value !== "")));
       byId("dialog").close();
-      const warnings = (response?.warnings ?? []).map((warning) => `Warning: ${warning}.`);
-      setText(byId("toast"), [done, ...warnings].join(" "));
-      clearTimeout(toastTimer);
-      toastTimer = setTimeout(() => setText(byId("toast"), ""), warnings.length ? WARNING_TOAST_MS : TOAST_MS);
+      showOutcome(typeof done === "function" ? done() : done, response?.warnings ?? []);
       refresh();
     } catch (error) {
       setText(byId("dialog-error"), error.status ? error.message : "The node did not respond. The change may or may not have been made.");
@@ -41,31 +38,77 @@ function confirmChange({ title, subject = "", text, fields = {}, verb, isDangero
   byId("dialog").showModal();
 }
 
+/** Confirms a change. Warnings stay on the screen until the operator closes them. */
+function showOutcome(text, warnings) {
+  clearTimeout(toastTimer);
+  setText(byId("toast"), warnings.length ? "" : text);
+  toastTimer = setTimeout(() => setText(byId("toast"), ""), TOAST_MS);
+  if (!warnings.length) return;
+  setText(byId("outcome-title"), text);
+  byId("outcome-warnings").replaceChildren(...warnings.map((warning) => element("li", withStop(`Warning: ${warning}`))));
+  byId("outcome").onclose = byId("dialog").onclose;
+  byId("outcome").showModal();
+}
+
 byId("cancel").onclick = () => byId("dialog").close();
 
-/** The buttons for one key of a limit. `rule` supplies the unit of a new limit. */
-function keyActions({ policy, name, attributes, tier = {}, rule }) {
+/** What a key may use now and what it asks for. `current` is its entry in `/v1/usage`, if that could be read. */
+function currentLimitText(current, checksPerSecond) {
+  if (!current) return "The current limit could not be read.";
+  const { rule, tier, override, counter } = current;
+  const source = override ? ", by an override" : tier?.assumed ? `, unless its ${tier.attribute} gives it another` : "";
+  const unit = rule?.text.match(/per (second|hour)/)?.[1] ?? "minute";
+  const demand = checksPerSecond * { second: 1, minute: 60, hour: 3600 }[unit];
+  return [
+    `Now ${ruleText(rule)}${source}.`,
+    counter && `${grouped(counter.used)} used.`,
+    demand && `It is sending about ${rate(Number(demand.toPrecision(2)))} checks per ${unit}.`,
+  ].filter(Boolean).join(" ");
+}
+
+/** Asks for a key's new limit, and cautions against one that is below the current one. */
+async function changeLimit({ policy, name, attributes, tier, rule }, subject) {
+  const isShared = !Object.keys(attributes).length;
+  // A shared counter has no attributes to look up, so the look-up that shows it is repeated.
+  const query = isShared ? lookup?.query : queryOf({ ...tier, ...attributes }, { policy });
+  const usage = query && (await call(`/v1/usage?${query}`).catch(() => null));
+  const isThis = (it) => it.policy === policy && (it.limit ?? it.name) === name;
+  const override = latest.overrides.find((it) => isThis(it) && !it.attributes && !it.inactive);
+  const loaded = { rule: override ? (override.value === "unlimited" ? null : { ...rule, limit: override.value }) : rule, override };
+  const current = usage?.limits.find(isThis) ?? (isShared ? loaded : null);
+  const busy = latest.hottest.find((it) => isThis(it) && pairsText(it.attributes ?? {}) === pairsText(attributes));
+  const form = byId("confirmation");
+  const entered = () => form.elements.value.value.replaceAll(" ", "");
+  const isLower = () => Boolean(current) && /^\d+$/.test(entered()) && Number(entered()) < (current.rule?.limit ?? Infinity);
+  setText(byId("unit"), rule ? `(${rule.text}), or “unlimited”` : "or “unlimited”");
+  confirmChange({
+    title: `Change the limit ${limitName(policy, name)}?`,
+    subject,
+    text: `${currentLimitText(current, busy?.checks_per_second)} The usage so far and any ban are kept.`,
+    fields: { value: "", for: "7d", note: "" },
+    verb: "Change limit",
+    isDangerous: false,
+    done: () => `The limit is ${isLower() ? "lowered" : "changed"} to ${entered() === "unlimited" ? "unlimited" : grouped(Number(entered()))}.`,
+    run: ({ value, ...rest }) => call("/v1/overrides", "POST", {
+      policy,
+      limit: name,
+      attributes: isShared ? undefined : attributes,
+      value: value === "unlimited" ? value : Number(entered()),
+      ...rest,
+    }),
+  });
+  form.oninput = () => {
+    setText(byId("dialog-caution"), isLower() ? `This is lower than the current limit: ${ruleText(current.rule)}.` : "");
+    setText(byId("confirm"), isLower() ? "Lower limit" : "Change limit");
+    byId("confirm").classList.toggle("danger", isLower());
+  };
+}
+
+/** The buttons for one key of a limit. `rule` supplies the unit of a new limit, and `block` is the key's block, if any. */
+function keyActions({ policy, name, attributes, tier = {}, rule, block }) {
   const subject = pairsText(attributes) || "all callers";
   const isShared = !Object.keys(attributes).length;
-  const raise = () => {
-    setText(byId("unit"), rule ? `(${rule.text})` : "");
-    confirmChange({
-      title: `Change the limit ${limitName(policy, name)}?`,
-      subject,
-      text: "Enter a number, or “unlimited”. It applies on all nodes, and the usage so far is kept. A ban stays until you reset the key.",
-      fields: { value: "", for: "7d", note: "" },
-      verb: "Change limit",
-      isDangerous: false,
-      done: "The limit is changed.",
-      run: ({ value, ...rest }) => call("/v1/overrides", "POST", {
-        policy,
-        limit: name,
-        attributes: isShared ? undefined : attributes,
-        value: value === "unlimited" ? value : Number(value.replaceAll(" ", "")),
-        ...rest,
-      }),
-    });
-  };
+  const raise = () => changeLimit({ policy, name, attributes, tier, rule }, subject);
   const reset = () => confirmChange({
     title: `Reset the counter of ${limitName(policy, name)}?`,
     subject,
@@ -74,8 +117,8 @@ function keyActions({ policy, name, attributes, tier = {}, rule }) {
     done: "The counter is reset.",
     run: () => call(`/v1/keys?${queryOf({ ...tier, ...attributes }, { policy, limit: name })}`, "DELETE"),
   });
-  const block = !isShared && blockButton(attributes, policy);
-  return element("div.actions", button("Raise", subject, raise), button("Reset", subject, reset), block);
+  const third = !isShared && (block ? removeButton(block) : blockButton(attributes, policy));
+  return element("div.actions", button("Raise", subject, raise), button("Reset", subject, reset), third);
 }
 
 function blockButton(attributes, policy) {

@@ -31,6 +31,18 @@ const pairsText = (attributes) => Object.entries(attributes).map((pair) => pair.
 const ruleText = (rule) => (rule ? `${grouped(rule.limit)} ${rule.text}` : "unlimited");
 const limitName = (policy, name) => (policy && !policy.startsWith("(") ? `${policy}/${name}` : name);
 
+/** Controls, line separators, and characters that are invisible or change the direction of text. */
+const UNPRINTABLE = /(?![\n\t])[\p{Cc}\p{Bidi_Control}\u200b\u2028\u2029\u2060\ufeff]/gu;
+/** Writes such characters as `\u{202e}`, so that a key cannot pose as another or reverse the text beside it. */
+const printable = (text) => text.replace(UNPRINTABLE, (it) => `\\u{${it.codePointAt(0).toString(16)}}`);
+/** Undoes `printable`, for a key that was copied from the page. */
+const unescaped = (text) => text.replace(/\\u\{([\da-f]{1,4})\}/g, (escape, hex) => {
+  const character = String.fromCodePoint(parseInt(hex, 16));
+  return printable(character) === escape ? character : escape;
+});
+const withStop = (text) => (/[.!?]$/.test(text) ? text : `${text}.`);
+const counted = (count, noun) => `${grouped(count)} ${noun}${count === 1 ? "" : "s"}`;
+
 /** A duration in its two largest units, such as "6 d 23 h". */
 function duration(ms) {
   const seconds = Math.max(0, Math.ceil(ms / 1000));
@@ -54,20 +66,21 @@ function element(selector, ...children) {
   const [tag, ...classes] = selector.split(".");
   const made = document.createElement(tag);
   made.className = classes.join(" ");
-  made.append(...children.filter((child) => child !== null && child !== false));
+  const shown = children.filter((child) => child !== null && child !== false);
+  made.append(...shown.map((child) => (typeof child === "string" ? printable(child) : child)));
   return made;
 }
 
 /** A button. `subject` tells a screen reader which of several equal buttons this is. */
 function button(text, subject, action) {
   const made = Object.assign(element("button", text), { type: "button", onclick: action });
-  if (subject) made.setAttribute("aria-label", `${text} ${subject}`);
+  if (subject) made.setAttribute("aria-label", printable(`${text} ${subject}`));
   return made;
 }
 
 /** Changes a text only if it differs, so that a selection survives and a screen reader does not repeat it. */
 function setText(target, text) {
-  if (target.textContent !== text) target.textContent = text;
+  if (target.textContent !== printable(text)) target.textContent = printable(text);
 }
 
 /** Returns a function that gives the keyboard focus back to the element that has it now, or to its section if it is gone. */

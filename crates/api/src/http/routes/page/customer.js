@@ -1,45 +1,131 @@
-// Looks up one customer by attributes, and keeps the result current.
+// Looks up one customer by attributes or by a bare value, and keeps the result current.
+// The look-up is also in the URL's fragment, which a browser sends to no server.
 
-/** The attributes that are looked up. */
-let customer = null;
+/** A bare value of this length that no attribute has usage for may be a credential, and stays out of the URL. */
+const CREDENTIAL_LENGTH = 16;
+const MAX_RELATED_KEYS = 5;
+/** What is looked up: `attributes`, a bare `value` or null, and their `query`. */
+let lookup = null;
 
-async function lookUp(attributes) {
-  customer = attributes;
-  byId("query").value = pairsText(attributes);
+function setLookup(attributes, value = null) {
+  lookup = { attributes, value, query: queryOf(attributes, value === null ? {} : { value }) };
+  byId("query").value = printable([value, pairsText(attributes)].filter(Boolean).join(" "));
+}
+
+async function lookUp(attributes, value = null) {
+  setLookup(attributes, value);
   await showCustomer();
   byId("usage").focus({ preventScroll: true });
   byId("lookup-section").scrollIntoView({ block: "nearest" });
 }
 
+/** Starts the look-up that the URL names, if any. */
+function lookUpFromUrl() {
+  const pairs = [...new URLSearchParams(location.hash.slice(1))];
+  const attributes = pairs.filter(([name]) => name.startsWith("attr.")).map(([name, value]) => [name.slice(5), value]);
+  const value = pairs.find(([name]) => name === "value")?.[1] ?? null;
+  if (attributes.length || value) lookUp(Object.fromEntries(attributes), value);
+}
+
+/** Puts the look-up in the URL, with each credential masked as the node has masked it. */
+function updateUrl({ attributes, value }, usage) {
+  const shown = [...usage.limits, ...usage.blocks].flatMap((it) => Object.entries(it.attributes));
+  const masks = new Map(shown.filter(([, text]) => text.startsWith("***")));
+  const isKnown = (name) => shown.some(([known]) => known === name);
+  const isHarmless = (text) => text.length < CREDENTIAL_LENGTH || /^\*\*\*|^[\d./]+$|^[\da-f]*:[\da-f:./]+$/i.test(text);
+  const pairs = Object.entries(attributes).filter(([name, text]) => isKnown(name) || isHarmless(text));
+  const safe = Object.fromEntries(pairs.map(([name, text]) => [name, masks.get(name) ?? text]));
+  const fragment = `#${queryOf(safe, value !== null && isHarmless(value) ? { value } : {})}`;
+  if (location.hash !== fragment && (location.hash || fragment !== "#")) history.replaceState(null, "", fragment);
+}
+
 byId("lookup").onsubmit = (event) => {
   event.preventDefault();
-  const words = byId("query").value.trim().split(/,?\s+(?=[\w.-]+=[^=])/);
-  const pairs = words.map((word) => word.match(/^([^=\s]+)=(.+)$/)?.slice(1));
-  if (pairs.every(Boolean)) return lookUp(Object.fromEntries(pairs));
-  customer = null;
-  showUsageError("Write name=value, such as ip=203.0.113.7. Separate several attributes with spaces.");
+  const words = unescaped(byId("query").value.trim()).split(/,?\s+(?=[\w.-]+=[^=])/);
+  const pairs = words.map((word) => word.match(/^([\w.-]+)=([^=].*)$/s)?.slice(1));
+  // Only the first word can lack a name.
+  lookUp(Object.fromEntries(pairs.filter(Boolean)), pairs[0] ? null : words[0]);
 };
+window.onhashchange = lookUpFromUrl;
 
-function showUsageError(text) {
-  reconcile(byId("usage"), [withId("error", element("div", element("p.trouble", text)))]);
+const isOwn = (limit) => Object.keys(limit.attributes).length > 0;
+
+/** Whether a limit has something to tell about this customer. A shared counter does only while it refuses. */
+function isInUse(limit) {
+  const { counter, override, error } = limit;
+  if (!isOwn(limit)) return Boolean(counter?.reason);
+  return Boolean(counter?.used || counter?.reason === "banned" || counter?.degraded || override?.attributes || (error && !limit.unknown_mask));
 }
 
 async function showCustomer() {
-  const attributes = customer;
-  if (!attributes) return;
-  const usage = await call(`/v1/usage?${queryOf(attributes)}`).catch((error) => error);
-  if (customer !== attributes) return;
-  if (usage instanceof Error) return showUsageError(usage.status ? usage.message : "The node did not respond.");
-  const parts = [...usage.blocks.map(blockCard), ...usage.limits.map((limit) => usageCard(limit, attributes))];
-  if (!usage.limits.length && !usage.blocks.length) {
-    const heading = element("div.heading", "No limit counts by these attributes.", blockButton(attributes));
-    parts.push(withId("none", element("div", heading)));
+  const asked = lookup;
+  if (!asked) return;
+  const usage = await call(`/v1/usage?${asked.query}`).catch((error) => error);
+  if (lookup !== asked) return;
+  if (usage instanceof Error) {
+    // A link that fails only for now, such as before signing in, is kept.
+    if (usage.status === 400) history.replaceState(null, "", "#");
+    const text = usage.status ? usage.message : "The node did not respond.";
+    return reconcile(byId("usage"), [withId("error", element("div", element("p.trouble", text)))]);
   }
-  if (usage.skipped.length) {
-    const reasons = usage.skipped.map((it) => element("small", `${limitName(it.policy, it.name)}: ${it.reason}`));
-    parts.push(withId("skipped", element("details", element("summary.muted", `Limits not shown: ${reasons.length}`), ...reasons)));
+  const used = usage.limits.filter(isInUse);
+  // A bare value that is in use as only one attribute becomes that attribute.
+  const names = new Set([...used, ...usage.blocks].flatMap((it) => Object.keys(it.attributes)).filter((name) => !(name in asked.attributes)));
+  if (asked.value !== null && names.size === 1) {
+    setLookup({ [[...names][0]]: asked.value, ...asked.attributes });
+    return showCustomer();
   }
-  reconcile(byId("usage"), parts);
+  updateUrl(asked, usage);
+  const card = (limit) => usageCard(limit, asked.attributes, usage.blocks.find((it) => !it.policy || it.policy === limit.policy));
+  const isFound = usage.blocks.length || used.some(isOwn);
+  const others = usage.limits.filter((limit) => !used.includes(limit));
+  const unknown = others.filter((limit) => limit.unknown_mask);
+  const unused = others.filter((limit) => !limit.unknown_mask);
+  const reason = (it) => withId([it.policy, it.name], element("small", `${limitName(it.policy, it.name)}: ${it.reason}`));
+  const folds = [
+    ["unused", `${counted(unused.length, "limit")} that this key has not used`, unused.map(card)],
+    ["unknown", `${counted(unknown.length, "limit")} that only the credential itself can look up`, unknown.map(card)],
+    ["skipped", `${counted(usage.skipped.length, "limit")} that these attributes do not identify`, usage.skipped.map(reason)],
+  ].filter(([, , items]) => items.length);
+  reconcile(byId("usage"), [
+    ...(isFound ? [] : [noUsageCard(asked, usage)]),
+    ...usage.blocks.map(blockCard),
+    ...used.toSorted((one, other) => Boolean(other.counter?.reason) - Boolean(one.counter?.reason)).map(card),
+    ...relatedKeysCard(asked, isFound),
+    ...folds.map(fold),
+  ]);
+}
+
+/** A closed list of `items`. One that is already on the page is updated in place, so that it stays open. */
+function fold([id, summary, items]) {
+  const details = byId(`${id}-limits`) ?? withId(id, Object.assign(element("details", element("summary.muted"), element("div")), { id: `${id}-limits` }));
+  setText(details.firstChild, summary);
+  reconcile(details.lastChild, items);
+  return details;
+}
+
+function noUsageCard({ attributes, value }, usage) {
+  const own = usage.limits.filter(isOwn);
+  const names = [...new Set(own.flatMap((limit) => Object.keys(limit.attributes)))];
+  const [title, advice] = !own.length ? ["No limit counts by this.", "Check the names of the attributes."]
+    : own.some((limit) => limit.unknown_mask) ? ["No usage is known for this mask.", "No member has lately seen it. Give the credential itself."]
+    : own.some((limit) => !limit.rule) ? ["No usage is counted for this key.", "Some of its limits are unlimited, and count nothing."]
+    : ["No usage for this key.", `No limit by ${listed(names)} has a count for it. A value must match in full.`];
+  const blockable = value === null ? attributes : /^[\d.]+\.\d+(\/\d+)?$|^[\da-f]*:[\da-f]*:[\da-f:./]*$/i.test(value) && { ip: value };
+  return withId("none", element("div", element("div.heading", element("b", title), blockable && blockButton(blockable)), element("small", advice)));
+}
+
+/** The refused keys whose checks had the attributes or, if nothing was found, the recent keys with a similar value. */
+function relatedKeysCard({ attributes, value }, isFound) {
+  const wanted = [value, ...Object.values(attributes)].filter(Boolean).map((text) => text.toLowerCase().replace(/\*+$/, ""));
+  const isSimilar = (key) => Object.values(key.attributes).some((text) => wanted.some((part) => text.toLowerCase().includes(part)));
+  const isSeenWith = (key) => Object.entries(attributes).some(([name, text]) => key.seen_with?.[name] === text);
+  const companions = latest.refused.flatMap((key) => Object.entries(key.seen_with)).map((pair) => ({ key: pair.join("="), attributes: Object.fromEntries([pair]) }));
+  const keys = [...latest.refused, ...companions, ...latest.hottest].filter((key) => key.attributes && (isFound ? isSeenWith(key) : isSimilar(key)));
+  const distinct = [...new Map(keys.map((key) => [key.key, key])).values()].slice(0, MAX_RELATED_KEYS);
+  const links = distinct.map((key) => element("p", keyButton(key.key, { ...key.attributes, ...key.tier })));
+  const title = isFound ? "Other keys of its checks were refused:" : "Similar keys among the busiest and most refused:";
+  return links.length ? [withId("related", element("div", element("small", title), ...links))] : [];
 }
 
 function overrideText(override) {
@@ -54,7 +140,7 @@ function blockCard(block) {
     element("small", `The block of ${pairsText(block.attributes)} ${overrideText(block)}`)));
 }
 
-function usageCard(limit, given) {
+function usageCard(limit, given, block) {
   const { counter, tier, rule } = limit;
   const isAssumed = tier?.assumed;
   const notes = [
@@ -62,7 +148,7 @@ function usageCard(limit, given) {
     limit.override && `Set by an override that ${overrideText(limit.override)}`,
     limit.conditions.length && `Counts only checks with: ${limit.conditions.join("; ")}.`,
   ];
-  const actions = keyActions({ ...limit, tier: tier?.value ? { [tier.attribute]: given[tier.attribute] } : {} });
+  const actions = keyActions({ ...limit, block, tier: tier?.value ? { [tier.attribute]: given[tier.attribute] } : {} });
   return withId([limit.policy, limit.name, limit.attributes, tier], element("div",
     element("div.heading", element("b", limitName(limit.policy, limit.name)), actions),
     element("small", pairsText(limit.attributes) || "All callers share this counter."),
@@ -70,7 +156,7 @@ function usageCard(limit, given) {
     counter && meter(counter, isAssumed),
     counter && element("p", ...counterText(counter, isAssumed)),
     Boolean(counter?.degraded) && element("p.trouble", "Saved counts may still be missing."),
-    limit.error && element("p.trouble", `Usage is unknown: ${limit.error}.`),
+    limit.error && element(limit.unknown_mask ? "small" : "p.trouble", `Usage is unknown: ${limit.error}.`),
     Boolean(isAssumed) && element("small.refused", `The default tier is assumed. Add ${tier.attribute}=… to see this customer's own limit.`),
     ...notes.filter(Boolean).map((note) => element("small", note))));
 }
@@ -82,7 +168,7 @@ function meter(counter, isAssumed) {
 }
 
 function counterText(counter, isAssumed) {
-  const reset = counter.used ? `; empty in ${duration(counter.reset_after_ms)}` : "";
+  const reset = counter.used ? `; fully available again in ${duration(counter.reset_after_ms)}` : "";
   const used = `${grouped(counter.used)} used, ${grouped(counter.remaining)} left${reset}. `;
   if (counter.reason === "banned") return [used, element("span.trouble", `Banned for ${duration(counter.retry_after_ms)}. Reset lifts the ban.`)];
   return [used, counter.reason && !isAssumed && element("span.trouble", "At the limit.")];

@@ -1,12 +1,14 @@
 // Polls the node, and shows the cluster's health, traffic, limits, keys, overrides and members.
 
 const INTERVAL_MS = 2000;
-const SHOWN = { limits: 6, keys: 8, overrides: 100 };
+const SHOWN = { limits: 6, keys: 5, overrides: 100 };
 const CERTIFICATE_WARNING_MS = 30 * 86400000;
-const choices = { period: "5m", periodText: "5\u00a0min", ranking: "most_refused", allLimits: false };
+const choices = { period: "5m", periodText: "5\u00a0min", ranking: "refused_keys", allLimits: false, allKeys: false };
 /** The node's clock at the last refresh. Expiry times are relative to it, because the browser's clock may differ. */
 let nodeTime = 0;
 let policies = { fingerprint: null, limits: [] };
+/** The keys and overrides of the last refresh, for the dialogs and the look-up. */
+let latest = { refused: [], hottest: [], overrides: [] };
 let refreshes = 0;
 let refreshTimer = null;
 
@@ -47,7 +49,7 @@ function healthyText({ members }) {
 }
 
 function showHealth(sentences, isFailing) {
-  const [first, ...others] = sentences.map((sentence) => `${sentence}.`);
+  const [first, ...others] = sentences.map(withStop);
   setText(byId("summary"), first);
   reconcile(byId("problems"), others.map((text) => withId(text, element("li", text))));
   byId("problems").hidden = !others.length;
@@ -89,7 +91,14 @@ function showLimits(traffic, overrides) {
   const idOf = (limit) => `${limit.policy}/${limit.name}`;
   const limits = new Map(policies.limits.map((limit) => [idOf(limit), { ...limit, per_second: none, total: none }]));
   for (const counts of traffic.limits) limits.set(idOf(counts), { ...limits.get(idOf(counts)), ...counts });
-  const sorted = [...limits.values()].sort((one, other) => other.total.refused - one.total.refused || other.total.admitted - one.total.admitted);
+  for (const { policy, name, share } of traffic.skipped) {
+    const id = idOf({ policy, name });
+    limits.set(id, { policy, name, per_second: none, total: none, ...limits.get(id), skipped: share });
+  }
+  const skipsAll = (limit) => limit.skipped === 1;
+  const filter = byId("limit-filter").value.trim().toLowerCase();
+  const matching = [...limits.values()].filter((limit) => `${idOf(limit)} ${limit.key ?? ""}`.toLowerCase().includes(filter));
+  const sorted = matching.sort((one, other) => skipsAll(other) - skipsAll(one) || other.total.refused - one.total.refused || other.total.admitted - one.total.admitted);
   const refused = (count, text) => element(count ? "td.number.refused" : "td.number", text);
   const unlisted = (limit) => ({ "": "Each check brings its own rule", "(overrides)": "Checks that a block refused" })[limit.policy] ?? "Not in this node's policy file";
   fill("limits", sorted.slice(0, choices.allLimits ? Infinity : SHOWN.limits).map((limit) => {
@@ -104,10 +113,12 @@ function showLimits(traffic, overrides) {
       element("td.number", rate(limit.per_second.admitted)),
       refused(limit.per_second.refused, rate(limit.per_second.refused)),
       refused(limit.total.refused, grouped(limit.total.refused)),
+      refused(skipsAll(limit), limit.skipped ? percent(limit.skipped, 1) : ""),
     ];
-  }), "This node has no policies, and no check has used an inline limit.");
-  byId("all-limits").hidden = limits.size <= SHOWN.limits;
-  setText(byId("all-limits"), choices.allLimits ? "Show fewer" : `Show all ${limits.size}`);
+  }), filter ? "No limit matches the filter." : "This node has no policies, and no check has used an inline limit.");
+  byId("limit-filter").hidden = !filter && limits.size <= SHOWN.limits;
+  byId("all-limits").hidden = sorted.length <= SHOWN.limits;
+  setText(byId("all-limits"), choices.allLimits ? "Show fewer" : `Show all ${sorted.length}`);
 }
 
 const loadedLimit = (policy, name) => policies.limits.find((limit) => limit.policy === policy && limit.name === name);
@@ -117,24 +128,47 @@ function keyButton(text, attributes) {
   return Object.assign(button(text, null, () => lookUp(attributes)), { className: "key" });
 }
 
+/** The listed block of exactly this key's attributes in its policy. */
+function blockOf({ policy, attributes }) {
+  const matches = (block) => Object.entries(block.attributes).every(([name, value]) => isSameValue(value, attributes[name]));
+  return attributes && latest.overrides.find((it) => it.block && !it.inactive && (!it.policy || it.policy === policy) && matches(it));
+}
+
+/** An override has a longer mask of a credential than a report has. */
+const isSameValue = (stored, reported) => stored === reported || (reported?.startsWith("***") && stored.startsWith(reported));
+
 function showKeys(traffic) {
-  fill("keys", traffic[choices.ranking].slice(0, SHOWN.keys).map((key) => {
+  const isByRefusals = choices.ranking === "refused_keys";
+  const keys = traffic[choices.ranking];
+  setText(byId("key-count"), isByRefusals ? `Refused in\u00a0${choices.periodText}` : "Checks/s");
+  setText(byId("key-detail"), isByRefusals ? "Last" : "Refused/s");
+  fill("keys", keys.slice(0, choices.allKeys ? Infinity : SHOWN.keys).map((key) => {
     const limit = !key.blocked && loadedLimit(key.policy, key.limit);
     // A limit without key attributes has one counter, which needs no attributes to be changed.
     const attributes = key.attributes ?? (limit?.key?.length === 0 ? {} : null);
     const canLookUp = key.attributes && (limit || key.blocked);
+    const block = blockOf(key);
+    const seenWith = pairsText(key.seen_with ?? {});
+    const numbers = isByRefusals
+      ? [element("td.number.refused", grouped(key.refused)), element("td.number", key.idle_ms < 10000 ? "now" : `${duration(key.idle_ms).split(" ")[0]} ago`)]
+      : [element("td.number", rate(key.checks_per_second)), element(key.refused_per_second ? "td.number.refused" : "td.number", rate(key.refused_per_second))];
     return [
       [key.policy, key.limit, key.blocked, key.key, key.attributes, key.tier],
       element("td",
-        canLookUp ? keyButton(key.key, { ...key.attributes, ...key.tier }) : element("span.key", key.key || "all callers"),
-        element("small", key.blocked ? `in the policy ${key.policy}` : limitName(key.policy, key.limit))),
-      element("td.number", rate(key.checks_per_second)),
-      element(key.refused_per_second ? "td.number.refused" : "td.number", rate(key.refused_per_second)),
+        canLookUp ? keyButton(key.key, { ...key.attributes, ...key.tier }) : element("span.key", key.key || "all callers"), " ",
+        Boolean(block) && element("span.tag.refused", "blocked"),
+        element("small", key.blocked ? `by a block, in the policy ${key.policy}` : limitName(key.policy, key.limit)),
+        Boolean(seenWith) && element("small", `with ${seenWith}`)),
+      ...numbers,
       element("td",
-        key.blocked && element("span.tag.refused", "blocked"),
-        Boolean(limit && attributes) && keyActions({ ...limit, attributes, tier: key.tier })),
+        Boolean(key.blocked && block) && element("div.actions", removeButton(block)),
+        Boolean(limit && attributes) && keyActions({ ...limit, attributes, tier: key.tier, block })),
     ];
-  }), choices.ranking === "hottest" ? "There were no checks." : "No key was refused.");
+  }), isByRefusals ? `No key was refused in the last ${choices.periodText}.` : "There were no checks.");
+  const partial = traffic.partial.length ? ` Only 10 to 20 seconds are known of ${listed(traffic.partial)} (release 0.3.0).` : "";
+  setText(byId("keys-help"), isByRefusals ? `Estimated. Select a key to look it up.${partial}` : "Estimated over the last 10 to 20 seconds.");
+  byId("all-keys").hidden = keys.length <= SHOWN.keys;
+  setText(byId("all-keys"), choices.allKeys ? "Show fewer" : `Show ${keys.length}`);
 }
 
 function showOverrides({ overrides, next, error }) {
@@ -202,11 +236,12 @@ async function load() {
 
 function show({ cluster, traffic, protocols, overrides }) {
   nodeTime = traffic.now_ms;
+  latest = { traffic, refused: traffic.refused_keys, hottest: traffic.hottest, overrides: overrides.overrides };
   const problems = problemsOf(cluster, traffic);
   showHealth(problems.length ? problems : [healthyText(cluster)], problems.length > 0);
   setText(byId("node"), `The whole cluster, through ${cluster.self}`);
   const names = [...new Set(policies.limits.flatMap((limit) => [...limit.key, limit.tier_attribute ?? []].flat()))];
-  setText(byId("query-help"), `One or more of: ${names.map((name) => `${name}=…`).join(" ")}`);
+  setText(byId("query-help"), `A value by itself, or one or more of: ${names.map((name) => `${name}=…`).join(" ")}`);
   byId("query-help").hidden = !names.length;
   showTraffic(traffic);
   showLimits(traffic, overrides.overrides);
@@ -227,10 +262,10 @@ async function refresh() {
   const hasFailed = loaded instanceof Error;
   const needsToken = loaded.status === 401;
   byId("login").hidden = !needsToken;
-  byId("content").hidden = document.querySelector("nav").hidden = needsToken || (hasFailed && !nodeTime);
+  byId("content").hidden = byId("periods").hidden = document.querySelector("nav").hidden = needsToken || (hasFailed && !nodeTime);
   byId("content").classList.toggle("stale", hasFailed);
   if (needsToken) {
-    showHealth([loaded.message.replace(/^./, (first) => first.toUpperCase())], true);
+    showHealth([token ? loaded.message.replace(/^./, (first) => first.toUpperCase()) : "Sign in with the operator token"], Boolean(token));
     return byId("token").focus();
   }
   if (!document.hidden) refreshTimer = setTimeout(refresh, INTERVAL_MS);
@@ -251,10 +286,21 @@ function onToggle(id, choose) {
 
 onToggle("periods", (option) => Object.assign(choices, { period: option.value, periodText: option.textContent.replace(" ", "\u00a0") }));
 onToggle("rankings", (option) => (choices.ranking = option.value));
-byId("all-limits").onclick = () => {
-  choices.allLimits = !choices.allLimits;
-  refresh();
-};
+for (const [id, choice] of [["all-limits", "allLimits"], ["all-keys", "allKeys"]]) {
+  byId(id).onclick = () => {
+    choices[choice] = !choices[choice];
+    refresh();
+  };
+}
+byId("limit-filter").oninput = () => showLimits(latest.traffic, latest.overrides);
+// Following these links would replace the look-up in the URL.
+for (const link of document.querySelectorAll("nav a")) {
+  link.onclick = (event) => {
+    event.preventDefault();
+    byId(link.hash.slice(1)).scrollIntoView();
+    byId(link.hash.slice(1)).focus({ preventScroll: true });
+  };
+}
 byId("login").onsubmit = (event) => {
   event.preventDefault();
   token = byId("token").value.trim();
@@ -262,4 +308,4 @@ byId("login").onsubmit = (event) => {
   refresh();
 };
 document.onvisibilitychange = () => document.hidden || refresh();
-refresh();
+refresh().then(lookUpFromUrl);

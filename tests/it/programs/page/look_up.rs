@@ -1,0 +1,164 @@
+//! The person on call, with 40 policies: reads the warnings, finds a customer, and changes a limit.
+
+use std::{fmt::Write as _, fs, path::Path};
+
+use serde_json::json;
+
+use super::browser::Page;
+use crate::{
+    harness::{Dev, DevOptions, PATIENT},
+    programs::program,
+};
+
+const SECRET: &str = "sk_live_0123456789abcdef";
+
+#[test]
+#[ignore = "needs chromium"]
+fn answers_on_call_questions_with_forty_policies() {
+    let cluster = cluster();
+    let mut page = Page::open(&program("chromium"), &cluster.nodes[0].http);
+    shows(
+        &mut page,
+        "#keys tbody tr",
+        "api_key=[*]{3}cdef.*p0/per-key.*with customer=acme.*7",
+    );
+    shows(&mut page, "#keys", r"customer=evil\\u\{202e\}gnp");
+    shows(&mut page, "#limits tbody tr", r"p1/per-key.*100\.00.%");
+    finds_a_bare_value(&mut page);
+    cautions_against_a_lower_limit(&mut page);
+    for (width, height, scheme) in [(1280, 800, "light"), (390, 844, "dark")] {
+        page.emulate(width, height, scheme);
+        page.until(
+            "nothing scrolls sideways",
+            "document.documentElement.scrollWidth <= innerWidth",
+        );
+        let top = "byId('keys').rows[1].getBoundingClientRect().bottom + scrollY < innerHeight";
+        page.until("the most refused key is on the first screen", top);
+        let name = format!("look-up-{width}.png");
+        fs::write(
+            Path::new(env!("CARGO_TARGET_TMPDIR")).join(name),
+            page.screenshot(),
+        )
+        .unwrap();
+    }
+    shows_warnings(&mut page);
+}
+
+/// In `p0`, one API key of `acme` has 7 refusals. In `p1`, no check has an API key.
+fn cluster() -> Dev {
+    let mut policies = String::new();
+    for number in 0..40 {
+        for (name, key, limit) in [("per-key", "api_key", 3), ("per-customer", "customer", 20)] {
+            let rule = format!("name = '{name}'\nkey = ['{key}']\nlimit = {limit}\nwindow = '1h'");
+            writeln!(policies, "[[limit]]\npolicy = 'p{number}'\n{rule}").unwrap();
+        }
+    }
+    let cluster = Dev::start_alone(&DevOptions {
+        nodes: 1,
+        policies: &policies,
+        more: &PATIENT,
+    });
+    let mut node = cluster.node(0);
+    for (count, policy, attributes) in [
+        (10, "p0", json!({"customer": "acme", "api_key": SECRET})),
+        (21, "p1", json!({"customer": "evil\u{202e}gnp"})),
+    ] {
+        for _ in 0..count {
+            let check = json!({"policy": policy, "attributes": attributes});
+            node.post("/v1/check", check.to_string()).unwrap();
+        }
+    }
+    cluster
+}
+
+/// Waits until the visible text of the first element that matches has a pattern.
+fn shows(page: &mut Page, selector: &str, pattern: &str) {
+    let text = format!("document.querySelector({selector:?}).innerText");
+    page.until(
+        &format!("{selector} shows {pattern}"),
+        &format!("RegExp({pattern:?}, 's').test({text})"),
+    );
+}
+
+fn search(page: &mut Page, text: &str) {
+    page.say("byId('query').value = ''");
+    page.type_into("#query", text);
+    page.click("#lookup button");
+}
+
+fn finds_a_bare_value(page: &mut Page) {
+    search(page, "Acm");
+    shows(
+        page,
+        "#usage",
+        "No usage for this key.*Similar keys.*customer=acme",
+    );
+    search(page, SECRET);
+    shows(page, "#usage", "p0/per-key.*3 used");
+    page.until(
+        "the URL has the mask",
+        "location.hash.startsWith('#attr.api_key=***cdef')",
+    );
+    search(page, r"evil\u{202e}gnp");
+    shows(page, "#usage", "p1/per-customer.*20 used");
+    page.until(
+        "no text is reversed",
+        r"!document.body.innerText.includes('\u202e')",
+    );
+    search(page, "acme");
+    page.until(
+        "the URL has the look-up",
+        "location.hash === '#attr.customer=acme'",
+    );
+    page.say("window.isOld = true; location.reload()");
+    page.until("the page has reloaded", "!window.isOld");
+    let folded =
+        "^p0/per-customer.*3 used.*were refused:.*api_key=.*39 limits that this key has not used";
+    shows(page, "#usage", folded);
+    page.until(
+        "unused limits are folded",
+        "!byId('usage').innerText.includes('p39/')",
+    );
+}
+
+fn cautions_against_a_lower_limit(page: &mut Page) {
+    page.click("#usage button[aria-label^='Raise']");
+    shows(page, "#dialog-text", "Now 20 per hour. 3 used");
+    page.type_into("[name=value]", "5");
+    shows(
+        page,
+        "#dialog",
+        "lower than the current limit: 20 per hour.*Lower limit",
+    );
+    page.type_into("[name=value]", "0");
+    page.until(
+        "50 needs no caution",
+        "byId('dialog-caution').textContent === ''",
+    );
+    page.confirm();
+    shows(page, "#usage", "50 per hour");
+    page.click("#usage button[aria-label^='Raise']");
+    shows(page, "#dialog-text", "Now 50 per hour, by an override");
+    page.click("#cancel");
+}
+
+/// Adds a warning to the node's responses, as the page receives them.
+fn shows_warnings(page: &mut Page) {
+    let patch = "{
+        const original = call;
+        const added = {warnings: ['it misses Envoy']};
+        call = async (path, method, json) => ({...await original(path, method, json), ...(method || path === '/v1/cluster' ? added : {})});
+    }";
+    page.say(patch).unwrap();
+    shows(page, "#health", "^(?!.*healthy).*Warning: it misses Envoy");
+    page.click("#keys button[aria-label^='Block']");
+    page.click("#confirm");
+    shows(
+        page,
+        "#outcome[open]",
+        "The key is blocked.*it misses Envoy",
+    );
+    page.click("#acknowledge");
+    page.click("#keys button[aria-label^='Lift']");
+    shows(page, "#dialog-title", "Lift this block");
+}
