@@ -66,7 +66,8 @@ fn header_values_are_normalised() {
         ("authorization", &["Bearer k1,bearer other"], "Bearer k1"),
         ("authorization", &["basic YQ==, x"], "Basic YQ=="),
         ("authorization", &["Basic dTpwdx=="], "Basic dTpwdw=="),
-        ("authorization", &["Basic d!T=p wdw"], "Basic dTpwdw=="),
+        ("authorization", &["Basic d=!Tp wdw"], "Basic dTpwdw=="),
+        ("authorization", &["Basic dTpwdw=junk"], "Basic dTpwdw=="),
         ("authorization", &["Basic dTpwdw==junk"], "Basic dTpwdw=="),
         (
             "authorization",
