@@ -1,0 +1,119 @@
+//go:build unix
+
+package tollgate_test
+
+import (
+	"cmp"
+	"encoding/json"
+	"io"
+	"net/http"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"tollgate"
+)
+
+// A caseTable holds the cases that all clients share. The file explains its fields.
+type caseTable struct {
+	Policies []string
+	Requests []struct {
+		Name, Policy, Error string
+		TrustedProxies      []string `json:"trusted_proxies"`
+		First, Second       rawRequest
+		Status              int
+	}
+	Mocks    map[string]mock
+	Failures []struct {
+		Name            string
+		Nodes, Outcomes []string
+		FailClosed      bool `json:"fail_closed"`
+		Received        []int64
+	}
+}
+
+var cases = func() (table caseTable) {
+	check(json.Unmarshal(must(os.ReadFile("../cases.json")), &table))
+	return table
+}()
+
+func TestSharedRequests(t *testing.T) {
+	forbidLeaks(t)
+	client := connect(t, shared.urls()...)
+	for _, c := range cases.Requests {
+		t.Run(c.Name, func(t *testing.T) {
+			options := tollgate.Options{Client: client.Client, Policy: c.Policy, Attributes: userOf}
+			for _, network := range c.TrustedProxies {
+				if !strings.Contains(network, "/") {
+					network += "/32"
+				}
+				options.TrustedProxies = append(options.TrustedProxies, netip.MustParsePrefix(network))
+			}
+			app, run := serveLimited(t, options), unique()
+			equal(t, "first status", send(app, c.First.with("X-Case", run)).StatusCode, 200)
+			second := send(app, c.Second.with("X-Case", run))
+			equal(t, "second status", second.StatusCode, c.Status)
+			if c.Status != 200 {
+				wantRefusal(t, second, c.Status, cmp.Or(c.Error, "rate_limit_exceeded"))
+			}
+		})
+	}
+}
+
+func TestSharedFailures(t *testing.T) {
+	forbidLeaks(t)
+	for _, c := range cases.Failures {
+		t.Run(c.Name, func(t *testing.T) {
+			t.Parallel()
+			config := tollgate.Config{FailClosed: c.FailClosed}
+			if slices.Contains(c.Nodes, "hang") {
+				config.Timeout = brief
+			}
+			received := make([]atomic.Int64, len(c.Nodes))
+			for i, name := range c.Nodes {
+				config.Nodes = append(config.Nodes, cases.Mocks[name].start(t, &received[i]))
+			}
+			client := configure(t, config)
+			for _, want := range c.Outcomes {
+				equal(t, "outcome", client.outcome(hourly(1)), want)
+			}
+			for i, want := range c.Received {
+				equal(t, "checks received by "+c.Nodes[i], received[i].Load(), want)
+			}
+		})
+	}
+}
+
+type mock struct {
+	Listen *bool
+	Send   string
+	Close  bool
+}
+
+func (m mock) start(t *testing.T, received *atomic.Int64) string {
+	if m.Listen != nil && !*m.Listen {
+		return deadURL(t)
+	}
+	return serve(t, func(w http.ResponseWriter, r *http.Request) {
+		io.Copy(io.Discard, r.Body)
+		conn, buffer, err := http.NewResponseController(w).Hijack()
+		check(err)
+		defer conn.Close()
+		for {
+			if r.Method == http.MethodPost {
+				received.Add(1)
+				io.WriteString(conn, m.Send)
+				if m.Close {
+					return
+				}
+			}
+			if r, err = http.ReadRequest(buffer.Reader); err != nil {
+				return
+			}
+			io.Copy(io.Discard, r.Body)
+		}
+	})
+}

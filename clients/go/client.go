@@ -1,0 +1,184 @@
+// Package tollgate is the client of Tollgate, a distributed rate limiter.
+//
+// [Middleware] limits the requests of an HTTP server:
+//
+//	limit := tollgate.Middleware(tollgate.Options{})
+//	log.Fatal(http.ListenAndServe("127.0.0.1:8000", limit(mux)))
+//
+// A [Client] limits anything else. It sends each call to the first node that is up, and never repeats a call that a
+// node may have counted. An outage is not an error: the [Decision] is then Unavailable, and admits the check unless
+// the client fails closed. An error never means that the caller may proceed.
+package tollgate
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"time"
+)
+
+// Config configures a [Client]. The zero value uses the node on this machine.
+type Config struct {
+	// Nodes lists URLs in order of preference: http://HOST:PORT, https://HOST:PORT or unix:///PATH.
+	// The default is http://127.0.0.1:7600.
+	Nodes []string
+	// Timeout bounds one call, over all nodes that it tries. The default is 500 ms.
+	Timeout time.Duration
+	// FailClosed refuses checks when no node responds, instead of admitting them.
+	FailClosed bool
+	// Token is sent with every call. Surrounding white space and a byte order mark are ignored.
+	Token string
+	// TLSConfig holds the CAs and the client certificate for https URLs. If nil, the system's CAs are trusted.
+	TLSConfig *tls.Config
+	// Logger receives warnings. If nil, [slog.Default] does.
+	Logger *slog.Logger
+}
+
+// A Client calls a Tollgate cluster. It is safe for concurrent use and keeps connections open, so create one with
+// [New] and share it. A call whose context ends returns the context's error, and may have been counted.
+type Client struct {
+	transport  *transport
+	failClosed bool
+}
+
+// New returns a client, or an error if config is invalid. It opens no connection.
+func New(config Config) (*Client, error) {
+	transport, err := newTransport(config)
+	if err != nil {
+		return nil, fmt.Errorf("tollgate: %w", err)
+	}
+	return &Client{transport: transport, failClosed: config.FailClosed}, nil
+}
+
+// Close stops the client's probes and closes its idle connections. Calls in progress finish, and later ones return
+// [ErrClosed].
+func (c *Client) Close() {
+	c.transport.close()
+}
+
+// Check decides a request, and charges it if it is admitted. A refusal is not an error.
+// Unless the request sets MaxWait, the caller must wait out the decision's Delay.
+func (c *Client) Check(ctx context.Context, request Request) (*Decision, error) {
+	return c.ask(ctx, "/v1/check", request)
+}
+
+// Reserve charges an estimate, which stays charged unless the caller passes the decision to [Client.Settle] or
+// [Client.Refund]. It waits out a leaky bucket's delay. A refusal is a [*RateLimitedError].
+func (c *Client) Reserve(ctx context.Context, request Request) (*Decision, error) {
+	decision, err := c.admit(ctx, "/v1/reserve", request)
+	if err != nil {
+		return nil, err
+	}
+	if err := decision.wait(ctx); err != nil {
+		return nil, err
+	}
+	return decision, nil
+}
+
+// Permit runs work while it holds a concurrency permit, and returns work's error. It releases the permit even if
+// work panics or ctx ends. A refusal is a [*RateLimitedError], and work does not run.
+func (c *Client) Permit(ctx context.Context, request Request, work func(*Decision) error) error {
+	decision, err := c.admit(ctx, "/v1/acquire", request)
+	if err != nil {
+		return err
+	}
+	if decision.permitID != "" {
+		// A failed release is logged, and the permit then expires.
+		defer c.adjust(context.WithoutCancel(ctx), "release", decision, adjustment{PermitID: decision.permitID})
+	}
+	if err := decision.wait(ctx); err != nil {
+		return err
+	}
+	return work(decision)
+}
+
+// Usage is the actual cost of a reservation. A limit whose cost is not given keeps its estimate.
+type Usage struct {
+	Cost       *int64           `json:"cost,omitempty"`       // for limits that charge the request's Cost
+	Attributes map[string]int64 `json:"attributes,omitempty"` // for limits that charge an attribute
+}
+
+// Settle replaces a reservation's estimate with the actual cost. Like Refund and Report, it logs a failure, and
+// returns [ErrUnavailable] or [ErrUnknownID] if the caller is not at fault. In a handler, pass these three a context
+// from [context.WithoutCancel], so that an end user cannot prevent them by disconnecting.
+func (c *Client) Settle(ctx context.Context, decision *Decision, actual Usage) error {
+	return c.adjust(ctx, "settle", decision, adjustment{ID: decision.ID, Usage: actual})
+}
+
+// Refund returns a decision's charge. It fails as [Client.Settle] does.
+func (c *Client) Refund(ctx context.Context, decision *Decision) error {
+	return c.adjust(ctx, "refund", decision, adjustment{ID: decision.ID})
+}
+
+// Report gives the outcome of a request to the limits that count failures. It fails as [Client.Settle] does.
+func (c *Client) Report(ctx context.Context, decision *Decision, success bool) error {
+	outcome := "failure"
+	if success {
+		outcome = "success"
+	}
+	return c.adjust(ctx, "report", decision, adjustment{ID: decision.ID, Outcome: outcome})
+}
+
+func (c *Client) admit(ctx context.Context, path string, request Request) (*Decision, error) {
+	if request.Peek {
+		return nil, &RequestError{Detail: "Peek applies only to Check"}
+	}
+	decision, err := c.ask(ctx, path, request)
+	if err == nil && !decision.Allowed {
+		return nil, &RateLimitedError{Decision: decision}
+	}
+	return decision, err
+}
+
+func (c *Client) ask(ctx context.Context, path string, request Request) (*Decision, error) {
+	body, err := request.body()
+	if err != nil {
+		return nil, &RequestError{Detail: err.Error()}
+	}
+	decision, err := c.decide(ctx, call{path: path, body: body, maxWait: request.MaxWait})
+	if err == nil && request.MaxWait > 0 && !request.Peek && decision.Allowed && decision.Delay > 0 {
+		return nil, &RequestError{Status: decision.Status, Detail: "MaxWait needs nodes of 0.3.0 or later"}
+	}
+	return decision, err
+}
+
+func (c *Client) decide(ctx context.Context, call call) (*Decision, error) {
+	response, err := c.transport.post(ctx, call)
+	switch {
+	case errors.Is(err, ErrUnavailable):
+		return unavailableDecision(c.failClosed), nil
+	case err != nil:
+		return nil, err
+	case !response.isDecision():
+		return nil, response.requestError()
+	}
+	return response.decision(), nil
+}
+
+type adjustment struct {
+	ID       string `json:"id,omitempty"`
+	PermitID string `json:"permit_id,omitempty"`
+	Outcome  string `json:"outcome,omitempty"`
+	Usage
+}
+
+func (c *Client) adjust(ctx context.Context, name string, decision *Decision, body adjustment) error {
+	if decision.Unavailable {
+		return ErrUnavailable
+	}
+	response, err := c.transport.post(ctx, call{path: "/v1/" + name, body: body, isAdjustment: true})
+	switch {
+	case err != nil:
+	case response.status == http.StatusOK && response.Limits != nil:
+		return nil
+	case response.status == http.StatusNotFound && response.Detail != "":
+		err = fmt.Errorf("%w: %s", ErrUnknownID, response.Detail)
+	default:
+		err = response.requestError()
+	}
+	c.transport.log.get().WarnContext(ctx, "tollgate: adjustment failed", "call", name, "error", err)
+	return err
+}

@@ -1,0 +1,104 @@
+package tollgate
+
+import (
+	"context"
+	"net/http"
+	"time"
+)
+
+// A Decision is the result of a check. Its numbers are those of the most restrictive limit.
+type Decision struct {
+	Allowed     bool
+	Reason      string // why it was refused, such as "limit_exceeded"; or "unavailable"
+	Unavailable bool   // no node responded, so Allowed follows from the client's FailClosed
+	Degraded    bool   // Unavailable, or a limit's count may be incomplete
+
+	Enforced   bool // an enforced limit applied; otherwise Limit, Remaining and ResetAfter are 0
+	Limit      int64
+	Remaining  int64
+	ResetAfter time.Duration // until the counter is empty
+	Retryable  bool          // the same cost fits after RetryAfter; false if it never will
+	RetryAfter time.Duration
+	Delay      time.Duration // how long a leaky bucket delays an admitted request
+
+	DeniedBy []string     // the names of the limits that refused
+	Limits   []LimitState // the evaluated limits, in policy order
+	Status   int          // the HTTP status for your own response
+	Header   http.Header  // the rate limit headers for your own response
+	ID       string       // the receipt for Settle, Refund and Report, which need no other field
+
+	permitID string
+	warning  string
+	refusal  refusal
+}
+
+// A LimitState is one limit's part in a [Decision], whose fields of the same name have the same meaning.
+type LimitState struct {
+	Name       string
+	Algorithm  string
+	Allowed    bool
+	Limit      int64
+	Used       int64
+	Remaining  int64
+	Window     time.Duration
+	ResetAfter time.Duration
+	Retryable  bool
+	RetryAfter time.Duration
+	DecidedBy  string // "owner", "standby", "cached", "fallback" or "switch"
+	Node       string
+	Degraded   bool
+	Shadow     bool   // evaluated, but not enforced
+	Override   string // the ID of the override or block that applied, if any
+}
+
+// A refusal is the body of the middleware's own responses. It names no node or limit.
+type refusal struct {
+	Error   string `json:"error"`
+	Message string `json:"message"`
+}
+
+var undecided = refusal{"temporarily_undecided", "Temporarily unavailable, retry in 1 second"}
+
+func unavailableDecision(failClosed bool) *Decision {
+	d := &Decision{Reason: "unavailable", Unavailable: true, Degraded: true, Header: http.Header{}}
+	if !failClosed {
+		d.Allowed, d.Status = true, http.StatusOK
+		return d
+	}
+	d.Status, d.refusal = http.StatusServiceUnavailable, undecided
+	d.Retryable, d.RetryAfter = true, time.Second
+	d.Header.Set("Retry-After", "1")
+	return d
+}
+
+// wait waits out the delay.
+func (d *Decision) wait(ctx context.Context) error {
+	if d.Delay == 0 {
+		return nil
+	}
+	return sleep(ctx, d.Delay)
+}
+
+// isLooserThan reports whether d leaves more room than other, which is an admission.
+func (d *Decision) isLooserThan(other *Decision) bool {
+	switch {
+	case !d.Allowed || !other.Enforced:
+		return false
+	case !d.Enforced:
+		return true
+	case d.Remaining == other.Remaining:
+		return d.ResetAfter < other.ResetAfter
+	}
+	return d.Remaining > other.Remaining
+}
+
+func sleep(ctx context.Context, duration time.Duration) error {
+	timer := time.NewTimer(duration)
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}

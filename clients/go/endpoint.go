@@ -1,0 +1,116 @@
+package tollgate
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/url"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+var (
+	errConnect   = errors.New("cannot connect") // nothing was sent, so another node may take the call
+	errHandshake = errors.New("TLS failed")
+	errNotHTTP   = errors.New("the response is not HTTP")
+	errTooLarge  = errors.New("the response is larger than 1 MiB")
+)
+
+// An endpoint says how to connect to a node.
+type endpoint struct {
+	name             string // the URL, for messages
+	host             string // the Host header
+	network, address string
+	tls              *tls.Config
+}
+
+func parseEndpoint(text string, config *tls.Config) (endpoint, error) {
+	const expected = "expected http://HOST:PORT, https://HOST:PORT or unix:///PATH"
+	text = strings.TrimSpace(text)
+	if path, ok := strings.CutPrefix(text, "unix:///"); ok && path != "" {
+		return endpoint{name: text, host: "localhost", network: "unix", address: "/" + path}, nil
+	}
+	if strings.ContainsAny(text, "@?#") {
+		// The message omits such a URL, which may hold a secret.
+		return endpoint{}, errors.New("a node URL has credentials, a query or a fragment; " + expected)
+	}
+	invalid := fmt.Errorf("invalid node URL %q; %s", text, expected)
+	u, err := url.Parse(text)
+	if err != nil || u.Hostname() == "" || strings.Contains(u.Host, ",") || (u.Path != "" && u.Path != "/") {
+		return endpoint{}, invalid
+	}
+	defaultPort, isKnown := map[string]string{"http": "80", "https": "443"}[u.Scheme]
+	port := cmp.Or(u.Port(), defaultPort)
+	if number, err := strconv.ParseUint(port, 10, 16); !isKnown || err != nil || number == 0 {
+		return endpoint{}, invalid
+	}
+	e := endpoint{name: text, host: u.Host, network: "tcp", address: net.JoinHostPort(u.Hostname(), port)}
+	if u.Scheme == "https" {
+		e.tls = cmp.Or(config.Clone(), &tls.Config{})
+		e.tls.NextProtos = []string{"http/1.1"}
+	}
+	return e, nil
+}
+
+type connectTimeoutKey struct{}
+
+// withConnectTimeout bounds the dials of a request. Package http passes a request's values to dial, but not its
+// deadline.
+func withConnectTimeout(ctx context.Context, timeout time.Duration) context.Context {
+	return context.WithValue(ctx, connectTimeoutKey{}, timeout)
+}
+
+func (e endpoint) dial(ctx context.Context, _, _ string) (net.Conn, error) {
+	timeout, _ := ctx.Value(connectTimeoutKey{}).(time.Duration)
+	dialer := &net.Dialer{Timeout: timeout}
+	dial := dialer.DialContext
+	if e.tls != nil {
+		dial = (&tls.Dialer{NetDialer: dialer, Config: e.tls}).DialContext
+	}
+	conn, err := dial(ctx, e.network, e.address)
+	switch {
+	case err == nil:
+		return &httpConn{Conn: conn}, nil
+	case errors.As(err, new(net.Error)), errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), ctx.Err() != nil:
+		return nil, fmt.Errorf("%w: %w", errConnect, err)
+	}
+	return nil, fmt.Errorf("%w: %w", errHandshake, err)
+}
+
+// An httpConn tells the wrong kind of server from a broken connection, for which package http has no error types.
+type httpConn struct {
+	net.Conn
+	hasResponded atomic.Bool
+}
+
+func (c *httpConn) Read(p []byte) (int, error) {
+	const start = "HTTP/"
+	n, err := c.Conn.Read(p)
+	if n > 0 && !c.hasResponded.Swap(true) && !strings.HasPrefix(start, string(p[:min(n, len(start))])) {
+		return 0, errNotHTTP
+	}
+	return n, err
+}
+
+// Write leaves the failure of a new connection for Read to report. In TLS 1.3 a server rejects a client certificate
+// after the handshake, and only Read sees why.
+func (c *httpConn) Write(p []byte) (int, error) {
+	n, err := c.Conn.Write(p)
+	if err != nil && !c.hasResponded.Load() {
+		return len(p), nil
+	}
+	return n, err
+}
+
+// isMisconfiguration reports whether a certificate or the protocol is wrong, which waiting would not cure.
+func isMisconfiguration(err error) bool {
+	var operation *net.OpError
+	isTLSAlert := errors.As(err, &operation) && operation.Op == "remote error"
+	return isTLSAlert || errors.Is(err, errNotHTTP) || errors.Is(err, errTooLarge) || errors.Is(err, errHandshake)
+}

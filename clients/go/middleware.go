@@ -1,0 +1,208 @@
+package tollgate
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/netip"
+	"slices"
+	"sync"
+)
+
+const (
+	maxTrustedProxies = 256
+	maxWarnings       = 64
+)
+
+// Options configures [Middleware]. The zero value applies the default policy of the node on this machine.
+// The functions are optional, and are called concurrently.
+type Options struct {
+	// Client makes the checks. If nil, the middleware creates one with the zero [Config].
+	Client *Client
+	// Policy names the policy. If empty, it is "default".
+	Policy string
+	// Limit is an inline limit, instead of a policy. Its key is the result of Attributes, or else the client address.
+	Limit *Limit
+	// TrustedProxies lists up to 256 networks of reverse proxies. X-Forwarded-For from any other peer is ignored.
+	TrustedProxies []netip.Prefix
+	// Attributes returns more attributes, such as the user. They replace derived attributes of the same name.
+	Attributes func(*http.Request) Attributes
+	// Cost returns a request's cost, which is otherwise 1.
+	Cost func(*http.Request) int64
+	// Skip reports whether to admit a request without a check.
+	Skip func(*http.Request) bool
+	// OnDecision sees each decision, including refusals and unavailable ones.
+	OnDecision func(*http.Request, *Decision)
+	// OnRefusal writes the response to a refusal, and must write the decision's Status. The rate limit headers are set.
+	OnRefusal func(http.ResponseWriter, *http.Request, *Decision)
+}
+
+// Middleware returns a function that wraps handlers, so that they run only for admitted requests. It reads a request
+// as [http.ServeMux] does, sets the rate limit headers, and waits out a leaky bucket's delay. A [RequestError] is
+// logged and becomes a 500. If the request's context ends first, the response is a 503.
+//
+// Like [http.ServeMux.Handle], Middleware panics if its argument is invalid.
+func Middleware(options Options) func(http.Handler) http.Handler {
+	limiter, err := newLimiter(options)
+	if err != nil {
+		panic(fmt.Errorf("tollgate: %w", err))
+	}
+	return func(next http.Handler) http.Handler {
+		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { limiter.serve(w, r, next) })
+	}
+}
+
+// FromContext returns the latest decision that [Middleware] made for the request with this context, if any.
+func FromContext(ctx context.Context) (*Decision, bool) {
+	found, ok := ctx.Value(decisionsKey{}).(decisions)
+	return found.latest, ok
+}
+
+type decisionsKey struct{}
+
+// Of the decisions of stacked limiters, the strictest supplies the response's headers.
+type decisions struct{ latest, strictest *Decision }
+
+type limiter struct {
+	Options
+	subject subject
+	header  http.Header
+
+	proxyWarning sync.Once
+	mu           sync.Mutex
+	warnings     []string // those from nodes that have been logged
+}
+
+func newLimiter(options Options) (*limiter, error) {
+	subject, err := newSubject(options.Policy, options.Limit)
+	if err != nil {
+		return nil, err
+	}
+	isInvalid := func(network netip.Prefix) bool { return !network.IsValid() }
+	if len(options.TrustedProxies) > maxTrustedProxies || slices.ContainsFunc(options.TrustedProxies, isInvalid) {
+		return nil, fmt.Errorf("TrustedProxies must hold at most %d networks, all valid", maxTrustedProxies)
+	}
+	if options.Client == nil {
+		if options.Client, err = New(Config{}); err != nil {
+			return nil, err
+		}
+	}
+	header := options.Client.transport.header.Clone()
+	header.Set("Tollgate-Reading", serveMuxReading)
+	return &limiter{Options: options, subject: subject, header: header}, nil
+}
+
+func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	if l.Skip != nil && l.Skip(r) {
+		next.ServeHTTP(w, r)
+		return
+	}
+	decision, err := l.check(r)
+	if err != nil {
+		l.fail(w, r, err)
+		return
+	}
+	r = record(w, r, decision)
+	if l.OnDecision != nil {
+		l.OnDecision(r, decision)
+	}
+	switch {
+	case decision.Allowed:
+		if err := decision.wait(r.Context()); err != nil {
+			l.fail(w, r, err)
+			return
+		}
+		next.ServeHTTP(w, r)
+	case l.OnRefusal != nil:
+		l.OnRefusal(w, r, decision)
+	default:
+		refuse(w, decision.Status, decision.refusal)
+	}
+}
+
+func (l *limiter) check(r *http.Request) (*Decision, error) {
+	body := describe(r)
+	body.subject, body.TrustedProxies = l.subject, l.TrustedProxies
+	if l.Attributes != nil {
+		body.Attributes = l.Attributes(r).convert(validText)
+	}
+	if l.Cost != nil {
+		body.Cost = Units(l.Cost(r))
+	}
+	if forwarded := r.Header.Get("X-Forwarded-For"); forwarded != "" && forwarded != body.Peer {
+		l.warnOfUnlistedProxy(body.Peer)
+	}
+	decision, err := l.Client.decide(r.Context(), call{path: "/v1/check-request", body: body, header: l.header})
+	if err == nil && decision.warning != "" {
+		l.warnOnce(decision.warning)
+	}
+	return decision, err
+}
+
+// record adds a decision to the request's context, and sets its headers unless an earlier decision is stricter.
+func record(w http.ResponseWriter, r *http.Request, decision *Decision) *http.Request {
+	all, isStacked := r.Context().Value(decisionsKey{}).(decisions)
+	all.latest = decision
+	if !isStacked || !decision.isLooserThan(all.strictest) {
+		if isStacked {
+			for name := range all.strictest.Header {
+				w.Header().Del(name)
+			}
+		}
+		maps.Copy(w.Header(), decision.Header)
+		all.strictest = decision
+	}
+	return r.WithContext(context.WithValue(r.Context(), decisionsKey{}, all))
+}
+
+func (l *limiter) fail(w http.ResponseWriter, r *http.Request, err error) {
+	var rejected *RequestError
+	switch {
+	case err == r.Context().Err():
+		// Failing open here would let an end user run the handler by disconnecting.
+		w.Header().Set("Retry-After", "1")
+		refuse(w, http.StatusServiceUnavailable, undecided)
+	case errors.As(err, &rejected) && rejected.Status == http.StatusRequestEntityTooLarge:
+		refuse(w, http.StatusRequestHeaderFieldsTooLarge, refusal{"request_too_large", "The request is too large"})
+	default:
+		l.Client.transport.log.get().ErrorContext(r.Context(), "tollgate: check failed", "error", err)
+		refuse(w, http.StatusInternalServerError, refusal{"internal_error", "Internal server error"})
+	}
+}
+
+func refuse(w http.ResponseWriter, status int, body refusal) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(status)
+	json.NewEncoder(w).Encode(body) // This fails only if the end user has left.
+}
+
+var sharedAddressSpace = netip.MustParsePrefix("100.64.0.0/10")
+
+func (l *limiter) warnOfUnlistedProxy(peer string) {
+	ip, _ := netip.ParseAddr(peer)
+	isPrivate := ip.IsPrivate() || ip.IsLoopback() || ip.IsLinkLocalUnicast() || sharedAddressSpace.Contains(ip)
+	if !isPrivate || slices.ContainsFunc(l.TrustedProxies, func(p netip.Prefix) bool { return p.Contains(ip) }) {
+		return
+	}
+	l.proxyWarning.Do(func() {
+		l.Client.transport.log.get().Warn("tollgate: X-Forwarded-For is ignored, so all end users behind this peer "+
+			"count as one address; if it is your proxy, add it to TrustedProxies", "peer", peer)
+	})
+}
+
+func (l *limiter) warnOnce(warning string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.warnings) == maxWarnings || slices.Contains(l.warnings, warning) {
+		return
+	}
+	l.warnings = append(l.warnings, warning)
+	log := l.Client.transport.log.get()
+	log.Warn("tollgate: warning from a node", "warning", warning)
+	if len(l.warnings) == maxWarnings {
+		log.Warn("tollgate: this limiter logs no more warnings from nodes", "logged", maxWarnings)
+	}
+}

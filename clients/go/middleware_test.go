@@ -1,0 +1,202 @@
+//go:build unix
+
+package tollgate_test
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"net/netip"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"tollgate"
+)
+
+func serveLimited(t *testing.T, options tollgate.Options) string {
+	return serve(t, tollgate.Middleware(options)(hello).ServeHTTP)
+}
+
+func userOf(r *http.Request) tollgate.Attributes {
+	return tollgate.Attributes{"user": r.Header.Get("X-User")}
+}
+
+func wantRefusal(t *testing.T, got reply, status int, code string) {
+	t.Helper()
+	equal(t, "status", got.StatusCode, status)
+	equal(t, "content type", got.Header.Get("Content-Type"), "application/json")
+	var body map[string]string
+	if json.Unmarshal([]byte(got.text), &body) != nil || len(body) != 2 || body["error"] != code || body["message"] == "" {
+		t.Fatalf("body = %s, want the error %s and a message", got.text, code)
+	}
+}
+
+func get(ctx context.Context, handler http.Handler, target string) reply {
+	recorder := httptest.NewRecorder()
+	handler.ServeHTTP(recorder, httptest.NewRequest("GET", target, nil).WithContext(ctx))
+	return reply{recorder.Result(), recorder.Body.String()}
+}
+
+func TestSpellingsOfServeMuxShareACounter(t *testing.T) {
+	mux := http.NewServeMux()
+	mux.Handle("a.example/", respondWith("host"))
+	mux.Handle("/docs/{$}", respondWith("index"))
+	mux.HandleFunc("/{$}", func(w http.ResponseWriter, r *http.Request) {
+		cookie, _ := r.Cookie("session")
+		fmt.Fprint(w, r.URL.Query().Get("key"), cookie)
+	})
+	target := func(text string) rawRequest { return rawRequest{Target: text} }
+	header := rawRequest{}.with
+	client, unlimited := connect(t, shared.urls()...), serve(t, mux.ServeHTTP)
+	for policy, spellings := range map[string][]rawRequest{
+		"host": {
+			header("Host", "a.example"), header("Host", "a.example:1,b"), header("Host", "[a.example]:1"),
+			target("http://a.example/"),
+		},
+		"index":  {target("/docs/"), target("/docs/%2F")},
+		"query":  {target("/?key=k"), target("/?key=a;b&key=k"), target("/?key=%zz&key=k"), target("/?#&key=k")},
+		"cookie": {header("Cookie", "session=s"), header("Cookie", `session=a\b; session=s`)},
+	} {
+		app, run := serveLimited(t, tollgate.Options{Client: client.Client, Policy: policy}), unique()
+		equal(t, "first status", send(app, spellings[0].with("X-Case", run)).StatusCode, 200)
+		for _, spelling := range spellings {
+			equal(t, fmt.Sprint("call for ", spelling), send(unlimited, spelling).text, send(unlimited, spellings[0]).text)
+			equal(t, fmt.Sprint("status for ", spelling), send(app, spelling.with("X-Case", run)).StatusCode, 429)
+		}
+	}
+}
+
+func TestMiddlewareFunctions(t *testing.T) {
+	var seen []bool
+	handler := tollgate.Middleware(tollgate.Options{
+		Client:     connect(t, shared.urls()...).Client,
+		Limit:      hourly(5).Limit,
+		Attributes: func(r *http.Request) tollgate.Attributes { return tollgate.Attributes{"page": r.URL.Path} },
+		Cost:       func(*http.Request) int64 { return 3 },
+		Skip:       func(r *http.Request) bool { return r.URL.Path == "/health" },
+		OnDecision: func(_ *http.Request, d *tollgate.Decision) { seen = append(seen, d.Allowed) },
+		OnRefusal:  func(w http.ResponseWriter, _ *http.Request, d *tollgate.Decision) { http.Error(w, "wait", d.Status) },
+	})(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if decision, ok := tollgate.FromContext(r.Context()); ok {
+			fmt.Fprint(w, decision.Remaining)
+		}
+	}))
+	equal(t, "remaining", get(ctx, handler, "/%ff").text, "2")
+	equal(t, "remaining for another key", get(ctx, handler, "/%fe").text, "2")
+	equal(t, "remaining when skipped", get(ctx, handler, "/health").text, "")
+	got := get(ctx, handler, "/%ff")
+	equal(t, "refusal", []any{got.StatusCode, got.text, got.Header.Get("X-RateLimit-Limit")}, []any{429, "wait\n", "5"})
+	equal(t, "decisions", seen, []bool{true, true, false})
+}
+
+func TestStackedLimitersSendTheStrictestHeaders(t *testing.T) {
+	client := connect(t, shared.urls()...)
+	limit := func(units int64, next http.Handler) http.Handler {
+		return tollgate.Middleware(tollgate.Options{Client: client.Client, Limit: hourly(units).Limit})(next)
+	}
+	for _, handler := range []http.Handler{limit(1, limit(9, hello)), limit(9, limit(1, hello))} {
+		for _, status := range []int{200, 429} {
+			got := get(ctx, handler, "/")
+			equal(t, "status", got.StatusCode, status)
+			equal(t, "limit", got.Header.Values("X-RateLimit-Limit"), []string{"1"})
+		}
+	}
+}
+
+func TestMiddlewareInAnOutage(t *testing.T) {
+	got := send(serveLimited(t, tollgate.Options{Client: connect(t, deadURL(t)).Client}), rawRequest{})
+	equal(t, "failing open", got.text, "hello")
+
+	client := configure(t, tollgate.Config{Nodes: []string{deadURL(t)}, FailClosed: true})
+	got = send(serveLimited(t, tollgate.Options{Client: client.Client}), rawRequest{})
+	wantRefusal(t, got, 503, "temporarily_undecided")
+	equal(t, "Retry-After", got.Header.Get("Retry-After"), "1")
+}
+
+func TestErrorsNeverRunTheHandler(t *testing.T) {
+	client := connect(t, shared.urls()...)
+	handler := tollgate.Middleware(tollgate.Options{Client: client.Client, Policy: "misspelled"})(hello)
+	wantRefusal(t, get(ctx, handler, "/"), 500, "internal_error")
+	wantRefusal(t, get(ctx, handler, "/"+strings.Repeat("a", 1<<20)), 431, "request_too_large")
+	cancelled, cancel := context.WithCancel(ctx)
+	cancel()
+	wantRefusal(t, get(cancelled, handler, "/"), 503, "temporarily_undecided")
+	equal(t, "logged errors", client.logged("level=ERROR"), 1)
+}
+
+func TestLeavingDuringADelaySkipsTheHandler(t *testing.T) {
+	leaving, leave := context.WithCancel(ctx)
+	defer leave()
+	limit := hourly(2).Limit
+	limit.Algorithm = "leaky-bucket"
+	handler := tollgate.Middleware(tollgate.Options{
+		Client: connect(t, shared.urls()...).Client,
+		Limit:  limit,
+		OnDecision: func(_ *http.Request, d *tollgate.Decision) {
+			if d.Delay > 0 {
+				leave()
+			}
+		},
+	})(hello)
+	equal(t, "first body", get(leaving, handler, "/").text, "hello")
+	wantRefusal(t, get(leaving, handler, "/"), 503, "temporarily_undecided")
+}
+
+func TestUnixPeerIsLoopback(t *testing.T) {
+	options := tollgate.Options{Client: connect(t, shared.urls()...).Client, Limit: hourly(1).Limit}
+	socket := filepath.Join(t.TempDir(), "s")
+	server := http.Server{Handler: tollgate.Middleware(options)(hello)}
+	go server.Serve(must(net.Listen("unix", socket)))
+	defer server.Close()
+	equal(t, "status on the socket", exchange(must(net.Dial("unix", socket)), rawRequest{}).StatusCode, 200)
+	equal(t, "status over TCP", send(serveLimited(t, options), rawRequest{}).StatusCode, 429)
+}
+
+func TestAnUnlistedProxyIsLoggedOnce(t *testing.T) {
+	for network, want := range map[string]int{"127.0.0.0/8": 0, "10.0.0.0/8": 1} {
+		client, trusted := connect(t, serve(t, respondWith(admitted))), []netip.Prefix{netip.MustParsePrefix(network)}
+		app := serveLimited(t, tollgate.Options{Client: client.Client, TrustedProxies: trusted})
+		for range 2 {
+			send(app, rawRequest{}.with("X-Forwarded-For", "203.0.113.7"))
+		}
+		equal(t, "warnings", client.logged("TrustedProxies"), want)
+	}
+}
+
+func TestWarningsFromNodesAreLoggedOnce(t *testing.T) {
+	client := connect(t, serve(t, func(w http.ResponseWriter, r *http.Request) {
+		var body struct{ Target string }
+		check(json.NewDecoder(r.Body).Decode(&body))
+		w.Header().Set("Tollgate-Warning", body.Target)
+		io.WriteString(w, admitted)
+	}))
+	handler := tollgate.Middleware(tollgate.Options{Client: client.Client})(hello)
+	for i := range 140 {
+		equal(t, "header", get(ctx, handler, fmt.Sprint("/", i/2)).Header.Get("Tollgate-Warning"), "")
+	}
+	equal(t, "first, all and last", []int{client.logged("=/0"), client.logged("=/"), client.logged("no more")}, []int{1, 64, 1})
+}
+
+func TestInvalidOptionsPanic(t *testing.T) {
+	for want, options := range map[string]tollgate.Options{
+		"not both":       {Policy: "api", Limit: hourly(1).Limit},
+		"Window is 60ns": {Limit: &tollgate.Limit{Name: "a", Window: 60}},
+		"needs a Name":   {Limit: &tollgate.Limit{Window: time.Hour}},
+		"TrustedProxies": {TrustedProxies: []netip.Prefix{{}}},
+	} {
+		t.Run(want, func(t *testing.T) {
+			defer func() {
+				if got := fmt.Sprint(recover()); !strings.Contains(got, want) {
+					t.Errorf("panic = %s", got)
+				}
+			}()
+			tollgate.Middleware(options)
+		})
+	}
+}

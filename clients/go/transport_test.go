@@ -1,0 +1,189 @@
+//go:build unix
+
+package tollgate_test
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"tollgate"
+)
+
+func TestLocalNodeIsKilledRestartedAndPaused(t *testing.T) {
+	forbidLeaks(t)
+	cluster := startCluster(3)
+	t.Cleanup(cluster.stop)
+	client := configure(t, tollgate.Config{Nodes: cluster.urls(), Timeout: 2 * brief})
+	observer := connect(t, cluster.urls()[1])
+	// The second node owns these counters, so their counts are exact whatever happens to the first.
+	newCounter := func(limit int64) (request tollgate.Request) {
+		waitFor(t, "a key of n2", func() bool {
+			request = hourly(limit)
+			return observer.peek(request).Node == "n2"
+		})
+		return request
+	}
+	exhausted, counted := newCounter(1), newCounter(100)
+	equal(t, "outcome", client.outcome(exhausted), "allowed")
+	wantLimitsHold := func(when string, used int64) {
+		t.Helper()
+		equal(t, "outcome "+when, client.outcome(exhausted), "refused")
+		equal(t, "remaining "+when, must(client.Check(ctx, counted)).Remaining, 100-used)
+	}
+	wantLimitsHold("at first", 1)
+
+	observer.Close()
+	cluster.kill(0)
+	waitFor(t, "the connection to end", func() bool { return !isRunning("net/http.(*persistConn)") })
+	wantLimitsHold("after the kill", 2)
+
+	local := startNode(t, cluster.Nodes[0].Config)
+	waitFor(t, "the restart", func() bool { return client.logged("node is back") == 1 })
+	wantLimitsHold("after the restart", 3)
+
+	// The node stays paused, so only the deadline can end this call. No other node counts it.
+	pause(local)
+	equal(t, "outcome of the call to the paused node", client.outcome(counted), "failed_open")
+	wantLimitsHold("during the pause", 4)
+
+	check(local.Signal(syscall.SIGCONT))
+	waitFor(t, "the node to resume", func() bool { return client.logged("node is back") == 2 })
+	equal(t, "outages", client.logged("node is down"), 2)
+	if used := connect(t, cluster.urls()[1]).peek(counted).Used; used > 5 {
+		t.Errorf("5 calls were counted %d times", used)
+	}
+}
+
+func TestCancellingLeavesAHealthyNodeUp(t *testing.T) {
+	forbidLeaks(t)
+	leaving, leave := context.WithCancel(ctx)
+	defer leave()
+	var received atomic.Int64
+	node := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPost && received.Add(1) == 1 {
+			leave()
+			hang(w, r)
+		}
+		io.WriteString(w, admitted)
+	})
+	client := connect(t, node, node)
+	for range 2 {
+		_, err := client.Check(leaving, hourly(1))
+		wantError(t, err, context.Canceled)
+	}
+	equal(t, "outcome", client.outcome(hourly(1)), "allowed")
+	equal(t, "checks received", received.Load(), 2)
+	equal(t, "warnings", client.logged("WARN"), 0)
+}
+
+func TestAShortDeadlineStillFindsAHungNode(t *testing.T) {
+	forbidLeaks(t)
+	client := configure(t, tollgate.Config{Nodes: []string{serve(t, hang), shared.urls()[0]}, Timeout: brief})
+	waitFor(t, "a decision from the second node", func() bool {
+		hurried, cancel := context.WithTimeout(ctx, brief/10)
+		defer cancel()
+		decision, err := client.Check(hurried, hourly(1))
+		if err != nil {
+			wantError(t, err, context.DeadlineExceeded)
+		}
+		return err == nil && decision.Enforced
+	})
+}
+
+func TestTheTimeoutCoversTheBody(t *testing.T) {
+	t.Parallel()
+	client := configure(t, tollgate.Config{Timeout: brief, Nodes: []string{serve(t, func(w http.ResponseWriter, r *http.Request) {
+		http.NewResponseController(w).Flush()
+		hang(w, r)
+	})}})
+	equal(t, "outcome", client.outcome(hourly(1)), "failed_open")
+}
+
+func TestACallOnAReusedConnectionIsNotRepeated(t *testing.T) {
+	var received atomic.Int64
+	node := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPost && received.Add(1) == 2 {
+			panic(http.ErrAbortHandler)
+		}
+		io.WriteString(w, admitted)
+	})
+	client := connect(t, node, node)
+	equal(t, "outcomes", []string{client.outcome(hourly(1)), client.outcome(hourly(1))}, []string{"allowed", "failed_open"})
+	equal(t, "checks received", received.Load(), 2)
+}
+
+func TestAClosedIdleConnectionIsReplaced(t *testing.T) {
+	node := httptest.NewServer(respondWith(admitted))
+	defer node.Close()
+	client := connect(t, node.URL)
+	for range 2 {
+		equal(t, "outcome", client.outcome(hourly(1)), "allowed")
+		node.CloseClientConnections()
+		waitFor(t, "the connection to end", func() bool { return !isRunning("net/http.(*persistConn)") })
+	}
+}
+
+func TestABurstIsQueued(t *testing.T) {
+	forbidLeaks(t)
+	var received atomic.Int64
+	held, release := context.WithCancel(ctx)
+	defer release()
+	client := connect(t, serve(t, func(w http.ResponseWriter, _ *http.Request) {
+		received.Add(1)
+		<-held.Done()
+		io.WriteString(w, admitted)
+	}))
+	outcomes := make(chan string, 300)
+	for range cap(outcomes) {
+		go func() { outcomes <- client.outcome(hourly(1)) }()
+	}
+	waitFor(t, "the active calls", func() bool { return received.Load() >= 256 })
+	hurried, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
+	defer cancel()
+	_, err := client.Check(hurried, hourly(1))
+	wantError(t, err, context.DeadlineExceeded)
+	equal(t, "active calls", received.Load(), 256)
+	release()
+	for range cap(outcomes) {
+		equal(t, "outcome", <-outcomes, "allowed")
+	}
+}
+
+func TestAFullAdjustmentQueueLeavesTheNodeUp(t *testing.T) {
+	client := connect(t, serve(t, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(503) }))
+	wantError(t, client.Refund(ctx, &tollgate.Decision{ID: "a"}), tollgate.ErrUnavailable)
+	equal(t, "outages", client.logged("node is down"), 0)
+}
+
+func TestEveryUnavailableCallIsLogged(t *testing.T) {
+	t.Parallel()
+	client := connect(t, deadURL(t))
+	for range 3 {
+		equal(t, "outcome", client.outcome(hourly(1)), "failed_open")
+	}
+	waitFor(t, "the warnings", func() bool { return client.logged("calls=1")+2*client.logged("calls=2") == 3 })
+	equal(t, "outages", client.logged("node is down"), 1)
+}
+
+func TestOtherServersAreErrors(t *testing.T) {
+	for _, c := range []struct {
+		server http.HandlerFunc
+		status int
+		text   string
+	}{
+		{respondWith(admitted + strings.Repeat(" ", 1<<20)), 0, "larger than 1 MiB"},
+		{respondWith("<title>Sign in</title>"), 200, `its page says "Sign in"`},
+		{respondWith(`{"allowed":true}`), 200, "not a Tollgate node"},
+		{http.RedirectHandler("/", 307).ServeHTTP, 307, "not a Tollgate node"},
+	} {
+		_, err := connect(t, serve(t, c.server)).Check(ctx, hourly(1))
+		wantRequestError(t, err, c.status, c.text)
+	}
+}
