@@ -6,6 +6,7 @@ import base64
 import json
 import os
 import random
+import subprocess
 import sys
 import uuid
 from contextlib import contextmanager
@@ -50,6 +51,7 @@ SERVERS = {
     "django": GUNICORN + "django_app()",
     "django-asgi": UVICORN + "django_asgi_app",
     "express": "node oracle_app.js {port}",
+    "go": "{folder}/oracle {port}",
 }
 
 PATH_ENDS = ["/", "//", "%0A", "%2F", "/.", "/..", "/../health", "/%2e%2e/health", "%2F..%2Fhealth", ";a", "#", "\\#"]
@@ -140,6 +142,10 @@ def node(tmp_path_factory):
 
 @contextmanager
 def serve(name, node, folder):
+    if name == "go":
+        # With -race, the build shares its cache with clients/go/check.
+        build = ["go", "build", "-race", "-buildvcs=false", "-o", folder, "./internal/oracle"]
+        subprocess.run(build, cwd=PACKAGE.parent / "go", check=True)
     port = free_port()
     environment = {
         **os.environ,
@@ -147,7 +153,7 @@ def serve(name, node, folder):
         "NODE_PATH": "/usr/share/nodejs",
         "HOME": str(folder),
     }
-    command = SERVERS[name].format(port=port).split()
+    command = SERVERS[name].format(port=port, folder=folder).split()
     with (
         (folder / "log").open("w") as log,
         process(command, cwd=PACKAGE / "tests", env=environment, stderr=log) as child,
