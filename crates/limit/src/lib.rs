@@ -53,7 +53,7 @@ pub use self::{
     policy::{
         AppliedLimit, AppliedLimits, CallKind, CheckError, CounterSelection, DEFAULT_POLICY,
         DEFAULT_SLICES, Limit, LimitDescription, MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause,
-        Pattern, Policies, Policy, PolicyError, Tally,
+        Pattern, Policies, Policy, PolicyError, RecentAddresses, SkipCause, Tally,
         overrides::{
             FixedVerdict, MAX_OVERRIDES, Override, OverrideAttribute, OverrideChange,
             OverrideError, OverrideId, OverrideIndex, OverrideSpec,

@@ -3,6 +3,7 @@
 //! A [`Limit`] is compiled once from its `spec`: the rule is validated, patterns are parsed and the fixed
 //! part of the key is hashed. A check therefore looks up only its policy by name.
 
+mod address_sample;
 mod defaults_and_bounds;
 pub(crate) mod fixed_and_summed_costs;
 mod ignore_case_and_trim;
@@ -14,6 +15,7 @@ mod outcome_metrics;
 pub(crate) mod overrides;
 mod route;
 mod set_aside;
+mod skip_cause;
 pub(crate) mod spec;
 mod tiers;
 
@@ -25,13 +27,16 @@ use std::{
 
 use smallvec::SmallVec;
 
+use self::address_sample::AddressSampler;
 pub use self::{
+    address_sample::RecentAddresses,
     defaults_and_bounds::{DEFAULT_POLICY, DEFAULT_SLICES, MAX_LIMITS_PER_POLICY, PolicyError},
     limit::{CounterSelection, Limit, LimitDescription},
     match_patterns::{Pattern, parse_network},
     matching_and_exemptions::{CallKind, Mismatch, MismatchCause},
     outcome_metrics::Tally,
     route::route_parameters,
+    skip_cause::SkipCause,
 };
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
@@ -86,6 +91,8 @@ pub struct Policy {
     limits: Vec<Arc<Limit>>,
     attributes: Vec<String>,
     attribute_rules: Arc<AttributeRules>,
+    /// `None` unless a limit uses `ip`.
+    addresses: Option<Arc<AddressSampler>>,
 }
 
 impl Policy {
@@ -162,6 +169,9 @@ impl Policies {
                 policy.attributes.push(name.to_owned());
             }
         }
+        if limit.attributes().any(|it| it == "ip") {
+            policy.addresses.get_or_insert_default();
+        }
         // All limits of a policy have the same attribute rules.
         policy.attribute_rules = Arc::clone(limit.attribute_rules());
         policy.limits.push(Arc::new(limit));
@@ -174,6 +184,11 @@ impl Policies {
             let Some(previous) = previous.policies.get(name) else {
                 continue;
             };
+            if policy.attribute_rules == previous.attribute_rules
+                && let (Some(new), Some(old)) = (&mut policy.addresses, &previous.addresses)
+            {
+                new.clone_from(old);
+            }
             for limit in &mut policy.limits {
                 if let Some(known) = previous.limit(limit.name())
                     && let Some(limit) = Arc::get_mut(limit)

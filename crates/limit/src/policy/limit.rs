@@ -196,6 +196,7 @@ impl Limit {
     /// Shares the tally of another limit, such as the one that this one replaces.
     pub(super) fn share_tally_of(&mut self, other: &Self) {
         self.tally = Arc::clone(&other.tally);
+        self.tally.skips.invalidate();
     }
 }
 
@@ -312,7 +313,9 @@ impl Limit {
         self.shared.matcher.route_templates()
     }
 
-    pub(super) fn fingerprint(&self) -> u64 {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
         self.shared.fingerprint
     }
 

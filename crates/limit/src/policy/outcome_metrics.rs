@@ -4,6 +4,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::skip_cause::SkipRecorder;
 use crate::verdict::{DecidedBy, Outcome, Reason, Verdict};
 
 /// The outcome counts of one limit.
@@ -14,6 +15,7 @@ pub struct Tally {
     refused: [AtomicU64; 5],
     reasons: [AtomicU64; Reason::ALL.len()],
     skipped: AtomicU64,
+    pub(super) skips: SkipRecorder,
 }
 
 impl Tally {

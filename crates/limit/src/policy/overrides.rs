@@ -14,7 +14,7 @@ mod blocks;
 mod invalid_or_inactive;
 mod mask_index;
 mod match_by_value_or_network;
-mod network_warnings;
+pub(super) mod network_warnings;
 mod precedence_and_unlimited;
 mod stored_values_and_masks;
 #[cfg(test)]

@@ -43,7 +43,7 @@ impl Limit {
     pub fn key_of(&self, attributes: &Attributes<'_>) -> Result<Option<KeyHash>, CheckError> {
         match self.shared.key_builder.hash(attributes) {
             Ok(key) => Ok(Some(key)),
-            Err(missing) => self.skip_or_reject(missing.name),
+            Err(missing) => self.skip_or_reject(missing.name, attributes),
         }
     }
 
@@ -71,7 +71,7 @@ impl Limit {
         if self.is_optional() && cost.is_some() {
             return Ok(cost);
         }
-        self.skip_or_reject(missing_attribute)
+        self.skip_or_reject(missing_attribute, attributes)
     }
 
     fn is_optional(&self) -> bool {
@@ -79,10 +79,14 @@ impl Limit {
     }
 
     /// Handles a missing attribute: tallies the check as skipped and returns `None`, or fails it.
-    fn skip_or_reject<T>(&self, attribute: &str) -> Result<Option<T>, CheckError> {
+    fn skip_or_reject<T>(
+        &self,
+        attribute: &str,
+        sent: &Attributes<'_>,
+    ) -> Result<Option<T>, CheckError> {
         match self.shared.on_missing {
             OnMissing::Skip => {
-                self.tally.skip();
+                self.record_skip(attribute, sent);
                 Ok(None)
             }
             OnMissing::RejectAsRequired => Err(CheckError::Required {
@@ -107,7 +111,7 @@ impl Limit {
         attributes: &Attributes<'_>,
     ) -> Result<Option<CounterSelection>, CheckError> {
         if tier.is_shadow() && self.is_optional() && attributes.are_proxied() {
-            self.tally.skip();
+            self.record_skip(error.faulty_attribute().unwrap_or_default(), attributes);
             return Ok(None);
         }
         Err(error)

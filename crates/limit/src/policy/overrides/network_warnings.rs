@@ -26,6 +26,10 @@ const PRIVATE: [IpNet; 9] = [
     ipv6(0xfe80, 10),
 ];
 
+pub(in crate::policy) fn is_private(address: IpAddr) -> bool {
+    overlap(&PRIVATE, address.into()).is_some()
+}
+
 /// The warnings about a block's network. Each has the form `CAUSE; DETAIL`, and only the detail names the network.
 pub(super) fn network_warnings(block: &Override, policies: &Policies) -> Vec<String> {
     let Some((OverrideAttribute { name, .. }, network)) = network_of(block, policies) else {
