@@ -32,6 +32,7 @@ pub mod credentials;
 mod degraded_responses;
 mod deprecated;
 mod direct_counters;
+mod down_members;
 mod fallback_counters;
 pub mod gossip;
 mod link;
@@ -60,6 +61,7 @@ pub use self::{
     credentials::RoleError,
     deprecated::Did,
     direct_counters::Counting,
+    down_members::DownMembers,
     node::{
         Connectivity, ForgetError, InspectionError, MemberDetails, MemberReport, Node, NodeReport,
         PeerPath, PeerReport, StartError,
@@ -71,6 +73,7 @@ pub use self::{
         hot_keys::{HotKey, HotReport},
         metrics::{LATENCY_BOUNDS_MICROS, LatencyReading},
         spans::{MAX_SPANS, Span, SpanOperation},
+        traffic::LimitActivity,
     },
     transport::{
         client_queues::{AuthorizedStream, ClientStream},

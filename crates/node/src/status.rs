@@ -27,7 +27,8 @@ use tollgate_wire::{
 };
 
 use crate::{
-    compaction_delay::Absences, credentials::Credentials, lost_slots::LostSlots, view::View,
+    compaction_delay::Absences, credentials::Credentials, down_members::DownMembers,
+    lost_slots::LostSlots, view::View,
 };
 
 /// The most statuses that are kept of nodes outside the current view.
@@ -40,6 +41,7 @@ pub(crate) struct StatusBoard {
     pub(crate) voters_to_forget: ForgetQueue,
     losses: Arc<LostSlots>,
     pub(crate) absences: Absences,
+    pub(crate) down: Mutex<DownMembers>,
     /// A hash of the operators' run-time changes that this node holds: overrides, blocks and switches. It is sent to
     /// the peers along with the status.
     state_digest: AtomicU64,
@@ -56,6 +58,7 @@ impl StatusBoard {
             voters_to_forget: ForgetQueue::default(),
             losses,
             absences: Absences::default(),
+            down: Mutex::default(),
             state_digest: AtomicU64::new(0),
         }
     }
@@ -97,6 +100,23 @@ impl StatusBoard {
         has_changed
     }
 
+    /// Updates the members that are down from a change of the view.
+    pub(crate) fn track_down_members(&self, now: Nanos, before: &View, after: &View) {
+        let lost = before.members.iter().filter(|it| {
+            // Views are coalesced, so a quick departure may show only in the member's last status.
+            it.phase == Phase::Active
+                && after.peer(&it.node).is_none()
+                && self.read(it, |status| status.identity.phase) != Some(Phase::Leaving)
+        });
+        let lost = lost.map(|it| it.node.clone()).collect();
+        let mut down = self.down.lock();
+        // A joining node can hear of members that have already left.
+        if before.phase() == Phase::Active {
+            down.record(now, lost, before.active_ids().len());
+        }
+        down.update(now, &after.active_ids());
+    }
+
     pub(crate) fn set_credentials(&self, credentials: &Credentials) {
         let (issuer, trusted) = credentials.ca_fingerprints();
         let mut own = self.own.lock();
@@ -118,6 +138,7 @@ impl StatusBoard {
             .merge(now, std::mem::take(&mut status.losses), view);
         self.absences
             .record(now, std::mem::take(&mut status.absences));
+        self.down.lock().forget(&status.forgotten);
         self.voters_to_forget
             .push(std::mem::take(&mut status.forgotten));
         // The caller has passed the joining members to gossip. Storing them for every peer would only take memory.

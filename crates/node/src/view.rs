@@ -38,6 +38,13 @@ impl View {
         self.peer(node).or(own)
     }
 
+    /// The ids of the active members, including this node.
+    pub(crate) fn active_ids(&self) -> Vec<&NodeId> {
+        let members = self.members.iter().chain([&self.identity]);
+        let active = members.filter(|it| it.phase == Phase::Active);
+        active.map(|it| &it.node).collect()
+    }
+
     /// Whether a peer is active or joining, and so could take this node's slots.
     pub(crate) fn has_handoff_target(&self) -> bool {
         self.members.iter().any(|peer| peer.phase != Phase::Leaving)

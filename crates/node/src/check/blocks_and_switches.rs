@@ -74,6 +74,7 @@ impl Checker {
                     intent,
                     is_shadow,
                 };
+                query.policy.sample_address(now, attributes);
                 self.select_from_policy(now, &query, selected)?;
             }
             // Overrides do not concern a limit that came with its check.

@@ -1,6 +1,7 @@
 //! Lets an operator make the cluster *forget* a node that is gone for good, so that the survivors regain a majority.
 //!
-//! A *voter* is a node that counts towards the majority. Only a voter that some member misses can be forgotten.
+//! A *voter* is a node that counts towards the majority. A node can be forgotten if some member misses its vote, or
+//! if the cluster warns that it is down.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,7 @@ use tollgate_limit::NodeId;
 use tracing::warn;
 
 use super::Node;
-use crate::view::View;
+use crate::{down_members::DownMembers, view::View};
 
 /// [`Node::forget_member`] failed. Nothing was changed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -18,7 +19,7 @@ pub enum ForgetError {
     /// The node is running, or has not been declared down yet.
     #[error("the node is still a member")]
     StillMember,
-    /// The id is wrong, or the cluster has a majority without that node.
+    /// The id is wrong, or the cluster neither misses that node nor warns of it.
     #[error("no member is waiting for this node")]
     NotMissing,
 }
@@ -33,16 +34,42 @@ impl Node {
         if routes.view.member(id).is_some() {
             return Err(ForgetError::StillMember);
         }
-        if !self.missing_voters(&routes.view).contains(id) {
+        let is_down = self.down_members().ages(self.now()).any(|it| it.0 == id);
+        if !is_down && !self.missing_voters(&routes.view).contains(id) {
             return Err(ForgetError::NotMissing);
         }
         warn!(node_id = %id, "an operator made the cluster forget a member");
         let mut status = self.statuses.base_status();
         status.forgotten.push(id.clone());
         routes.announce_status(&status);
+        self.statuses.down.lock().forget(&status.forgotten);
         self.statuses.voters_to_forget.push(status.forgotten);
         self.local.activity.wake();
         Ok(())
+    }
+
+    /// The members that went down without leaving.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn down_members(&self) -> DownMembers {
+        self.statuses.down.lock().clone()
+    }
+
+    /// Whether the peers remember a lost member, which may have gone down before this node started.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_absent_members(&self) -> bool {
+        !self.statuses.absences.all(self.now()).is_empty()
+    }
+
+    /// Takes over a peer's list if it is longer, so that the list outlasts a rolling restart.
+    #[doc(hidden)]
+    pub fn adopt_down_members(&self, mut theirs: DownMembers) {
+        let (mut own, now) = (self.statuses.down.lock(), self.now());
+        theirs.update(now, &self.view().active_ids());
+        if theirs.ages(now).count() > own.ages(now).count() {
+            *own = theirs;
+        }
     }
 
     /// The voters whose absence leaves this node or another member in a minority.

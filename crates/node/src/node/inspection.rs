@@ -1,6 +1,7 @@
-//! Sends an operator's query to every member and collects the responses. There are two queries:
+//! Sends an operator's query to every member and collects the responses. There are three queries:
 //!
 //! - What traffic has the member received?
+//! - What does it contribute to the cluster's warnings?
 //! - Which counters do these *aliases* stand for? Reports mask credentials such as API keys, so an operator may know
 //!   only the mask. An alias is a hash that can be computed from either the credential or its mask. A member that has
 //!   reported the credential remembers which counter belongs to the alias.
@@ -17,12 +18,13 @@ use tollgate_limit::{KeyHash, NodeId};
 use tollgate_wire::{
     frame,
     identity::Identity,
-    peer::{Hello, Inspection, Request, TrafficReport, put_request},
+    peer::{CheckCounts, Hello, Inspection, Request, TrafficReport, put_request},
 };
 
 use super::Node;
 use crate::{
     link::Link,
+    telemetry::traffic::{HealthSource, LimitActivity},
     transport::frames::{Filled, FrameReader},
 };
 
@@ -74,6 +76,40 @@ impl Node {
             .collect()
     }
 
+    /// Sets the function that writes this node's health report, which must fit a frame. Only the first call counts.
+    #[doc(hidden)]
+    pub fn set_health_source(&self, source: Box<dyn Fn() -> String + Send + Sync>) {
+        self.traffic.health.get_or_init(|| HealthSource(source));
+    }
+
+    /// The health report of every member, this node first. Returns within 4 s.
+    #[doc(hidden)]
+    pub async fn cluster_health(&self) -> Vec<(NodeId, Result<String, InspectionError>)> {
+        let json = |response| {
+            let Inspection::Health(json) = response else {
+                return Err(InspectionError::Unreachable);
+            };
+            Ok(json)
+        };
+        let responses = self.query_all(&Inspection::ReportHealth).await.into_iter();
+        responses
+            .map(|(node, response)| (node, response.and_then(json)))
+            .collect()
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn limit_activity(&self) -> Vec<LimitActivity> {
+        self.traffic.limit_activity(self.now())
+    }
+
+    /// The checks that this node received in the last 10 s.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn recent_checks(&self) -> CheckCounts {
+        self.traffic.recent_checks(self.now())
+    }
+
     /// Maps each [alias](tollgate_limit::Limit::alias_of) that some member knows to the key of its counter. Looks up
     /// only the first [`Inspection::MAX_ALIASES`]. Returns within 4 s.
     pub async fn resolve_aliases(&self, mut aliases: Vec<KeyHash>) -> BTreeMap<KeyHash, KeyHash> {
@@ -123,7 +159,12 @@ impl Node {
         link: Option<&Arc<Link>>,
         request: &Inspection,
     ) -> Result<Inspection, InspectionError> {
-        if peer.newest_version < Inspection::VERSION {
+        let lacks_query = *request == Inspection::ReportHealth
+            && self
+                .statuses
+                .read(peer, |it| it.release.starts_with("0.3."))
+                == Some(true);
+        if lacks_query || peer.newest_version < Inspection::VERSION {
             return Err(InspectionError::OlderRelease);
         }
         let link = link.ok_or(InspectionError::Unreachable)?;

@@ -8,7 +8,8 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, VecDeque},
-    sync::Arc,
+    fmt,
+    sync::{Arc, OnceLock},
 };
 
 use parking_lot::Mutex;
@@ -23,9 +24,11 @@ const CHECKS_INTERVAL: Nanos = Nanos::from_millis(1_000);
 const LIMIT_INTERVAL: Nanos = Nanos::from_millis(10_000);
 /// The time over which current rates are averaged.
 const RECENT: Nanos = Nanos::from_millis(10_000);
+const HOUR: Nanos = Nanos::from_millis(3_600_000);
 
 #[derive(Debug)]
 pub(crate) struct Traffic {
+    pub(crate) health: OnceLock<HealthSource>,
     pub(crate) hot: HotKeys,
     /// One tally for all *inline* limits, which come with a request instead of from a policy and so are unbounded in
     /// number. It is leaked, once per start, because `Node::inline_tally` is `const` and cannot dereference an `Arc`.
@@ -35,6 +38,24 @@ pub(crate) struct Traffic {
     by_fallback: MetricCounter,
     started: Nanos,
     histories: Mutex<Histories>,
+}
+
+/// Writes this node's [`Inspection::Health`]. Only the program knows all of its problems, such as a rejected file.
+pub(crate) struct HealthSource(pub(crate) Box<dyn Fn() -> String + Send + Sync>);
+
+impl fmt::Debug for HealthSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("HealthSource")
+    }
+}
+
+/// The checks of a limit in the last hour, or since a reload changed it.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct LimitActivity {
+    pub limit: Arc<Limit>,
+    pub applied: u64,
+    pub skipped: u64,
 }
 
 #[derive(Debug)]
@@ -49,6 +70,9 @@ struct Histories {
 struct LimitHistory {
     decided: History,
     skipped: History<u64>,
+    /// The totals when the limit's current definition was loaded.
+    decided_at_load: CheckCounts,
+    skipped_at_load: u64,
 }
 
 /// Divides the past into the steps of a chart: [`TrafficReport::STEPS`] complete ones, then the current one.
@@ -76,6 +100,7 @@ impl Traffic {
             totals: CheckCounts::default(),
         };
         Self {
+            health: OnceLock::new(),
             hot: HotKeys::default(),
             inline_tally: Box::leak(Box::<Tally>::default()),
             admitted: MetricCounter::default(),
@@ -112,14 +137,27 @@ impl Traffic {
         let mut before = std::mem::take(&mut histories.limits);
         for limit in limits {
             let name = (limit.policy().to_owned(), limit.name().to_owned());
-            let history = match before.remove(&name) {
-                Some((old, history)) if std::ptr::eq(old.tally(), limit.tally()) => history,
-                Some(_) | None => {
-                    let totals = totals_of(limit.tally());
+            let (decided_at_load, skipped_at_load) =
+                (totals_of(limit.tally()), limit.tally().skipped());
+            let known = before.remove(&name);
+            let history = match known.filter(|(old, _)| std::ptr::eq(old.tally(), limit.tally())) {
+                Some((old, history)) if old.fingerprint() == limit.fingerprint() => history,
+                Some((_, history)) => LimitHistory {
+                    decided_at_load,
+                    skipped_at_load,
+                    ..history
+                },
+                None => {
+                    let totals = decided_at_load;
                     let decided = History::new(LIMIT_INTERVAL, Sample { at, totals });
-                    let totals = limit.tally().skipped();
+                    let totals = skipped_at_load;
                     let skipped = History::new(LIMIT_INTERVAL, Sample { at, totals });
-                    LimitHistory { decided, skipped }
+                    LimitHistory {
+                        decided,
+                        skipped,
+                        decided_at_load,
+                        skipped_at_load,
+                    }
                 }
             };
             histories.limits.insert(name, (limit, history));
@@ -140,8 +178,36 @@ impl Traffic {
         }
     }
 
+    pub(crate) fn limit_activity(&self, at: Nanos) -> Vec<LimitActivity> {
+        let histories = self.histories.lock();
+        let limits = histories.limits.values().map(|(limit, history)| {
+            let totals = totals_of(limit.tally());
+            let decided = history.decided.counts_in_last(HOUR, Sample { at, totals });
+            let decided = decided.zip(difference(totals, history.decided_at_load), u64::min);
+            let totals = limit.tally().skipped();
+            let skipped = history.skipped.counts_in_last(HOUR, Sample { at, totals });
+            LimitActivity {
+                limit: Arc::clone(limit),
+                applied: decided.admitted.saturating_add(decided.refused),
+                skipped: skipped.min(difference(totals, history.skipped_at_load)),
+            }
+        });
+        limits.collect()
+    }
+
+    pub(crate) fn recent_checks(&self, at: Nanos) -> CheckCounts {
+        let (histories, totals) = (self.histories.lock(), self.totals());
+        histories
+            .checks
+            .counts_in_last(RECENT, Sample { at, totals })
+    }
+
     /// The response to an operator's question; `None` if the message is not a request.
     pub(crate) fn respond(&self, now: Nanos, request: &Inspection) -> Option<Inspection> {
+        if *request == Inspection::ReportHealth {
+            let json = self.health.get().map(|source| source.0());
+            return Some(Inspection::Health(json.unwrap_or_default()));
+        }
         // An alias stands for a key whose credential is masked in the report of the busiest keys.
         if let Inspection::ResolveAliases(aliases) = request {
             return Some(Inspection::Aliases(self.hot.resolve(aliases)));

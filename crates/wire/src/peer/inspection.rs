@@ -8,9 +8,9 @@ use crate::codec::{self, CodecError};
 
 /// The request number of the messages of release 0.3.0.
 const VARIANT: u8 = 13;
-/// The request number of the messages about a [`PeriodReport`]. Release 0.3.0 answers an unknown request number with a
+/// The request number of the messages that release 0.4.0 added. Release 0.3.0 answers an unknown request number with a
 /// fault, but closes the connection on an unknown message under [`VARIANT`].
-const PERIOD_VARIANT: u8 = 14;
+const LATER_VARIANT: u8 = 14;
 
 /// An operator's question to a peer, or its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +32,12 @@ pub enum Inspection {
     ResolveAliases(Vec<KeyHash>),
     /// The response to that request: each alias that the peer knows, and its counter's key.
     Aliases(Vec<(KeyHash, KeyHash)>),
+    /// Requests what the peer contributes to the cluster's warnings.
+    #[doc(hidden)]
+    ReportHealth,
+    /// The response to that request. It is a JSON object, so that releases can add fields.
+    #[doc(hidden)]
+    Health(String),
 }
 
 /// The checks that one node has received from its callers.
@@ -152,16 +158,18 @@ impl Inspection {
                 codec::put(body, &(VARIANT, 0_u8, step_ms, lag_ms))?;
             }
             Self::ReportPeriod { step_ms, lag_ms } => {
-                codec::put(body, &(PERIOD_VARIANT, 0_u8, step_ms, lag_ms))?;
+                codec::put(body, &(LATER_VARIANT, 0_u8, step_ms, lag_ms))?;
             }
             Self::Traffic(report) => {
-                let variant = report.period.as_ref().map_or(VARIANT, |_| PERIOD_VARIANT);
+                let variant = report.period.as_ref().map_or(VARIANT, |_| LATER_VARIANT);
                 body.extend([variant, 1]);
                 report.put(body)?;
                 if let Some(period) = &report.period {
                     period.put(body)?;
                 }
             }
+            Self::ReportHealth => body.extend([LATER_VARIANT, 2]),
+            Self::Health(json) => codec::put(body, &(LATER_VARIANT, 3_u8, json))?,
             Self::ResolveAliases(aliases) => {
                 body.extend([VARIANT, 2]);
                 codec::put_list(body, Self::MAX_ALIASES, aliases, put_hash)?;
@@ -181,7 +189,7 @@ impl Inspection {
     /// # Errors
     /// [`CodecError`] if it is malformed.
     pub fn read(body: &[u8]) -> Result<Option<Self>, CodecError> {
-        let Some((&variant @ (VARIANT | PERIOD_VARIANT), mut body)) = body.split_first() else {
+        let Some((&variant @ (VARIANT | LATER_VARIANT), mut body)) = body.split_first() else {
             return Ok(None);
         };
         let body = &mut body;
@@ -190,16 +198,18 @@ impl Inspection {
                 let (step_ms, lag_ms) = codec::take(body)?;
                 Self::ReportTraffic { step_ms, lag_ms }
             }
-            (PERIOD_VARIANT, 0) => {
+            (LATER_VARIANT, 0) => {
                 let (step_ms, lag_ms) = codec::take(body)?;
                 Self::ReportPeriod { step_ms, lag_ms }
             }
             (VARIANT, 1) => Self::Traffic(Box::new(TrafficReport::take(body)?)),
-            (PERIOD_VARIANT, 1) => {
+            (LATER_VARIANT, 1) => {
                 let mut report = TrafficReport::take(body)?;
                 report.period = Some(PeriodReport::take(body)?);
                 Self::Traffic(Box::new(report))
             }
+            (LATER_VARIANT, 2) => Self::ReportHealth,
+            (LATER_VARIANT, 3) => Self::Health(codec::take::<&str>(body)?.to_owned()),
             (VARIANT, 2) => {
                 Self::ResolveAliases(codec::take_list(body, Self::MAX_ALIASES, take_hash)?)
             }
@@ -425,7 +435,9 @@ mod tests {
                         \x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b";
         let period = b"\x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b\x09\x01\x01c\x01d\x01\x01p\x01l\x03";
         let with_period = [&[14], &traffic[1..], period].concat();
-        let cases: [(Inspection, &[u8]); 6] = [
+        let cases: [(Inspection, &[u8]); 8] = [
+            (Inspection::ReportHealth, &[14, 2]),
+            (Inspection::Health("{}".to_owned()), b"\x0e\x03\x02{}"),
             (Inspection::ReportPeriod { step_ms, lag_ms }, &[14, 0, 5, 6]),
             (
                 Inspection::Traffic(Box::new(report_with_period())),
