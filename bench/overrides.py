@@ -30,6 +30,7 @@ POLICIES = '[[limit]]\nname = "quota"\nkey = ["ip"]\nlimit = 1000000\nwindow = "
 DEADLINE_MS, RELOADS = 50, 5
 PAGE_POLLS = (
     "/v1/cluster",
+    "/v1/cluster/warnings",
     "/v1/cluster/traffic",
     "/v1/traffic",
     "/v1/policies",

@@ -4,6 +4,7 @@
 //! the API reports and the node does not know: policy settings and the results of reloads. This file has the
 //! check path, and `operator` has the operator endpoints.
 
+mod health;
 mod inspector;
 mod long_limits;
 mod metrics;
@@ -38,6 +39,7 @@ use tollgate_node::{
 use tracing::{error, info, warn};
 
 use self::{
+    health::WarningCounts,
     long_limits::LongLimits,
     reload_state::{ActiveCertificate, ActivePolicies, Reloads},
 };
@@ -60,6 +62,7 @@ pub(crate) struct NodeAdapter {
     log: Arc<LogQueue>,
     leaving: AtomicBool,
     address_warning: Mutex<Option<String>>,
+    warning_counts: Arc<WarningCounts>,
 }
 
 impl NodeAdapter {
@@ -83,6 +86,7 @@ impl NodeAdapter {
             log,
             leaving: AtomicBool::new(false),
             address_warning: Mutex::default(),
+            warning_counts: Arc::default(),
         }
     }
 

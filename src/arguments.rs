@@ -60,7 +60,9 @@ impl CommandFactory for Arguments {
 impl Args for Arguments {
     fn augment_args(command: clap::Command) -> clap::Command {
         let show = PoliciesShowArguments::augment_args(clap::Command::new("show"));
-        DerivedArguments::augment_args(command).mut_subcommand("policies", |it| it.subcommand(show))
+        DerivedArguments::augment_args(command)
+            .mut_subcommand("status", StatusOptions::augment_args)
+            .mut_subcommand("policies", |it| it.subcommand(show))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -99,7 +101,7 @@ pub enum Command {
     Replay(ReplayArguments),
     /// Evaluate a policy file against logs, without a cluster, and suggest limits
     Backtest(BacktestArguments),
-    /// Show one node's view of the cluster
+    /// Show the cluster's members and warnings
     Status(StatusArguments),
     /// Show live cluster traffic and the busiest keys
     Top(TopArguments),
@@ -253,6 +255,14 @@ pub struct StatusArguments {
     /// Print the node's JSON instead of a table
     #[arg(long)]
     pub json: bool,
+}
+
+// The flags that `tollgate status` gained after `StatusArguments` was released as an exhaustive struct.
+#[derive(Debug, Default, Args)]
+pub(crate) struct StatusOptions {
+    /// Exit with 1 if the cluster has any warning
+    #[arg(long)]
+    pub(crate) strict: bool,
 }
 
 /// Arguments of `tollgate top`.

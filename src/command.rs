@@ -19,13 +19,13 @@ mod top;
 
 use std::{io, process::ExitCode};
 
-use clap::CommandFactory as _;
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use clap_complete::Shell;
 use thiserror::Error;
 use tollgate_logs::LogError;
 
 use crate::{
-    arguments::{Arguments, CertsCommand, Command, PoliciesCommand},
+    arguments::{Arguments, CertsCommand, Command, PoliciesCommand, StatusOptions},
     config::ConfigError,
     output,
 };
@@ -35,7 +35,7 @@ use crate::{
 pub enum Exit {
     /// 0: the command succeeded, the check was admitted or the node is ready.
     Done,
-    /// 1: the check was refused, a backtest exceeded its threshold or the node is not ready.
+    /// 1: the check was refused, a backtest exceeded its threshold, the node is not ready or `status` found a problem.
     Refused,
     /// 2: the arguments or the configuration are invalid, or a check got no decision.
     Usage,
@@ -119,13 +119,26 @@ pub fn run(command: Command) -> Result<Exit, Failure> {
         Command::Replay(arguments) => on_runtime(replay::run(arguments)),
         Command::Backtest(arguments) => backtest::run(&arguments),
         Command::Bench(arguments) => on_runtime(bench::run(arguments)),
-        Command::Status(arguments) => on_runtime(status::run(arguments)),
+        Command::Status(arguments) => on_runtime(status::run(arguments, &StatusOptions::default())),
         Command::Top(arguments) => on_runtime(top::run(arguments)),
         Command::Health(arguments) => on_runtime(status::health(arguments)),
         Command::Certs(CertsCommand::Init(arguments)) => certs::init(&arguments),
         Command::Certs(CertsCommand::Issue(arguments)) => certs::issue(&arguments),
         Command::Policies(PoliciesCommand::Check(arguments)) => policies::check(&arguments),
         Command::PoliciesShow(show) => on_runtime(policies::show(show.target, show.json)),
+    }
+}
+
+/// As [`run`], and also applies the flags in `matches` for which [`Command`] has no field.
+#[doc(hidden)]
+pub fn run_parsed(command: Command, matches: &ArgMatches) -> Result<Exit, Failure> {
+    match (command, matches.subcommand_matches("status")) {
+        (Command::Status(arguments), Some(flags)) => {
+            let options = StatusOptions::from_arg_matches(flags);
+            let options = options.map_err(|error| Failure::Usage(error.to_string()))?;
+            on_runtime(status::run(arguments, &options))
+        }
+        (command, _) => run(command),
     }
 }
 

@@ -12,5 +12,6 @@ pub mod http_client;
 mod output;
 mod reload;
 mod telemetry;
+mod warnings;
 
 pub use tollgate_logs::access_log;

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tollgate_api::{CounterError, CounterView, Inspector, MemberTraffic};
+use tollgate_api::{ClusterWarnings, CounterError, CounterView, Inspector, MemberTraffic};
 use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, Override, OverrideId};
 use tollgate_node::Clock as _;
 
-use super::{NodeAdapter, overrides::Pending, read_counter};
+use super::{NodeAdapter, health, overrides::Pending, read_counter};
 
 impl Inspector for NodeAdapter {
     fn unix_ms(&self) -> u64 {
@@ -20,6 +20,14 @@ impl Inspector for NodeAdapter {
                 .map(|(node, report)| (node, report.map_err(|error| error.to_string())))
                 .collect()
         })
+    }
+
+    fn cluster_warnings(&self) -> Pending<'_, ClusterWarnings> {
+        Box::pin(health::cluster_warnings(&self.node))
+    }
+
+    fn warning_counts(&self) -> Pending<'_, Vec<(&'static str, u64)>> {
+        Box::pin(self.warning_counts.read(&self.node))
     }
 
     fn resolve_aliases(&self, aliases: Vec<KeyHash>) -> Pending<'_, BTreeMap<KeyHash, KeyHash>> {

@@ -16,6 +16,17 @@ use tollgate_node::{Connectivity, HotKey, MemberReport, Node, PeerReport, Persis
 
 use super::{NodeAdapter, metrics, overrides, read_counter, switches};
 
+impl NodeAdapter {
+    /// The connectivity, with every problem but those of overrides.
+    pub(super) fn node_problems(&self) -> ConnectivityView {
+        let mut view = connectivity_view(self.node.connectivity());
+        view.problems.extend(self.address_warning.lock().clone());
+        view.problems
+            .extend(self.long_limits.warning(self.node.now()));
+        view
+    }
+}
+
 impl Operator for NodeAdapter {
     fn cluster(&self) -> ClusterView {
         let report = self.node.report();
@@ -41,10 +52,7 @@ impl Operator for NodeAdapter {
     }
 
     fn connectivity(&self) -> ConnectivityView {
-        let mut view = connectivity_view(self.node.connectivity());
-        view.problems.extend(self.address_warning.lock().clone());
-        view.problems
-            .extend(self.long_limits.warning(self.node.now()));
+        let mut view = self.node_problems();
         view.problems.extend(overrides::warnings(&self.node));
         view
     }

@@ -112,7 +112,7 @@ pub(super) fn warnings(node: &Node) -> Vec<String> {
     if report.overrides > 0 && !report.older_members.is_empty() {
         let names: Vec<_> = report.older_members.iter().map(NodeId::as_str).collect();
         warnings.push(format!(
-            "members of an older release ignore the overrides and blocks: {}",
+            "members of an older release ignore the overrides and blocks: {}; upgrade them",
             names.join(", ")
         ));
     }
@@ -124,6 +124,6 @@ pub(super) fn warnings(node: &Node) -> Vec<String> {
         ));
     }
     let failure = report.save_error;
-    warnings.extend(failure.map(|it| format!("cannot save overrides and switches: {it}")));
+    warnings.extend(failure.map(|it| format!("cannot save overrides and switches: {it}; a restart may lose them, so check the disk of data_dir")));
     warnings
 }

@@ -73,6 +73,10 @@ impl ActivePolicies {
         }
     }
 
+    pub(super) fn settings(&self) -> Arc<Settings> {
+        self.settings.load_full()
+    }
+
     pub(super) fn settings_of(&self, policy: &str) -> PolicySettings {
         self.settings.load().of(policy)
     }

@@ -1,12 +1,12 @@
 //! The JSON bodies of the HTTP API that several commands share, with only the fields that they use.
 
-use std::{cmp::Reverse, net::SocketAddr};
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use tollgate_api::{ClusterWarnings, Switches};
 
-const HOUR_MS: u64 = 3_600_000;
-/// `status` mentions a certificate that expires within this time: 30 days.
-const EXPIRY_WARNING_MS: u64 = 30 * 24 * HOUR_MS;
+use super::operator::printable;
+use crate::warnings::{certificate_expiry, policy_difference, rejected_files, switch_warnings};
 
 /// The request body of `POST /v1/check`.
 #[derive(Debug, Serialize)]
@@ -138,40 +138,36 @@ pub(super) struct PersistenceStatus {
 }
 
 impl ClusterResponse {
-    /// A warning if the responding node's certificate expires soon. A self-renewing one is reported only once
-    /// expired.
-    pub(super) fn expiry_warning(&self) -> Option<String> {
-        let soon = if self.certificate_renews {
-            0
-        } else {
-            EXPIRY_WARNING_MS
-        };
-        let remaining = self.certificate_remaining_ms.filter(|ms| *ms <= soon)?;
-        let this = &self.this;
-        Some(match remaining / HOUR_MS {
-            _ if remaining == 0 => format!("the certificate of {this} has expired"),
-            hours @ 0..48 => format!("the certificate of {this} expires within {} h", hours + 1),
-            hours => format!("the certificate of {this} expires in {} days", hours / 24),
-        })
+    /// The cluster's warnings, escaped for a terminal. A node before 0.4.0 has no `list`, and knows only its own.
+    pub(super) fn warning_lines(&self, list: Option<&ClusterWarnings>) -> Vec<String> {
+        if let Some(list) = list {
+            return (list.warnings.iter().map(|it| printable(&it.message))).collect();
+        }
+        let (this, &SwitchStates { kill, shadow }) = (&self.this, &self.switches);
+        let members = self.members.iter();
+        let known = members.filter_map(|it| Some((it.id.as_str(), it.policies.as_deref()?)));
+        let rejected = |files, error: Option<&str>| Some(rejected_files(files, this, error?));
+        let others = [
+            rejected("policies", self.policies_error.as_deref()),
+            rejected("certificates", self.certificates_error.as_deref()),
+            policy_difference(this, known).map(|it| it.message),
+            (self.certificate_remaining_ms)
+                .and_then(|it| certificate_expiry(this, it, self.certificate_renews)),
+        ];
+        let switches = switch_warnings(Switches { kill, shadow });
+        let lines = switches.iter().map(|it| &it.message).chain(&self.warnings);
+        let lines = lines.chain(others.iter().flatten());
+        lines.map(|it| printable(it)).collect()
     }
 
-    /// One line for each switch that is on, for a handoff in progress and for incomplete replicas.
+    /// One line for a handoff in progress, and one for incomplete replicas.
     pub(super) fn notices(&self) -> Vec<String> {
-        let SwitchStates { kill, shadow } = self.switches;
         let HandoffProgress {
             slots_in,
             slots_out,
             warm,
         } = self.handoff;
-        let switches = [
-            (
-                kill,
-                "the kill switch is ON: everything is admitted, nothing is counted",
-            ),
-            (shadow, "the shadow switch is ON: nothing is denied"),
-        ];
-        let on = switches.into_iter().filter(|(on, _)| *on);
-        let mut lines: Vec<_> = on.map(|(_, line)| line.to_owned()).collect();
+        let mut lines = Vec::new();
         if slots_in > 0 || slots_out > 0 {
             let this = &self.this;
             lines.push(format!(
@@ -200,32 +196,6 @@ impl ClusterResponse {
             (stem.to_owned(), id.len(), id.clone())
         });
     }
-
-    /// Names the members whose policies differ from the most common ones. The responding node wins a tie.
-    pub(super) fn policy_difference(&self) -> Option<String> {
-        let known = || {
-            let members = self.members.iter();
-            members.filter_map(|member| Some((member.id.as_str(), member.policies.as_deref()?)))
-        };
-        let holders = |policies: &str| known().filter(|(_, it)| *it == policies).count();
-        let (reference, common) =
-            known().min_by_key(|(id, policies)| (Reverse(holders(policies)), *id != self.this))?;
-        let others = known().filter(|(_, policies)| *policies != common);
-        let others: Vec<_> = others.map(|(id, _)| id).collect();
-        let verb = match others.len() {
-            0 => return None,
-            1 => "does",
-            _ => "do",
-        };
-        let more = match holders(common).saturating_sub(1) {
-            0 => String::new(),
-            count => format!(" and {count} more"),
-        };
-        let others = others.join(", ");
-        Some(format!(
-            "the policies differ: {others} {verb} not have those of {reference}{more}"
-        ))
-    }
 }
 
 #[cfg(test)]
@@ -242,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn only_active_switches_and_handoffs_cause_notices() {
+    fn switches_cause_warnings_and_handoffs_cause_notices() {
         let notices = |more| cluster(more).notices();
         let still = json!({"slots_in": 0, "slots_out": 0, "warm": true});
         assert_eq!(notices(json!({})), [""; 0]);
@@ -250,10 +220,10 @@ mod tests {
         assert_eq!(notices(json!({"switches": off, "motion": still})), [""; 0]);
         let on = json!({"kill": true, "shadow": true});
         assert_eq!(
-            notices(json!({"switches": on, "motion": still})),
+            cluster(json!({"switches": on})).warning_lines(None),
             [
-                "the kill switch is ON: everything is admitted, nothing is counted",
-                "the shadow switch is ON: nothing is denied"
+                "the kill switch is ON: everything is admitted, nothing is counted; `tollgate switch kill off` ends that",
+                "the shadow switch is ON: nothing is denied; `tollgate switch shadow off` ends that"
             ]
         );
         let moving = json!({"slots_in": 7, "slots_out": 0, "warm": false});
@@ -287,17 +257,18 @@ mod tests {
         ];
         let response = json!({"self": "n1", "placement": "p", "policies": "a", "members": members});
         let cluster: ClusterResponse = serde_json::from_value(response).unwrap();
-        let expected = "the policies differ: n2 does not have those of n1";
-        assert_eq!(cluster.policy_difference().unwrap(), expected);
+        let expected =
+            "the policies differ: n2 does not have those of n1; give every node the same files";
+        assert_eq!(cluster.warning_lines(None), [expected]);
 
         // Only the responding node has changed.
         let members = [("h1", "a"), ("h10", "b"), ("h2", "b"), ("h9", "b")];
         let members = members.map(|(id, policies)| member(id, Some(policies)));
         let mut cluster = self::cluster(json!({"self": "h1", "members": members}));
         cluster.sort_members();
-        let expected = "the policies differ: h1 does not have those of h2 and 2 more";
-        assert_eq!(cluster.policy_difference().unwrap(), expected);
+        let expected = "the policies differ: h1 does not have those of h2 and 2 more; give every node the same files";
+        assert_eq!(cluster.warning_lines(None), [expected]);
         cluster.members.remove(0);
-        assert_eq!(cluster.policy_difference(), None);
+        assert_eq!(cluster.warning_lines(None), [""; 0]);
     }
 }

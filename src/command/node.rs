@@ -213,10 +213,10 @@ async fn run_node(
     let grpc = startup
         .grpc
         .activate(&startup.file, &adapter, &mut watches)?;
+    adapter.share_health();
     tokio::spawn(reload_signal.run(watches));
     let quic = startup.file.quic.clone();
-    let watch = address_watch::run(Arc::clone(&node), Arc::clone(&adapter), quic);
-    tokio::spawn(watch);
+    tokio::spawn(address_watch::run(node.clone(), adapter.clone(), quic));
     // The directory stays locked until the last write.
     let data = Arc::new(data);
     if startup.file.persistence.is_some() {

@@ -1,5 +1,7 @@
 //! `tollgate status` and `tollgate health`: one node's view of the cluster, and its readiness.
 
+use http::StatusCode;
+use tollgate_api::ClusterWarnings;
 use tollgate_logs::format::Table;
 
 use super::{
@@ -8,12 +10,15 @@ use super::{
     operator::{describe_error, printable, read_token},
 };
 use crate::{
-    arguments::{HealthArguments, StatusArguments},
+    arguments::{HealthArguments, StatusArguments, StatusOptions},
     http_client::{Call, Connection},
     output,
 };
 
-pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
+pub(super) async fn run(
+    arguments: StatusArguments,
+    options: &StatusOptions,
+) -> Result<Exit, Failure> {
     let token = read_token(arguments.token_file.as_deref())?;
     let mut node = Connection::new(arguments.to);
     let call = Call::read("/v1/cluster").with_token(token.as_deref());
@@ -25,13 +30,54 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
     if !response.status.is_success() {
         return Err(Failure::Runtime(describe_error(&response)));
     }
-    if arguments.json {
-        output::line(text.trim())?;
-        return Ok(Exit::Done);
-    }
     let mut cluster: ClusterResponse = serde_json::from_slice(&response.body)
         .map_err(|error| Failure::Runtime(format!("invalid response from the node: {error}")))?;
     cluster.sort_members();
+    let list = fetch_warnings(&mut node, token.as_deref()).await;
+    let list = list.map_err(Failure::Runtime)?;
+    let warnings = cluster.warning_lines(list.as_ref());
+    match arguments.json {
+        true => output::line(with_warnings(text.trim(), list.as_ref()))?,
+        false => print(&cluster, &warnings)?,
+    }
+    if options.strict && list.is_none() {
+        output::note("this node runs a release before 0.4.0, and knows only its own warnings");
+    }
+    Ok(match options.strict && !warnings.is_empty() {
+        true => Exit::Refused,
+        false => Exit::Done,
+    })
+}
+
+/// The warnings of all members; `None` from a node before release 0.4.0. The error is a message for the user.
+pub(super) async fn fetch_warnings(
+    node: &mut Connection,
+    token: Option<&str>,
+) -> Result<Option<ClusterWarnings>, String> {
+    let call = Call::read("/v1/cluster/warnings").with_token(token);
+    let response = node.call(call).await.map_err(|error| error.to_string())?;
+    match response.status {
+        StatusCode::NOT_FOUND => Ok(None),
+        StatusCode::OK => serde_json::from_slice(&response.body)
+            .map_err(|error| format!("invalid response from the node: {error}")),
+        _ => Err(describe_error(&response)),
+    }
+}
+
+/// Appends `cluster_warnings` to the node's JSON object, whose members keep their order.
+fn with_warnings(object: &str, list: Option<&ClusterWarnings>) -> String {
+    match object.strip_suffix('}').zip(list) {
+        Some((open, list)) => {
+            format!(
+                "{open},\"cluster_warnings\":{}}}",
+                serde_json::json!(list.warnings)
+            )
+        }
+        None => object.to_owned(),
+    }
+}
+
+fn print(cluster: &ClusterResponse, warnings: &[String]) -> Result<(), Failure> {
     output::line(format_args!(
         "as {} sees it: {} active, placement {}, policies {}",
         cluster.this,
@@ -39,35 +85,17 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
         cluster.placement,
         cluster.policies
     ))?;
-    output::line(members(&cluster))?;
+    output::line(members(cluster))?;
     if let Some(persistence) = &cluster.persistence {
         output::line(format_args!("\n{}", last_write(persistence)))?;
     }
-    for warning in &cluster.warnings {
-        output::line(format_args!("\nwarning: {}", printable(warning)))?;
+    for warning in warnings {
+        output::line(format_args!("\nwarning: {warning}"))?;
     }
     for line in cluster.notices() {
         output::line(format_args!("\n{line}"))?;
     }
-    if let Some(error) = &cluster.policies_error {
-        output::line(format_args!(
-            "\nthe newest policies of {} are not in force: {error}",
-            cluster.this
-        ))?;
-    }
-    if let Some(error) = &cluster.certificates_error {
-        output::line(format_args!(
-            "\nthe newest certificates of {} are not in force: {error}",
-            cluster.this
-        ))?;
-    }
-    if let Some(line) = cluster.expiry_warning() {
-        output::line(format_args!("\n{line}"))?;
-    }
-    if let Some(line) = cluster.policy_difference() {
-        output::line(format_args!("\n{line}"))?;
-    }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 fn last_write(persistence: &PersistenceStatus) -> String {

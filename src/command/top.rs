@@ -22,6 +22,7 @@ use self::{frame::Frame, snapshot::Snapshot, view::Period};
 use super::{
     Exit, Failure,
     operator::{describe_error, read_token},
+    status::fetch_warnings,
 };
 use crate::{
     arguments::TopArguments,
@@ -30,6 +31,7 @@ use crate::{
 
 /// The timeout of one request. A node waits at most 4 s for the other members.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const NO_RESPONSE: &str = "the node did not respond";
 
 /// Fetches snapshots from one node.
 struct Poller {
@@ -79,6 +81,9 @@ impl Poller {
         Ok(Snapshot {
             cluster: fetch(node, "/v1/cluster", token).await?,
             traffic: fetch(node, &traffic, token).await?,
+            warnings: timeout(REQUEST_TIMEOUT, fetch_warnings(node, token))
+                .await
+                .map_err(|_elapsed| NO_RESPONSE)??,
         })
     }
 }
@@ -97,7 +102,7 @@ async fn fetch<T: DeserializeOwned>(
 ) -> Result<T, String> {
     let call = Call::read(path).with_token(token);
     let response = timeout(REQUEST_TIMEOUT, node.call(call)).await;
-    let response = response.map_err(|_elapsed| "the node did not respond".to_owned())?;
+    let response = response.map_err(|_elapsed| NO_RESPONSE)?;
     let response = response.map_err(|error| error.to_string())?;
     if response.status == StatusCode::NOT_FOUND {
         let path = path.split('?').next().unwrap_or(path);

@@ -47,4 +47,5 @@ mod setup;
 mod survival;
 mod tidy;
 mod traces;
+mod warnings;
 mod watching;

@@ -3,6 +3,7 @@
 //! Run `.ci/install`, put its `bin` directory on `PATH`, then `cargo test --test it -- --ignored programs::`.
 
 mod chart;
+mod clock;
 mod envoy;
 mod http3;
 mod interop;

@@ -72,6 +72,7 @@ def test_the_tutorial(source, tmp_path):
                     if command == "kill -9 PID":
                         # A reader takes longer between two commands than replication, or a process's exit.
                         cluster.wait_for_replication()
+                        subprocess.run([binary(), "status", "--strict", f"--to=127.0.0.1:{ports['7620']}"], check=True)
                         cluster.signal(0, 9)
                         wait_until(lambda: not is_listening(ports["7600"]))
                     else:

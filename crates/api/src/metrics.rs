@@ -76,15 +76,21 @@ const CERTIFICATE_RELOADS_HELP: [&str; 3] = [
     "1 if the last certificate reload failed and the previous certificates are still active",
 ];
 
-/// The number of HTTP responses for each endpoint and status.
-type Requests = Vec<(&'static str, String, u64)>;
+/// The numbers that the HTTP server collects for a scrape.
+#[derive(Debug)]
+pub(crate) struct Counts {
+    /// HTTP responses, by endpoint and status.
+    pub(crate) requests: Vec<(&'static str, String, u64)>,
+    pub(crate) protocols: Vec<ProtocolCount>,
+    /// The cluster's warnings, by kind.
+    pub(crate) warnings: Vec<(&'static str, u64)>,
+}
 
 /// Renders all metrics.
 pub(crate) fn render(
     format: Format,
     operator: &dyn Operator,
-    requests: Requests,
-    protocols: Vec<ProtocolCount>,
+    counts: Counts,
     envoy: Option<Arc<RuleSet>>,
     budget: RequestBudget,
 ) -> String {
@@ -95,8 +101,7 @@ pub(crate) fn render(
         persistence: operator.persistence(),
         overrides: operator.overrides().map(|it| it.override_metrics()),
         renews_certificate: operator.renews_certificate(),
-        requests,
-        protocols,
+        counts,
         envoy,
         budget,
     }));
@@ -117,8 +122,7 @@ struct Scrape {
     persistence: Option<PersistenceView>,
     overrides: Option<OverrideMetrics>,
     renews_certificate: bool,
-    requests: Requests,
-    protocols: Vec<ProtocolCount>,
+    counts: Counts,
     envoy: Option<Arc<RuleSet>>,
     budget: RequestBudget,
 }
@@ -141,6 +145,7 @@ impl Collector for Scrape {
         if let Some(overrides) = &self.overrides {
             cluster::encode_overrides(overrides, &mut encoder)?;
         }
+        cluster::encode_warnings(&self.counts.warnings, &mut encoder)?;
         self.encode_forwarding(&mut encoder)?;
         self.encode_protocols(&mut encoder)?;
         if let Some(rules) = &self.envoy {
@@ -151,7 +156,7 @@ impl Collector for Scrape {
             "tollgate_http_requests",
             "HTTP responses, by endpoint (call) and status",
         )?;
-        for (call, status, count) in &self.requests {
+        for (call, status, count) in &self.counts.requests {
             requests.value(&[("call", *call), ("status", status)], *count)?;
         }
         let mut build = Family::gauge(
@@ -205,12 +210,12 @@ impl Scrape {
     fn encode_protocols(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let help = "Requests and commands answered, by protocol";
         let mut calls = Family::counter(encoder, "tollgate_protocol_calls", help)?;
-        for count in &self.protocols {
+        for count in &self.counts.protocols {
             calls.value(&[("protocol", count.protocol)], count.calls)?;
         }
         let help = "Calls answered with an error other than a rate limit refusal, by protocol";
         let mut errors = Family::counter(encoder, "tollgate_protocol_errors", help)?;
-        for count in &self.protocols {
+        for count in &self.counts.protocols {
             errors.value(&[("protocol", count.protocol)], count.errors)?;
         }
         let help = "Memory reserved for buffered requests, on all listeners";

@@ -9,6 +9,7 @@ mod metrics;
 pub(crate) mod overrides;
 pub(crate) mod policies;
 pub(crate) mod usage;
+mod warnings;
 
 use std::pin::Pin;
 
@@ -28,6 +29,7 @@ pub use self::{
         TrafficView,
     },
     overrides::{OverrideMetrics, OverrideStore},
+    warnings::{ClusterWarning, ClusterWarnings, MemberPolicies},
 };
 
 /// The node as the operator endpoints see it.

@@ -109,7 +109,11 @@ impl Panel {
     }
 
     /// The unreachable members, then the others.
-    pub(super) fn members(Snapshot { cluster, traffic }: &Snapshot) -> Self {
+    pub(super) fn members(
+        Snapshot {
+            cluster, traffic, ..
+        }: &Snapshot,
+    ) -> Self {
         let mut members: Vec<_> = cluster.members.iter().collect();
         members.sort_by_key(|it| (it.reachable, it.id.len(), &it.id));
         let rows = members.into_iter().map(|member| {

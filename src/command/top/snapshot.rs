@@ -1,7 +1,7 @@
 //! What `tollgate top` knows of the cluster after one refresh.
 
 use serde::Deserialize;
-use tollgate_logs::format::printable;
+use tollgate_api::ClusterWarnings;
 
 use crate::command::api_bodies::ClusterResponse;
 
@@ -10,6 +10,8 @@ use crate::command::api_bodies::ClusterResponse;
 pub(super) struct Snapshot {
     pub(super) cluster: ClusterResponse,
     pub(super) traffic: Traffic,
+    /// `None` from a node of release 0.3.0.
+    pub(super) warnings: Option<ClusterWarnings>,
 }
 
 /// The response to `GET /v1/cluster/traffic`.
@@ -94,20 +96,7 @@ pub(super) struct Totals {
 impl Snapshot {
     /// The problems that the node reports, escaped for a terminal.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let cluster = &self.cluster;
-        let rejected = |what: &str, error: Option<&String>| {
-            error.map(|error| format!("the new {what} were rejected: {error}"))
-        };
-        let others = [
-            rejected("policies", cluster.policies_error.as_ref()),
-            rejected("certificates", cluster.certificates_error.as_ref()),
-            cluster.policy_difference(),
-            cluster.expiry_warning(),
-        ];
-        let warnings = cluster.warnings.iter().chain(others.iter().flatten());
-        warnings
-            .map(|it| printable(&it.replace('\n', " ")))
-            .collect()
+        self.cluster.warning_lines(self.warnings.as_ref())
     }
 }
 

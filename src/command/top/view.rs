@@ -154,9 +154,13 @@ impl View {
 
     /// Everything that is wrong or unusual, most urgent first.
     fn warnings(&self) -> Vec<String> {
-        let Snapshot { cluster, traffic } = &self.snapshot;
+        let Snapshot {
+            cluster,
+            traffic,
+            warnings,
+        } = &self.snapshot;
         let by_fallback = traffic.per_second.by_fallback;
-        let fallbacks = (by_fallback > 0.0).then(|| {
+        let fallbacks = (by_fallback > 0.0 && warnings.is_none()).then(|| {
             let rate = format_rate(by_fallback);
             format!("fallbacks decide {rate} checks/s, so counts are not exact")
         });
@@ -165,10 +169,8 @@ impl View {
             format!("no skipped checks and only recent refused keys from {members} (release 0.3.0)")
         });
         let others = [fallbacks, traffic.exclusions(), partial].into_iter();
-        let notices = cluster.notices().into_iter();
-        let all = notices
-            .chain(self.snapshot.warnings())
-            .chain(others.flatten());
+        let listed = self.snapshot.warnings().into_iter();
+        let all = listed.chain(cluster.notices()).chain(others.flatten());
         all.map(|it| printable(&it)).collect()
     }
 

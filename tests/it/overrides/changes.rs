@@ -1,13 +1,16 @@
 //! What a change reports, and removal by key.
 
+use std::fs;
+
 use http::Method;
 use serde_json::json;
 use tollgate::http_client::Call;
 
 use super::{
-    PATIENCE, SECRET, assert_says, check, command, kill, overrides, set, start, start_with,
+    PATIENCE, POLICIES, SECRET, assert_says, check, command, kill, overrides, set, start,
+    start_with, until_listed,
 };
-use crate::harness::until;
+use crate::harness::{Dev, DevOptions, PATIENT, until};
 
 #[test]
 fn a_change_says_what_it_replaces_and_what_it_misses() {
@@ -51,6 +54,38 @@ fn a_change_says_what_it_replaces_and_what_it_misses() {
     let response = dev.node(0).post("/v1/overrides", twice).unwrap();
     assert_eq!(response.status, 400);
     assert_eq!(response.body["field"], "attributes.user");
+}
+
+#[test]
+fn a_block_names_the_front_ends_and_the_secret_that_it_misses() {
+    let envoy = tempfile::tempdir().unwrap();
+    fs::write(
+        envoy.path().join("limits.yaml"),
+        include_str!("../envoy/limits.yaml"),
+    )
+    .unwrap();
+    let dev = Dev::start(&DevOptions {
+        nodes: 1,
+        policies: POLICIES,
+        more: &[
+            &PATIENT[..],
+            &["--envoy-config", envoy.path().to_str().unwrap()],
+        ]
+        .concat(),
+    });
+    until_listed(&dev, &json!([]));
+    let inline = json!({"limit": {"name": "l", "limit": 5, "window": "1h"}, "key": {"user": "u"}});
+    let response = dev.node(0).post("/v1/check", inline.to_string()).unwrap();
+    assert!(response.is_allowed(), "{}", response.text);
+    let block = format!("overrides block api_key={SECRET}");
+    assert_says(&dev, &block, &["do not apply to Envoy's", "inline limits"]);
+
+    let file = envoy.path().join("export.jsonl");
+    let export = overrides(&dev, 0, "export").unwrap();
+    drop(dev);
+    fs::write(&file, export).unwrap();
+    let import = format!("overrides import {}", file.display());
+    assert_says(&start(1), &import, &["another secret"]);
 }
 
 #[test]
@@ -157,7 +192,7 @@ fn changes_during_a_reload_reach_the_new_index() {
     };
     block(0..1_000);
     let policies = super::POLICIES.replace("limit = 3", "limit = 4");
-    std::fs::write(crate::reload::policies(&dev), policies).unwrap();
+    fs::write(crate::reload::policies(&dev), policies).unwrap();
     let mut count = 1_000;
     until("the policies are reloaded", PATIENCE, || {
         block(count..count + 5);

@@ -30,7 +30,7 @@ fn shows_members_and_traffic() {
         let html = page.say("document.body.innerHTML")?;
         let html = html.as_str()?;
         let expected = [
-            "All 3 members are healthy",
+            "had the ip `&lt;b id=x&gt;`, which is not an address",
             ">n1</td>",
             ">n3</td>",
             ">ip=192.0.2.9</button>",
@@ -53,6 +53,10 @@ fn shows_members_and_traffic() {
     let png = page.screenshot();
     assert!(png.len() > 10_000);
     fs::write(Path::new(env!("CARGO_TARGET_TMPDIR")).join("page.png"), png).unwrap();
+
+    send_signal(cluster.nodes[2].pid, Signal::Kill);
+    let names_it = "byId('summary').textContent.includes('n3 went down without leaving')";
+    page.until("the crash is named", names_it);
 }
 
 #[test]

@@ -226,6 +226,15 @@ fn until_only_older_members_are_missing(cluster: &Dev, upgraded: usize) {
         let traffic = cluster.node(0).get("/v1/cluster/traffic").ok()?;
         (traffic.body["missing"] == older).then_some(())
     });
+    let older: Vec<_> = (upgraded + 2..=NODES.len())
+        .map(|it| format!("n{it}"))
+        .collect();
+    until("a warning names the older members", AGREE, || {
+        let body = cluster.node(0).get("/v1/cluster/warnings").ok()?.body;
+        let warning =
+            (body["warnings"].as_array()?.iter()).find(|it| it["kind"] == "older_release");
+        (warning.map_or(&json!([]), |it| &it["members"]) == &json!(older)).then_some(())
+    });
 }
 
 fn refund(cluster: &Dev, number: usize, receipt: &Value) -> u16 {

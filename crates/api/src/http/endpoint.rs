@@ -23,6 +23,7 @@ pub(crate) enum Endpoint {
     Cluster,
     Traffic,
     ClusterTraffic,
+    ClusterWarnings,
     Usage,
     Policies,
     Keys,
@@ -45,7 +46,7 @@ pub(crate) enum Endpoint {
 }
 
 impl Endpoint {
-    pub(crate) const ALL: [Self; 30] = [
+    pub(crate) const ALL: [Self; 31] = [
         Self::Check,
         Self::Checks,
         Self::Explain,
@@ -60,6 +61,7 @@ impl Endpoint {
         Self::Cluster,
         Self::Traffic,
         Self::ClusterTraffic,
+        Self::ClusterWarnings,
         Self::Usage,
         Self::Policies,
         Self::Keys,
@@ -128,6 +130,7 @@ impl Endpoint {
             Self::Cluster => "/v1/cluster",
             Self::Traffic => "/v1/traffic",
             Self::ClusterTraffic => "/v1/cluster/traffic",
+            Self::ClusterWarnings => "/v1/cluster/warnings",
             Self::Usage => "/v1/usage",
             Self::Policies => "/v1/policies",
             Self::Keys => "/v1/keys",
@@ -164,6 +167,7 @@ impl Endpoint {
             Self::Cluster => "cluster",
             Self::Traffic => "traffic",
             Self::ClusterTraffic => "cluster_traffic",
+            Self::ClusterWarnings => "cluster_warnings",
             Self::Usage => "usage",
             Self::Policies => "policies",
             Self::Keys => "keys",

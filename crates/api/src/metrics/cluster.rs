@@ -25,6 +25,18 @@ const FOLLOWER_GAUGES: [FollowerGauge; 2] = [
     ),
 ];
 
+pub(super) fn encode_warnings(
+    counts: &[(&str, u64)],
+    encoder: &mut DescriptorEncoder<'_>,
+) -> Result<(), fmt::Error> {
+    let help = "Warnings of the whole cluster that tollgate status lists, by kind";
+    let mut warnings = Family::gauge(encoder, "tollgate_cluster_warnings", help)?;
+    for (kind, count) in counts {
+        warnings.value(&[("kind", *kind)], *count)?;
+    }
+    Ok(())
+}
+
 pub(super) fn encode_replication(
     node: &MetricsSnapshot,
     encoder: &mut DescriptorEncoder<'_>,

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::operator::json::{ClusterBody, ExplanationBody, SwitchesBody, TrafficBody};
 use crate::operator::{
-    cluster_traffic::ClusterTrafficBody, overrides::OverridesBody, policies::PoliciesBody,
-    usage::UsageBody,
+    ClusterWarnings, cluster_traffic::ClusterTrafficBody, overrides::OverridesBody,
+    policies::PoliciesBody, usage::UsageBody,
 };
 
 /// The description of one endpoint.
@@ -233,6 +233,7 @@ fn counters() -> Vec<Endpoint> {
 
 fn inspection() -> Vec<Endpoint> {
     let traffic = "Returns the traffic of all members, with its history and the busiest keys.";
+    let warnings = "Returns the problems of all members, each with its cause and remedy.";
     let usage = "Returns every counter, override and block that applies to some attributes.";
     let policies = "Returns the limits that this node has loaded.";
     let guarded = |path, schema, summary| Endpoint {
@@ -259,6 +260,7 @@ fn inspection() -> Vec<Endpoint> {
             error_statuses: &[400, 401, 404],
             ..guarded("/v1/usage", name::<UsageBody<'_>>(), usage)
         },
+        guarded("/v1/cluster/warnings", name::<ClusterWarnings>(), warnings),
         guarded("/v1/policies", name::<PoliciesBody<'_>>(), policies),
     ]
 }

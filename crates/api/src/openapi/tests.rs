@@ -90,6 +90,7 @@ async fn the_document_and_the_router_have_the_same_endpoints() {
             | Endpoint::Cluster
             | Endpoint::Traffic
             | Endpoint::ClusterTraffic
+            | Endpoint::ClusterWarnings
             | Endpoint::Usage
             | Endpoint::Policies
             | Endpoint::Page

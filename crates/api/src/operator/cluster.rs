@@ -123,7 +123,9 @@ impl ShortTimeout {
 
 impl ConnectivityView {
     /// One sentence for each problem. A short setting is reported once, for the peer that needs the most.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.problems.clone();
         let missing: Vec<_> = self.missing.iter().map(NodeId::as_str).collect();
         let cure = format!(
@@ -145,7 +147,7 @@ impl ConnectivityView {
         for (peer, path) in &self.peers {
             if let Some(relay) = &path.relayed_by {
                 warnings.push(format!(
-                    "the direct link to {peer} is down; {relay} relays its traffic"
+                    "the direct link to {peer} is down; {relay} relays its traffic; check UDP between the two nodes"
                 ));
             }
             if let Some(short) = path.short_timeout {
@@ -185,10 +187,12 @@ pub struct PersistenceView {
 impl PersistenceView {
     /// One sentence for each problem. A node that `is_refused` gets no warning about missing
     /// counters, because the refusal causes that and has its own warning.
-    pub(crate) fn warnings(&self, is_refused: bool) -> Vec<String> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn warnings(&self, is_refused: bool) -> Vec<String> {
         let mut warnings = Vec::new();
         if let Some(error) = &self.error {
-            warnings.push(format!("cannot save counters: {error}"));
+            warnings.push(format!("cannot save counters: {error}; a restart would lose counts, so check the disk of data_dir"));
         }
         if self.damaged {
             warnings.push("a damaged state file was set aside at startup; see the log".to_owned());

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, NodeId, Override};
 use tollgate_wire::peer::TrafficReport;
 
-use super::{CounterError, CounterView};
+use super::{ClusterWarnings, CounterError, CounterView};
 
 /// A member, and its traffic or the reason why that is missing.
 pub type MemberTraffic = (NodeId, Result<TrafficReport, String>);
@@ -19,6 +19,18 @@ pub trait Inspector: Send + Sync {
     /// The traffic of every member, this node first. The history has steps of `step_ms`, and the last complete one
     /// ended `lag_ms` ago.
     fn cluster_traffic(&self, step_ms: u32, lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>>;
+
+    /// Asks every member for its problems.
+    #[doc(hidden)]
+    fn cluster_warnings(&self) -> BoxFuture<'_, ClusterWarnings> {
+        Box::pin(async { ClusterWarnings::default() })
+    }
+
+    /// The recent number of warnings of each kind. It does not wait for slow members.
+    #[doc(hidden)]
+    fn warning_counts(&self) -> BoxFuture<'_, Vec<(&'static str, u64)>> {
+        Box::pin(async { Vec::new() })
+    }
 
     /// The counters of those [aliases](Limit::alias_of) that a member knows.
     fn resolve_aliases(&self, aliases: Vec<KeyHash>) -> BoxFuture<'_, BTreeMap<KeyHash, KeyHash>>;

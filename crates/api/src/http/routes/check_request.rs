@@ -262,6 +262,14 @@ impl<'a> DescribedRequest<'a> {
         reading: Option<Reading>,
         wanted: &'r [String],
     ) -> Attributes<'r> {
+        policy.offer_names(|| {
+            let headers = self.fields.headers.iter().step_by(2).map(|it| &**it);
+            let given = self.given.iter().map(|(name, _)| name.clone());
+            given.chain(super::forward_auth::attribute_names(
+                headers,
+                &self.fields.target,
+            ))
+        });
         let rules = policy.attribute_rules();
         rules.extract_all(reading, wanted, |field| {
             let header = field.strip_prefix("header.");

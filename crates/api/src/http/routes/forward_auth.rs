@@ -12,8 +12,8 @@ use http::{Method, Request, Response, StatusCode, Uri, header, request::Parts};
 use hyper::body::Body;
 use ipnet::IpNet;
 use tollgate_limit::{
-    Attributes, CallKind, CheckError, Cost, Mode, Nanos, Policy, Question, Subject, client_address,
-    header_text,
+    Attributes, CallKind, CheckError, Cost, MAX_ATTRIBUTES, Mode, Nanos, Policy, Question, Subject,
+    client_address, header_text,
 };
 
 use crate::{
@@ -132,6 +132,18 @@ pub(super) fn wanted_attributes<'p, C: Checker>(
     wanted
 }
 
+/// The attribute names of a request's first headers and query parameters.
+pub(super) fn attribute_names<'h>(
+    headers: impl Iterator<Item = &'h str>,
+    target: &str,
+) -> Vec<String> {
+    let headers = headers.map(|it| format!("header.{}", it.to_ascii_lowercase()));
+    let query = target.split_once('?').map_or("", |(_, query)| query);
+    let parameters = query.split('&').filter_map(|it| it.split_once('='));
+    let parameters = parameters.map(|(name, _)| format!("query.{name}"));
+    headers.chain(parameters).take(MAX_ATTRIBUTES).collect()
+}
+
 /// Refuses a request for an attribute that is missing or malformed. A 400 would wrongly blame the proxy.
 fn refuse(error: CheckError, status: StatusCode) -> Response<ResponseBody> {
     let (_, fault) = Fault::of_check(error);
@@ -223,15 +235,17 @@ struct ProxiedRequest<'r> {
 
 impl<'r> ProxiedRequest<'r> {
     fn attributes(&self, policy: &Policy, wanted: &'r [String]) -> Attributes<'r> {
+        policy.offer_names(|| {
+            let headers = self.head.headers.keys().map(|it| it.as_str());
+            attribute_names(headers, &self.target().unwrap_or_default()).into_iter()
+        });
         policy.attribute_rules().extract_all(None, wanted, |field| {
             let single = match field {
                 "ip" => self.ip(policy).map(Cow::Owned),
                 "method" => self
                     .forwarded(&["x-forwarded-method", "x-original-method"])
                     .or_else(|| Some(self.head.method.as_str().into())),
-                "path" => self
-                    .forwarded(&["x-forwarded-uri", "x-original-uri", "x-original-url"])
-                    .or_else(|| self.client_target.map(Cow::Borrowed)),
+                "path" => self.target(),
                 "host" => self
                     .forwarded(&["x-forwarded-host"])
                     .or_else(|| Some(self.head.uri.authority()?.as_str().into()))
@@ -241,6 +255,11 @@ impl<'r> ProxiedRequest<'r> {
             let header = field.strip_prefix("header.").map(|name| self.lines(name));
             single.into_iter().chain(header.into_iter().flatten())
         })
+    }
+
+    fn target(&self) -> Option<Cow<'r, str>> {
+        self.forwarded(&["x-forwarded-uri", "x-original-uri", "x-original-url"])
+            .or_else(|| self.client_target.map(Cow::Borrowed))
     }
 
     fn ip(&self, policy: &Policy) -> Option<String> {

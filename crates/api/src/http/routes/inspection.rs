@@ -1,4 +1,4 @@
-//! The operator endpoints that only read: the cluster's traffic, one customer's usage, and the loaded policies.
+//! The operator endpoints that only read: the cluster's traffic and warnings, one customer's usage, and the loaded policies.
 
 use std::sync::Arc;
 
@@ -48,6 +48,19 @@ pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
             now_ms,
             step_ms.into(),
         )))
+    };
+    json_response(body.await)
+}
+
+/// `GET /v1/cluster/warnings`.
+pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    request: Request<Body>,
+) -> Response {
+    let authorized = authorize(&shared, &request);
+    let body = async {
+        authorized?;
+        Ok(to_json(&inspector(&shared)?.cluster_warnings().await))
     };
     json_response(body.await)
 }

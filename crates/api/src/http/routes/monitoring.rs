@@ -26,7 +26,7 @@ use crate::{
         },
     },
     limiter::Checker,
-    metrics::{self, Format},
+    metrics::{self, Counts, Format},
     openapi::DOCUMENT,
     operator::{Operator, Readiness},
 };
@@ -54,11 +54,19 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
 ) -> Response {
     let format = Format::negotiate(&headers);
     let state = Arc::clone(&shared);
+    let warnings = match shared.operator.inspector() {
+        Some(inspector) => inspector.warning_counts().await,
+        None => Vec::new(),
+    };
     let render = move || {
-        let (requests, protocols) = (state.tally.read(), state.protocols.read());
+        let counts = Counts {
+            requests: state.tally.read(),
+            protocols: state.protocols.read(),
+            warnings,
+        };
         let envoy = state.envoy.get().map(|service| service.rules());
         let budget = state.options.budget.clone();
-        metrics::render(format, &*state.operator, requests, protocols, envoy, budget)
+        metrics::render(format, &*state.operator, counts, envoy, budget)
     };
     match shared.scrapes.text(format, render).await {
         Some(text) => {

@@ -2,7 +2,6 @@
 
 const INTERVAL_MS = 2000;
 const SHOWN = { limits: 6, keys: 5, overrides: 100 };
-const CERTIFICATE_WARNING_MS = 30 * 86400000;
 const choices = { period: "5m", periodText: "5\u00a0min", ranking: "refused_keys", allLimits: false, allKeys: false };
 /** The node's clock at the last refresh. Expiry times are relative to it, because the browser's clock may differ. */
 let nodeTime = 0;
@@ -20,26 +19,13 @@ function withOtherPolicies(members) {
 }
 
 /** What is wrong, most urgent first. */
-function problemsOf(cluster, traffic) {
-  const names = (members) => listed(members.map((member) => member.id));
-  const unreachable = cluster.members.filter((member) => !member.reachable);
-  const different = withOtherPolicies(cluster.members);
+function problemsOf(warnings, traffic) {
   const reasons = [...Map.groupBy(traffic.missing, (member) => member.reason)];
-  const certificateMs = cluster.certificate_remaining_ms;
   return [
-    cluster.switches.kill && "The kill switch is on: every check is admitted, and none is counted",
-    cluster.switches.shadow && "The shadow switch is on: no check is refused",
-    cluster.minority && `${cluster.self} cannot reach a majority of the cluster, so counts may be too low`,
-    unreachable.length && `${unreachable.length} of ${cluster.members.length} members cannot be reached: ${names(unreachable)}`,
-    traffic.per_second.by_fallback && `Fallbacks decide ${rate(traffic.per_second.by_fallback)} checks a second, so counts are not exact`,
-    ...reasons.map(([reason, members]) => `The numbers on this page lack the traffic of ${names(members)} (${reason})`),
-    different.length && `The policies of ${names(different)} differ from those of the other members`,
-    cluster.policies_error && `The new policies were rejected: ${cluster.policies_error}`,
-    cluster.certificates_error && `The new certificates were rejected: ${cluster.certificates_error}`,
-    !certificateMs && `The certificate of ${cluster.self} has expired`,
-    certificateMs && certificateMs < CERTIFICATE_WARNING_MS && !cluster.certificate_renews && `The certificate of ${cluster.self} expires in ${duration(certificateMs)}`,
-    ...cluster.warnings.map((warning) => `Warning: ${warning}`),
-  ].filter(Boolean);
+    // A message may start with the name of a setting or a node, which keeps its case.
+    ...warnings.map(({ message }) => message.replace(/^[a-z](?=[a-z]* )/, (first) => first.toUpperCase())),
+    ...reasons.map(([reason, members]) => `The numbers on this page lack the traffic of ${listed(members.map((member) => member.id))} (${reason})`),
+  ];
 }
 
 function healthyText({ members }) {
@@ -223,21 +209,22 @@ function showMembers(cluster, traffic, protocols) {
 }
 
 async function load() {
-  const [cluster, traffic, { protocols }, overrides] = await Promise.all([
+  const [cluster, { warnings }, traffic, { protocols }, overrides] = await Promise.all([
     call("/v1/cluster"),
+    call("/v1/cluster/warnings"),
     call(`/v1/cluster/traffic?period=${choices.period}`),
     call("/v1/traffic"),
     // A joining node has no overrides yet, but can show everything else.
     call(`/v1/overrides?page_size=${SHOWN.overrides}`).catch((error) => ({ overrides: [], error: `Unknown: ${error.message}.` })),
   ]);
   if (policies.fingerprint !== cluster.policies) policies = { ...(await call("/v1/policies")), fingerprint: cluster.policies };
-  return { cluster, traffic, protocols, overrides };
+  return { cluster, warnings, traffic, protocols, overrides };
 }
 
-function show({ cluster, traffic, protocols, overrides }) {
+function show({ cluster, warnings, traffic, protocols, overrides }) {
   nodeTime = traffic.now_ms;
   latest = { traffic, refused: traffic.refused_keys, hottest: traffic.hottest, overrides: overrides.overrides };
-  const problems = problemsOf(cluster, traffic);
+  const problems = problemsOf(warnings, traffic);
   showHealth(problems.length ? problems : [healthyText(cluster)], problems.length > 0);
   setText(byId("node"), `The whole cluster, through ${cluster.self}`);
   const names = [...new Set(policies.limits.flatMap((limit) => [...limit.key, limit.tier_attribute ?? []].flat()))];

@@ -1,0 +1,165 @@
+//! Writes this node's health report, and collects those of all members for the cluster's warnings.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::{task::spawn_blocking, time::timeout};
+use tollgate_api::{ClusterWarnings, Operator as _};
+use tollgate_limit::{Nanos, NodeId};
+use tollgate_node::{InspectionError, Node};
+use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase};
+
+use super::{NodeAdapter, metrics::to_u64, overrides, switches};
+use crate::warnings::{
+    HealthReport, KINDS, MEMBERS, Survey, certificate_expiry, policy_fingerprints, rejected_files,
+};
+
+/// Leaves room for the frame's header.
+const MAX_REPORT_BYTES: usize = MAX_PEER_FRAME - 64;
+/// How long the metric is cached, for each member. If every node is scraped, each then answers at most five queries a
+/// second, whatever the cluster's size.
+const CACHE_MS_PER_MEMBER: u64 = 200;
+/// The longest that a scrape waits for fresh counts.
+const SCRAPE_WAIT: Duration = Duration::from_millis(250);
+
+/// The values of the warnings metric.
+#[derive(Debug, Default)]
+pub(super) struct WarningCounts {
+    latest: Mutex<Vec<(&'static str, u64)>>,
+    /// When the counts expire. Locked during a refresh.
+    expiry: Arc<tokio::sync::Mutex<Nanos>>,
+}
+
+impl WarningCounts {
+    pub(super) async fn read(self: &Arc<Self>, node: &Arc<Node>) -> Vec<(&'static str, u64)> {
+        if let Ok(mut expiry) = Arc::clone(&self.expiry).try_lock_owned()
+            && *expiry <= node.now()
+        {
+            let (counts, node) = (Arc::clone(self), Arc::clone(node));
+            let refresh = tokio::spawn(async move {
+                let warnings = cluster_warnings(&node).await.warnings;
+                let count = |kind| to_u64(warnings.iter().filter(|it| it.kind == kind).count());
+                *counts.latest.lock() = KINDS.map(|kind| (kind, count(kind))).into();
+                let cache_ms = CACHE_MS_PER_MEMBER * to_u64(node.view().members.len() + 1);
+                *expiry = node.now().saturating_add(Nanos::from_millis(cache_ms));
+            });
+            // A slow refresh continues, and serves the next scrape.
+            drop(timeout(SCRAPE_WAIT, refresh).await);
+        }
+        self.latest.lock().clone()
+    }
+}
+
+impl NodeAdapter {
+    /// Starts to answer the members' queries for this node's health.
+    pub(crate) fn share_health(self: &Arc<Self>) {
+        let adapter = Arc::downgrade(self);
+        self.node.set_health_source(Box::new(move || {
+            let report = adapter.upgrade().map(|it| it.health_report());
+            let json = report.and_then(|it| serde_json::to_string(&it).ok());
+            json.filter(|it| it.len() <= MAX_REPORT_BYTES)
+                .unwrap_or_default()
+        }));
+        tokio::spawn(adopt_down_members(Arc::clone(&self.node)));
+    }
+
+    fn health_report(&self) -> HealthReport {
+        let (node, cluster) = (&*self.node, self.cluster());
+        let mut report = HealthReport::observe(node);
+        report.fingerprint = format!("{:016x}", cluster.policies);
+        report.policies = policy_fingerprints(&node.policies(), &self.policies.settings());
+        // A leaving node outlives its connections, and would report their loss.
+        if node.view().phase() == Phase::Leaving {
+            return report;
+        }
+        let connectivity = self.node_problems();
+        report.add_problems("node", connectivity.warnings());
+        report.add_problems("overrides", overrides::warnings(node));
+        if let Some(mut persistence) = self.persistence() {
+            // Every restart restores counters before the node is ready.
+            persistence.incomplete &= node.is_active() && node.is_restored();
+            report.add_problems("persistence", persistence.warnings(connectivity.is_refused));
+        }
+        let rejected = |files, error: Option<String>| Some(rejected_files(files, MEMBERS, &error?));
+        report.add_problems(
+            "policies_rejected",
+            rejected("policies", cluster.policies_error),
+        );
+        report.add_problems(
+            "certificates",
+            rejected("certificates", cluster.certificates_error),
+        );
+        let remaining_ms = cluster.certificate_remaining.ceil_millis();
+        let expiry = certificate_expiry(MEMBERS, remaining_ms, self.renews_certificate());
+        report.add_problems("certificates", expiry);
+        if node.recent_checks().by_fallback > 0 {
+            let text = format!(
+                "fallbacks decided checks on {MEMBERS} in the last 10 s, so counts are not exact; \
+                 check the members' CPU and network, or raise check_deadline_ms"
+            );
+            report.add_problems("fallback", [text]);
+        }
+        report
+    }
+}
+
+/// Asks every member. Returns within about 4 s.
+pub(super) async fn cluster_warnings(node: &Arc<Node>) -> ClusterWarnings {
+    let (responses, node) = (node.cluster_health().await, Arc::clone(node));
+    // Parsing the reports of a large cluster takes longer than a check may wait.
+    let warnings = spawn_blocking(move || survey(&node, responses).into_warnings()).await;
+    warnings.unwrap_or_else(|error| {
+        let silent = vec![("any member".to_owned(), error.to_string())];
+        Survey {
+            silent,
+            ..Survey::default()
+        }
+        .into_warnings()
+    })
+}
+
+fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>) -> Survey {
+    let members = node.report().members;
+    let mut survey = Survey {
+        switches: switches(node),
+        ..Survey::default()
+    };
+    for (id, response) in responses {
+        let member = members.iter().find(|it| it.identity.node == id);
+        let id = id.to_string();
+        let cause = match response.map(|json| serde_json::from_str(&json)) {
+            Ok(Ok(report)) => {
+                survey.reports.push((id, report));
+                continue;
+            }
+            Err(InspectionError::OlderRelease) => {
+                let fingerprint = member.and_then(|it| it.policies);
+                survey
+                    .older
+                    .push((id, fingerprint.map(|it| format!("{it:016x}"))));
+                continue;
+            }
+            Ok(Err(_)) => "it is invalid or over 1 MiB".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        // A node that joins or leaves lacks some connections.
+        if node.is_active() && member.is_some_and(|it| it.identity.phase == Phase::Active) {
+            survey.silent.push((id, cause));
+        }
+    }
+    survey
+}
+
+/// Once this node has joined, learns of the members that went down before it started.
+async fn adopt_down_members(node: Arc<Node>) {
+    let mut views = node.view_changes();
+    let has_joined = views
+        .wait_for(|it| it.phase() != Phase::Joining)
+        .await
+        .is_ok();
+    if has_joined && node.has_absent_members() {
+        for (_, report) in survey(&node, node.cluster_health().await).reports {
+            node.adopt_down_members(report.down_members(node.now()));
+        }
+    }
+}

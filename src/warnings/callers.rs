@@ -1,0 +1,93 @@
+//! Warns of limits that do not work because of what callers send: a missing attribute, or a wrong `ip`.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use tollgate_api::ClusterWarning;
+use tollgate_limit::RecentAddresses;
+
+use super::{HealthReport, group, health_report::Addresses, warning};
+
+/// A limit that has applied to no check causes a warning once it has skipped this many.
+const MIN_SKIPPED: u64 = 100;
+/// The share of checks from one private address that suggests a proxy.
+const PROXY_PERCENT: usize = 90;
+
+pub(super) fn skipped_limits(reports: &[(String, HealthReport)]) -> Vec<ClusterWarning> {
+    let applied: BTreeSet<_> = reports.iter().flat_map(|(_, it)| &it.applied).collect();
+    let skipping = reports.iter().flat_map(|(_, it)| &it.skipping);
+    let unused = skipping.filter(|it| !applied.contains(&it.counters_id));
+    let by_limit = group(unused.map(|it| ((&it.policy, &it.name), it))).into_iter();
+    let warnings = by_limit.filter_map(|((policy, name), parts)| {
+        let checks = parts
+            .iter()
+            .map(|it| it.checks)
+            .fold(0, u64::saturating_add);
+        let example = parts
+            .iter()
+            .max_by_key(|it| (it.similar.is_some(), it.checks))?;
+        let attribute = &example.attribute;
+        let remedy = match &example.similar {
+            Some(similar) => format!(
+                "callers send `{similar}`, so use that name in the policy, or send `{attribute}`"
+            ),
+            None => "send that attribute, or change the limit".to_owned(),
+        };
+        let message = format!(
+            "limit {policy}/{name} has skipped {checks} checks and applied to none, because they \
+             lack a valid `{attribute}`; {remedy}"
+        );
+        (checks >= MIN_SKIPPED).then(|| policy_warning("limit_skipped", policy, &message))
+    });
+    warnings.collect()
+}
+
+pub(super) fn addresses(reports: &[(String, HealthReport)]) -> Vec<ClusterWarning> {
+    let mut warnings = Vec::new();
+    for (policy, parts) in group(reports.iter().flat_map(|(_, it)| &it.addresses)) {
+        if let Some(address) = probable_proxy(&parts) {
+            let message = format!(
+                "nearly all recent checks of policy {policy} have the private ip {address}, \
+                 probably a proxy, so its clients count as one; add it to the trusted proxies of \
+                 the middleware (for forward-auth, http.trusted_proxies), or send the client's address"
+            );
+            warnings.push(policy_warning("probable_proxy", policy, &message));
+        }
+        if let Some(value) = parts.iter().find_map(|it| it.invalid.as_ref()) {
+            let message = format!(
+                "a check of policy {policy} had the ip `{value}`, which is not an address, so it \
+                 counts apart from its address and matches no network; send only the address, \
+                 such as 203.0.113.7"
+            );
+            warnings.push(policy_warning("invalid_ip", policy, &message));
+        }
+    }
+    warnings
+}
+
+/// The private address that nearly all of the newest samples have, whichever members took them.
+fn probable_proxy(parts: &[&Addresses]) -> Option<IpAddr> {
+    let checks = parts
+        .iter()
+        .map(|it| it.checks)
+        .fold(0, u64::saturating_add);
+    if checks < RecentAddresses::CHECKS || parts.iter().all(|it| it.top.is_none()) {
+        return None;
+    }
+    let mut samples = Vec::new();
+    for part in parts {
+        samples.extend(part.top_ages_ms.iter().map(|age| (part.top, age)));
+        samples.extend(part.other_ages_ms.iter().map(|age| (None, age)));
+    }
+    samples.sort_unstable_by_key(|(address, age)| (*age, *address));
+    samples.truncate(RecentAddresses::SAMPLES);
+    let needed = (samples.len() * PROXY_PERCENT).div_ceil(100);
+    let mut by_address = group(samples.into_iter()).into_iter();
+    by_address.find(|(_, ages)| ages.len() >= needed)?.0
+}
+
+fn policy_warning(kind: &str, policy: &str, message: &str) -> ClusterWarning {
+    ClusterWarning {
+        policy: Some(policy.to_owned()),
+        ..warning(kind, message, &[])
+    }
+}

@@ -1,0 +1,94 @@
+//! The reports are JSON as members send it, so these tests also pin its field names.
+
+use serde_json::{Value, from_value, json};
+
+use super::{Survey, policy_difference};
+
+fn messages(reports: &[Value]) -> Vec<String> {
+    let reports = (1..).zip(reports);
+    let reports = reports.map(|(n, it)| (format!("n{n}"), from_value(it.clone()).unwrap()));
+    let survey = Survey {
+        reports: reports.collect(),
+        ..Survey::default()
+    };
+    let warnings = survey.into_warnings().warnings.into_iter();
+    let cause = |message: &str| message.split(';').next().unwrap().to_owned();
+    warnings.map(|it| cause(&it.message)).collect()
+}
+
+#[test]
+fn skips_add_up_and_one_applied_check_on_any_member_ends_the_warning() {
+    let skips = |checks: u64| json!({"skipping": [{"counters_id": 7, "policy": "p", "name": "l", "checks": checks, "attribute": "a"}]});
+    assert_eq!(messages(&[skips(50), skips(49)]), [""; 0]);
+    assert_eq!(
+        messages(&[
+            skips(50),
+            skips(50),
+            json!({"applied": [8], "added_later": 1})
+        ]),
+        ["limit p/l has skipped 100 checks and applied to none, because they lack a valid `a`"]
+    );
+    assert_eq!(messages(&[skips(900), json!({"applied": [7]})]), [""; 0]);
+}
+
+#[test]
+fn only_the_newest_checks_of_the_cluster_can_suggest_a_proxy() {
+    let part = |top: usize, others: usize, age: u64| {
+        json!({"addresses": {"p": {"checks": (top + others) * 4, "top": "10.0.0.1",
+            "top_ages_ms": vec![age; top], "other_ages_ms": vec![age; others]}}})
+    };
+    for (parts, count) in [
+        ([part(62, 0, 1), part(62, 0, 1)], 0),
+        ([part(60, 3, 1), part(60, 3, 1)], 1),
+        ([part(50, 13, 1), part(50, 13, 1)], 0),
+        ([part(0, 130, 9), part(130, 0, 1)], 1),
+        ([part(0, 130, 1), part(130, 0, 9)], 0),
+    ] {
+        assert_eq!(messages(&parts).len(), count, "{parts:?}");
+    }
+}
+
+#[test]
+fn the_wrong_clock_is_named_even_by_its_own_node() {
+    let clocks = |seconds: [u64; 3]| messages(&seconds.map(|it| json!({"unix_ms": it * 1000})));
+    assert_eq!(clocks([0, 30, 59]), [""; 0]);
+    for (seconds, expected) in [
+        (
+            [0, 1800, 1801],
+            "the clock of n1 is 30 min behind that of n2",
+        ),
+        ([1, 0, 120], "the clock of n3 is 2 min ahead of that of n1"),
+    ] {
+        let found = clocks(seconds);
+        assert!(
+            found.len() == 1 && found[0].starts_with(expected),
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
+fn a_shared_problem_appears_once_after_more_urgent_ones() {
+    let report = json!({"problems": [["node", "full"], ["certificates", "bad on {members}"]], "down": [["n9", 130_000]]});
+    assert_eq!(
+        messages(&[report.clone(), json!({}), report]),
+        [
+            "member n9 went down without leaving, 2 min ago",
+            "full (reported by n1, n3)",
+            "bad on n1, n3"
+        ]
+    );
+}
+
+#[test]
+fn the_members_with_uncommon_policies_are_named() {
+    let named = |members: &[(&str, &str)]| {
+        policy_difference("n2", members.iter().copied()).map(|it| it.members.join(" "))
+    };
+    assert_eq!(named(&[("n1", "a"), ("n2", "a")]), None);
+    assert_eq!(named(&[("n1", "a"), ("n2", "b")]).unwrap(), "n1");
+    assert_eq!(
+        named(&[("n1", "a"), ("n2", "b"), ("n3", "a")]).unwrap(),
+        "n2"
+    );
+}
