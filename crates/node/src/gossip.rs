@@ -286,7 +286,7 @@ enum Command {
     StartLeaving(oneshot::Sender<()>),
     /// Announce the departure and stop.
     Depart(oneshot::Sender<()>),
-    /// Block the thread, to simulate a paused process.
+    /// Suspend the control task, to simulate a paused process.
     #[cfg(test)]
     Stall(Duration),
 }

@@ -144,6 +144,10 @@ impl Driver {
             // deadline is already past, which is how `rejoin_if_paused` notices the pause.
             let deadline = self.next_deadline(now);
             let wake = self.wait(deadline).await;
+            #[cfg(test)]
+            if let Wake::Command(Command::Stall(span)) = wake {
+                tokio::time::sleep(span).await;
+            }
             now = self.clock.now();
             self.rejoin_if_paused(now, deadline);
             if matches!(wake, Wake::Abandoned) {
@@ -243,7 +247,7 @@ impl Driver {
             Command::StartLeaving(done) => self.start_leaving(now, done),
             Command::Depart(done) => self.start_departure(now, done),
             #[cfg(test)]
-            Command::Stall(span) => super::tests::stall(span),
+            Command::Stall(_) => {}
         }
     }
 

@@ -1,31 +1,24 @@
-//! Tests of the control task, over loopback sockets, and their harness.
+//! Tests of the control task, in virtual time on the simulator's network, and their harness.
 //!
-//! Test nodes have a control task and a transport but no data plane. Each has its own runtime, so that it can be
-//! killed. The log is captured for assertions.
+//! Test nodes have a control task and a transport but no data plane. The log is captured for assertions.
 
 mod lifecycle;
 mod refusals;
 
 use std::{
-    cell::RefCell,
-    io::{self, IoSliceMut, Write},
+    cell::{Cell, RefCell},
+    io::{self, Write},
     net::{Ipv4Addr, SocketAddr},
-    pin::Pin,
     sync::{
         Arc, Once,
         atomic::{AtomicBool, Ordering},
     },
-    task::{Context, Poll, ready},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use parking_lot::Mutex;
-use quinn::{
-    AsyncUdpSocket, UdpPoller,
-    udp::{RecvMeta, Transmit},
-};
-use tokio::{runtime::Runtime, sync::mpsc::Receiver};
+use tokio::{sync::mpsc::Receiver, task::JoinHandle, time::sleep};
 use tollgate_limit::{HashKey, NodeId};
+use tollgate_sim::{Network, Simulation};
 use tollgate_wire::identity::{BootId, Identity, Phase};
 
 use super::{Control, ControlStart, first_identity};
@@ -55,18 +48,25 @@ pub(crate) fn identity(node: &str, generation: u64) -> Identity {
     }
 }
 
-/// Blocks the thread, to simulate a paused process.
-#[expect(clippy::disallowed_methods, reason = "simulates a paused process")]
-pub(super) fn stall(span: Duration) {
-    std::thread::sleep(span);
-}
-
 /// A maximum connection age that no test reaches.
 const AGE: Duration = Duration::from_secs(3600);
+
+/// How often a condition is polled.
+const POLL: Duration = Duration::from_millis(5);
+
+fn simulate(test: impl AsyncFnOnce(&TestCluster)) {
+    capture_log();
+    let run = Simulation::run(1, async |it| test(&TestCluster::new(it.network())).await);
+    run.unwrap();
+}
 
 /// Starts the nodes of one cluster.
 struct TestCluster {
     ca: TestCa,
+    network: Network,
+    /// The wall time at the start of the test.
+    unix_millis: u64,
+    boots: Cell<u64>,
 }
 
 /// The settings of a node to start.
@@ -89,8 +89,8 @@ struct Member {
     /// Whether the mock data plane reports every peer as just heard, or none as ever heard.
     is_hearing: Arc<AtomicBool>,
     pem: Pem,
-    socket: Arc<FaultySocket>,
-    runtime: Runtime,
+    network: Network,
+    data_plane: JoinHandle<()>,
     /// Keeps the unused accept queues open.
     _accepted: (Receiver<NodeConnection>, Receiver<ClientConnection>),
 }
@@ -124,14 +124,15 @@ async fn report_warm(control: Control) {
 }
 
 impl TestCluster {
-    fn new(cluster: &str) -> Self {
-        capture_log();
+    fn new(network: &Network) -> Self {
         Self {
-            ca: TestCa::new(cluster),
+            ca: TestCa::new("test"),
+            network: network.clone(),
+            unix_millis: TokioClock::system_unix_seconds() * 1000,
+            boots: Cell::new(0),
         }
     }
 
-    /// Starts a node. Port 0 selects a free port.
     fn start(&self, name: &str, address: SocketAddr, seeds: &[SocketAddr]) -> Member {
         self.run(NodeSpec::new(name, address, seeds))
     }
@@ -151,13 +152,7 @@ impl TestCluster {
             .clone()
             .unwrap_or_else(|| self.ca.issue(&spec.name));
         let credentials = self.ca.load(&spec.name, &pem);
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()
-            .unwrap();
-        let entered = runtime.enter();
-        let (surroundings, socket) = surroundings(spec.address);
+        let surroundings = self.surroundings(spec.address);
         let clock = surroundings.clock.clone();
         let (transport, accepted) =
             Transport::start(&credentials, (Clients::Certificate, AGE), &surroundings).unwrap();
@@ -172,7 +167,7 @@ impl TestCluster {
             accepted: accepted.gossip,
             clock: clock.clone(),
             seed: surroundings.seed,
-            host: ControlHost::OwnThread,
+            host: surroundings.control,
             resolver: spec.resolver,
             last_heard: Arc::new({
                 let is_hearing = is_hearing.clone();
@@ -180,8 +175,7 @@ impl TestCluster {
             }),
         })
         .unwrap();
-        tokio::spawn(report_warm(control.clone()));
-        drop(entered);
+        let data_plane = tokio::spawn(report_warm(control.clone()));
         let kept = (accepted.peers, accepted.clients);
         Member {
             control,
@@ -190,8 +184,8 @@ impl TestCluster {
             identity,
             pem,
             is_hearing,
-            socket,
-            runtime,
+            network: self.network.clone(),
+            data_plane,
             _accepted: kept,
         }
     }
@@ -213,9 +207,23 @@ impl TestCluster {
         }
     }
 
-    /// A transport without a control task. Must be called in a runtime.
+    fn surroundings(&self, address: SocketAddr) -> Surroundings {
+        self.boots.set(self.boots.get() + 1);
+        let elapsed = u64::try_from(self.network.now().as_millis()).unwrap();
+        Surroundings {
+            clock: TokioClock::new(self.unix_millis + elapsed),
+            socket: self.network.bind(address).unwrap(),
+            runtime: Arc::new(quinn::TokioRuntime),
+            seed: self.boots.get(),
+            control: ControlHost::Shared,
+            resolver: Arc::new(SystemResolver),
+            spans: None,
+        }
+    }
+
+    /// A transport without a control task.
     fn bare_transport(&self, credentials: &Credentials) -> Arc<Transport> {
-        let (surroundings, _cut) = surroundings(any_port());
+        let surroundings = self.surroundings(host(9));
         Transport::start(credentials, (Clients::Certificate, AGE), &surroundings)
             .unwrap()
             .0
@@ -238,18 +246,20 @@ impl Member {
 
     /// Drops all packets to and from the node.
     fn cut_off(&self) {
-        self.socket.is_cut.store(true, Ordering::SeqCst);
+        let own = self.address;
+        self.network
+            .drop_where(move |it| it.from == own || it.to == own);
     }
 
     fn reconnect(&self) {
-        self.socket.is_cut.store(false, Ordering::SeqCst);
+        self.network.drop_nothing();
     }
 
     /// Stops the node without notifying its peers, like SIGKILL.
     fn kill(self) -> Killed {
-        self.cut_off();
+        self.network.unplug(self.address);
+        self.data_plane.abort();
         drop((self.control, self.transport));
-        self.runtime.shutdown_timeout(Duration::from_secs(5));
         let name = self.identity.node.as_str().to_owned();
         Killed {
             name,
@@ -259,105 +269,44 @@ impl Member {
     }
 }
 
-/// Waits until all these members have the same placement of `count` members, and returns the time taken.
-fn wait_for_agreement(members: &[&Member], count: usize, within: Duration) -> Duration {
+/// Waits until all these members have the same placement of `count` members.
+async fn wait_for_agreement(members: &[&Member], count: usize, within: Duration) {
     wait_for("one placement", within, || {
         let first = members.first().unwrap().view().placement.fingerprint();
         members
             .iter()
             .all(|m| m.placed() == count && m.view().placement.fingerprint() == first)
     })
+    .await;
 }
 
-/// Polls a condition, and panics if it is not met in time.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "polls a condition of other threads, with a deadline"
-)]
-fn wait_for(what: &str, within: Duration, condition: impl Fn() -> bool) -> Duration {
-    let start = Instant::now();
+/// Polls a condition and returns the time taken. Panics if it is not met in time.
+async fn wait_for(what: &str, within: Duration, condition: impl Fn() -> bool) -> Duration {
+    let mut waited = Duration::ZERO;
     while !condition() {
-        assert!(start.elapsed() < within, "waited {within:?} for {what}");
-        std::thread::sleep(Duration::from_millis(5));
+        assert!(waited < within, "waited {within:?} for {what}");
+        sleep(POLL).await;
+        waited += POLL;
     }
-    start.elapsed()
+    waited
 }
 
-/// Any free port of loopback.
-fn any_port() -> SocketAddr {
-    SocketAddr::from((Ipv4Addr::LOCALHOST, 0))
+/// An address on the simulated network.
+fn host(number: u8) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, number], 7601))
 }
 
-fn surroundings(address: SocketAddr) -> (Surroundings, Arc<FaultySocket>) {
-    // A killed node's port becomes free when its last task has stopped.
-    let bound = RefCell::new(None);
-    wait_for("the port", Duration::from_secs(5), || {
-        *bound.borrow_mut() = crate::transport::bind(address).ok();
-        bound.borrow().is_some()
-    });
-    let inner = bound.into_inner().unwrap();
-    let seed = u64::from(inner.local_addr().unwrap().port()) << 32 | u64::from(std::process::id());
-    let is_cut = AtomicBool::new(false);
-    let socket = Arc::new(FaultySocket { inner, is_cut });
-    let surroundings = Surroundings {
-        clock: TokioClock::system(),
-        socket: socket.clone(),
-        runtime: Arc::new(quinn::TokioRuntime),
-        seed,
-        control: ControlHost::OwnThread,
-        resolver: Arc::new(SystemResolver),
-        spans: None,
-    };
-    (surroundings, socket)
+thread_local! {
+    /// All nodes of a test run on the test's thread.
+    static LOG: RefCell<String> = const { RefCell::new(String::new()) };
 }
-
-/// A socket that can drop all packets.
-#[derive(Debug)]
-struct FaultySocket {
-    inner: Arc<dyn AsyncUdpSocket>,
-    is_cut: AtomicBool,
-}
-
-impl AsyncUdpSocket for FaultySocket {
-    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        self.inner.clone().create_io_poller()
-    }
-
-    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.is_cut.load(Ordering::SeqCst) {
-            return Ok(());
-        }
-        self.inner.try_send(transmit)
-    }
-
-    fn poll_recv(
-        &self,
-        cx: &mut Context<'_>,
-        buffers: &mut [IoSliceMut<'_>],
-        meta: &mut [RecvMeta],
-    ) -> Poll<io::Result<usize>> {
-        loop {
-            let received = ready!(self.inner.poll_recv(cx, buffers, meta));
-            if !self.is_cut.load(Ordering::SeqCst) {
-                return Poll::Ready(received);
-            }
-            received?;
-        }
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.inner.local_addr()
-    }
-}
-
-static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 static CAPTURE: Once = Once::new();
 
 struct Writer;
 
 impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        LOG.lock().extend_from_slice(bytes);
+        LOG.with_borrow_mut(|log| log.push_str(&String::from_utf8_lossy(bytes)));
         Ok(bytes.len())
     }
 
@@ -368,6 +317,7 @@ impl Write for Writer {
 
 /// Starts capturing this crate's log.
 fn capture_log() {
+    LOG.take();
     CAPTURE.call_once(|| {
         let subscriber = tracing_subscriber::fmt()
             .with_env_filter("tollgate_node=debug")
@@ -379,17 +329,14 @@ fn capture_log() {
 
 /// The lines that contain all of `parts`.
 fn log_lines(parts: &[&str]) -> Vec<String> {
-    let log = LOG.lock();
-    let log = String::from_utf8_lossy(&log);
-    let found = log
-        .lines()
-        .filter(|line| parts.iter().all(|part| line.contains(part)));
-    found.map(str::to_owned).collect()
+    let matches = |line: &&str| parts.iter().all(|part| line.contains(part));
+    LOG.with_borrow(|log| log.lines().filter(matches).map(str::to_owned).collect())
 }
 
-fn wait_for_line(parts: &[&str]) {
+async fn wait_for_line(parts: &[&str]) {
     let what = format!("a log line with {parts:?}");
     wait_for(&what, Duration::from_secs(20), || {
         !log_lines(parts).is_empty()
-    });
+    })
+    .await;
 }

@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use foca::Codec as _;
-use tokio::runtime::Runtime;
 use tollgate_wire::identity::Phase;
 
 use super::{
-    Member, NodeSpec, TestCluster, any_port, log_lines, wait_for, wait_for_agreement, wait_for_line,
+    Member, NodeSpec, TestCluster, host, log_lines, simulate, wait_for, wait_for_agreement,
+    wait_for_line,
 };
 use crate::{
     gossip::{codec::GossipCodec, identity::Gossiped},
     transport::close::CloseCode,
 };
 
-fn two(cluster: &TestCluster) -> [Member; 2] {
-    let n1 = cluster.start("n1", any_port(), &[]);
-    let n2 = cluster.start("n2", any_port(), &[n1.address]);
-    wait_for_agreement(&[&n1, &n2], 2, Duration::from_secs(10));
+async fn two(cluster: &TestCluster) -> [Member; 2] {
+    let n1 = cluster.start("n1", host(1), &[]);
+    let n2 = cluster.start("n2", host(2), &[n1.address]);
+    wait_for_agreement(&[&n1, &n2], 2, Duration::from_secs(10)).await;
     [n1, n2]
 }
 
@@ -42,7 +42,7 @@ fn assert_warned_once(parts: &[&str]) {
 }
 
 /// Asserts that a node logs its refusal once, and is still joining after the join timeout.
-fn assert_stays_out(refused: &Member, seed: &Member, parts: &[&str]) {
+async fn assert_stays_out(refused: &Member, seed: &Member, parts: &[&str]) {
     let address = format!("address={}", seed.address);
     let refusal_line = [
         "ERROR",
@@ -50,13 +50,14 @@ fn assert_stays_out(refused: &Member, seed: &Member, parts: &[&str]) {
         &address,
     ];
     let refusal_line = [&refusal_line, parts].concat();
-    wait_for_line(&refusal_line);
+    wait_for_line(&refusal_line).await;
     // Another round after that changes nothing.
     let attempt_line = ["DEBUG", "cannot join through a seed", &address];
     let before = log_lines(&attempt_line).len();
     wait_for("another round", Duration::from_secs(10), || {
         log_lines(&attempt_line).len() > before
-    });
+    })
+    .await;
     assert_eq!(refused.phase(), Phase::Joining);
     assert_eq!(refused.placed(), 0);
     assert_logged_once(&refusal_line);
@@ -68,150 +69,142 @@ async fn end_of(connection: &quinn::Connection) -> quinn::ConnectionError {
     ended.expect("the connection was not closed")
 }
 
-fn runtime() -> Runtime {
-    Runtime::new().unwrap()
-}
-
 #[test]
 fn a_node_of_another_authority() {
-    let (cluster, foreign) = (TestCluster::new("home"), TestCluster::new("home"));
-    let [n1, n2] = two(&cluster);
-    let before = [snapshot(&n1), snapshot(&n2)];
-    let alien = foreign.start("alien-by-authority", any_port(), &[n1.address]);
-    let remote = format!("remote={}", alien.address);
-    wait_for_line(&["refused a connection again", &remote]);
-    assert_warned_once(&["refused a connection", &remote]);
-    let seed = format!("address={}", n1.address);
-    assert_warned_once(&["a seed does not take this node in", &seed]);
-    assert_stays_out(&alien, &n1, &["the authority"]);
-    assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
+    simulate(async |cluster| {
+        let foreign = TestCluster::new(&cluster.network);
+        let [n1, n2] = two(cluster).await;
+        let before = [snapshot(&n1), snapshot(&n2)];
+        let alien = foreign.start("alien-by-authority", host(3), &[n1.address]);
+        let remote = format!("remote={}", alien.address);
+        wait_for_line(&["refused a connection again", &remote]).await;
+        assert_warned_once(&["refused a connection", &remote]);
+        let seed = format!("address={}", n1.address);
+        assert_warned_once(&["a seed does not take this node in", &seed]);
+        assert_stays_out(&alien, &n1, &["the authority"]).await;
+        assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
+    });
 }
 
 #[test]
 fn a_client_on_the_protocol_of_peers() {
-    let cluster = TestCluster::new("clients");
-    let [n1, n2] = two(&cluster);
-    let before = [snapshot(&n1), snapshot(&n2)];
-    let credentials = cluster.ca.client("posing");
-    let end = runtime().block_on(async {
+    simulate(async |cluster| {
+        let [n1, n2] = two(cluster).await;
+        let before = [snapshot(&n1), snapshot(&n2)];
+        let credentials = cluster.ca.client("posing");
         let transport = cluster.bare_transport(&credentials);
         let connection = transport.connect_peer(&n1.view().identity).await.unwrap();
-        end_of(&connection).await
+        let end = end_of(&connection).await;
+        assert_eq!(CloseCode::of(&end), Some(CloseCode::Refused), "{end}");
+        assert_warned_once(&[
+            "refused a connection",
+            "it is a client, not a node",
+            "posing",
+        ]);
+        assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
     });
-    assert_eq!(CloseCode::of(&end), Some(CloseCode::Refused), "{end}");
-    assert_warned_once(&[
-        "refused a connection",
-        "it is a client, not a node",
-        "posing",
-    ]);
-    assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
 }
 
 #[test]
 fn a_node_of_another_cluster() {
-    let cluster = TestCluster::new("ours");
-    let [n1, n2] = two(&cluster);
-    let before = [snapshot(&n1), snapshot(&n2)];
-    let credentials = cluster.ca.in_other_cluster("stray", "others");
-    let end = runtime().block_on(async {
+    simulate(async |cluster| {
+        let [n1, n2] = two(cluster).await;
+        let before = [snapshot(&n1), snapshot(&n2)];
+        let credentials = cluster.ca.in_other_cluster("stray", "others");
         let transport = cluster.bare_transport(&credentials);
         let dialled = transport.connect_gossip(n1.address, None).await.unwrap();
-        end_of(&dialled.connection).await
+        let end = end_of(&dialled.connection).await;
+        assert_eq!(CloseCode::of(&end), Some(CloseCode::Refused), "{end}");
+        assert_warned_once(&["refused a connection", "it is of another cluster", "others"]);
+        assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
     });
-    assert_eq!(CloseCode::of(&end), Some(CloseCode::Refused), "{end}");
-    assert_warned_once(&["refused a connection", "it is of another cluster", "others"]);
-    assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
 }
 
 #[test]
 fn a_packet_whose_sender_is_not_the_node_of_the_certificate() {
-    let cluster = TestCluster::new("liars");
-    let [n1, n2] = two(&cluster);
-    let before = [snapshot(&n1), snapshot(&n2)];
-    let credentials = cluster.ca.credentials("liar");
-    // The liar forges a packet in which n2 announces that it is leaving.
-    let mut forged = n2.view().identity.clone();
-    forged.generation += 1_000;
-    forged.phase = Phase::Leaving;
-    let header = foca::Header {
-        src: Gossiped(forged),
-        src_incarnation: 0,
-        dst: Gossiped(n1.view().identity.clone()),
-        message: foca::Message::Announce,
-    };
-    let mut packet = Vec::new();
-    GossipCodec.encode_header(&header, &mut packet).unwrap();
-    let end = runtime().block_on(async {
+    simulate(async |cluster| {
+        let [n1, n2] = two(cluster).await;
+        let before = [snapshot(&n1), snapshot(&n2)];
+        let credentials = cluster.ca.credentials("liar");
+        // The liar forges a packet in which n2 announces that it is leaving.
+        let mut forged = n2.view().identity.clone();
+        forged.generation += 1_000;
+        forged.phase = Phase::Leaving;
+        let header = foca::Header {
+            src: Gossiped(forged),
+            src_incarnation: 0,
+            dst: Gossiped(n1.view().identity.clone()),
+            message: foca::Message::Announce,
+        };
+        let mut packet = Vec::new();
+        GossipCodec.encode_header(&header, &mut packet).unwrap();
         let transport = cluster.bare_transport(&credentials);
         let dialled = transport.connect_gossip(n1.address, None).await.unwrap();
         dialled
             .connection
             .send_datagram(Bytes::from(packet))
             .unwrap();
-        end_of(&dialled.connection).await
+        let end = end_of(&dialled.connection).await;
+        assert_eq!(CloseCode::of(&end), Some(CloseCode::Malformed), "{end}");
+        assert_warned_once(&["refused a gossip packet", "node_id=liar", "claimed=n2"]);
+        assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
     });
-    assert_eq!(CloseCode::of(&end), Some(CloseCode::Malformed), "{end}");
-    assert_warned_once(&["refused a gossip packet", "node_id=liar", "claimed=n2"]);
-    assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
 }
 
 #[test]
 fn a_node_with_another_hash_key() {
-    let cluster = TestCluster::new("keys");
-    let [n1, n2] = two(&cluster);
-    let before = [snapshot(&n1), snapshot(&n2)];
-    let spec = NodeSpec::new("other-key", any_port(), &[n1.address]);
-    let stranger = cluster.run(NodeSpec {
-        hash_key: [8; 16],
-        ..spec
+    simulate(async |cluster| {
+        let [n1, n2] = two(cluster).await;
+        let before = [snapshot(&n1), snapshot(&n2)];
+        let spec = NodeSpec::new("other-key", host(3), &[n1.address]);
+        let stranger = cluster.run(NodeSpec {
+            hash_key: [8; 16],
+            ..spec
+        });
+        let seed = format!("address={}", n1.address);
+        wait_for_line(&["DEBUG", "cannot join through a seed", &seed]).await;
+        assert_warned_once(&[
+            "refused a node with other cluster settings",
+            "node_id=other-key",
+        ]);
+        let reason = "other cluster settings (name, slots or hash key)";
+        assert_warned_once(&["a seed does not take this node in", &seed]);
+        assert_eq!(stranger.view().members.len(), 0);
+        assert_stays_out(&stranger, &n1, &[reason, "compare="]).await;
+        assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
     });
-    let seed = format!("address={}", n1.address);
-    wait_for_line(&["DEBUG", "cannot join through a seed", &seed]);
-    assert_warned_once(&[
-        "refused a node with other cluster settings",
-        "node_id=other-key",
-    ]);
-    let reason = "other cluster settings (name, slots or hash key)";
-    // Once, and once more after each time that the seed was too busy to answer.
-    let rounds = log_lines(&["DEBUG", "cannot join through a seed", &seed]);
-    let unanswered = rounds.iter().filter(|line| !line.contains(reason));
-    let own = log_lines(&["WARN", "a seed does not take this node in", &seed]);
-    assert!(
-        (1..=1 + unanswered.count()).contains(&own.len()),
-        "{own:#?}"
-    );
-    assert_eq!(stranger.view().members.len(), 0);
-    assert_stays_out(&stranger, &n1, &[reason, "compare="]);
-    assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
 }
 
 #[test]
 fn another_process_with_the_name_of_a_member() {
-    let cluster = TestCluster::new("twins");
-    let [n1, n2] = two(&cluster);
-    let before = [snapshot(&n1), snapshot(&n2)];
-    let twin = cluster.start("n1", any_port(), &[n1.address]);
-    let seed = format!("address={}", n1.address);
-    wait_for_line(&[
-        "WARN",
-        "a seed does not take this node in",
-        "this node's name",
-        &seed,
-    ]);
-    let remote = format!("remote={}", twin.address);
-    assert_warned_once(&["refused a connection", "it has this node's name", &remote]);
-    assert_stays_out(&twin, &n1, &["this node's name"]);
-    assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
+    simulate(async |cluster| {
+        let [n1, n2] = two(cluster).await;
+        let before = [snapshot(&n1), snapshot(&n2)];
+        let twin = cluster.start("n1", host(3), &[n1.address]);
+        let seed = format!("address={}", n1.address);
+        wait_for_line(&[
+            "WARN",
+            "a seed does not take this node in",
+            "this node's name",
+            &seed,
+        ])
+        .await;
+        let remote = format!("remote={}", twin.address);
+        assert_warned_once(&["refused a connection", "it has this node's name", &remote]);
+        assert_stays_out(&twin, &n1, &["this node's name"]).await;
+        assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
+    });
 }
 
 #[test]
 fn another_process_with_the_name_of_a_member_at_another_seed() {
-    let cluster = TestCluster::new("twins-apart");
-    let [n1, n2] = two(&cluster);
-    let before = [snapshot(&n1), snapshot(&n2)];
-    let twin = cluster.start("n1", any_port(), &[n2.address]);
-    let refused = "this node is refused by its seeds and stays out of the cluster";
-    wait_for_line(&["ERROR", refused, &n1.address.to_string()]);
-    assert_eq!((twin.phase(), twin.placed()), (Phase::Joining, 0));
-    assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
+    simulate(async |cluster| {
+        let [n1, n2] = two(cluster).await;
+        let before = [snapshot(&n1), snapshot(&n2)];
+        let twin = cluster.start("n1", host(3), &[n2.address]);
+        let refused = "this node is refused by its seeds and stays out of the cluster";
+        wait_for_line(&["ERROR", refused, &n1.address.to_string()]).await;
+        assert_eq!((twin.phase(), twin.placed()), (Phase::Joining, 0));
+        assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
+    });
 }
