@@ -1,53 +1,142 @@
 #!/usr/bin/env python3
-"""Compares the CPU time per check with that of an earlier binary, on one node and on three.
+"""Compares the CPU time per check with a baseline: an earlier binary, or a node without persistence or overrides.
 
-Both clusters share a CPU and are loaded at the same time, so that changes in the machine's speed affect both. Each
-round starts new processes, because a process keeps a bias of a few percent for its whole life. Requires Linux.
+Both sides share a CPU and are loaded at the same time, so that changes in the machine's speed affect both. Each round
+starts new processes, because a process keeps a bias of a few percent for its whole life. Requires Linux. Files go to
+TMPDIR.
 """
 
 import argparse
+import shutil
 import statistics
 import tempfile
+import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 
+import overrides
 import servers
+from servers import Cluster, Node
 
-POLICIES = '[[limit]]\nname = "quota"\nkey = ["ip"]\nlimit = 1000000\nwindow = "1d"\n'
+PERSISTENCE_TARGET, OVERRIDES_TARGET = 1.10, 1.15
+Side = Callable[[], AbstractContextManager[Cluster]]
 
 
-def measure(options: argparse.Namespace, binaries: list[str], nodes: int, protocol: str) -> list[float]:
-    """The nanoseconds per check of each binary, after a second of warm-up."""
-    with ExitStack() as stack, ThreadPoolExecutor() as pool:
-        clusters = [stack.enter_context(servers.dev(it, f"--nodes={nodes}", options.policies)) for it in binaries]
-        for seconds in (1, options.seconds):
-            runs = [pool.submit(servers.nanos_per_check, options.binary, it, protocol, seconds) for it in clusters]
-            nanos = [run.result() for run in runs]
-        return nanos
+@dataclass
+class Comparison:
+    name: str
+    baseline: Side
+    measured: Side
+    target: float | None = None
+    keys: int = 10_000
+    # The seconds of each run. Only the last counts; an earlier one is a warm-up.
+    runs: tuple[int, ...] = (1, 3)
+    # The seconds after the load whose CPU time also counts.
+    linger: float = 0
+
+    def report(self, options: argparse.Namespace) -> None:
+        for protocol in ("HTTP", "QUIC"):
+            # The sides take turns to start first.
+            orders = [1 if number % 2 else -1 for number in range(options.rounds)]
+            sides = [self.baseline, self.measured]
+            rounds = [self.measure(options, sides[::order], protocol)[::order] for order in orders]
+            ratios = [after / before for before, after in rounds]
+            ratio = statistics.median(ratios)
+            verdict = f"; target {self.target}: {'met' if ratio <= self.target else 'missed'}" if self.target else ""
+            print(
+                f"{self.name}, {protocol}: {ratio:.2f} times the baseline of "
+                f"{statistics.median(before for before, _ in rounds):.0f} ns "
+                f"(rounds {min(ratios):.2f} to {max(ratios):.2f}){verdict}"
+            )
+
+    def measure(self, options: argparse.Namespace, sides: list[Side], protocol: str) -> list[float]:
+        with ExitStack() as stack, ThreadPoolExecutor() as pool:
+            clusters = [stack.enter_context(side()) for side in sides]
+            for seconds in (*self.runs[:-1], options.seconds or self.runs[-1]):
+                nanos = list(pool.map(partial(self.nanos_per_check, options.binary, protocol, seconds), clusters))
+            return nanos
+
+    def nanos_per_check(self, binary: str, protocol: str, seconds: int, cluster: Cluster) -> float:
+        """Loads the first node, and divides the CPU time of all nodes by the checks."""
+        node = cluster["nodes"][0]
+        target = [f"--to={node['http']}"]
+        if protocol == "QUIC":
+            target = servers.quic_options(node["quic"], Path(cluster["dir"]))
+
+        def totals() -> tuple[int, float]:
+            nanos = sum(servers.cpu_nanos(it["pid"]) for it in cluster["nodes"])
+            return nanos, servers.metric(node["http"], "tollgate_limit_checks_total")
+
+        nanos_before, checks_before = totals()
+        servers.load(binary, "bench", *target, f"--clients={self.keys}", f"--seconds={seconds}")
+        time.sleep(self.linger)
+        nanos, checks = totals()
+        if servers.metric(node["http"], "tollgate_persistence_failures_total"):
+            raise SystemExit("the node could not save its counters")
+        return (nanos - nanos_before) / (checks - checks_before)
+
+
+def compare_binaries(options: argparse.Namespace) -> None:
+    for nodes in (1, 3):
+        sides = [partial(servers.with_quota, it, nodes) for it in (options.baseline, options.binary)]
+        Comparison(f"{nodes} node(s)", *sides).report(options)
+
+
+def compare_overrides(options: argparse.Namespace) -> None:
+    empty = partial(servers.with_quota, options.binary, 1)
+
+    @contextmanager
+    def filled(first_key: str) -> Iterator[Cluster]:
+        with empty() as cluster:
+            overrides.fill(options.binary, cluster, first_key)
+            yield cluster
+
+    for name, first_key in (("overrides of other keys", "11.0.0.0"), ("every checked key overridden", "10.0.0.0")):
+        Comparison(name, empty, partial(filled, first_key), OVERRIDES_TARGET).report(options)
+
+
+def compare_persistence(options: argparse.Namespace) -> None:
+    @contextmanager
+    def with_empty_disk(node: Node) -> Iterator[Cluster]:
+        shutil.rmtree(node.state, ignore_errors=True)
+        with node.running() as cluster:
+            yield cluster
+
+    with tempfile.TemporaryDirectory() as folder:
+        plain, saving = (Node(options.binary, Path(folder, name)) for name in ("plain", "saving"))
+        plain.config.write_text(plain.config.read_text().replace("[persistence]", ""))
+        sides = [partial(with_empty_disk, it) for it in (plain, saving)]
+        for keys in options.keys:
+            # The first and the last write of each key count too.
+            Comparison(f"{keys} keys", *sides, PERSISTENCE_TARGET, keys, runs=(10,), linger=1.2).report(options)
+            report_restore(saving)
+
+
+def report_restore(node: Node) -> None:
+    size = sum(file.stat().st_blocks * 512 for file in node.state.iterdir())
+    start = time.monotonic()
+    with node.running():
+        took = time.monotonic() - start
+        keys = node.metric("tollgate_replica_taken_in_series_total")
+    print(f"restored {keys:.0f} keys in {took:.2f} s ({took / keys * 1e6:.1f} us each), {size / keys:.0f} bytes each")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", help="path of the tollgate binary")
-    parser.add_argument("baseline", help="path of the earlier binary")
+    baseline = parser.add_mutually_exclusive_group(required=True)
+    baseline.add_argument("baseline", nargs="?", help="path of the earlier binary")
+    baseline.add_argument("--without", choices=["persistence", "overrides"], help="the feature that the baseline lacks")
     parser.add_argument("--rounds", type=int, default=8)
-    parser.add_argument("--seconds", type=int, default=3, help="length of each run")
+    parser.add_argument("--seconds", type=int, help="length of each run (default: 3, or 10 for persistence)")
+    parser.add_argument("--keys", type=int, nargs="+", default=[100_000, 1_000_000], help="keys for persistence")
     options = parser.parse_args()
-    with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
-        policies.write(POLICIES)
-        policies.flush()
-        options.policies = f"--policies={policies.name}"
-        for nodes, protocol in ((1, "HTTP"), (1, "QUIC"), (3, "HTTP"), (3, "QUIC")):
-            # The binaries take turns to start first.
-            orders = [1 if number % 2 else -1 for number in range(options.rounds)]
-            binaries = [options.baseline, options.binary]
-            rounds = [measure(options, binaries[::order], nodes, protocol)[::order] for order in orders]
-            ratios = [after / before for before, after in rounds]
-            print(
-                f"{nodes} node(s), {protocol}: {statistics.median(ratios):.2f} times the baseline of "
-                f"{statistics.median(before for before, _ in rounds):.0f} ns "
-                f"(rounds {min(ratios):.2f} to {max(ratios):.2f})"
-            )
+    comparisons = {None: compare_binaries, "persistence": compare_persistence, "overrides": compare_overrides}
+    comparisons[options.without](options)
 
 
 if __name__ == "__main__":

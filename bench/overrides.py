@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
-"""Measures the CPU time that 100,000 overrides and 10,000 blocked networks add to a check, and the time to a join.
+"""Measures the time to join a cluster with 100,000 overrides and 10,000 blocked networks.
 
-A node with overrides and one without share a CPU and are loaded at the same time, so that changes in the machine's
-speed affect both. It also measures the slowest check during policy reloads, and the time of an import. Requires Linux.
+It also measures the slowest check during policy reloads, and the time of an import. Requires Linux.
 """
 
 import argparse
@@ -14,19 +13,17 @@ import shutil
 import signal
 import statistics
 import subprocess
-import tempfile
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import servers
+from servers import POLICIES, Cluster, is_ready, wait_until
 
 OVERRIDES, NETWORKS = 100_000, 10_000
-CHECK_TARGET, JOIN_TARGET_SECONDS = 1.15, 2.0
-POLICIES = '[[limit]]\nname = "quota"\nkey = ["ip"]\nlimit = 1000000\nwindow = "1d"\n'
+JOIN_TARGET_SECONDS = 2.0
 DEADLINE_MS, RELOADS = 50, 5
 PAGE_POLLS = (
     "/v1/cluster",
@@ -36,7 +33,6 @@ PAGE_POLLS = (
     "/v1/policies",
     "/v1/overrides?page_size=100",
 )
-Cluster = dict[str, Any]
 
 
 def fill(binary: str, cluster: Cluster, first_key: str) -> None:
@@ -67,40 +63,9 @@ def require_all(url: str) -> None:
         raise SystemExit(f"{url} lacks overrides")
 
 
-def compare(options: argparse.Namespace, name: str, first_key: str) -> None:
-    with (
-        servers.dev(options.binary, "--nodes=1", options.policies) as without,
-        servers.dev(options.binary, "--nodes=1", options.policies) as measured,
-        ThreadPoolExecutor() as pool,
-    ):
-        fill(options.binary, measured, first_key)
-        for protocol in ("HTTP", "QUIC"):
-            rounds = []
-            for _ in range(options.rounds):
-                runs = [
-                    pool.submit(
-                        servers.nanos_per_check,
-                        options.binary,
-                        it,
-                        protocol,
-                        options.seconds,
-                    )
-                    for it in (without, measured)
-                ]
-                rounds.append([run.result() for run in runs])
-            ratios = [after / before for before, after in rounds]
-            ratio = statistics.median(ratios)
-            print(
-                f"{name}, {protocol}: {ratio:.2f} times the baseline of "
-                f"{statistics.median(before for before, _ in rounds):.0f} ns "
-                f"(rounds {min(ratios):.2f} to {max(ratios):.2f}); "
-                f"target {CHECK_TARGET}: {'met' if ratio <= CHECK_TARGET else 'missed'}"
-            )
-
-
 def join_seconds(options: argparse.Namespace, is_filled: bool) -> float:
     """The time until the second of two nodes is ready after a start with an empty disk."""
-    with servers.dev(options.binary, "--nodes=2", options.policies, cpus=2) as cluster:
+    with servers.with_quota(options.binary, 2, cpus=2) as cluster:
         node, folder = cluster["nodes"][1], Path(cluster["dir"])
         os.kill(node["pid"], signal.SIGTERM)
         wait_until(lambda: "the node has left" in (folder / "n2.log").read_text())
@@ -152,9 +117,7 @@ def time_checks(url: str, done: threading.Event) -> list[float]:
 def reload_stall(options: argparse.Namespace) -> None:
     """Reports the slowest check while the policies are reloaded and the status page's calls are polled."""
     with (
-        servers.dev(
-            options.binary, "--nodes=1", options.policies, cpus=2
-        ) as cluster,
+        servers.with_quota(options.binary, 1, cpus=2) as cluster,
         ThreadPoolExecutor() as pool,
     ):
         fill(options.binary, cluster, "10.0.0.0")
@@ -194,7 +157,7 @@ def import_list(options: argparse.Namespace, count: int) -> None:
     """Reports the time to import a list of networks into an empty node."""
     first = ipaddress.ip_address("64.0.0.0")
     networks = "".join(f"{first + (n << 8)}/{24 + n % 9}\n" for n in range(count))
-    with servers.dev(options.binary, "--nodes=1", options.policies, cpus=2) as cluster:
+    with servers.with_quota(options.binary, 1, cpus=2) as cluster:
         node, start = cluster["nodes"][0], time.monotonic()
         command = [options.binary, "overrides", "import", "-", f"--to={node['http']}"]
         subprocess.run(
@@ -211,46 +174,21 @@ def import_list(options: argparse.Namespace, count: int) -> None:
     )
 
 
-def is_ready(url: str) -> bool:
-    try:
-        servers.get(f"{url}/readyz")
-    except OSError:
-        return False
-    return True
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 120
-    while not condition():
-        if time.monotonic() > deadline:
-            raise SystemExit("timed out waiting for a node")
-        time.sleep(0.01)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", help="path of the tollgate binary")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=5, help="length of each run")
     parser.add_argument(
         "--only",
         choices=["reload", "import"],
-        help="run this measurement instead of the others",
+        help="run this measurement instead of the join",
     )
     options = parser.parse_args()
-    with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
-        policies.write(POLICIES)
-        policies.flush()
-        options.policies = f"--policies={policies.name}"
-        if options.only == "reload":
-            reload_stall(options)
-            return
-        if options.only == "import":
-            import_list(options, OVERRIDES // 10)
-            import_list(options, OVERRIDES)
-            return
-        compare(options, "overrides of other keys", "11.0.0.0")
-        compare(options, "every checked key overridden", "10.0.0.0")
+    if options.only == "reload":
+        reload_stall(options)
+    elif options.only == "import":
+        import_list(options, OVERRIDES // 10)
+        import_list(options, OVERRIDES)
+    else:
         empty, filled = (
             join_seconds(options, is_filled=False),
             join_seconds(options, is_filled=True),

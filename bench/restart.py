@@ -18,7 +18,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import servers
-from persistence import Node
+from servers import Node
 
 POLICIES = '[[limit]]\nname = "quota"\nkey = ["user"]\nalgorithm = "fixed-window"\nlimit = 100\nwindow = "365d"\n'
 BATCH = 1_000
@@ -90,7 +90,7 @@ def fill(node: Node, keys: int) -> float:
     """Saves the keys with ample memory, and returns the bytes that they took."""
     (node.folder / "policies.toml").write_text(POLICIES)
     set_budget(node, 4096)
-    with node.running("n1.toml"):
+    with node.running():
         if count_used_once(node, keys, peek=False) != keys:
             raise SystemExit("some keys were not counted")
         return node.metric("tollgate_store_used_bytes ")

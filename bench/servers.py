@@ -2,17 +2,20 @@
 
 import json
 import os
+import shutil
 import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
 CPUS = sorted(os.sched_getaffinity(0))
+POLICIES = '[[limit]]\nname = "quota"\nkey = ["ip"]\nlimit = 1000000\nwindow = "1d"\n'
+Cluster = dict[str, Any]
 
 
 def pinned(cpus: list[int], *command: str) -> list[str]:
@@ -51,18 +54,20 @@ def load(*command: str) -> str:
     return result.stdout
 
 
-def nanos_per_check(binary: str, cluster: dict[str, Any], protocol: str, seconds: int) -> float:
-    """Loads the first node of a `dev` cluster with 10,000 keys, and divides the CPU time of all nodes by the checks."""
-    node = cluster["nodes"][0]
-    target = quic_options(node["quic"], Path(cluster["dir"])) if protocol == "QUIC" else [f"--to={node['http']}"]
+def is_ready(url: str) -> bool:
+    try:
+        get(f"{url}/readyz")
+    except OSError:
+        return False
+    return True
 
-    def totals() -> tuple[int, float]:
-        return sum(cpu_nanos(it["pid"]) for it in cluster["nodes"]), metric(node["http"], "tollgate_limit_checks_total")
 
-    nanos_before, checks_before = totals()
-    load(binary, "bench", *target, "--clients=10000", f"--seconds={seconds}")
-    nanos, checks = totals()
-    return (nanos - nanos_before) / (checks - checks_before)
+def wait_until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 120
+    while not condition():
+        if time.monotonic() > deadline:
+            raise SystemExit("timed out waiting for a node")
+        time.sleep(0.01)
 
 
 @contextmanager
@@ -75,10 +80,46 @@ def running(*command: str, cpus: int = 1) -> Iterator[subprocess.Popen[str]]:
 
 
 @contextmanager
-def dev(binary: str, *arguments: str, cpus: int = 1) -> Iterator[dict[str, Any]]:
+def dev(binary: str, *arguments: str, cpus: int = 1) -> Iterator[Cluster]:
     """A `tollgate dev` cluster, as its JSON announcement."""
     with running(binary, "dev", "--base-port=0", "--json", *arguments, cpus=cpus) as process:
         yield json.loads(process.stdout.readline())
+
+
+@contextmanager
+def with_quota(binary: str, nodes: int, cpus: int = 1) -> Iterator[Cluster]:
+    """A `tollgate dev` cluster with POLICIES."""
+    with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
+        policies.write(POLICIES)
+        policies.flush()
+        with dev(binary, f"--nodes={nodes}", f"--policies={policies.name}", cpus=cpus) as cluster:
+            yield cluster
+
+
+class Node:
+    """The files of a one-node `tollgate dev` cluster with POLICIES, from which it can be started again."""
+
+    def __init__(self, binary: str, folder: Path) -> None:
+        with dev(binary, "--nodes=1", "--max-memory-mb=512") as cluster:
+            shutil.copytree(cluster["dir"], folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("n1"))
+        self.binary, self.folder, self.addresses = binary, folder, cluster["nodes"][0]
+        self.config, self.state = folder / "n1.toml", folder / "n1/state"
+        (folder / "policies.toml").write_text(POLICIES)
+
+    def metric(self, name: str) -> float:
+        return metric(self.addresses["http"], name)
+
+    @contextmanager
+    def running(self) -> Iterator[Cluster]:
+        command = pinned(CPUS[:1], self.binary, "node", f"--config={self.config}")
+        with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
+            try:
+                wait_until(lambda: process.poll() is not None or is_ready(self.addresses["http"]))
+                if process.returncode is not None:
+                    raise SystemExit(f"the node exited with {process.returncode}")
+                yield {"dir": self.folder, "nodes": [self.addresses | {"pid": process.pid}]}
+            finally:
+                process.terminate()
 
 
 @contextmanager
