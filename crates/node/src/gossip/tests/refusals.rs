@@ -140,6 +140,8 @@ fn a_packet_whose_sender_is_not_the_node_of_the_certificate() {
         GossipCodec.encode_header(&header, &mut packet).unwrap();
         let transport = cluster.bare_transport(&credentials);
         let dialled = transport.connect_gossip(n1.address, None).await.unwrap();
+        // A datagram that overtakes the end of the handshake is dropped.
+        tokio::time::sleep(Duration::from_millis(10)).await;
         dialled
             .connection
             .send_datagram(Bytes::from(packet))
