@@ -9,7 +9,8 @@ use std::{
 };
 
 use quinn::{
-    ClientConfig, EndpointConfig, IdleTimeout, ServerConfig, TransportConfig, VarInt,
+    AckFrequencyConfig, ClientConfig, EndpointConfig, IdleTimeout, ServerConfig, TransportConfig,
+    VarInt,
     congestion::{Controller, ControllerFactory, CubicConfig},
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
 };
@@ -30,6 +31,12 @@ const DATA_KEEP_ALIVE: Duration = Duration::from_secs(26);
 /// repeats prolong an overload, so an overloaded dialler adds a quarter of its *slack* (the extra
 /// time in its timeouts), and the accepting side keeps QUIC's default.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
+/// How long the accepting side of a data connection may delay an acknowledgement.
+///
+/// quinn sends no acknowledgements while data waits for its congestion window. If reports and replication fill both
+/// sides' windows, the connection stalls until a probe timeout, which includes this delay. With QUIC's default of
+/// 25 ms, the checks on that connection would fail over. Most acknowledgements leave with a response anyway.
+const MAX_ACK_DELAY: Duration = Duration::from_millis(3);
 /// The most streams that the remote side may open. Their state is allocated in advance.
 const MAX_BIDI_STREAMS: VarInt = VarInt::from_u32(16);
 const MAX_UNI_STREAMS: VarInt = VarInt::from_u32(8);
@@ -78,6 +85,9 @@ pub(super) fn peer_client(tls: Arc<QuicClientConfig>, slack: Duration) -> Client
     let mut settings = transport();
     settings.keep_alive_interval(Some(DATA_KEEP_ALIVE));
     settings.datagram_receive_buffer_size(None);
+    let mut acknowledgements = AckFrequencyConfig::default();
+    acknowledgements.max_ack_delay(Some(MAX_ACK_DELAY));
+    settings.ack_frequency_config(Some(acknowledgements));
     client(tls, settings, slack)
 }
 

@@ -1,4 +1,4 @@
-//! Tests of authentication and protocol negotiation, over loopback sockets.
+//! Tests of authentication and protocol negotiation over loopback sockets, and of congestion on a simulated link.
 
 #![expect(clippy::print_stdout, reason = "the time that was measured")]
 
@@ -8,17 +8,19 @@ use std::{
     time::Duration,
 };
 
-use quinn::{ConnectionError, crypto::rustls::QuicClientConfig};
+use quinn::{Connection, ConnectionError, crypto::rustls::QuicClientConfig};
 use rustls::ClientConfig;
 use tokio::time::timeout;
 use tollgate_limit::NodeId;
+use tollgate_sim::{LinkConditions, Network, Simulation};
 use tollgate_wire::{ALPN_CLIENT, ALPN_PEER, identity::Identity};
 
 use super::{Accepted, DialError, Transport, close::CloseCode};
 use crate::{
     clock::{Clock as _, TokioClock},
-    config::{Clients, Surroundings},
+    config::{Clients, ControlHost, Surroundings},
     credentials::{Credentials, tests::TestCa},
+    seeds::SystemResolver,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -289,4 +291,70 @@ async fn the_newest_common_version_is_negotiated() {
     for name in ["tollgate", "tollgate-peer"] {
         assert!(dial(name, &[99]).await.is_err());
     }
+}
+
+#[test]
+fn bulk_data_in_both_directions_does_not_stall_a_data_connection() {
+    let run = Simulation::run(1, async |simulation| {
+        let (ca, network) = (TestCa::new("prod"), simulation.network());
+        set_delay(network, 1);
+        let [(n1, mut accepted), (n2, _accepted)] = [1, 2].map(|host| {
+            let surroundings = Surroundings {
+                clock: TokioClock::system(),
+                socket: network.bind(([10, 0, 0, host], 7601).into()).unwrap(),
+                runtime: Arc::new(quinn::TokioRuntime),
+                seed: host.into(),
+                control: ControlHost::Shared,
+                resolver: Arc::new(SystemResolver),
+                spans: None,
+            };
+            let credentials = ca.credentials(&format!("n{host}"));
+            Transport::start(&credentials, (Clients::Off, TIMEOUT), &surroundings).unwrap()
+        });
+        let address = n1.local_address().unwrap();
+        let dialled = n2.connect_peer(&identity("n1", address)).await.unwrap();
+        let data = [dialled, accepted.peers.recv().await.unwrap().connection];
+        let dialled = n2.connect_gossip(address, None).await.unwrap();
+        let gossip = [dialled, accepted.gossip.recv().await.unwrap()].map(|it| it.connection);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        [
+            longest_stall(network, data).await,
+            longest_stall(network, gossip).await,
+        ]
+    });
+    let [data, with_quic_defaults] = run.unwrap().output.map(|it| it.as_millis());
+    assert!(data < 15, "stalled for {data} ms");
+    assert!(with_quic_defaults > 20, "only {with_quic_defaults} ms");
+}
+
+/// Sends 200 kB each way at once, and returns the longest time in which one end received nothing.
+async fn longest_stall(network: &Network, ends: [Connection; 2]) -> Duration {
+    let exchange = async |end: &Connection| {
+        let mut send = end.open_uni().await.unwrap();
+        send.write_all(&vec![0; 200_000]).await.unwrap();
+        send.finish().unwrap();
+        let mut receive = end.accept_uni().await.unwrap();
+        let (mut last, mut longest) = (network.now(), Duration::ZERO);
+        while let Some(_chunk) = receive.read_chunk(usize::MAX, true).await.unwrap() {
+            longest = longest.max(network.now().saturating_sub(last));
+            last = network.now();
+        }
+        longest
+    };
+    // Each end sends its whole window before it has anything to acknowledge.
+    set_delay(network, 4);
+    let restore_delay = async {
+        tokio::time::sleep(Duration::from_millis(4)).await;
+        set_delay(network, 1);
+    };
+    let (one, other, ()) = tokio::join!(exchange(&ends[0]), exchange(&ends[1]), restore_delay);
+    one.max(other)
+}
+
+fn set_delay(network: &Network, millis: u64) {
+    network.set_conditions(LinkConditions {
+        delay: Duration::from_millis(millis),
+        jitter: Duration::ZERO,
+        ..LinkConditions::default()
+    });
 }
