@@ -130,7 +130,7 @@ impl DeferredCheck {
 
     /// Works out the answer. Returns `None` if there is nothing to send, because the deadline has passed or `NoAnswer`
     /// was the last word.
-    async fn resolve(&self, send_no_answer: impl Fn()) -> Option<Answer> {
+    async fn resolve(&self, send_no_answer: impl Fn() + Sync) -> Option<Answer> {
         loop {
             let now = self.server.local.clock.now();
             if now >= self.deadline {
@@ -150,7 +150,14 @@ impl DeferredCheck {
                 // Wait for the slot to arrive here. A timeout makes it `Overdue`, so the next round decides either way.
                 Disposition::Hold => drop(self.await_handoff().await),
                 Disposition::Relay(to, until) => {
-                    return self.relay(now, until, &to, send_no_answer).await;
+                    let answer = self.relay(now, until, &to, &send_no_answer).await;
+                    // This node may have become the owner during the relay. The sender would then find no other owner
+                    // and fail over. `NotOwner` means that nothing was charged, so choose again.
+                    let is_rejected =
+                        matches!(answer, Some(Answer::Failed(Reply::NotOwner { .. })));
+                    if !(is_rejected && self.is_owner()) {
+                        return answer;
+                    }
                 }
                 // The "copy" is the replica. A decision is *degraded* if the replica may lack some counts.
                 Disposition::DecideOnCopy { degraded } => return self.decide_as_standby(degraded),
@@ -177,6 +184,14 @@ impl DeferredCheck {
         let slots = self.server.local.slot_state(&self.asks);
         let (role, owner) = (self.asked_as(), self.remote_owner());
         Disposition::choose(role, &slots, (now, self.deadline), owner.as_ref())
+    }
+
+    fn is_owner(&self) -> bool {
+        let state = self.server.local.slot_state(&self.asks);
+        matches!(
+            state,
+            SlotState::Held | SlotState::Awaiting | SlotState::Overdue
+        )
     }
 
     const fn asked_as(&self) -> AskedAs {

@@ -62,6 +62,8 @@ struct RestartState {
     unrestored_members: Vec<Absence>,
     /// Set if the old log has no roster, until this node owns slots and expects no more counters from its peers.
     is_starting_without_roster: bool,
+    /// Whether another member was already active while this node was joining.
+    has_found_running_cluster: bool,
     last_view: Option<Arc<View>>,
     departures: DepartureTracker,
     /// When the membership last changed; `None` once a roster describes it.
@@ -239,7 +241,10 @@ impl Persister {
         // Say that a whole cluster restarts, and this node has lost its disk. Without a roster it knows of no member to
         // wait for, so its own recovery completes at once. Its peers do have counters to send, but they ask it to
         // degrade only once they have joined. So this node looks out for such peers itself.
-        let expects_counters = restart.is_starting_without_roster && self.may_peers_restore(view);
+        restart.has_found_running_cluster |=
+            view.phase() == Phase::Joining && !view.placement.members().is_empty();
+        let expects_counters =
+            restart.is_starting_without_roster && self.may_peers_restore(view, restart);
         let is_own_complete = restart.stage.is_recovery_complete();
         let owns_slots = view.own.is_some();
         if owns_slots && is_own_complete && !expects_counters {
@@ -252,7 +257,11 @@ impl Persister {
     }
 
     /// Whether a peer may have saved counters to send. A node that has yet to find its cluster assumes so.
-    fn may_peers_restore(&self, view: &View) -> bool {
+    fn may_peers_restore(&self, view: &View, restart: &RestartState) -> bool {
+        if restart.has_found_running_cluster {
+            // Assume nothing of peers without a status, or the new nodes of a scale-out would degrade each other.
+            return self.statuses().is_any_node_restoring();
+        }
         let is_looking_for_cluster = view.own.is_none() && view.members.is_empty();
         is_looking_for_cluster || self.statuses().may_any_peer_be_restoring(&view.members)
     }

@@ -1,12 +1,12 @@
 //! A cluster under a scheduler: discovery, stale DNS, replaced members and zones.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
-use tokio::time::sleep;
+use tokio::{task::JoinSet, time::sleep};
 use tollgate_limit::{Decision, NodeId};
 use tollgate_node::{ForgetError, Timeouts};
 use tollgate_sim::{
-    Simulation,
+    LinkConditions, Simulation,
     rig::{Deployment, Dns, Launch, Rig, Seat, Settings},
     shipped::{self, Profile},
 };
@@ -91,6 +91,89 @@ fn the_scheduler_profile_holds() {
             "{:?}",
             report.trouble
         );
+    }
+}
+
+/// The deploys and the load of the process tests in `tests/it/fleet/deploys.rs`, where no node lacks CPU time.
+fn assert_deploys_degrade_nothing(seed: u64, delay_ms: u64, deadline_ms: u64) {
+    let run = Simulation::run(seed, async |simulation| {
+        simulation.network().set_conditions(LinkConditions {
+            delay: Duration::from_millis(delay_ms),
+            ..LinkConditions::default()
+        });
+        let mut timeouts = Timeouts::adaptive();
+        timeouts.check_deadline = Duration::from_millis(deadline_ms);
+        let settings = Settings {
+            limits: vec![limit("user", 1_000_000, window(HOUR))],
+            timeouts,
+            spans: None,
+        };
+        let (rig, is_done) = (Rig::new(simulation, settings).unwrap(), Cell::new(false));
+        if seed.is_multiple_of(2) {
+            rig.enable_persistence();
+        }
+        rig.start_all(3).unwrap();
+        rig.settle(PATIENCE).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let deploys = async {
+            scale_out_blue_green_and_surge(&rig).await;
+            is_done.set(true);
+        };
+        let load = async {
+            let mut checks = JoinSet::new();
+            while !is_done.get() {
+                for node in rig.entries().into_iter().filter_map(|seat| rig.node(seat)) {
+                    let key = (checks.len() % KEYS).to_string();
+                    checks.spawn(async move { ask(&node, &[("user", &key)], 1).await });
+                }
+                sleep(Duration::from_millis(8)).await;
+            }
+            checks.join_all().await
+        };
+        let ((), decisions) = tokio::join!(deploys, load);
+        let degraded = decisions.iter().filter(|it| it.is_degraded()).count();
+        assert_eq!(degraded, 0, "of {} with seed {seed}", decisions.len());
+        for (key, decision) in check_all(&rig, Seat(12)).await.iter().enumerate() {
+            let admitted = (key..decisions.len()).step_by(KEYS).count() as u64;
+            assert_eq!(decision.limits[0].verdict.used, admitted + 1, "seed {seed}");
+        }
+    });
+    run.unwrap();
+}
+
+async fn scale_out_blue_green_and_surge(rig: &Rig) {
+    let start = async |seats: &[u8]| {
+        let start = |seat: &u8| rig.start(Seat(*seat)).unwrap();
+        let nodes: Vec<_> = seats.iter().map(start).collect();
+        let are_ready = || nodes.iter().all(|node| node.is_active());
+        rig.wait_until("ready", PATIENCE, are_ready).await.unwrap();
+    };
+    let deployment = Deployment::new(rig, 1);
+    sleep(Duration::from_secs(1)).await;
+    start(&[4, 5, 6]).await;
+    start(&[7, 8, 9]).await;
+    for old in 1..=6 {
+        deployment.stop(Seat(old)).await;
+    }
+    for old in 7..=9 {
+        start(&[old + 3]).await;
+        deployment.stop(Seat(old)).await;
+    }
+    rig.settle(PATIENCE).await.unwrap();
+}
+
+#[test]
+fn scale_out_blue_green_and_surge_degrade_nothing() {
+    assert_deploys_degrade_nothing(0, 1, 50);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn scale_out_blue_green_and_surge_degrade_nothing_at_any_distance() {
+    for seed in 0..10 {
+        assert_deploys_degrade_nothing(seed, 1, 50);
+        // A round trip of 30 ms. Simultaneous changes can pass a slot on twice, which takes eight of them.
+        assert_deploys_degrade_nothing(seed, 14, 250);
     }
 }
 
