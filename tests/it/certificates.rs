@@ -9,7 +9,7 @@ use tollgate_node::{
 };
 
 use crate::harness::{
-    Dev, DevOptions, PATIENT, Signal, Traffic, is_node, now, run, send_signal, text, until,
+    Dev, DevOptions, Load, PATIENT, Signal, is_node, now, run, send_signal, text, until,
 };
 
 /// How long what is not promised in seconds may take on a busy machine.
@@ -17,8 +17,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const RELOADS: &str = "tollgate_certificates_reloads_total";
 const FAILURES: &str = "tollgate_certificates_reload_failures_total";
 const REJECTED: &str = "tollgate_certificates_rejected";
-/// Checks a second.
-const RATE: u32 = 100;
+/// Each key gets one check a second.
+const KEYS: u64 = 100;
 const DAY: u64 = 86_400;
 
 const PER_IP: &str = r#"
@@ -101,9 +101,8 @@ fn an_authority_is_replaced_under_load_and_no_check_notices() {
         fs::write(&config, after).unwrap();
         restart(&mut cluster, number);
     }
-    let urls: Vec<_> = cluster.nodes.iter().map(|it| it.http.clone()).collect();
-    let traffic = Traffic::start(&urls, RATE);
-    traffic.until_not_degraded(PATIENCE);
+    let load = Load::start(&cluster, [0, 1, 2].repeat(4), KEYS, 1);
+    load.until_not_degraded(PATIENCE);
     let (settled, logged) = (now(), [0, 1, 2].map(|number| cluster.log(number).len()));
 
     let other = tempfile::tempdir().unwrap();
@@ -126,19 +125,11 @@ fn an_authority_is_replaced_under_load_and_no_check_notices() {
     fs::write(&known, new).unwrap();
     until_taken(&cluster, 3);
 
-    let since: Vec<_> = traffic.since(settled);
-    drop(traffic.end());
-    let wrong: Vec<_> = since
-        .iter()
-        .filter(|asked| asked.status != Ok(200) || asked.is_degraded)
-        .collect();
-    assert!(
-        wrong.is_empty(),
-        "{} of {}: {:?}",
-        wrong.len(),
-        since.len(),
-        wrong[0]
-    );
+    let totals = load.finish();
+    let wrong = totals
+        .since(settled)
+        .find(|it| !it.is_admitted() || it.is_degraded());
+    assert!(wrong.is_none(), "{totals}: {wrong:?}");
     for (number, logged) in logged.into_iter().enumerate() {
         let log = cluster.log(number).split_off(logged);
         for bad in ["breaker opened", "refused a connection", "takes no gossip"] {

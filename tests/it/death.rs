@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::harness::{Asked, Dev, DevOptions, Signal, Traffic, now, send_signal, until};
+use crate::harness::{Dev, DevOptions, Load, Signal, Totals, now, send_signal, until};
 
 const PER_IP: &str = r#"
 [[limit]]
@@ -17,8 +17,8 @@ const MOST_WITHIN: Duration = Duration::from_millis(50 + 50);
 const ALL_WITHIN: Duration = Duration::from_secs(1);
 /// Within which a second passes without a degraded answer, on a machine that may be busy.
 const CALM: Duration = Duration::from_secs(30);
-/// Checks a second.
-const RATE: u32 = 200;
+/// Each key gets one check a second.
+const KEYS: u64 = 200;
 
 fn cluster() -> Dev {
     Dev::start(&DevOptions {
@@ -32,15 +32,9 @@ fn cluster() -> Dev {
 #[ignore = "long tier"]
 fn a_killed_node_costs_no_check_and_comes_back() {
     let mut cluster = cluster();
-    let urls = [cluster.nodes[0].http.clone(), cluster.nodes[2].http.clone()];
-    let traffic = Traffic::start(&urls, RATE);
-    let start = now();
-    until("n2 decides checks", Duration::from_secs(10), || {
-        traffic
-            .since(start)
-            .iter()
-            .any(|asked| asked.node == "n2")
-            .then_some(())
+    let load = Load::start(&cluster, [0, 2].repeat(4), KEYS, 1);
+    load.until("n2 decides checks", |it| {
+        it.sent.iter().any(|sent| sent.is_decided_on("n2"))
     });
     send_signal(cluster.nodes[1].pid, Signal::Kill);
     let killed = now();
@@ -50,20 +44,18 @@ fn a_killed_node_costs_no_check_and_comes_back() {
         });
     }
     let settled = now();
-    traffic.until_not_degraded(CALM);
+    load.until_not_degraded(CALM);
     cluster.restart(1);
     for number in 0..3 {
         cluster.until_seen(number, "n2 is back", Duration::from_secs(5), |seen| {
             seen.active() == ["n1", "n2", "n3"]
         });
     }
-    traffic.until_not_degraded(CALM);
-    let asked = traffic.end();
-    all_were_answered(&asked);
-    let between = asked
-        .iter()
-        .filter(|asked| asked.at > killed && asked.at < settled);
-    let wrong = between.filter(|asked| asked.node == "n2" && !asked.is_degraded);
+    load.until_not_degraded(CALM);
+    let totals = load.finish();
+    all_were_answered(&totals);
+    let between = totals.since(killed).filter(|sent| sent.at < settled);
+    let wrong = between.filter(|sent| sent.is_decided_on("n2") && !sent.is_degraded());
     assert_eq!(wrong.count(), 0, "the dead node decided");
 }
 
@@ -73,8 +65,7 @@ fn a_suspended_node_costs_no_check_and_counts_nothing_late() {
     let cluster = cluster();
     let held = key_of(&cluster, "n3");
     let before = used(&cluster, &held);
-    let urls = [cluster.nodes[0].http.clone(), cluster.nodes[1].http.clone()];
-    let traffic = Traffic::start(&urls, RATE);
+    let load = Load::start(&cluster, [0, 1].repeat(4), KEYS, 1);
     send_signal(cluster.nodes[2].pid, Signal::Stop);
     let stopped = now();
     // Asked all along: what waits at n3 must not be counted when it wakes.
@@ -103,8 +94,8 @@ fn a_suspended_node_costs_no_check_and_counts_nothing_late() {
         (all_active && one).then_some(())
     });
     assert!(resumed.elapsed() < Duration::from_secs(10));
-    traffic.until_not_degraded(CALM);
-    all_were_answered(&traffic.end());
+    load.until_not_degraded(CALM);
+    all_were_answered(&load.finish());
     // What was admitted without n3 is counted once it is back, once; and what it had read when it was stopped.
     let counted = used(&cluster, &held);
     assert!(
@@ -133,22 +124,10 @@ fn used(cluster: &Dev, ip: &str) -> u64 {
     })
 }
 
-fn all_were_answered(asked: &[Asked]) {
-    let wrong: Vec<_> = asked
-        .iter()
-        .filter(|it| !matches!(it.status, Ok(200 | 429)))
-        .collect();
-    assert!(
-        wrong.is_empty(),
-        "{} of {}: {:?}",
-        wrong.len(),
-        asked.len(),
-        wrong[0]
-    );
-    let mut took: Vec<_> = asked.iter().map(|asked| asked.took).collect();
-    took.sort_unstable();
-    let slowest = took[took.len() - 1];
+fn all_were_answered(totals: &Totals) {
+    totals.assert_all_decided();
+    let slowest = totals.quantile(1000);
     assert!(slowest < ALL_WITHIN, "the slowest took {slowest:?}");
-    let most = took[took.len() * 99 / 100];
+    let most = totals.quantile(990);
     assert!(most < MOST_WITHIN, "99 % took {most:?}");
 }

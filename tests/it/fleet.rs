@@ -8,20 +8,18 @@ mod deploys;
 mod faults;
 mod idle;
 mod latency;
-mod load;
 mod network;
 mod scale;
-mod workers;
 
-use std::{thread, time::Duration};
+use std::time::Duration;
 
-use crate::harness::{Dev, DevOptions, Node, now};
+use crate::harness::{Dev, DevOptions, Node, hold, now, until};
 
 /// The limit for waits that have no stated bound.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A cluster with default settings and one hard limit for each key.
-fn start(nodes: u16, limit: u32) -> Dev {
+fn start(nodes: u16, limit: u64) -> Dev {
     Dev::start_alone(&DevOptions {
         nodes,
         policies: &policies(limit),
@@ -29,7 +27,7 @@ fn start(nodes: u16, limit: u32) -> Dev {
     })
 }
 
-fn policies(limit: u32) -> String {
+fn policies(limit: u64) -> String {
     format!(
         "[[limit]]\nname = \"per-ip\"\nkey = [\"ip\"]\nlimit = {limit}\nwindow = \"1h\"\nhard = true\n"
     )
@@ -87,18 +85,16 @@ fn settled_placement(node: &mut Node, count: usize) -> Result<String, String> {
         .ok_or(answer.text)
 }
 
+fn until_ready(cluster: &Dev, node: usize) {
+    let mut api = cluster.node(node);
+    until("the node is ready", PATIENCE, || {
+        api.get("/readyz").ok().filter(|it| it.status == 200)
+    });
+}
+
 /// How often all nodes together have logged a message.
 fn logged(cluster: &Dev, message: &str) -> usize {
     (0..cluster.nodes.len())
         .map(|node| cluster.log(node).matches(message).count())
         .sum()
-}
-
-/// Lets a fault, a measurement or the gap between two requests last for a given time.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the duration is part of the scenario"
-)]
-fn hold(duration: Duration) {
-    thread::sleep(duration);
 }

@@ -1,18 +1,20 @@
 //! Real clusters for tests: `tollgate dev` as a child process, killed when dropped.
 
 mod dev;
+mod load;
 mod node;
 mod processes;
 pub(crate) mod quic;
-mod traffic;
 mod wait;
+mod workers;
 
 pub(crate) use self::{
     dev::{Dev, DevNode, DevOptions, PATIENT, is_node},
+    load::{Load, Sent, Totals},
     node::{Answered, Node},
     processes::{Signal, peak_resident_bytes, resident_bytes, send_signal},
-    traffic::{Asked, Traffic},
-    wait::{now, until},
+    wait::{hold, now, until},
+    workers::Workers,
 };
 
 use std::{

@@ -10,7 +10,6 @@ mod in_turn;
 mod join;
 mod kill;
 mod last_one;
-mod load;
 mod rolling_restart;
 mod soak;
 mod stalls;

@@ -5,26 +5,20 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use super::{
-    PATIENCE, hold,
-    load::{Load, Totals},
-    network::Network,
-    settle, start,
-    workers::Workers,
-};
+use super::{PATIENCE, network::Network, settle, start};
 use crate::{
     certificates::expire_first_node,
-    harness::{Dev, until},
+    harness::{Dev, Load, Totals, Workers, hold, until},
     overrides::{remove, set, until_listed},
 };
 
 /// Enough to cover the 20 pairs of owner and standby.
-const KEYS: u32 = 60;
+const KEYS: u64 = 60;
 /// Checks a second for each key.
-const RATE: u32 = 5;
-const LIMIT: u32 = 40;
+const RATE: u64 = 5;
+const LIMIT: u64 = 40;
 /// The checks that arrive for one key in two seconds.
-const EXCESS: u32 = 2 * RATE;
+const EXCESS: u64 = 2 * RATE;
 
 #[test]
 #[ignore = "long tier"]
@@ -54,7 +48,7 @@ fn a_node_restarts_behind_a_broken_link() {
     cluster.restart(1);
     load.advance(12 * RATE);
     let mut totals = load.finish();
-    totals.errors.retain(|(entry, _)| *entry != 1);
+    totals.sent.retain(|it| it.result.is_ok() || it.entry != 1);
     check("broken link and restart", &totals, LIMIT);
     assert!(totals.max(|key| key.admitted) <= LIMIT + EXCESS);
     settle(&cluster, 0..5);
@@ -111,14 +105,13 @@ fn the_later_override_wins_when_a_partition_heals() {
             response.unwrap().limit()["limit"].as_u64().unwrap()
         })
     };
-    let usual = u64::from(LIMIT);
     assert_eq!(limits_on(left), [0, 0, 1, 3]);
-    assert_eq!(limits_on(right), [usual, usual, 2, usual]);
+    assert_eq!(limits_on(right), [LIMIT, LIMIT, 2, LIMIT]);
 
     network.heal();
     until_all_list(vec![&renewed, &later, &only_left]);
     for node in 0..5 {
-        assert_eq!(limits_on(node), [usual, 0, 2, 3]);
+        assert_eq!(limits_on(node), [LIMIT, 0, 2, 3]);
     }
 }
 
@@ -163,7 +156,7 @@ fn starve(period: Duration) {
     check(&format!("5% of every {period:?}"), &load.finish(), LIMIT);
 }
 
-fn five_behind_a_proxy(limit: u32) -> (Dev, Network) {
+fn five_behind_a_proxy(limit: u64) -> (Dev, Network) {
     let mut cluster = start(5, limit);
     let network = Network::interpose(&mut cluster, Duration::ZERO);
     settle(&cluster, 0..5);
@@ -171,9 +164,9 @@ fn five_behind_a_proxy(limit: u32) -> (Dev, Network) {
 }
 
 #[track_caller]
-fn check(fault: &str, totals: &Totals, limit: u32) {
+fn check(fault: &str, totals: &Totals, limit: u64) {
     println!("{fault}, limit {limit}: {totals}");
-    assert_eq!(totals.errors.first(), None);
+    totals.assert_all_decided();
     assert!(totals.max(|key| key.unmarked) <= limit + EXCESS);
     // A check that times out can be charged twice, but the cluster must keep admitting.
     assert!(totals.min(|key| key.admitted) >= limit / 2);

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 
-use super::{hold, policies, size, start};
-use crate::harness::{Dev, DevOptions, now, resident_bytes};
+use super::{policies, size, start};
+use crate::harness::{Dev, DevOptions, hold, now, resident_bytes};
 
 /// Long enough to include the slowest periodic task.
 const WINDOW: Duration = Duration::from_secs(10);

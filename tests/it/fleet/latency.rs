@@ -6,13 +6,12 @@ use serde_json::Value;
 
 use super::{
     PATIENCE,
-    load::Load,
     network::{Network, restart_all},
     settle, start,
 };
-use crate::harness::{Dev, run, text, until};
+use crate::harness::{Dev, Load, run, text, until};
 
-const LIMIT: u32 = 10;
+const LIMIT: u64 = 10;
 
 #[test]
 #[ignore = "long tier"]
@@ -33,7 +32,7 @@ fn a_70_ms_round_trip_is_exact_with_the_deadline_that_status_names() {
         lines.find(|line| line.starts_with("warning: check_deadline_ms = 50 "))
     });
     println!("{warning}");
-    let needed: u32 = warning.rsplit(' ').next().unwrap().parse().unwrap();
+    let needed: u64 = warning.rsplit(' ').next().unwrap().parse().unwrap();
     restart_all(&mut cluster, |_, config| {
         format!("check_deadline_ms = {needed}\n{config}")
     });
@@ -46,7 +45,7 @@ fn assert_exact(cluster: &Dev, round_trip_ms: f64) {
     load.advance(3 * LIMIT);
     let totals = load.finish();
     println!("{round_trip_ms} ms round trip, limit {LIMIT}: {totals}");
-    assert_eq!(totals.errors.first(), None);
+    totals.assert_all_decided();
     assert_eq!(
         (
             totals.min(|key| key.admitted),

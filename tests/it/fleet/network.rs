@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-use super::{PATIENCE, hold, workers::Workers};
-use crate::harness::{Dev, Signal, is_node, now, send_signal, until};
+use super::PATIENCE;
+use crate::harness::{Dev, Signal, Workers, hold, is_node, now, send_signal, until};
 
 /// The most packets on their way to one node. Beyond this, the socket's buffer fills and drops them.
 const MAX_QUEUED: usize = 4_096;
@@ -111,7 +111,8 @@ pub(super) fn restart_all(cluster: &mut Dev, edit: impl Fn(usize, String) -> Str
     (0..cluster.nodes.len()).for_each(|node| cluster.restart(node));
 }
 
-/// Kills all nodes and edits their configuration files.
+/// Kills all nodes, edits their configuration files and deletes their saved state. A node that had saved a member list
+/// would degrade the whole cluster until those members are back.
 pub(super) fn stop_all(cluster: &Dev, edit: impl Fn(usize, String) -> String) {
     for node in &cluster.nodes {
         send_signal(node.pid, Signal::Kill);
@@ -122,5 +123,9 @@ pub(super) fn stop_all(cluster: &Dev, edit: impl Fn(usize, String) -> String) {
     for node in 0..cluster.nodes.len() {
         let path = &cluster.nodes[node].config;
         fs::write(path, edit(node, fs::read_to_string(path).unwrap())).unwrap();
+        let state = path.with_extension("").join("state");
+        if state.exists() {
+            fs::remove_dir_all(state).unwrap();
+        }
     }
 }

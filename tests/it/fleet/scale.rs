@@ -6,8 +6,8 @@ use std::{
     time::Duration,
 };
 
-use super::{PATIENCE, hold, load::Load, logged, settle, size, start, workers::Workers};
-use crate::harness::{Dev, Signal, now, run, send_signal, text, until};
+use super::{PATIENCE, logged, network::stop_all, settle, size, start, until_ready};
+use crate::harness::{Dev, Load, Signal, Workers, hold, now, run, send_signal, text, until};
 
 const DECLARED_DOWN: &str = "a member is gone";
 
@@ -34,8 +34,8 @@ fn fifty_nodes_start_together() {
 #[test]
 #[ignore = "long tier"]
 fn fifty_nodes_under_load_lose_one_and_gain_ten() {
-    const KEYS: u32 = 500;
-    const LIMIT: u32 = 40;
+    const KEYS: u64 = 500;
+    const LIMIT: u64 = 40;
     let mut cluster = start(size(50), LIMIT);
     let nodes = cluster.nodes.len();
     let joiners = nodes..nodes + nodes / 5;
@@ -61,7 +61,7 @@ fn fifty_nodes_under_load_lose_one_and_gain_ten() {
         joiners.len()
     );
     println!("total limit {quota}: {totals}");
-    assert_eq!(totals.errors.first(), None);
+    totals.assert_all_decided();
     assert!(totals.sum(|key| key.admitted).abs_diff(quota) <= quota / 100);
     assert!(after_kill.max(after_join) <= Duration::from_secs(15));
 }
@@ -69,18 +69,15 @@ fn fifty_nodes_under_load_lose_one_and_gain_ten() {
 #[test]
 #[ignore = "long tier"]
 fn thirty_nodes_keep_their_counts_beside_busy_loops() {
-    const KEYS: u32 = 250;
-    const LIMIT: u32 = 3;
+    const KEYS: u64 = 250;
+    const LIMIT: u64 = 3;
     let cluster = start(size(30), LIMIT);
     let nodes = cluster.nodes.len();
     let load = Load::start(&cluster, 0..nodes, KEYS, 2);
     load.advance(2 * LIMIT);
     drop(load);
 
-    let mut loops = Workers::default();
-    for _ in 0..nodes.div_ceil(4) {
-        loops.repeat(|| ());
-    }
+    let loops = busy_loops(nodes.div_ceil(4));
     hold(Duration::from_secs(30));
     drop(loops);
     let took = settle(&cluster, 0..nodes);
@@ -91,13 +88,39 @@ fn thirty_nodes_keep_their_counts_beside_busy_loops() {
             node.get(&path).ok()?.body["used"].as_u64()
         })
     });
-    let lost = used.filter(|used| *used < u64::from(LIMIT)).count();
+    let lost = used.filter(|used| *used < LIMIT).count();
     let down = logged(&cluster, DECLARED_DOWN);
     println!(
         "{nodes} nodes: settled {took:.1?} after the busy loops, {down} declared down, {lost} keys lost counts"
     );
     assert!(took <= Duration::from_secs(10));
     assert_eq!(lost, 0);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn large_weights_do_not_delay_a_start_beside_busy_loops() {
+    let [light, heavy] = [1, 255].map(|weight| {
+        let mut cluster = start(7, 1);
+        send_signal(cluster.process_id(), Signal::Stop);
+        stop_all(&cluster, |node, config| {
+            format!("weight = {}\n{config}", if node < 3 { weight } else { 1 })
+        });
+        let _loops = busy_loops(8);
+        let begun = now();
+        (0..7).for_each(|node| cluster.restart(node));
+        settle(&cluster, 0..7);
+        (0..7).for_each(|node| until_ready(&cluster, node));
+        begun.elapsed()
+    });
+    println!("seven nodes: ready in {light:.1?}, and in {heavy:.1?} with weight 255 on three");
+    assert!(heavy <= (2 * light).max(Duration::from_secs(5)));
+}
+
+fn busy_loops(count: usize) -> Workers {
+    let mut loops = Workers::default();
+    (0..count).for_each(|_| loops.repeat(|| ()));
+    loops
 }
 
 /// Writes the files of one more node, which [`Dev::restart`] can start.

@@ -38,3 +38,12 @@ pub(crate) fn until<T>(what: &str, within: Duration, mut look: impl FnMut() -> O
         thread::sleep(POLL_INTERVAL);
     }
 }
+
+/// Lets a fault, a measurement or the gap between two requests last for a given time.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the duration is part of the scenario"
+)]
+pub(crate) fn hold(duration: Duration) {
+    thread::sleep(duration);
+}

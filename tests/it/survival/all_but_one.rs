@@ -2,18 +2,14 @@
 
 use std::time::Duration;
 
-use super::{
-    cluster,
-    load::{Load, faulty, tallies},
-    until_settled,
-};
-use crate::harness::{Signal, is_node, send_signal, until};
+use super::{cluster, until_settled};
+use crate::harness::{Load, Signal, is_node, send_signal, until};
 
 const NODES: usize = 4;
 const LIMIT: u64 = 150;
 /// Checks a second.
-const RATE: u32 = 400;
-const CLIENTS: u32 = 20;
+const RATE: u64 = 400;
+const CLIENTS: u64 = 20;
 const LEAVE: Duration = Duration::from_secs(15);
 
 #[test]
@@ -21,19 +17,10 @@ const LEAVE: Duration = Duration::from_secs(15);
 fn the_one_that_stays_has_all_counts_when_all_others_leave_at_once() {
     let cluster = cluster(u16::try_from(NODES).unwrap(), LIMIT, "1h");
     let stays = NODES - 1;
-    let urls = [cluster.nodes[stays].http.clone()];
-    let load = Load::start(&urls, RATE, |number| {
+    let load = Load::with_failover(&cluster, [stays], RATE, |number| {
         format!("192.0.2.{}", number % CLIENTS)
     });
-    let asked = |times: u64| {
-        until("all asked for more", Duration::from_secs(60), || {
-            let tallies = load.tallies();
-            let enough = |client: &str| tallies.get(client).is_some_and(|it| it.sent > times);
-            let mut clients = (0..CLIENTS).map(|number| format!("192.0.2.{number}"));
-            clients.all(|client| enough(&client)).then_some(())
-        });
-    };
-    asked(LIMIT / 2);
+    load.advance(LIMIT / 2);
     for node in &cluster.nodes[..stays] {
         send_signal(node.pid, Signal::Terminate);
     }
@@ -42,16 +29,14 @@ fn the_one_that_stays_has_all_counts_when_all_others_leave_at_once() {
         (!others.any(is_node)).then_some(())
     });
     until_settled(&cluster, &[stays]);
-    asked(2 * LIMIT);
-    let sent = load.end();
-    let faulty = faulty(&sent);
-    assert!(faulty.is_empty(), "{}: {:?}", faulty.len(), faulty[0]);
-    let tallies = tallies(&sent);
-    let alone: u64 = tallies.values().map(|tally| tally.alone).sum();
-    println!("all but one: {} checks, {alone} admitted alone", sent.len());
-    let wrong: Vec<_> = tallies
-        .iter()
-        .filter(|(_, tally)| !(LIMIT..=LIMIT + tally.alone).contains(&tally.admitted))
-        .collect();
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    load.until("every key has exceeded its limit", |it| {
+        it.min(|key| key.decided) > 2 * LIMIT
+    });
+    let totals = load.finish();
+    totals.assert_all_decided();
+    println!("all but one: {totals}");
+    for (ip, key) in &totals.keys {
+        let bounds = LIMIT..=LIMIT + key.without_owner;
+        assert!(bounds.contains(&key.admitted), "{ip}: {key:?}");
+    }
 }

@@ -1,7 +1,7 @@
 //! A key that is flooded at a node that does not own it costs its owner, and the other keys, next to nothing.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -12,12 +12,8 @@ use std::{
 
 use tollgate_client::{Check, Client, ClientConfig, Credentials, Pairs, Subject, Trust};
 
-use super::{
-    cluster,
-    load::{Load, faulty, quantile},
-    owner_of,
-};
-use crate::harness::{Dev, Node, now, until};
+use super::{cluster, owner_of};
+use crate::harness::{Dev, Load, Node, now, until};
 
 const LIMIT: u64 = 100;
 /// How often the hot key is asked, each second.
@@ -25,7 +21,7 @@ const FLOOD: u32 = 9_000;
 /// How long.
 const SECONDS: u32 = 6;
 /// Checks a second of other keys.
-const OTHERS: u32 = 100;
+const OTHERS: u64 = 100;
 /// Forwards of the hot key that are a few: one for each second that its denial is known, the hundred that were
 /// admitted, and what was under way when the first denial came.
 const FEW: u64 = LIMIT + 300;
@@ -105,20 +101,17 @@ fn a_flooded_key_is_refused_where_it_is_asked() {
     let owner = owner_of(&cluster, 0, ip).unwrap();
     let owner: usize = owner[1..].parse::<usize>().unwrap() - 1;
     let entry = (owner + 1) % 3;
-    let urls = [cluster.nodes[entry].http.clone()];
-    let others = |number: u32| format!("10.{}.{}.1", number / 250 % 250, number % 250);
-    let quiet = Load::start(&urls, OTHERS, others);
-    until(
-        "the others asked for a while",
-        Duration::from_secs(30),
-        || (quiet.so_far(<[_]>::len) > usize::try_from(OTHERS * 3).unwrap()).then_some(()),
-    );
-    let quiet = quiet.end();
+    let others = |number: u64| format!("10.{}.{}.1", number / 250 % 250, number % 250);
+    let quiet = Load::with_failover(&cluster, [entry], OTHERS, others);
+    quiet.until("three seconds of checks", |it| {
+        it.sent.len() as u64 > 3 * OTHERS
+    });
+    let quiet = quiet.finish();
     let decided = "tollgate_owner_checks_total{outcome=\"decided\"} ";
     let cached = "tollgate_limit_checks_total{policy=\"default\",limit=\"per-ip\",outcome=\"refused\",decided_by=\"cached\"} ";
     let mut at_owner = cluster.node(owner);
     let before = metric(&mut at_owner, decided);
-    let load = Load::start(&urls, OTHERS, move |number| {
+    let load = Load::with_failover(&cluster, [entry], OTHERS, move |number| {
         format!("11.{}.{}.1", number / 250 % 250, number % 250)
     });
     let told = Arc::new(Flood::default());
@@ -137,12 +130,12 @@ fn a_flooded_key_is_refused_where_it_is_asked() {
         });
     });
     let took = started.elapsed();
-    let sent = load.end();
+    let totals = load.finish();
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     // Of the other keys some were the owner's, too.
-    let keys: BTreeSet<_> = sent.iter().map(|one| &one.client).collect();
-    let others_there = keys
-        .iter()
+    let others_there = totals
+        .keys
+        .keys()
         .filter(|ip| owner_of(&cluster, entry, ip).as_deref() == Some(&format!("n{}", owner + 1)))
         .count();
     let forwards = metric(&mut at_owner, decided) - before;
@@ -155,13 +148,12 @@ fn a_flooded_key_is_refused_where_it_is_asked() {
         count(&told.asked),
         count(&told.admitted),
         known * 1_000 / count(&told.asked),
-        quantile(&sent, 990),
-        quantile(&quiet, 990),
+        totals.quantile(990),
+        quiet.quantile(990),
     );
     assert_eq!(count(&told.admitted), LIMIT);
     assert!(failed.is_empty(), "{failed:?}");
     assert!(forwards <= FEW, "{forwards} forwarded");
     assert!(known + FEW >= count(&told.asked), "{known}");
-    let faulty = faulty(&sent);
-    assert!(faulty.is_empty(), "{}: {:?}", faulty.len(), faulty[0]);
+    totals.assert_all_decided();
 }

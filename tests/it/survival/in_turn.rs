@@ -2,17 +2,13 @@
 
 use std::time::Duration;
 
-use super::{
-    cluster,
-    load::{Load, faulty, tallies},
-    until_settled,
-};
-use crate::harness::{Dev, Signal, is_node, now, send_signal, until};
+use super::{cluster, until_settled};
+use crate::harness::{Dev, Load, Signal, is_node, now, send_signal, until};
 
 const LIMIT: u64 = 150;
 /// Checks a second.
-const RATE: u32 = 400;
-const CLIENTS: u32 = 20;
+const RATE: u64 = 400;
+const CLIENTS: u64 = 20;
 /// Restarts of each node.
 const ROUNDS: usize = 2;
 /// A node leaves within this.
@@ -22,32 +18,23 @@ const LEAVE: Duration = Duration::from_secs(12);
 #[ignore = "long tier"]
 fn two_nodes_restarted_in_turn_without_a_pause_keep_all_counts() {
     let mut cluster = cluster(2, LIMIT, "1h");
-    let urls: Vec<_> = cluster.nodes.iter().map(|node| node.http.clone()).collect();
-    let load = Load::start(&urls, RATE, |number| {
+    let load = Load::with_failover(&cluster, 0..2, RATE, |number| {
         format!("192.0.2.{}", number % CLIENTS)
     });
     for number in [0, 1].repeat(ROUNDS) {
         restart(&mut cluster, number);
     }
     until_settled(&cluster, &[0, 1]);
-    until("all asked for more", Duration::from_secs(60), || {
-        let tallies = load.tallies();
-        let enough = |client: &str| tallies.get(client).is_some_and(|it| it.sent > 2 * LIMIT);
-        let mut clients = (0..CLIENTS).map(|number| format!("192.0.2.{number}"));
-        clients.all(|client| enough(&client)).then_some(())
+    load.until("every key has exceeded its limit", |it| {
+        it.min(|key| key.decided) > 2 * LIMIT
     });
-    let sent = load.end();
-    let faulty = faulty(&sent);
-    assert!(faulty.is_empty(), "{}: {:?}", faulty.len(), faulty[0]);
-    let tallies = tallies(&sent);
-    let alone: u64 = tallies.values().map(|tally| tally.alone).sum();
-    println!("two in turn: {} checks, {alone} admitted alone", sent.len());
-    let is_wrong = |admitted, alone| !(LIMIT..=LIMIT + alone).contains(&admitted);
-    let wrong: Vec<_> = tallies
-        .iter()
-        .filter(|(_, tally)| is_wrong(tally.admitted, tally.alone))
-        .collect();
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    let totals = load.finish();
+    totals.assert_all_decided();
+    println!("two in turn: {totals}");
+    for (ip, key) in &totals.keys {
+        let bounds = LIMIT..=LIMIT + key.without_owner;
+        assert!(bounds.contains(&key.admitted), "{ip}: {key:?}");
+    }
 }
 
 /// Ends a node, starts it again, and waits just until it says that it is ready.

@@ -2,20 +2,14 @@
 
 use std::time::Duration;
 
-use super::{
-    cluster,
-    load::{Load, faulty, quantile, tallies},
-    owner_of,
-    stalls::StallWatch,
-    until_settled,
-};
-use crate::harness::{Dev, Signal, is_node, send_signal, until};
+use super::{cluster, owner_of, stalls::StallWatch, until_settled};
+use crate::harness::{Dev, Load, Signal, is_node, send_signal, until};
 
 const NODES: usize = 6;
 const LIMIT: u64 = 40;
 /// Checks a second.
-const RATE: u32 = 400;
-const CLIENTS: u32 = 240;
+const RATE: u64 = 400;
+const CLIENTS: u64 = 240;
 /// The deadline of a check: no check waits longer. Of all to the millisecond that is tested in virtual time (`in_time`
 /// and `survival` of the simulator): here a node may get a processor late that other tests are using.
 const DEADLINE: Duration = Duration::from_millis(50);
@@ -26,11 +20,7 @@ const ALL_WITHIN: Duration = Duration::from_secs(1);
 #[ignore = "long tier"]
 fn a_node_that_joins_under_load_takes_keys_with_their_counts() {
     let (mut cluster, five) = five_of_six();
-    let urls: Vec<_> = five
-        .iter()
-        .map(|number| cluster.nodes[*number].http.clone())
-        .collect();
-    let client = |number: u32| format!("192.0.2.{}", number % CLIENTS);
+    let client = |number: u64| format!("192.0.2.{}", number % CLIENTS);
     let owners = |cluster: &_| -> Vec<String> {
         let clients = (0..CLIENTS).map(client);
         clients
@@ -43,23 +33,16 @@ fn a_node_that_joins_under_load_takes_keys_with_their_counts() {
     };
     let before = owners(&cluster);
     let watch = StallWatch::start();
-    let load = Load::start(&urls, RATE, client);
-    let sent_each = |load: &Load| {
-        let tallies = load.tallies();
-        tallies.values().map(|tally| tally.sent).min().unwrap_or(0)
-    };
-    until(
-        "half of the limits is used",
-        Duration::from_secs(60),
-        || (sent_each(&load) >= LIMIT / 2).then_some(()),
-    );
+    let load = Load::with_failover(&cluster, five, RATE, client);
+    load.advance(LIMIT / 2);
     cluster.restart(NODES - 1);
     let all: Vec<_> = (0..NODES).collect();
     until_settled(&cluster, &all);
-    until("all limits are used", Duration::from_secs(120), || {
-        (sent_each(&load) >= LIMIT + 10).then_some(())
+    load.until("all limits are used", |it| {
+        it.min(|key| key.decided) >= LIMIT + 10
     });
-    let sent = load.end();
+    let totals = load.finish();
+    let sent = &totals.sent;
     let stalls = watch.end();
     let after = owners(&cluster);
     let moved = before
@@ -68,7 +51,7 @@ fn a_node_that_joins_under_load_takes_keys_with_their_counts() {
         .filter(|(was, is)| was != is)
         .count();
     let degraded = sent.iter().filter(|one| one.is_degraded()).count();
-    let slowest = quantile(&sent, 1000);
+    let slowest = totals.quantile(1000);
     // As far as the machine ran the nodes.
     let mut took: Vec<_> = sent.iter().map(|one| stalls.took_without(one)).collect();
     took.sort_unstable();
@@ -77,19 +60,24 @@ fn a_node_that_joins_under_load_takes_keys_with_their_counts() {
         "join: {} checks, {degraded} degraded, {moved} of {CLIENTS} keys moved, p99 {:?}, slowest {slowest:?}, \
          {} beyond the deadline without the {:?} in which the machine was late",
         sent.len(),
-        quantile(&sent, 990),
+        totals.quantile(990),
         sent.len() - in_time,
         stalls.sum(),
     );
     let to_the_sixth = before.iter().zip(&after).filter(|(was, is)| was != is);
     assert!(to_the_sixth.clone().all(|(_, is)| is == "n6"));
     assert!((20..=64).contains(&moved), "{moved} of {CLIENTS} moved");
-    let faulty = faulty(&sent);
-    assert!(faulty.is_empty(), "{}: {:?}", faulty.len(), faulty[0]);
-    for (client, tally) in tallies(&sent) {
+    totals.assert_all_decided();
+    for (client, tally) in &totals.keys {
         // Where a busy machine made a node answer without the owner, its share of P2.
-        assert!(tally.admitted <= LIMIT + tally.alone, "{client}: {tally:?}");
-        assert!(tally.admitted + tally.alone >= LIMIT, "{client}: {tally:?}");
+        assert!(
+            tally.admitted <= LIMIT + tally.without_owner,
+            "{client}: {tally:?}"
+        );
+        assert!(
+            tally.admitted + tally.without_owner >= LIMIT,
+            "{client}: {tally:?}"
+        );
     }
     assert!(in_time * 100 >= sent.len() * 99, "{in_time}");
     assert!(slowest < ALL_WITHIN, "{slowest:?}");

@@ -2,12 +2,8 @@
 
 use std::time::Duration;
 
-use super::{
-    cluster,
-    load::{End, Load, Sent},
-    owner_of, used,
-};
-use crate::harness::{Signal, now, send_signal, until};
+use super::{cluster, owner_of, used};
+use crate::harness::{Load, Sent, Signal, now, send_signal};
 
 const LIMIT: u64 = 1000;
 /// What is used when the owner is killed.
@@ -17,7 +13,7 @@ const UNSENT: u64 = LIMIT / 32;
 /// How long a charge waits at most until it is sent.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Checks a second.
-const RATE: u32 = 150;
+const RATE: u64 = 150;
 
 #[test]
 #[ignore = "long tier"]
@@ -55,17 +51,9 @@ fn kill_owner_of(nodes: u16, number: usize, survivors: Survivors) {
         .find(|client| owner_of(&cluster, 0, client).unwrap() == owner)
         .unwrap();
     let others: Vec<_> = (0..nodes).filter(|other| *other != number).collect();
-    let urls: Vec<_> = others
-        .iter()
-        .map(|other| cluster.nodes[*other].http.clone())
-        .collect();
     let key = client.clone();
-    let load = Load::start(&urls, RATE, move |_| key.clone());
-    until("900 are used", Duration::from_secs(60), || {
-        let admitted = |sent: &[Sent]| sent.iter().filter(|one| one.is_admitted()).count();
-        let admitted = load.so_far(admitted);
-        (u64::try_from(admitted).unwrap() >= USED).then_some(())
-    });
+    let load = Load::with_failover(&cluster, others.clone(), RATE, move |_| key.clone());
+    load.until("900 are used", |it| it.sum(|key| key.admitted) >= USED);
     let killed = now();
     send_signal(cluster.nodes[number].pid, Signal::Kill);
     let dead = now();
@@ -77,16 +65,12 @@ fn kill_owner_of(nodes: u16, number: usize, survivors: Survivors) {
             |seen| seen.active().len() == nodes - 1,
         );
     }
-    until("the new owner refuses", Duration::from_secs(60), || {
-        let refused =
-            |one: &Sent| matches!(&one.end, End::Refused(said) if said.degraded == is_minority);
-        let last = |sent: &[Sent]| {
-            sent.last_chunk::<20>()
-                .is_some_and(|it| it.iter().all(refused))
-        };
-        load.so_far(last).then_some(())
+    let is_refused = |one: &Sent| !one.is_admitted() && one.is_degraded() == is_minority;
+    load.until("the new owner refuses", |it| {
+        it.sent.iter().rev().take(20).all(is_refused)
     });
-    let sent = load.end();
+    let totals = load.finish();
+    let sent = &totals.sent;
     let count = |is: &dyn Fn(&Sent) -> bool| {
         u64::try_from(sent.iter().filter(|one| is(one)).count()).unwrap()
     };
@@ -102,6 +86,5 @@ fn kill_owner_of(nodes: u16, number: usize, survivors: Survivors) {
         used(&cluster, others[0], &client)
     );
     assert!((least..=most).contains(&admitted), "{admitted}");
-    let faulty = super::load::faulty(&sent);
-    assert!(faulty.is_empty(), "{}: {:?}", faulty.len(), faulty[0]);
+    totals.assert_all_decided();
 }

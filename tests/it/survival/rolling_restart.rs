@@ -5,18 +5,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{
-    load::{End, Load, Sent, faulty, quantile, tallies},
-    per_ip, until_settled,
-};
-use crate::harness::{Dev, DevOptions, Signal, is_node, now, send_signal, until};
+use super::{per_ip, until_settled};
+use crate::harness::{Dev, DevOptions, Load, Sent, Signal, is_node, now, send_signal, until};
 
 const NODES: usize = 5;
 const LIMIT: u64 = 200;
 /// Checks a second.
-const RATE: u32 = 500;
+const RATE: u64 = 500;
 /// Clients with more demand than their limit; others ask once in a while.
-const BUSY: u32 = 20;
+const BUSY: u64 = 20;
 /// A node leaves within this.
 const LEAVE: Duration = Duration::from_secs(12);
 
@@ -29,8 +26,7 @@ fn a_rolling_restart_of_all_nodes_keeps_all_counts() {
         policies: &per_ip(LIMIT, "1h"),
         more: &[],
     });
-    let urls: Vec<_> = cluster.nodes.iter().map(|node| node.http.clone()).collect();
-    let load = Load::start(&urls, RATE, |number| match number % 5 {
+    let load = Load::with_failover(&cluster, 0..NODES, RATE, |number| match number % 5 {
         0 => format!("198.51.{}.{}", number / 250 % 8, number % 250),
         _ => format!("192.0.2.{}", number % BUSY),
     });
@@ -49,18 +45,12 @@ fn a_rolling_restart_of_all_nodes_keeps_all_counts() {
         events.push((now(), "settled"));
     }
     events.push((now() + LEAVE, "end"));
-    let enough = |tallies: &[u64]| tallies.iter().all(|sent| *sent > 2 * LIMIT);
-    until(
-        "all busy clients asked for more",
-        Duration::from_secs(120),
-        || {
-            let tallies = load.tallies();
-            let busy = (0..BUSY).filter_map(|number| tallies.get(&format!("192.0.2.{number}")));
-            let busy: Vec<_> = busy.map(|tally| tally.sent).collect();
-            enough(&busy).then_some(())
-        },
-    );
-    let sent = load.end();
+    load.until("every busy client has exceeded its limit", |it| {
+        let mut busy = (0..BUSY).filter_map(|number| it.keys.get(&format!("192.0.2.{number}")));
+        busy.all(|key| key.decided > 2 * LIMIT)
+    });
+    let totals = load.finish();
+    let sent = &totals.sent;
     let degraded = sent.iter().filter(|one| one.is_degraded()).count();
     let share =
         f64::from(u32::try_from(degraded).unwrap()) / f64::from(u32::try_from(sent.len()).unwrap());
@@ -68,15 +58,14 @@ fn a_rolling_restart_of_all_nodes_keeps_all_counts() {
         "rolling restart: {} checks, {degraded} degraded ({:.3} %), p99 {:?}, slowest {:?}",
         sent.len(),
         share * 100.0,
-        quantile(&sent, 990),
-        quantile(&sent, 1000),
+        totals.quantile(990),
+        totals.quantile(1000),
     );
-    tell(&sent, &events);
-    let faulty = faulty(&sent);
-    assert!(faulty.is_empty(), "{}: {:?}", faulty.len(), faulty[0]);
-    for (client, tally) in tallies(&sent) {
-        let most = LIMIT + tally.alone;
-        let least = tally.sent.min(LIMIT);
+    tell(sent, &events);
+    totals.assert_all_decided();
+    for (client, tally) in &totals.keys {
+        let most = LIMIT + tally.without_owner;
+        let least = tally.decided.min(LIMIT);
         assert!(
             (least..=most).contains(&tally.admitted),
             "{client}: {tally:?}, not within {least} and {most}"
@@ -107,9 +96,9 @@ fn tell(sent: &[Sent], events: &[(Instant, &str)]) {
     }
     let mut by = BTreeMap::<_, u64>::new();
     for one in sent.iter().filter(|one| one.is_degraded()) {
-        if let End::Admitted(said) | End::Refused(said) = &one.end {
+        if let Ok(it) = &one.result {
             let at = events.iter().rposition(|(at, _)| *at <= one.at);
-            *by.entry((at, said.node.as_str(), said.by.as_str()))
+            *by.entry((at, it.node.as_str(), it.decided_by.as_str()))
                 .or_default() += 1;
         }
     }

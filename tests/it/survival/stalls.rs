@@ -12,8 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::load::Sent;
-use crate::harness::now;
+use crate::harness::{Sent, now};
 
 /// Threads that look: enough that each processor has one mostly.
 const WATCHERS: usize = 6;

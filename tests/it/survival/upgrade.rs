@@ -4,21 +4,18 @@ use std::{ffi::OsStr, fs, path::Path, process::Command};
 
 use serde_json::{Value, json};
 
-use super::{
-    AGREE,
-    load::{Load, faulty, tallies},
-    per_ip, until_settled, used,
-};
+use super::{AGREE, per_ip, until_settled, used};
 use crate::{
     harness::{
-        Dev, DevOptions, PATIENT, previous_is_at_least, previous_release, text, tollgate, until,
+        Dev, DevOptions, Load, PATIENT, previous_is_at_least, previous_release, text, tollgate,
+        until,
     },
     overrides,
 };
 
 const NODES: [usize; 3] = [0, 1, 2];
 /// Enough keys that every node owns some.
-const KEYS: u32 = 60;
+const KEYS: u64 = 60;
 
 #[test]
 #[ignore = "long tier"]
@@ -33,8 +30,9 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
     let mut cluster = Dev::start_program(Path::new(&previous), &options);
     let has_overrides = previous_is_at_least("0.3.0");
     let mut blocked = Vec::new();
-    let urls: Vec<_> = cluster.nodes.iter().map(|node| node.http.clone()).collect();
-    let load = Load::start(&urls, 200, |number| format!("192.0.2.{}", number % KEYS));
+    let load = Load::with_failover(&cluster, NODES, 200, |number| {
+        format!("192.0.2.{}", number % KEYS)
+    });
     for (round, (from, to)) in [(&previous, &current), (&current, &previous)]
         .into_iter()
         .enumerate()
@@ -66,14 +64,12 @@ fn nodes_are_upgraded_and_rolled_back_one_by_one_without_losing_a_count() {
             }
         }
     }
-    let sent = load.end();
-    let degraded = sent.iter().filter(|one| one.is_degraded()).count();
-    println!("upgrade: {} checks, {degraded} degraded", sent.len());
-    assert!(faulty(&sent).is_empty(), "{:?}", faulty(&sent));
-    let tallies = tallies(&sent);
-    assert_eq!(u32::try_from(tallies.len()), Ok(KEYS));
-    for (ip, tally) in tallies {
-        assert_eq!(tally.admitted, tally.sent, "{ip}");
+    let totals = load.finish();
+    println!("upgrade: {totals}");
+    totals.assert_all_decided();
+    assert_eq!(totals.keys.len() as u64, KEYS);
+    for (ip, tally) in totals.keys {
+        assert_eq!(tally.admitted, tally.decided, "{ip}");
         until_used(&cluster, &ip, tally.admitted);
     }
     for log in NODES.map(|number| cluster.log(number)) {

@@ -9,14 +9,14 @@ use std::{
 };
 
 #[derive(Default)]
-pub(super) struct Workers {
+pub(crate) struct Workers {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Workers {
     /// Repeats a step on a new thread until this is dropped.
-    pub(super) fn repeat(&mut self, mut step: impl FnMut() + Send + 'static) {
+    pub(crate) fn repeat(&mut self, mut step: impl FnMut() + Send + 'static) {
         let stop = Arc::clone(&self.stop);
         self.threads.push(thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
