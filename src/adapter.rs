@@ -59,6 +59,8 @@ pub(crate) struct NodeAdapter {
     pub(crate) grpc_tls_reloads: Reloads,
     /// The names of the enabled front ends that blocks do not apply to.
     pub(crate) front_ends_without_policies: Mutex<Vec<&'static str>>,
+    /// Why token files are unusable.
+    pub(crate) token_warnings: Mutex<Vec<String>>,
     log: Arc<LogQueue>,
     leaving: AtomicBool,
     address_warning: Mutex<Option<String>>,
@@ -83,6 +85,7 @@ impl NodeAdapter {
             envoy_reloads: Reloads::default(),
             grpc_tls_reloads: Reloads::default(),
             front_ends_without_policies: Mutex::default(),
+            token_warnings: Mutex::default(),
             log,
             leaving: AtomicBool::new(false),
             address_warning: Mutex::default(),

@@ -5,6 +5,7 @@ mod node;
 mod operator;
 mod overrides;
 mod policies;
+mod token;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -60,7 +61,7 @@ impl CommandFactory for Arguments {
 impl Args for Arguments {
     fn augment_args(command: clap::Command) -> clap::Command {
         let show = PoliciesShowArguments::augment_args(clap::Command::new("show"));
-        DerivedArguments::augment_args(command)
+        token::add_flag(DerivedArguments::augment_args(command))
             .mut_subcommand("status", StatusOptions::augment_args)
             .mut_subcommand("policies", |it| it.subcommand(show))
     }
@@ -73,10 +74,11 @@ impl Args for Arguments {
 impl FromArgMatches for Arguments {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let policies = matches.subcommand_matches("policies");
-        let command = match policies.and_then(|it| it.subcommand_matches("show")) {
+        let mut command = match policies.and_then(|it| it.subcommand_matches("show")) {
             Some(show) => Command::PoliciesShow(PoliciesShowArguments::from_arg_matches(show)?),
             None => DerivedArguments::from_arg_matches(matches)?.command,
         };
+        token::apply(matches, &mut command);
         Ok(Self { command })
     }
 
@@ -249,7 +251,7 @@ pub struct StatusArguments {
     /// URL or HOST:PORT of the node
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
-    /// File containing the operator token
+    /// File containing a token with the role read or operator
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Print the node's JSON instead of a table
@@ -271,7 +273,7 @@ pub struct TopArguments {
     /// URL or HOST:PORT of any node
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
-    /// File containing the operator token
+    /// File containing a token with the role read or operator
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Refresh interval, at least 100ms

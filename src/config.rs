@@ -17,6 +17,7 @@ mod policy_file;
 mod raw;
 mod secret_file;
 mod source;
+mod token_file;
 pub(crate) mod values;
 
 use std::{
@@ -27,6 +28,7 @@ use std::{
 use ipnet::IpNet;
 use tollgate_cluster::JOIN_TIMEOUT;
 
+pub(crate) use self::token_file::{TokenFile, TokenText};
 pub use self::{
     cluster_file::ClusterFile,
     credential_files::{CredentialFiles, CredentialTexts},

@@ -20,6 +20,8 @@ pub const MAX_ANSWER: usize = 16 << 20;
 /// The base URL of a server: `http://127.0.0.1:7600`, or `https://example.com/tollgate` behind a proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeUrl {
+    /// The `--token-file` of a command that sends checks.
+    pub(crate) token_file: Option<std::path::PathBuf>,
     url: Url,
     target: String,
 }
@@ -55,7 +57,11 @@ impl FromStr for NodeUrl {
         let host = url.host_str().ok_or(UrlError)?;
         let port = url.port_or_known_default().ok_or(UrlError)?;
         let target = format!("{host}:{port}");
-        Ok(Self { url, target })
+        Ok(Self {
+            token_file: None,
+            url,
+            target,
+        })
     }
 }
 

@@ -12,6 +12,7 @@ mod debounce;
 mod grpc;
 mod policies;
 mod secret;
+mod tokens;
 
 use std::{
     io,
@@ -23,6 +24,7 @@ use std::{
 use self::debounce::{Content, Debouncer, Poll};
 pub(crate) use self::{
     certificates::CertificateSource, grpc::GrpcFiles, policies::PolicySource, secret::SecretSource,
+    tokens::TokenSource,
 };
 use crate::config::{ConfigError, Digest};
 

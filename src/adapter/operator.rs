@@ -21,6 +21,7 @@ impl NodeAdapter {
     pub(super) fn node_problems(&self) -> ConnectivityView {
         let mut view = connectivity_view(self.node.connectivity());
         view.problems.extend(self.address_warning.lock().clone());
+        view.problems.extend(self.token_warnings.lock().clone());
         view.problems
             .extend(self.long_limits.warning(self.node.now()));
         view

@@ -14,7 +14,7 @@ pub struct OperatorTarget {
     /// URL or HOST:PORT of any node
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7600", value_parser = node_url)]
     pub to: NodeUrl,
-    /// File containing the operator token
+    /// File containing the operator token or a named token
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 }

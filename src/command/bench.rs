@@ -46,9 +46,14 @@ async fn http_load(arguments: &BenchArguments) -> Result<HttpLoad, Failure> {
     let mut addresses = lookup_host(arguments.to.target())
         .await
         .map_err(|error| unknown(&error))?;
+    let token = super::operator::read_token(arguments.to.token_file.as_deref())?;
+    let header = token.map_or_else(String::new, |it| format!("authorization: Bearer {it}\r\n"));
     let requests = (0..arguments.clients).map(|number| {
         let body = CheckBody::new(&arguments.policy, [("ip", client(number))]).bytes();
-        http_request("POST", "/v1/check", &String::from_utf8_lossy(&body))
+        let request = http_request("POST", "/v1/check", &String::from_utf8_lossy(&body));
+        String::from_utf8_lossy(&request)
+            .replacen("\r\n", &format!("\r\n{header}"), 1)
+            .into()
     });
     Ok(HttpLoad {
         address: addresses

@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::{
     Exit, Failure,
     api_bodies::{CheckBody, CheckResponse},
-    operator::{describe_error, printable},
+    operator::{describe_error, printable, read_token},
 };
 use crate::{
     arguments::CheckArguments,
@@ -48,16 +48,17 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
     let mut body = CheckBody::new(&arguments.policy, arguments.attributes);
     body.cost = arguments.cost;
     body.peek = arguments.peek;
+    let token = read_token(arguments.to.token_file.as_deref())?;
     let mut node = Connection::new(arguments.to);
-    let call = Call::post("/v1/check", body.bytes());
+    let call = Call::post("/v1/check", body.bytes()).with_token(token.as_deref());
     let response = node
-        .call(call)
+        .call(call.clone())
         .await
         .map_err(|error| Failure::Unanswered(error.to_string()))?;
     let Ok(parsed) = serde_json::from_slice::<CheckResponse>(&response.body) else {
         let error = match response.status {
             // The explanation's error also lists the policies.
-            StatusCode::NOT_FOUND => explain(&mut node, &body).await.filter(blames_policy),
+            StatusCode::NOT_FOUND => explain(&mut node, call).await.filter(blames_policy),
             _ => None,
         };
         return Err(Failure::Unanswered(describe_error(
@@ -68,7 +69,7 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
     output::line(format_args!("{decision:#}"))?;
     if parsed.limits.is_empty() {
         output::note("warning: no limit applied, so nothing was counted");
-        let explanation = explain(&mut node, &body).await;
+        let explanation = explain(&mut node, call).await;
         let explanation = explanation.and_then(|it| serde_json::from_slice(&it.body).ok());
         for line in explanation.into_iter().flat_map(Explanation::lines) {
             output::note(format_args!("  {}", printable(&line)));
@@ -84,8 +85,11 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
 }
 
 /// Asks which limits apply. Nodes before 0.3.0 respond with 404.
-async fn explain(node: &mut Connection, check: &CheckBody<'_>) -> Option<Answer> {
-    let call = Call::post("/v1/explain", check.bytes());
+async fn explain(node: &mut Connection, check: Call<'_>) -> Option<Answer> {
+    let call = Call {
+        path: "/v1/explain",
+        ..check
+    };
     node.call(call).await.ok()
 }
 

@@ -46,7 +46,7 @@ use crate::{
     arguments::NodeArguments,
     config::{DataDir, DataDirError, Identity, NodeFile, SecretOrigin, Settings},
     http3,
-    reload::{CertificateSource, GrpcFiles, PolicySource, SecretSource, Watch},
+    reload::{CertificateSource, GrpcFiles, PolicySource, SecretSource, TokenSource, Watch},
     telemetry::{Log, LogQueue, Traces},
 };
 
@@ -209,7 +209,7 @@ async fn run_node(
         &startup.file.quic.identity,
         log,
     ));
-    let mut watches = Vec::from(watch_files(&startup.file, &adapter)?);
+    let mut watches = watch_files(&startup.file, &adapter)?;
     let grpc = startup
         .grpc
         .activate(&startup.file, &adapter, &mut watches)?;
@@ -285,7 +285,6 @@ fn start_front_ends(
     let unauthenticated =
         Unauthenticated::new(Unauthenticated::DEFAULT_CAPACITY.min(descriptors / 4));
     let config = HttpConfig {
-        token: file.http.token.clone(),
         trusted_proxies: file.http.trusted_proxies.clone(),
         max_wait: file.http.max_wait,
         ..HttpConfig::default()
@@ -294,6 +293,8 @@ fn start_front_ends(
     options
         .service_token
         .clone_from(&file.front_ends.service_token);
+    options.tokens = Some(file.front_ends.tokens.clone());
+    options.require_token = file.front_ends.require_token;
     options.grpc_token.clone_from(&file.grpc.token);
     options.budget = budget.clone();
     options.unauthenticated = unauthenticated.clone();
@@ -361,8 +362,9 @@ async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
     }
 }
 
-/// Starts watching the policy file, and the certificate files or the secret file.
-fn watch_files(file: &NodeFile, adapter: &Arc<NodeAdapter>) -> std::io::Result<[Watch; 2]> {
+/// Starts watching the token files, the policy file, and the certificate files or the secret file.
+fn watch_files(file: &NodeFile, adapter: &Arc<NodeAdapter>) -> std::io::Result<Vec<Watch>> {
+    let mut watches = Vec::from_iter(TokenSource::start(&file.front_ends, adapter)?);
     let policies = PolicySource {
         file: file.policies_path.clone(),
         adapter: Arc::clone(adapter),
@@ -382,7 +384,8 @@ fn watch_files(file: &NodeFile, adapter: &Arc<NodeAdapter>) -> std::io::Result<[
             Watch::start(source, file.digest())?
         }
     };
-    Ok([Watch::start(policies, file.policies.digest)?, certificates])
+    watches.extend([Watch::start(policies, file.policies.digest)?, certificates]);
+    Ok(watches)
 }
 
 /// Saves each new generation, so that the next start uses a larger one. Returns when the membership task

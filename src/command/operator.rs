@@ -20,6 +20,8 @@ const MAX_QUOTED: usize = 200;
 struct Switches {
     kill: bool,
     shadow: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -63,6 +65,9 @@ pub(super) async fn switch(arguments: SwitchArguments) -> Result<Exit, Failure> 
             [switches.kill, switches.shadow].map(|on| if on { "on" } else { "off" });
         output::line(format_args!("kill: {kill}\nshadow: {shadow}"))?;
     }
+    for warning in &switches.warnings {
+        output::note(format_args!("warning: {}", printable(warning)));
+    }
     Ok(Exit::Done)
 }
 
@@ -93,10 +98,16 @@ pub(super) fn require_success(response: Answer) -> Result<Answer, Failure> {
     })
 }
 
-/// Reads the token of `--token-file`.
+/// Reads the token of `--token-file`. Of several, as during a rotation, it takes the first.
 pub(super) fn read_token(file: Option<&Path>) -> Result<Option<String>, Failure> {
     let text = file.map(files::read).transpose()?;
-    Ok(text.map(|text| text.trim_start_matches('\u{feff}').trim().to_owned()))
+    Ok(text.map(|text| {
+        let text = text.trim_start_matches('\u{feff}').trim();
+        let mut lines = text.split(['\n', '\r']).map(str::trim);
+        // An operator token may itself start with `#`.
+        let first = lines.find(|it| !it.is_empty() && !it.starts_with('#'));
+        first.unwrap_or(text).to_owned()
+    }))
 }
 
 /// Describes an error response in one line. A body that is not a problem, such as a proxy's page, is shortened.

@@ -40,6 +40,8 @@ struct Check {
 }
 
 pub(super) async fn run(arguments: ReplayArguments) -> Result<Exit, Failure> {
+    let token_file = arguments.to.first().and_then(|it| it.token_file.as_deref());
+    let token = super::operator::read_token(token_file)?;
     let progress = output::spinner("replaying");
     let policy = arguments.policy.clone();
     let reader = CheckReader::open(&arguments.logs(), &policy, policies(&arguments)?, &progress)?;
@@ -50,7 +52,7 @@ pub(super) async fn run(arguments: ReplayArguments) -> Result<Exit, Failure> {
     let reading = tokio::task::spawn_blocking(move || enqueue(reader, &policy, &sender));
     let queue = Arc::new(Mutex::new(receiver));
     let mut workers: JoinSet<Report> = std::iter::repeat_n(queue, IN_FLIGHT)
-        .map(|queue| worker(queue, arguments.to.clone()))
+        .map(|queue| worker(queue, arguments.to.clone(), token.clone()))
         .collect();
     let crashed = |error: JoinError| Failure::Runtime(format!("the replay failed: {error}"));
     let (mut report, read) = reading.await.map_err(crashed)?;
@@ -116,7 +118,11 @@ fn enqueue(
 }
 
 /// Sends one check at a time until the queue closes.
-async fn worker(queue: Arc<Mutex<mpsc::Receiver<Check>>>, nodes: Vec<NodeUrl>) -> Report {
+async fn worker(
+    queue: Arc<Mutex<mpsc::Receiver<Check>>>,
+    nodes: Vec<NodeUrl>,
+    token: Option<String>,
+) -> Report {
     let mut report = Report::default();
     let mut nodes: Vec<Connection> = nodes.into_iter().map(Connection::new).collect();
     loop {
@@ -132,7 +138,8 @@ async fn worker(queue: Arc<Mutex<mpsc::Receiver<Check>>>, nodes: Vec<NodeUrl>) -
         let Some(node) = nodes.get_mut(turn) else {
             return report;
         };
-        match node.call(Call::post("/v1/check", body)).await {
+        let call = Call::post("/v1/check", body).with_token(token.as_deref());
+        match node.call(call).await {
             Ok(response) => match serde_json::from_slice::<CheckResponse>(&response.body) {
                 Ok(parsed) => report.count_decision(&client, &parsed),
                 Err(_) => report.count_error(&client, super::operator::describe_error(&response)),

@@ -6,6 +6,7 @@ mod identity;
 pub(crate) mod own_address;
 mod persistence;
 mod raw;
+mod tokens;
 
 use std::{
     net::{Ipv6Addr, SocketAddr},
@@ -177,7 +178,7 @@ impl NodeFile {
             },
             timeouts: timeouts(&source, &raw)?,
             options: options(&source, &raw, environment)?,
-            front_ends: front_ends::options(&source, &raw, &http)?,
+            front_ends: front_ends::options(&source, &raw, environment, &http)?,
             http,
             grpc: front_ends::grpc(&source, &raw.grpc, quic.advertise)?,
             redis: front_ends::redis(&source, &raw.redis)?,

@@ -64,7 +64,7 @@ fn config_with(cluster: &Dev, settings: &str) -> String {
 }
 
 /// Sends a request that ends the connection, and returns the response on one line.
-fn exchange(mut stream: impl Read + Write, request: &str) -> String {
+pub(crate) fn exchange(mut stream: impl Read + Write, request: &str) -> String {
     stream.write_all(request.as_bytes()).unwrap();
     std::io::read_to_string(stream)
         .unwrap()
@@ -77,7 +77,7 @@ pub(crate) fn redis(cluster: &Dev, node: usize, commands: &str) -> String {
     exchange(stream, &format!("{commands}\nQUIT\n"))
 }
 
-fn over_socket(cluster: &Dev, name: &str, request: &str) -> String {
+pub(crate) fn over_socket(cluster: &Dev, name: &str, request: &str) -> String {
     let stream = UnixStream::connect(cluster.folder.join(name)).unwrap();
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     exchange(stream, request)
@@ -146,6 +146,54 @@ fn sockets_have_their_mode_survive_a_crash_and_are_removed_on_exit() {
     assert_eq!(modes(), [None; 3]);
 }
 
+fn assert_stops(cluster: &Dev, settings: &str, code: i32, cause: &str) {
+    let file = cluster.folder.join("broken.toml");
+    fs::write(&file, config_with(cluster, settings)).unwrap();
+    let output = run(&[
+        "node",
+        "--until-stdin-ends",
+        "--config",
+        file.to_str().unwrap(),
+    ]);
+    let errors = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{settings}: {errors}");
+    assert!(errors.contains(cause), "{settings}: {errors}");
+}
+
+#[test]
+fn invalid_token_settings_stop_the_node_with_their_cause() {
+    let cluster = cluster(1);
+    for (settings, cause) in [
+        ("http.require_token = true", "no token may check"),
+        (
+            "http.token = [{ name = 'a', file = 'token', role = 'admin' }]",
+            "`operator`",
+        ),
+        (
+            "http.token = [{ name = 'http.token_file', file = 'token', role = 'read' }]",
+            "not a name",
+        ),
+        (
+            "http.token = [{ name = 'a', file = 'token', role = 'read', policy = 'a' }]",
+            "`policies`",
+        ),
+        (
+            "http.token = [{ name = 'a', file = 'token', role = 'read', policies = [] }]",
+            "is empty",
+        ),
+        (
+            "http.token = [{ name = 'a', file = 'token', role = 'read', policies = ['a*'] }]",
+            "exact names",
+        ),
+        (
+            "http.token = [{ name = 'a', file = 'a', role = 'read' }, { name = 'a', file = 'b', role = 'read' }]",
+            "used twice",
+        ),
+    ] {
+        assert_stops(&cluster, settings, 2, cause);
+    }
+}
+
 #[test]
 fn unusable_listener_settings_stop_the_node_with_their_cause() {
     let cluster = cluster(1);
@@ -182,17 +230,7 @@ fn unusable_listener_settings_stop_the_node_with_their_cause() {
             "exceeded",
         ),
     ] {
-        let file = cluster.folder.join("broken.toml");
-        fs::write(&file, config_with(&cluster, settings)).unwrap();
-        let output = run(&[
-            "node",
-            "--until-stdin-ends",
-            "--config",
-            file.to_str().unwrap(),
-        ]);
-        let errors = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(code), "{settings}: {errors}");
-        assert!(errors.contains(cause), "{settings}: {errors}");
+        assert_stops(&cluster, settings, code, cause);
     }
     let exists = ["live", "token", "ours"].map(|name| cluster.folder.join(name).exists());
     assert_eq!(exists, [true, true, false]);

@@ -5,13 +5,14 @@
 //! Invariants: every response is counted once, and no input, however malformed, causes a 5xx status
 //! unless a check is undecided or the request budget is exhausted (P8).
 
+mod audit;
 mod auth;
 mod config;
 mod connection;
-pub(crate) mod endpoint;
 mod request;
 mod response;
 mod routes;
+mod scope;
 mod server;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -43,21 +44,23 @@ pub use self::{
     server::{Multiplexed, ServeError, serve},
 };
 use self::{
-    endpoint::{Endpoint, RequestTally},
     request::{BodyLimits, IncomingBody},
     response::{ResponseBody, problem::Problem},
     routes::{
         check::{self, CheckContext},
         forward_auth, router,
     },
+    scope::Scope,
     wait::Waiters,
 };
 use crate::{
+    endpoint::{Endpoint, RequestTally},
     envoy::RateLimitService,
     front_end::{Origin, Pacer, Protocol, ProtocolTally},
     limiter::Checker,
     metrics::Scrapes,
     operator::Operator,
+    token::{Role, TokenSet},
 };
 
 /// The maximum size of a request body, in bytes.
@@ -77,6 +80,7 @@ pub struct Http<C, O> {
 struct Shared<C, O> {
     config: HttpConfig,
     options: HttpOptions,
+    tokens: TokenSet,
     checker: Arc<C>,
     operator: Arc<O>,
     tally: RequestTally,
@@ -108,6 +112,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
     ) -> Self {
         let max_connections = config.max_connections.min(Semaphore::MAX_PERMITS);
         let shared = Arc::new(Shared {
+            tokens: options.token_set(&config),
             config,
             options,
             checker,
@@ -171,9 +176,12 @@ impl<C: Checker, O: Operator> Http<C, O> {
         let version = request.version();
         let reads_first =
             endpoint != Endpoint::ForwardAuth && request::is_read_before_pacing(request.body());
+        let require_token = self.shared.options.require_token;
         let dispatch = match (endpoint, request.method()) {
-            // The router checks the `Host` of a browser's request.
-            (Endpoint::Check, &Method::POST) if !request.headers().contains_key(header::ORIGIN) => {
+            // `route` checks tokens, and the `Host` of a browser's request.
+            (Endpoint::Check, &Method::POST)
+                if !require_token && !request.headers().contains_key(header::ORIGIN) =>
+            {
                 Dispatch::Check(IncomingBody::new(request))
             }
             (Endpoint::ForwardAuth, _) => {
@@ -183,11 +191,12 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 Dispatch::Other(Box::pin(forward_auth::handle(
                     &**checker,
                     config,
+                    require_token.then_some(&self.shared.tokens),
                     origin.peer,
                     request,
                 )))
             }
-            (_, _) => Dispatch::Other(Box::pin(self.route(origin, request))),
+            (_, _) => Dispatch::Other(Box::pin(self.route(endpoint, origin, request))),
         };
         async move {
             let _in_progress = self.shared.pacer.enter();
@@ -196,7 +205,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
             }
             let response = match dispatch {
                 Dispatch::Check(incoming) => {
-                    let result = self.shared.check(incoming).await;
+                    let result = self.shared.check(incoming, Scope::ALL).await;
                     result.unwrap_or_else(Problem::into_response)
                 }
                 Dispatch::Other(handling) => handling.await,
@@ -206,22 +215,43 @@ impl<C: Checker, O: Operator> Http<C, O> {
         }
     }
 
-    async fn route<B>(&self, origin: Origin, mut request: Request<B>) -> Response<ResponseBody>
+    /// Authorizes a request, and passes it to its handler.
+    async fn route<B>(
+        &self,
+        endpoint: Endpoint,
+        origin: Origin,
+        mut request: Request<B>,
+    ) -> Response<ResponseBody>
     where
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
-        request.extensions_mut().insert(origin);
-        let routed = self.router.call(request).await;
+        // A route that the access table lacks is not served.
+        if endpoint == Endpoint::Unknown {
+            return routes::unknown_path().into_response();
+        }
+        match auth::authorize(&self.shared, endpoint, origin, &request) {
+            Ok(caller) => request.extensions_mut().insert(caller),
+            Err(problem) => return problem.into_response(),
+        };
+        let failed = || {
+            let detail = "failed to build the response";
+            Problem::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()
+        };
+        let routed = if endpoint.access(request.method().is_safe()).role() == Some(Role::Operator) {
+            // A change has its own task, so that it reaches the audit log even if the caller disconnects.
+            match tokio::spawn(self.router.call(request)).await {
+                Ok(routed) => routed,
+                Err(_) => return failed(),
+            }
+        } else {
+            self.router.call(request).await
+        };
         let (parts, body) = routed.unwrap_or_else(|never| match never {}).into_parts();
         // Every handler's body is already in memory.
         match body.collect().await {
             Ok(body) => Response::from_parts(parts, ResponseBody::new(body.to_bytes())),
-            Err(_) => Problem::new(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                "failed to build the response",
-            )
-            .into_response(),
+            Err(_) => failed(),
         }
     }
 }
@@ -237,8 +267,9 @@ impl<C, O> Shared<C, O> {
 }
 
 impl<C: Checker, O> Shared<C, O> {
-    const fn check_context(&self) -> CheckContext<'_> {
+    const fn check_context<'a>(&'a self, scope: Scope<'a>) -> CheckContext<'a> {
         CheckContext {
+            scope,
             config: &self.config,
             body_limits: self.body_limits(),
             waiters: &self.waiters,
@@ -256,11 +287,12 @@ impl<C: Checker, O> Shared<C, O> {
     }
 
     /// Not an `async fn`, whose future would hold a second copy of `incoming`.
-    fn check<B: Body<Data = Bytes>>(
-        &self,
+    fn check<'a, B: Body<Data = Bytes>>(
+        &'a self,
         incoming: IncomingBody<B>,
+        scope: Scope<'a>,
     ) -> impl Future<Output = Result<Response<ResponseBody>, Problem>> {
-        let context = self.check_context();
+        let context = self.check_context(scope);
         check::decide(limit::CallKind::Check, &*self.checker, context, incoming)
     }
 }

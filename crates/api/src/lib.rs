@@ -7,6 +7,7 @@
 
 mod client_stream;
 pub mod duration;
+mod endpoint;
 pub mod envoy;
 pub mod explain;
 #[cfg(test)]
@@ -25,6 +26,8 @@ pub mod redis;
 mod repeated_member;
 mod token;
 
+#[doc(hidden)]
+pub use self::token::{Grant, Role, TokenSet};
 pub use self::{
     client_stream::{
         ClientAccess, MAX_WAITING, StreamError, serve_stream, serve_stream_with,

@@ -27,7 +27,7 @@ use utoipa::{
     openapi::{
         Components, ComponentsBuilder, InfoBuilder, LicenseBuilder, OpenApiBuilder, Paths, RefOr,
         Schema,
-        security::{Http, HttpAuthScheme, SecurityScheme},
+        security::{ApiKey, ApiKeyValue, Http, HttpAuthScheme, SecurityScheme},
     },
 };
 
@@ -39,6 +39,8 @@ use crate::operator::{
 
 /// The name of the bearer token's security scheme.
 const TOKEN: &str = "token";
+/// The name of the security scheme of forward-auth.
+const PROXY_TOKEN: &str = "proxyToken";
 
 pub(crate) static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| document().to_string().into());
 
@@ -79,11 +81,14 @@ fn paths() -> Paths {
 
 fn components() -> Components {
     let mut token = Http::new(HttpAuthScheme::Bearer);
-    let description = "The operator token. Reserve, settle, refund, report, acquire and release also accept the \
-                       service token.";
+    let description = "A token with the operation's `x-tollgate-role`. The role `check` is required only with \
+                       `http.require_token`. `x-tollgate-scoped` tells whether the token may have `policies`.";
     token.description = Some(description.to_owned());
     let token = SecurityScheme::Http(token);
-    let mut components = ComponentsBuilder::new().security_scheme(TOKEN, token);
+    let header = ApiKey::Header(ApiKeyValue::new("Tollgate-Token"));
+    let mut components = ComponentsBuilder::new()
+        .security_scheme(TOKEN, token)
+        .security_scheme(PROXY_TOKEN, SecurityScheme::ApiKey(header));
     let schemas = [
         schemas_of::<requests::Check>(),
         schemas_of::<requests::Checks>(),

@@ -1,9 +1,13 @@
 //! The bearer token that authenticates operators over HTTP, gRPC and Redis.
 
+mod set;
+
 use std::{fmt, hint::black_box};
 
 use http::{HeaderMap, header};
 use thiserror::Error;
+
+pub use self::set::{Grant, Role, TokenSet};
 
 /// The shared secret that authorizes operator requests.
 #[derive(Clone, PartialEq, Eq)]

@@ -10,15 +10,16 @@ use std::{
 use http::HeaderName;
 use ipnet::IpNet;
 use rustls::pki_types::ServerName;
-use tollgate_api::{Token, envoy::HeaderNames};
+use tollgate_api::{Token, TokenSet, envoy::HeaderNames};
 use toml::Spanned;
 
 use super::{
     fields,
     raw::{ChargeRefused, RawEnvoy, RawGrpc, RawNode, RawRedis},
+    tokens,
 };
 use crate::config::{
-    DEFAULTS, Environment,
+    DEFAULTS, Environment, TokenFile,
     error::ConfigError,
     source::{Source, read_text},
 };
@@ -119,6 +120,12 @@ pub struct EnvoySettings {
 pub struct FrontEndOptions {
     /// The token that may reserve, settle, refund, report and hold permits.
     pub service_token: Option<Token>,
+    /// All token files of the HTTP API.
+    pub(crate) token_files: Vec<TokenFile>,
+    /// The tokens in those files. It accepts nobody until the node starts to watch them.
+    pub(crate) tokens: TokenSet,
+    /// Whether HTTP checks need a token.
+    pub(crate) require_token: bool,
     /// A gRPC client's certificate must have one of these names. Empty admits every name.
     pub grpc_client_names: Vec<String>,
     /// How long a gRPC connection is used before its client must reconnect.
@@ -134,6 +141,7 @@ pub struct FrontEndOptions {
 pub(super) fn options(
     source: &Source,
     raw: &RawNode,
+    overrides: &Environment,
     http: &HttpSettings,
 ) -> Result<FrontEndOptions, ConfigError> {
     let (path, field) = (
@@ -154,7 +162,15 @@ pub(super) fn options(
         let right = "expected a number from 0 to 1";
         return Err(source.mistake(&ratio.span(), "envoy.near_limit_ratio", wrong, right));
     }
+    let loaded = [http.token.clone(), service_token.clone()];
     Ok(FrontEndOptions {
+        token_files: tokens::files(source, &raw.http, overrides, loaded)?,
+        tokens: TokenSet::default(),
+        require_token: raw
+            .http
+            .require_token
+            .as_ref()
+            .is_some_and(|it| *it.get_ref()),
         service_token,
         grpc_client_names: client_names(source, &raw.grpc)?,
         grpc_connection_age: fields::connection_age(source, age, DEFAULT_GRPC_CONNECTION_AGE)?,

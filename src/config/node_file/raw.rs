@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::persistence::RawPersistence;
+use super::{persistence::RawPersistence, tokens::RawToken};
 use crate::config::raw::{Span, Whole};
 
 #[derive(Debug, Deserialize)]
@@ -51,6 +51,9 @@ pub(super) struct RawHttp {
     pub(super) advertise: Option<Spanned<String>>,
     pub(super) token_file: Option<Spanned<String>>,
     pub(super) service_token_file: Option<Spanned<String>>,
+    #[serde(default)]
+    pub(super) token: Vec<RawToken>,
+    pub(super) require_token: Option<Spanned<bool>>,
     pub(super) trusted_proxies: Option<Vec<Spanned<String>>>,
     pub(super) max_wait_ms: Option<Spanned<Whole>>,
     pub(super) socket: Option<Spanned<String>>,

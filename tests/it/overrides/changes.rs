@@ -92,9 +92,23 @@ fn a_block_names_the_front_ends_and_the_secret_that_it_misses() {
 fn a_change_through_a_minority_says_so() {
     let dev = start(3);
     kill(&dev, &[1, 2]);
-    for line in ["overrides block user=a", "overrides unblock user=a"] {
+    for line in [
+        "overrides block user=a",
+        "overrides unblock user=a",
+        "switch shadow on",
+    ] {
         assert_says(&dev, line, &["reached only"]);
     }
+    let block = set(&dev, 0, "block user=a");
+    let path = format!("/v1/overrides/{}", block["id"].as_str().unwrap());
+    let delete = Call {
+        method: Method::DELETE,
+        ..Call::read(&path)
+    };
+    let response = dev.node(0).call(delete).unwrap();
+    assert_eq!(response.status, 204);
+    let warning = response.headers["tollgate-warning"].to_str().unwrap();
+    assert!(warning.contains("reached only"), "{warning}");
 }
 
 #[test]

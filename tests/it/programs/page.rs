@@ -13,6 +13,7 @@ use super::program;
 use crate::{
     harness::{Dev, Signal, is_node, run, send_signal, until},
     listeners::redis,
+    tokens,
     watching::cluster_with_traffic,
 };
 
@@ -92,6 +93,51 @@ fn a_backtest_report_fits_a_phone() {
     );
     let outside = "[...document.querySelectorAll('td, rect, text')].filter(it => it.getBoundingClientRect().right > innerWidth).length";
     assert_eq!(page.say(outside), Some(0.into()));
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn offers_only_what_a_named_token_allows() {
+    let cluster = tokens::start(Dev::start_alone);
+    for policy in ["shop", "bank"] {
+        let body = serde_json::json!({"policy": policy, "limit": "l", "value": 7});
+        tokens::call(
+            &cluster,
+            "operator",
+            &format!("POST /v1/overrides {body}"),
+            200,
+        );
+    }
+    let mut page = Page::open(&program("chromium"), &cluster.nodes[0].http);
+    page.until("the page asks for a token", "!byId('login').hidden");
+    for (name, wanted) in [
+        (
+            "check",
+            "!byId('login').hidden && byId('summary').textContent.includes('requires `read`')",
+        ),
+        (
+            "read",
+            "byId('limits').innerText.includes('bank/l') && byId('kill').hidden && !document.querySelector('main .actions button')",
+        ),
+        (
+            "shop-operator",
+            "byId('limits').innerText.includes('shop/l') && byId('kill').hidden && !document.body.innerText.includes('bank')",
+        ),
+    ] {
+        let token = tokens::value(name);
+        page.say(&format!(
+            "byId('token').value = '{token}'; byId('login').requestSubmit()"
+        ));
+        page.until(name, wanted);
+    }
+    page.click("#overrides .actions button");
+    page.confirm();
+    page.say("blockButton({ api_key: 'k' }).click()");
+    page.click("#confirm");
+    page.until(
+        "the block is listed",
+        "byId('overrides').innerText.includes('blocked')",
+    );
 }
 
 /// A switch set on the third node's page takes effect on the first node.

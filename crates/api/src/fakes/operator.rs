@@ -27,6 +27,7 @@ pub(crate) struct FakeOperator {
     /// Counters that were reset.
     pub(crate) resets: Mutex<Vec<CounterQuery>>,
     pub(crate) persistence: Mutex<Option<PersistenceView>>,
+    pub(crate) overrides: super::overrides::FakeOverrides,
     pub(crate) switches: Mutex<Switches>,
     /// If set, `metrics` blocks until the sender is dropped.
     pub(crate) metrics_gate: Mutex<Option<mpsc::Receiver<()>>>,
@@ -40,6 +41,7 @@ impl FakeOperator {
             readiness: Mutex::new(Readiness::Ready),
             resets: Mutex::default(),
             persistence: Mutex::default(),
+            overrides: super::overrides::FakeOverrides::default(),
             switches: Mutex::default(),
             metrics_gate: Mutex::default(),
             gathered: AtomicU64::new(0),
@@ -161,7 +163,7 @@ impl Operator for FakeOperator {
     }
 
     fn overrides(&self) -> Option<&dyn crate::OverrideStore> {
-        Some(&super::overrides::FakeOverrides)
+        Some(&self.overrides)
     }
 
     fn inspector(&self) -> Option<&dyn crate::Inspector> {

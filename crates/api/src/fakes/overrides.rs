@@ -1,6 +1,9 @@
 //! An [`OverrideStore`] that validates overrides and stores none. It always lists three blocks.
 
-use std::{future::ready, sync::Arc};
+use std::{
+    future::ready,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
@@ -14,7 +17,10 @@ use crate::{OverrideMetrics, OverrideStore, http::write_limit_members};
 
 const HASH_KEY: HashKey = HashKey::new([3; 16]);
 
-pub(crate) struct FakeOverrides;
+#[derive(Debug, Default)]
+pub(crate) struct FakeOverrides {
+    pub(crate) reach_warning: OnceLock<&'static str>,
+}
 
 /// The policy `default`, with the limit `per-user`.
 fn policies() -> Arc<Policies> {
@@ -101,6 +107,10 @@ impl OverrideStore for FakeOverrides {
     fn warnings(&self, value: &Override) -> Vec<String> {
         let index = OverrideIndex::new(policies(), HASH_KEY).unwrap();
         index.warnings(value)
+    }
+
+    fn reach_warning(&self) -> Option<&'static str> {
+        self.reach_warning.get().copied()
     }
 
     fn override_metrics(&self) -> OverrideMetrics {

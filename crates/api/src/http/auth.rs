@@ -1,79 +1,159 @@
-//! Authorizes requests.
+//! Authorizes each request by [`Endpoint::access`], before it reaches its handler.
 //!
-//! Invariant (P8): if an operator token is set, a request to an operator endpoint must present it. Otherwise it
-//! must arrive on a unix socket, or on a loopback listener with a loopback `Host`. That excludes both the network
-//! and web pages that use DNS rebinding. The service token opens only the endpoints that ask for it.
+//! Invariant (P8): a protected endpoint requires a token with its role. Only a node without an operator token, named
+//! tokens and `require_token` also trusts a request that arrives on a unix socket, or on a loopback listener with a
+//! loopback `Host`. That excludes both the network and web pages that use DNS rebinding.
 
-use axum::body::Body;
+use std::sync::Arc;
+
 use http::{HeaderMap, Request, StatusCode, Uri, header, uri::Authority};
 
-use super::{Shared, response::problem::Problem};
+use super::{Shared, response::problem::Problem, scope::Scope};
 use crate::{
+    endpoint::{Access, Endpoint},
     front_end::{Origin, Reach},
-    token::{Token, bearer},
+    token::{Grant, Role, TokenSet, bearer},
 };
 
-/// Returns a 401 problem unless the request may use the operator endpoints.
-pub(super) fn authorize<C, O>(
-    shared: &Shared<C, O>,
-    request: &Request<Body>,
-) -> Result<(), Problem> {
-    if presents(request, shared.options.service_token.as_ref()) {
-        return unauthorized(
-            "the service token cannot use this endpoint; it requires the operator token",
-        );
-    }
-    if let Some(token) = &shared.config.token {
-        return match bearer(request.headers()) {
-            Some(presented) if token.is(presented) => Ok(()),
-            Some(_) => unauthorized("the token is wrong"),
-            None => unauthorized(
-                "this endpoint requires the node's token: `Authorization: Bearer <token>`",
-            ),
-        };
-    }
-    let origin = origin_of(request);
-    if origin.reach != Reach::Loopback {
-        return unauthorized(
-            "this endpoint requires a loopback listener or unix socket unless `http.token_file` is set",
-        );
-    }
-    if !origin.is_unix_socket && !names_loopback(request.uri(), request.headers()) {
-        return unauthorized(
-            "this endpoint requires a loopback `Host` unless `http.token_file` is set",
-        );
-    }
-    Ok(())
+/// The header with a proxy's token. In forward-auth, `Authorization` belongs to the proxy's client.
+pub(super) const PROXY_TOKEN: &str = "tollgate-token";
+
+/// The sender of an authorized request. Handlers get it as an `Extension`.
+#[derive(Clone, Debug)]
+pub(super) struct Caller {
+    pub(super) origin: Origin,
+    /// `None` if the request needed no token.
+    pub(super) grant: Option<Arc<Grant>>,
 }
 
-/// Returns a 401 problem unless the request may reserve, settle, refund, report and hold permits.
-pub(super) fn authorize_service<C, O>(
+impl Caller {
+    pub(super) fn scope(&self) -> Scope<'_> {
+        Scope(self.grant.as_ref().and_then(|it| it.policies.as_ref()))
+    }
+}
+
+/// Identifies the caller, or returns a 401 or 403 problem.
+pub(super) fn authorize<C, O, B>(
     shared: &Shared<C, O>,
-    request: &Request<Body>,
+    endpoint: Endpoint,
+    origin: Origin,
+    request: &Request<B>,
+) -> Result<Caller, Problem> {
+    let access = endpoint.access(request.method().is_safe());
+    let mut caller = Caller {
+        origin,
+        grant: None,
+    };
+    match access.role() {
+        None => {}
+        Some(_) if endpoint == Endpoint::EnvoyJson && shared.options.grpc_token.is_some() => {
+            require_grpc_token(shared, request)?;
+        }
+        Some(Role::Check) if !shared.options.require_token => {
+            reject_rebinding(shared, origin, request)?;
+        }
+        Some(role) => caller.grant = require_role(shared, role, origin, request)?,
+    }
+    if matches!(access, Access::Unscoped(_)) {
+        caller.scope().require_all("use this endpoint")?;
+    }
+    Ok(caller)
+}
+
+/// Authorizes forward-auth under `require_token`. Every refusal is a 401, because proxies take a 403 for a decision.
+pub(super) fn authorize_proxy(
+    tokens: &TokenSet,
+    headers: &HeaderMap,
+    policy: &str,
 ) -> Result<(), Problem> {
-    let token = shared.options.service_token.as_ref();
-    if presents(request, token) {
+    // The last line is the nearest proxy's.
+    let presented = headers.get_all(PROXY_TOKEN).into_iter().next_back();
+    let Some(grant) = presented.and_then(|it| tokens.find(it.as_bytes())) else {
+        return unauthorized("the proxy's `Tollgate-Token` header is missing or wrong");
+    };
+    let role = Endpoint::ForwardAuth.access(false).role();
+    if role.is_none_or(|it| grant.role.includes(it))
+        && Scope(grant.policies.as_ref()).contains(policy)
+    {
         return Ok(());
     }
-    match authorize(shared, request) {
-        Err(_) if token.is_some() => unauthorized(
-            "missing or wrong token; send the service or operator token as `Authorization: Bearer <token>`",
+    unauthorized("the proxy's `Tollgate-Token` cannot check this policy")
+}
+
+/// Whether an authorized call of `/json` may refund.
+pub(super) fn may_refund_envoy<C, O, B>(
+    shared: &Shared<C, O>,
+    origin: Origin,
+    request: &Request<B>,
+) -> bool {
+    shared.options.grpc_token.is_some()
+        || authorize(shared, Endpoint::Refund, origin, request).is_ok_and(|it| it.scope().is_all())
+}
+
+/// Returns `None` for a trusted local caller.
+fn require_role<C, O, B>(
+    shared: &Shared<C, O>,
+    role: Role,
+    origin: Origin,
+    request: &Request<B>,
+) -> Result<Option<Arc<Grant>>, Problem> {
+    match grant_of(shared, request) {
+        Some(grant) if grant.role.includes(role) => Ok(Some(grant)),
+        Some(grant) if grant.is_service_token() => unauthorized(
+            "the service token cannot use this endpoint; it requires the operator token",
         ),
-        result => result,
+        Some(grant) => {
+            let (name, has, needs) = (&grant.name, grant.role.name(), role.name());
+            let detail = format!(
+                "the token `{name}` has the role `{has}`, but this call requires `{needs}`"
+            );
+            Err(Problem::new(StatusCode::FORBIDDEN, detail))
+        }
+        None => match why_untrusted(shared, origin, request) {
+            None => Ok(None),
+            Some(_) if role == Role::Service && shared.options.service_token.is_some() => {
+                unauthorized(
+                    "missing or wrong token; send the service or operator token as `Authorization: Bearer <token>`",
+                )
+            }
+            Some(detail) => unauthorized(detail),
+        },
     }
 }
 
-/// Authorizes a call of `/json`, and returns whether it may refund.
-pub(super) fn authorize_envoy<C, O>(
+/// Why a request without a valid token is refused; `None` if it comes from a trusted local caller.
+fn why_untrusted<C, O, B>(
     shared: &Shared<C, O>,
-    request: &Request<Body>,
-) -> Result<bool, Problem> {
-    let Some(grpc_token) = &shared.options.grpc_token else {
-        reject_rebinding(shared, request)?;
-        return Ok(authorize_service(shared, request).is_ok());
-    };
-    if presents(request, Some(grpc_token)) || presents(request, shared.config.token.as_ref()) {
-        return Ok(true);
+    origin: Origin,
+    request: &Request<B>,
+) -> Option<&'static str> {
+    if shared.options.require_token || !shared.tokens.trusts_local_callers() {
+        Some(match bearer(request.headers()) {
+            Some(_) => "the token is wrong",
+            None => "this endpoint requires the node's token: `Authorization: Bearer <token>`",
+        })
+    } else if origin.reach != Reach::Loopback {
+        Some(
+            "this endpoint requires a loopback listener or unix socket unless `http.token_file` is set",
+        )
+    } else if !origin.is_unix_socket && !names_loopback(request.uri(), request.headers()) {
+        Some("this endpoint requires a loopback `Host` unless `http.token_file` is set")
+    } else {
+        None
+    }
+}
+
+fn require_grpc_token<C, O, B>(shared: &Shared<C, O>, request: &Request<B>) -> Result<(), Problem> {
+    let tokens = shared
+        .options
+        .grpc_token
+        .as_ref()
+        .zip(bearer(request.headers()));
+    if tokens.is_some_and(|(token, presented)| token.is(presented))
+        || grant_of(shared, request)
+            .is_some_and(|it| it.role == Role::Operator && it.policies.is_none())
+    {
+        return Ok(());
     }
     unauthorized(
         "with `grpc.token_file` set, this endpoint requires that token or the operator token: \
@@ -83,17 +163,17 @@ pub(super) fn authorize_envoy<C, O>(
 
 /// Returns a 403 problem if a browser reached a loopback listener under another host name, as after DNS
 /// rebinding. A page of another site knows no token, so a request with a valid one passes.
-pub(super) fn reject_rebinding<C, O>(
+fn reject_rebinding<C, O, B>(
     shared: &Shared<C, O>,
-    request: &Request<Body>,
+    origin: Origin,
+    request: &Request<B>,
 ) -> Result<(), Problem> {
-    let (origin, headers) = (origin_of(request), request.headers());
-    let tokens = [&shared.config.token, &shared.options.service_token];
+    let headers = request.headers();
     if headers.contains_key(header::ORIGIN)
         && origin.reach == Reach::Loopback
         && !origin.is_unix_socket
         && !names_loopback(request.uri(), headers)
-        && !tokens.iter().any(|token| presents(request, token.as_ref()))
+        && grant_of(shared, request).is_none()
     {
         let detail =
             "on a loopback listener, a request with `Origin` requires a loopback `Host` or a token";
@@ -102,15 +182,8 @@ pub(super) fn reject_rebinding<C, O>(
     Ok(())
 }
 
-fn presents(request: &Request<Body>, token: Option<&Token>) -> bool {
-    token
-        .is_some_and(|token| bearer(request.headers()).is_some_and(|presented| token.is(presented)))
-}
-
-/// A request without an origin is treated as remote.
-fn origin_of(request: &Request<Body>) -> Origin {
-    let origin = request.extensions().get::<Origin>().copied();
-    origin.unwrap_or_else(|| Origin::new(Reach::Network, None))
+fn grant_of<C, O, B>(shared: &Shared<C, O>, request: &Request<B>) -> Option<Arc<Grant>> {
+    shared.tokens.find(bearer(request.headers())?)
 }
 
 fn unauthorized<T>(detail: &str) -> Result<T, Problem> {

@@ -9,7 +9,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::{
     front_end::{RequestBudget, Unauthenticated},
-    token::Token,
+    token::{Grant, Token, TokenSet},
 };
 
 /// Access control, limits and timeouts of the HTTP API.
@@ -59,12 +59,33 @@ pub struct HttpOptions {
     /// A token that may reserve, settle, refund, report and hold permits, but use no other protected endpoint.
     /// Default none.
     pub service_token: Option<Token>,
+    /// Reloadable tokens, which replace [`HttpConfig::token`] and `service_token`.
+    #[doc(hidden)]
+    pub tokens: Option<TokenSet>,
+    /// Whether checks need a token too. Default false.
+    #[doc(hidden)]
+    pub require_token: bool,
     /// The token of the gRPC listener. If it is set, `/json` requires it or the operator token. Default none.
     pub grpc_token: Option<Token>,
     /// The memory for request bodies.
     pub budget: RequestBudget,
     /// The limit on connections that have yet to send their first request.
     pub unauthenticated: Unauthenticated,
+}
+
+impl HttpOptions {
+    /// The tokens that these settings accept.
+    pub(super) fn token_set(&self, config: &HttpConfig) -> TokenSet {
+        self.tokens.clone().unwrap_or_else(|| {
+            let fixed = [
+                (Grant::operator_token(), config.token.clone()),
+                (Grant::service_token(), self.service_token.clone()),
+            ];
+            let (set, fixed) = (TokenSet::default(), fixed.into_iter());
+            set.replace(fixed.filter_map(|(grant, token)| Some((grant, vec![token?]))));
+            set
+        })
+    }
 }
 
 const LOOPBACK_V4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 8);

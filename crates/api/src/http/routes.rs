@@ -24,10 +24,9 @@ use http::StatusCode;
 
 use super::{
     Shared,
-    endpoint::Endpoint,
     response::problem::{Problem, boxed},
 };
-use crate::{limiter::Checker, operator::Operator};
+use crate::{endpoint::Endpoint, limiter::Checker, operator::Operator};
 
 /// Routes every endpoint except forward-auth. `POST /v1/check` normally bypasses the router, but is
 /// listed so that other methods get 405 instead of 404.
@@ -97,12 +96,13 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
         .with_state(Arc::clone(shared))
 }
 
+pub(super) fn unknown_path() -> Problem {
+    let detail = "unknown path; `/openapi.json` lists the endpoints";
+    Problem::new(StatusCode::NOT_FOUND, detail)
+}
+
 async fn not_found() -> Response {
-    let problem = Problem::new(
-        StatusCode::NOT_FOUND,
-        "unknown path; `/openapi.json` lists the endpoints",
-    );
-    std::future::ready(boxed(problem.into_response())).await
+    std::future::ready(boxed(unknown_path().into_response())).await
 }
 
 /// The router adds the `Allow` header.

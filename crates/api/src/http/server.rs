@@ -19,11 +19,11 @@ use tokio::{
 use super::{
     Http, HttpConfig,
     connection::{self, budget::ResponseBudget},
-    endpoint::Endpoint,
     request::BodyError,
     response::{ResponseBody, problem::Problem},
 };
 use crate::{
+    endpoint::Endpoint,
     front_end::{self, BudgetExhausted, ByteStream, FrontEnd, Origin, RequestBudget, Stage, Tcp},
     limiter::Checker,
     operator::Operator,

@@ -39,12 +39,13 @@ use crate::{
     front_end::{Origin, Reach},
     limiter::Checker as _,
     openapi::conformance,
+    token::{Grant, Role, Token, TokenSet},
 };
 
 pub(crate) struct Tester {
     http: Arc<Http<FakeChecker, FakeOperator>>,
     pub(crate) checker: Arc<FakeChecker>,
-    operator: Arc<FakeOperator>,
+    pub(crate) operator: Arc<FakeOperator>,
 }
 
 pub(crate) struct TestResponse {
@@ -127,6 +128,25 @@ impl Tester {
         let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         assert!(id.bytes().all(legal), "{id}");
         receipt::open(id, self.checker.receipt_key()).unwrap()
+    }
+
+    /// Calls a new server that has one named token.
+    pub(crate) async fn get_with_named_token(path: &str) -> TestResponse {
+        const TOKEN: &str = "the-token-of-a-team";
+        let grant = Grant {
+            name: "team".to_owned(),
+            role: Role::Read,
+            policies: None,
+        };
+        let tokens = TokenSet::default();
+        tokens.replace([(grant, vec![Token::new(TOKEN).unwrap()])]);
+        let options = HttpOptions {
+            tokens: Some(tokens),
+            ..HttpOptions::default()
+        };
+        let tester = Self::with_options(HttpConfig::default(), options, FakeChecker::new());
+        let request = Request::get(path).header(header::AUTHORIZATION, format!("Bearer {TOKEN}"));
+        tester.send(request.body(Full::default()).unwrap()).await
     }
 
     pub(crate) async fn get(&self, path: &str) -> TestResponse {

@@ -1,4 +1,4 @@
-//! The table of endpoints: paths, methods, authorization, parameters, bodies and error statuses.
+//! The table of endpoints: paths, methods, parameters, bodies and error statuses.
 
 use utoipa::{ToSchema, openapi::HttpMethod};
 
@@ -18,12 +18,11 @@ pub(super) struct Endpoint {
     pub(super) methods: &'static [NamedMethod],
     pub(super) path: &'static str,
     pub(super) summary: &'static str,
-    pub(super) needs_token: bool,
     pub(super) parameters: &'static [Parameter],
     /// The name of the body's schema.
     pub(super) body: Option<String>,
     pub(super) response: ResponseKind,
-    /// The statuses of its error responses.
+    /// The statuses of its error responses, apart from those that the access table implies.
     pub(super) error_statuses: &'static [u16],
 }
 
@@ -111,8 +110,6 @@ pub(super) enum Parameter {
 const OPEN_METRICS: &str = "application/openmetrics-text";
 /// The error statuses of a check.
 const CHECK_ERRORS: [u16; 6] = [400, 403, 404, 408, 413, 415];
-/// The error statuses of a check that requires the token.
-const GUARDED_CHECK_ERRORS: [u16; 7] = [400, 401, 403, 404, 408, 413, 415];
 
 pub(super) fn all() -> Vec<Endpoint> {
     [
@@ -138,12 +135,10 @@ fn decisions() -> Vec<Endpoint> {
                  and the query belong to the proxied request and the status parameters are ignored.";
     vec![
         Endpoint {
-            needs_token: false,
             parameters: &[Parameter::Wait, Parameter::MaxWait, Parameter::Prefer],
-            ..decision("/v1/check", &CHECK_ERRORS, "Decides one check.")
+            ..decision("/v1/check", "Decides one check.")
         },
         Endpoint {
-            needs_token: false,
             error_statuses: &[400, 403, 408, 413, 415],
             ..post::<requests::Checks>(
                 "/v1/checks",
@@ -152,7 +147,6 @@ fn decisions() -> Vec<Endpoint> {
             )
         },
         Endpoint {
-            needs_token: false,
             error_statuses: &CHECK_ERRORS,
             ..post::<requests::Check>(
                 "/v1/explain",
@@ -170,7 +164,6 @@ fn decisions() -> Vec<Endpoint> {
             ..get("/v1/forward-auth/{policy}", ResponseKind::Proxy, proxy)
         },
         Endpoint {
-            needs_token: false,
             error_statuses: &[],
             ..post::<requests::CheckRequest>(
                 "/v1/check-request",
@@ -178,8 +171,8 @@ fn decisions() -> Vec<Endpoint> {
                 "Decides a request that an application's middleware describes.",
             )
         },
-        decision("/v1/reserve", &GUARDED_CHECK_ERRORS, reserve),
-        decision("/v1/acquire", &GUARDED_CHECK_ERRORS, acquire),
+        decision("/v1/reserve", reserve),
+        decision("/v1/acquire", acquire),
     ]
 }
 
@@ -196,7 +189,7 @@ fn adjustments() -> Vec<Endpoint> {
         post::<requests::Release>("/v1/release", amended(), release),
     ];
     for endpoint in &mut endpoints {
-        endpoint.error_statuses = &[400, 401, 403, 404, 408, 409, 413, 415, 503];
+        endpoint.error_statuses = &[400, 403, 404, 408, 409, 413, 415, 503];
     }
     endpoints
 }
@@ -218,7 +211,6 @@ fn counters() -> Vec<Endpoint> {
         },
     ];
     for endpoint in &mut endpoints {
-        endpoint.needs_token = true;
         endpoint.parameters = &[
             Parameter::Policy,
             Parameter::Limit,
@@ -226,7 +218,7 @@ fn counters() -> Vec<Endpoint> {
             Parameter::Inline,
             Parameter::Domain,
         ];
-        endpoint.error_statuses = &[400, 401, 403, 404, 503];
+        endpoint.error_statuses = &[400, 403, 404, 503];
     }
     endpoints
 }
@@ -236,16 +228,12 @@ fn inspection() -> Vec<Endpoint> {
     let warnings = "Returns the problems of all members, each with its cause and remedy.";
     let usage = "Returns every counter, override and block that applies to some attributes.";
     let policies = "Returns the limits that this node has loaded.";
-    let guarded = |path, schema, summary| Endpoint {
-        needs_token: true,
-        error_statuses: &[401],
-        ..get(path, ResponseKind::Json(schema), summary)
-    };
+    let json = |path, schema, summary| get(path, ResponseKind::Json(schema), summary);
     vec![
         Endpoint {
             parameters: &[Parameter::Period],
-            error_statuses: &[400, 401],
-            ..guarded(
+            error_statuses: &[400],
+            ..json(
                 "/v1/cluster/traffic",
                 name::<ClusterTrafficBody<'_>>(),
                 traffic,
@@ -257,11 +245,11 @@ fn inspection() -> Vec<Endpoint> {
                 Parameter::BareValue,
                 Parameter::CustomerAttributes,
             ],
-            error_statuses: &[400, 401, 404],
-            ..guarded("/v1/usage", name::<UsageBody<'_>>(), usage)
+            error_statuses: &[400, 404],
+            ..json("/v1/usage", name::<UsageBody<'_>>(), usage)
         },
-        guarded("/v1/cluster/warnings", name::<ClusterWarnings>(), warnings),
-        guarded("/v1/policies", name::<PoliciesBody<'_>>(), policies),
+        json("/v1/cluster/warnings", name::<ClusterWarnings>(), warnings),
+        json("/v1/policies", name::<PoliciesBody<'_>>(), policies),
     ]
 }
 
@@ -269,20 +257,20 @@ fn overrides() -> Vec<Endpoint> {
     const PATH: &str = "/v1/overrides";
     let set = "Gives a limit another number or blocks some attributes, on all nodes.";
     let list = "Returns one page of the overrides and blocks, in the order of their ids.";
-    let remove = "Removes an override or a block, on all nodes.";
+    let remove = "Removes an override or a block, on all nodes. The response has a `Tollgate-Warning` header if \
+                  the change may not have reached the whole cluster.";
     vec![
         Endpoint {
-            error_statuses: &[400, 401, 404, 408, 409, 413, 415, 503],
+            error_statuses: &[400, 404, 408, 409, 413, 415, 503],
             ..post::<SetOverrides>(PATH, ResponseKind::Json(name::<OverridesSet>()), set)
         },
         Endpoint {
-            needs_token: true,
             parameters: &[Parameter::After, Parameter::PageSize],
-            error_statuses: &[400, 401, 503],
+            error_statuses: &[400, 503],
             ..get(PATH, ResponseKind::Json(name::<OverridesBody<'_>>()), list)
         },
         Endpoint {
-            error_statuses: &[400, 401, 404, 408, 409, 413, 415, 503],
+            error_statuses: &[400, 404, 408, 409, 413, 415, 503],
             ..post::<RemoveOverrides>(
                 "/v1/overrides/remove",
                 ResponseKind::Json(name::<OverridesBody<'_>>()),
@@ -291,9 +279,8 @@ fn overrides() -> Vec<Endpoint> {
         },
         Endpoint {
             methods: DELETE,
-            needs_token: true,
             parameters: &[Parameter::OverrideInPath],
-            error_statuses: &[400, 401, 404, 503],
+            error_statuses: &[400, 404, 503],
             ..get("/v1/overrides/{id}", ResponseKind::NoContent, remove)
         },
     ]
@@ -302,7 +289,7 @@ fn overrides() -> Vec<Endpoint> {
 fn switches() -> Vec<Endpoint> {
     let switch = |path, summary| Endpoint {
         methods: PUT,
-        error_statuses: &[400, 401, 408, 413, 415],
+        error_statuses: &[400, 408, 413, 415],
         ..post::<requests::Switch>(path, ResponseKind::Json(name::<SwitchesBody>()), summary)
     };
     let kill = "Sets the kill switch: all nodes admit every check without counting it.";
@@ -317,9 +304,8 @@ fn members() -> Vec<Endpoint> {
     let forget = "Stops counting a node that is gone for good as a voter, on every member.";
     vec![Endpoint {
         methods: DELETE,
-        needs_token: true,
         parameters: &[Parameter::NodeInPath],
-        error_statuses: &[401, 404, 409],
+        error_statuses: &[404, 409],
         ..get("/v1/members/{id}", ResponseKind::NoContent, forget)
     }]
 }
@@ -327,24 +313,16 @@ fn members() -> Vec<Endpoint> {
 fn monitoring() -> Vec<Endpoint> {
     let metrics = "Returns metrics as OpenMetrics, or as Prometheus text if `Accept` prefers it.";
     vec![
-        Endpoint {
-            needs_token: true,
-            error_statuses: &[401],
-            ..get(
-                "/v1/cluster",
-                ResponseKind::Json(name::<ClusterBody<'_>>()),
-                "Returns cluster membership and placement.",
-            )
-        },
-        Endpoint {
-            needs_token: true,
-            error_statuses: &[401],
-            ..get(
-                "/v1/traffic",
-                ResponseKind::Json(name::<TrafficBody<'_>>()),
-                "Returns this node's traffic by limit, and its busiest keys.",
-            )
-        },
+        get(
+            "/v1/cluster",
+            ResponseKind::Json(name::<ClusterBody<'_>>()),
+            "Returns cluster membership and placement.",
+        ),
+        get(
+            "/v1/traffic",
+            ResponseKind::Json(name::<TrafficBody<'_>>()),
+            "Returns this node's traffic by limit, and its busiest keys.",
+        ),
         get("/livez", ResponseKind::Text(&[PLAIN]), "Liveness probe."),
         Endpoint {
             error_statuses: &[503],
@@ -387,19 +365,17 @@ fn post<B: ToSchema>(
         methods: POST,
         path,
         summary,
-        needs_token: true,
         parameters: &[],
         body: Some(name::<B>()),
         response,
-        error_statuses: &GUARDED_CHECK_ERRORS,
+        error_statuses: &CHECK_ERRORS,
     }
 }
 
 /// An endpoint that takes a check and returns a decision.
-fn decision(path: &'static str, error_statuses: &'static [u16], summary: &'static str) -> Endpoint {
+fn decision(path: &'static str, summary: &'static str) -> Endpoint {
     Endpoint {
         parameters: &[Parameter::Wait, Parameter::MaxWait],
-        error_statuses,
         ..post::<requests::Check>(path, ResponseKind::Decision, summary)
     }
 }
@@ -409,7 +385,6 @@ fn get(path: &'static str, response: ResponseKind, summary: &'static str) -> End
         methods: GET,
         path,
         summary,
-        needs_token: false,
         parameters: &[],
         body: None,
         response,

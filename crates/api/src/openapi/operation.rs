@@ -4,6 +4,7 @@ use utoipa::{
     PartialSchema as _, ToSchema,
     openapi::{
         Content, Header, ObjectBuilder, Ref, Required, Response, ResponseBuilder, Type,
+        extensions::ExtensionsBuilder,
         path::{self, Operation, OperationBuilder, ParameterBuilder, ParameterIn, ParameterStyle},
         request_body::RequestBodyBuilder,
         schema::{AnyOfBuilder, Schema},
@@ -12,12 +13,13 @@ use utoipa::{
 };
 
 use super::{
-    TOKEN,
+    PROXY_TOKEN, TOKEN,
     endpoints::{Endpoint, PLAIN, Parameter, ResponseKind},
     envoy::EnvoyResponse,
     requests::Attribute,
     responses,
 };
+use crate::endpoint::{self, Access};
 
 const JSON: &str = "application/json";
 const PROBLEM: &str = "application/problem+json";
@@ -36,12 +38,24 @@ pub(super) fn operation(endpoint: &Endpoint, method: &str) -> Operation {
             .required(Some(Required::True));
         operation = operation.request_body(Some(body.build()));
     }
-    if endpoint.needs_token {
+    let access = endpoint::Endpoint::of(endpoint.path).access(method == "get");
+    if let Some(role) = access.role() {
+        let is_proxy = matches!(endpoint.response, ResponseKind::Proxy);
+        let scheme = if is_proxy { PROXY_TOKEN } else { TOKEN };
+        let extensions = ExtensionsBuilder::new()
+            .add("x-tollgate-role", role.name())
+            .add("x-tollgate-scoped", matches!(access, Access::Scoped(_)));
         // The token is optional: a node without one accepts loopback clients.
-        let token = SecurityRequirement::new(TOKEN, [""; 0]);
         operation = operation
-            .security(token)
-            .security(SecurityRequirement::default());
+            .security(SecurityRequirement::new(scheme, [""; 0]))
+            .security(SecurityRequirement::default())
+            .extensions(Some(extensions.build()));
+        // For proxies and middleware, `4XX` covers these.
+        if !is_proxy && !matches!(endpoint.response, ResponseKind::Middleware) {
+            for status in [401, 403] {
+                operation = operation.response(status.to_string(), problem(status, endpoint));
+            }
+        }
     }
     if endpoint.body.is_some() {
         // Any body can find the request budget exhausted.
@@ -302,10 +316,12 @@ fn problem(status: u16, endpoint: &Endpoint) -> Response {
         400 => "The body, a parameter or a field is invalid. Nothing was changed.",
         401 => "The bearer token is missing or invalid, or does not open this endpoint.",
         403 if is_envoy => {
-            "Limit overrides are disabled, the caller may not refund, or a browser used a foreign `Host`."
+            "Limit overrides are disabled, the caller may not check or refund, or a browser used a foreign `Host`."
         }
         404 if is_envoy => "`envoy.config` is not set.",
-        403 => "Inline limits are disabled on this node, or a browser used a foreign `Host`.",
+        403 => {
+            "The token lacks the role or the policy, inline limits are disabled, or a browser used a foreign `Host`."
+        }
         404 => "No such policy, limit or id.",
         408 => "Timed out reading the request body.",
         409 => "The id was already settled, refunded or reported.",

@@ -8,8 +8,9 @@ use tollgate_limit::{DecidedBy, Nanos, Outcome, Reason, Verdict};
 
 use super::conformance::{DOCUMENT, violations};
 use crate::{
+    endpoint::Endpoint,
     fakes::{ALLOWED, REFUSED},
-    http::{endpoint::Endpoint, tests::Tester},
+    http::tests::Tester,
 };
 
 fn names(value: &Value) -> BTreeSet<String> {
@@ -387,12 +388,27 @@ async fn every_documented_field_of_an_operator_response_is_written() {
     let tester = Tester::new();
     let blocked = crate::fakes::overrides::blocked_limit_state();
     let cluster = tester.get("/v1/cluster").await.json();
-    assert_eq!(all(&[&cluster]), properties("Cluster"));
+    let named = Tester::get_with_named_token("/v1/cluster").await.json();
+    assert_eq!(all(&[&cluster, &named]), properties("Cluster"));
+    assert_eq!(all(&[&named["token"]]), properties("Grant"));
     assert_eq!(all(&[&cluster["members"][0]]), properties("Member"));
     for name in ["Handoff", "Motion"] {
         assert_eq!(all(&[&cluster["motion"]]), properties(name));
     }
-    assert_eq!(all(&[&cluster["switches"]]), properties("Switches"));
+    tester
+        .operator
+        .overrides
+        .reach_warning
+        .set("cut off")
+        .unwrap();
+    let switched = tester
+        .put("/v1/switches/kill", r#"{"on": false}"#)
+        .await
+        .json();
+    assert_eq!(
+        all(&[&cluster["switches"], &switched]),
+        properties("Switches")
+    );
     let traffic = tester.get("/v1/traffic").await.json();
     assert_eq!(all(&[&traffic]), properties("Traffic"));
     assert_eq!(all(&[&traffic["limits"][0]]), properties("LimitTraffic"));

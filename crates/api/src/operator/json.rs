@@ -13,6 +13,7 @@ use super::{
     ClusterView, ConnectivityView, KeyTraffic, LimitTraffic, MemberView, PersistenceView,
     ProtocolCount, Switches, TrafficView,
 };
+use crate::token::Grant;
 
 /// The most keys in each list of a traffic response.
 const MAX_KEYS: usize = 20;
@@ -48,6 +49,9 @@ pub(crate) struct ClusterBody<'a> {
     #[schema(required = false)]
     warnings: Vec<String>,
     members: Vec<MemberBody<'a>>,
+    /// The caller's token, if it is a named one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) token: Option<&'a Grant>,
 }
 
 impl<'a> ClusterBody<'a> {
@@ -84,6 +88,7 @@ impl<'a> ClusterBody<'a> {
             ]
             .concat(),
             members: members.collect(),
+            token: None,
         }
     }
 }
@@ -96,6 +101,9 @@ pub(crate) struct SwitchesBody {
     kill: bool,
     /// Nothing is denied.
     shadow: bool,
+    /// Only in the response to a change, and only if it may not have reached the whole cluster.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
 }
 
 impl From<Switches> for SwitchesBody {
@@ -103,6 +111,7 @@ impl From<Switches> for SwitchesBody {
         Self {
             kill: switches.kill,
             shadow: switches.shadow,
+            warnings: Vec::new(),
         }
     }
 }

@@ -168,4 +168,13 @@ impl<'a> OverrideBody<'a> {
             warnings: store.warnings(value),
         }
     }
+
+    /// Hides the attributes and texts of a block in all policies.
+    pub(crate) fn redact_if_shared(&mut self) {
+        if self.policy.is_none() {
+            self.attributes = Some(BTreeMap::new());
+            self.note = "a token without `policies` can see this block";
+            (self.inactive, self.warnings) = (None, Vec::new());
+        }
+    }
 }

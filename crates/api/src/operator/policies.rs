@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use tollgate_limit::{
-    Algorithm, Alignment, Attributes, CostSource, Counted, Limit, Nanos, Policies, Rule, TierNumber,
+    Algorithm, Alignment, Attributes, CostSource, Counted, Limit, Nanos, Policy, Rule, TierNumber,
 };
 use utoipa::ToSchema;
 
@@ -60,8 +60,8 @@ pub(crate) struct RuleBody {
 }
 
 impl<'a> PoliciesBody<'a> {
-    pub(crate) fn new(policies: &'a Policies) -> Self {
-        let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+    pub(crate) fn new(policies: impl Iterator<Item = (&'a str, &'a Policy)>) -> Self {
+        let limits = policies.flat_map(|(_, policy)| policy.limits());
         let mut limits: Vec<_> = limits.map(|it| LimitBody::new(it)).collect();
         limits.sort_by_key(|it| it.policy);
         Self { limits }

@@ -31,6 +31,8 @@ pub(crate) const MAX_COUNTERS: usize = Inspection::MAX_ALIASES;
 pub(crate) struct Customer<'a> {
     inspector: &'a dyn Inspector,
     attributes: Attributes<'a>,
+    /// The same, before short masks were completed from the overrides.
+    given: Attributes<'a>,
     /// The attribute that a bare value is tried as. Only the limits that count by it are then listed.
     guessed: Option<&'a str>,
 }
@@ -112,9 +114,11 @@ impl<'a> Customer<'a> {
         let mut customer = Self {
             inspector,
             attributes: Attributes::new(),
+            given: Attributes::new(),
             guessed: None,
         };
         customer.attributes.accept_masks();
+        customer.given.accept_masks();
         for (name, value) in pairs {
             customer.insert(name, value)?;
         }
@@ -133,10 +137,25 @@ impl<'a> Customer<'a> {
     }
 
     fn insert(&mut self, name: &'a str, value: &'a str) -> Result<(), AttributeError> {
+        self.given.insert(name, value)?;
         let full = is_mask(value).then(|| self.inspector.full_mask(value));
         match full.flatten() {
             Some(full) => self.attributes.insert(name, full),
             None => self.attributes.insert(name, value),
+        }
+    }
+
+    /// Leaves masks short unless an override applies in `policies`. A full mask would reveal another policy's override.
+    pub(crate) fn restrict_masks(&mut self, policies: &[(&str, &Policy)]) {
+        let plan = self.plan(policies);
+        if plan.blocks.is_empty()
+            && plan
+                .found
+                .iter()
+                .flat_map(|it| &it.by)
+                .all(|it| it.attributes.is_empty())
+        {
+            self.attributes = self.given.clone();
         }
     }
 
@@ -433,6 +452,13 @@ impl<'a> UsageBody<'a> {
             }
         }
         body
+    }
+
+    /// Leaves of each block in all policies only that it refuses the customer, and until when.
+    pub(crate) fn redact_shared_blocks(&mut self) {
+        self.blocks
+            .iter_mut()
+            .for_each(OverrideBody::redact_if_shared);
     }
 
     fn add_limits(

@@ -1,11 +1,11 @@
 //! The endpoints that make or use receipts: reserve, settle, refund, report, acquire and release.
 //!
-//! Each of them can lift a limit, so they require the service token or operator access (P8). A receipt holds the
-//! whole charge, so nothing is looked up here.
+//! Each of them can lift a limit, so they require the role `service` (P8). A receipt holds the whole charge, so nothing
+//! is looked up here. It is a capability: its holder may redeem it whatever its scope.
 
 use std::sync::Arc;
 
-use axum::{body::Body, extract::State};
+use axum::{Extension, body::Body, extract::State};
 use bytes::BytesMut;
 use http::{Request, Response, StatusCode, header};
 use tollgate_limit::{self as limit, ActionError, AmendedLimit};
@@ -14,7 +14,8 @@ use super::check;
 use crate::{
     fault::Fault,
     http::{
-        Shared, auth,
+        Shared,
+        auth::Caller,
         request::{
             self, BodyLimits, IncomingBody,
             adjust::{AdjustRequest, Adjustment},
@@ -29,66 +30,69 @@ use crate::{
 /// `POST /v1/reserve`: a check whose cost is an estimate.
 pub(super) async fn reserve<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
-    decide(limit::CallKind::Check, &shared, request).await
+    decide(limit::CallKind::Check, &shared, &caller, request).await
 }
 
 /// `POST /v1/acquire`: a check that also acquires concurrency permits.
 pub(super) async fn acquire<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
-    decide(limit::CallKind::Acquire, &shared, request).await
+    decide(limit::CallKind::Acquire, &shared, &caller, request).await
 }
 
 /// `POST /v1/settle`.
 pub(super) async fn settle<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
-    adjust(Adjustment::Settle, &shared, request).await
+    adjust(Adjustment::Settle, &shared, &caller, request).await
 }
 
 /// `POST /v1/refund`.
 pub(super) async fn refund<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
-    adjust(Adjustment::Refund, &shared, request).await
+    adjust(Adjustment::Refund, &shared, &caller, request).await
 }
 
 /// `POST /v1/report`.
 pub(super) async fn report<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
-    adjust(Adjustment::Report, &shared, request).await
+    adjust(Adjustment::Report, &shared, &caller, request).await
 }
 
 /// `POST /v1/release`.
 pub(super) async fn release<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
-    adjust(Adjustment::Release, &shared, request).await
+    adjust(Adjustment::Release, &shared, &caller, request).await
 }
 
 async fn decide<C: Checker, O: Operator>(
     call: limit::CallKind,
     shared: &Shared<C, O>,
+    caller: &Caller,
     request: Request<Body>,
 ) -> Response<Body> {
-    let result = match auth::authorize_service(shared, &request) {
-        Ok(()) => {
-            let mut incoming = IncomingBody::new(request);
-            // The caller needs the receipt in the body.
-            incoming.is_minimal = false;
-            incoming.options.is_reservation = call == limit::CallKind::Check;
-            check::decide(call, &*shared.checker, shared.check_context(), incoming).await
-        }
-        Err(problem) => Err(problem),
-    };
+    let mut incoming = IncomingBody::new(request);
+    // The caller needs the receipt in the body.
+    incoming.is_minimal = false;
+    incoming.options.is_reservation = call == limit::CallKind::Check;
+    let context = shared.check_context(caller.scope());
+    let result = check::decide(call, &*shared.checker, context, incoming).await;
     let response = result.unwrap_or_else(Problem::into_response);
     response.map(Body::new)
 }
@@ -96,15 +100,12 @@ async fn decide<C: Checker, O: Operator>(
 async fn adjust<C: Checker, O: Operator>(
     adjustment: Adjustment,
     shared: &Shared<C, O>,
+    caller: &Caller,
     request: Request<Body>,
 ) -> Response<Body> {
-    let result = match auth::authorize_service(shared, &request) {
-        Ok(()) => {
-            let incoming = IncomingBody::new(request);
-            apply(adjustment, &*shared.checker, shared.body_limits(), incoming).await
-        }
-        Err(problem) => Err(problem),
-    };
+    let incoming = IncomingBody::new(request);
+    let limits = shared.body_limits();
+    let result = apply(adjustment, &*shared.checker, caller, limits, incoming).await;
     let response = result.unwrap_or_else(Problem::into_response);
     response.map(Body::new)
 }
@@ -113,6 +114,7 @@ async fn adjust<C: Checker, O: Operator>(
 async fn apply<C: Checker>(
     adjustment: Adjustment,
     checker: &C,
+    caller: &Caller,
     body_limits: BodyLimits<'_>,
     incoming: IncomingBody<Body>,
 ) -> Result<Response<ResponseBody>, Problem> {
@@ -132,6 +134,7 @@ async fn apply<C: Checker>(
             Ok(render(Some((adjustment.id_field(), &*id)), &limits))
         }
         AdjustRequest::Check(check) => {
+            caller.scope().require(check.policy())?;
             let result = check.refund(checker, now)??.await;
             let limits = result.map_err(|error| problem_of(adjustment, error))?;
             Ok(render(None, &limits))

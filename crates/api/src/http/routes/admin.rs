@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use axum::{body::Body, extract::State, response::Response};
+use axum::{Extension, body::Body, extract::State, response::Response};
 use http::{Request, StatusCode};
 use tollgate_limit::NodeId;
 
 use crate::{
+    endpoint::Endpoint,
     http::{
         Shared,
-        auth::authorize,
-        endpoint::Endpoint,
+        audit::{self, Action, Change},
+        auth::Caller,
         response::{
             JSON,
             problem::{Problem, boxed},
@@ -27,64 +28,58 @@ use crate::{
 /// `GET /v1/traffic`.
 pub(super) async fn traffic<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<Body>,
+    Extension(caller): Extension<Caller>,
 ) -> Response {
-    let response = match authorize(&shared, &request) {
-        Ok(()) => {
-            let view = shared.operator.traffic();
-            let body = TrafficBody::new(&view, shared.protocols.read());
-            respond(StatusCode::OK, JSON, to_json(&body))
-        }
-        Err(problem) => boxed(problem.into_response()),
-    };
-    std::future::ready(response).await
+    let (mut view, scope) = (shared.operator.traffic(), caller.scope());
+    view.limits.retain(|it| scope.contains(&it.policy));
+    view.keys.retain(|it| scope.contains(&it.policy));
+    let body = to_json(&TrafficBody::new(&view, shared.protocols.read()));
+    std::future::ready(respond(StatusCode::OK, JSON, body)).await
 }
 
 /// `GET /v1/cluster`.
 pub(super) async fn cluster<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<Body>,
+    Extension(caller): Extension<Caller>,
 ) -> Response {
-    let view = authorize(&shared, &request).map(|()| shared.operator.cluster());
-    let response = match view {
-        Ok(view) => {
-            let renews = shared.operator.renews_certificate();
-            let connectivity = shared.operator.connectivity();
-            let persistence = shared.operator.persistence();
-            respond(
-                StatusCode::OK,
-                JSON,
-                to_json(&ClusterBody::new(
-                    &view,
-                    &connectivity,
-                    persistence.as_ref(),
-                    renews,
-                )),
-            )
+    let operator = &shared.operator;
+    let (mut view, mut connectivity) = (operator.cluster(), operator.connectivity());
+    if !caller.scope().is_all() {
+        // These texts can quote any policy.
+        const HIDDEN: &str = "a token without `policies` can see the details";
+        view.policies_error = view.policies_error.map(|_| HIDDEN.to_owned());
+        if !connectivity.problems.is_empty() {
+            connectivity.problems = vec![format!("this node has a problem; {HIDDEN}")];
         }
-        Err(problem) => boxed(problem.into_response()),
-    };
-    std::future::ready(response).await
+    }
+    let (persistence, renews) = (operator.persistence(), operator.renews_certificate());
+    let mut body = ClusterBody::new(&view, &connectivity, persistence.as_ref(), renews);
+    body.token = caller.grant.as_deref().filter(|it| it.is_named());
+    std::future::ready(respond(StatusCode::OK, JSON, to_json(&body))).await
 }
 
 /// `DELETE /v1/members/{id}`.
 pub(super) async fn forget_member<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response {
-    let forgotten = authorize(&shared, &request).and_then(|()| {
-        let id = request.uri().path().strip_prefix(Endpoint::Members.path());
-        let forgotten = match id.and_then(NodeId::new) {
-            Some(id) => shared.operator.forget_member(&id),
-            None => Err(ForgetError::NotMissing),
+    let id = request.uri().path().strip_prefix(Endpoint::Members.path());
+    let forgotten = match id.and_then(NodeId::new) {
+        Some(id) => shared.operator.forget_member(&id),
+        None => Err(ForgetError::NotMissing),
+    };
+    if forgotten.is_ok() {
+        let mut change = Change::new(Action::ForgetMember, "missing", "forgotten");
+        change.id = id.map(str::to_owned);
+        audit::record(&caller, &change);
+    }
+    let forgotten = forgotten.map_err(|error| {
+        let status = match error {
+            ForgetError::StillMember => StatusCode::CONFLICT,
+            ForgetError::NotMissing => StatusCode::NOT_FOUND,
         };
-        forgotten.map_err(|error| {
-            let status = match error {
-                ForgetError::StillMember => StatusCode::CONFLICT,
-                ForgetError::NotMissing => StatusCode::NOT_FOUND,
-            };
-            Problem::new(status, error.to_string())
-        })
+        Problem::new(status, error.to_string())
     });
     std::future::ready(no_content(forgotten)).await
 }

@@ -5,7 +5,7 @@
 
 use std::{future::ready, pin::Pin, sync::Arc};
 
-use axum::extract::State;
+use axum::{Extension, extract::State};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use http::{Request, Response, header};
@@ -16,13 +16,15 @@ use crate::{
     fault::Fault,
     header_families::HeaderFamilies,
     http::{
-        HttpConfig, Shared, auth,
+        HttpConfig, Shared,
+        auth::Caller,
         request::{BodyLimits, IncomingBody, Wait, check::CheckRequest, json_body, not_json},
         response::{
             JSON, ResponseBody,
             decision::{respond, write_decision},
             problem::Problem,
         },
+        scope::Scope,
         wait::Waiters,
     },
     limiter::{Checked, Checker},
@@ -48,12 +50,12 @@ const MAX_WAITING_BODY: usize = 16 * 1024;
 /// `POST /v1/check`, for the router.
 pub(super) async fn check<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<axum::body::Body>,
 ) -> axum::response::Response {
-    let result = match auth::reject_rebinding(&shared, &request) {
-        Ok(()) => shared.check(IncomingBody::new(request)).await,
-        Err(problem) => Err(problem),
-    };
+    let result = shared
+        .check(IncomingBody::new(request), caller.scope())
+        .await;
     let response = result.unwrap_or_else(Problem::into_response);
     response.map(axum::body::Body::new)
 }
@@ -61,28 +63,21 @@ pub(super) async fn check<C: Checker, O: Operator>(
 /// `POST /v1/checks`.
 pub(super) async fn checks<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<axum::body::Body>,
 ) -> axum::response::Response {
-    let result = match auth::reject_rebinding(&shared, &request) {
-        Ok(()) => {
-            decide_batch(
-                &*shared.checker,
-                shared.body_limits(),
-                IncomingBody::new(request),
-            )
-            .await
-        }
-        Err(problem) => Err(problem),
-    };
+    let (limits, incoming) = (shared.body_limits(), IncomingBody::new(request));
+    let result = decide_batch(&*shared.checker, limits, caller.scope(), incoming).await;
     let response = result.unwrap_or_else(Problem::into_response);
     response.map(axum::body::Body::new)
 }
 
-/// The timeouts of a check, and the waiters that a waiting check joins.
+/// The timeouts and the scope of a check, and the waiters that a waiting check joins.
 #[derive(Clone, Copy)]
 pub(crate) struct CheckContext<'a> {
     pub(crate) config: &'a HttpConfig,
     pub(crate) body_limits: BodyLimits<'a>,
+    pub(crate) scope: Scope<'a>,
     pub(crate) waiters: &'a Waiters,
 }
 
@@ -96,6 +91,10 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     let (wait, trace, is_minimal) = (incoming.wait?, incoming.trace, incoming.is_minimal);
     let options = incoming.options;
     let body = json_body(context.body_limits, incoming, EXAMPLE).await?;
+    // Parsing twice keeps scopes out of the path of every other check.
+    if !context.scope.is_all() {
+        require_scope(context.scope, &body)?;
+    }
     if let Wait::Turn(max_wait) = wait {
         if body.len() > MAX_WAITING_BODY {
             return Err(Fault::new("body", "too long for `max_wait_ms`", "at most 16 KiB").into());
@@ -128,6 +127,11 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
     }
     let now = checker.now();
     Ok(respond(&decision, call, families, checker, now, is_minimal))
+}
+
+#[inline(never)]
+fn require_scope(scope: Scope<'_>, body: &[u8]) -> Result<(), Problem> {
+    scope.require(parse(body)?.policy())
 }
 
 #[inline]
@@ -172,6 +176,7 @@ fn start<C: Checker>(
 async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
     checker: &C,
     limits: BodyLimits<'_>,
+    scope: Scope<'_>,
     incoming: IncomingBody<B>,
 ) -> Result<Response<ResponseBody>, Problem> {
     let trace = incoming.trace;
@@ -186,6 +191,7 @@ async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
         let mut started = Vec::new();
         for check in checks.by_ref() {
             let checked = check.map_err(Problem::from).and_then(|check| {
+                scope.require(check.policy())?;
                 Ok(check.submit(
                     CallKind::Check,
                     checker,

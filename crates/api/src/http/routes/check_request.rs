@@ -7,8 +7,8 @@
 
 use std::{borrow::Cow, collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use axum::{body::Body, extract::State};
-use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
+use axum::{Extension, body::Body, extract::State};
+use http::{HeaderValue, Request, Response, StatusCode};
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{json, value::RawValue};
@@ -20,12 +20,14 @@ use tollgate_limit::{
 use crate::{
     fault::Fault,
     http::{
-        Shared, auth,
+        Shared,
+        auth::{Caller, PROXY_TOKEN},
         request::{
             IncomingBody, attributes::canonical, check::blame_algorithm, field, inline,
             json::Value, json_body, not_json,
         },
         response::{
+            WARNING,
             decision::{RefusalStatus, respond_to_middleware},
             problem::{PROBLEM_JSON, Problem, boxed},
             respond,
@@ -39,27 +41,24 @@ const EXAMPLE: &str =
     "a JSON object such as {\"peer\": \"203.0.113.7\", \"method\": \"GET\", \"target\": \"/\"}";
 /// The request header in which middleware says how its framework reads requests.
 const READING: &str = "tollgate-reading";
-/// The response header with advice that middleware logs once.
-const WARNING: &str = "tollgate-warning";
 const MAX_TRUSTED_PROXIES: usize = 256;
 const NETWORKS: &str = "up to 256 addresses or networks, such as \"10.0.0.0/8\"";
 
 /// `POST /v1/check-request`.
 pub(super) async fn check_request<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
     let reading = request.headers().get(READING);
     let reading = reading.map(|it| Reading::parse(&header_text(it.as_bytes())));
-    let result = match auth::reject_rebinding(&shared, &request) {
-        Ok(()) => decide(&shared, reading, IncomingBody::new(request)).await,
-        Err(problem) => Err(problem),
-    };
+    let result = decide(&shared, &caller, reading, IncomingBody::new(request)).await;
     result.unwrap_or_else(|problem| boxed(problem.into_response()))
 }
 
 async fn decide<C: Checker, O>(
     shared: &Shared<C, O>,
+    caller: &Caller,
     reading: Option<Reading>,
     incoming: IncomingBody<Body>,
 ) -> Result<Response<Body>, Problem> {
@@ -67,6 +66,7 @@ async fn decide<C: Checker, O>(
     let body = json_body(shared.body_limits(), incoming, EXAMPLE).await?;
     let request = DescribedRequest::parse(&body)?;
     let name = request.policy();
+    caller.scope().require(name)?;
     let statuses = RefusalStatus {
         decided: checker.deny_status(name),
         undecided: checker.undecided_status(name),
@@ -107,7 +107,7 @@ async fn decide<C: Checker, O>(
     let mut response = response.map(Body::new);
     response
         .headers_mut()
-        .extend(warning.map(|it| (HeaderName::from_static(WARNING), it)));
+        .extend(warning.map(|it| (WARNING, it)));
     Ok(response)
 }
 
@@ -307,7 +307,9 @@ impl<'a> DescribedRequest<'a> {
         let (pairs, _) = self.fields.headers.as_chunks();
         pairs
             .iter()
-            .filter(|[name, _]| name.eq_ignore_ascii_case(header))
+            .filter(|[name, _]| {
+                name.eq_ignore_ascii_case(header) && !name.eq_ignore_ascii_case(PROXY_TOKEN)
+            })
             .map(|[_, value]| decode(value))
             .collect()
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::{
+    Extension,
     body::Body,
     extract::{Query, State},
     response::Response,
@@ -18,8 +19,7 @@ use crate::{
     envoy::{Caller, RateLimitService, RequestError},
     fault::Fault,
     http::{
-        Shared,
-        auth::authorize_envoy,
+        Shared, auth,
         request::IncomingBody,
         response::{
             JSON, plain_text,
@@ -34,19 +34,21 @@ use crate::{
 /// `POST /json`.
 pub(super) async fn json<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<auth::Caller>,
     request: Request<Body>,
 ) -> Response {
-    decide(&shared, request)
+    decide(&shared, &caller, request)
         .await
         .unwrap_or_else(|problem| boxed(problem.into_response()))
 }
 
 async fn decide<C: Checker, O: Operator>(
     shared: &Shared<C, O>,
+    caller: &auth::Caller,
     request: Request<Body>,
 ) -> Result<Response, Problem> {
     let caller = Caller {
-        is_trusted: authorize_envoy(shared, &request)?,
+        is_trusted: auth::may_refund_envoy(shared, caller.origin, &request),
         timeout: None,
     };
     let is_from_browser = request.headers().contains_key(header::ORIGIN);

@@ -1,10 +1,10 @@
 //! `POST /v1/explain`: which limits of a policy apply to a check, and why the others do not.
 //!
-//! It needs no token, because it reveals no counter and none of the values that limits match.
+//! It is as open as a check, because it reveals no counter and none of the values that limits match.
 
 use std::sync::Arc;
 
-use axum::{body::Body, extract::State, response::Response};
+use axum::{Extension, body::Body, extract::State, response::Response};
 use http::{Request, StatusCode};
 use tollgate_limit::{Attributes, Limit, Policy};
 
@@ -14,7 +14,7 @@ use crate::{
     fault::Fault,
     http::{
         Shared,
-        auth::reject_rebinding,
+        auth::Caller,
         request::{IncomingBody, check::CheckRequest, json_body, not_json},
         response::{
             JSON,
@@ -31,19 +31,25 @@ use crate::{
 
 pub(super) async fn explain<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response {
-    if let Err(problem) = reject_rebinding(&shared, &request) {
-        return boxed(problem.into_response());
-    }
     let body = json_body(shared.body_limits(), IncomingBody::new(request), EXAMPLE).await;
-    body.and_then(|body| respond_to(&*shared.checker, shared.operator.inspector(), &body))
-        .unwrap_or_else(|problem| boxed(problem.into_response()))
+    body.and_then(|body| {
+        respond_to(
+            &*shared.checker,
+            shared.operator.inspector(),
+            &caller,
+            &body,
+        )
+    })
+    .unwrap_or_else(|problem| boxed(problem.into_response()))
 }
 
 fn respond_to(
     checker: &impl Checker,
     inspector: Option<&dyn Inspector>,
+    caller: &Caller,
     body: &[u8],
 ) -> Result<Response, Problem> {
     let check = CheckRequest::read(body).map_err(|error| not_json(body, &error, EXAMPLE))??;
@@ -52,6 +58,7 @@ fn respond_to(
         Fault::new("limit", "an inline limit always applies", expected)
     })?;
     let policies = checker.policies();
+    caller.scope().require_loaded(check.policy(), &policies)?;
     let policy = policies
         .policy(check.policy())
         .ok_or_else(|| Problem::unknown_policy(check.policy(), &policies))?;

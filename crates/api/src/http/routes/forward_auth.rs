@@ -1,7 +1,7 @@
 //! `ANY /v1/forward-auth/{policy}` and any path below it: decides a client's request on behalf of a
 //! reverse proxy.
 //!
-//! Invariant: nothing in the client's request can cause an error response. Only the URL in the
+//! Invariant: nothing in the client's request can cause an error response. Only the URL and the token in the
 //! proxy's configuration can.
 
 use std::{borrow::Cow, net::IpAddr};
@@ -17,10 +17,11 @@ use tollgate_limit::{
 };
 
 use crate::{
+    endpoint::Endpoint,
     fault::Fault,
     http::{
         HttpConfig,
-        endpoint::Endpoint,
+        auth::{PROXY_TOKEN, authorize_proxy},
         request::{self, trace_of},
         response::{
             ResponseBody,
@@ -29,12 +30,15 @@ use crate::{
         },
     },
     limiter::{Checked, Checker},
+    token::TokenSet,
 };
 
-/// Handles a proxy's request. Its body is read and dropped after the decision.
+/// Handles a proxy's request, which must present one of `tokens` if they are given. Its body is read and dropped
+/// after the decision.
 pub(crate) async fn handle<C: Checker, B: Body<Data = Bytes>>(
     checker: &C,
     config: &HttpConfig,
+    tokens: Option<&TokenSet>,
     peer: Option<IpAddr>,
     request: Request<B>,
 ) -> Response<ResponseBody> {
@@ -47,7 +51,10 @@ pub(crate) async fn handle<C: Checker, B: Body<Data = Bytes>>(
                 peer,
                 trusted: &config.trusted_proxies,
             };
-            decide(checker, &url, &proxied).await
+            match tokens.map(|it| authorize_proxy(it, &head.headers, url.policy)) {
+                Some(Err(problem)) => Err(problem),
+                Some(Ok(())) | None => decide(checker, &url, &proxied).await,
+            }
         }
         Err(fault) => Err(fault.into()),
     };
@@ -288,10 +295,12 @@ impl<'r> ProxiedRequest<'r> {
     }
 
     fn lines(&self, name: &str) -> impl DoubleEndedIterator<Item = Cow<'r, str>> + use<'r> {
+        let is_token = name.eq_ignore_ascii_case(PROXY_TOKEN);
         self.head
             .headers
             .get_all(name)
             .into_iter()
+            .filter(move |_| !is_token)
             .map(|line| header_text(line.as_bytes()))
     }
 }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use axum::{
-    body::Body,
+    Extension,
     extract::{Query, State},
     response::Response,
 };
-use http::{Request, StatusCode, Uri};
+use http::{StatusCode, Uri};
 use tollgate_limit::Policy;
 use tollgate_wire::peer::TrafficReport;
 
@@ -17,8 +17,9 @@ use crate::{
     fault::Fault,
     http::{
         Shared,
-        auth::authorize,
+        auth::Caller,
         response::{problem::Problem, to_json},
+        scope::Scope,
     },
     limiter::Checker,
     operator::{
@@ -34,15 +35,19 @@ const DEFAULT_PERIOD_MS: u32 = 300_000;
 /// `GET /v1/cluster/traffic?period=`.
 pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<Body>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
 ) -> Response {
-    let uri = authorize(&shared, &request).map(|()| request.uri().clone());
+    let scope = caller.scope();
     let body = async {
-        let step_ms = period_ms(&uri?)? / TrafficReport::STEPS;
+        let step_ms = period_ms(&uri)? / TrafficReport::STEPS;
         let inspector = inspector(&shared)?;
         let now_ms = inspector.unix_ms();
         let lag_ms = u32::try_from(now_ms % u64::from(step_ms)).unwrap_or(0);
-        let gathered = inspector.cluster_traffic(step_ms, lag_ms).await;
+        let mut gathered = inspector.cluster_traffic(step_ms, lag_ms).await;
+        for report in gathered.iter_mut().filter_map(|(_, it)| it.as_mut().ok()) {
+            restrict(report, scope);
+        }
         Ok(to_json(&ClusterTrafficBody::new(
             &gathered,
             now_ms,
@@ -52,15 +57,39 @@ pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
     json_response(body.await)
 }
 
+/// Removes the limits and keys of other policies. The totals stay, because members do not keep them by policy.
+fn restrict(report: &mut TrafficReport, scope: Scope<'_>) {
+    report.limits.retain(|it| scope.contains(&it.policy));
+    report.keys.retain(|it| scope.contains(&it.policy));
+    if let Some(period) = &mut report.period {
+        period.refused.retain(|it| scope.contains(&it.key.policy));
+        period.skipped.retain(|it| scope.contains(&it.policy));
+    }
+}
+
 /// `GET /v1/cluster/warnings`.
 pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<Body>,
+    Extension(caller): Extension<Caller>,
 ) -> Response {
-    let authorized = authorize(&shared, &request);
     let body = async {
-        authorized?;
-        Ok(to_json(&inspector(&shared)?.cluster_warnings().await))
+        let (mut found, scope) = (inspector(&shared)?.cluster_warnings().await, caller.scope());
+        for member in &mut found.members {
+            member.policies.retain(|name, _| scope.contains(name));
+        }
+        found
+            .warnings
+            .retain(|it| it.policy.as_deref().is_none_or(|name| scope.contains(name)));
+        for warning in &mut found.warnings {
+            // A warning without a policy can quote any of them.
+            if warning.policy.is_none() && !scope.is_all() {
+                let kind = &warning.kind;
+                warning.message = format!(
+                    "the cluster reports `{kind}`; a token without `policies` can see the details"
+                );
+            }
+        }
+        Ok(to_json(&found))
     };
     json_response(body.await)
 }
@@ -68,29 +97,43 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
 /// `GET /v1/usage?policy=&value=&attr.<name>=`.
 pub(super) async fn usage<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<Body>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
 ) -> Response {
     const PARAMETERS: &str = "`policy`, `value` and `attr.<name>`, each at most once";
-    let uri = authorize(&shared, &request).map(|()| request.uri().clone());
+    let scope = caller.scope();
     let body = async {
-        let query = AttributeQuery::parse(&uri?, ["policy", "value"], PARAMETERS)?;
+        let query = AttributeQuery::parse(&uri, ["policy", "value"], PARAMETERS)?;
         let (inspector, loaded) = (inspector(&shared)?, shared.checker.policies());
         let store = shared.operator.overrides().ok_or_else(unsupported)?;
-        let mut policies: Vec<_> = loaded.iter().collect();
+        let mut policies: Vec<_> = loaded
+            .iter()
+            .filter(|(name, _)| scope.contains(name))
+            .collect();
         policies.sort_unstable_by_key(|(name, _)| *name);
         let [policy, value] = &query.named;
         if let Some(wanted) = policy {
+            scope.require_loaded(wanted, &loaded)?;
             policies.retain(|(name, _)| *name == wanted.as_str());
             if policies.is_empty() {
                 return Err(Problem::unknown_policy(wanted, &loaded));
             }
         }
-        let customers = customers(inspector, &policies, &query.attributes, value.as_deref())?;
+        let mut customers = customers(inspector, &policies, &query.attributes, value.as_deref())?;
+        if !scope.is_all() {
+            for customer in &mut customers {
+                customer.restrict_masks(&policies);
+            }
+        }
         let usage = read_usage(&customers, &policies).await.ok_or_else(|| {
             let problem = format!("more than {MAX_COUNTERS} limits apply");
             Fault::new("policy", problem, "the name of one policy")
         })?;
-        Ok(to_json(&UsageBody::new(&usage, &customers, store)))
+        let mut body = UsageBody::new(&usage, &customers, store);
+        if !scope.is_all() {
+            body.redact_shared_blocks();
+        }
+        Ok(to_json(&body))
     };
     json_response(body.await)
 }
@@ -126,11 +169,14 @@ fn customers<'a>(
 /// `GET /v1/policies`.
 pub(super) async fn policies<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<Body>,
+    Extension(caller): Extension<Caller>,
 ) -> Response {
-    let body = authorize(&shared, &request);
-    let body = body.map(|()| to_json(&PoliciesBody::new(&shared.checker.policies())));
-    std::future::ready(json_response(body)).await
+    let loaded = shared.checker.policies();
+    let visible = loaded
+        .iter()
+        .filter(|(name, _)| caller.scope().contains(name));
+    let body = to_json(&PoliciesBody::new(visible));
+    std::future::ready(json_response(Ok(body))).await
 }
 
 fn inspector<C, O: Operator>(shared: &Shared<C, O>) -> Result<&dyn Inspector, Problem> {

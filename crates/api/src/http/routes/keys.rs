@@ -3,16 +3,17 @@
 use std::sync::Arc;
 
 use axum::{
-    body::Body,
+    Extension,
     extract::{Query, State},
     response::Response,
 };
 use bytes::BytesMut;
-use http::{Request, StatusCode, Uri};
+use http::{StatusCode, Uri};
 use serde::Serialize;
 use serde_json::Value;
 use tollgate_limit::{
-    AppliedLimit, DEFAULT_POLICY, Limit, LimitDecision, Nanos, NodeId, Outcome, Reason, is_mask,
+    AppliedLimit, Attributes, DEFAULT_POLICY, Limit, LimitDecision, Nanos, NodeId, Outcome, Reason,
+    is_mask,
 };
 
 use super::{admin::no_content, envoy::DescriptorQuery};
@@ -20,7 +21,8 @@ use crate::{
     fault::Fault,
     http::{
         Shared,
-        auth::authorize,
+        audit::{self, Action, Change},
+        auth::Caller,
         request::check::CheckRequest,
         response::{
             JSON,
@@ -28,6 +30,7 @@ use crate::{
             problem::{Problem, boxed},
             respond, to_json,
         },
+        scope::Scope,
     },
     limiter::Checker,
     operator::{
@@ -58,26 +61,13 @@ enum Target<'s> {
 /// `GET /v1/keys`.
 pub(super) async fn read<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<Body>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
 ) -> Response {
-    let uri = authorize(&shared, &request).map(|()| request.uri().clone());
     let read = async {
-        let uri = uri?;
-        let target = target(&shared, &uri).await?;
+        let target = target(&shared, caller.scope(), &uri).await?;
         let is_descriptor = matches!(target, Target::Descriptor(_));
-        let (policy, view) = match target {
-            Target::Descriptor(query) => {
-                let reading = query.apply(&shared, |limiter, it| limiter.read_counter(it))?;
-                (query.domain(), reading.await)
-            }
-            Target::Configured(query) => {
-                (query.policy.clone(), shared.operator.counter(query).await)
-            }
-            Target::Identified(inspector, counter) => (
-                counter.limit.policy().to_owned(),
-                inspector.read(counter).await,
-            ),
-        };
+        let (policy, view) = target.read(&shared).await?;
         let mut view =
             view.map_err(|it| Problem::of_counter(it, &policy, &shared.checker.policies()))?;
         let query = pairs(&uri)?;
@@ -94,22 +84,37 @@ pub(super) async fn read<C: Checker, O: Operator>(
 /// `DELETE /v1/keys`, with the same query. Responds once the owner has reset the counter.
 pub(super) async fn reset<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<Body>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
 ) -> Response {
-    let uri = authorize(&shared, &request).map(|()| request.uri().clone());
     let reset = async {
-        let uri = uri?;
-        let (policy, reset) = match target(&shared, &uri).await? {
+        let target = target(&shared, caller.scope(), &uri).await?;
+        let (policy, before) = target.read(&shared).await?;
+        let before = before.ok().map(|it| it.state);
+        let old = before
+            .as_ref()
+            .map_or_else(|| audit::UNKNOWN.to_owned(), usage_text);
+        let mut change = Change::new(Action::ResetCounter, old, 0);
+        change.policy = Some(policy.clone());
+        (change.limit, change.attributes) = target
+            .describe(&shared, &pairs(&uri)?, before.as_ref())
+            .unzip();
+        let reset = match target {
             Target::Descriptor(query) => {
-                let resetting = query.apply(&shared, |limiter, it| limiter.reset_counter(it))?;
-                (query.domain(), resetting.await)
+                query
+                    .apply(&shared, |limiter, it| limiter.reset_counter(it))?
+                    .await
             }
-            Target::Configured(query) => (query.policy.clone(), shared.operator.reset(query).await),
-            Target::Identified(inspector, counter) => (
-                counter.limit.policy().to_owned(),
-                inspector.clear(counter).await,
-            ),
+            Target::Configured(query) => shared.operator.reset(query).await,
+            Target::Identified(inspector, counter) => inspector.clear(counter).await,
         };
+        if matches!(reset, Ok(()) | Err(CounterError::Unreachable)) {
+            // The owner may have applied a request that timed out.
+            if reset.is_err() {
+                audit::UNKNOWN.clone_into(&mut change.new);
+            }
+            audit::record(&caller, &change);
+        }
         let is_restoring = || {
             shared
                 .operator
@@ -126,12 +131,75 @@ pub(super) async fn reset<C: Checker, O: Operator>(
     no_content(reset.await)
 }
 
+fn usage_text(state: &LimitDecision) -> String {
+    match state.verdict.outcome == Outcome::Refuse(Reason::Banned) {
+        true => format!("{}, banned", state.verdict.used),
+        false => state.verdict.used.to_string(),
+    }
+}
+
+impl Target<'_> {
+    /// Returns the name of the policy or domain, and the counter.
+    async fn read<C, O: Operator>(
+        &self,
+        shared: &Shared<C, O>,
+    ) -> Result<(String, Result<CounterView, CounterError>), Problem> {
+        Ok(match self {
+            Self::Descriptor(query) => {
+                let reading = query.apply(shared, |limiter, it| limiter.read_counter(it))?;
+                (query.domain(), reading.await)
+            }
+            Self::Configured(query) => (
+                query.policy.clone(),
+                shared.operator.counter(query.clone()).await,
+            ),
+            Self::Identified(inspector, counter) => (
+                counter.limit.policy().to_owned(),
+                inspector.read(counter.clone()).await,
+            ),
+        })
+    }
+
+    /// The limit's name, and the key with its credentials masked.
+    fn describe<C: Checker, O>(
+        &self,
+        shared: &Shared<C, O>,
+        query: &[(String, String)],
+        state: Option<&LimitDecision>,
+    ) -> Option<(String, String)> {
+        let policies = shared.checker.policies();
+        let limit = match self {
+            Self::Descriptor(query) => {
+                let limit = &state?.limit;
+                let key = query.apply(shared, |_, it| it.describe(limit)).ok()?;
+                return Some((limit.name().to_owned(), key));
+            }
+            Self::Configured(query) => policies.policy(&query.policy)?.limit(&query.limit)?,
+            Self::Identified(_, counter) => &counter.limit,
+        };
+        let mut given = Attributes::new();
+        given.accept_masks();
+        for (name, value) in query {
+            if let Some(name) = name.strip_prefix("attr.") {
+                given.insert(name, value.as_str()).ok()?;
+            }
+        }
+        let key = limit.display_key(&given).map(|(name, shown)| {
+            let mask = given.value(name).filter(|_| given.is_mask(name));
+            (name, mask.map_or(shown, str::to_owned))
+        });
+        Some((limit.name().to_owned(), audit::key_text(key)))
+    }
+}
+
 async fn target<'s, C: Checker, O: Operator>(
     shared: &'s Shared<C, O>,
+    scope: Scope<'_>,
     uri: &Uri,
 ) -> Result<Target<'s>, Problem> {
     let masked = pairs(uri)?.into_iter().find(|(_, value)| is_mask(value));
     if let Some(query) = DescriptorQuery::parse(uri)? {
+        scope.require_all("use Envoy domains")?;
         let expected =
             "the credential itself; masks stand only for keys of policies and inline limits";
         return match masked {
@@ -142,10 +210,11 @@ async fn target<'s, C: Checker, O: Operator>(
     let AttributeQuery { named, attributes } =
         AttributeQuery::parse(uri, ["policy", "limit", "inline"], PARAMETERS)?;
     let (limit, inspector) = match (named, shared.operator.inspector()) {
-        ([None, None, Some(json)], Some(inspector)) => (
-            inline_limit(&*shared.checker, &json, &attributes)?,
-            inspector,
-        ),
+        ([None, None, Some(json)], Some(inspector)) => {
+            scope.require_all("use inline limits")?;
+            let limit = inline_limit(&*shared.checker, &json, &attributes)?;
+            (limit, inspector)
+        }
         ([_, _, Some(_)], _) => {
             let expected = "either `inline`, or `policy` and `limit`";
             return Err(Fault::new("inline", "cannot be used here", expected).into());
@@ -155,6 +224,7 @@ async fn target<'s, C: Checker, O: Operator>(
             let limit =
                 limit.ok_or_else(|| Fault::new("limit", "missing", "the name of a limit"))?;
             let policies = shared.checker.policies();
+            scope.require_loaded(&policy, &policies)?;
             let known = policies.policy(&policy).and_then(|it| it.limit(&limit));
             let Some(found) = known.cloned().zip(masked.and(inspector)) else {
                 return Ok(Target::Configured(CounterQuery {

@@ -1,6 +1,6 @@
 //! Overrides and blocks: `POST /v1/overrides`, `GET /v1/overrides` and `DELETE /v1/overrides/{id}`.
 //!
-//! All three require operator access. `body` parses the requests.
+//! To a scoped token, the overrides of other policies do not exist. `body` parses the requests.
 
 mod body;
 mod change_warnings;
@@ -9,29 +9,32 @@ pub(super) mod removal;
 use std::sync::Arc;
 
 use axum::{
+    Extension,
     body::Body,
     extract::{Query, State},
     response::Response,
 };
 use http::{Request, StatusCode, Uri};
 use tollgate_limit::{
-    DEFAULT_POLICY, Outcome, Override, OverrideError, OverrideId, OverrideSpec, Policies, Reason,
-    TierNumber,
+    DEFAULT_POLICY, Outcome, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec,
+    Policies, Reason, TierNumber,
 };
 
 use super::admin::no_content;
 use crate::{
+    endpoint::Endpoint,
     fault::Fault,
     http::{
         Shared,
-        auth::authorize,
-        endpoint::Endpoint,
+        audit::{self, Action, Change},
+        auth::Caller,
         request::{self, IncomingBody},
         response::{
-            JSON,
+            JSON, WARNING,
             problem::{Problem, boxed},
             respond, to_json,
         },
+        scope::Scope,
     },
     limiter::Checker,
     operator::{
@@ -43,16 +46,19 @@ use crate::{
 
 /// The most overrides in one request or response, and the default size of a page.
 const MAX_PAGE: usize = 1_000;
+/// The overrides that are searched between two yields, because checks share the thread.
+const SEARCH_STEP: usize = 128;
 const EXAMPLE: &str = "a JSON object such as {\"limit\": \"per-user\", \"attributes\": {\"user\": \"a\"}, \"value\": 500}";
 const ID: &str = "an override's id, which has 16 hexadecimal digits";
 
 /// `POST /v1/overrides`, with one override or a batch.
 pub(super) async fn set<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response {
     let setting = async {
-        let store = authorized_store(&shared, &request)?;
+        let store = store(&shared)?;
         let incoming = IncomingBody::new(request);
         let bytes = request::json_body(shared.body_limits(), incoming, EXAMPLE).await?;
         let json = serde_json::from_slice(&bytes);
@@ -60,7 +66,10 @@ pub(super) async fn set<C: Checker, O: Operator>(
         body::reject_repeated(&bytes)?;
         let (specs, is_batch) = body::parse(json)?;
         let policies = shared.checker.policies();
-        let changes = store.change(specs.clone()).await;
+        for spec in &specs {
+            require_scope(caller.scope(), spec, &policies)?;
+        }
+        let changes = change(store, &caller, &specs).await;
         let changes = changes.map_err(|error| problem(error, is_batch))?;
         let reach = store.reach_warning();
         let mut overrides = bodies(changes.iter().map(|it| &it.entry).collect(), store).await;
@@ -88,6 +97,46 @@ pub(super) async fn set<C: Checker, O: Operator>(
         })
     };
     json_response(setting.await)
+}
+
+fn require_scope(scope: Scope<'_>, spec: &OverrideSpec, loaded: &Policies) -> Result<(), Problem> {
+    match policy_of(spec) {
+        Some(policy) => scope.require_loaded(policy, loaded),
+        None => scope.require_all("block in all policies; name a policy"),
+    }
+}
+
+/// `None` for a block in all policies.
+fn policy_of(spec: &OverrideSpec) -> Option<&str> {
+    let default = spec.limit.as_ref().map(|_| DEFAULT_POLICY);
+    spec.policy.as_deref().or(default)
+}
+
+/// Sets overrides, and records that.
+async fn change(
+    store: &dyn OverrideStore,
+    caller: &Caller,
+    specs: &[OverrideSpec],
+) -> Result<Vec<OverrideChange>, OverrideError> {
+    let result = store.change(specs.to_vec()).await;
+    for it in result.as_deref().unwrap_or_default() {
+        tokio::task::consume_budget().await;
+        audit::record(
+            caller,
+            &Change::override_set(it.replaced.as_deref(), &it.entry),
+        );
+    }
+    // Unsaved overrides apply from memory, but the store returns neither their ids nor their masked keys.
+    if matches!(result, Err(OverrideError::NotSaved(_))) {
+        for spec in specs {
+            let value = audit::value_text(spec.limit.as_deref(), spec.value);
+            let mut change = Change::new(Action::SetOverride, audit::UNKNOWN, value);
+            (change.policy, change.limit) =
+                (policy_of(spec).map(str::to_owned), spec.limit.clone());
+            audit::record(caller, &change);
+        }
+    }
+    result
 }
 
 /// Describes overrides. It yields now and then, because checks share the thread.
@@ -130,15 +179,15 @@ async fn ban_warning(
 /// `GET /v1/overrides?after=&page_size=`.
 pub(super) async fn list<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<Body>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
 ) -> Response {
-    let (store, query) = (
-        authorized_store(&shared, &request),
-        page_query(request.uri()),
-    );
     let listing = async {
-        let (store, (after, size)) = (store?, query?);
-        let found = store.list(after, size + 1);
+        let (store, (after, size)) = (store(&shared)?, page_query(&uri)?);
+        let found = search(store, after, size + 1, |it| {
+            caller.scope().contains_override(it)
+        })
+        .await;
         let found = found.map_err(|error| problem(error, false))?;
         let page = found.iter().take(size);
         let last = found.get(size - 1).filter(|_| found.len() > size);
@@ -153,24 +202,71 @@ pub(super) async fn list<C: Checker, O: Operator>(
 /// `DELETE /v1/overrides/{id}`.
 pub(super) async fn remove<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
-    request: Request<Body>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
 ) -> Response {
-    let target = authorized_store(&shared, &request).and_then(|store| {
-        let id = request.uri().path().strip_prefix(Endpoint::Override.path());
-        let id = id.and_then(OverrideId::parse);
-        Ok((store, id.ok_or_else(|| Fault::new("id", "invalid", ID))?))
-    });
-    no_content(match target {
-        Ok((store, id)) => store.remove(id).await.map_err(|it| problem(it, false)),
-        Err(problem) => Err(problem),
-    })
+    let removing = async {
+        let store = store(&shared)?;
+        let id = uri.path().strip_prefix(Endpoint::Override.path());
+        let id = id
+            .and_then(OverrideId::parse)
+            .ok_or_else(|| Fault::new("id", "invalid", ID))?;
+        let entry = find(store, caller.scope(), id).map_err(|it| problem(it, false))?;
+        remove_entry(store, &caller, &entry).await?;
+        let mut response = no_content(Ok(()));
+        let warning = store.reach_warning().and_then(|it| it.parse().ok());
+        response
+            .headers_mut()
+            .extend(warning.map(|it| (WARNING, it)));
+        Ok(response)
+    };
+    removing.await.unwrap_or_else(|it| no_content(Err(it)))
 }
 
-fn authorized_store<'s, C: Checker, O: Operator>(
-    shared: &'s Shared<C, O>,
-    request: &Request<Body>,
-) -> Result<&'s dyn OverrideStore, Problem> {
-    authorize(shared, request)?;
+/// Removes an override, and records that.
+async fn remove_entry(
+    store: &dyn OverrideStore,
+    caller: &Caller,
+    entry: &Override,
+) -> Result<(), Problem> {
+    let result = store.remove(entry.id).await;
+    if matches!(result, Ok(()) | Err(OverrideError::NotSaved(_))) {
+        audit::record(caller, &Change::override_removed(entry));
+    }
+    result.map_err(|it| problem(it, false))
+}
+
+fn find(
+    store: &dyn OverrideStore,
+    scope: Scope<'_>,
+    id: OverrideId,
+) -> Result<Arc<Override>, OverrideError> {
+    let previous = OverrideId::new(id.number().saturating_sub(1));
+    let next = store.list(Some(previous), 1)?.pop();
+    next.filter(|it| it.id == id && scope.contains_override(it))
+        .ok_or(OverrideError::UnknownId)
+}
+
+/// The first `count` selected overrides after an id.
+async fn search(
+    store: &dyn OverrideStore,
+    mut after: Option<OverrideId>,
+    count: usize,
+    is_selected: impl Fn(&Override) -> bool,
+) -> Result<Vec<Arc<Override>>, OverrideError> {
+    let mut found = Vec::new();
+    while found.len() < count {
+        let page = store.list(after, SEARCH_STEP)?;
+        let Some(last) = page.last() else { break };
+        after = Some(last.id);
+        found.extend(page.into_iter().filter(|it| is_selected(it)));
+        tokio::task::yield_now().await;
+    }
+    found.truncate(count);
+    Ok(found)
+}
+
+fn store<C, O: Operator>(shared: &Shared<C, O>) -> Result<&dyn OverrideStore, Problem> {
     let missing = || Problem::new(StatusCode::NOT_FOUND, "this server has no overrides");
     shared.operator.overrides().ok_or_else(missing)
 }

@@ -4,14 +4,16 @@
 
 use std::{borrow::Cow, sync::Arc};
 
-use axum::{body::Body, extract::State};
+use axum::{Extension, body::Body, extract::State};
 use http::{Request, Response, header};
 use serde::de::{self, DeserializeSeed as _, IgnoredAny, MapAccess};
 
 use crate::{
     fault::Fault,
     http::{
-        Shared, auth,
+        Shared,
+        audit::{self, Action, Change},
+        auth::Caller,
         request::{
             self, IncomingBody,
             field::{boolean, keep_first_fault, not_an_object, set_once, unknown_field},
@@ -26,28 +28,28 @@ use crate::{
 /// `PUT /v1/switches/kill`.
 pub(super) async fn kill<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
-    handle(&shared, Switch::Kill, request).await
+    handle(&shared, &caller, Switch::Kill, request).await
 }
 
 /// `PUT /v1/switches/shadow`.
 pub(super) async fn shadow<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
-    handle(&shared, Switch::Shadow, request).await
+    handle(&shared, &caller, Switch::Shadow, request).await
 }
 
 async fn handle<C: Checker, O: Operator>(
     shared: &Shared<C, O>,
+    caller: &Caller,
     switch: Switch,
     request: Request<Body>,
 ) -> Response<Body> {
-    let result = match auth::authorize(shared, &request) {
-        Ok(()) => apply(shared, switch, IncomingBody::new(request)).await,
-        Err(problem) => Err(problem),
-    };
+    let result = apply(shared, caller, switch, IncomingBody::new(request)).await;
     let response = result.unwrap_or_else(Problem::into_response);
     response.map(Body::new)
 }
@@ -55,18 +57,31 @@ async fn handle<C: Checker, O: Operator>(
 /// Sets the switch from the request's body, and responds with the state of both switches.
 async fn apply<C, O: Operator>(
     shared: &Shared<C, O>,
+    caller: &Caller,
     switch: Switch,
     incoming: IncomingBody<Body>,
 ) -> Result<Response<ResponseBody>, Problem> {
     let body = request::json_body(shared.body_limits(), incoming, SWITCH_EXAMPLE).await?;
     let on = read_switch(&body);
     let on = on.map_err(|error| request::not_json(&body, &error, SWITCH_EXAMPLE))??;
-    let switches = shared.operator.set_switch(switch, on);
+    let before = shared.operator.cluster().switches;
+    let mut switches = SwitchesBody::from(shared.operator.set_switch(switch, on));
+    let (name, was_on) = match switch {
+        Switch::Kill => ("kill", before.kill),
+        Switch::Shadow => ("shadow", before.shadow),
+    };
+    let [old, new] = [was_on, on].map(|it| if it { "on" } else { "off" });
+    let mut change = Change::new(Action::SetSwitch, old, new);
+    change.id = Some(name.to_owned());
+    audit::record(caller, &change);
     if let Some(store) = shared.operator.overrides() {
         // A switch is for emergencies, so it succeeds even if the disk fails.
         store.commit().await;
+        switches
+            .warnings
+            .extend(store.reach_warning().map(str::to_owned));
     }
-    let json = response::to_json(&SwitchesBody::from(switches));
+    let json = response::to_json(&switches);
     let mut response = Response::new(ResponseBody::new(json.into()));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
     Ok(response)

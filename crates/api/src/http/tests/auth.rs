@@ -208,7 +208,10 @@ async fn the_service_token_opens_only_adjustments_and_permits() {
     let document = tester.get("/openapi.json").await.json();
     for (path, operations) in document["paths"].as_object().unwrap() {
         for (method, operation) in operations.as_object().unwrap() {
-            if operation["security"].is_null() || is_open(path) || path == "/json" {
+            if operation["security"].is_null()
+                || is_open(path)
+                || operation["x-tollgate-role"] == "check"
+            {
                 continue;
             }
             let request = Request::builder()

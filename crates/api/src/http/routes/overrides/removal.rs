@@ -2,16 +2,18 @@
 
 use std::sync::Arc;
 
-use axum::{body::Body, extract::State, response::Response};
+use axum::{Extension, body::Body, extract::State, response::Response};
 use http::{Request, StatusCode};
 use tollgate_limit::{Override, OverrideError, OverrideId, Policies};
 
-use super::{authorized_store, bodies, body, json_response, problem};
+use super::{bodies, body, find, json_response, problem, remove_entry, search, store};
 use crate::{
     http::{
         Shared,
+        auth::Caller,
         request::{self, IncomingBody},
         response::{problem::Problem, to_json},
+        scope::Scope,
     },
     limiter::Checker,
     operator::{
@@ -23,8 +25,6 @@ use crate::{
 
 pub(super) const EXAMPLE: &str =
     "a JSON object such as {\"block\": true, \"attributes\": {\"user\": \"a\"}}";
-/// The overrides that are searched between two yields, because checks share the thread.
-const SEARCH_STEP: usize = 128;
 
 /// Selects the overrides to remove. An absent field selects any.
 pub(super) struct Selector {
@@ -38,23 +38,27 @@ pub(super) struct Selector {
 
 pub(in crate::http::routes) async fn remove<C: Checker, O: Operator>(
     State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response {
     let removing = async {
-        let store = authorized_store(&shared, &request)?;
+        let (store, scope) = (store(&shared)?, caller.scope());
         let incoming = IncomingBody::new(request);
         let bytes = request::json_body(shared.body_limits(), incoming, EXAMPLE).await?;
         let json = serde_json::from_slice(&bytes);
         let json = json.map_err(|error| request::not_json(&bytes, &error, EXAMPLE))?;
         body::reject_repeated(&bytes)?;
         let selector = body::parse_selector(json)?;
+        if let Some(policy) = &selector.policy {
+            scope.require(policy)?;
+        }
         let found = selector
-            .search(store)
+            .search(store, scope)
             .await
             .map_err(|it| problem(it, false))?;
         let (inspector, policies) = (shared.operator.inspector(), shared.checker.policies());
         let still_blocked =
-            |pairs: &[(String, String)]| remaining_block(inspector?, &policies, pairs);
+            |pairs: &[(String, String)]| remaining_block(inspector?, &policies, scope, pairs);
         let Some(first) = found.first() else {
             if selector.id.is_some() {
                 return Err(problem(OverrideError::UnknownId, false));
@@ -75,10 +79,7 @@ pub(in crate::http::routes) async fn remove<C: Checker, O: Operator>(
             return Err(Problem::new(StatusCode::CONFLICT, detail));
         }
         for entry in &found {
-            store
-                .remove(entry.id)
-                .await
-                .map_err(|it| problem(it, false))?;
+            remove_entry(store, &caller, entry).await?;
         }
         let mut overrides = bodies(found.iter().collect(), store).await;
         for (body, entry) in overrides.iter_mut().zip(&found) {
@@ -99,26 +100,21 @@ pub(in crate::http::routes) async fn remove<C: Checker, O: Operator>(
 }
 
 impl Selector {
-    async fn search(&self, store: &dyn OverrideStore) -> Result<Vec<Arc<Override>>, OverrideError> {
+    async fn search(
+        &self,
+        store: &dyn OverrideStore,
+        scope: Scope<'_>,
+    ) -> Result<Vec<Arc<Override>>, OverrideError> {
         if let Some(id) = self.id {
-            let previous = OverrideId::new(id.number().saturating_sub(1));
-            let mut found = store.list(Some(previous), 1)?;
-            found.retain(|it| it.id == id && self.has_target_of(it));
-            return Ok(found);
+            let found = find(store, scope, id)?;
+            return Ok(Vec::from_iter(self.has_target_of(&found).then_some(found)));
         }
-        let (mut found, mut after) = (Vec::new(), None);
-        loop {
-            let page = store.list(after, SEARCH_STEP)?;
-            let Some(last) = page.last() else {
-                return Ok(found);
-            };
-            after = Some(last.id);
-            let selected = |it: &Arc<Override>| {
-                self.has_target_of(it) && store.has_attributes(it, &self.attributes)
-            };
-            found.extend(page.into_iter().filter(selected));
-            tokio::task::yield_now().await;
-        }
+        let is_selected = |it: &Override| {
+            scope.contains_override(it)
+                && self.has_target_of(it)
+                && store.has_attributes(it, &self.attributes)
+        };
+        search(store, None, usize::MAX, is_selected).await
     }
 
     fn has_target_of(&self, entry: &Override) -> bool {
@@ -140,12 +136,16 @@ fn target(entry: &Override) -> String {
 fn remaining_block(
     inspector: &dyn Inspector,
     policies: &Policies,
+    scope: Scope<'_>,
     pairs: &[(String, String)],
 ) -> Option<String> {
     let customer = Customer::new(inspector, pairs).ok()?;
-    let mut all = policies.iter();
+    let mut all = policies.iter().filter(|(name, _)| scope.contains(name));
     let block =
         all.find_map(|(name, policy)| inspector.block_for(name, &customer.as_one_caller(policy)))?;
+    if !scope.contains_override(&block) {
+        return Some("a block in all policies still refuses this caller".to_owned());
+    }
     let attributes = block.attributes.iter();
     let attributes: Vec<_> = attributes
         .map(|it| format!("{}={}", it.name, it.value))

@@ -106,6 +106,7 @@ async function changeLimit({ policy, name, attributes, tier, rule }, subject) {
 
 /** The buttons for one key of a limit. `rule` supplies the unit of a new limit, and `block` is the key's block, if any. */
 function keyActions({ policy, name, attributes, tier = {}, rule, block }) {
+  if (!mayChange()) return element("div.actions");
   const subject = pairsText(attributes) || "all callers";
   const isShared = !Object.keys(attributes).length;
   const raise = () => changeLimit({ policy, name, attributes, tier, rule }, subject);
@@ -122,14 +123,16 @@ function keyActions({ policy, name, attributes, tier = {}, rule, block }) {
 }
 
 function blockButton(attributes, policy) {
-  return button("Block", pairsText(attributes), () => {
-    const scopes = [new Option("All policies", ""), ...(policy ? [new Option(`Only the policy ${policy}`, policy)] : [])];
+  return mayChange() && button("Block", pairsText(attributes), () => {
+    const own = grant?.policies ? new Set(policies.limits.map((limit) => limit.policy)) : [];
+    const names = [...(mayChangeAll() ? [""] : []), ...(policy ? [policy] : own)];
+    const scopes = names.map((name) => new Option(name ? `Only the policy ${name}` : "All policies", name));
     byId("confirmation").elements.policy.replaceChildren(...scopes);
     confirmChange({
       title: "Block this key?",
       subject: pairsText(attributes),
       text: "All nodes will refuse every check with these attributes.",
-      fields: { policy: "", for: "1h", note: "" },
+      fields: { policy: names[0], for: "1h", note: "" },
       verb: "Block",
       done: "The key is blocked.",
       run: (fields) => call("/v1/overrides", "POST", { block: true, attributes, ...fields }),
@@ -140,7 +143,7 @@ function blockButton(attributes, policy) {
 function removeButton(override) {
   const subject = override.attributes ? pairsText(override.attributes) : `all keys of ${limitName(override.policy, override.limit)}`;
   const verb = override.block ? "Lift" : "Remove";
-  return button(verb, subject, () => confirmChange({
+  return (override.policy ? mayChange() : mayChangeAll()) && button(verb, subject, () => confirmChange({
     title: override.block ? "Lift this block?" : "Remove this override?",
     subject,
     text: "The policy's own limits will apply again on all nodes.",
@@ -156,6 +159,7 @@ function showSwitch(name, isOn, effect) {
   setText(byId(`${name}-state`), isOn ? "on" : "off");
   byId(`${name}-state`).classList.toggle("refused", isOn);
   setText(byId(name), verb);
+  byId(name).hidden = !mayChangeAll();
   byId(name).setAttribute("aria-label", `${verb} the ${name} switch`);
   byId(name).onclick = () => confirmChange({
     title: `${verb} the ${name} switch?`,

@@ -4,6 +4,10 @@
 
 const TIMEOUT_MS = 8000;
 let token = sessionStorage.getItem("token");
+/** The `name`, `role` and `policies` of a named token. Any other caller that sees the page may change everything. */
+let grant = null;
+const mayChange = () => !grant || grant.role === "operator";
+const mayChangeAll = () => mayChange() && !grant?.policies;
 
 /** Calls the node. A failure has the `status` of the response, if there was one. */
 async function call(path, method = "GET", json = undefined) {
@@ -12,7 +16,8 @@ async function call(path, method = "GET", json = undefined) {
   if (json) headers["content-type"] = "application/json";
   const signal = AbortSignal.timeout(TIMEOUT_MS);
   const response = await fetch(path, { method, headers, body: JSON.stringify(json), cache: "no-store", signal });
-  if (response.ok) return response.status === 204 ? null : response.json();
+  if (response.status === 204) return { warnings: [response.headers.get("tollgate-warning") ?? []].flat() };
+  if (response.ok) return response.json();
   const problem = await response.json().catch(() => ({}));
   throw Object.assign(new Error(problem.detail || `status ${response.status}`), { status: response.status });
 }

@@ -137,7 +137,7 @@ function blockCard(block) {
   const title = element("span.trouble", `Blocked in ${block.policy ? `the policy ${block.policy}` : "all policies"}`);
   return withId(block.id, element("div",
     element("div.heading", title, removeButton(block)),
-    element("small", `The block of ${pairsText(block.attributes)} ${overrideText(block)}`)));
+    element("small", `The block of ${pairsText(block.attributes) || "this customer"} ${overrideText(block)}`)));
 }
 
 function usageCard(limit, given, block) {

@@ -223,10 +223,12 @@ async function load() {
 
 function show({ cluster, warnings, traffic, protocols, overrides }) {
   nodeTime = traffic.now_ms;
+  grant = cluster.token;
   latest = { traffic, refused: traffic.refused_keys, hottest: traffic.hottest, overrides: overrides.overrides };
   const problems = problemsOf(warnings, traffic);
   showHealth(problems.length ? problems : [healthyText(cluster)], problems.length > 0);
-  setText(byId("node"), `The whole cluster, through ${cluster.self}`);
+  setText(byId("node"), `${grant?.policies ? `Only ${listed(grant.policies)}` : "The whole cluster"}, through ${cluster.self}${grant ? `, as ${grant.name} (${grant.role})` : ""}`);
+  setText(byId("checks-title"), grant?.policies ? "Checks of all policies" : "Checks");
   const names = [...new Set(policies.limits.flatMap((limit) => [...limit.key, limit.tier_attribute ?? []].flat()))];
   setText(byId("query-help"), `A value by itself, or one or more of: ${names.map((name) => `${name}=…`).join(" ")}`);
   byId("query-help").hidden = !names.length;
@@ -247,12 +249,12 @@ async function refresh() {
   const loaded = await load().catch((error) => error);
   if (number !== refreshes) return;
   const hasFailed = loaded instanceof Error;
-  const needsToken = loaded.status === 401;
+  const needsToken = loaded.status === 401 || loaded.status === 403;
   byId("login").hidden = !needsToken;
   byId("content").hidden = byId("periods").hidden = document.querySelector("nav").hidden = needsToken || (hasFailed && !nodeTime);
   byId("content").classList.toggle("stale", hasFailed);
   if (needsToken) {
-    showHealth([token ? loaded.message.replace(/^./, (first) => first.toUpperCase()) : "Sign in with the operator token"], Boolean(token));
+    showHealth([token ? loaded.message.replace(/^./, (first) => first.toUpperCase()) : "Sign in with a token"], Boolean(token));
     return byId("token").focus();
   }
   if (!document.hidden) refreshTimer = setTimeout(refresh, INTERVAL_MS);
@@ -292,6 +294,7 @@ byId("login").onsubmit = (event) => {
   event.preventDefault();
   token = byId("token").value.trim();
   sessionStorage.setItem("token", token);
+  policies.fingerprint = null;
   refresh();
 };
 document.onvisibilitychange = () => document.hidden || refresh();

@@ -1,10 +1,12 @@
-//! The endpoints of the HTTP API, and counts of responses by endpoint and status.
+//! The endpoints of the HTTP API, the role that each requires, and counts of responses by endpoint and status.
 //!
 //! Invariant: the set of metric series is fixed, so no request can add one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use http::StatusCode;
+
+use crate::token::Role;
 
 /// An endpoint of the HTTP API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +45,26 @@ pub(crate) enum Endpoint {
     Page,
     /// Any other path.
     Unknown,
+}
+
+/// Who may call an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// Anyone.
+    Open,
+    /// Any token with this role. The handler must apply the caller's scope.
+    Scoped(Role),
+    /// A token with this role and without `policies`.
+    Unscoped(Role),
+}
+
+impl Access {
+    pub(crate) const fn role(self) -> Option<Role> {
+        match self {
+            Self::Open => None,
+            Self::Scoped(role) | Self::Unscoped(role) => Some(role),
+        }
+    }
 }
 
 impl Endpoint {
@@ -98,6 +120,43 @@ impl Endpoint {
                 Self::Unknown
             }
         })
+    }
+
+    /// The access table, from which authorization and the OpenAPI document follow. `is_safe` tells whether the
+    /// request's method only reads. The role `check` is required only with `http.require_token`.
+    pub(crate) const fn access(self, is_safe: bool) -> Access {
+        match self {
+            // An unknown path never reaches a handler.
+            Self::Healthcheck
+            | Self::Livez
+            | Self::Readyz
+            | Self::Metrics
+            | Self::OpenApi
+            | Self::Page
+            | Self::Unknown => Access::Open,
+            Self::Check | Self::Checks | Self::Explain | Self::ForwardAuth | Self::CheckRequest => {
+                Access::Scoped(Role::Check)
+            }
+            Self::EnvoyJson => Access::Unscoped(Role::Check),
+            Self::Reserve
+            | Self::Settle
+            | Self::Refund
+            | Self::Report
+            | Self::Acquire
+            | Self::Release => Access::Scoped(Role::Service),
+            Self::Cluster
+            | Self::Traffic
+            | Self::ClusterTraffic
+            | Self::ClusterWarnings
+            | Self::Usage
+            | Self::Policies
+            | Self::Keys
+            | Self::Overrides
+            | Self::Override => Access::Scoped(if is_safe { Role::Read } else { Role::Operator }),
+            Self::Members | Self::KillSwitch | Self::ShadowSwitch => {
+                Access::Unscoped(Role::Operator)
+            }
+        }
     }
 
     /// Whether a response of this endpoint reports a failure, as opposed to a decision.
@@ -195,11 +254,11 @@ const STATUSES: [u16; 15] = [
 
 /// One counter for each endpoint and status.
 #[derive(Debug, Default)]
-pub(super) struct RequestTally([[AtomicU64; STATUSES.len()]; Endpoint::ALL.len()]);
+pub(crate) struct RequestTally([[AtomicU64; STATUSES.len()]; Endpoint::ALL.len()]);
 
 impl RequestTally {
     /// Counts one response.
-    pub(super) fn count(&self, endpoint: Endpoint, status: StatusCode) {
+    pub(crate) fn count(&self, endpoint: Endpoint, status: StatusCode) {
         let status = status.as_u16();
         let last = STATUSES.len() - 1;
         let index = STATUSES
@@ -213,7 +272,7 @@ impl RequestTally {
     }
 
     /// The endpoint label, status label and value of every counter above zero.
-    pub(super) fn read(&self) -> Vec<(&'static str, String, u64)> {
+    pub(crate) fn read(&self) -> Vec<(&'static str, String, u64)> {
         let mut read = Vec::new();
         for endpoint in Endpoint::ALL {
             let counters = self.row(endpoint).into_iter().flatten();

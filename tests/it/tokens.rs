@@ -1,0 +1,258 @@
+//! Named tokens on a real node: reloading, forward-auth, the commands and the audit log.
+
+mod roles;
+mod scopes;
+
+use std::{fs, time::Duration};
+
+use serde_json::json;
+use tollgate::http_client::Call;
+
+use crate::{
+    harness::{Answered, Dev, DevOptions, PATIENT, run, text, until},
+    listeners::{over_socket, restart_with},
+};
+
+const ROLES: [&str; 4] = ["check", "read", "service", "operator"];
+const SECRET: &str = "sk-live-0123456789abcdef0001";
+const PATIENCE: Duration = Duration::from_secs(60);
+const POLICIES: &str = "limit = [
+    { policy = 'shop', name = 'l', key = ['api_key'], limit = 3, window = '1h' },
+    { policy = 'bank', name = 'l', key = ['api_key'], limit = 3, window = '1h' },
+    { policy = 'by-token', name = 'l', key = ['header.Tollgate-Token'], limit = 3, window = '1h' },
+    { policy = 'by-user', name = 'l', key = ['header.authorization'], limit = 3, window = '1h' },
+]";
+
+/// A node with `require_token` and two tokens for each role: `ROLE`, and `shop-ROLE` for the policies `shop` and `planned`.
+pub(crate) fn start(launch: fn(&DevOptions<'_>) -> Dev) -> Dev {
+    let mut dev = launch(&DevOptions {
+        nodes: 1,
+        policies: POLICIES,
+        more: &PATIENT,
+    });
+    let mut settings = "[http]\nrequire_token = true\nsocket = 'h'\n".to_owned();
+    for role in ROLES {
+        for (prefix, scope) in [("", ""), ("shop-", "policies = ['shop', 'planned']")] {
+            let name = format!("{prefix}{role}");
+            fs::write(
+                dev.folder.join(&name),
+                format!("\u{feff}# A comment\r\n{}\r\n", value(&name)),
+            )
+            .unwrap();
+            settings = format!(
+                "{settings}[[http.token]]\nname = '{name}'\nfile = '{name}'\nrole = '{role}'\n{scope}\n"
+            );
+        }
+    }
+    restart_with(&mut dev, &settings);
+    dev
+}
+
+pub(crate) fn value(name: &str) -> String {
+    format!("the-secret-value-of-{name}")
+}
+
+/// Sends `METHOD PATH [BODY]` with a named token, and expects this status.
+#[track_caller]
+pub(crate) fn call(dev: &Dev, name: &str, request: &str, status: u16) -> Answered {
+    let (mut parts, token) = (request.splitn(3, ' '), value(name));
+    let call = Call {
+        method: parts.next().unwrap().parse().unwrap(),
+        path: parts.next().unwrap(),
+        token: Some(&token),
+        body: parts.next().unwrap_or_default().into(),
+    };
+    let response = dev.node(0).call(call).unwrap();
+    assert_eq!(
+        response.status, status,
+        "{name}: {request}: {}",
+        response.text
+    );
+    response
+}
+
+#[test]
+fn tokens_are_rotated_and_revoked_on_an_open_connection() {
+    let mut dev = start(Dev::start);
+    let (folder, mut node) = (dev.folder.clone(), dev.node(0));
+    let write = |name, text: &str| fs::write(folder.join(name), text).unwrap();
+    let mut until_status = |name: &str, status: u16| {
+        until(&format!("{name} gets {status}"), PATIENCE, || {
+            let response = node.call(Call::read("/v1/cluster").with_token(Some(&value(name))));
+            response.ok().filter(|it| it.status == status)
+        })
+    };
+    until_status("read", 200);
+    write("read", &format!("{}\n{}\n", value("read"), value("new")));
+    until_status("new", 200);
+    until_status("read", 200);
+    write("read", &value("new"));
+    write("check", "short");
+    write("shop-read", "");
+    write("service", &value("shop-service"));
+    fs::remove_file(folder.join("shop-operator")).unwrap();
+    for name in [
+        "read",
+        "check",
+        "shop-read",
+        "shop-service",
+        "shop-operator",
+    ] {
+        until_status(name, 401);
+    }
+
+    // Revoked tokens do not prevent a restart, and named tokens alone end the trust in local callers.
+    restart_with(&mut dev, "http.require_token = false");
+    let warnings = until_status("new", 200).body["warnings"].to_string();
+    for part in [
+        "`check` is refused",
+        "line 1",
+        "`shop-operator` is refused",
+        "same value",
+    ] {
+        assert!(warnings.contains(part), "{warnings}");
+    }
+    until_status("shop-operator", 401);
+    call(&dev, "nobody", r#"POST /v1/check {"policy": "bank"}"#, 200);
+    call(
+        &dev,
+        "shop-check",
+        r#"POST /v1/reserve {"policy": "shop"}"#,
+        403,
+    );
+
+    restart_with(&mut dev, "http = { token = [], token_file = 'read' }");
+    write("read", &value("newer"));
+    until_status("new", 401);
+    fs::remove_file(folder.join("read")).unwrap();
+    let log = dev.until_logged(0, "keeps its previous token", 1);
+    until_status("newer", 200);
+    assert!(!log.contains(&value("")), "{log}");
+}
+
+#[test]
+fn the_token_of_a_proxy_has_its_own_header_and_is_no_attribute() {
+    let dev = start(Dev::start);
+    let proxy = |policy: &str, name: &str| {
+        let headers = format!(
+            "Tollgate-Token: {}\r\nAuthorization: Bearer {}",
+            value(name),
+            value("operator")
+        );
+        over_socket(
+            &dev,
+            "h",
+            &format!("GET /v1/forward-auth/{policy} HTTP/1.0\r\n{headers}\r\n\r\n"),
+        )
+    };
+    assert!(proxy("shop", "nobody").contains(" 401 "));
+    assert!(proxy("bank/../shop", "shop-check").contains(" 401 "));
+    assert!(proxy("by-user", "check").contains("x-ratelimit-remaining: 2"));
+    let response = proxy("by-token", "check");
+    assert!(
+        response.contains(" 200 ") && !response.contains("ratelimit"),
+        "{response}"
+    );
+}
+
+#[test]
+fn commands_send_their_token() {
+    let dev = start(Dev::start);
+    let log = dev.folder.join("requests.jsonl");
+    fs::write(
+        &log,
+        r#"{"time": "2026-01-01T00:00:00Z", "ip": "192.0.2.1", "api_key": "b"}"#,
+    )
+    .unwrap();
+    for (name, line) in [
+        ("shop-check", "check --policy shop api_key=a"),
+        (
+            "shop-check",
+            "bench --policy shop --seconds 1 --rate 10 --connections 1 --clients 1",
+        ),
+        (
+            "shop-check",
+            &format!("replay --policy shop --log {}", log.display()),
+        ),
+        ("shop-read", "status"),
+        ("shop-read", "keys show api_key=a"),
+        ("shop-read", "policies show"),
+        ("shop-operator", "overrides block --policy shop api_key=a"),
+    ] {
+        let mut words = Vec::from_iter(line.split(' ').chain(["--to", &dev.nodes[0].http]));
+        let output = run(&words);
+        let said = text(&output.stderr) + &text(&output.stdout);
+        assert!(
+            !output.status.success() && said.contains("401"),
+            "{line}: {output:?}"
+        );
+        let file = dev.folder.join(name);
+        words.extend(["--token-file", file.to_str().unwrap()]);
+        let output = run(&words);
+        assert!(output.status.success(), "{line}: {output:?}");
+    }
+}
+
+#[test]
+fn each_change_is_logged_with_its_author() {
+    const MESSAGE: &str = "an operator made a change";
+    let (dev, key) = (start(Dev::start), json!({"api_key": SECRET}));
+    let change = |request: String, status| call(&dev, "shop-operator", &request, status).body;
+    let set = |value: u32| {
+        let body = json!({"policy": "shop", "limit": "l", "attributes": key, "value": value});
+        change(format!("POST /v1/overrides {body}"), 200)["id"].take()
+    };
+    set(5);
+    change(
+        format!("DELETE /v1/overrides/{}", set(6).as_str().unwrap()),
+        204,
+    );
+    change(
+        format!("POST /v1/overrides/remove {}", json!({"id": set(7)})),
+        200,
+    );
+    change(
+        format!(
+            "POST /v1/check {}",
+            json!({"policy": "shop", "attributes": key, "cost": 2})
+        ),
+        200,
+    );
+    for (limit, status) in [("unknown", 404), ("l", 204)] {
+        change(
+            format!("DELETE /v1/keys?policy=shop&limit={limit}&attr.api_key={SECRET}"),
+            status,
+        );
+    }
+    for (name, status) in [("read", 403), ("operator", 200)] {
+        call(&dev, name, r#"PUT /v1/switches/kill {"on": true}"#, status);
+    }
+    let log = dev.until_logged(0, "set_switch", 1).replace('"', "");
+    let of_key = "policy=shop limit=l attributes=api_key=***0001#";
+    let expected = [
+        ["set_override token=shop-operator", of_key, "old=none new=5"],
+        ["set_override token=shop-operator", of_key, "old=5 new=6"],
+        [
+            "remove_override token=shop-operator",
+            of_key,
+            "old=6 new=none",
+        ],
+        ["set_override token=shop-operator", of_key, "old=none new=7"],
+        [
+            "remove_override token=shop-operator",
+            of_key,
+            "old=7 new=none",
+        ],
+        ["reset_counter token=shop-operator", of_key, "old=2 new=0"],
+        ["set_switch token=operator", "id=kill", "old=off new=on"],
+    ];
+    let lines = Vec::from_iter(log.lines().filter(|it| it.contains(MESSAGE)));
+    assert_eq!(lines.len(), expected.len(), "{log}");
+    for (line, parts) in lines.iter().zip(expected) {
+        assert!(
+            line.contains("address=127.0.0.1") && parts.iter().all(|it| line.contains(it)),
+            "{line}"
+        );
+    }
+    assert!(!log.contains(SECRET) && !log.contains(&value("")), "{log}");
+}
