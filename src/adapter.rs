@@ -44,7 +44,7 @@ use self::{
     reload_state::{ActiveCertificate, ActivePolicies, Reloads},
 };
 use crate::{
-    config::{ConfigError, CredentialTexts, Identity, PolicyFile, Settings},
+    config::{ConfigError, CredentialTexts, Identity, Listener, PolicyFile, Settings},
     telemetry::LogQueue,
 };
 
@@ -56,7 +56,8 @@ pub(crate) struct NodeAdapter {
     certificates: ActiveCertificate,
     pub(crate) long_limits: LongLimits,
     pub(crate) envoy_reloads: Reloads,
-    pub(crate) grpc_tls_reloads: Reloads,
+    /// Indexed by [`Listener`].
+    pub(crate) tls_reloads: [Reloads; Listener::ALL.len()],
     /// The names of the enabled front ends that blocks do not apply to.
     pub(crate) front_ends_without_policies: Mutex<Vec<&'static str>>,
     /// Why token files are unusable.
@@ -83,7 +84,7 @@ impl NodeAdapter {
             policies: ActivePolicies::new(settings),
             certificates: ActiveCertificate::new(certificate, identity),
             envoy_reloads: Reloads::default(),
-            grpc_tls_reloads: Reloads::default(),
+            tls_reloads: Default::default(),
             front_ends_without_policies: Mutex::default(),
             token_warnings: Mutex::default(),
             log,

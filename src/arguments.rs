@@ -5,6 +5,7 @@ mod node;
 mod operator;
 mod overrides;
 mod policies;
+mod tls;
 mod token;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
@@ -61,9 +62,10 @@ impl CommandFactory for Arguments {
 impl Args for Arguments {
     fn augment_args(command: clap::Command) -> clap::Command {
         let show = PoliciesShowArguments::augment_args(clap::Command::new("show"));
-        token::add_flag(DerivedArguments::augment_args(command))
+        let command = token::add_flag(DerivedArguments::augment_args(command))
             .mut_subcommand("status", StatusOptions::augment_args)
-            .mut_subcommand("policies", |it| it.subcommand(show))
+            .mut_subcommand("policies", |it| it.subcommand(show));
+        tls::add_flags(command)
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -79,6 +81,7 @@ impl FromArgMatches for Arguments {
             None => DerivedArguments::from_arg_matches(matches)?.command,
         };
         token::apply(matches, &mut command);
+        tls::apply(matches, &mut command)?;
         Ok(Self { command })
     }
 

@@ -11,8 +11,9 @@ mod data_dir;
 mod environment;
 mod envoy_folder;
 mod error;
-mod grpc_tls;
+mod listener_tls;
 mod node_file;
+mod pem;
 mod policy_file;
 mod raw;
 mod secret_file;
@@ -46,7 +47,12 @@ pub use self::{
     source::{Digest, Secret, check_no_pipe},
     values::{Advertised, NotReachable},
 };
-pub(crate) use self::{envoy_folder::SkippedFile, grpc_tls::GrpcTlsTexts, node_file::own_address};
+pub(crate) use self::{
+    envoy_folder::SkippedFile,
+    listener_tls::{Listener, ListenerTls, TlsTexts},
+    node_file::own_address,
+    pem::Pem,
+};
 
 /// The values of settings that a file omits.
 #[derive(Clone, Copy, Debug)]

@@ -3,7 +3,9 @@
 //! A request takes at most [`CALL_TIMEOUT`] and a response has at most [`MAX_ANSWER`] bytes. Requests are
 //! never retried or redirected, because a check that was sent may have been counted.
 
-use std::{error::Error as StdError, fmt, net::IpAddr, str::FromStr, time::Duration};
+pub(crate) mod tls;
+
+use std::{error::Error as StdError, fmt, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Method, StatusCode, header};
@@ -11,6 +13,8 @@ use http_body_util::{BodyExt as _, Limited};
 use reqwest::{Client, ClientBuilder, Url, redirect, retry};
 use thiserror::Error;
 use tokio::time::timeout;
+
+use self::tls::{ClientTls, with_advice};
 
 /// The longest that one call may take.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,6 +28,7 @@ pub struct NodeUrl {
     pub(crate) token_file: Option<std::path::PathBuf>,
     url: Url,
     target: String,
+    pub(crate) tls: Arc<ClientTls>,
 }
 
 impl NodeUrl {
@@ -33,9 +38,8 @@ impl NodeUrl {
         &self.target
     }
 
-    /// Whether [`Self::target`] is all that a client needs: there is no TLS and no path prefix.
-    pub(crate) fn is_plain(&self) -> bool {
-        self.url.scheme() == "http" && self.url.path() == "/"
+    pub(crate) fn is_https(&self) -> bool {
+        self.url.scheme() == "https"
     }
 
     pub(crate) const fn url(&self) -> &Url {
@@ -61,6 +65,7 @@ impl FromStr for NodeUrl {
             token_file: None,
             url,
             target,
+            tls: Arc::default(),
         })
     }
 }
@@ -187,9 +192,7 @@ impl Connection {
     pub async fn call(&mut self, call: Call<'_>) -> Result<Answer, CallError> {
         let client = match self.client.take() {
             Some(client) => client,
-            None => client_builder(&self.url.url)
-                .build()
-                .map_err(|error| self.unreachable(&error))?,
+            None => self.new_client()?,
         };
         let response = timeout(CALL_TIMEOUT, self.exchange(&client, call))
             .await
@@ -198,6 +201,16 @@ impl Connection {
             })??;
         self.client = Some(client);
         Ok(response)
+    }
+
+    fn new_client(&self) -> Result<Client, CallError> {
+        let mut builder = client_builder(&self.url.url);
+        if self.url.is_https() {
+            let config = self.url.tls.config();
+            builder =
+                builder.tls_backend_preconfigured(config.map_err(|it| self.unreachable(&it))?);
+        }
+        builder.build().map_err(|error| self.unreachable(&error))
     }
 
     async fn exchange(&self, client: &Client, call: Call<'_>) -> Result<Answer, CallError> {
@@ -226,14 +239,14 @@ impl Connection {
     fn unreachable(&self, error: &dyn StdError) -> CallError {
         CallError::Connect {
             url: self.url.to_string(),
-            reason: root_cause(error),
+            reason: with_advice(root_cause(error)),
         }
     }
 
     fn broken(&self, error: &dyn StdError) -> CallError {
         CallError::Broken {
             url: self.url.to_string(),
-            reason: root_cause(error),
+            reason: with_advice(root_cause(error)),
         }
     }
 }

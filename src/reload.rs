@@ -10,6 +10,7 @@
 mod certificates;
 mod debounce;
 mod grpc;
+mod listener_tls;
 mod policies;
 mod secret;
 mod tokens;
@@ -23,8 +24,8 @@ use std::{
 
 use self::debounce::{Content, Debouncer, Poll};
 pub(crate) use self::{
-    certificates::CertificateSource, grpc::GrpcFiles, policies::PolicySource, secret::SecretSource,
-    tokens::TokenSource,
+    certificates::CertificateSource, grpc::GrpcFiles, listener_tls::TlsListeners,
+    policies::PolicySource, secret::SecretSource, tokens::TokenSource,
 };
 use crate::config::{ConfigError, Digest};
 

@@ -19,7 +19,7 @@ use thiserror::Error;
 use tollgate_wire::{CodecError, frame::FrameError};
 
 pub use self::{
-    http::{HttpLoad, MAX_HTTP_ANSWER, http_request, run_http, whole_answer},
+    http::{HttpLoad, MAX_HTTP_ANSWER, http_request, run_http, run_http_over, whole_answer},
     latencies::{Latencies, LatencySummary},
     quic::{Answers, QuicLoad, one_answer, put_frame, raw_answer, run_quic},
     tally::Report,

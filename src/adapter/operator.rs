@@ -35,8 +35,8 @@ impl Operator for NodeAdapter {
             this: self.node.config().node.clone(),
             placement: report.placement,
             policies: report.policies,
-            policies_error: self.policies.reloads.rejection(&self.envoy_reloads),
-            certificates_error: self.certificates.reloads.rejection(&self.grpc_tls_reloads),
+            policies_error: self.policies.reloads.rejection([&self.envoy_reloads]),
+            certificates_error: self.certificates.reloads.rejection(&self.tls_reloads),
             certificate_remaining: self.certificates.remaining().into(),
             switches: switches(&self.node),
             motion: HandoffView {
@@ -138,8 +138,8 @@ impl Operator for NodeAdapter {
 
     fn metrics(&self) -> MetricsSnapshot {
         MetricsSnapshot {
-            policies: self.policies.reloads.metrics(&self.envoy_reloads),
-            certificates: self.certificates.reloads.metrics(&self.grpc_tls_reloads),
+            policies: self.policies.reloads.metrics([&self.envoy_reloads]),
+            certificates: self.certificates.reloads.metrics(&self.tls_reloads),
             certificate_remaining_seconds: seconds(self.certificates.remaining_seconds()),
             dropped_log_lines: self.log.dropped(),
             ..metrics::snapshot(&self.node)

@@ -38,22 +38,28 @@ impl Reloads {
         self.failures.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The current error of these files, or else of `other`, which are reported under the same name.
-    pub(super) fn rejection(&self, other: &Self) -> Option<String> {
-        [self, other]
-            .iter()
-            .find_map(|files| files.rejection.load().as_deref().cloned())
+    /// The current errors of these files and of `others`, which are reported under the same name.
+    pub(super) fn rejection<'a>(
+        &'a self,
+        others: impl IntoIterator<Item = &'a Self>,
+    ) -> Option<String> {
+        let all = std::iter::once(self).chain(others);
+        all.filter_map(|files| files.rejection.load().as_deref().cloned())
+            .reduce(|errors, next| format!("{errors}; {next}"))
     }
 
-    /// The totals of these files and `other`.
-    pub(super) fn metrics(&self, other: &Self) -> ReloadMetrics {
-        let sum =
-            |a: &AtomicU64, b: &AtomicU64| a.load(Ordering::Relaxed) + b.load(Ordering::Relaxed);
-        ReloadMetrics {
-            reloads: sum(&self.successes, &other.successes),
-            failures: sum(&self.failures, &other.failures),
-            is_rejected: self.rejection(other).is_some(),
+    /// The totals of these files and `others`.
+    pub(super) fn metrics<'a>(
+        &'a self,
+        others: impl IntoIterator<Item = &'a Self>,
+    ) -> ReloadMetrics {
+        let mut total = ReloadMetrics::default();
+        for files in std::iter::once(self).chain(others) {
+            total.reloads += files.successes.load(Ordering::Relaxed);
+            total.failures += files.failures.load(Ordering::Relaxed);
+            total.is_rejected |= files.rejection.load().is_some();
         }
+        total
     }
 }
 

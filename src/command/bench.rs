@@ -3,21 +3,27 @@
 //! Uses the load generators of `tollgate-bench`. Without `--rate` the load is a closed loop, with a fixed
 //! number of checks in flight.
 
-use std::{fmt, net::SocketAddr, sync::Arc};
+use std::{fmt, io, net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
+use rustls::pki_types::ServerName;
 use serde::Serialize;
-use tokio::net::lookup_host;
+use tokio::{net::lookup_host, time::timeout};
+use tokio_rustls::TlsConnector;
 use tollgate_bench::load::{
     Answers, HttpLoad, LatencySummary, LoadError, QuicLoad, Report, Volume, http_request, run_http,
-    run_quic,
+    run_http_over, run_quic,
 };
 use tollgate_client::{Check, ClientConfig, Credentials, Pairs, Subject, Trust};
 use tollgate_logs::format::Table;
 use tollgate_wire::client::put_check;
 
 use super::{Exit, Failure, api_bodies::CheckBody, files};
-use crate::{arguments::BenchArguments, output};
+use crate::{
+    arguments::BenchArguments,
+    http_client::{CALL_TIMEOUT, NodeUrl, tls::with_advice},
+    output,
+};
 
 pub(super) async fn run(arguments: BenchArguments) -> Result<Exit, Failure> {
     let seconds = arguments.seconds;
@@ -25,6 +31,10 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<Exit, Failure> {
     let report = match arguments.quic {
         Some(address) => {
             output::with_spinner(run_quic(quic_load(address, &arguments)?), message).await
+        }
+        None if arguments.to.is_https() => {
+            let load = http_load(&arguments).await?;
+            output::with_spinner(Box::pin(run_https(load, &arguments.to)), message).await
         }
         None => output::with_spinner(run_http(http_load(&arguments).await?), message).await,
     };
@@ -38,10 +48,21 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
+async fn run_https(load: HttpLoad, node: &NodeUrl) -> Result<Report, LoadError> {
+    let connector = TlsConnector::from(Arc::new(node.tls.config().map_err(io::Error::other)?));
+    let host = node.url().host_str().unwrap_or_default();
+    let name = ServerName::try_from(host.trim_matches(['[', ']'])).map_err(io::Error::other)?;
+    let handshake = |stream| {
+        let connecting = timeout(CALL_TIMEOUT, connector.connect(name.to_owned(), stream));
+        async { connecting.await? }
+    };
+    run_http_over(load, handshake).await
+}
+
 async fn http_load(arguments: &BenchArguments) -> Result<HttpLoad, Failure> {
     let unknown = |reason: &dyn fmt::Display| Failure::Usage(format!("{}: {reason}", arguments.to));
-    if !arguments.to.is_plain() {
-        return Err(unknown(&"bench requires an http:// URL without a path"));
+    if arguments.to.url().path() != "/" {
+        return Err(unknown(&"bench requires a URL without a path"));
     }
     let mut addresses = lookup_host(arguments.to.target())
         .await
@@ -114,7 +135,7 @@ fn client(number: u32) -> String {
 fn failed(error: &LoadError) -> Failure {
     let cause = std::error::Error::source(error);
     let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
-    Failure::Runtime(format!("{error}{cause}"))
+    Failure::Runtime(with_advice(format!("{error}{cause}")))
 }
 
 /// The results of a load test.

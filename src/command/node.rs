@@ -44,9 +44,11 @@ use super::{
 use crate::{
     adapter::NodeAdapter,
     arguments::NodeArguments,
-    config::{DataDir, DataDirError, Identity, NodeFile, SecretOrigin, Settings},
+    config::{DataDir, DataDirError, Identity, Listener, NodeFile, SecretOrigin, Settings},
     http3,
-    reload::{CertificateSource, GrpcFiles, PolicySource, SecretSource, TokenSource, Watch},
+    reload::{
+        CertificateSource, GrpcFiles, PolicySource, SecretSource, TlsListeners, TokenSource, Watch,
+    },
     telemetry::{Log, LogQueue, Traces},
 };
 
@@ -106,6 +108,7 @@ struct Startup {
     credentials: Credentials,
     settings: Settings,
     grpc: GrpcFiles,
+    tls: TlsListeners,
     persistence: Option<Persistence>,
     has_saved_counters: bool,
     seed: u64,
@@ -156,6 +159,7 @@ impl Startup {
         Ok(Self {
             credentials,
             grpc: GrpcFiles::load(&file)?,
+            tls: TlsListeners::load(&file)?,
             persistence: saved_state::load(&file, &config)?,
             has_saved_counters: saved_state::exists(&file),
             settings: std::mem::take(&mut file.policies.settings),
@@ -176,7 +180,7 @@ async fn run_node(
     let mut stop = StopSignal::new(until_stdin_ends)?;
     let reload_signal = ReloadSignal::new()?;
     let failed = |error: &dyn std::fmt::Display| Failure::Runtime(error.to_string());
-    let bound = BoundSockets::bind(&startup.file)?;
+    let bound = BoundSockets::bind(&startup.file, startup.tls.clone())?;
     let mut surroundings = bind_quic(&startup, workers)?;
     let traces = Traces::start(&startup.config.node, startup.file.collector.as_ref());
     surroundings.spans = traces.as_ref().map(Traces::sender);
@@ -209,7 +213,7 @@ async fn run_node(
         &startup.file.quic.identity,
         log,
     ));
-    let mut watches = watch_files(&startup.file, &adapter)?;
+    let mut watches = watch_files(&startup.file, &startup.tls, &adapter)?;
     let grpc = startup
         .grpc
         .activate(&startup.file, &adapter, &mut watches)?;
@@ -296,6 +300,7 @@ fn start_front_ends(
     options.tokens = Some(file.front_ends.tokens.clone());
     options.require_token = file.front_ends.require_token;
     options.grpc_token.clone_from(&file.grpc.token);
+    options.tls = bound.tls.config(Listener::Http);
     options.budget = budget.clone();
     options.unauthenticated = unauthenticated.clone();
     let http = Arc::new(Http::with_options(
@@ -313,6 +318,8 @@ fn start_front_ends(
     if file.redis.addresses.listen.is_some() || file.redis.addresses.socket.is_some() {
         without_policies.lock().push("the Redis protocol");
     }
+    grpc.tls = bound.tls.config(Listener::Grpc);
+    grpc.verifies_clients = bound.tls.verifies_clients(Listener::Grpc);
     grpc.budget = budget.clone();
     grpc.unauthenticated = unauthenticated.clone();
     let grpc = Grpc::new(grpc, adapter.clone(), http.protocols());
@@ -320,6 +327,8 @@ fn start_front_ends(
     let mut config = RedisConfig::default();
     config.token.clone_from(&file.redis.token);
     config.open_refunds = file.open_refunds;
+    config.tls = bound.tls.config(Listener::Redis);
+    config.verifies_clients = bound.tls.verifies_clients(Listener::Redis);
     config.budget = budget.clone();
     config.unauthenticated = unauthenticated;
     let redis = Redis::new(config, adapter.clone(), http.protocols());
@@ -362,9 +371,14 @@ async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
     }
 }
 
-/// Starts watching the token files, the policy file, and the certificate files or the secret file.
-fn watch_files(file: &NodeFile, adapter: &Arc<NodeAdapter>) -> std::io::Result<Vec<Watch>> {
+/// Starts watching the tokens, the policies, the listeners' certificates, and the node's certificate or secret.
+fn watch_files(
+    file: &NodeFile,
+    tls: &TlsListeners,
+    adapter: &Arc<NodeAdapter>,
+) -> std::io::Result<Vec<Watch>> {
     let mut watches = Vec::from_iter(TokenSource::start(&file.front_ends, adapter)?);
+    watches.extend(tls.watch(adapter)?);
     let policies = PolicySource {
         file: file.policies_path.clone(),
         adapter: Arc::clone(adapter),

@@ -1,9 +1,7 @@
-//! Loads and reloads the files of the gRPC front end: its certificates and the Envoy rate limit configuration.
+//! Loads and reloads the Envoy rate limit configuration of the gRPC front end.
 
 use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc};
 
-use arc_swap::ArcSwap;
-use rustls::ServerConfig;
 use tollgate_api::{
     envoy::{Options, RateLimitService},
     grpc::GrpcConfig,
@@ -15,8 +13,8 @@ use super::{Source, Watch};
 use crate::{
     adapter::NodeAdapter,
     config::{
-        ChargeRefused, ConfigError, Digest, Environment, EnvoySettings, EnvoyTexts, GrpcTlsFiles,
-        GrpcTlsTexts, NodeFile, SkippedFile,
+        ChargeRefused, ConfigError, Digest, Environment, EnvoySettings, EnvoyTexts, NodeFile,
+        SkippedFile,
     },
 };
 
@@ -24,7 +22,6 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct GrpcFiles {
     envoy: Option<(EnvoyFolder, Digest)>,
-    tls: Option<(ServerConfig, Digest)>,
 }
 
 impl GrpcFiles {
@@ -33,13 +30,6 @@ impl GrpcFiles {
         if let Some(settings) = &file.envoy {
             let texts = EnvoyTexts::read(&settings.config)?;
             loaded.envoy = Some((EnvoyFolder::parse(&texts, settings)?, texts.digest()));
-        }
-        if let Some(files) = &file.grpc.tls {
-            let texts = GrpcTlsTexts::read(files)?;
-            loaded.tls = Some((
-                texts.server_config(&file.front_ends.grpc_client_names)?,
-                texts.digest(),
-            ));
         }
         Ok(loaded)
     }
@@ -59,20 +49,6 @@ impl GrpcFiles {
             let source = EnvoySource::new(settings, service, folder, Arc::clone(adapter));
             grpc.envoy = Some(Arc::clone(&source.service));
             watches.push(Watch::start(source, digest)?);
-        }
-        if let (Some(files), Some((config, digest))) = (file.grpc.tls.clone(), self.tls) {
-            let active = Arc::new(ArcSwap::from_pointee(config));
-            grpc.tls = Some(Arc::clone(&active));
-            grpc.verifies_clients = files.authority.is_some();
-            watches.push(Watch::start(
-                GrpcTlsSource {
-                    files,
-                    client_names: file.front_ends.grpc_client_names.clone(),
-                    active,
-                    adapter: Arc::clone(adapter),
-                },
-                digest,
-            )?);
         }
         Ok(grpc)
     }
@@ -227,42 +203,6 @@ impl Source for EnvoySource {
             Err(error) => {
                 self.adapter.envoy_reloads.record_failure(&error);
                 error!(%error, "invalid Envoy configuration; keeping the previous one");
-            }
-        }
-    }
-}
-
-#[derive(Debug)]
-struct GrpcTlsSource {
-    files: GrpcTlsFiles,
-    client_names: Vec<String>,
-    active: Arc<ArcSwap<ServerConfig>>,
-    adapter: Arc<NodeAdapter>,
-}
-
-impl Source for GrpcTlsSource {
-    type Text = GrpcTlsTexts;
-
-    const NAME: &'static str = "grpc-tls";
-
-    fn read(&self) -> Result<GrpcTlsTexts, ConfigError> {
-        GrpcTlsTexts::read(&self.files)
-    }
-
-    fn digest(texts: &GrpcTlsTexts) -> Digest {
-        texts.digest()
-    }
-
-    fn apply(&mut self, read: Result<GrpcTlsTexts, ConfigError>) {
-        match read.and_then(|texts| texts.server_config(&self.client_names)) {
-            Ok(config) => {
-                self.active.store(Arc::new(config));
-                self.adapter.grpc_tls_reloads.record_success();
-                info!("reloaded the gRPC certificates");
-            }
-            Err(error) => {
-                self.adapter.grpc_tls_reloads.record_failure(&error);
-                error!(%error, "invalid gRPC certificates; keeping the previous ones");
             }
         }
     }

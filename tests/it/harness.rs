@@ -19,6 +19,7 @@ pub(crate) use self::{
 
 use std::{
     ffi::OsString,
+    path::Path,
     process::{Command, Output},
 };
 
@@ -45,6 +46,25 @@ pub(crate) fn previous_is_at_least(version: &str) -> bool {
 /// Runs the program to its end.
 pub(crate) fn run(arguments: &[&str]) -> Output {
     tollgate().args(arguments).output().unwrap()
+}
+
+/// Runs the program in `folder`, with arguments that are separated by spaces.
+pub(crate) fn run_in(folder: &Path, arguments: &str) -> Output {
+    tollgate()
+        .args(arguments.split_whitespace())
+        .current_dir(folder)
+        .output()
+        .unwrap()
+}
+
+/// Asserts that [`run_in`] exits with `code` and prints `words`. Returns all that it printed.
+#[track_caller]
+pub(crate) fn assert_exit(folder: &Path, arguments: &str, code: i32, words: &str) -> String {
+    let output = run_in(folder, arguments);
+    let printed = text(&output.stdout) + &text(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{arguments}: {printed}");
+    assert!(printed.contains(words), "{arguments}: {printed}");
+    printed
 }
 
 /// What a program printed.

@@ -43,7 +43,7 @@ pub(crate) fn restart_with(cluster: &mut Dev, settings: &str) {
     });
 }
 
-fn kill(cluster: &Dev) {
+pub(crate) fn kill(cluster: &Dev) {
     let node = &cluster.nodes[0];
     send_signal(node.pid, Signal::Kill);
     until("the node exits", DEADLINE, || {
@@ -51,7 +51,7 @@ fn kill(cluster: &Dev) {
     });
 }
 
-fn config_with(cluster: &Dev, settings: &str) -> String {
+pub(crate) fn config_with(cluster: &Dev, settings: &str) -> String {
     let config = fs::read_to_string(&cluster.nodes[0].config).unwrap();
     let mut config: toml::Table = config.parse().unwrap();
     for (name, value) in settings.parse::<toml::Table>().unwrap() {

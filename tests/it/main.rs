@@ -46,6 +46,7 @@ mod request_budget;
 mod setup;
 mod survival;
 mod tidy;
+mod tls;
 mod tokens;
 mod traces;
 mod warnings;

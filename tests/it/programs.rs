@@ -10,6 +10,7 @@ mod interop;
 pub(crate) mod page;
 mod proxies;
 mod redis;
+mod tls;
 mod top;
 
 use std::{env, path::PathBuf};

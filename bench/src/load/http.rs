@@ -7,7 +7,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
     task::JoinSet,
 };
@@ -59,11 +59,24 @@ pub fn http_request(method: &str, target: &str, body: &str) -> Bytes {
 /// # Errors
 /// [`LoadError`]: the first connection that fails ends it; so does an answer that is no decision.
 pub async fn run_http(load: HttpLoad) -> Result<Report, LoadError> {
+    run_http_over(load, |stream| std::future::ready(Ok(stream))).await
+}
+
+/// As [`run_http`], after `handshake` has wrapped each connection, as in TLS.
+#[doc(hidden)]
+pub async fn run_http_over<S, F>(
+    load: HttpLoad,
+    handshake: impl Fn(TcpStream) -> F,
+) -> Result<Report, LoadError>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    F: Future<Output = std::io::Result<S>>,
+{
     let (rate, most) = (load.per_second, u32::from(load.connections));
     let connections = rate.map_or(most, |rate| most.min(rate.max(1)));
     let mut streams = Vec::new();
     for _ in 0..connections {
-        streams.push(connect(load.address).await?);
+        streams.push(handshake(connect(load.address).await?).await?);
     }
     let latencies = Latencies::new().map_err(std::io::Error::other)?;
     let tally = Tally::start(load.volume, latencies);
@@ -108,7 +121,7 @@ async fn connect(address: SocketAddr) -> Result<TcpStream, LoadError> {
 }
 
 async fn drive(
-    mut stream: TcpStream,
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
     (requests, first): (Arc<[Bytes]>, usize),
     mut pace: Option<Pace>,
     tally: Tally,
@@ -124,6 +137,7 @@ async fn drive(
             break;
         }
         stream.write_all(request).await?;
+        stream.flush().await?;
         let answer = read_answer(&mut stream, &mut buffer).await?;
         now = clock::now();
         let inspected = match answer.status {
@@ -148,7 +162,7 @@ struct HttpAnswer {
 
 /// Reads one answer into the buffer, which holds nothing else then.
 async fn read_answer(
-    stream: &mut TcpStream,
+    stream: &mut (impl AsyncRead + Unpin),
     buffer: &mut Vec<u8>,
 ) -> Result<HttpAnswer, LoadError> {
     buffer.clear();

@@ -11,6 +11,7 @@ mod pacer;
 mod tally;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tls;
 mod unauthenticated;
 
 use std::{sync::Arc, time::Duration};

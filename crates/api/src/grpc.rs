@@ -36,7 +36,7 @@ use crate::{
 };
 
 const MAX_CONNECTIONS: usize = 16_384;
-/// The time allowed for the TLS handshake, the HTTP/2 preface, and each request message.
+/// The time allowed for the HTTP/2 preface, and for each request message.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");

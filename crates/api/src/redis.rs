@@ -18,12 +18,15 @@ use std::{
     time::Duration,
 };
 
+use arc_swap::ArcSwap;
 use tokio::sync::{Semaphore, watch};
+use tokio_rustls::rustls::ServerConfig;
 
 pub use self::reader::{Arguments, MAX_ARGUMENTS, MAX_COMMAND_BYTES, ProtocolError, parse_command};
 use crate::{
     front_end::{
-        ByteStream, FrontEnd, Origin, Pacer, ProtocolTally, RequestBudget, Stage, Unauthenticated,
+        ByteStream, FrontEnd, Origin, Pacer, ProtocolTally, Reach, RequestBudget, Stage,
+        Unauthenticated, tls,
     },
     limiter::DirectLimiter,
     token::Token,
@@ -31,6 +34,8 @@ use crate::{
 
 const MAX_CONNECTIONS: usize = 16_384;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The reply to plaintext on a TLS port.
+const TLS_REQUIRED: &[u8] = b"-ERR this port requires TLS; use rediss:// or --tls\r\n";
 
 /// Access control for the Redis protocol.
 #[derive(Clone, Debug, Default)]
@@ -40,6 +45,10 @@ pub struct RedisConfig {
     pub token: Option<Token>,
     /// Whether callers on a network listener may refund without a token. Default `false`.
     pub open_refunds: bool,
+    /// TLS for TCP connections. A replacement applies to new connections. Default none.
+    pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
+    /// Whether `tls` requires client certificates. Being local then does not make a caller trusted.
+    pub verifies_clients: bool,
     /// The memory for incomplete commands, transactions and unread replies.
     pub budget: RequestBudget,
     /// Bounds the connections that have not presented the token.
@@ -83,14 +92,26 @@ impl FrontEnd for Redis {
         mut stage: watch::Receiver<Stage>,
     ) {
         let config = &self.config;
+        let mut stream: Box<dyn ByteStream> = Box::new(stream);
+        let mut is_trusted = origin.reach == Reach::Loopback && !config.verifies_clients;
+        if let Some(tls) = config.tls.as_ref().filter(|_| !origin.is_unix_socket) {
+            // The handshake is registered by itself, because a certificate does not replace the password.
+            let handshake = config.unauthenticated.register(true);
+            let accepting = Box::pin(tls::accept(stream, tls, TLS_REQUIRED, stage.clone()));
+            let secured = match handshake.unless_evicted(accepting).await {
+                Some(Ok(secured)) => secured,
+                Some(Err(error)) => {
+                    tracing::debug!(%error, peer = ?origin.peer, "TLS handshake failed");
+                    return;
+                }
+                None => return,
+            };
+            is_trusted |= secured.has_client_certificate;
+            stream = secured.stream;
+        }
         let authentication = config.unauthenticated.register(config.token.is_some());
-        let session = session::Session::new(&self, origin, &authentication);
-        let serving = Box::pin(connection::serve(
-            Box::new(stream),
-            session,
-            &self,
-            &mut stage,
-        ));
+        let session = session::Session::new(&self, is_trusted, &authentication);
+        let serving = Box::pin(connection::serve(stream, session, &self, &mut stage));
         tokio::select! {
             biased;
             result = authentication.unless_evicted(serving) => if let Some(Err(error)) = result {

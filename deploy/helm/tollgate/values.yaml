@@ -69,6 +69,10 @@ zone:
 # an unlisted proxy count as one client. Empty means loopback, which suits sidecars.
 trustedProxies: []
 
+# The HTTP API on port 7600.
+http:
+  # Secret with tls.crt and tls.key, which turns on TLS, also for the probes and the PodMonitor.
+  tlsSecret: ""
 # Envoy's rate limit service on port 7602.
 grpc:
   enabled: false
@@ -90,6 +94,9 @@ redis:
   enabled: false
   # Secret with the key `token`, which callers must then present as their password.
   tokenSecret: ""
+  # As for grpc.
+  tlsSecret: ""
+  clientCertificates: false
 # Offer HTTP/3 on the QUIC port.
 http3: true
 # Sidecar mode only. Also listen on http.sock, and on grpc.sock and redis.sock if those protocols are enabled, in the
@@ -135,6 +142,8 @@ networkPolicy:
 podMonitor:
   enabled: false
   labels: {}
+  # With http.tlsSecret. By default, Prometheus trusts its ca.crt and expects the name NAME-http.NAMESPACE.svc.
+  tlsConfig: {}
 
 daemonset:
   nodeSelector: {}

@@ -18,6 +18,7 @@ use tracing::warn;
 use crate::{
     command::Failure,
     config::{Addresses, NodeFile, SocketSettings},
+    reload::TlsListeners,
 };
 
 /// The most connections that wait to be accepted.
@@ -28,10 +29,11 @@ pub(super) struct BoundSockets {
     pub(super) http: Sockets,
     pub(super) grpc: Sockets,
     pub(super) redis: Sockets,
+    pub(super) tls: TlsListeners,
 }
 
 impl BoundSockets {
-    pub(super) fn bind(file: &NodeFile) -> Result<Self, Failure> {
+    pub(super) fn bind(file: &NodeFile, tls: TlsListeners) -> Result<Self, Failure> {
         let http = Addresses {
             listen: Some(file.http.listen),
             socket: file.http.socket.clone(),
@@ -40,6 +42,7 @@ impl BoundSockets {
             http: Sockets::bind(&http)?,
             grpc: Sockets::bind(&file.grpc.addresses)?,
             redis: Sockets::bind(&file.redis.addresses)?,
+            tls,
         })
     }
 }

@@ -81,7 +81,7 @@ pub struct GrpcSettings {
     pub tls: Option<GrpcTlsFiles>,
 }
 
-/// The PEM files of the gRPC listener.
+/// The PEM files of a listener: gRPC, HTTP or Redis.
 #[derive(Clone, Debug)]
 pub struct GrpcTlsFiles {
     /// The server's certificate chain.
@@ -136,6 +136,8 @@ pub struct FrontEndOptions {
     pub envoy_near_limit_ratio: Option<f64>,
     /// The rate limit headers of Envoy's responses, if they are on.
     pub envoy_headers: Option<HeaderNames>,
+    pub(crate) http_tls: Option<GrpcTlsFiles>,
+    pub(crate) redis_tls: Option<GrpcTlsFiles>,
 }
 
 pub(super) fn options(
@@ -177,6 +179,16 @@ pub(super) fn options(
         envoy_shadow_mode: envoy.is_some_and(|envoy| envoy.shadow_mode == Some(true)),
         envoy_near_limit_ratio: ratio.map(|ratio| *ratio.get_ref()),
         envoy_headers: envoy.map_or(Ok(None), |envoy| header_names(source, envoy))?,
+        http_tls: tls(
+            source,
+            "http",
+            [&raw.http.certificate, &raw.http.key, &raw.http.authority],
+        )?,
+        redis_tls: tls(
+            source,
+            "redis",
+            [&raw.redis.certificate, &raw.redis.key, &raw.redis.authority],
+        )?,
     })
 }
 
@@ -288,13 +300,17 @@ pub(super) fn grpc(
         addresses: Addresses { listen, socket },
         advertise: advertise.or_else(|| Some(reachable_at(listen?, peer))),
         token: token(source, raw.token_file.as_ref(), "grpc.token_file")?,
-        tls: grpc_tls(source, raw)?,
+        tls: tls(source, "grpc", [&raw.certificate, &raw.key, &raw.authority])?,
     })
 }
 
-fn grpc_tls(source: &Source, raw: &RawGrpc) -> Result<Option<GrpcTlsFiles>, ConfigError> {
+fn tls(
+    source: &Source,
+    table: &str,
+    [certificate, key, authority]: [&Option<Spanned<String>>; 3],
+) -> Result<Option<GrpcTlsFiles>, ConfigError> {
     let resolve = |path: &Spanned<String>| source.resolve(path.get_ref());
-    let (field, value) = match (&raw.certificate, &raw.key, &raw.authority) {
+    let (field, value) = match (certificate, key, authority) {
         (None, None, None) => return Ok(None),
         (Some(certificate), Some(key), authority) => {
             return Ok(Some(GrpcTlsFiles {
@@ -303,12 +319,13 @@ fn grpc_tls(source: &Source, raw: &RawGrpc) -> Result<Option<GrpcTlsFiles>, Conf
                 authority: authority.as_ref().map(resolve),
             }));
         }
-        (Some(certificate), None, _) => ("grpc.certificate", certificate),
-        (None, Some(key), _) => ("grpc.key", key),
-        (None, None, Some(authority)) => ("grpc.authority", authority),
+        (Some(certificate), None, _) => ("certificate", certificate),
+        (None, Some(key), _) => ("key", key),
+        (None, None, Some(authority)) => ("authority", authority),
     };
-    let right = "set both grpc.certificate and grpc.key";
-    Err(source.mistake(&value.span(), field, "incomplete TLS settings", right))
+    let field = format!("{table}.{field}");
+    let right = format!("set both {table}.certificate and {table}.key");
+    Err(source.mistake(&value.span(), &field, "incomplete TLS settings", right))
 }
 
 pub(super) fn redis(source: &Source, raw: &RawRedis) -> Result<RedisSettings, ConfigError> {

@@ -48,6 +48,9 @@ pub(super) struct RawNode {
 #[serde(deny_unknown_fields)]
 pub(super) struct RawHttp {
     pub(super) listen: Option<Spanned<String>>,
+    pub(super) certificate: Option<Spanned<String>>,
+    pub(super) key: Option<Spanned<String>>,
+    pub(super) authority: Option<Spanned<String>>,
     pub(super) advertise: Option<Spanned<String>>,
     pub(super) token_file: Option<Spanned<String>>,
     pub(super) service_token_file: Option<Spanned<String>>,
@@ -79,6 +82,9 @@ pub(super) struct RawGrpc {
 #[serde(deny_unknown_fields)]
 pub(super) struct RawRedis {
     pub(super) listen: Option<Spanned<String>>,
+    pub(super) certificate: Option<Spanned<String>>,
+    pub(super) key: Option<Spanned<String>>,
+    pub(super) authority: Option<Spanned<String>>,
     pub(super) socket: Option<Spanned<String>>,
     pub(super) socket_mode: Option<Spanned<String>>,
     pub(super) token_file: Option<Spanned<String>>,

@@ -12,7 +12,7 @@ use std::{
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{Signal, run, send_signal, text, tollgate, until};
+use crate::harness::{Signal, assert_exit, run, run_in, send_signal, text, tollgate, until};
 
 /// Where the pod's containers look for files.
 const PLACES: [&str; 3] = ["/etc/tollgate", "/run/tollgate", "/var/lib/tollgate"];
@@ -95,6 +95,12 @@ impl Pod {
             }
             return;
         }
+        if volume["secret"]["secretName"] == "tollgate-tls" {
+            assert_exit(cluster, "certs issue --node localhost --replace", 0, "");
+            fs::copy(cluster.join("localhost.pem"), to.join("tls.crt")).unwrap();
+            fs::copy(cluster.join("localhost.key"), to.join("tls.key")).unwrap();
+            return;
+        }
         // As docs/kubernetes.md has them made.
         let files: &[&str] = match volume["secret"]["secretName"].as_str() {
             None => &[],
@@ -152,8 +158,12 @@ impl Pod {
         until("the node is ready", Duration::from_secs(30), || {
             let ended = node.try_wait().unwrap();
             assert!(ended.is_none(), "the node ended: {ended:?}");
-            let url = format!("http://127.0.0.1:{http}");
-            run(&["health", "--to", &url])
+            let probe = &self.container(container)["readinessProbe"]["httpGet"];
+            let to = match probe["scheme"].as_str() {
+                Some("HTTPS") => format!("https://localhost:{http} --ca-file made/authority.pem"),
+                _ => format!("http://127.0.0.1:{http}"),
+            };
+            run_in(root, &format!("health --to {to}"))
                 .status
                 .success()
                 .then_some(())

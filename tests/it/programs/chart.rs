@@ -146,7 +146,7 @@ fn enabled_protocols_get_their_files_ports_and_policy() {
     let mut values = json!({
         "grpc": {"enabled": true, "tokenSecret": "a", "tlsSecret": "b", "clientCertificates": true},
         "envoy": {"configMap": "c"},
-        "redis": {"enabled": true, "tokenSecret": "d"},
+        "redis": {"enabled": true, "tokenSecret": "d", "tlsSecret": "e", "clientCertificates": true},
         "http3": false,
     });
     let objects = render(&values).unwrap();
@@ -159,6 +159,8 @@ fn enabled_protocols_get_their_files_ports_and_policy() {
         (&config["grpc"]["authority"], "/secret/secretName", "b"),
         (&config["envoy"]["config"], "/configMap/name", "c"),
         (&config["redis"]["token_file"], "/secret/secretName", "d"),
+        (&config["redis"]["key"], "/secret/secretName", "e"),
+        (&config["redis"]["authority"], "/secret/secretName", "e"),
     ] {
         let path = Path::new(path.as_str().unwrap());
         let mut mounts = pod["containers"][0]["volumeMounts"]
@@ -188,8 +190,33 @@ fn enabled_protocols_get_their_files_ports_and_policy() {
     assert_eq!(config["grpc"]["socket"], "/run/tollgate-sockets/grpc.sock");
 
     assert_rejected(&json!({"grpc": {"enabled": true}}), "envoy.configMap");
-    let unset = json!({"grpc": null, "envoy": null, "redis": null, "http3": null});
+    let unset = json!({"http": null, "grpc": null, "envoy": null, "redis": null, "http3": null});
     assert_eq!(render(&unset), render(&json!({})));
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn a_pod_is_probed_and_scraped_over_tls() {
+    let values = json!({
+        "certificates": {"from": "secret"},
+        "http": {"tlsSecret": "tollgate-tls"},
+        "podMonitor": {"enabled": true},
+    });
+    let objects = render(&values).unwrap();
+    let spec = |kind: &str| &objects.iter().find(|it| it["kind"] == kind).unwrap()["spec"];
+    let node = &spec("DaemonSet")["template"]["spec"]["containers"][0];
+    for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
+        assert_eq!(node[probe]["httpGet"]["scheme"], "HTTPS");
+    }
+    let scrape = &spec("PodMonitor")["podMetricsEndpoints"][0];
+    assert_eq!(scrape["scheme"], "https");
+    assert_eq!(scrape["tlsConfig"]["ca"]["secret"]["name"], "tollgate-tls");
+    let pod = Pod::of(&objects);
+    pod.run_until_ready(pod.mount("tollgate").path(), "tollgate");
+
+    assert_rejected(&json!({"settings": "http.authority = 'a'"}), "probes");
+    assert_rejected(&json!({"settings": "http.certificate = 'a'"}), "probes");
+    assert_rejected(&json!({"redis": {"clientCertificates": true}}), "tlsSecret");
 }
 
 fn node_file(objects: &[Value]) -> Value {

@@ -4,7 +4,7 @@ use std::{fs, process::Command, thread};
 
 use serde_json::json;
 
-use super::program;
+use super::{program, tls::issue_certificates};
 use crate::{
     envoy::{
         LIMITS, TOKEN,
@@ -20,23 +20,7 @@ const YEAR: u64 = 365 * 86_400;
 fn start_secured(yaml: &str) -> Dev {
     let mut cluster = start(3, yaml);
     fs::write(cluster.folder.join("token"), TOKEN).unwrap();
-    let ecdsa = "ec -pkeyopt ec_paramgen_curve:P-256";
-    let leaf = "-CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1";
-    for (name, key, signing) in [
-        ("ca", ecdsa, ""),
-        ("server", ecdsa, leaf),
-        ("caller", "rsa:2048", leaf),
-    ] {
-        let arguments = format!(
-            "req -x509 -nodes -subj /CN={name} -out {name}.pem -keyout {name}.key -newkey {key} {signing}"
-        );
-        let output = Command::new(program("openssl"))
-            .args(arguments.split_whitespace())
-            .current_dir(&cluster.folder)
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{}", text(&output.stderr));
-    }
+    issue_certificates(&cluster.folder);
     reconfigure(
         &mut cluster,
         &[

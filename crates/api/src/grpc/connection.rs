@@ -18,11 +18,12 @@ use tokio::{
     sync::watch,
     time::{Sleep, sleep, timeout},
 };
-use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
 use super::{Grpc, READ_TIMEOUT, Session, message::Budget};
-use crate::front_end::{Authentication, ByteStream, HTTP2_STREAM_WINDOW, Origin, Reach, Stage};
+use crate::front_end::{
+    Authentication, ByteStream, HTTP2_STREAM_WINDOW, Origin, Reach, Stage, tls,
+};
 
 const MAX_STREAMS: u32 = 1024;
 /// An idle connection stays open while it answers pings, which one that stalls within a frame cannot.
@@ -71,22 +72,18 @@ async fn run(
     let mut leaving = server.leaving.subscribe();
     let expiry = OptionFuture::from(server.next_connection_age().map(sleep));
     let mut is_trusted = origin.reach == Reach::Loopback && !server.config.verifies_clients;
-    if let Some(tls) = server
+    if let Some(config) = server
         .config
         .tls
         .as_ref()
         .filter(|_| !origin.is_unix_socket)
     {
-        let secured = timeout(
-            READ_TIMEOUT,
-            TlsAcceptor::from(tls.load_full()).accept(stream),
-        )
-        .await??;
-        if secured.get_ref().1.peer_certificates().is_some() {
+        let secured = tls::accept(stream, config, b"", stage.clone()).await?;
+        if secured.has_client_certificate {
             is_trusted = true;
             authentication.complete();
         }
-        stream = Box::new(secured);
+        stream = secured.stream;
     }
     let session = Arc::new(Session {
         budget: Budget::new(server.config.budget.clone()),

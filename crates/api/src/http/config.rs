@@ -2,10 +2,13 @@
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr},
+    sync::Arc,
     time::Duration,
 };
 
+use arc_swap::ArcSwap;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use tokio_rustls::rustls::ServerConfig;
 
 use crate::{
     front_end::{RequestBudget, Unauthenticated},
@@ -69,6 +72,8 @@ pub struct HttpOptions {
     pub grpc_token: Option<Token>,
     /// The memory for request bodies.
     pub budget: RequestBudget,
+    /// TLS for TCP connections. A replacement applies to new connections. Default none.
+    pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
     /// The limit on connections that have yet to send their first request.
     pub unauthenticated: Unauthenticated,
 }

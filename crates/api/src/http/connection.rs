@@ -35,7 +35,7 @@ use self::{
 };
 use super::{Http, request::MAX_DRAINED};
 use crate::{
-    front_end::{ByteStream, HTTP2_STREAM_WINDOW, Origin, Stage, close_in_stages},
+    front_end::{ByteStream, HTTP2_STREAM_WINDOW, Origin, Stage, close_in_stages, tls},
     limiter::Checker,
     operator::Operator,
 };
@@ -51,6 +51,12 @@ const MAX_HEADERS: usize = 1024;
 /// request looks like a failure. A client that is idle for longer may still race with the close, as
 /// with any HTTP/1 server.
 const LAST_REQUEST_GRACE: Duration = Duration::from_millis(250);
+/// The response to plaintext on a TLS port.
+const TLS_REQUIRED: &str = concat!(
+    "HTTP/1.1 400 Bad Request\r\nconnection: close\r\n",
+    "content-type: application/problem+json\r\ncontent-length: 105\r\n\r\n",
+    r#"{"type":"about:blank","title":"Bad Request","status":400,"detail":"this port requires TLS; use https://"}"#,
+);
 
 /// Serves one connection until the client closes it, it times out or the server shuts down.
 ///
@@ -63,7 +69,19 @@ pub(super) async fn serve<C: Checker, O: Operator>(
 ) {
     let first_request = Arc::new(http.shared.options.unauthenticated.register(true));
     let activity = Arc::new(Activity::new(Arc::clone(&first_request)));
-    let serving = Box::pin(serve_requests(stream, http, origin, stages, activity));
+    let config = http.shared.options.tls.clone();
+    let Some(config) = config.filter(|_| !origin.is_unix_socket) else {
+        let serving = Box::pin(serve_requests(stream, http, origin, stages, activity));
+        first_request.unless_evicted(serving).await;
+        return;
+    };
+    let serving = Box::pin(async {
+        let refusal = TLS_REQUIRED.as_bytes();
+        match tls::accept(Box::new(stream), &config, refusal, stages.clone()).await {
+            Ok(secured) => serve_requests(secured.stream, http, origin, stages, activity).await,
+            Err(error) => debug!(%error, peer = ?origin.peer, "TLS handshake failed"),
+        }
+    });
     first_request.unless_evicted(serving).await;
 }
 

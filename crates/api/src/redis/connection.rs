@@ -2,9 +2,9 @@
 
 use std::{io, pin::Pin, time::Duration};
 
-use futures_util::future::OptionFuture;
+use futures_util::{FutureExt as _, future::OptionFuture};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, WriteHalf},
     sync::watch,
     task::yield_now,
     time::{Sleep, sleep, timeout},
@@ -36,7 +36,11 @@ pub(super) async fn serve(
     redis: &Redis,
     stage: &mut watch::Receiver<Stage>,
 ) -> io::Result<()> {
-    let (mut reader, mut writer) = tokio::io::split(stream);
+    let (mut reader, half) = tokio::io::split(stream);
+    let mut writer = Writer {
+        half,
+        is_flushed: true,
+    };
     let (mut input, mut output) = (Vec::new(), Replies::default());
     let mut command_deadline: Option<Pin<Box<Sleep>>> = None;
     let mut expects_input = true;
@@ -68,7 +72,8 @@ pub(super) async fn serve(
             input = Vec::new();
             continue;
         }
-        if !may_read && output.0.is_empty() {
+        let must_write = !output.0.is_empty() || !writer.is_flushed;
+        if !may_read && !must_write {
             break;
         }
         let is_incomplete = !input.is_empty() || session.has_large_transaction();
@@ -78,9 +83,7 @@ pub(super) async fn serve(
         input.reserve(READ_BYTES);
         tokio::select! {
             biased;
-            written = write(&mut writer, &output.0), if !output.0.is_empty() => {
-                consume(&mut output.0, written?);
-            }
+            written = writer.write(&output.0), if must_write => consume(&mut output.0, written?),
             read = reader.read_buf(&mut input), if may_read => {
                 // A busy client must not hide the drain.
                 expects_input = read? > 0 && matches!(stage.has_changed(), Ok(false));
@@ -97,15 +100,29 @@ pub(super) async fn serve(
         }
     }
     drop((input, incomplete));
-    writer.flush().await?;
-    close_in_stages(reader.unsplit(writer), u64::MAX, sleep(LINGER)).await
+    close_in_stages(reader.unsplit(writer.half), u64::MAX, sleep(LINGER)).await
 }
 
-/// Writes some of `bytes`. Cancel safe.
-async fn write(writer: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<usize> {
-    match timeout(WRITE_TIMEOUT, writer.write(bytes)).await?? {
-        0 => Err(io::ErrorKind::WriteZero.into()),
-        written => Ok(written),
+/// The sending side. TLS accepts more bytes than the socket has room for, and sends them only when it is flushed.
+struct Writer {
+    half: WriteHalf<Box<dyn ByteStream>>,
+    is_flushed: bool,
+}
+
+impl Writer {
+    /// Flushes earlier bytes if any are left, and otherwise writes some of `bytes`. Cancel safe.
+    async fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if !self.is_flushed {
+            timeout(WRITE_TIMEOUT, self.half.flush()).await??;
+            self.is_flushed = true;
+            return Ok(0);
+        }
+        let written = timeout(WRITE_TIMEOUT, self.half.write(bytes)).await??;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        self.is_flushed = self.half.flush().now_or_never().transpose()?.is_some();
+        Ok(written)
     }
 }
 

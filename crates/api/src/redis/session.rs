@@ -14,7 +14,7 @@ use super::{
     throttle,
 };
 use crate::{
-    front_end::{Authentication, Buffer, FREE_BYTES, Origin, Protocol, Reach},
+    front_end::{Authentication, Buffer, FREE_BYTES, Protocol},
     limiter::DirectLimiter,
 };
 
@@ -24,7 +24,8 @@ const MAX_NAME_BYTES: usize = 1024;
 
 pub(super) struct Session<'r> {
     redis: &'r Redis,
-    origin: Origin,
+    /// Whether the connection may refund without a password.
+    is_trusted: bool,
     id: u64,
     name: Vec<u8>,
     version: Version,
@@ -52,12 +53,12 @@ struct Transaction {
 impl<'r> Session<'r> {
     pub(super) fn new(
         redis: &'r Redis,
-        origin: Origin,
+        is_trusted: bool,
         authentication: &'r Authentication,
     ) -> Self {
         Self {
             redis,
-            origin,
+            is_trusted,
             id: redis.next_client_id.fetch_add(1, Ordering::Relaxed),
             name: Vec::new(),
             version: Version::Resp2,
@@ -256,7 +257,7 @@ impl<'r> Session<'r> {
         }
         let operation = throttle::parse(arguments)?;
         // If a token is configured, the caller has presented it.
-        let is_trusted = config.token.is_some() || self.origin.reach == Reach::Loopback;
+        let is_trusted = config.token.is_some() || self.is_trusted;
         if operation.is_refund && !is_trusted && !config.open_refunds {
             return Err(CommandError::UntrustedRefund);
         }

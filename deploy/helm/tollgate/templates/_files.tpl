@@ -46,6 +46,7 @@ persistence.max_disk_mb = {{ int .Values.persistence.maxDiskMb }}
 http.listen = "{{ $host }}:7600"
 # Checks need no authentication. Operator calls need this token.
 http.token_file = "/etc/tollgate/cluster/token"
+{{- include "tollgate.tls" (list "http" .Values.http) }}
 {{- with .Values.trustedProxies }}
 http.trusted_proxies = {{ toJson . }}
 {{- end }}
@@ -62,13 +63,7 @@ http.trusted_proxies = {{ toJson . }}
 {{- if $values.tokenSecret }}
 {{ $name }}.token_file = "/etc/tollgate/{{ $name }}-token/token"
 {{- end }}
-{{- if $values.tlsSecret }}
-{{ $name }}.certificate = "/etc/tollgate/{{ $name }}-tls/tls.crt"
-{{ $name }}.key = "/etc/tollgate/{{ $name }}-tls/tls.key"
-{{- end }}
-{{- if $values.clientCertificates }}
-{{ $name }}.authority = "/etc/tollgate/{{ $name }}-tls/ca.crt"
-{{- end }}
+{{- include "tollgate.tls" (list $name $values) }}
 {{- end }}
 {{- if (.Values.envoy).configMap }}
 

@@ -130,6 +130,9 @@ startupProbe:
   httpGet:
     path: /livez
     port: tollgate-http
+    {{- if (.Values.http).tlsSecret }}
+    scheme: HTTPS
+    {{- end }}
   periodSeconds: 1
   failureThreshold: 60
 # Checks only this process, so a network partition does not restart nodes.
@@ -137,6 +140,9 @@ livenessProbe:
   httpGet:
     path: /livez
     port: tollgate-http
+    {{- if (.Values.http).tlsSecret }}
+    scheme: HTTPS
+    {{- end }}
   periodSeconds: 10
   timeoutSeconds: 5
   failureThreshold: 6
@@ -145,6 +151,9 @@ readinessProbe:
   httpGet:
     path: /readyz
     port: tollgate-http
+    {{- if (.Values.http).tlsSecret }}
+    scheme: HTTPS
+    {{- end }}
   periodSeconds: 2
   timeoutSeconds: 2
   failureThreshold: 3

@@ -20,6 +20,9 @@ redis: 7603
 {{ $name }}-tls: { secret: { secretName: {{ quote . }} } }
 {{- end }}
 {{- end }}
+{{- with (.Values.http).tlsSecret }}
+http-tls: { secret: { secretName: {{ quote . }} } }
+{{- end }}
 {{- with (.Values.envoy).configMap }}
 envoy: { configMap: { name: {{ quote . }} } }
 {{- end }}
@@ -29,4 +32,17 @@ envoy: { configMap: { name: {{ quote . }} } }
 {{- define "tollgate.socket" -}}
 {{ . }}.socket = "/run/tollgate-sockets/{{ . }}.sock"
 {{ . }}.socket_mode = "666"
+{{- end }}
+
+{{/* A protocol's TLS settings, from a list of its name and its values. */}}
+{{- define "tollgate.tls" -}}
+{{- $name := first . }}
+{{- $values := last . | default dict }}
+{{- if $values.tlsSecret }}
+{{ $name }}.certificate = "/etc/tollgate/{{ $name }}-tls/tls.crt"
+{{ $name }}.key = "/etc/tollgate/{{ $name }}-tls/tls.key"
+{{- end }}
+{{- if $values.clientCertificates }}
+{{ $name }}.authority = "/etc/tollgate/{{ $name }}-tls/ca.crt"
+{{- end }}
 {{- end }}

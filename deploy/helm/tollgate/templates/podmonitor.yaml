@@ -16,4 +16,12 @@ spec:
   podMetricsEndpoints:
     - port: tollgate-http
       path: /metrics
+      {{- if (.Values.http).tlsSecret }}
+      scheme: https
+      {{- /* Prometheus connects to pod addresses, which the certificate does not list. */}}
+      {{- $ca := dict "secret" (dict "name" .Values.http.tlsSecret "key" "ca.crt") }}
+      {{- $default := dict "ca" $ca "serverName" (printf "%s-http.%s.svc" .Values.name .Release.Namespace) }}
+      tlsConfig:
+        {{- .Values.podMonitor.tlsConfig | default $default | toYaml | nindent 8 }}
+      {{- end }}
 {{- end }}

@@ -18,7 +18,7 @@ spec:
       protocol: UDP
 {{- if ne .Values.mode "sidecar" }}
 ---
-# Services send checks to http://{{ .Values.name }}-http.{{ .Release.Namespace }}.svc:7600.
+# Services send checks to http{{ if (.Values.http).tlsSecret }}s{{ end }}://{{ .Values.name }}-http.{{ .Release.Namespace }}.svc:7600.
 apiVersion: v1
 kind: Service
 metadata:
@@ -35,6 +35,9 @@ spec:
   ports:
     - name: http
       port: 7600
+      {{- if (.Values.http).tlsSecret }}
+      appProtocol: https
+      {{- end }}
     {{- range $name, $port := include "tollgate.protocolPorts" . | fromYaml }}
     - name: {{ $name }}
       port: {{ $port }}

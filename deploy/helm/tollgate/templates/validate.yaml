@@ -34,6 +34,16 @@
 {{- if and (.Values.grpc).clientCertificates (not (.Values.grpc).tlsSecret) }}
   {{- fail "grpc.clientCertificates requires grpc.tlsSecret" }}
 {{- end }}
+{{- if and (.Values.redis).clientCertificates (not (.Values.redis).tlsSecret) }}
+  {{- fail "redis.clientCertificates requires redis.tlsSecret" }}
+{{- end }}
+{{- $settings := .Values.settings | default "" }}
+{{- if regexMatch `(?m)^\s*http\.authority\s*=` $settings }}
+  {{- fail "http.authority would fail the kubelet's probes, which have no client certificate; use tokens instead" }}
+{{- end }}
+{{- if and (regexMatch `(?m)^\s*http\.certificate\s*=` $settings) (not (.Values.http).tlsSecret) }}
+  {{- fail "set http.tlsSecret instead of http.certificate, so that the probes use TLS too" }}
+{{- end }}
 {{- if and .Values.unixSockets (ne .Values.mode "sidecar") }}
   {{- fail "unixSockets applies only in sidecar mode; other pods cannot mount the sockets" }}
 {{- end }}

@@ -48,6 +48,11 @@ pub(crate) struct Page {
 
 impl Page {
     pub(crate) fn open(program: &Path, url: &str) -> Self {
+        Self::open_with(program, url, &[])
+    }
+
+    /// As [`Self::open`], with more flags for the browser.
+    pub(crate) fn open_with(program: &Path, url: &str, flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let pipes = ["orders", "answers"].map(|name| folder.path().join(name));
         let made = Command::new("mkfifo").args(&pipes).status().unwrap();
@@ -58,6 +63,7 @@ impl Page {
             .args(["-c", r#"exec "$@" 3<"$ORDERS" 4>"$ANSWERS""#, "sh"])
             .arg(told.get_program())
             .args(told.get_args())
+            .args(flags)
             .args([
                 "--remote-debugging-pipe",
                 "--window-size=1200,900",

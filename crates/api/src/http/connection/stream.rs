@@ -19,7 +19,7 @@ const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Version {
     Http1,
-    /// With prior knowledge, because there is no TLS to negotiate it.
+    /// Negotiated by TLS, or with prior knowledge.
     Http2,
 }
 

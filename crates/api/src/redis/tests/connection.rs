@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use tokio::{
-    io::AsyncWriteExt as _,
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     time::{sleep, timeout},
 };
 
 use super::{FakeLimiter, RedisConfig, Server, replies};
 use crate::{
-    front_end::{BudgetExhausted, RequestBudget, Stage, Unauthenticated},
+    front_end::{BudgetExhausted, FrontEnd as _, RequestBudget, Stage, Unauthenticated},
     token::Token,
 };
 
@@ -164,4 +164,18 @@ async fn commands_transactions_and_unread_replies_draw_on_the_request_budget() {
     let reply = timeout(10 * SECOND, replies(&mut slow)).await.unwrap();
     assert!(reply.contains("timed out"), "{reply}");
     assert_eq!(budget.used_bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replies_leave_a_stream_that_buffers_as_tls_does() {
+    let server = Server::new();
+    // The reply is longer than the pipe, so the first flush cannot complete.
+    let (mut client, stream) = tokio::io::duplex(4);
+    let (stream, stage) = (tokio::io::BufWriter::new(stream), server.stage.subscribe());
+    tokio::spawn(server.redis.serve_connection(stream, server.origin, stage));
+    client.write_all(b"PING\n").await.unwrap();
+    let mut reply = [0; 7];
+    let read = timeout(SECOND, client.read_exact(&mut reply)).await;
+    read.expect("the reply stayed in the buffer").unwrap();
+    assert_eq!(&reply, b"+PONG\r\n");
 }
