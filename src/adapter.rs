@@ -13,6 +13,7 @@ mod overrides;
 mod reload_state;
 
 use std::{
+    path::PathBuf,
     pin::Pin,
     sync::{
         Arc,
@@ -44,7 +45,9 @@ use self::{
     reload_state::{ActiveCertificate, ActivePolicies, Reloads},
 };
 use crate::{
-    config::{ConfigError, CredentialTexts, Identity, Listener, PolicyFile, Settings},
+    config::{
+        ConfigError, CredentialTexts, Identity, Listener, PolicyFile, PolicyFolder, Settings,
+    },
     telemetry::LogQueue,
 };
 
@@ -140,10 +143,25 @@ impl NodeAdapter {
         self.node.replace_fingerprint_part(old, new);
     }
 
-    /// Records and logs a policy file that failed to reload.
-    pub(crate) fn reject_policies(&self, error: &ConfigError) {
-        self.policies.reloads.record_failure(error);
-        error!(%error, "the new policies are wrong: the last good ones stay in force");
+    /// The files of the active policies, if they came from a folder.
+    pub(crate) fn policy_folder(&self) -> Option<PolicyFolder> {
+        self.policies.folder()
+    }
+
+    /// Records a reload, and logs the policy files that it rejected.
+    pub(crate) fn record_policy_reload(&self, errors: &[(PathBuf, ConfigError)]) {
+        let reloads = &self.policies.reloads;
+        match errors {
+            [] => reloads.record_success(),
+            [(_, error)] => reloads.record_failure(error),
+            [(_, first), ..] => {
+                let names: Vec<_> = errors.iter().filter_map(|it| it.0.file_name()).collect();
+                reloads.record_failure(&format!("{names:?} are invalid; the first: {first}"));
+            }
+        }
+        for (_, error) in errors {
+            error!(%error, "the new policies are wrong: the last good ones stay in force");
+        }
     }
 
     /// The validity period of the active certificate.

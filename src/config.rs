@@ -11,6 +11,7 @@ mod data_dir;
 mod environment;
 mod envoy_folder;
 mod error;
+mod folder;
 mod listener_tls;
 mod node_file;
 mod pem;
@@ -52,6 +53,7 @@ pub(crate) use self::{
     listener_tls::{Listener, ListenerTls, TlsTexts},
     node_file::own_address,
     pem::Pem,
+    policy_file::{FolderTexts, PolicyFolder},
 };
 
 /// The values of settings that a file omits.

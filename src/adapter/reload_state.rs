@@ -12,7 +12,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use tollgate_api::ReloadMetrics;
 use tollgate_node::{TokioClock, credentials::Lifetime};
 
-use crate::config::{ConfigError, Identity, PolicySettings, Settings};
+use crate::config::{Identity, PolicyFolder, PolicySettings, Settings};
 
 /// Counts the reloads of a set of files, and keeps the error of the latest one.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ impl Reloads {
     }
 
     /// Records a failed reload.
-    pub(crate) fn record_failure(&self, error: &ConfigError) {
+    pub(crate) fn record_failure(&self, error: &impl ToString) {
         let text = error.to_string();
         let line = text.lines().next().unwrap_or_default();
         self.rejection.store(Some(Arc::new(line.to_owned())));
@@ -87,10 +87,13 @@ impl ActivePolicies {
         self.settings.load().of(policy)
     }
 
+    pub(super) fn folder(&self) -> Option<PolicyFolder> {
+        self.settings.load().folder.clone()
+    }
+
     pub(super) fn replace(&self, settings: Settings) {
         log_warnings(&settings);
         self.settings.store(Arc::new(settings));
-        self.reloads.record_success();
     }
 }
 

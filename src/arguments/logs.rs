@@ -33,8 +33,8 @@ pub struct ReplayArguments {
     /// Policy to check
     #[arg(long, default_value = "default")]
     pub policy: String,
-    /// The cluster's policy file: apply its attribute settings and send only the attributes it needs
-    #[arg(long, value_name = "FILE")]
+    /// The cluster's policy file or folder: apply its attribute settings and send only the attributes it needs
+    #[arg(long, value_name = "PATH")]
     pub policies: Option<PathBuf>,
     /// Log format [default: detected for each file]
     #[arg(long)]
@@ -71,8 +71,8 @@ pub struct BacktestArguments {
     /// Logs to read: access logs, JSON lines or CSV, plain or gzipped; `-` is standard input
     #[arg(long, value_name = "FILE", num_args = 1.., action = clap::ArgAction::Append)]
     pub log: PathBuf,
-    /// Policy file to evaluate
-    #[arg(long, value_name = "FILE")]
+    /// Policy file or folder to evaluate
+    #[arg(long, value_name = "PATH")]
     pub policies: PathBuf,
     /// Evaluate only this policy [default: every policy, independently]
     #[arg(long)]

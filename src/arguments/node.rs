@@ -16,8 +16,8 @@ use crate::config::{Advertised, Environment, values};
 (TOLLGATE_QUIC_ADVERTISE for --advertise).\nFlags override variables, which override node.toml."
 )]
 pub struct NodeArguments {
-    /// Policy file; with no other flag, run a single node on loopback
-    #[arg(long, value_name = "FILE")]
+    /// Policy file or folder; with no other flag, run a single node on loopback
+    #[arg(long, value_name = "PATH")]
     pub policies: Option<PathBuf>,
     /// File with the cluster secret from `tollgate keygen`
     #[arg(long, value_name = "FILE")]

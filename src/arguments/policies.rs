@@ -53,7 +53,7 @@ pub struct PoliciesCheckArguments {
 #[derive(Args)]
 #[expect(clippy::struct_excessive_bools, reason = "command line flags")]
 struct RawCheckArguments {
-    /// The policy file, or with --envoy a folder of YAML files
+    /// The policy file or folder, or with --envoy a folder of YAML files
     #[arg(required_unless_present = "envoy")]
     file: Option<PathBuf>,
     /// The request, such as ip=192.0.2.1 'path=/a?page=2' header.x-api-key=k1

@@ -119,7 +119,7 @@ fn keep_if_used(layout: Layout) {
     let reason = if !running.is_empty() {
         format!("manually started nodes are still running: {running}")
     } else if layout.has_edited_policies() {
-        "policies.toml was changed".to_owned()
+        format!("{} was changed", layout.policies)
     } else if layout.has_edited_envoy_config() {
         "the Envoy configuration was changed".to_owned()
     } else {
@@ -227,8 +227,9 @@ fn text(announcement: &Announcement<'_>, layout: &Layout) -> String {
         "{table}\n\nThe cluster is ready. Send a check:\n\n  \
          curl -i {first}/v1/check -H 'content-type: application/json' \
          -d '{first_check}'\n\n\
-         Edit {dir}/policies.toml to change the limits; nodes reload it within two seconds.\n\
+         Edit {dir}/{policies} to change the limits; nodes reload it within two seconds.\n\
          {envoy}Logs are in {dir}/*.log. Press Ctrl-C to stop all nodes.",
-        first_check = layout.first_check
+        first_check = layout.first_check,
+        policies = layout.policies
     )
 }

@@ -398,7 +398,7 @@ fn watch_files(
             Watch::start(source, file.digest())?
         }
     };
-    watches.extend([Watch::start(policies, file.policies.digest)?, certificates]);
+    watches.extend([policies.watch(file.policies.digest)?, certificates]);
     Ok(watches)
 }
 

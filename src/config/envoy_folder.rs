@@ -5,7 +5,7 @@
 
 use std::{
     collections::{HashSet, VecDeque},
-    fs, io,
+    io,
     path::{Path, PathBuf},
 };
 
@@ -13,11 +13,9 @@ use tollgate_envoy::Config;
 
 use super::{
     error::ConfigError,
+    folder::{check_size, unreadable, visible_entries},
     source::{Digest, Source, check_no_pipe, read_text},
 };
-
-const MAX_FILES: usize = 4096;
-const MAX_FOLDER_BYTES: usize = 64 << 20;
 
 /// The files of the folder at one moment, not yet parsed.
 #[derive(Clone, Debug)]
@@ -50,12 +48,7 @@ impl EnvoyTexts {
         let (mut entries, mut bytes) = (0, 0);
         while let Some(path) = queue.pop_front() {
             entries += 1;
-            if entries + queue.len() > MAX_FILES {
-                return Err(unreadable(
-                    folder,
-                    format!("the folder has more than {MAX_FILES} files"),
-                ));
-            }
+            check_size(folder, entries + queue.len(), bytes)?;
             if path.is_dir() {
                 match list(&path, &mut visited) {
                     Ok(paths) => queue.extend(paths),
@@ -73,10 +66,8 @@ impl EnvoyTexts {
                 Err(error) if texts.is_top_level(&path) => return Err(error),
                 Err(error) => texts.unreadable.push(SkippedFile { path, error }),
             }
-            if bytes > MAX_FOLDER_BYTES {
-                return Err(unreadable(folder, "the files exceed 64 MiB in total"));
-            }
         }
+        check_size(folder, entries, bytes)?;
         Ok(texts)
     }
 
@@ -141,29 +132,11 @@ impl EnvoyTexts {
     }
 }
 
-/// The visible entries of a folder, or none if a symbolic link has already led to it. Stops after one too many.
+/// The visible entries of a folder, or none if a symbolic link has already led to it.
 fn list(folder: &Path, visited: &mut HashSet<PathBuf>) -> Result<Vec<PathBuf>, ConfigError> {
     let failed = |error: io::Error| unreadable(folder, error.to_string());
-    let mut paths = Vec::new();
     if !visited.insert(folder.canonicalize().map_err(failed)?) {
-        return Ok(paths);
+        return Ok(Vec::new());
     }
-    for entry in fs::read_dir(folder).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
-        if !entry.file_name().as_encoded_bytes().starts_with(b".") {
-            paths.push(entry.path());
-        }
-        if paths.len() > MAX_FILES {
-            break;
-        }
-    }
-    paths.sort_unstable();
-    Ok(paths)
-}
-
-fn unreadable(folder: &Path, reason: impl Into<String>) -> ConfigError {
-    ConfigError::Unreadable {
-        file: folder.to_owned(),
-        reason: reason.into(),
-    }
+    visible_entries(folder)
 }

@@ -5,6 +5,7 @@
 
 mod algorithm;
 mod attributes;
+mod folder;
 mod limit;
 mod lint;
 mod raw_amount;
@@ -19,6 +20,7 @@ use std::{
 
 use tollgate_limit::{AttributeRules, HashKey, Policies};
 
+pub(crate) use self::folder::{FolderTexts, PolicyFolder};
 pub use self::settings::{PolicySettings, Settings};
 use self::{
     limit::add_limit,
@@ -30,7 +32,7 @@ use super::{
     source::{Digest, Source},
 };
 
-/// The validated `policies.toml`.
+/// The validated `policies.toml`, or a folder of such files.
 #[derive(Debug)]
 pub struct PolicyFile {
     /// The compiled policies.
@@ -42,7 +44,7 @@ pub struct PolicyFile {
 }
 
 /// The content of a policy file at one moment, not yet compiled.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolicyText(Source);
 
 impl PolicyText {
@@ -65,6 +67,17 @@ impl PolicyText {
     /// # Errors
     /// The first mistake in the file.
     pub fn compile(&self, hash_key: &HashKey) -> Result<PolicyFile, ConfigError> {
+        let mut policies = Policies::new();
+        let settings = self.add_to(&mut policies, hash_key)?;
+        Ok(PolicyFile {
+            policies,
+            settings,
+            digest: self.digest(),
+        })
+    }
+
+    /// Compiles the file's policies into `policies`, which must have none of their names.
+    fn add_to(&self, policies: &mut Policies, hash_key: &HashKey) -> Result<Settings, ConfigError> {
         let source = &self.0;
         let raw: RawFile = source.parse().map_err(with_advice)?;
         let mut linter = Linter::new(source);
@@ -76,45 +89,37 @@ impl PolicyText {
             overrides.insert(policy.name.get_ref().as_str(), Arc::new(rules));
         }
         let rules_of = |policy| overrides.get(policy).unwrap_or(&shared);
-        let mut policies = Policies::new();
         let mut by_policy: BTreeMap<&str, Vec<&RawLimit>> = BTreeMap::new();
         for limit in &raw.limit {
             let policy = limit.get_ref().policy();
             let earlier = by_policy.entry(policy).or_default();
-            add_limit(
-                source,
-                limit,
-                rules_of(policy),
-                hash_key,
-                &mut policies,
-                earlier,
-            )?;
+            add_limit(source, limit, rules_of(policy), hash_key, policies, earlier)?;
             earlier.push(limit.get_ref());
         }
-        for (policy, limits) in by_policy {
-            linter.check_limits(&limits, rules_of(policy));
-            linter.check_availability(&limits, raw.caller_attributes(policy));
+        for (&policy, limits) in &by_policy {
+            linter.check_limits(limits, rules_of(policy));
+            linter.check_availability(limits, raw.caller_attributes(policy));
         }
-        linter.check_settings(&raw.attributes, policies.iter().map(|(_, policy)| policy));
+        let own = by_policy.keys().filter_map(|name| policies.policy(name));
+        linter.check_settings(&raw.attributes, own);
         for policy in &raw.policy {
             linter.check_settings(&policy.attributes, policies.policy(policy.name.get_ref()));
         }
-        let mut settings = Settings::compile(source, raw.policy, &policies)?;
+        let mut settings = Settings::compile(source, raw.policy, policies)?;
         settings.warnings = linter.warnings;
-        Ok(PolicyFile {
-            policies,
-            settings,
-            digest: self.digest(),
-        })
+        Ok(settings)
     }
 }
 
 impl PolicyFile {
-    /// Reads and compiles the file.
+    /// Reads and compiles a file, or the `.toml` files of a folder.
     ///
     /// # Errors
-    /// The file is unreadable or invalid.
+    /// A file is unreadable or invalid, or two files define the same policy.
     pub fn load(file: &Path, hash_key: &HashKey) -> Result<Self, ConfigError> {
+        if file.is_dir() {
+            return FolderTexts::read(file)?.compile(hash_key);
+        }
         PolicyText::read(file)?.compile(hash_key)
     }
 

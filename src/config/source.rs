@@ -21,7 +21,7 @@ pub(super) const MAX_FILE_BYTES: u64 = 4 << 20;
 const MAX_EXCERPT: usize = 160;
 
 /// The path and text of a configuration file.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Source {
     file: PathBuf,
     text: String,

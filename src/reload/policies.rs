@@ -1,11 +1,13 @@
-//! Reloads the policy file.
+//! Reloads the policy file or folder.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc};
 
-use super::Source;
+use super::{Source, Watch};
 use crate::{
     adapter::NodeAdapter,
-    config::{ConfigError, Digest, PolicyText, check_no_pipe},
+    config::{
+        ConfigError, Digest, FolderTexts, PolicyFile, PolicyFolder, PolicyText, check_no_pipe,
+    },
 };
 
 /// The policy file of a running node.
@@ -13,6 +15,26 @@ use crate::{
 pub(crate) struct PolicySource {
     pub(crate) file: PathBuf,
     pub(crate) adapter: Arc<NodeAdapter>,
+}
+
+impl PolicySource {
+    /// Watches the path as the file or the folder that it was at startup.
+    pub(crate) fn watch(self, digest: Digest) -> io::Result<Watch> {
+        match self.adapter.policy_folder() {
+            Some(active) => Watch::start(FolderSource { base: self, active }, digest),
+            None => Watch::start(self, digest),
+        }
+    }
+
+    fn activate(&self, new: PolicyFile) -> Result<(), ConfigError> {
+        // Every check that names a policy would be an error: a truncated file must not be an outage.
+        if new.policies.is_empty() && self.adapter.has_policies() {
+            let file = self.file.clone();
+            return Err(ConfigError::Emptied { file });
+        }
+        self.adapter.replace_policies(new);
+        Ok(())
+    }
 }
 
 impl Source for PolicySource {
@@ -30,14 +52,43 @@ impl Source for PolicySource {
     }
 
     fn apply(&mut self, read: Result<PolicyText, ConfigError>) {
-        match read.and_then(|text| text.compile(self.adapter.hash_key())) {
-            // Every check that names a policy would be an error: a truncated file must not be an outage.
-            Ok(new) if new.policies.is_empty() && self.adapter.has_policies() => {
-                let file = self.file.clone();
-                self.adapter.reject_policies(&ConfigError::Emptied { file });
+        let result = read.and_then(|text| self.activate(text.compile(self.adapter.hash_key())?));
+        let errors = result.err().map(|error| (self.file.clone(), error));
+        self.adapter.record_policy_reload(errors.as_slice());
+    }
+}
+
+/// The policy folder of a running node.
+struct FolderSource {
+    base: PolicySource,
+    active: PolicyFolder,
+}
+
+impl Source for FolderSource {
+    type Text = FolderTexts;
+
+    const NAME: &'static str = PolicySource::NAME;
+
+    fn read(&self) -> Result<FolderTexts, ConfigError> {
+        FolderTexts::read(&self.base.file)
+    }
+
+    fn digest(texts: &FolderTexts) -> Digest {
+        texts.digest()
+    }
+
+    fn apply(&mut self, read: Result<FolderTexts, ConfigError>) {
+        let (base, mut errors) = (&self.base, Vec::new());
+        let result = read.and_then(|texts| {
+            let (next, rejected) = self.active.updated(&texts);
+            errors.extend(rejected);
+            if errors.is_empty() || next != self.active {
+                base.activate(next.compile(&texts, base.adapter.hash_key())?)?;
+                self.active = next;
             }
-            Ok(file) => self.adapter.replace_policies(file),
-            Err(error) => self.adapter.reject_policies(&error),
-        }
+            Ok(())
+        });
+        errors.extend(result.err().map(|error| (base.file.clone(), error)));
+        base.adapter.record_policy_reload(&errors);
     }
 }

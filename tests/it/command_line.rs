@@ -19,7 +19,7 @@ fn wrong_arguments_exit_with_two() {
         &["check", "ip"],
         &["policies", "check", "/dev/null", "ip=1", "ip=2"],
         &["check", "--to", "ftp://127.0.0.1:7600", "ip=1"],
-        &["bench", "--to", "https://127.0.0.1:7600"],
+        &["bench", "--to", "https://127.0.0.1:7600/prefix"],
         &["dev", "--nodes", "0"],
         &["dev", "--check-deadline", "7 parsecs"],
         &["certs", "issue"],

@@ -37,6 +37,7 @@ mod overrides;
 mod owner;
 mod persistence;
 mod policy_file;
+mod policy_folder;
 mod policy_forms;
 mod pressure;
 mod programs;

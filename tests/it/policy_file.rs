@@ -362,7 +362,7 @@ const EXAMPLES: &[Example] = &[
     Example {
         right: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"",
         wrong: "limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"defualt\"",
-        told: "p.toml:6:8: name: policy \"defualt\" has no limit; give it a [[limit]] with this policy, or remove it",
+        told: "p.toml:6:8: name: policy \"defualt\" has no limit; give it a [[limit]] in this file, or remove it",
     },
     Example {
         right: "limit = 5\nwindow = \"1m\"\n[[limit]]\nname = \"b\"\nunlimited = true",

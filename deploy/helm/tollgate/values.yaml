@@ -48,6 +48,9 @@ policies: |
   key = ["ip"]
   limit = 100
   window = "1m"
+# Existing ConfigMaps, each with the key policies.toml, that nodes read as one folder instead of `policies`.
+# List NAME-policies to include `policies` too.
+policyConfigMaps: []
 
 # Memory for counters, in MiB. Must be below resources.limits.memory; leave at least 128 MiB of headroom.
 maxMemoryMb: 256

@@ -19,13 +19,15 @@ use crate::{
         Failure, certs,
         files::{self, Readers},
     },
-    config::{DataDir, EnvoyTexts, PolicyFile},
+    config::{ConfigError, DataDir, Digest, EnvoyTexts, FolderTexts, PolicyFile, PolicyText},
 };
 
 /// The policies without `--policies`.
 const SAMPLE_POLICIES: &str = include_str!("sample_policies.toml");
 /// The file that nodes read their policies from.
 const POLICIES: &str = "policies.toml";
+/// The folder that replaces it if `--policies` names one.
+const POLICY_FOLDER: &str = "policies";
 /// The name of the client certificate that is issued with those of the nodes.
 const CLIENT: &str = "client";
 /// In a larger cluster on one host, worker pools would only add context switches.
@@ -37,8 +39,9 @@ const ERROR_PREFIX: &str = "tollgate:";
 #[derive(Debug)]
 pub(super) struct Layout {
     folder: TempDir,
-    /// The initial content of `policies.toml`.
-    policies: String,
+    /// The name of the copied policy file or folder.
+    pub(super) policies: &'static str,
+    policies_digest: Digest,
     /// The Envoy configuration as it was copied.
     envoy: Option<EnvoyFiles>,
     /// The body of a check to try first.
@@ -63,8 +66,8 @@ impl Layout {
         let path = folder.path();
         let authority = certs::make_cluster(path, &cluster, None)?;
         certs::make_client(&authority, path, CLIENT)?;
-        let (policies, first_check) = policies(arguments.policies.as_deref())?;
-        files::write_new(&path.join(POLICIES), &policies, Readers::Anyone)?;
+        let (policies, compiled) = copy_policies(arguments.policies.as_deref(), path)?;
+        crate::command::policies::print_warnings(&compiled);
         let envoy = arguments.envoy_config.as_deref();
         let envoy = envoy.map(EnvoyFiles::read).transpose()?;
         if let Some(files) = &envoy {
@@ -85,15 +88,16 @@ impl Layout {
         for node in &nodes {
             files::write_new(
                 &node.config,
-                &node_file(node, &nodes, arguments),
+                &node_file(node, &nodes, policies, arguments),
                 Readers::Anyone,
             )?;
         }
         Ok(Self {
+            policies_digest: policies_digest(&path.join(policies))?,
             folder,
             policies,
             envoy,
-            first_check,
+            first_check: first_check(&compiled.policies),
             nodes,
         })
     }
@@ -115,10 +119,10 @@ impl Layout {
         running.map(|node| node.id.as_str()).collect()
     }
 
-    /// Whether `policies.toml` was edited.
+    /// Whether the copy of the policies was edited.
     pub(super) fn has_edited_policies(&self) -> bool {
-        let policies = fs::read_to_string(self.folder.path().join(POLICIES));
-        policies.is_ok_and(|policies| policies != self.policies)
+        policies_digest(&self.folder.path().join(self.policies))
+            .is_ok_and(|it| it != self.policies_digest)
     }
 
     pub(super) const fn serves_envoy(&self) -> bool {
@@ -157,19 +161,40 @@ fn last_error(log: &str) -> String {
     }
 }
 
-/// Validates the policies before any node starts. Returns their text and a sample check.
-fn policies(file: Option<&Path>) -> Result<(String, String), Failure> {
+/// Validates the policies before any node starts, and copies them into `to`. Returns the copy's name too.
+fn copy_policies(file: Option<&Path>, to: &Path) -> Result<(&'static str, PolicyFile), Failure> {
+    let hash_key = &HashKey::new([0; 16]);
+    if let Some(folder) = file.filter(|it| it.is_dir()) {
+        let (texts, copy) = (FolderTexts::read(folder)?, to.join(POLICY_FOLDER));
+        files::make_folder(&copy)?;
+        for (path, text) in texts.files() {
+            let name = path.file_name().unwrap_or_default();
+            files::write_new(&copy.join(name), text, Readers::Anyone)?;
+        }
+        return Ok((POLICY_FOLDER, texts.compile(hash_key)?));
+    }
     let text = match file {
         Some(file) => files::read(file)?,
         None => SAMPLE_POLICIES.to_owned(),
     };
     let file = file.unwrap_or_else(|| Path::new(POLICIES));
-    let parsed = PolicyFile::parse(file, &text, &HashKey::new([0; 16]))?;
-    crate::command::policies::print_warnings(&parsed);
-    Ok((text, first_check(&parsed.policies)))
+    files::write_new(&to.join(POLICIES), &text, Readers::Anyone)?;
+    Ok((POLICIES, PolicyFile::parse(file, &text, hash_key)?))
 }
 
-fn node_file(node: &NodePlan, nodes: &[NodePlan], arguments: &DevArguments) -> String {
+fn policies_digest(path: &Path) -> Result<Digest, ConfigError> {
+    match path.is_dir() {
+        true => Ok(FolderTexts::read(path)?.digest()),
+        false => Ok(PolicyText::read(path)?.digest()),
+    }
+}
+
+fn node_file(
+    node: &NodePlan,
+    nodes: &[NodePlan],
+    policies: &str,
+    arguments: &DevArguments,
+) -> String {
     let others = nodes.iter().filter(|other| other.id != node.id);
     let seeds: Vec<_> = others
         .map(|other| format!("\"{}\"", other.ports.quic))
@@ -183,6 +208,9 @@ fn node_file(node: &NodePlan, nodes: &[NodePlan], arguments: &DevArguments) -> S
         id = node.id,
         seeds = seeds.join(", "),
     );
+    if policies != POLICIES {
+        text.push_str(&format!("policies = \"{policies}\"\n"));
+    }
     let deadline = arguments.check_deadline.map(|span| span.as_millis());
     let forward = arguments.forward_timeout.map(|span| span.as_millis());
     let memory = arguments.max_memory_mb.map(u128::from);

@@ -19,7 +19,7 @@ use super::{
 use crate::config::{error::ConfigError, raw::Texts, source::Source};
 
 /// The most warnings for one file.
-const MAX_WARNINGS: usize = 100;
+pub(super) const MAX_WARNINGS: usize = 100;
 /// Two lists of values are compared only if that takes at most this many steps.
 const MAX_COMPARISONS: usize = 4096;
 

@@ -7,7 +7,7 @@ use tollgate_api::HeaderFamilies;
 use tollgate_limit::Policies;
 use toml::Spanned;
 
-use super::raw_limit::RawPolicy;
+use super::{PolicyFolder, lint::MAX_WARNINGS, raw_limit::RawPolicy};
 use crate::config::{error::ConfigError, raw::Whole, source::Source};
 
 /// How the decisions of one policy are reported over HTTP.
@@ -36,6 +36,8 @@ impl Default for PolicySettings {
 pub struct Settings {
     by_policy: BTreeMap<String, PolicySettings>,
     pub(super) warnings: Vec<ConfigError>,
+    /// The files that the policies came from, if that was a folder.
+    pub(crate) folder: Option<PolicyFolder>,
 }
 
 impl Settings {
@@ -51,6 +53,13 @@ impl Settings {
         &self.warnings
     }
 
+    /// Adds the settings of another file.
+    pub(super) fn extend(&mut self, other: Self) {
+        self.by_policy.extend(other.by_policy);
+        self.warnings.extend(other.warnings);
+        self.warnings.truncate(MAX_WARNINGS);
+    }
+
     pub(super) fn compile(
         source: &Source,
         raw: Vec<RawPolicy>,
@@ -60,7 +69,7 @@ impl Settings {
         for policy in raw {
             let (name, span) = (policy.name.get_ref().clone(), policy.name.span());
             if policies.policy(&name).is_none() {
-                let right = "give it a [[limit]] with this policy, or remove it";
+                let right = "give it a [[limit]] in this file, or remove it";
                 let wrong = format!("policy {name:?} has no limit");
                 return Err(source.mistake(&span, "name", wrong, right));
             }
@@ -88,7 +97,7 @@ impl Settings {
         }
         Ok(Self {
             by_policy,
-            warnings: Vec::new(),
+            ..Self::default()
         })
     }
 }

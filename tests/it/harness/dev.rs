@@ -35,6 +35,7 @@ const LOG_DEADLINE: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct DevOptions<'a> {
     pub(crate) nodes: u16,
+    /// The text of the policy file, unless `more` has `--policies`.
     pub(crate) policies: &'a str,
     pub(crate) more: &'a [&'a str],
 }
@@ -109,6 +110,7 @@ impl Dev {
         let folder = tempfile::tempdir().unwrap();
         let policies = folder.path().join("policies.toml");
         fs::write(&policies, options.policies).unwrap();
+        let own = (!options.more.contains(&"--policies")).then_some(policies);
         let mut child = command
             .args([
                 "dev",
@@ -118,8 +120,7 @@ impl Dev {
                 "--nodes",
                 &options.nodes.to_string(),
             ])
-            .arg("--policies")
-            .arg(&policies)
+            .args(own.map(|path| format!("--policies={}", path.display())))
             .args(options.more)
             .stdout(Stdio::piped())
             .spawn()

@@ -219,6 +219,20 @@ fn a_pod_is_probed_and_scraped_over_tls() {
     assert_rejected(&json!({"redis": {"clientCertificates": true}}), "tlsSecret");
 }
 
+#[test]
+#[ignore = "needs helm"]
+fn config_maps_of_teams_become_one_folder() {
+    let objects = render(&json!({"policyConfigMaps": ["a", "b"]})).unwrap();
+    assert_eq!(node_file(&objects)["policies"], "/etc/tollgate/policies");
+    let daemons = objects.iter().find(|it| it["kind"] == "DaemonSet").unwrap();
+    let sources = ["a", "b"].map(|name| {
+        let item = json!({"key": "policies.toml", "path": format!("{name}.toml")});
+        json!({"configMap": {"name": name, "items": [item]}})
+    });
+    let volume = json!({"name": "tollgate-policies", "projected": {"sources": sources}});
+    assert_eq!(daemons["spec"]["template"]["spec"]["volumes"][1], volume);
+}
+
 fn node_file(objects: &[Value]) -> Value {
     let file = objects
         .iter()

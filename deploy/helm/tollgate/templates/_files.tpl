@@ -29,7 +29,7 @@ node.toml: |
 {{- $external := ne .Values.certificates.from "secret" -}}
 # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
 data_dir = "/var/lib/tollgate"
-policies = "/etc/tollgate/policies/policies.toml"
+policies = "/etc/tollgate/policies{{ if not .Values.policyConfigMaps }}/policies.toml{{ end }}"
 {{- if not $external }}
 secret_file = "/etc/tollgate/cluster/secret"
 {{- end }}

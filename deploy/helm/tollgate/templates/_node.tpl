@@ -213,8 +213,21 @@ volumeMounts:
   configMap:
     name: {{ .Values.name }}-node
 - name: tollgate-policies
+  {{- if .Values.policyConfigMaps }}
+  projected:
+    sources:
+      {{- /* Each file is named after its ConfigMap, because equal keys would overwrite each other. */}}
+      {{- range .Values.policyConfigMaps }}
+      - configMap:
+          name: {{ quote . }}
+          items:
+            - key: policies.toml
+              path: {{ printf "%s.toml" . | quote }}
+      {{- end }}
+  {{- else }}
   configMap:
     name: {{ .Values.name }}-policies
+  {{- end }}
 - name: tollgate-cluster
   secret:
     secretName: {{ include "tollgate.secretName" . }}

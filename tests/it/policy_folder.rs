@@ -1,0 +1,157 @@
+//! A folder of policy files, in the commands and on running nodes.
+
+use std::{fs, os::unix::fs::symlink, path::Path, time::Duration};
+
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::harness::{Dev, DevOptions, PATIENT, assert_exit, until};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn policy(name: &str, limit: u64) -> String {
+    format!("[[limit]]\npolicy = '{name}'\nname = 'all'\nlimit = {limit}\nwindow = '1h'\n")
+}
+
+/// Replaces a file in one step.
+fn write(folder: &Path, name: &str, text: &str) {
+    fs::write(folder.join(".new"), text).unwrap();
+    fs::rename(folder.join(".new"), folder.join(format!("{name}.toml"))).unwrap();
+}
+
+/// The files `t0.toml`, `t1.toml` and so on, as Kubernetes mounts them. Each has a policy of its name, with limit 5.
+fn teams(count: usize) -> TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path();
+    fs::create_dir(path.join("..1")).unwrap();
+    symlink("..1", path.join("..data")).unwrap();
+    for name in (0..count).map(|it| format!("t{it}")) {
+        write(&path.join("..1"), &name, &policy(&name, 5));
+        symlink(
+            format!("..data/{name}.toml"),
+            path.join(format!("{name}.toml")),
+        )
+        .unwrap();
+    }
+    folder
+}
+
+fn start(nodes: u16, folder: &TempDir) -> Dev {
+    Dev::start(&DevOptions {
+        nodes,
+        policies: "",
+        more: &[
+            &PATIENT[..],
+            &["--policies", folder.path().to_str().unwrap()],
+        ]
+        .concat(),
+    })
+}
+
+/// Waits until every node has these remaining quotas, and an error with all of `words`, or none without words.
+fn until_state(cluster: &Dev, remaining: &[(&str, Option<u64>)], words: &[&str]) {
+    for mut node in (0..cluster.nodes.len()).map(|it| cluster.node(it)) {
+        until(&format!("{remaining:?} and {words:?}"), PATIENCE, || {
+            let error = node.get("/v1/cluster").unwrap().body["policies_error"].take();
+            let is_reported = error.is_null() == words.is_empty()
+                && words.iter().all(|it| error.to_string().contains(it));
+            let is_live = remaining.iter().all(|(policy, expected)| {
+                let peek = json!({"policy": policy, "attributes": {}, "peek": true}).to_string();
+                node.post("/v1/check", peek).unwrap().limit()["remaining"].as_u64() == *expected
+            });
+            (is_reported && is_live).then_some(())
+        });
+    }
+}
+
+#[test]
+fn a_broken_file_keeps_its_last_version_and_holds_back_no_other() {
+    let cluster = start(2, &teams(40));
+    let live = &cluster.folder.join("policies");
+    write(live, "t7", "[[limit]\n");
+    write(live, "t8", &policy("t8", 80));
+    until_state(
+        &cluster,
+        &[("t7", Some(5)), ("t8", Some(80))],
+        &["t7.toml:1"],
+    );
+
+    write(live, "t8", "");
+    fs::write(live.join("t9.toml"), [0xff]).unwrap();
+    write(live, "new", "limit = 3");
+    fs::remove_file(live.join("t10.toml")).unwrap();
+    until_state(
+        &cluster,
+        &[
+            ("t7", Some(5)),
+            ("t8", Some(80)),
+            ("t9", Some(5)),
+            ("t10", None),
+        ],
+        &["t7.toml", "t8.toml", "t9.toml", "new.toml"],
+    );
+    assert_eq!(cluster.node(0).metric("tollgate_policies_rejected"), 1);
+
+    for name in ["t7", "t8", "t9", "new"] {
+        write(live, name, &policy(name, 6));
+    }
+    until_state(&cluster, &[("t7", Some(6)), ("new", Some(6))], &[]);
+}
+
+#[test]
+fn a_policy_moves_with_its_counts_only_when_its_file_gives_it_up() {
+    let cluster = start(1, &teams(3));
+    let (live, url) = (&cluster.folder.join("policies"), cluster.urls());
+    assert_exit(live, &format!("check --to {url} --policy t1"), 0, "");
+    write(live, "t0", &(policy("t0", 9) + &policy("t1", 100)));
+    let unchanged = [("t0", Some(5)), ("t1", Some(4)), ("t2", Some(5))];
+    until_state(
+        &cluster,
+        &unchanged,
+        &["t0.toml:7:10", "already defined in", "t1.toml"],
+    );
+
+    // This version is rejected too, so the file keeps its policy.
+    write(live, "t1", &policy("t2", 100));
+    until_state(&cluster, &unchanged, &["are invalid", "t0.toml", "t1.toml"]);
+
+    fs::remove_file(live.join("t1.toml")).unwrap();
+    let moved = [("t0", Some(9)), ("t1", Some(99)), ("t2", Some(5))];
+    until_state(&cluster, &moved, &[]);
+
+    fs::rename(live, cluster.folder.join("away")).unwrap();
+    until_state(&cluster, &moved, &["cannot be read"]);
+    fs::create_dir(live).unwrap();
+    until_state(&cluster, &moved, &["contains no limits"]);
+}
+
+#[test]
+fn commands_read_a_folder_and_reject_any_mistake_in_it() {
+    let folder = teams(2);
+    let path = folder.path();
+    let from_windows = format!("\u{feff}{}", policy("w", 1).replace('\n', "\r\n"));
+    fs::write(path.join("W.TOML"), from_windows).unwrap();
+    for ignored in ["README.md", "t0.toml~", ".#t0.toml"] {
+        fs::write(path.join(ignored), "not TOML").unwrap();
+    }
+    assert_exit(path, "policies check --strict .", 0, "policies: 3");
+    fs::write(path.join("log"), include_str!("../data/access-excerpt.log")).unwrap();
+    let backtest = "backtest --log log --policies .";
+    assert_exit(path, backtest, 0, "t1");
+
+    fs::create_dir(path.join("team")).unwrap();
+    assert_exit(path, "policies check --strict .", 2, "subfolders");
+
+    write(path, "u", "[[policy]]\nname = 't0'\ndeny_status = 403");
+    assert_exit(path, "policies check .", 2, "a [[limit]] in this file");
+    write(path, "u", &policy("t0", 1));
+    let error = "u.toml:2:10: policy: \"t0\" is already defined in ./t0.toml";
+    for command in [
+        "policies check .",
+        "node --policies .",
+        "dev --policies .",
+        backtest,
+    ] {
+        assert_exit(path, command, 2, error);
+    }
+}
