@@ -268,6 +268,12 @@ pub(crate) struct StatusOptions {
     /// Exit with 1 if the cluster has any warning
     #[arg(long)]
     pub(crate) strict: bool,
+    /// Exit with 1 unless every member runs exactly the policies of this file or folder
+    #[arg(long, value_name = "PATH")]
+    pub(crate) expect: Option<PathBuf>,
+    /// Retry for this long until the node responds, and --expect and --strict hold
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) wait: Option<Duration>,
 }
 
 /// Arguments of `tollgate top`.

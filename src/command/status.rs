@@ -1,9 +1,15 @@
 //! `tollgate status` and `tollgate health`: one node's view of the cluster, and its readiness.
 
+mod expectation;
+
+use std::time::Duration;
+
 use http::StatusCode;
+use tokio::time::{sleep, timeout};
 use tollgate_api::ClusterWarnings;
 use tollgate_logs::format::Table;
 
+use self::expectation::Expectation;
 use super::{
     Exit, Failure,
     api_bodies::{ClusterResponse, PersistenceStatus},
@@ -15,38 +21,88 @@ use crate::{
     output,
 };
 
+/// The pause between the attempts of `--wait`. Each one queries every member.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
 pub(super) async fn run(
     arguments: StatusArguments,
     options: &StatusOptions,
 ) -> Result<Exit, Failure> {
     let token = read_token(arguments.token_file.as_deref())?;
+    let expected = options
+        .expect
+        .as_deref()
+        .map(Expectation::load)
+        .transpose()?;
     let mut node = Connection::new(arguments.to);
-    let call = Call::read("/v1/cluster").with_token(token.as_deref());
-    let response = node
-        .call(call)
-        .await
-        .map_err(|error| Failure::Runtime(error.to_string()))?;
-    let text = String::from_utf8_lossy(&response.body);
-    if !response.status.is_success() {
-        return Err(Failure::Runtime(describe_error(&response)));
-    }
-    let mut cluster: ClusterResponse = serde_json::from_slice(&response.body)
-        .map_err(|error| Failure::Runtime(format!("invalid response from the node: {error}")))?;
-    cluster.sort_members();
-    let list = fetch_warnings(&mut node, token.as_deref()).await;
-    let list = list.map_err(Failure::Runtime)?;
-    let warnings = cluster.warning_lines(list.as_ref());
+    let holds =
+        |it: &Status| it.differences.is_empty() && (!options.strict || it.warnings.is_empty());
+    let mut deadline = std::pin::pin!(sleep(options.wait.unwrap_or_default()));
+    let mut is_last = options.wait.is_none();
+    let status = loop {
+        let status = Status::fetch(&mut node, token.as_deref(), expected.as_ref()).await;
+        if is_last || status.as_ref().is_ok_and(holds) {
+            break status.map_err(Failure::Runtime)?;
+        }
+        is_last = timeout(RETRY_INTERVAL, &mut deadline).await.is_ok();
+    };
     match arguments.json {
-        true => output::line(with_warnings(text.trim(), list.as_ref()))?,
-        false => print(&cluster, &warnings)?,
+        true => output::line(with_warnings(&status.json, status.list.as_ref()))?,
+        false => print(&status.cluster, &status.warnings)?,
     }
-    if options.strict && list.is_none() {
+    if options.strict && status.list.is_none() {
         output::note("this node runs a release before 0.4.0, and knows only its own warnings");
     }
-    Ok(match options.strict && !warnings.is_empty() {
-        true => Exit::Refused,
-        false => Exit::Done,
+    if let Some(path) = options.expect.as_ref().map(|it| it.display()) {
+        output::note(match status.differences.is_empty() {
+            true => format!("\nevery member runs the policies of {path}"),
+            false => format!("\nthe cluster does not match {path}:"),
+        });
+        for difference in &status.differences {
+            output::note(format_args!("  {}", printable(difference)));
+        }
+    }
+    Ok(match holds(&status) {
+        true => Exit::Done,
+        false => Exit::Refused,
     })
+}
+
+/// The cluster at one moment.
+struct Status {
+    json: String,
+    cluster: ClusterResponse,
+    list: Option<ClusterWarnings>,
+    warnings: Vec<String>,
+    /// Empty without `--expect`.
+    differences: Vec<String>,
+}
+
+impl Status {
+    /// The error is a message for the user.
+    async fn fetch(
+        node: &mut Connection,
+        token: Option<&str>,
+        expected: Option<&Expectation>,
+    ) -> Result<Self, String> {
+        let call = Call::read("/v1/cluster").with_token(token);
+        let response = node.call(call).await.map_err(|error| error.to_string())?;
+        if !response.status.is_success() {
+            return Err(describe_error(&response));
+        }
+        let mut cluster: ClusterResponse = serde_json::from_slice(&response.body)
+            .map_err(|error| format!("invalid response from the node: {error}"))?;
+        cluster.sort_members();
+        let list = fetch_warnings(node, token).await?;
+        Ok(Self {
+            json: String::from_utf8_lossy(&response.body).trim().to_owned(),
+            warnings: cluster.warning_lines(list.as_ref()),
+            differences: expected
+                .map_or_else(Vec::new, |it| it.differences(&cluster, list.as_ref())),
+            cluster,
+            list,
+        })
+    }
 }
 
 /// The warnings of all members; `None` from a node before release 0.4.0. The error is a message for the user.
@@ -102,7 +158,7 @@ fn last_write(persistence: &PersistenceStatus) -> String {
     let Some(millis) = persistence.last_write_age_ms else {
         return "counters not saved yet".to_owned();
     };
-    let seconds = std::time::Duration::from_millis(millis).as_secs_f64();
+    let seconds = Duration::from_millis(millis).as_secs_f64();
     let mebibytes = persistence.disk_bytes.div_ceil(1 << 20);
     format!("counters last saved {seconds:.1} s ago, {mebibytes} MiB on disk")
 }

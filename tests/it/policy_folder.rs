@@ -5,7 +5,10 @@ use std::{fs, os::unix::fs::symlink, path::Path, time::Duration};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::harness::{Dev, DevOptions, PATIENT, assert_exit, until};
+use crate::{
+    harness::{Dev, DevOptions, PATIENT, Signal, assert_exit, send_signal, until},
+    listeners::restart_with,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -66,7 +69,8 @@ fn until_state(cluster: &Dev, remaining: &[(&str, Option<u64>)], words: &[&str])
 
 #[test]
 fn a_broken_file_keeps_its_last_version_and_holds_back_no_other() {
-    let cluster = start(2, &teams(40));
+    let source = teams(40);
+    let cluster = start(2, &source);
     let live = &cluster.folder.join("policies");
     write(live, "t7", "[[limit]\n");
     write(live, "t8", &policy("t8", 80));
@@ -75,6 +79,13 @@ fn a_broken_file_keeps_its_last_version_and_holds_back_no_other() {
         &[("t7", Some(5)), ("t8", Some(80))],
         &["t7.toml:1"],
     );
+
+    let expect = format!("status --to {} --expect .", cluster.nodes[1].http);
+    assert_exit(live, &expect, 2, "t7.toml:1");
+    // The members run these very policies, but could not restart.
+    write(source.path(), "t8", &policy("t8", 80));
+    let printed = assert_exit(source.path(), &expect, 1, "t7.toml:1");
+    assert!(!printed.contains("differs"), "{printed}");
 
     write(live, "t8", "");
     fs::write(live.join("t9.toml"), [0xff]).unwrap();
@@ -153,5 +164,72 @@ fn commands_read_a_folder_and_reject_any_mistake_in_it() {
         backtest,
     ] {
         assert_exit(path, command, 2, error);
+    }
+}
+
+#[test]
+fn expect_names_the_members_and_policies_that_differ() {
+    let source = teams(3);
+    let (mut cluster, path) = (start(2, &source), source.path());
+    restart_with(&mut cluster, &format!("policies = {path:?}"));
+    let expect = format!("status --to {} --expect .", cluster.nodes[0].http);
+    let wait = format!("{expect} --wait 60s");
+    assert_exit(path, &wait, 0, "every member runs");
+
+    let change = |folder: &Path| {
+        let settings = "[[policy]]\nname = 't0'\ndeny_status = 403";
+        write(folder, "t0", &(policy("t0", 5) + settings));
+        write(folder, "t1", &policy("t1", 6));
+        write(folder, "t2", &policy("t3", 5));
+    };
+    change(path);
+    until("the first node has the change", PATIENCE, || {
+        let printed = assert_exit(path, &format!("{expect} --wait 1ms"), 1, "");
+        let differences = ":\n  n2: policy t0 differs\n  n2: policy t1 differs\n  \
+                           n2: policy t2 is not expected\n  n2: policy t3 is missing\n";
+        printed.ends_with(differences).then_some(())
+    });
+    change(&cluster.folder.join("policies"));
+    assert_exit(path, &wait, 0, "every member runs");
+
+    send_signal(cluster.nodes[1].pid, Signal::Kill);
+    until("the lost member is reported as down", PATIENCE, || {
+        let printed = assert_exit(path, &expect, 1, "does not match");
+        printed.contains("\n  member n2 went down").then_some(())
+    });
+}
+
+/// `.ci/long` selects tests by this module's name.
+mod upgrade {
+    use super::{
+        Dev, DevOptions, PATIENCE, PATIENT, assert_exit, policy, restart_with, teams, until,
+    };
+    use crate::harness::{previous_is_at_least, previous_release, tollgate};
+
+    #[test]
+    #[ignore = "long tier"]
+    fn a_folder_equals_the_file_of_an_older_member() {
+        let options = DevOptions {
+            nodes: 2,
+            policies: &(policy("t1", 5) + &policy("t0", 5)),
+            more: &PATIENT,
+        };
+        let mut cluster = Dev::start_program(previous_release().as_ref(), &options);
+        let folder = teams(2);
+        cluster.program = tollgate().get_program().into();
+        restart_with(&mut cluster, &format!("policies = {:?}", folder.path()));
+        for (node, members) in cluster.nodes.iter().zip(["n2", "n1, n2"]) {
+            let expect = format!("status --to {} --expect .", node.http);
+            if previous_is_at_least("0.4.0") {
+                assert_exit(folder.path(), &format!("{expect} --wait 60s"), 0, "");
+                continue;
+            }
+            until("the limits match", PATIENCE, || {
+                let printed = assert_exit(folder.path(), &expect, 1, "");
+                printed
+                    .contains(&format!("  {members}: the limits match"))
+                    .then_some(())
+            });
+        }
     }
 }

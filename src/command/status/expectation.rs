@@ -1,0 +1,98 @@
+//! `tollgate status --expect`: compares the policies of every member with a file or folder.
+
+use std::{collections::BTreeMap, path::Path};
+
+use tollgate_api::ClusterWarnings;
+use tollgate_limit::HashKey;
+
+use crate::{
+    command::api_bodies::{ClusterResponse, Member},
+    config::{ConfigError, PolicyFile},
+    warnings::policy_fingerprints,
+};
+
+/// The warnings that fail a comparison. A node with a rejected file cannot restart, and a member that is down may
+/// be running other policies behind a partition.
+const FAILING_WARNINGS: [&str; 2] = ["policies_rejected", "member_down"];
+
+/// The policies that every member should run.
+pub(super) struct Expectation {
+    /// The fingerprint of each policy's limits and response settings.
+    policies: BTreeMap<String, String>,
+    /// The fingerprint of all limits, as a member without Envoy rules shows it.
+    limits: String,
+}
+
+impl Expectation {
+    pub(super) fn load(path: &Path) -> Result<Self, ConfigError> {
+        // The hash key does not affect fingerprints.
+        let file = PolicyFile::load(path, &HashKey::new([0; 16]))?;
+        Ok(Self {
+            policies: policy_fingerprints(&file.policies, &file.settings),
+            limits: format!("{:016x}", file.policies.fingerprint()),
+        })
+    }
+
+    /// One line for each difference, with the members that have it. A member that cannot be verified differs.
+    pub(super) fn differences(
+        &self,
+        cluster: &ClusterResponse,
+        list: Option<&ClusterWarnings>,
+    ) -> Vec<String> {
+        let reports = list.iter().flat_map(|it| &it.members);
+        let reports: BTreeMap<_, _> = reports.map(|it| (&it.id, &it.policies)).collect();
+        let mut members = BTreeMap::<String, Vec<&str>>::new();
+        for (id, policies) in &reports {
+            for difference in self.compare(policies) {
+                members.entry(difference).or_default().push(id);
+            }
+        }
+        for member in cluster
+            .members
+            .iter()
+            .filter(|it| !reports.contains_key(&it.id))
+        {
+            members
+                .entry(self.unverified(member, list))
+                .or_default()
+                .push(&member.id);
+        }
+        let warnings = list.iter().flat_map(|it| &it.warnings);
+        let failing = warnings.filter(|it| FAILING_WARNINGS.contains(&it.kind.as_str()));
+        let lines = members
+            .iter()
+            .map(|(difference, ids)| format!("{}: {difference}", ids.join(", ")));
+        lines.chain(failing.map(|it| it.message.clone())).collect()
+    }
+
+    fn compare(&self, running: &BTreeMap<String, String>) -> Vec<String> {
+        let mut differences = Vec::new();
+        for (name, expected) in &self.policies {
+            match running.get(name) {
+                Some(found) if found == expected => {}
+                Some(_) => differences.push(format!("policy {name} differs")),
+                None => differences.push(format!("policy {name} is missing")),
+            }
+        }
+        let extra = running.keys().filter(|it| !self.policies.contains_key(*it));
+        differences.extend(extra.map(|name| format!("policy {name} is not expected")));
+        differences
+    }
+
+    /// What is known of a member that sent no report.
+    fn unverified(&self, member: &Member, list: Option<&ClusterWarnings>) -> String {
+        let mut warnings = list.iter().flat_map(|it| &it.warnings);
+        let is_older =
+            warnings.any(|it| it.kind == "older_release" && it.members.contains(&member.id));
+        let limits = match member
+            .policies
+            .as_ref()
+            .filter(|_| is_older || list.is_none())
+        {
+            None => return "no report, so the policies are unknown".to_owned(),
+            Some(found) if *found == self.limits => "the limits match",
+            Some(_) => "the limits differ, unless the member also has Envoy rules",
+        };
+        format!("{limits}; a full comparison needs release 0.4.0 there and on the node of --to")
+    }
+}
