@@ -117,15 +117,15 @@ impl Timeouts {
             });
         }
         let is_too_short = |timeout| timeout != Self::ADAPTIVE && timeout < minimum;
-        let (setting, current) = if is_too_short(self.forward) {
-            ("forward_timeout_ms", self.forward)
+        let (setting, current, round_trips) = if is_too_short(self.forward) {
+            ("forward_timeout_ms", self.forward, OWNER_ROUND_TRIPS)
         } else if is_too_short(self.standby) {
-            ("standby_timeout_ms", self.standby)
+            ("standby_timeout_ms", self.standby, STANDBY_ROUND_TRIPS)
         } else {
             return None;
         };
         // The configuration would reject a timeout above the deadline.
-        let needed = advised_timeout(round_trip * OWNER_ROUND_TRIPS).min(self.check_deadline);
+        let needed = advised_timeout(round_trip * round_trips).min(self.check_deadline);
         Some(TimeoutAdvice {
             setting,
             current,
@@ -193,5 +193,19 @@ mod tests {
     fn a_short_deadline_leaves_time_for_the_standby() {
         assert_eq!(wait(Timeouts::adaptive(), 0, 12), 5);
         assert_eq!(wait(Timeouts::default(), 0, 12), 5);
+    }
+
+    #[test]
+    fn the_advice_for_the_standby_leaves_time_for_a_relay() {
+        let timeouts = Timeouts {
+            standby: Duration::from_millis(28),
+            check_deadline: Duration::from_millis(250),
+            ..Timeouts::adaptive()
+        };
+        let advice = timeouts.advice(Nanos::from_millis(30)).unwrap();
+        assert_eq!(
+            (advice.setting, advice.needed.as_millis()),
+            ("standby_timeout_ms", 130)
+        );
     }
 }
