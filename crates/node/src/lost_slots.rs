@@ -7,7 +7,8 @@
 //!
 //! If A was only partitioned, it returns with its counters, which cancels the loss. A peer that missed the return would
 //! keep announcing the loss. So a node that sees A rejoin announces a *retraction*: a `Loss` without slots, which
-//! overrides the original. A's *generation* rises each time it rejoins, which tells one loss of A from the next.
+//! overrides the original. A's *generation* jumps each time it rejoins, which tells one loss of A from the next. It
+//! also rises by one with each change of phase, so two nodes may announce the same crash with different generations.
 //!
 //! The table and a status message have room for 32 losses. Further ones are combined in one *overflow* loss, which has
 //! all their slots and the age of the newest. No member's return cancels it, so it may mark too much but never too
@@ -23,7 +24,7 @@ use tollgate_wire::{
     peer::{Loss, MemberStatus},
 };
 
-use crate::view::View;
+use crate::view::{GENERATION_STEP, View};
 
 /// The longest that a loss marks its slots: five minutes.
 const MARKED_FOR: Nanos = MINORITY_TIMEOUT;
@@ -243,7 +244,7 @@ impl Entry {
             } else {
                 Fate::Keep
             }
-        } else if member.generation > self.loss.generation {
+        } else if member.generation.saturating_sub(self.loss.generation) >= GENERATION_STEP {
             // The process went down and came back with its counters. Tell the peers that missed its return.
             Fate::Retract
         } else if self.age(now) >= DETECTION_SKEW {
@@ -254,13 +255,17 @@ impl Entry {
         }
     }
 
-    /// Merges news about the same boot. A higher generation wins, and within a generation a retraction wins.
-    fn merge(&mut self, now: Nanos, new: Self) {
+    /// Merges news about the same boot. Losses add up. Between a loss and a retraction the higher generation wins, and
+    /// within a generation the retraction.
+    fn merge(&mut self, now: Nanos, mut new: Self) {
         let is_newer = new.loss.generation > self.loss.generation;
         let retracts_this = new.is_retracted() && new.loss.generation == self.loss.generation;
         if self.is_overflow() {
             *self = Self::new(now, overflow(self.to_loss(now), &new.loss));
         } else if is_newer || retracts_this {
+            if !new.is_retracted() {
+                new.loss.slots.extend(&self.loss.slots);
+            }
             *self = new;
         } else if !self.is_retracted() {
             self.loss.slots.extend(&new.loss.slots);
@@ -430,6 +435,8 @@ mod tests {
 
     /// The member whose loss is the first that does not fit in the table.
     const EXCESS: u16 = 32;
+    /// The generation of a member that has rejoined since generation 1.
+    const REJOINED: u64 = 1 + GENERATION_STEP;
     const WINDOW: Nanos = Nanos::from_millis(60_000);
 
     fn member(number: u16, generation: u64) -> Identity {
@@ -486,7 +493,7 @@ mod tests {
         let detected =
             LostSlots::default().detect(&before, &alone, &states, slots_of, |_| SlotSet::new());
         assert!(detected.len() <= MemberStatus::MAX_ENTRIES);
-        let rejoined = view((0..EXCESS).map(|it| member(it, 2)));
+        let rejoined = view((0..EXCESS).map(|it| member(it, REJOINED)));
         let restarted = view((0..EXCESS).map(|it| Identity {
             boot: BootId(1_000),
             ..member(it, 2)
@@ -497,6 +504,26 @@ mod tests {
                 lost.merge(Nanos::ZERO, losses.clone(), &alone);
                 assert_eq!(is_marked(&lost, Nanos::ZERO, returned), [true; 2]);
             }
+        }
+    }
+
+    #[test]
+    fn a_rejoin_retracts_a_loss_and_a_phase_change_does_not() {
+        for (generation, is_lost) in [(2, true), (REJOINED, false)] {
+            let (lost, present) = (LostSlots::default(), view([member(EXCESS, generation)]));
+            lost.merge(Nanos::ZERO, vec![loss(EXCESS)], &present);
+            lost.update(Nanos::ZERO, &present, |_| false);
+            assert_eq!(is_marked(&lost, Nanos::ZERO, &view([])), [is_lost; 2]);
+        }
+    }
+
+    #[test]
+    fn losses_from_before_and_after_a_phase_change_add_up() {
+        let later = || Loss::new(&member(EXCESS, 2), loss(0).slots);
+        for losses in [vec![loss(EXCESS), later()], vec![later(), loss(EXCESS)]] {
+            let lost = LostSlots::default();
+            lost.merge(Nanos::ZERO, losses, &view([]));
+            assert_eq!(lost.summary().0, 2);
         }
     }
 }

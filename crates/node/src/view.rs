@@ -7,6 +7,9 @@ use tollgate_cluster::{MemberIndex, Membership, Placement};
 use tollgate_limit::NodeId;
 use tollgate_wire::identity::{BootId, Identity, Phase};
 
+/// The minimum increase of a generation on a rejoin. It exceeds any number of phase changes, which each add one.
+pub(crate) const GENERATION_STEP: u64 = 1 << 20;
+
 /// The cluster as this node sees it.
 #[derive(Clone, Debug)]
 pub struct View {

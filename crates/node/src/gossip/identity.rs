@@ -14,10 +14,8 @@ use tollgate_wire::{
 use crate::{
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
+    view::GENERATION_STEP,
 };
-
-/// The minimum increase of the generation on a rejoin. It exceeds any number of phase changes, which each add one.
-const GENERATION_STEP: u64 = 1 << 20;
 
 /// The identity with which a node starts, in the joining phase. `boot` identifies this run of the process.
 #[must_use]
