@@ -33,7 +33,7 @@ use tollgate_cluster::Placement;
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::{
     identity::{BootId, Identity, Phase},
-    replica::saved::{Departure, Manifest, Progress, SavedMember},
+    replica::saved::{Departure, MAX_DEPARTURES, Manifest, Progress, SavedMember},
 };
 
 use super::missing_nodes::MISSING_TIMEOUT;
@@ -188,6 +188,35 @@ pub(super) fn may_restore(
 #[derive(Debug, Default)]
 pub(super) struct DepartureTracker {
     vanished: Vec<VanishedBoot>,
+    /// The departures that wait until this node can speak for the cluster; at most [`MAX_DEPARTURES`].
+    unannounced: Vec<DueDeparture>,
+    postponed_until: Nanos,
+}
+
+#[derive(Debug)]
+struct DueDeparture {
+    vanished: VanishedBoot,
+    lost_with: Vec<BootId>,
+}
+
+impl DueDeparture {
+    fn announce(self, now: Nanos, local: &LocalNode, persistence: &PersistenceState) {
+        // Another member may have announced this departure already. But a boot can vanish, rejoin and vanish again.
+        // A departure from the first time has an old cutoff, and must be replaced.
+        let vanished_at_ms = local.clock.unix_millis(self.vanished.vanished_at);
+        let known = persistence.recovery.departure_of(self.vanished.boot);
+        if known.is_some_and(|it| it.saved_before_ms > vanished_at_ms) {
+            return;
+        }
+        // A boot that saved a roster after the cutoff kept running behind a partition, so its counters are not stale.
+        let departure = Departure {
+            boot: self.vanished.boot,
+            saved_before_ms: vanished_at_ms.saturating_add(CRASH_WINDOW.ceil_millis()),
+            effective_at_ms: EFFECTIVE_AT_ONCE,
+            lost_with: self.lost_with,
+        };
+        announce_and_save(now, vec![departure], persistence);
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -213,6 +242,7 @@ impl DepartureTracker {
             });
         }
         self.vanished.retain(|it| is_gone(it.boot));
+        self.unannounced.retain(|it| is_gone(it.vanished.boot));
     }
 
     /// Announces and saves the departures that are due.
@@ -224,22 +254,23 @@ impl DepartureTracker {
         persistence: &PersistenceState,
     ) {
         while let Some(due) = self.next_due(now) {
-            // Another member may have announced this departure already. But a boot can vanish, rejoin and vanish again.
-            // A departure from the first time has an old cutoff, and must be replaced.
-            let vanished_at_ms = local.clock.unix_millis(due.vanished_at);
-            let known = persistence.recovery.departure_of(due.boot);
-            let is_announced = known.is_some_and(|it| it.saved_before_ms > vanished_at_ms);
-            // A node that is joining, leaving or in the minority of a partition cannot speak for the cluster.
-            let may_announce = view.phase() == Phase::Active && !local.degradation.is_minority();
-            if may_announce && !is_announced {
-                let departure = Departure {
-                    boot: due.boot,
-                    // Everything that the boot has saved until now is stale.
-                    saved_before_ms: local.clock.unix_millis(now),
-                    effective_at_ms: EFFECTIVE_AT_ONCE,
-                    lost_with: self.crashed_boots_except(due.boot),
-                };
-                announce_and_save(now, vec![departure], persistence);
+            if self.unannounced.len() == MAX_DEPARTURES {
+                self.unannounced.remove(0);
+            }
+            self.unannounced.push(DueDeparture {
+                vanished: due,
+                lost_with: self.crashed_boots_except(due.boot),
+            });
+        }
+        // A node that is joining, leaving or in the minority of a partition cannot speak for the cluster.
+        let may_announce = view.phase() == Phase::Active && !local.degradation.is_minority();
+        if !may_announce && !self.unannounced.is_empty() {
+            // When a partition heals, the members return one by one. Give them time.
+            self.postponed_until = now.saturating_add(CRASH_WINDOW);
+        }
+        if now >= self.postponed_until {
+            for due in self.unannounced.drain(..) {
+                due.announce(now, local, persistence);
             }
         }
         let remembered_for = CRASH_WINDOW.saturating_add(CRASH_WINDOW);
