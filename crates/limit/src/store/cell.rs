@@ -158,10 +158,13 @@ pub(super) fn writer(cell: &[u64]) -> u64 {
     word(cell, ROLE_WORD)
 }
 
-/// The capacity of the rule that last charged the counter.
+/// The capacity of the rule that last charged the counter; zero for a tombstone.
 /// Eviction and replication rely on this record, because they have no rule at hand.
 #[inline]
 pub(super) fn recorded_capacity(cell: &[u64]) -> u64 {
+    if has_flag(cell, TOMBSTONE_FLAG) {
+        return 0;
+    }
     packed::capacity(word(cell, WINDOW)).unwrap_or_else(|| word(cell, RECORDED_CAPACITY))
 }
 

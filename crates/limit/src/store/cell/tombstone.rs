@@ -6,7 +6,7 @@
 //! A *lasting* tombstone is kept for as long as the deleted counts could matter. A *brief* one is normally kept 30 s.
 
 use super::{
-    BRIEF_FLAG, CounterId, Header, Role, TIME, TOMBSTONE_FLAG, has_flag, length, recorded_capacity,
+    BRIEF_FLAG, CounterId, Header, RECORDED_CAPACITY, Role, TIME, TOMBSTONE_FLAG, has_flag, length,
     role, version, word, writer,
 };
 use crate::units::Nanos;
@@ -26,8 +26,9 @@ const BRIEF_CLOCK_RANGE: u64 = 1 << 56;
 pub(in crate::store) struct Tombstone {
     pub(in crate::store) writer: u64,
     pub(in crate::store) version: u64,
-    /// The capacity of the rule that last charged the series.
-    pub(in crate::store) recorded_capacity: u64,
+    /// When this store reset the counter, if that made the tombstone. It is not sent. The cell has it in place of a
+    /// capacity.
+    pub(in crate::store) reset_at: Option<Nanos>,
     /// When the tombstone may be dropped, on the local clock.
     pub(in crate::store) expiry: Nanos,
     pub(in crate::store) kind: TombstoneKind,
@@ -53,7 +54,7 @@ impl Tombstone {
         Some(Self {
             writer: writer(cell),
             version: version(cell),
-            recorded_capacity: recorded_capacity(cell),
+            reset_at: word(cell, RECORDED_CAPACITY).checked_sub(1).map(Nanos::new),
             expiry: Nanos::new(word(cell, TIME)),
             kind: if has_flag(cell, BRIEF_FLAG) {
                 TombstoneKind::Brief
@@ -71,7 +72,9 @@ impl Tombstone {
                 TombstoneKind::Lasting => TOMBSTONE_FLAG,
                 TombstoneKind::Brief => TOMBSTONE_FLAG | BRIEF_FLAG,
             },
-            recorded_capacity: self.recorded_capacity,
+            recorded_capacity: self
+                .reset_at
+                .map_or(0, |at| at.as_nanos().saturating_add(1)),
             time: self.expiry,
             role_word: self.writer,
         };

@@ -104,7 +104,7 @@ pub(in crate::store) fn continue_counter(
 
     // 5. Leave a *tombstone* for each absorbed series: a marker that deletes the replicas' copies, and late ones.
     for absorbed in plan.combined.iter().filter(|it| it.writer != writer) {
-        tombstones::delete_absorbed(shard, at.now, id, rule, absorbed);
+        tombstones::delete_absorbed(shard, at.now, id, absorbed);
     }
 
     // 6. Tell the rest of the store.

@@ -61,6 +61,17 @@ pub(in crate::store) fn merge_series(
     if stored.is_some_and(|stored| !incoming.is_newer_than(stored)) {
         return MergeOutcome::Known;
     }
+    // A standby that stops writing raises its series to the final version, even if it has missed a reset. The
+    // tombstone follows, so that it also deletes the copies in other stores.
+    if let Some(mut tombstone) = stored.and_then(Tombstone::read)
+        && tombstone
+            .reset_at
+            .is_some_and(|at| incoming.has_ended_before(at, now))
+    {
+        tombstone.version = FINAL_VERSION;
+        tombstones::store_tombstone(shard, now, id, &tombstone);
+        return MergeOutcome::Known;
+    }
     let old_copy = stored.and_then(OwnedSeries::of);
     let old = old_copy.as_ref().map(OwnedSeries::borrowed);
 
@@ -254,6 +265,14 @@ impl<'a> Incoming<'a> {
         }
     }
 
+    /// Whether these counts are final, and were all made before the local time `instant`.
+    fn has_ended_before(&self, instant: Nanos, now: Nanos) -> bool {
+        self.header.version == FINAL_VERSION
+            && self
+                .counts()
+                .is_some_and(|it| it.local_updated_at(now) < instant)
+    }
+
     /// The counts, or `None` for a tombstone.
     pub(in crate::store) const fn counts(&self) -> Option<SeriesRef<'a>> {
         let Payload::Counts(words) = self.payload else {
@@ -285,7 +304,7 @@ impl<'a> Incoming<'a> {
         Tombstone {
             writer: self.header.writer,
             version: self.header.version,
-            recorded_capacity: self.header.recorded_capacity,
+            reset_at: None,
             expiry,
             kind,
         }

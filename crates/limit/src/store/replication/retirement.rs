@@ -100,7 +100,8 @@ fn retire_series(shard: &mut Shard, now: Nanos, counter: CounterId) {
 /// charge starts a series under the new id.
 ///
 /// This should wait until every node is reachable. An unreachable node may have reset the key, which deletes each
-/// series up to the version that the node knew. The final version is higher, so the series would survive that reset.
+/// series up to the version that the node knew. The final version is higher, so the series counts again until it
+/// reaches that node.
 pub(in crate::store) fn retire_standby_series(shard: &mut Shard, now: Nanos, idle_cutoff: Nanos) {
     // A slot is *open* while this store is its holder. A total in any other slot is taken to be a standby's.
     let open_slots = shard.slots.open_slots();

@@ -158,7 +158,7 @@ fn compact(shard: &mut Shard, at: ClockReading, id: CounterId, pair: [u64; 2]) -
         let tombstone = Tombstone {
             writer: input.writer,
             version: input.version,
-            recorded_capacity,
+            reset_at: None,
             expiry: tombstones::lasting_expiry(at, rule.as_ref(), Some(input.borrowed())),
             kind: TombstoneKind::Lasting,
         };

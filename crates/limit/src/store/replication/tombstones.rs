@@ -74,7 +74,7 @@ fn tombstone_for(shard: &Shard, at: ClockReading, key: KeyHash, cell: &[u64]) ->
         writer,
         // Peers refuse any version above the final one.
         version: version.min(FINAL_VERSION),
-        recorded_capacity: rule.map_or(0, |rule| rule.recorded_capacity()),
+        reset_at: Some(at.now),
         expiry: lasting_expiry(at, rule.as_ref(), counts),
         kind: TombstoneKind::Lasting,
     };
@@ -99,7 +99,6 @@ pub(super) fn delete_absorbed(
     shard: &mut Shard,
     now: Nanos,
     id: CounterId,
-    rule: &Rule,
     absorbed: &OwnedSeries,
 ) {
     // An earlier *holder* (a store that decided the key's checks) never writes its series again, so the tombstone also
@@ -114,7 +113,7 @@ pub(super) fn delete_absorbed(
         } else {
             absorbed.version
         },
-        recorded_capacity: rule.recorded_capacity(),
+        reset_at: None,
         expiry: now.saturating_add(BRIEF_LIFETIME),
         kind: TombstoneKind::Brief,
     };
@@ -216,7 +215,7 @@ mod tests {
     use crate::{
         rule::{Ban, Rule},
         series::MergeOutcome,
-        store::{Change, SHARD_COUNT, tests::*},
+        store::{Change, ClusterState, SHARD_COUNT, tests::*},
         units::Nanos,
         verdict::Mode,
     };
@@ -311,6 +310,32 @@ mod tests {
         assert_eq!(used(&standby, &ask), 2);
         merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
         assert_eq!(used(&owner, &ask), 2);
+    }
+
+    #[test]
+    fn a_stopping_standby_that_missed_a_reset_keeps_its_series_only_if_it_has_charged_since() {
+        for algorithm in every_algorithm(20, 3_600_000) {
+            for (charged_at, expected) in [(1, 0), (3, 2)] {
+                let (owner, standby, third) = (store_of(1), store_of(2), store_of(3));
+                let ask = ask(key(1), algorithm.into(), 1);
+                let slots = slot_of(&ask);
+                standby.set_cluster_state(NOW, ClusterState::Unsettled);
+                standby.close(&slots);
+                standby.decide(NOW, &ask, Mode::Consume);
+                merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
+                owner.adjust(later(2), &ask, Change::Reset);
+                standby.decide(later(charged_at), &ask, Mode::Consume);
+
+                let now = later(4);
+                standby.end_failovers(now);
+                for store in [&owner, &third] {
+                    merge_all(store, now, &exported(&standby, now, &slots));
+                }
+                merge_all(&third, now, &exported(&owner, now, &slots));
+                let used = [&owner, &third].map(|it| used_at(it, now, &ask));
+                assert_eq!(used, [expected; 2], "{algorithm:?}");
+            }
+        }
     }
 
     #[test]
