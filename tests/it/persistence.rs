@@ -58,18 +58,28 @@ fn until_status(dev: &Dev, what: &str, is_so: impl Fn(&Value) -> bool) {
 }
 
 fn restart_all(dev: &mut Dev) {
+    (0..dev.nodes.len())
+        .rev()
+        .for_each(|number| dev.restart(number));
+    until_formed(dev);
+}
+
+fn until_ready(dev: &Dev, number: usize) {
+    until("it is ready", PATIENCE, || {
+        dev.node(number)
+            .get("/readyz")
+            .ok()
+            .filter(|it| it.status == 200)
+    });
+}
+
+fn until_formed(dev: &Dev) {
     let numbers = 0..dev.nodes.len();
-    numbers.clone().rev().for_each(|number| dev.restart(number));
     for number in numbers.clone() {
         dev.until_seen(number, "all are active", PATIENCE, |seen| {
             seen.active().len() == numbers.len()
         });
-        until("it is ready", PATIENCE, || {
-            dev.node(number)
-                .get("/readyz")
-                .ok()
-                .filter(|it| it.status == 200)
-        });
+        until_ready(dev, number);
     }
     until_status(dev, "no slot moves", |it| {
         it["motion"]["slots_in"] == 0 && it["motion"]["slots_out"] == 0
@@ -108,6 +118,58 @@ fn five_nodes_keep_their_counts_through_sigterm() {
         it["persistence"]["incomplete"] == false
     });
     charge(&dev, 80);
+}
+
+#[test]
+fn refunds_and_releases_through_the_first_node_to_start_are_kept() {
+    let permits = "[[limit]]\nname = 'jobs'\nkey = ['user']\nalgorithm = 'concurrency'\nlimit = 100\nttl = '1h'\n";
+    let mut dev = Dev::start(&DevOptions {
+        nodes: 3,
+        policies: &format!("{POLICIES}{permits}"),
+        more: &PATIENT,
+    });
+    let acquire = |dev: &Dev, user: u32| {
+        // This exhausts both limits.
+        let body = json!({"attributes": {"user": user.to_string()}, "cost": 100});
+        dev.node(0).post("/v1/acquire", body.to_string()).unwrap()
+    };
+    let mut calls = Vec::new();
+    for user in 0..40 {
+        let answer = acquire(&dev, user);
+        assert_eq!(answer.status, 200, "{}", answer.text);
+        for (path, field) in [("/v1/refund", "id"), ("/v1/release", "permit_id")] {
+            calls.push((path, json!({field: answer.body[field]}).to_string()));
+        }
+    }
+    signal_all(&dev, Signal::Terminate);
+
+    // The node that joined last has never had the counters of the other two.
+    dev.restart(2);
+    until_ready(&dev, 2);
+    calls.retain(|(path, body)| {
+        let answer = dev.node(2).post(path, body.clone()).unwrap();
+        assert!(
+            [200, 503].contains(&answer.status.as_u16()),
+            "{}",
+            answer.text
+        );
+        answer.status == 503
+    });
+    dev.restart(0);
+    dev.restart(1);
+    until_formed(&dev);
+    until_status(&dev, "all is restored", |it| {
+        it["persistence"]["incomplete"] == false
+    });
+    for (path, body) in calls {
+        let answer = dev.node(2).post(path, body).unwrap();
+        assert_eq!(answer.status, 200, "{}", answer.text);
+    }
+    for user in 0..40 {
+        until("the quota and the permit are free", PATIENCE, || {
+            (acquire(&dev, user).status == 200).then_some(())
+        });
+    }
 }
 
 #[test]

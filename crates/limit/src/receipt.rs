@@ -220,8 +220,11 @@ pub enum ActionError {
     /// The receipt has expired, or the node that held its counters has restarted.
     #[error("the id is unknown, or older than one hour or the window of its limits")]
     Unknown,
-    /// The queue for unreachable owners is full. The receipt is still valid; retry later.
-    #[error("too many adjustments are queued for unreachable nodes; retry later")]
+    /// A counter may be on a node that is down, this node is stopping, or the queue for unreachable owners is full. The
+    /// receipt is still valid; retry later.
+    #[error(
+        "a node with the counters is down or stopping, or too many adjustments are queued for unreachable nodes; retry later"
+    )]
     Unreachable,
     /// The receipt does not hold what the action needs, such as a permit to release. The caller's fault.
     #[error("the id has nothing to {action}")]

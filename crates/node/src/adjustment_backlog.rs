@@ -135,6 +135,11 @@ impl AdjustmentBacklog {
         self.waiting.lock().len()
     }
 
+    /// Whether any place is occupied or reserved. That includes an action that waits to claim its receipt.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.capacity.available_permits() < MAX_WAITING
+    }
+
     /// Waits until an adjustment is queued. Cancel safe.
     pub(crate) async fn arrived(&self) {
         self.arrived.notified().await;

@@ -13,6 +13,7 @@
 //! adjustment then returns to the backlog, with a [`Rejection`] that names the peer.
 
 mod execute_and_reset;
+mod missing_counters;
 mod refund_settle_report;
 mod refusals_towards_ban;
 mod single_use_receipts;
@@ -40,6 +41,8 @@ use crate::{
 
 /// How often the idle task checks whether its node still exists.
 const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
+/// The extra wait between tries while an owner lacks the charge to undo, which can last minutes.
+const MISSING_CHARGE_BACKOFF: Nanos = Nanos::from_millis(1_000);
 
 /// The state of one counter.
 #[derive(Clone, Debug, PartialEq)]
@@ -107,10 +110,10 @@ impl Adjuster {
             Delivery::Applied => self.read_counter(&routes, deadline, counter).await,
             Delivery::Sent { link, sequence } => {
                 // The peer answers a stream's requests in order, so it normally acknowledges the adjustment before it
-                // answers the read. The acknowledgement removes the adjustment from the link's queue. If it is still
-                // there, the stream was reopened and the read overtook it, so the reading is out of date.
+                // answers the read. Otherwise the reading is out of date: the peer has rejected the adjustment, or the
+                // stream was reopened and the read overtook it.
                 let reading = self.read_counter(&routes, deadline, counter).await?;
-                let is_current = link.has_left_queue(sequence);
+                let is_current = link.is_acknowledged(sequence);
                 is_current.then_some(reading).ok_or(CounterUnreachable)
             }
             Delivery::Undelivered(room) => {
@@ -158,14 +161,13 @@ impl Adjuster {
         // An adjustment that undoes a charge names the process (`boot`) that made the charge.
         let undoes_own_charge = envelope.boot == Some(local.boot);
         let adjustment = envelope.for_owner(now, local.boot).adjustment();
-        let Adjustment { ask, change } = &adjustment;
 
         // The handoff is late, so this node has its own charges, but may lack those of the previous owner.
         if !undoes_own_charge && local.slot_states.state(slot) == SlotState::Overdue {
             return false;
         }
-        // The normal case. This fails if this node does not decide the key now, for example because it is moving away.
-        if local.store.adjust_if_open(now, ask, *change) {
+        // The normal case. This fails if this node does not decide the key now, or waits for the charge to undo.
+        if local.try_adjust(now, &self.routes.load().view, &adjustment) {
             local.activity.mark_counter_changed();
             return true;
         }
@@ -271,12 +273,21 @@ impl Adjuster {
         if let Target::Peer(link) = recipient
             && let Some(Rejection { peer, not_before }) = &queued.rejection
             && peer == link.peer()
-            && now < *not_before
         {
-            // This node thinks that the peer has the counter, but the peer has just rejected the adjustment. The two
-            // nodes must disagree on the members. Fetch the peer's member list, and try again later.
-            self.control.fetch_member_list(peer);
-            return Some(queued);
+            if self
+                .local
+                .degradation
+                .may_regain_counts(now, &envelope.adjustment().ask)
+            {
+                if now < not_before.saturating_add(MISSING_CHARGE_BACKOFF) {
+                    return Some(queued);
+                }
+            } else if now < *not_before {
+                // This node thinks that the peer has the counter, but the peer has just rejected the adjustment. The
+                // two nodes must disagree on the members. Fetch the peer's member list, and try again later.
+                self.control.fetch_member_list(peer);
+                return Some(queued);
+            }
         }
         // `room` is the adjustment's reserved place in the backlog. A link that takes the adjustment keeps the place
         // reserved. A failed delivery always hands it back, so that the adjustment can stay queued.

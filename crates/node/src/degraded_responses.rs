@@ -37,6 +37,8 @@ pub(crate) struct Degradation {
     /// Whether the cluster may lack counts that are on some node's disk. Either that node is restoring them now, or it
     /// is stopped and expected back.
     is_recovery_incomplete: AtomicBool,
+    /// Whether this node's own recovery waits for a former member that is not running.
+    is_former_member_down: AtomicBool,
     pub(crate) persistence: OnceLock<Arc<PersistenceState>>,
 }
 
@@ -67,12 +69,33 @@ impl Degradation {
 
     /// Whether saved counts for this rule are being restored right now, and so are about to arrive.
     ///
-    /// A reset, for example, waits for those counts, because they would otherwise arrive after it and remain. Nothing
-    /// waits for a stopped node, as it may never return.
+    /// A reset, for example, waits for those counts, because they would otherwise arrive after it and remain. It does
+    /// not wait for a stopped node, as it may never return.
     pub(crate) fn awaits_saved_counts(&self, rule: &Rule) -> bool {
         self.is_recovery_incomplete()
             && self.is_affected_by_recovery(rule)
             && self.is_restore_in_progress()
+    }
+
+    /// Whether the key may have counts that its owner lacks, and that a restore or a returning node would bring back.
+    pub(crate) fn may_regain_counts(&self, now: Nanos, ask: &Ask) -> bool {
+        self.awaits_saved_counts(&ask.rule) || self.awaits_missing_node(now, ask)
+    }
+
+    /// Whether such counts may be on a node that is down. The wait for that node can take five minutes.
+    pub(crate) fn awaits_missing_node(&self, now: Nanos, ask: &Ask) -> bool {
+        let is_on_missing_disk = self.is_recovery_incomplete()
+            && self.is_saved_to_disk(&ask.rule)
+            && (self.is_former_member_down() || !self.is_restore_in_progress());
+        is_on_missing_disk || self.has_lost_counts(now, ask)
+    }
+
+    pub(crate) fn is_former_member_down(&self) -> bool {
+        self.is_former_member_down.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_former_member_down(&self, is_down: bool) {
+        self.is_former_member_down.store(is_down, Ordering::Relaxed);
     }
 
     /// Whether an incomplete recovery degrades the counters of this rule.

@@ -33,7 +33,7 @@ use tollgate_cluster::{
     Adjustment, Handoff, PauseWatch, ProvisionalCharges, SlotState, SlotStates,
 };
 use tollgate_limit::{
-    Ask, DecidedBy, Mode, Nanos, NodeId, SlotId, SlotSet, Store, StoreConfig, Verdict,
+    Ask, Change, DecidedBy, Mode, Nanos, NodeId, SlotId, SlotSet, Store, StoreConfig, Verdict,
 };
 use tollgate_wire::{identity::BootId, peer::Decider};
 
@@ -245,6 +245,28 @@ impl LocalNode {
             self.unreported
                 .record_replica_charges(asks.iter().map(|ask| ask.key.slot()));
             self.activity.mark_counter_changed();
+        }
+    }
+
+    /// Adjusts a counter that this node decides. Returns false, with nothing changed, if the sender must try again:
+    /// the slot is closed, or the charge to undo is not here and may still arrive.
+    pub(crate) fn try_adjust(&self, now: Nanos, view: &View, adjustment: &Adjustment) -> bool {
+        let Adjustment { ask, change } = adjustment;
+        let may_undo_other_charge = match change {
+            // A rollback that is tied to one process is sent only to the process that made the charge.
+            Change::GiveBack { .. } => adjustment.suits_any_owner(),
+            Change::Refund | Change::RefundOf { .. } => true,
+            Change::Charge | Change::Failure | Change::Reset => false,
+        };
+        // Just after a partition, this node still decides slots whose owners have had the counters all along.
+        let owner = view.placement.owner(ask.key.slot());
+        let has_other_owner = owner.is_some() && owner != view.own;
+        if may_undo_other_charge
+            && (has_other_owner || self.degradation.may_regain_counts(now, ask))
+        {
+            self.store.refund_if_charged(now, ask, *change)
+        } else {
+            self.store.adjust_if_open(now, ask, *change)
         }
     }
 

@@ -12,6 +12,7 @@ mod boot;
 mod deployment;
 mod disk;
 mod dns;
+mod reservations;
 mod state;
 
 use std::{
@@ -41,6 +42,7 @@ pub use self::{
     deployment::Deployment,
     disk::{Disk, DiskFault},
     dns::Dns,
+    reservations::Reservations,
 };
 use crate::{BindError, Network, Simulation};
 

@@ -110,6 +110,27 @@ pub(super) fn apply(shard: &mut Shard, now: Nanos, ask: &Ask, change: Change, pe
     }
 }
 
+/// Applies a refund only if the counter has all that it should subtract. Returns whether it was applied.
+pub(super) fn refund_if_charged(shard: &mut Shard, now: Nanos, ask: &Ask, refund: Change) -> bool {
+    let drained = match (ask.rule.algorithm, refund) {
+        (Algorithm::Concurrency(_), _) => return apply(shard, now, ask, refund, NO_PERMIT),
+        (Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_), Change::RefundOf { age }) => {
+            let rate = u128::from(ask.rule.algorithm.units_per_window());
+            let window = u128::from(ask.rule.window().span().as_nanos());
+            rate.saturating_mul(age.as_nanos().into())
+                .checked_div(window)
+                .unwrap_or(0)
+        }
+        _ => 0,
+    };
+    let used = shard.read(now, ask.key, &ask.rule).map_or(0, |it| it.used);
+    let is_charged = drained.saturating_add(used.into()) >= ask.cost.units().into();
+    if is_charged {
+        apply(shard, now, ask, refund, NO_PERMIT);
+    }
+    is_charged
+}
+
 /// Starts a missing counter at `used` units, for a node that must decide without the key's owner.
 ///
 /// `used` is the last usage that the owner reported, the *baseline*. Say it is 40 and the node admits 5 more. The node
@@ -188,6 +209,7 @@ fn refund(
     let (rule, cost) = (&ask.rule, ask.cost);
     let id = CounterId::new(ask.key, rule, Part::Charges);
     sum::materialize(shard, clock, id, rule);
+    shard.last_refund_at = clock.now;
     let mut has_subtracted = false;
     write::update_total(shard, clock.now, id, rule, |state, total_clock| {
         has_subtracted = match position {

@@ -70,8 +70,8 @@ impl Store {
 
     /// Retires all series that this store has written as a standby, and queues them to be sent to the keys' holders.
     ///
-    /// Call it before the node stops. Unlike the background work, it also runs while the state is `Unsettled`, at the
-    /// risk that a series survives a reset of its key by an unreachable node. It does nothing in the states
+    /// Call it before the node stops. Unlike the background work, it also runs while the state is `Unsettled`. If an
+    /// unreachable node has reset a key, that node deletes the series when it gets it. It does nothing in the states
     /// `MixedReleases` and `CutOff`, in which no counter is continued.
     pub fn end_failovers(&self, now: Nanos) {
         // No charge is later than this, so every counter counts as idle.
@@ -97,6 +97,7 @@ impl Store {
 
 /// Decides whether a shard may continue counters, and in which slots. A slot is *open* while this store holds it.
 fn apply_state(shard: &mut Shard, now: Nanos, state: ClusterState) {
+    shard.cluster_state = state;
     match state {
         ClusterState::MixedReleases => shard.slots.forbid_continuation(),
         ClusterState::CutOff => {

@@ -90,10 +90,11 @@ impl Evictor<'_> {
         }
     }
 
-    /// Removes the empty cells, and returns their number. This is routine cleanup, which loses nothing.
-    pub(super) fn remove_empty(&mut self) -> usize {
+    /// Removes the empty cells that need not stay, and returns their number. This routine cleanup loses nothing.
+    pub(super) fn remove_empty(&mut self, must_stay: impl Fn(&[u64]) -> bool) -> usize {
         let empty = self.table.cells().filter_map(|(handle, cell)| {
-            EvictionClass::is_empty(self.table, cell, self.at).then_some(handle)
+            (EvictionClass::is_empty(self.table, cell, self.at) && !must_stay(cell))
+                .then_some(handle)
         });
         let empty: Vec<_> = empty.collect();
         let removed = empty.len();

@@ -70,6 +70,14 @@ impl Store {
         is_open
     }
 
+    /// As [`adjust_if_open`](Self::adjust_if_open), for a store that may lack counts. It also changes nothing and
+    /// returns false if the counter lacks the units to refund or the permit to release.
+    #[doc(hidden)]
+    pub fn refund_if_charged(&self, now: Nanos, ask: &Ask, refund: Change) -> bool {
+        let mut shard = self.lock_to_write(now, ask.key);
+        shard.slots.is_open(ask.key) && adjust::refund_if_charged(&mut shard, now, ask, refund)
+    }
+
     /// Opens slots for the `_if_open` calls. All slots of a new store are open.
     pub fn open(&self, slots: &SlotSet) {
         for (number, mask) in SlotMask::per_shard(slots) {

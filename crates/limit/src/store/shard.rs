@@ -35,7 +35,8 @@ use self::{exclusive_slots::Slots, writer_ids::WriterIds};
 use super::{
     cell::{self, CounterId, total},
     clock_set_back::ClockSteps,
-    eviction::{DropCounts, Evictor, victim_cache::VictimCache},
+    compaction::ClusterState,
+    eviction::{DropCounts, Evictor, cell_summary::is_unexpired_total, victim_cache::VictimCache},
     memory_budget::{Budget, Priority},
     replication::{
         outbox::{Outbox, QueueBounds},
@@ -48,6 +49,8 @@ use crate::{counter::ClockReading, key::KeyHash, units::Nanos};
 
 /// The table's index cannot address the cells of a larger shard.
 const MAX_SHARD_BYTES: usize = 64 << 20;
+/// Longer than a node takes to notice that a replica is cut off.
+const KEEP_REFUNDED_FOR: Nanos = Nanos::from_millis(15_000);
 
 /// The counters of 64 slots.
 ///
@@ -74,6 +77,8 @@ pub(super) struct Shard {
     pub(super) writer_ids: WriterIds,
     /// When this store first counted in the shard, as opposed to receiving counts. [`insert`] sets this once.
     first_counted_at: Option<Nanos>,
+    pub(super) cluster_state: ClusterState,
+    pub(super) last_refund_at: Nanos,
     /// How often the counts of two writer ids were merged under one. For statistics only.
     pub(super) compactions: u64,
     /// How often counts from another store were rejected. For statistics only.
@@ -102,6 +107,8 @@ impl Shard {
             clock_steps: ClockSteps::NONE,
             writer_ids: WriterIds::starting_at(first_writer),
             first_counted_at: None,
+            cluster_state: ClusterState::default(),
+            last_refund_at: Nanos::ZERO,
             compactions: 0,
             refused_series: 0,
         }
@@ -197,7 +204,15 @@ impl Shard {
 
     /// Removes the cells that no longer affect any decision. Returns the number removed.
     pub(super) fn remove_expired(&mut self, now: Nanos) -> usize {
-        let removed = self.evictor(now).remove_empty();
+        // A replica that has missed a refund would bring the charge back, unless the emptied total is still here.
+        let may_replica_lag = match self.cluster_state {
+            ClusterState::CutOff | ClusterState::Unsettled => true,
+            ClusterState::Settled => now < self.last_refund_at.saturating_add(KEEP_REFUNDED_FOR),
+            ClusterState::Alone | ClusterState::MixedReleases => false,
+        };
+        let clock = self.clock(now);
+        let must_stay = |cell: &[u64]| may_replica_lag && is_unexpired_total(cell, clock);
+        let removed = self.evictor(now).remove_empty(must_stay);
         if removed > 0 {
             self.trim();
         }

@@ -7,8 +7,8 @@
 //! [`CounterUpdate`] for each counter. The refund must not happen twice, even if the client asks twice. It must also
 //! survive an unreachable *owner*, the node that has a counter. That takes three steps:
 //!
-//! 1. Reserve two places (`room`) in the *backlog*, the bounded queue of changes to retry. If the backlog is full, the
-//!    action fails and the receipt stays valid.
+//! 1. Reserve two places (`room`) in the *backlog*, the bounded queue of changes to retry. If the backlog is full or
+//!    a counter is out of reach (`missing_counters`), the action fails and the receipt stays valid.
 //! 2. *Claim* the receipt, which marks it as used (`single_use_receipts`).
 //! 3. Send each owner an [`Adjustment`], the message that changes its counter. Read the counter for the response.
 //!
@@ -42,7 +42,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Actions {
     checker: Arc<Checker>,
-    adjuster: Arc<Adjuster>,
+    pub(super) adjuster: Arc<Adjuster>,
     pub(super) claims: Claims,
     pub(super) clock: TokioClock,
     /// How long a client waits for its response at most.
@@ -90,14 +90,17 @@ impl Actions {
         }
         let room = self.reserve_room(&updates)?;
         let timing = self.receipt_timing(now, &receipt);
+        // An expired receipt gets the same error as one that is not recognised. This age is in whole seconds, and a
+        // receipt is still accepted in the second in which it equals the lifetime.
+        if action != Action::Release && timing.min_charge_age > receipt.lifetime() {
+            return Err(ActionError::Unknown);
+        }
+        if self.adjuster.may_lack_charge(now, &updates) {
+            return Err(ActionError::Unreachable);
+        }
         // Releasing is idempotent, so it needs no claim.
         if action == Action::Release {
             return Ok(self.apply_all(timing, updates, room).await);
-        }
-        // An expired receipt gets the same error as one that is not recognised. This age is in whole seconds, and a
-        // receipt is still accepted in the second in which it equals the lifetime.
-        if timing.min_charge_age > receipt.lifetime() {
-            return Err(ActionError::Unknown);
         }
         let unclaimed = UnclaimedAction {
             timing,
@@ -125,7 +128,15 @@ impl Actions {
         let updates = updates_without_receipt(&applied);
         Ok(async move {
             let room = self.reserve_room(&updates)?;
-            Ok(self.apply_all(self.timing(now), updates, room).await)
+            let timing = self.timing(now);
+            if self
+                .adjuster
+                .may_lack_units(now, timing.deadline, &updates)
+                .await
+            {
+                return Err(ActionError::Unreachable);
+            }
+            Ok(self.apply_all(timing, updates, room).await)
         })
     }
 
@@ -150,8 +161,11 @@ impl Actions {
         reading.map(drop)
     }
 
-    /// The backlog fills up when owners are unreachable, so that is the error for a full one.
+    /// Fails if the backlog could never deliver the updates, or is full because owners are unreachable.
     fn reserve_room(&self, updates: &Updates) -> Result<BacklogRoom, ActionError> {
+        if self.adjuster.lacks_owner(updates) {
+            return Err(ActionError::Unreachable);
+        }
         let room = self.adjuster.backlog.reserve(updates.len());
         room.ok_or(ActionError::Unreachable)
     }

@@ -164,6 +164,9 @@ impl UnclaimedAction {
             Claim::First => Ok(actions
                 .apply_all(self.timing, self.updates, self.room)
                 .await),
+            Claim::Undecided if Self::may_outlast_node(&actions.adjuster) => {
+                Err(ActionError::Unreachable)
+            }
             Claim::Undecided => {
                 // A response without a reading means "pending".
                 let pending = self.updates.iter().map(|it| it.response(None)).collect();
@@ -171,6 +174,11 @@ impl UnclaimedAction {
                 Ok(pending)
             }
         }
+    }
+
+    /// Whether this node may well stop before a retry succeeds.
+    fn may_outlast_node(adjuster: &Adjuster) -> bool {
+        adjuster.is_leaving() || adjuster.local.degradation.is_former_member_down()
     }
 
     /// Applies the action as soon as the receipt can be claimed. Gives up if the receipt expires or turns out to be

@@ -6,7 +6,11 @@
 //! If the peer restarts, leaves or does not own the key, the adjustment moves to the *backlog*: the node-wide queue
 //! that sends it to the key's current owner. An adjustment may hold a *reservation*, which guarantees it room there.
 
-use tollgate_cluster::{Adjustment, AdjustmentEnvelope, AdjustmentQueue, QueueFull};
+use std::collections::BTreeSet;
+
+use tollgate_cluster::{
+    ADJUSTMENT_WINDOW, Adjustment, AdjustmentEnvelope, AdjustmentQueue, QueueFull,
+};
 use tollgate_limit::Nanos;
 use tollgate_wire::{
     identity::BootId,
@@ -24,6 +28,8 @@ const WARNING_INTERVAL: Nanos = Nanos::from_millis(1_000);
 pub(super) struct Adjustments {
     /// Holds each adjustment with its reservation, if any.
     pub(super) unacked: AdjustmentQueue<Option<BacklogRoom>>,
+    /// The latest [`ADJUSTMENT_WINDOW`] sequence numbers that the peer has rejected.
+    rejected: BTreeSet<u64>,
     /// Once the peer has left the cluster, new adjustments are rejected.
     has_peer_left: bool,
     /// Suppresses the warning about dropped rollbacks until this time.
@@ -34,6 +40,7 @@ impl Adjustments {
     pub(super) const fn new(peer_boot: BootId) -> Self {
         Self {
             unacked: AdjustmentQueue::new(peer_boot),
+            rejected: BTreeSet::new(),
             has_peer_left: false,
             next_warning_at: Nanos::ZERO,
         }
@@ -120,6 +127,19 @@ impl Link {
         !state.adjustments.unacked.is_outstanding(sequence)
     }
 
+    /// Whether an adjustment that was just sent has left the queue without being rejected.
+    pub(crate) fn is_acknowledged(&self, sequence: u64) -> bool {
+        self.has_left_queue(sequence) && !self.state.lock().adjustments.rejected.contains(&sequence)
+    }
+
+    fn record_rejection(&self, sequence: u64) {
+        let rejected = &mut self.state.lock().adjustments.rejected;
+        rejected.insert(sequence);
+        if rejected.len() > ADJUSTMENT_WINDOW {
+            rejected.pop_first();
+        }
+    }
+
     pub(crate) fn has_pending_adjustments(&self) -> bool {
         !self.state.lock().adjustments.unacked.is_empty()
     }
@@ -144,6 +164,7 @@ impl Link {
     }
 
     pub(super) fn handle_adjustment_not_owner(&self, now: Nanos, sequence: u64) {
+        self.record_rejection(sequence);
         let unapplied = self.state.lock().adjustments.unacked.remove(sequence);
         self.backlog.requeue_rejected(now, &self.peer, unapplied);
     }
@@ -151,6 +172,7 @@ impl Link {
     /// The peer was paused and never applies this sequence number. The adjustment gets a new one, or moves to the
     /// backlog if the queue has no room for that.
     pub(super) fn handle_adjustment_too_late(&self, now: Nanos, sequence: u64) {
+        self.record_rejection(sequence);
         let overflow = self.state.lock().adjustments.unacked.requeue(now, sequence);
         self.backlog.requeue_rejected(now, &self.peer, overflow);
     }

@@ -23,6 +23,8 @@ use crate::{
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much of that time the last node of a cluster waits for a replacement to join.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(4);
+/// How much of that time a node waits for a restore that delays adjustments.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// After the handoff, peers with an old member list still send checks here. The node passes them on for this long.
 const RELAY_PERIOD: Duration = Duration::from_secs(1);
 /// The longest wait for owners to acknowledge failover counts and adjustments (such as refunds).
@@ -51,19 +53,29 @@ impl Node {
             // nodes are stopping at once, this is the last chance to get those changes onto a second disk.
             sleep(JOURNAL_LAG.into()).await;
         }
+        let started = self.now_instant();
+        drop(timeout(RESTORE_TIMEOUT, self.await_delayed_adjustments()).await);
         // Announce that this node is leaving. Its slots get new owners, and the handoff starts in the background.
         self.control.leave().await;
         self.send_failover_counts_now();
-        self.await_handoff().await;
+        self.await_handoff(started).await;
+    }
+
+    /// Waits while a restore delays adjustments. A node that is leaving no longer restores its counters.
+    async fn await_delayed_adjustments(&self) {
+        if self.local.degradation.is_recovery_incomplete() {
+            while self.adjuster.backlog.is_in_use() {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
     }
 
     /// Waits until other members have all of this node's slots and failover counts, and then for [`RELAY_PERIOD`].
     ///
     /// One round is usually enough. All rounds share the same deadlines. At worst, a round hands off its slots just
     /// in time and the next round times out, which takes [`HANDOFF_TIMEOUT`] plus two relay periods.
-    async fn await_handoff(&self) {
+    async fn await_handoff(&self, started: Instant) {
         let handoff = &self.local.handoff;
-        let started = self.now_instant();
         let replacement_deadline = started + REPLACEMENT_TIMEOUT;
         let handoff_deadline = started + HANDOFF_TIMEOUT;
         loop {
@@ -155,7 +167,7 @@ impl Node {
     /// Whether adjustments or failover counts are still on their way. The last node has no peer to send the counts to.
     fn has_undelivered_changes(&self) -> bool {
         let routes = self.routes.load();
-        self.adjuster.backlog.waiting() > 0
+        self.adjuster.backlog.is_in_use()
             || routes.links().any(|link| link.has_pending_adjustments())
             || (routes.view.has_handoff_target() && !self.local.unreported.is_empty())
     }

@@ -6,7 +6,7 @@
 //! The reply `Done` tells A that the adjustment needs no further delivery. Any other reply promises that this node will
 //! never apply that number. A can then safely send the adjustment again, under a new number or to another node.
 //!
-//! - `NotOwner`: the counter to adjust is not on this node.
+//! - `NotOwner`: the counter to adjust, or the charge to undo, is not on this node.
 //! - `TooLate`: this process was paused, so the adjustment may have waited here for a long time. It may have expired
 //!   meanwhile. Node A tests for that before it sends the adjustment again.
 //!
@@ -35,7 +35,7 @@ impl AdjustmentHistory {
         adjustment: &Adjustment,
     ) -> Reply {
         let (now, number, is_late) = (arrival.now, arrival.number, arrival.is_late);
-        let (local, Adjustment { ask, change }) = (&server.local, adjustment);
+        let local = &server.local;
         let destination = Destination::of(local, adjustment);
         // Held to the end, so that a duplicate is not acknowledged before the adjustment is applied.
         let mut outcomes = self.outcomes.lock();
@@ -55,8 +55,8 @@ impl AdjustmentHistory {
         }
         if destination == Destination::Replica {
             local.adjust_replica(now, adjustment);
-        } else if !local.store.adjust_if_open(now, ask, *change) {
-            // The key has just begun to move to another node, so record the number as refused after all.
+        } else if !local.try_adjust(now, &server.view.load(), adjustment) {
+            // The key has just begun to move or its charge is missing, so record the number as refused after all.
             outcomes.mark_refused(number);
             return server.not_owner();
         }

@@ -253,6 +253,11 @@ impl Persister {
         }
         let incomplete =
             self.statuses().is_any_peer_incomplete() || !is_own_complete || expects_counters;
+        let is_member_down =
+            matches!(&restart.stage, Stage::Recovering(it) if it.awaits_stopped_member(view));
+        self.local
+            .degradation
+            .set_former_member_down(is_member_down);
         self.local.degradation.set_recovery_incomplete(incomplete);
     }
 

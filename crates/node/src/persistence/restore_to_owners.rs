@@ -216,6 +216,11 @@ impl Recovery {
         self.stage == Stage::Complete
     }
 
+    pub(super) fn awaits_stopped_member(&self, view: &View) -> bool {
+        let mut missing = self.former.iter().flat_map(FormerCluster::missing);
+        !self.is_complete() && missing.any(|it| view.member(&it.node).is_none())
+    }
+
     pub(super) fn may_delete_log(&self, now: Nanos) -> bool {
         self.log_needed_until.is_some_and(|until| now >= until)
     }

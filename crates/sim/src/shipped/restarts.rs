@@ -1,7 +1,8 @@
 //! The `full-restart` profile: nodes with disks are all stopped or killed under load, three times.
 //!
 //! No limit is reached and nothing expires, so each count has a floor and a ceiling. An admission
-//! leaves the floor only where `docs/persistence.md` allows its loss.
+//! leaves the floor only where `docs/persistence.md` allows its loss. The same holds for the refunds, settlements and
+//! releases that are sent throughout, which [`Reservations`] checks.
 
 use std::{
     cell::{Cell, RefCell},
@@ -23,10 +24,12 @@ use tollgate_node::{Node, Persistence, Timeouts};
 use super::{FORM_TIMEOUT, SETTLE, count};
 use crate::{
     Report, Simulation,
-    rig::{Disk, DiskFault, Rig, RigError, Seat, Settings, ask},
+    rig::{Disk, DiskFault, Reservations, Rig, RigError, Seat, Settings, ask},
 };
 
-const ROUNDS: usize = 3;
+const ROUNDS: u64 = 3;
+/// The keys of each limit that get a reservation in each round.
+const RESERVED_KEYS: u64 = 18;
 const VALUES: usize = 4;
 const WINDOW: Nanos = Nanos::from_millis(300 * 86_400_000);
 /// Fallback counts have been reported and saved after this long.
@@ -36,6 +39,7 @@ struct Run {
     rig: Rig,
     counters: Vec<(String, String)>,
     checks: RefCell<Vec<Check>>,
+    reservations: Reservations,
     report: RefCell<Report>,
     /// The floors as of the last restart: a response that shows less must be degraded.
     floors: RefCell<BTreeMap<usize, u64>>,
@@ -64,12 +68,13 @@ pub(super) async fn scenario(simulation: &Simulation, report: Report) -> Result<
             spans: None,
         },
     )?;
-    let [mut faults, mut load] =
-        [0, 1].map(|part| StdRng::seed_from_u64(simulation.seed_of_part(part)));
+    let [mut faults, mut load, mut adjustments] =
+        [0, 1, 2].map(|part| StdRng::seed_from_u64(simulation.seed_of_part(part)));
     rig.enable_persistence();
     rig.start_all(faults.random_range(1..=5))?;
     rig.settle(FORM_TIMEOUT).await?;
     let run = Run {
+        reservations: Reservations::new(&rig),
         rig,
         counters,
         checks: RefCell::default(),
@@ -77,9 +82,17 @@ pub(super) async fn scenario(simulation: &Simulation, report: Report) -> Result<
         floors: RefCell::default(),
         is_loaded: Cell::default(),
     };
-    for _ in 0..ROUNDS {
+    for round in 0..ROUNDS {
+        if let Some(node) = run.any_entry(&mut adjustments) {
+            let keys = round * RESERVED_KEYS..(round + 1) * RESERVED_KEYS;
+            run.reservations.reserve(&node, keys).await;
+        }
         run.is_loaded.set(true);
-        let (restarted, ()) = tokio::join!(run.restart(&mut faults), run.load(&mut load));
+        let (restarted, (), ()) = tokio::join!(
+            run.restart(&mut faults),
+            run.load(&mut load),
+            run.adjust(&mut adjustments)
+        );
         restarted?;
         let settled = run.rig.settle(SETTLE).await?;
         sleep(REST).await;
@@ -102,6 +115,20 @@ async fn charge(node: &Arc<Node>, limit: &str, value: &str) -> Result<Decision, 
 }
 
 impl Run {
+    fn any_entry(&self, random: &mut StdRng) -> Option<Arc<Node>> {
+        self.rig.node(*self.rig.entries().choose(random)?)
+    }
+
+    async fn adjust(&self, random: &mut StdRng) {
+        while self.is_loaded.get() {
+            sleep(Duration::from_millis(random.random_range(0..200))).await;
+            if let Some(node) = self.any_entry(random) {
+                let index = random.random_range(0..self.reservations.open_count().max(1));
+                self.reservations.adjust_one(&node, index).await;
+            }
+        }
+    }
+
     async fn load(&self, random: &mut StdRng) {
         while self.is_loaded.get() {
             sleep(Duration::from_millis(10)).await;
@@ -218,6 +245,7 @@ impl Run {
             .network()
             .now()
             .saturating_sub(Persistence::INTERVAL + Disk::LATENCY + outage);
+        self.reservations.handle_crash(saved_until);
         for check in &mut *self.checks.borrow_mut() {
             check.must_be_counted &= check.answered < saved_until;
         }
@@ -237,6 +265,8 @@ impl Run {
     }
 
     async fn verify(&self, settled: Duration) {
+        let violations = self.reservations.violations().await;
+        self.report.borrow_mut().trouble.extend(violations);
         let reader = self.rig.entries().first().copied().unwrap_or(Seat(1));
         for (counter, (limit, value)) in self.counters.iter().enumerate() {
             let used = self

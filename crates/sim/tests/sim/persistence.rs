@@ -1,5 +1,7 @@
 //! Counters survive restarts of the whole cluster, and stale disks do no harm.
 
+mod adjustments;
+
 use std::{io::ErrorKind, sync::Arc, time::Duration};
 
 use tokio::time::sleep;
@@ -431,6 +433,23 @@ fn a_stale_disk_restores_no_ban_whose_tombstone_has_expired() {
         for key in 0..20 {
             assert!(cluster.ask("login", key, 1).await.is_allowed(), "{key}");
         }
+    });
+}
+
+#[test]
+fn a_stale_disk_restores_no_ban_that_was_lifted_in_a_minority() {
+    run(2, async |cluster| {
+        cluster.ban(0).await;
+        cluster.kill([1]).await;
+        seconds(30).await;
+        cluster.reset("login", 0).await;
+        // Node 2 becomes the cluster. Once it has restarted, only a departure shows that it outlived node 1.
+        seconds(300).await;
+        cluster.kill([2]).await;
+        cluster.start([2]).await;
+        seconds(4_000).await;
+        cluster.start([1]).await;
+        assert!(cluster.ask("login", 0, 1).await.is_allowed());
     });
 }
 

@@ -106,7 +106,7 @@ impl EvictionClass {
         // the boundaries of the window's slices. For all other totals the lead is zero.
         let total_clock = total::clock(cell, local);
         let usage = CounterUsage::at(&rule, state, total_clock);
-        if usage.used() == 0 && !may_hide_a_refund(cell, &rule, state, total_clock) {
+        if usage.used() == 0 && !may_hide_a_refund(cell, local) {
             return Self::Empty;
         }
         let clock_lead = Nanos::new(total::clock_lead(cell));
@@ -192,15 +192,20 @@ impl EvictionClass {
 /// - This store charged 5 and refunded them, but has not sent the refund yet. The replicas would keep the charge.
 ///
 /// In both cases, the total is needed only until the charge would have expired.
-fn may_hide_a_refund(
-    cell: &[u64],
-    rule: &Rule,
-    state: CounterRef<'_>,
-    total_clock: ClockReading,
-) -> bool {
+fn may_hide_a_refund(cell: &[u64], local: ClockReading) -> bool {
+    (total::includes_foreign(cell) || cell::is_unsent(cell)) && is_unexpired_total(cell, local)
+}
+
+/// Whether the cell is a total of which an older copy could still count.
+pub(in crate::store) fn is_unexpired_total(cell: &[u64], local: ClockReading) -> bool {
+    let (Role::Total, Some(state), Some(rule)) =
+        (cell::role(cell), total::read(cell), cell::rule_of(cell))
+    else {
+        return false;
+    };
     let counts = SeriesRef::from_total(state.updated_at, state.words);
-    (total::includes_foreign(cell) || cell::is_unsent(cell))
-        && total_clock.now < merge::expires_at(rule, total_clock, counts)
+    let total_clock = total::clock(cell, local);
+    total_clock.now < merge::expires_at(&rule, total_clock, counts)
 }
 
 /// Converts a local time to the clock of the store that wrote a series. The offset may be negative, so this wraps.

@@ -1,0 +1,63 @@
+//! Decides whether a client's action must be refused because its counters are out of reach.
+//!
+//! Say that a key is charged 8 units, all nodes stop, and only a node without that counter starts. A refund would find
+//! nothing to subtract, and the 8 would return with the other nodes. The owner therefore rejects such a refund, which
+//! then waits in the backlog. But the backlog is in memory, and its node may be stopped before the others return. So an
+//! action that is known to face such a wait is refused, before its receipt is used. The client can repeat it.
+
+use tollgate_limit::Nanos;
+use tollgate_wire::identity::Phase;
+
+use super::{
+    Adjuster,
+    refund_settle_report::{CounterUpdate, Updates},
+    standby_and_fallback_refunds::ChargeHolder,
+};
+use crate::routes::Target;
+
+impl Adjuster {
+    /// Whether an update undoes a charge that may exist only on a node that is down.
+    pub(super) fn may_lack_charge(&self, now: Nanos, updates: &Updates) -> bool {
+        let (local, routes) = (&self.local, self.routes.load());
+        let is_running =
+            |boot| boot == local.boot || routes.view.members.iter().any(|it| it.boot == boot);
+        updates.iter().any(|update| {
+            update.holder != ChargeHolder::Fallback
+                && local.degradation.awaits_missing_node(now, &update.charge)
+                && update.charged_by.is_some_and(|boot| !is_running(boot))
+        })
+    }
+
+    /// The same for a refund without a receipt. That names no charge, so it only needs enough units in each counter.
+    pub(super) async fn may_lack_units(
+        &self,
+        now: Nanos,
+        deadline: Nanos,
+        updates: &Updates,
+    ) -> bool {
+        for refund in updates.iter().filter_map(|it| it.adjustment) {
+            if self.local.degradation.awaits_missing_node(now, &refund.ask) {
+                let routes = self.routes_after_handoff(deadline, refund.ask).await;
+                let reading = self.read_counter(&routes, deadline, refund.ask).await;
+                if !reading.is_ok_and(|it| it.verdict.used >= refund.ask.cost.units()) {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Whether an update has no node to go to while all nodes are stopping, so that none will take its slot.
+    pub(super) fn lacks_owner(&self, updates: &Updates) -> bool {
+        let routes = self.routes.load();
+        let is_stranded = |it: &CounterUpdate| {
+            it.holder != ChargeHolder::Fallback
+                && self.local.target(&routes, it.charge.key.slot()) == Target::Unavailable
+        };
+        self.is_leaving() && !routes.view.has_handoff_target() && updates.iter().any(is_stranded)
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.routes.load().view.phase() == Phase::Leaving
+    }
+}
