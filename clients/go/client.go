@@ -25,7 +25,8 @@ type Config struct {
 	// Nodes lists URLs in order of preference: http://HOST:PORT, https://HOST:PORT or unix:///PATH.
 	// The default is http://127.0.0.1:7600.
 	Nodes []string
-	// Timeout bounds one call, over all nodes that it tries. The default is 500 ms.
+	// Timeout bounds one call, over all nodes that it tries. The default is 500 ms. Beyond 64 calls at once,
+	// a call is first queued, which only its context bounds.
 	Timeout time.Duration
 	// FailClosed refuses checks when no node responds, instead of admitting them.
 	FailClosed bool
@@ -62,13 +63,13 @@ func (c *Client) Close() {
 // Check decides a request, and charges it if it is admitted. A refusal is not an error.
 // Unless the request sets MaxWait, the caller must wait out the decision's Delay.
 func (c *Client) Check(ctx context.Context, request Request) (*Decision, error) {
-	return c.ask(ctx, "/v1/check", request)
+	return c.ask(ctx, call{path: "/v1/check"}, request)
 }
 
 // Reserve charges an estimate, which stays charged unless the caller passes the decision to [Client.Settle] or
 // [Client.Refund]. It waits out a leaky bucket's delay. A refusal is a [*RateLimitedError].
 func (c *Client) Reserve(ctx context.Context, request Request) (*Decision, error) {
-	decision, err := c.admit(ctx, "/v1/reserve", request)
+	decision, err := c.admit(ctx, call{path: "/v1/reserve"}, request)
 	if err != nil {
 		return nil, err
 	}
@@ -81,18 +82,23 @@ func (c *Client) Reserve(ctx context.Context, request Request) (*Decision, error
 // Permit runs work while it holds a concurrency permit, and returns work's error. It releases the permit even if
 // work panics or ctx ends. A refusal is a [*RateLimitedError], and work does not run.
 func (c *Client) Permit(ctx context.Context, request Request, work func(*Decision) error) error {
-	decision, err := c.admit(ctx, "/v1/acquire", request)
+	undo := func(late *response) { c.release(ctx, late.PermitID) }
+	decision, err := c.admit(ctx, call{path: "/v1/acquire", undo: undo}, request)
 	if err != nil {
 		return err
 	}
-	if decision.permitID != "" {
-		// A failed release is logged, and the permit then expires.
-		defer c.adjust(context.WithoutCancel(ctx), "release", decision, adjustment{PermitID: decision.permitID})
-	}
+	defer c.release(ctx, decision.permitID)
 	if err := decision.wait(ctx); err != nil {
 		return err
 	}
 	return work(decision)
+}
+
+// release logs a failure, and the permit then expires.
+func (c *Client) release(ctx context.Context, permitID string) {
+	if permitID != "" {
+		c.adjust(context.WithoutCancel(ctx), "release", &Decision{}, adjustment{PermitID: permitID})
+	}
 }
 
 // Usage is the actual cost of a reservation. A limit whose cost is not given keeps its estimate.
@@ -122,23 +128,24 @@ func (c *Client) Report(ctx context.Context, decision *Decision, success bool) e
 	return c.adjust(ctx, "report", decision, adjustment{ID: decision.ID, Outcome: outcome})
 }
 
-func (c *Client) admit(ctx context.Context, path string, request Request) (*Decision, error) {
+func (c *Client) admit(ctx context.Context, call call, request Request) (*Decision, error) {
 	if request.Peek {
 		return nil, &RequestError{Detail: "Peek applies only to Check"}
 	}
-	decision, err := c.ask(ctx, path, request)
+	decision, err := c.ask(ctx, call, request)
 	if err == nil && !decision.Allowed {
 		return nil, &RateLimitedError{Decision: decision}
 	}
 	return decision, err
 }
 
-func (c *Client) ask(ctx context.Context, path string, request Request) (*Decision, error) {
+func (c *Client) ask(ctx context.Context, call call, request Request) (*Decision, error) {
 	body, err := request.body()
 	if err != nil {
 		return nil, &RequestError{Detail: err.Error()}
 	}
-	decision, err := c.decide(ctx, call{path: path, body: body, maxWait: request.MaxWait})
+	call.body, call.maxWait = body, request.MaxWait
+	decision, err := c.decide(ctx, call)
 	if err == nil && request.MaxWait > 0 && !request.Peek && decision.Allowed && decision.Delay > 0 {
 		return nil, &RequestError{Status: decision.Status, Detail: "MaxWait needs nodes of 0.3.0 or later"}
 	}

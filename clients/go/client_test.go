@@ -167,3 +167,44 @@ func TestInvalidCalls(t *testing.T) {
 	_, err = client.Check(ctx, hourly(1))
 	wantError(t, err, tollgate.ErrClosed)
 }
+
+func TestAPermitGrantedAfterCancellingIsReleased(t *testing.T) {
+	forbidLeaks(t)
+	for _, maxWait := range []time.Duration{0, time.Hour} {
+		leaving, leave := context.WithCancel(ctx)
+		defer leave()
+		returned, released := make(chan struct{}), make(chan string, 1)
+		client, request := connect(t, serve(t, func(w http.ResponseWriter, r *http.Request) {
+			switch r.URL.Path {
+			case "/v1/acquire":
+				leave()
+				<-returned
+			case "/v1/release":
+				released <- string(must(io.ReadAll(r.Body)))
+			}
+			io.WriteString(w, `{"permit_id":"p","allowed":true,"limits":[]}`)
+		})), tollgate.Request{MaxWait: maxWait}
+		err := client.Permit(leaving, request, nil)
+		close(returned)
+		wantError(t, err, context.Canceled)
+		waitFor(t, "the release", func() bool { return len(released) == 1 })
+		equal(t, "release", <-released, `{"permit_id":"p"}`)
+	}
+}
+
+func TestACancelledPermitStopsWaiting(t *testing.T) {
+	t.Parallel()
+	leaving, leave := context.WithCancel(ctx)
+	defer leave()
+	ended := make(chan struct{}, 1)
+	node := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPost {
+			leave()
+			hang(w, r)
+			ended <- struct{}{}
+		}
+	})
+	client := configure(t, tollgate.Config{Nodes: []string{node}, Timeout: brief})
+	wantError(t, client.Permit(leaving, tollgate.Request{MaxWait: 2 * patience}, nil), context.Canceled)
+	waitFor(t, "the call to end", func() bool { return len(ended) == 1 })
+}

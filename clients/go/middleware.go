@@ -106,6 +106,9 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 		return
 	}
 	r = record(w, r, decision)
+	if r.MultipartForm == nil {
+		defer removeUploads(r)
+	}
 	if l.OnDecision != nil {
 		l.OnDecision(r, decision)
 	}
@@ -156,6 +159,13 @@ func record(w http.ResponseWriter, r *http.Request, decision *Decision) *http.Re
 		all.strictest = decision
 	}
 	return r.WithContext(context.WithValue(r.Context(), decisionsKey{}, all))
+}
+
+// removeUploads deletes a form's temporary files. The server does so only for its own request, not for a copy.
+func removeUploads(r *http.Request) {
+	if r.MultipartForm != nil {
+		r.MultipartForm.RemoveAll()
+	}
 }
 
 func (l *limiter) fail(w http.ResponseWriter, r *http.Request, err error) {

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -199,4 +200,42 @@ func TestInvalidOptionsPanic(t *testing.T) {
 			tollgate.Middleware(options)
 		})
 	}
+}
+
+func TestAnExhaustedRequestBudgetDoesNotFailOpen(t *testing.T) {
+	cluster := startCluster(1)
+	t.Cleanup(cluster.stop)
+	client, padding := connect(t, cluster.urls()...), strings.Repeat("a", 900_000)
+	unfinished := []byte("POST /v1/check HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n" +
+		"Content-Length: 900001\r\n\r\n" + padding)
+	handler := tollgate.Middleware(tollgate.Options{Client: client.Client, Limit: hourly(0).Limit})(hello)
+	var got reply
+	waitFor(t, "the budget to run out", func() bool {
+		for range 20 {
+			conn := must(net.Dial("tcp", strings.TrimPrefix(cluster.urls()[0], "http://")))
+			t.Cleanup(func() { conn.Close() })
+			conn.Write(unfinished) // The node may refuse it.
+		}
+		got = get(ctx, handler, "/"+padding)
+		return got.StatusCode != 429
+	})
+	wantRefusal(t, got, 500, "internal_error")
+	equal(t, "status of a small request", get(ctx, handler, "/").StatusCode, 429)
+	equal(t, "outages", client.logged("node is down"), 0)
+}
+
+func TestUploadsLeaveNoTemporaryFiles(t *testing.T) {
+	folder := t.TempDir()
+	t.Setenv("TMPDIR", folder)
+	limit := tollgate.Middleware(tollgate.Options{Client: connect(t, serve(t, respondWith(admitted))).Client})
+	app := httptest.NewServer(limit(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		check(r.ParseMultipartForm(1))
+		fmt.Fprint(w, len(must(os.ReadDir(folder))))
+	})))
+	form := "--b\r\nContent-Disposition: form-data; name=f; filename=f\r\n\r\ncontent\r\n--b--\r\n"
+	response := must(app.Client().Post(app.URL, "multipart/form-data; boundary=b", strings.NewReader(form)))
+	defer response.Body.Close()
+	equal(t, "files in the handler", string(must(io.ReadAll(response.Body))), "1")
+	app.Close()
+	equal(t, "files afterwards", len(must(os.ReadDir(folder))), 0)
 }

@@ -5,7 +5,9 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
+	"net/http/httptrace"
 	"net/url"
 	"sync"
 	"sync/atomic"
@@ -67,15 +69,29 @@ func (n *node) newRequest(ctx context.Context, method, path string) *http.Reques
 }
 
 func (n *node) roundTrip(request *http.Request) (*response, error) {
+	var largeCallConn net.Conn
+	if request.ContentLength > smallBodyBytes {
+		trace := &httptrace.ClientTrace{GotConn: func(info httptrace.GotConnInfo) { largeCallConn = info.Conn }}
+		request = request.WithContext(httptrace.WithClientTrace(request.Context(), trace))
+	}
 	reply, err := n.pool.RoundTrip(request)
 	if err != nil {
 		return nil, err
 	}
 	defer reply.Body.Close()
+	// A node whose request budget is exhausted closes the connection unannounced, so the next call on it would fail
+	// open. Reading the body, which normally arrives with the headers, would hand the connection to that call.
+	isRejected := largeCallConn != nil && reply.StatusCode == http.StatusServiceUnavailable
+	if isRejected {
+		largeCallConn.Close()
+	}
 	buffer := buffers.Get().(*bytes.Buffer)
 	defer buffers.Put(buffer)
 	buffer.Reset()
 	if _, err := buffer.ReadFrom(io.LimitReader(reply.Body, maxBodyBytes+1)); err != nil {
+		if isRejected {
+			return &response{status: reply.StatusCode, responseBody: responseBody{Detail: "a large request was refused"}}, nil
+		}
 		return nil, err
 	}
 	if buffer.Len() > maxBodyBytes {

@@ -16,9 +16,10 @@ const (
 	defaultNode    = "http://127.0.0.1:7600"
 	defaultTimeout = 500 * time.Millisecond
 	maxBodyBytes   = 1 << 20
-	// Without this bound, a burst would open enough connections to overflow the node's listen queue or the file
+	smallBodyBytes = 4 << 10 // a larger body needs room in the node's request budget
+	// Without this bound, a burst would wait in the node beyond the timeout, or overflow its listen queue or the file
 	// limit. That looks like an outage, so the burst would pass unlimited.
-	maxActiveCalls = 256
+	maxActiveCalls = 64
 )
 
 // A transport sends a call to the first node that is up, and never repeats one that a node may have counted.
@@ -37,7 +38,11 @@ type call struct {
 	header       http.Header   // replaces the usual headers if it is set
 	maxWait      time.Duration // how long the node may hold the response
 	isAdjustment bool
+	undo         func(*response) // if set, receives a response that arrives after the caller has left
 }
+
+// takesSlot is false for a call that waits for its turn, so that it cannot hold up other calls.
+func (c call) takesSlot() bool { return c.maxWait == 0 }
 
 func newTransport(config Config) (*transport, error) {
 	config.Timeout = cmp.Or(config.Timeout, defaultTimeout)
@@ -109,7 +114,19 @@ func (t *transport) post(ctx context.Context, call call) (*response, error) {
 	if len(body) > maxBodyBytes {
 		return nil, &RequestError{Status: http.StatusRequestEntityTooLarge, Detail: "the request is larger than 1 MiB"}
 	}
-	response, err := t.send(ctx, call, body)
+	// The timeout starts after this queue, or else a burst would fail open while the node is healthy.
+	if call.takesSlot() {
+		select {
+		case t.active <- struct{}{}:
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+	send := t.send
+	if call.undo != nil {
+		send = t.sendDetached
+	}
+	response, err := send(ctx, call, body)
 	if err == ErrUnavailable {
 		if err := ctx.Err(); err != nil {
 			return nil, err
@@ -119,22 +136,42 @@ func (t *transport) post(ctx context.Context, call call) (*response, error) {
 	return response, err
 }
 
+// sendDetached returns when the caller leaves, but awaits the response for one more timeout, to undo the call.
+func (t *transport) sendDetached(caller context.Context, call call, body []byte) (*response, error) {
+	type result struct {
+		response *response
+		err      error
+	}
+	results := make(chan result)
+	ctx, cancel := context.WithCancel(context.WithoutCancel(caller))
+	go func() {
+		defer cancel()
+		response, err := t.send(ctx, call, body)
+		select {
+		case results <- result{response, err}:
+		case <-caller.Done():
+			if err == nil {
+				call.undo(response)
+			}
+		}
+	}()
+	select {
+	case r := <-results:
+		return r.response, r.err
+	case <-caller.Done():
+		time.AfterFunc(t.timeout, cancel)
+		return nil, caller.Err()
+	}
+}
+
+// send tries the nodes, and then frees the call's slot.
 func (t *transport) send(caller context.Context, call call, body []byte) (*response, error) {
+	if call.takesSlot() {
+		defer func() { <-t.active }()
+	}
 	sendBy := time.Now().Add(t.timeout)
 	ctx, cancel := context.WithDeadline(caller, sendBy.Add(call.maxWait))
 	defer cancel()
-
-	// A call that waits for its turn takes no slot, so that it cannot hold up other calls.
-	wasQueued := false
-	if call.maxWait == 0 {
-		wasQueued = len(t.active) == cap(t.active)
-		select {
-		case t.active <- struct{}{}:
-			defer func() { <-t.active }()
-		case <-ctx.Done():
-			return nil, ErrUnavailable
-		}
-	}
 
 	for i, node := range t.nodes {
 		left := time.Until(sendBy)
@@ -146,6 +183,10 @@ func (t *transport) send(caller context.Context, call call, body []byte) (*respo
 		switch {
 		case err == nil && (response.status < 500 || response.isDecision()):
 			return response, nil
+		case err == nil && response.status == http.StatusServiceUnavailable && response.Detail != "" &&
+			len(body) > smallBodyBytes && !call.isAdjustment:
+			// The request budget is exhausted. End users choose the size of a request, so this must not fail open.
+			return nil, response.requestError()
 		case err == nil:
 			// A healthy node responds with 503 to an adjustment when its queue for another node is full.
 			if !call.isAdjustment {
@@ -153,7 +194,7 @@ func (t *transport) send(caller context.Context, call call, body []byte) (*respo
 			}
 		case isMisconfiguration(err):
 			return nil, &RequestError{Detail: fmt.Sprintf("%s: %v", node.name, err), Err: err}
-		case caller.Err() != nil || (wasQueued && errors.Is(err, context.DeadlineExceeded)):
+		case caller.Err() != nil:
 			node.suspect()
 		default:
 			node.markDown(err)

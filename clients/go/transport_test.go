@@ -140,16 +140,16 @@ func TestABurstIsQueued(t *testing.T) {
 		<-held.Done()
 		io.WriteString(w, admitted)
 	}))
-	outcomes := make(chan string, 300)
+	outcomes := make(chan string, 150)
 	for range cap(outcomes) {
 		go func() { outcomes <- client.outcome(hourly(1)) }()
 	}
-	waitFor(t, "the active calls", func() bool { return received.Load() >= 256 })
+	waitFor(t, "the active calls", func() bool { return received.Load() >= 64 })
 	hurried, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
 	defer cancel()
 	_, err := client.Check(hurried, hourly(1))
 	wantError(t, err, context.DeadlineExceeded)
-	equal(t, "active calls", received.Load(), 256)
+	equal(t, "active calls", received.Load(), 64)
 	release()
 	for range cap(outcomes) {
 		equal(t, "outcome", <-outcomes, "allowed")
@@ -186,4 +186,36 @@ func TestOtherServersAreErrors(t *testing.T) {
 		_, err := connect(t, serve(t, c.server)).Check(ctx, hourly(1))
 		wantRequestError(t, err, c.status, c.text)
 	}
+}
+
+func TestTimeInTheQueueDoesNotFailOpen(t *testing.T) {
+	refusing := serve(t, respondWith(`{"allowed":false,"limits":[]}`))
+	client := configure(t, tollgate.Config{Nodes: []string{serve(t, hang), refusing}, Timeout: 2 * brief})
+	outcomes, counts := make(chan string, 150), map[string]int{}
+	for range cap(outcomes) {
+		go func() { outcomes <- client.outcome(hourly(0)) }()
+	}
+	for range cap(outcomes) {
+		counts[<-outcomes]++
+	}
+	if counts["refused"] < cap(outcomes)-64 {
+		t.Errorf("outcomes = %v, want a refusal of every queued call", counts)
+	}
+}
+
+func TestTheConnectionOfARejectedLargeCallIsNotReused(t *testing.T) {
+	var rejected atomic.Value
+	client := connect(t, serve(t, func(w http.ResponseWriter, r *http.Request) {
+		switch {
+		case rejected.Load() == r.RemoteAddr:
+			panic(http.ErrAbortHandler)
+		case must(io.Copy(io.Discard, r.Body)) > 4096:
+			rejected.Store(r.RemoteAddr)
+			http.Error(w, `{"detail":"too many large requests"}`, 503)
+		default:
+			io.WriteString(w, admitted)
+		}
+	}))
+	large := tollgate.Request{Policy: strings.Repeat("a", 5000)}
+	equal(t, "outcomes", []string{client.outcome(large), client.outcome(hourly(1))}, []string{"error", "allowed"})
 }
