@@ -141,9 +141,13 @@ fn refunds_and_releases_through_the_first_node_to_start_are_kept() {
             calls.push((path, json!({field: answer.body[field]}).to_string()));
         }
     }
-    signal_all(&dev, Signal::Terminate);
-
-    // The node that joined last has never had the counters of the other two.
+    until_status(&dev, "the first snapshot is written", |it| {
+        it["persistence"]["disk_bytes"].as_u64() > Some(0)
+    });
+    // The node that stops first takes over no slots, so its disk lacks a third of the counters.
+    for number in [2, 1, 0] {
+        dev.stop(number);
+    }
     dev.restart(2);
     until_ready(&dev, 2);
     calls.retain(|(path, body)| {
