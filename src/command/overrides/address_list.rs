@@ -25,10 +25,12 @@ pub(super) fn read(text: &str) -> Result<Vec<Row>, String> {
     {
         let place = Place::Line(number);
         for network in networks(line).ok_or_else(|| format!("{place}: {FORMS}"))? {
-            rows.push(Row::new(
-                place,
-                json!({"attributes": {"ip": network.to_string()}}),
-            ));
+            // A limit that counts by address takes no network, not even one of a single address.
+            let ip = match network.prefix_len() == network.max_prefix_len() {
+                true => network.addr().to_string(),
+                false => network.to_string(),
+            };
+            rows.push(Row::new(place, json!({"attributes": {"ip": ip}})));
         }
         if rows.len() > MAX_OVERRIDES {
             break;
@@ -96,7 +98,7 @@ mod tests {
             "192.0.2.0/25",
             "2001:db8::1/128",
             "192.0.2.8/30",
-            "192.0.2.12/32",
+            "192.0.2.12",
             "198.51.100.0/24",
         ];
         assert_eq!(read_back, expected);

@@ -32,6 +32,8 @@ const BATCH_OVERRIDES: usize = 250;
 const BATCH_BYTES: usize = 512 << 10;
 const OTHER_SECRET: &str = "this mask was exported from a cluster with another secret, unless the row was edited, and \
                             then selects nothing here; set it again with the credential";
+/// The end of the node's warning about a change that shortens an override or a block.
+const ENDS_SOONER: &str = "does not return when the new one expires";
 
 #[derive(Default, Deserialize)]
 struct Loaded {
@@ -166,6 +168,11 @@ impl Import {
         let is_foreign = has_mask && is_export(&row.value) && row.value["id"] != set["id"];
         let own = is_foreign.then(|| OTHER_SECRET.to_owned());
         for warning in warnings(set).chain(own).chain(clock_warning(set)) {
+            // The operator needs every such row, to restore what now ends sooner.
+            if warning.ends_with(ENDS_SOONER) {
+                output::note(format_args!("warning: {}: {warning}", row.place));
+                continue;
+            }
             let cause = warning.split(';').next().unwrap_or_default().to_owned();
             let first = || (format!("{}: {warning}", row.place), 0);
             self.warnings.entry(cause).or_insert_with(first).1 += 1;

@@ -205,7 +205,7 @@ fn changes_during_a_reload_reach_the_new_index() {
         assert_eq!(dev.node(0).post("/v1/overrides", body).unwrap().status, 200);
     };
     block(0..1_000);
-    let policies = super::POLICIES.replace("limit = 3", "limit = 4");
+    let policies = POLICIES.replace("limit = 3", "limit = 4");
     fs::write(crate::reload::policies(&dev), policies).unwrap();
     let mut count = 1_000;
     until("the policies are reloaded", PATIENCE, || {

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::json;
 
-use super::{check, listed, overrides, start_with};
+use super::{assert_says, check, listed, overrides, start_with};
 use crate::harness::Dev;
 
 const POLICIES: &str = "[[limit]]\nname = 'per-user'\nkey = ['user']\nlimit = 3\nwindow = '1h'\n";
@@ -13,6 +13,23 @@ fn import(dev: &Dev, content: impl AsRef<[u8]>, options: &str) -> Result<String,
     let file = dev.folder.join("import");
     fs::write(&file, content).unwrap();
     overrides(dev, 0, &format!("import {} {options}", file.display()))
+}
+
+#[test]
+fn a_list_sets_a_limit_and_names_every_entry_that_it_shortens() {
+    let dev = start_with(1, &POLICIES.replace("user", "ip"));
+    let options = "--limit per-ip --value 500";
+    import(&dev, "192.0.2.1\n2001:db8::1\n", options).unwrap();
+    for ip in ["192.0.2.1", "2001:db8::1"] {
+        assert_eq!(check(&dev, 0, &json!({"ip": ip})).limit()["limit"], 500);
+    }
+    let file = dev.folder.join("import");
+    let again = format!("overrides import {} {options} --for 1h", file.display());
+    assert_says(
+        &dev,
+        &again,
+        &["line 1: this replaces", "line 2: this replaces"],
+    );
 }
 
 #[test]
