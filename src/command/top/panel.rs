@@ -75,7 +75,7 @@ impl Panel {
         Self::new(&headings, 2, rows, placeholder)
     }
 
-    /// The limits that skipped all their checks, then the others by refusals.
+    /// The limits by refusals. Of those that skipped all their checks, one comes first and the others last.
     pub(super) fn limits(traffic: &Traffic, period: &str) -> Self {
         let row = |limit: &LimitRates, share: Option<f64>| {
             let skipped = share.map_or_else(|| "-".to_owned(), |it| format!("{:.1} %", it * 100.0));
@@ -95,7 +95,7 @@ impl Panel {
         let decided: Vec<_> = (limits.into_iter())
             .map(|it| row(it, skipped.remove(&(&it.policy, &it.name))))
             .collect();
-        let only_skipped = skipped.into_iter().map(|((policy, name), share)| {
+        let mut only_skipped = skipped.into_iter().map(|((policy, name), share)| {
             let limit = LimitRates {
                 policy: policy.clone(),
                 name: name.clone(),
@@ -105,7 +105,13 @@ impl Panel {
         });
         let refused = format!("refused in {period}");
         let headings = ["limit", "admitted/s", "refused/s", &refused, "skipped"];
-        Self::new(&headings, 1, only_skipped.chain(decided), "no checks")
+        let first = only_skipped.next().into_iter();
+        Self::new(
+            &headings,
+            1,
+            first.chain(decided).chain(only_skipped),
+            "no checks",
+        )
     }
 
     /// The unreachable members, then the others.

@@ -31,7 +31,7 @@ fn shows_members_and_traffic() {
         let html = page.say("document.body.innerHTML")?;
         let html = html.as_str()?;
         let expected = [
-            "had the ip `&lt;b id=x&gt;`, which is not an address",
+            "had the ip “&lt;b id=x&gt;”, which is not an address",
             ">n1</td>",
             ">n3</td>",
             ">ip=192.0.2.9</button>",

@@ -44,11 +44,16 @@ fn answers_on_call_questions_with_forty_policies() {
     shows_warnings(&mut page);
 }
 
-/// In `p0`, one API key of `acme` has 7 refusals. In `p1`, no check has an API key.
+/// In `p0`, one API key of `acme` has 7 refusals. In `p1` to `p3`, no check has an API key.
 fn cluster() -> Dev {
     let mut policies = String::new();
+    let tiers = "{ by = 'plan', values = { pro = 400 }, default = 20 }";
     for number in 0..40 {
-        for (name, key, limit) in [("per-key", "api_key", 3), ("per-customer", "customer", 20)] {
+        let quota = if number == 3 { tiers } else { "20" };
+        for (name, key, limit) in [
+            ("per-key", "api_key", "3"),
+            ("per-customer", "customer", quota),
+        ] {
             let rule = format!("name = '{name}'\nkey = ['{key}']\nlimit = {limit}\nwindow = '1h'");
             writeln!(policies, "[[limit]]\npolicy = 'p{number}'\n{rule}").unwrap();
         }
@@ -61,6 +66,9 @@ fn cluster() -> Dev {
     let mut node = cluster.node(0);
     for (count, policy, attributes) in [
         (10, "p0", json!({"customer": "acme", "api_key": SECRET})),
+        (79, "p1", json!({})),
+        (100, "p2", json!({})),
+        (100, "p3", json!({"customer": "c", "plan": "pro"})),
         (21, "p1", json!({"customer": "evil\u{202e}gnp"})),
     ] {
         for _ in 0..count {
@@ -140,17 +148,29 @@ fn cautions_against_a_lower_limit(page: &mut Page) {
     page.click("#usage button[aria-label^='Raise']");
     shows(page, "#dialog-text", "Now 50 per hour, by an override");
     page.click("#cancel");
+
+    search(page, "customer=c");
+    shows(page, "#usage", "p3/per-customer.*100 used");
+    page.click("#usage button[aria-label^='Raise']");
+    shows(page, "#dialog-text", "unless its plan");
+    page.type_into("[name=value]", "200");
+    shows(page, "#dialog-caution", "lowers the limit.*pro .400");
+    page.click("#cancel");
 }
 
-/// Adds a warning to the node's responses, as the page receives them.
+/// Adds a warning to the node's responses to changes, as the page receives them.
 fn shows_warnings(page: &mut Page) {
     let patch = "{
         const original = call;
         const added = {warnings: ['it misses Envoy']};
-        call = async (path, method, json) => ({...await original(path, method, json), ...(method || path === '/v1/cluster' ? added : {})});
+        call = async (path, method, json) => ({...await original(path, method, json), ...(method ? added : {})});
     }";
     page.say(patch).unwrap();
-    shows(page, "#health", "^(?!.*healthy).*Warning: it misses Envoy");
+    shows(
+        page,
+        "#health",
+        "^(?!.*healthy)Limit p1/per-key has skipped 100.*3 more warnings",
+    );
     page.click("#keys button[aria-label^='Block']");
     page.click("#confirm");
     shows(

@@ -97,8 +97,13 @@ async function changeLimit({ policy, name, attributes, tier, rule }, subject) {
       ...rest,
     }),
   });
+  // Without its tier attribute, the key may be in any tier.
+  const tiers = current?.tier?.assumed && !current.override ? loadedLimit(policy, name)?.tiers.slice(0, -1) ?? [] : [];
   form.oninput = () => {
-    setText(byId("dialog-caution"), isLower() ? `This is lower than the current limit: ${ruleText(current.rule)}.` : "");
+    const higher = tiers.filter((it) => /^\d+$/.test(entered()) && Number(entered()) < (it.limit ?? Infinity));
+    const named = higher.map((it) => `${it.value} (${it.limit === null ? "unlimited" : grouped(it.limit)})`);
+    const byTier = higher.length ? `This lowers the limit if the key's ${current.tier.attribute} is one of: ${listed(named)}.` : "";
+    setText(byId("dialog-caution"), isLower() ? `This is lower than the current limit: ${ruleText(current.rule)}.` : byTier);
     setText(byId("confirm"), isLower() ? "Lower limit" : "Change limit");
     byId("confirm").classList.toggle("danger", isLower());
   };

@@ -35,10 +35,11 @@ function healthyText({ members }) {
 }
 
 function showHealth(sentences, isFailing) {
-  const [first, ...others] = sentences.map(withStop);
+  const [first, ...others] = sentences.map((text) => withStop(text.replace(/`([^`]*)`/g, "“$1”")));
   setText(byId("summary"), first);
   reconcile(byId("problems"), others.map((text) => withId(text, element("li", text))));
-  byId("problems").hidden = !others.length;
+  byId("more-problems").hidden = !others.length;
+  setText(byId("problem-count"), counted(others.length, "more warning"));
   byId("health").classList.toggle("failing", isFailing);
   document.title = isFailing ? "Problem · Tollgate" : "Tollgate";
 }
@@ -281,6 +282,8 @@ for (const [id, choice] of [["all-limits", "allLimits"], ["all-keys", "allKeys"]
     refresh();
   };
 }
+// On a phone, the list would push the keys off the first screen.
+byId("more-problems").open = !matchMedia("(max-width: 40rem)").matches;
 byId("limit-filter").oninput = () => showLimits(latest.traffic, latest.overrides);
 // Following these links would replace the look-up in the URL.
 for (const link of document.querySelectorAll("nav a")) {
