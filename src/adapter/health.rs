@@ -1,6 +1,6 @@
 //! Writes this node's health report, and collects those of all members for the cluster's warnings.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::timeout};
@@ -61,6 +61,28 @@ impl NodeAdapter {
                 .unwrap_or_default()
         }));
         tokio::spawn(adopt_down_members(Arc::clone(&self.node)));
+        tokio::spawn(Arc::clone(self).follow_departures());
+    }
+
+    /// A leaving member may be the only one on which a limit has applied. This node then drops its skipped checks of
+    /// that limit, which alone would cause a false warning.
+    async fn follow_departures(self: Arc<Self>) {
+        let (mut views, mut asked) = (self.node.view_changes(), BTreeSet::new());
+        while views.changed().await.is_ok() {
+            let view = self.node.view();
+            let leaving = || view.members.iter().filter(|it| it.phase == Phase::Leaving);
+            for member in leaving().filter(|it| !asked.contains(&it.boot)) {
+                let limits = self.node.limit_activity();
+                if limits.iter().any(|it| it.applied == 0 && it.skipped > 0)
+                    && let Some(json) = self.node.peer_health(member).await
+                    && let Ok(theirs) = serde_json::from_str(&json)
+                {
+                    let ids: Vec<_> = self.health_report().applied_on(&theirs).collect();
+                    self.node.forget_skips(&ids);
+                }
+            }
+            asked = leaving().map(|it| it.boot).collect();
+        }
     }
 
     fn health_report(&self) -> HealthReport {

@@ -85,6 +85,15 @@ impl HealthReport {
         }
     }
 
+    /// The limits that skip every check here, but have applied on a member with the same policy.
+    pub(crate) fn applied_on<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = u64> {
+        let limits = self.skipping.iter().filter(|it| {
+            other.applied.contains(&it.counters_id)
+                && self.policies.get(&it.policy) == other.policies.get(&it.policy)
+        });
+        limits.map(|it| it.counters_id)
+    }
+
     pub(crate) fn add_problems(&mut self, kind: &str, texts: impl IntoIterator<Item = String>) {
         debug_assert!(super::KINDS.contains(&kind), "{kind} has no metric");
         let problems = texts.into_iter().map(|text| (kind.to_owned(), text));

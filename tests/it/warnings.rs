@@ -101,7 +101,7 @@ fn reload(dev: &Dev, policies: &str, times: usize) {
 
 #[test]
 fn a_limit_that_only_skips_is_named_with_a_similar_attribute() {
-    let dev = start();
+    let mut dev = start();
     let request = |_| json!({"policy": "api", "peer": "127.0.0.1", "method": "GET", "target": "/", "headers": ["X-Api-Key", "k"]});
     send(&dev, "/v1/check-request", 99, request);
     until_no_warning(&dev);
@@ -119,6 +119,8 @@ fn a_limit_that_only_skips_is_named_with_a_similar_attribute() {
     send(&dev, "/v1/check-request", 1, request);
     let check = |_| json!({"policy": "api", "attributes": {"user": "u", "token_count": 3}});
     send(&dev, "/v1/check", 220, check);
+    until_no_warning(&dev);
+    restart(&mut dev, 0);
     until_no_warning(&dev);
 
     // Checks under the previous definition do not hide that a reload broke the limit.
@@ -151,7 +153,7 @@ fn a_proxy_s_address_and_an_ip_that_is_no_address_are_named() {
             "/v1/check",
             count,
             |_| json!({"attributes": {"ip": ip}}),
-        )
+        );
     };
     from(499, "172.18.0.2");
     until_no_warning(&dev);

@@ -97,10 +97,27 @@ impl Node {
             .collect()
     }
 
+    /// The health report of one peer, if it arrives within 2 s.
+    #[doc(hidden)]
+    pub async fn peer_health(&self, peer: &Identity) -> Option<String> {
+        let routes = self.routes.load_full();
+        let query = self.query_peer(peer, routes.link_to(&peer.node), &Inspection::ReportHealth);
+        let Inspection::Health(json) = query.await.ok()? else {
+            return None;
+        };
+        Some(json)
+    }
+
     #[doc(hidden)]
     #[must_use]
     pub fn limit_activity(&self) -> Vec<LimitActivity> {
         self.traffic.limit_activity(self.now())
+    }
+
+    /// Leaves the checks that these limits have skipped so far out of their [activity](Self::limit_activity).
+    #[doc(hidden)]
+    pub fn forget_skips(&self, counters_ids: &[u64]) {
+        self.traffic.forget_skips(counters_ids);
     }
 
     /// The checks that this node received in the last 10 s.

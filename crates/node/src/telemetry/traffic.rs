@@ -195,6 +195,14 @@ impl Traffic {
         limits.collect()
     }
 
+    pub(crate) fn forget_skips(&self, counters_ids: &[u64]) {
+        for (limit, history) in self.histories.lock().limits.values_mut() {
+            if counters_ids.contains(&limit.counters_id()) {
+                history.skipped_at_load = limit.tally().skipped();
+            }
+        }
+    }
+
     pub(crate) fn recent_checks(&self, at: Nanos) -> CheckCounts {
         let (histories, totals) = (self.histories.lock(), self.totals());
         histories
