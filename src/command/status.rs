@@ -2,9 +2,10 @@
 
 mod expectation;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use http::StatusCode;
+use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::{sleep, timeout};
 use tollgate_api::ClusterWarnings;
 use tollgate_logs::format::Table;
@@ -93,23 +94,33 @@ impl Status {
         let mut cluster: ClusterResponse = serde_json::from_slice(&response.body)
             .map_err(|error| format!("invalid response from the node: {error}"))?;
         cluster.sort_members();
-        let list = fetch_warnings(node, token).await?;
+        let body: Option<ScopedWarnings> = fetch_warnings(node, token).await?;
+        let (list, scope) = body.map_or((None, None), |it| (Some(it.list), it.scope));
         Ok(Self {
             json: String::from_utf8_lossy(&response.body).trim().to_owned(),
             warnings: cluster.warning_lines(list.as_ref()),
-            differences: expected
-                .map_or_else(Vec::new, |it| it.differences(&cluster, list.as_ref())),
+            differences: expected.map_or_else(Vec::new, |it| {
+                it.differences(&cluster, list.as_ref(), scope.as_ref())
+            }),
             cluster,
             list,
         })
     }
 }
 
+#[derive(Deserialize)]
+struct ScopedWarnings {
+    #[serde(flatten)]
+    list: ClusterWarnings,
+    /// The token's `policies`, if it has any.
+    scope: Option<BTreeSet<String>>,
+}
+
 /// The warnings of all members; `None` from a node before release 0.4.0. The error is a message for the user.
-pub(super) async fn fetch_warnings(
+pub(super) async fn fetch_warnings<T: DeserializeOwned>(
     node: &mut Connection,
     token: Option<&str>,
-) -> Result<Option<ClusterWarnings>, String> {
+) -> Result<Option<T>, String> {
     let call = Call::read("/v1/cluster/warnings").with_token(token);
     let response = node.call(call).await.map_err(|error| error.to_string())?;
     match response.status {

@@ -68,7 +68,7 @@ impl PolicyText {
     /// The first mistake in the file.
     pub fn compile(&self, hash_key: &HashKey) -> Result<PolicyFile, ConfigError> {
         let mut policies = Policies::new();
-        let settings = self.add_to(&mut policies, hash_key)?;
+        let settings = self.add_to(&mut policies, hash_key, |_| true)?;
         Ok(PolicyFile {
             policies,
             settings,
@@ -76,10 +76,17 @@ impl PolicyText {
         })
     }
 
-    /// Compiles the file's policies into `policies`, which must have none of their names.
-    fn add_to(&self, policies: &mut Policies, hash_key: &HashKey) -> Result<Settings, ConfigError> {
+    /// Compiles the file's wanted policies into `policies`, which must have none of their names.
+    fn add_to(
+        &self,
+        policies: &mut Policies,
+        hash_key: &HashKey,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Settings, ConfigError> {
         let source = &self.0;
-        let raw: RawFile = source.parse().map_err(with_advice)?;
+        let mut raw: RawFile = source.parse().map_err(with_advice)?;
+        raw.limit.retain(|it| is_wanted(it.get_ref().policy()));
+        raw.policy.retain(|it| is_wanted(it.name.get_ref()));
         let mut linter = Linter::new(source);
         let shared = Arc::new(raw.attributes.clone().over(AttributeRules::default()));
         let mut overrides = HashMap::new();

@@ -199,6 +199,87 @@ fn expect_names_the_members_and_policies_that_differ() {
     });
 }
 
+#[test]
+fn empty_and_skipped_files_cause_warnings() {
+    let source = teams(1);
+    let (mut cluster, path) = (start(1, &source), source.path());
+    write(path, "empty", "# x");
+    let warning = "empty.toml: cannot be read: it has no limits";
+    assert_exit(path, "policies check --strict .", 2, warning);
+    restart_with(&mut cluster, &format!("policies = {path:?}"));
+    cluster.until_logged(0, warning, 1);
+
+    fs::create_dir(path.join("sub")).unwrap();
+    fs::write(path.join("shop.tml"), policy("shop", 1)).unwrap();
+    let expect = format!(
+        "status --to {} --expect . --wait 60s",
+        cluster.nodes[0].http
+    );
+    for warning in [warning, "warning: ./sub", "warning: ./shop.tml"] {
+        assert_exit(path, &expect, 0, warning);
+    }
+}
+
+#[test]
+fn a_policy_keeps_running_while_a_rejected_file_may_hold_it() {
+    let cluster = start(1, &teams(3));
+    let (live, url) = (&cluster.folder.join("policies"), cluster.urls());
+    assert_exit(live, &format!("check --to {url} --policy t0"), 0, "");
+    let moved = policy("t0", 9) + &policy("t1", 9) + &policy("t20", 9);
+    write(live, "moved", &(moved + "bad="));
+    fs::remove_file(live.join("t0.toml")).unwrap();
+    write(live, "t1", &policy("other", 7));
+    let kept = [("other", Some(7)), ("t0", Some(4)), ("t1", Some(5))];
+    until_state(&cluster, &kept, &["moved.toml"]);
+
+    fs::remove_file(live.join("t2.toml")).unwrap();
+    until_state(&cluster, &[("t2", None), ("t0", Some(4))], &["moved.toml"]);
+    write(live, "moved", &policy("t0", 9));
+    until_state(&cluster, &[("t0", Some(8)), ("t1", None)], &[]);
+}
+
+#[test]
+fn a_scoped_token_compares_only_its_own_policies() {
+    let (source, live) = (teams(2), teams(2));
+    let (mut cluster, path) = (start(2, &source), source.path());
+    let mut settings = format!("policies = {:?}", live.path());
+    for (name, scope) in [("all", ""), ("team", "policies = ['t0']")] {
+        let file = path.join(name);
+        fs::write(&file, crate::tokens::value(name)).unwrap();
+        settings = format!(
+            "{settings}\n[[http.token]]\nname = '{name}'\nfile = {file:?}\nrole = 'operator'\n{scope}"
+        );
+    }
+    restart_with(&mut cluster, &settings);
+    let to = format!("--to {} --token-file", cluster.nodes[0].http);
+    let own = format!("status {to} team --expect t0.toml");
+    assert_exit(path, &format!("{own} --wait 60s"), 0, "");
+    write(path, "t0", &policy("t0", 6));
+    assert_exit(path, &own, 1, "policy t0 differs");
+    for folder in [live.path(), &cluster.folder.join("policies")] {
+        write(folder, "t1", "bad=");
+        write(folder, "t0", &policy("t0", 6));
+    }
+    until("both members reject the file", PATIENCE, || {
+        let printed = assert_exit(path, &format!("status {to} all"), 0, "");
+        (printed.matches("are not in force").count() == 2).then_some(())
+    });
+    assert_exit(path, &format!("switch shadow on {to} all"), 0, "");
+    let printed = assert_exit(path, &format!("{own} --wait 60s"), 0, "shadow switch is ON");
+    assert_eq!(printed.matches("policies_rejected").count(), 1, "{printed}");
+    assert!(!printed.contains("t1.toml"), "{printed}");
+    assert_exit(path, &format!("status {to} all --expect ."), 1, "t1.toml:1");
+
+    let whole = format!("status {to} team --expect .");
+    let printed = assert_exit(
+        path,
+        &whole,
+        1,
+        "policy t1 is outside this token's policies",
+    );
+    assert!(!printed.contains("is missing"), "{printed}");
+}
+
 /// `.ci/long` selects tests by this module's name.
 mod upgrade {
     use super::{

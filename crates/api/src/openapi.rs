@@ -33,8 +33,8 @@ use utoipa::{
 
 use crate::operator::json::{ClusterBody, ExplanationBody, TrafficBody};
 use crate::operator::{
-    ClusterWarnings, cluster_traffic::ClusterTrafficBody, overrides::OverridesBody,
-    policies::PoliciesBody, usage::UsageBody,
+    cluster_traffic::ClusterTrafficBody, overrides::OverridesBody, policies::PoliciesBody,
+    usage::UsageBody, warnings::ClusterWarningsBody,
 };
 
 /// The name of the bearer token's security scheme.
@@ -114,7 +114,7 @@ fn components() -> Components {
         schemas_of::<responses::MiddlewareRefusal>(),
         schemas_of::<ClusterBody<'_>>(),
         schemas_of::<TrafficBody<'_>>(),
-        schemas_of::<ClusterWarnings>(),
+        schemas_of::<ClusterWarningsBody>(),
         schemas_of::<ClusterTrafficBody<'_>>(),
         schemas_of::<UsageBody<'_>>(),
         schemas_of::<PoliciesBody<'_>>(),

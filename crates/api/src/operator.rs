@@ -9,7 +9,7 @@ mod metrics;
 pub(crate) mod overrides;
 pub(crate) mod policies;
 pub(crate) mod usage;
-mod warnings;
+pub(crate) mod warnings;
 
 use std::pin::Pin;
 

@@ -1,19 +1,21 @@
 //! `tollgate status --expect`: compares the policies of every member with a file or folder.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use tollgate_api::ClusterWarnings;
 use tollgate_limit::HashKey;
 
 use crate::{
-    command::api_bodies::{ClusterResponse, Member},
+    command::{
+        api_bodies::{ClusterResponse, Member},
+        policies::print_warnings,
+    },
     config::{ConfigError, PolicyFile},
     warnings::policy_fingerprints,
 };
-
-/// The warnings that fail a comparison. A node with a rejected file cannot restart, and a member that is down may
-/// be running other policies behind a partition.
-const FAILING_WARNINGS: [&str; 2] = ["policies_rejected", "member_down"];
 
 /// The policies that every member should run.
 pub(super) struct Expectation {
@@ -27,6 +29,7 @@ impl Expectation {
     pub(super) fn load(path: &Path) -> Result<Self, ConfigError> {
         // The hash key does not affect fingerprints.
         let file = PolicyFile::load(path, &HashKey::new([0; 16]))?;
+        print_warnings(&file);
         Ok(Self {
             policies: policy_fingerprints(&file.policies, &file.settings),
             limits: format!("{:016x}", file.policies.fingerprint()),
@@ -38,12 +41,14 @@ impl Expectation {
         &self,
         cluster: &ClusterResponse,
         list: Option<&ClusterWarnings>,
+        scope: Option<&BTreeSet<String>>,
     ) -> Vec<String> {
+        let is_visible = |name: &str| scope.is_none_or(|it| it.contains(name));
         let reports = list.iter().flat_map(|it| &it.members);
         let reports: BTreeMap<_, _> = reports.map(|it| (&it.id, &it.policies)).collect();
         let mut members = BTreeMap::<String, Vec<&str>>::new();
         for (id, policies) in &reports {
-            for difference in self.compare(policies) {
+            for difference in self.compare(policies, is_visible) {
                 members.entry(difference).or_default().push(id);
             }
         }
@@ -58,16 +63,33 @@ impl Expectation {
                 .push(&member.id);
         }
         let warnings = list.iter().flat_map(|it| &it.warnings);
-        let failing = warnings.filter(|it| FAILING_WARNINGS.contains(&it.kind.as_str()));
+        let failing = warnings.filter(|it| match it.kind.as_str() {
+            // It may be running other policies behind a partition.
+            "member_down" => true,
+            // The node cannot restart, but the file may be another team's.
+            "policies_rejected" => scope.is_none(),
+            _ => false,
+        });
+        let hidden = self.policies.keys().filter(|it| !is_visible(it));
+        let hidden = hidden.map(|name| {
+            format!("policy {name} is outside this token's policies, so it cannot be compared")
+        });
         let lines = members
             .iter()
             .map(|(difference, ids)| format!("{}: {difference}", ids.join(", ")));
-        lines.chain(failing.map(|it| it.message.clone())).collect()
+        lines
+            .chain(hidden)
+            .chain(failing.map(|it| it.message.clone()))
+            .collect()
     }
 
-    fn compare(&self, running: &BTreeMap<String, String>) -> Vec<String> {
+    fn compare(
+        &self,
+        running: &BTreeMap<String, String>,
+        is_visible: impl Fn(&str) -> bool,
+    ) -> Vec<String> {
         let mut differences = Vec::new();
-        for (name, expected) in &self.policies {
+        for (name, expected) in self.policies.iter().filter(|it| is_visible(it.0)) {
             match running.get(name) {
                 Some(found) if found == expected => {}
                 Some(_) => differences.push(format!("policy {name} differs")),

@@ -3,13 +3,13 @@
 //! Invariant: a policy belongs to one file. A file cannot take a policy from another file that still defines it.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use tollgate_limit::{HashKey, Policies};
+use tollgate_limit::{DEFAULT_POLICY, HashKey, Policies};
 
 use super::{PolicyFile, PolicyText, Settings, raw_limit::RawFile};
 use crate::config::{
@@ -17,24 +17,32 @@ use crate::config::{
     folder::{check_size, unreadable, visible_entries},
 };
 
-/// The last good version of each file.
+/// The endings of skipped files that were probably meant to be read.
+const MISTYPED_ENDINGS: [&str; 4] = [".tml", ".tom", ".tmol", ".toml.txt"];
+
+/// The policies that a node runs from a folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PolicyFolder(BTreeMap<PathBuf, Arc<ValidFile>>);
+pub(crate) struct PolicyFolder {
+    /// The last good version of each file.
+    files: BTreeMap<PathBuf, Arc<ValidFile>>,
+    /// The policies that may have moved to a rejected file, with the version that last defined them.
+    retained: Vec<(Arc<ValidFile>, BTreeSet<String>)>,
+}
 
 impl PolicyFolder {
     /// The folder after reading `texts`, and the errors of the files that keep their previous version.
     pub(crate) fn updated(&self, texts: &FolderTexts) -> (Self, BTreeMap<PathBuf, ConfigError>) {
         let (mut next, mut errors) = (Self::default(), BTreeMap::new());
         let mut reject = |next: &mut Self, path: PathBuf, error| {
-            match self.0.get(&path) {
-                Some(previous) => next.0.insert(path.clone(), Arc::clone(previous)),
-                None => next.0.remove(&path),
+            match self.files.get(&path) {
+                Some(previous) => next.files.insert(path.clone(), Arc::clone(previous)),
+                None => next.files.remove(&path),
             };
             errors.insert(path, error);
         };
         for (path, text) in &texts.files {
             match text.clone().and_then(|text| self.validate(path, text)) {
-                Ok(file) => drop(next.0.insert(path.clone(), file)),
+                Ok(file) => drop(next.files.insert(path.clone(), file)),
                 Err(error) => reject(&mut next, path.clone(), error),
             }
         }
@@ -42,7 +50,31 @@ impl PolicyFolder {
         while let Some((path, error)) = next.first_conflict(self) {
             reject(&mut next, path, error);
         }
+        let rejected = texts.files.iter().filter(|it| errors.contains_key(&it.0));
+        next.retain_moved(self, |name| {
+            rejected.clone().any(|(path, text)| match text {
+                Ok(text) => may_define(text.0.text(), name),
+                Err(_) => !self.files.contains_key(path),
+            })
+        });
         (next, errors)
+    }
+
+    /// Keeps the policies of `previous` that no file defines any more, if they may have moved.
+    fn retain_moved(&mut self, previous: &Self, may_have_moved: impl Fn(&str) -> bool) {
+        let defined: BTreeSet<_> = self
+            .files
+            .values()
+            .flat_map(|it| it.policies.keys())
+            .collect();
+        let files = previous.files.values();
+        let files = files.map(|it| (Arc::clone(it), it.policies.keys().cloned().collect()));
+        for (file, mut names) in previous.retained.iter().cloned().chain(files) {
+            names.retain(|name| !defined.contains(name) && may_have_moved(name));
+            if !names.is_empty() {
+                self.retained.push((file, names));
+            }
+        }
     }
 
     /// Compiles the files, as [`Self::updated`] chose them for `texts`.
@@ -52,10 +84,23 @@ impl PolicyFolder {
         hash_key: &HashKey,
     ) -> Result<PolicyFile, ConfigError> {
         let (mut policies, mut settings) = (Policies::new(), Settings::default());
-        let skipped = |path: &PathBuf| unreadable(path, "policies are not read from subfolders");
-        settings.warnings = texts.subfolders.iter().map(skipped).collect();
-        for file in self.0.values() {
-            settings.extend(file.text.add_to(&mut policies, hash_key)?);
+        for (path, reason) in &texts.skipped {
+            settings.warnings.push(unreadable(path, *reason));
+        }
+        for (path, file) in &self.files {
+            if file.policies.is_empty() {
+                let reason = "it has no limits; restore them, or delete the file";
+                settings.warnings.push(unreadable(path, reason));
+            }
+            settings.extend(file.text.add_to(&mut policies, hash_key, |_| true)?);
+        }
+        for (file, names) in &self.retained {
+            let mut retained = file
+                .text
+                .add_to(&mut policies, hash_key, |it| names.contains(it))?;
+            // They would point into a text that no longer exists.
+            retained.warnings.clear();
+            settings.extend(retained);
         }
         settings.folder = Some(self.clone());
         Ok(PolicyFile {
@@ -66,7 +111,7 @@ impl PolicyFolder {
     }
 
     fn validate(&self, path: &Path, text: PolicyText) -> Result<Arc<ValidFile>, ConfigError> {
-        let previous = self.0.get(path);
+        let previous = self.files.get(path);
         if let Some(unchanged) = previous.filter(|it| it.text == text) {
             return Ok(Arc::clone(unchanged));
         }
@@ -81,7 +126,7 @@ impl PolicyFolder {
     /// A file that defines another file's policy. The file that had it in `previous` keeps it, or else the first.
     fn first_conflict(&self, previous: &Self) -> Option<(PathBuf, ConfigError)> {
         let mut owners = HashMap::new();
-        for (path, file) in &self.0 {
+        for (path, file) in &self.files {
             for (name, span) in &file.policies {
                 let second = (path, &file.text.0, span);
                 let Some(first) = owners.insert(name, second) else {
@@ -89,7 +134,7 @@ impl PolicyFolder {
                 };
                 let had_it = |file: &Arc<ValidFile>| file.policies.contains_key(name);
                 let ((owner, ..), (path, source, span)) =
-                    match previous.0.get(path).is_some_and(had_it) {
+                    match previous.files.get(path).is_some_and(had_it) {
                         true => (second, first),
                         false => (first, second),
                     };
@@ -100,6 +145,19 @@ impl PolicyFolder {
         }
         None
     }
+}
+
+/// Whether a text, which need not be TOML, has the name as a word. The default policy needs no name.
+fn may_define(text: &str, policy: &str) -> bool {
+    let is_in_word = |it: char| it.is_alphanumeric() || it == '-' || it == '_';
+    policy == DEFAULT_POLICY
+        || text.match_indices(policy).any(|(start, _)| {
+            let (before, after) = (
+                text.split_at(start).0,
+                text.split_at(start + policy.len()).1,
+            );
+            !before.ends_with(is_in_word) && !after.starts_with(is_in_word)
+        })
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -130,7 +188,8 @@ impl ValidFile {
 #[derive(Debug, Default)]
 pub(crate) struct FolderTexts {
     files: Vec<(PathBuf, Result<PolicyText, ConfigError>)>,
-    subfolders: Vec<PathBuf>,
+    /// The skipped entries that cause a warning, each with the reason.
+    skipped: Vec<(PathBuf, &'static str)>,
 }
 
 impl FolderTexts {
@@ -148,7 +207,16 @@ impl FolderTexts {
                 bytes += text.as_ref().map_or(0, |text| text.0.text().len());
                 texts.files.push((path, text));
             } else if path.is_dir() {
-                texts.subfolders.push(path);
+                texts
+                    .skipped
+                    .push((path, "policies are not read from subfolders"));
+            } else if MISTYPED_ENDINGS
+                .iter()
+                .any(|it| path.to_string_lossy().to_lowercase().ends_with(it))
+            {
+                texts
+                    .skipped
+                    .push((path, "policies are read only from .toml files"));
             }
             check_size(folder, entries, bytes)?;
         }
@@ -172,7 +240,11 @@ impl FolderTexts {
 
     /// Changes when a name or a text does.
     pub(crate) fn digest(&self) -> Digest {
-        let paths = self.files.iter().map(|it| &it.0).chain(&self.subfolders);
+        let paths = self
+            .files
+            .iter()
+            .map(|it| &it.0)
+            .chain(self.skipped.iter().map(|it| &it.0));
         let texts = self
             .files
             .iter()

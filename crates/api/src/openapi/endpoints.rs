@@ -9,8 +9,8 @@ use super::{
 };
 use crate::operator::json::{ClusterBody, ExplanationBody, SwitchesBody, TrafficBody};
 use crate::operator::{
-    ClusterWarnings, cluster_traffic::ClusterTrafficBody, overrides::OverridesBody,
-    policies::PoliciesBody, usage::UsageBody,
+    cluster_traffic::ClusterTrafficBody, overrides::OverridesBody, policies::PoliciesBody,
+    usage::UsageBody, warnings::ClusterWarningsBody,
 };
 
 /// The description of one endpoint.
@@ -248,7 +248,11 @@ fn inspection() -> Vec<Endpoint> {
             error_statuses: &[400, 404],
             ..json("/v1/usage", name::<UsageBody<'_>>(), usage)
         },
-        json("/v1/cluster/warnings", name::<ClusterWarnings>(), warnings),
+        json(
+            "/v1/cluster/warnings",
+            name::<ClusterWarningsBody>(),
+            warnings,
+        ),
         json("/v1/policies", name::<PoliciesBody<'_>>(), policies),
     ]
 }

@@ -1,18 +1,30 @@
 //! The body of `GET /v1/cluster/warnings`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// The problems of the whole cluster.
 #[doc(hidden)]
-#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct ClusterWarnings {
     /// Most urgent first.
     pub warnings: Vec<ClusterWarning>,
     /// The members that have reported.
     pub members: Vec<MemberPolicies>,
+}
+
+/// The problems of the whole cluster, as far as the caller may see them.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ClusterWarningsBody {
+    /// Most urgent first.
+    pub(crate) warnings: Vec<ClusterWarning>,
+    /// The members that have reported.
+    pub(crate) members: Vec<MemberPolicies>,
+    /// The `policies` of the caller's token, if it has any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) scope: Option<BTreeSet<String>>,
 }
 
 /// One problem.

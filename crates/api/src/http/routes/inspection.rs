@@ -23,14 +23,25 @@ use crate::{
     },
     limiter::Checker,
     operator::{
-        Inspector, Operator,
+        ClusterWarning, Inspector, Operator,
         cluster_traffic::ClusterTrafficBody,
         policies::PoliciesBody,
         usage::{Customer, MAX_COUNTERS, UsageBody, candidate_attributes, read_usage},
+        warnings::ClusterWarningsBody,
     },
 };
 
 const DEFAULT_PERIOD_MS: u32 = 300_000;
+/// The kinds of warnings whose text cannot quote a policy.
+const PUBLIC_WARNINGS: [&str; 7] = [
+    "switch_on",
+    "member_down",
+    "member_unreachable",
+    "clock",
+    "fallback",
+    "older_release",
+    "policies_differ",
+];
 
 /// `GET /v1/cluster/traffic?period=`.
 pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
@@ -80,18 +91,38 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
         found
             .warnings
             .retain(|it| it.policy.as_deref().is_none_or(|name| scope.contains(name)));
-        for warning in &mut found.warnings {
-            // A warning without a policy can quote any of them.
-            if warning.policy.is_none() && !scope.is_all() {
-                let kind = &warning.kind;
-                warning.message = format!(
-                    "the cluster reports `{kind}`; a token without `policies` can see the details"
-                );
-            }
+        if !scope.is_all() {
+            redact(&mut found.warnings);
         }
-        Ok(to_json(&found))
+        Ok(to_json(&ClusterWarningsBody {
+            warnings: found.warnings,
+            members: found.members,
+            scope: scope.0.cloned(),
+        }))
     };
     json_response(body.await)
+}
+
+/// Hides the texts that could quote any policy, and merges the warnings that then read the same.
+fn redact(warnings: &mut Vec<ClusterWarning>) {
+    for warning in &mut *warnings {
+        let kind = warning.kind.as_str();
+        if warning.policy.is_none() && !PUBLIC_WARNINGS.contains(&kind) {
+            warning.message = format!(
+                "the cluster reports `{kind}`; a token without `policies` can see the details"
+            );
+        }
+    }
+    // The list is ordered by kind.
+    warnings.dedup_by(|next, kept| {
+        let is_repeated = next.message == kept.message;
+        if is_repeated {
+            kept.members.append(&mut next.members);
+            kept.members.sort_unstable();
+            kept.members.dedup();
+        }
+        is_repeated
+    });
 }
 
 /// `GET /v1/usage?policy=&value=&attr.<name>=`.
