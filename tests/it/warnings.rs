@@ -198,10 +198,8 @@ fn the_files_of_another_member_are_named() {
     }
     let (config, own) = (&dev.nodes[0].config, dev.folder.join("own.toml"));
     fs::write(&own, POLICIES).unwrap();
-    let changed = fs::read_to_string(config)
-        .unwrap()
-        .replace("policies.toml", "own.toml");
-    fs::write(config, changed).unwrap();
+    let settings = fs::read_to_string(config).unwrap();
+    fs::write(config, format!("policies = 'own.toml'\n{settings}")).unwrap();
     dev.restart(0);
     until_warned(
         &dev,

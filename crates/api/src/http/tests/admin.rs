@@ -108,7 +108,7 @@ async fn the_cluster_view_is_rendered() {
             "this node cannot reach a majority of the cluster, so its responses are degraded; \
              repair the network or restart n5, n6, or run `tollgate members forget ID` for each \
              node that is gone for good",
-            "the direct link to n1 is down; n3 relays its traffic",
+            "the direct link to n1 is down; n3 relays its traffic; check UDP between the two nodes",
             "check_deadline_ms = 50 does not cover the round trip to n2, so limits can be exceeded; \
              set it to at least 250",
         ]
