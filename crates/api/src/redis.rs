@@ -46,14 +46,20 @@ pub struct RedisConfig {
     /// Whether callers on a network listener may refund without a token. Default `false`.
     pub open_refunds: bool,
     /// TLS for TCP connections. A replacement applies to new connections. Default none.
+    #[doc(hidden)]
     pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
     /// Whether `tls` requires client certificates. Being local then does not make a caller trusted.
+    #[doc(hidden)]
     pub verifies_clients: bool,
     /// The memory for incomplete commands, transactions and unread replies.
     pub budget: RequestBudget,
     /// Bounds the connections that have not presented the token.
     pub unauthenticated: Unauthenticated,
 }
+
+// Released as unwind-safe. The shared settings are replaced whole, so a panic cannot leave them half changed.
+impl std::panic::UnwindSafe for RedisConfig {}
+impl std::panic::RefUnwindSafe for RedisConfig {}
 
 /// The Redis front end of one node, shared by all of its listeners.
 pub struct Redis {

@@ -73,10 +73,15 @@ pub struct HttpOptions {
     /// The memory for request bodies.
     pub budget: RequestBudget,
     /// TLS for TCP connections. A replacement applies to new connections. Default none.
+    #[doc(hidden)]
     pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
     /// The limit on connections that have yet to send their first request.
     pub unauthenticated: Unauthenticated,
 }
+
+// Released as unwind-safe. The shared settings are replaced whole, so a panic cannot leave them half changed.
+impl std::panic::UnwindSafe for HttpOptions {}
+impl std::panic::RefUnwindSafe for HttpOptions {}
 
 impl HttpOptions {
     /// The tokens that these settings accept.
