@@ -32,6 +32,8 @@ fn answers_on_call_questions_with_forty_policies() {
             "nothing scrolls sideways",
             "document.documentElement.scrollWidth <= innerWidth",
         );
+        let is_folded = format!("byId('more-problems').open === {}", width > 400);
+        page.until("only a phone folds the warnings", &is_folded);
         let top = "byId('keys').rows[1].getBoundingClientRect().bottom + scrollY < innerHeight";
         page.until("the most refused key is on the first screen", top);
         let name = format!("look-up-{width}.png");

@@ -283,7 +283,9 @@ for (const [id, choice] of [["all-limits", "allLimits"], ["all-keys", "allKeys"]
   };
 }
 // On a phone, the list would push the keys off the first screen.
-byId("more-problems").open = !matchMedia("(max-width: 40rem)").matches;
+const phone = matchMedia("(max-width: 40rem)");
+phone.onchange = () => (byId("more-problems").open = !phone.matches);
+phone.onchange();
 byId("limit-filter").oninput = () => showLimits(latest.traffic, latest.overrides);
 // Following these links would replace the look-up in the URL.
 for (const link of document.querySelectorAll("nav a")) {
