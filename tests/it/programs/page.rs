@@ -113,7 +113,7 @@ fn offers_only_what_a_named_token_allows() {
     for (name, wanted) in [
         (
             "check",
-            "!byId('login').hidden && byId('summary').textContent.includes('requires `read`')",
+            "!byId('login').hidden && byId('summary').textContent.includes('requires “read”')",
         ),
         (
             "read",
