@@ -130,19 +130,19 @@ def reload_stall(options: argparse.Namespace) -> None:
             pool.submit(poll_page, url, done),
             pool.submit(time_checks, url, done),
         )
+
+        def reloads() -> int:
+            # The import has filled the log. Reading all of it would hold the GIL, and so delay the timed checks.
+            with (folder / "n1.log").open("rb") as log:
+                log.seek(-10_000, os.SEEK_END)
+                return log.read().count(b"new policies are in force")
+
         try:
             for count in range(1, RELOADS + 1):
                 (folder / "policies.toml").write_text(
                     POLICIES.replace("1000000", str(1_000_000 + count))
                 )
-                wait_until(
-                    lambda n=count: (
-                        (folder / "n1.log")
-                        .read_text()
-                        .count("new policies are in force")
-                        >= n
-                    )
-                )
+                wait_until(lambda n=count: reloads() >= n)
         finally:
             done.set()
         polls.result()
