@@ -247,6 +247,9 @@ impl Entry {
         } else if member.generation.saturating_sub(self.loss.generation) >= GENERATION_STEP {
             // The process went down and came back with its counters. Tell the peers that missed its return.
             Fate::Retract
+        } else if member.phase == Phase::Leaving && member.generation > self.loss.generation {
+            // The process has begun to hand off its counters since the report, and will be gone before the skew ends.
+            Fate::Retract
         } else if self.age(now) >= DETECTION_SKEW {
             // A peer saw the process go down, but this node still has not.
             Fate::Remove
@@ -508,13 +511,23 @@ mod tests {
     }
 
     #[test]
-    fn a_rejoin_retracts_a_loss_and_a_phase_change_does_not() {
+    fn a_rejoin_retracts_a_loss_and_becoming_active_does_not() {
         for (generation, is_lost) in [(2, true), (REJOINED, false)] {
             let (lost, present) = (LostSlots::default(), view([member(EXCESS, generation)]));
             lost.merge(Nanos::ZERO, vec![loss(EXCESS)], &present);
             lost.update(Nanos::ZERO, &present, |_| false);
             assert_eq!(is_marked(&lost, Nanos::ZERO, &view([])), [is_lost; 2]);
         }
+    }
+
+    #[test]
+    fn a_later_departure_retracts_a_loss() {
+        let mut leaving = member(EXCESS, 2);
+        leaving.phase = Phase::Leaving;
+        let (lost, present) = (LostSlots::default(), view([leaving]));
+        lost.merge(Nanos::ZERO, vec![loss(EXCESS)], &present);
+        lost.update(Nanos::ZERO, &present, |_| false);
+        assert_eq!(is_marked(&lost, Nanos::ZERO, &view([])), [false; 2]);
     }
 
     #[test]
