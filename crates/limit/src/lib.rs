@@ -89,5 +89,8 @@ pub use self::{
     verdict::{DecidedBy, Mode, Outcome, Reason, Verdict},
 };
 
+#[doc(hidden)]
+pub use self::policy::share::Share;
+
 #[expect(deprecated, reason = "released names stay exported")]
 pub use self::deprecated::{Application, Applied, Call, Counter, Merged, Settling, Writer};

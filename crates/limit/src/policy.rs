@@ -15,6 +15,7 @@ mod outcome_metrics;
 pub(crate) mod overrides;
 mod route;
 mod set_aside;
+pub(crate) mod share;
 mod skip_cause;
 pub(crate) mod spec;
 mod tiers;

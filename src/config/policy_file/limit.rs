@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc};
 use tollgate_limit::{
     AttributeRules, BanSpec, BurstTiers, CostSource, Counted, DEFAULT_IPV6_PREFIX, Fallback,
     HashKey, Limit, LimitNumber, LimitOptions, LimitSpec, NumberSource, Policies, PolicyError,
-    SetAsideSpec,
+    SetAsideSpec, Share,
 };
 use toml::Spanned;
 
@@ -14,7 +14,11 @@ use super::{
     raw_amount::{RawNumber, RawSource},
     raw_limit::{Conditions, Places, RawBan, RawLimit, RawSetAside},
 };
-use crate::config::{error::ConfigError, raw::Whole, source::Source};
+use crate::config::{
+    error::ConfigError,
+    raw::{Factor, Whole},
+    source::Source,
+};
 
 /// The attribute whose values are grouped by network.
 const ADDRESS: &str = "ip";
@@ -47,6 +51,8 @@ pub(super) fn add_limit(
         options.ban_within = ban.within.as_ref().map(|it| it.get_ref().0);
     }
     add_variables(raw, &mut options);
+    add_shares(source, raw, &mut options)?;
+    options.is_metered = raw.meter.as_ref().is_some_and(|it| *it.get_ref());
     let limit = Limit::with_options(raw.policy(), spec, options, hash_key)
         .map_err(|error| source.spec_mistake(places.place(&error.field), error))?;
     policies.add(raw.policy(), limit).map_err(|error| {
@@ -83,6 +89,34 @@ fn add_variables(raw: &RawLimit, options: &mut LimitOptions) {
         options.starts.clone_from(&starts.default);
         options.starts_from = starts.from.clone().map(Spanned::into_inner);
     }
+}
+
+/// Adds `tolerance` and `notify_at`.
+fn add_shares(
+    source: &Source,
+    raw: &RawLimit,
+    options: &mut LimitOptions,
+) -> Result<(), ConfigError> {
+    let share_of = |field, written: &Spanned<Factor>, expected: &str| {
+        let fraction = written.get_ref().0;
+        Share::new(fraction).ok_or_else(|| {
+            let problem = format!("{fraction} is out of range");
+            source.mistake(&written.span(), field, problem, expected)
+        })
+    };
+    if let Some(tolerance) = raw.tolerance.as_ref().filter(|it| it.get_ref().0 != 0.0) {
+        let expected = "a share from 0 to 1, such as 0.05 for 5%";
+        options.tolerance = Some(share_of("tolerance", tolerance, expected)?);
+    }
+    for threshold in raw.notify_at.iter().flat_map(Spanned::get_ref) {
+        let expected = "a share above 0 and at most 1, such as 0.8 for 80%";
+        options
+            .notify_at
+            .push(share_of("notify_at", threshold, expected)?);
+    }
+    options.notify_at.sort_unstable();
+    options.notify_at.dedup();
+    Ok(())
 }
 
 fn spec_of(source: &Source, places: &Places, raw: &RawLimit) -> Result<LimitSpec, ConfigError> {

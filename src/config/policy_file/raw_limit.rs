@@ -86,6 +86,9 @@ pub(super) struct RawLimit {
     pub(super) required: bool,
     pub(super) starts: Option<Spanned<RawStarts>>,
     pub(super) ipv4_prefix: Option<Spanned<Whole>>,
+    pub(super) tolerance: Option<Spanned<Factor>>,
+    pub(super) notify_at: Option<Spanned<Vec<Spanned<Factor>>>>,
+    pub(super) meter: Option<Spanned<bool>>,
 }
 
 impl RawLimit {
@@ -173,6 +176,9 @@ impl Places {
         places.add("set_aside", raw.set_aside.as_ref());
         places.add("starts", raw.starts.as_ref());
         places.add("ipv4_prefix", raw.ipv4_prefix.as_ref());
+        places.add("tolerance", raw.tolerance.as_ref());
+        places.add("notify_at", raw.notify_at.as_ref());
+        places.add("meter", raw.meter.as_ref());
         places.add_nested(raw);
         places
     }

@@ -37,6 +37,7 @@ use crate::{
         limit_from_request::{InvalidValue, PerCheckRule},
         matching_and_exemptions::{Matcher, Mismatch},
         set_aside::{SetAside, SetAsideShare},
+        share::{self, Share},
         spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
         tiers::{TierRules, Tiers, compile_tiers},
     },
@@ -77,6 +78,9 @@ struct Shared {
     /// A hash of all settings, by which nodes notice that their policy files differ.
     fingerprint: u64,
     description: LimitDescription,
+    tolerance: Option<Share>,
+    notify_at: Vec<Share>,
+    is_metered: bool,
 }
 
 /// How a limit applies to a check: its counter, its rule, and what the check costs.
@@ -141,6 +145,7 @@ impl Limit {
     ) -> Result<Self, SpecError> {
         validate_name("name", &spec.name)?;
         validate_key(&spec.key)?;
+        share::validate(&spec, &options)?;
         let rules = RuleSelector::compile(&spec, &options)?;
         let refusal_ban_rule = compile_refusal_ban(&rules.tiers, &options)?;
         let fingerprint = fingerprint_of(&spec, &options);
@@ -179,6 +184,9 @@ impl Limit {
             refusal_ban_rule,
             fingerprint,
             description,
+            tolerance: options.tolerance,
+            notify_at: options.notify_at,
+            is_metered: options.is_metered,
         };
         Ok(Self {
             shared: Arc::new(shared),
@@ -299,6 +307,27 @@ impl Limit {
     #[must_use]
     pub const fn falls_back_in_minority(&self) -> bool {
         self.falls_back_in_minority
+    }
+
+    /// The share of the capacity that entry nodes may admit on credit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tolerance(&self) -> Option<Share> {
+        self.shared.tolerance
+    }
+
+    /// The shares of the capacity at which a key causes an event, in ascending order.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn notify_at(&self) -> &[Share] {
+        &self.shared.notify_at
+    }
+
+    /// Whether events report each key's usage.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_metered(&self) -> bool {
+        self.shared.is_metered
     }
 
     pub(super) fn attribute_rules(&self) -> &Arc<AttributeRules> {

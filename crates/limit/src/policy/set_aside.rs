@@ -7,6 +7,7 @@
 use super::{
     defaults_and_bounds::validate_attribute_name,
     match_patterns::Condition,
+    share::Share,
     spec::{SetAsideSpec, SpecError},
 };
 use crate::{
@@ -48,21 +49,9 @@ impl SetAside {
 
 /// The share of a limit's capacity that is set aside for listed callers.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SetAsideShare {
-    millionths: u64,
-}
+pub(super) struct SetAsideShare(Share);
 
 impl SetAsideShare {
-    const MILLION: u64 = 1_000_000;
-
-    #[expect(
-        clippy::as_conversions,
-        clippy::cast_possible_truncation,
-        clippy::cast_precision_loss,
-        clippy::cast_sign_loss,
-        clippy::float_arithmetic,
-        reason = "converts a share between 0 and 1 to millionths"
-    )]
     pub(super) fn compile(spec: &SetAsideSpec) -> Result<Self, SpecError> {
         validate_attribute_name("set_aside.by", &spec.attribute)?;
         if spec.values.is_empty() || spec.values.len() > MAX_VALUES {
@@ -72,25 +61,15 @@ impl SetAsideShare {
                 "from 1 to 1024 values",
             ));
         }
-        if !(spec.share > 0.0 && spec.share <= 1.0) {
+        Share::new(spec.share).map(Self).ok_or_else(|| {
             let problem = format!("{} is out of range", spec.share);
-            return Err(SpecError::new(
-                "set_aside.share",
-                problem,
-                "above 0 and at most 1",
-            ));
-        }
-        let millionths = (spec.share * Self::MILLION as f64).round() as u64;
-        Ok(Self {
-            millionths: millionths.clamp(1, Self::MILLION),
+            SpecError::new("set_aside.share", problem, "above 0 and at most 1")
         })
     }
 
     /// `rule` with this share of its capacity set aside, rounded up to whole units.
     pub(super) fn withhold_from(self, mut rule: Rule) -> Rule {
-        let product = u128::from(rule.capacity()).saturating_mul(self.millionths.into());
-        let units = u64::try_from(product.div_ceil(Self::MILLION.into())).unwrap_or(u64::MAX);
-        rule.set_aside = units.min(rule.capacity());
+        rule.set_aside = self.0.ceil_of(rule.capacity());
         rule
     }
 }

@@ -6,6 +6,7 @@ use std::{fmt, sync::Arc};
 
 use thiserror::Error;
 
+use super::share::Share;
 use crate::{calendar::CalendarUnit, request::AttributeRules, units::Nanos};
 
 /// An unvalidated limit. [`Limit::new`](crate::Limit::new) validates it.
@@ -67,6 +68,15 @@ pub struct LimitOptions {
     pub ban_within: Option<Nanos>,
     /// The length of the prefix that groups IPv4 addresses in the key, 1 to 32. `None` is 32.
     pub ipv4_prefix: Option<u8>,
+    /// The share of the capacity that entry nodes may admit on credit.
+    #[doc(hidden)]
+    pub tolerance: Option<Share>,
+    /// The shares of the capacity at which a key causes an event, sorted and distinct.
+    #[doc(hidden)]
+    pub notify_at: Vec<Share>,
+    /// Whether events report each key's usage.
+    #[doc(hidden)]
+    pub is_metered: bool,
 }
 
 // Nodes compare their policies by a hash of this output. The options that 0.2.0 lacks appear only
@@ -91,6 +101,13 @@ impl fmt::Debug for LimitOptions {
         set(out, "ban_after", self.ban_after);
         set(out, "ban_within", self.ban_within);
         set(out, "ipv4_prefix", self.ipv4_prefix);
+        set(out, "tolerance", self.tolerance);
+        set(
+            out,
+            "notify_at",
+            Some(&self.notify_at).filter(|it| !it.is_empty()),
+        );
+        set(out, "meter", self.is_metered.then_some(true));
         out.finish()
     }
 }
