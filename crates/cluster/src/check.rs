@@ -1,11 +1,12 @@
 //! The rules for a *check* (a rate-limit request) between its *entry node*, which the client asked, and key owners.
 //!
 //! A key's *standby* keeps a replica of the owner's counter. The *receiving node* is any node that gets a forwarded
-//! check. `key_map` is the bounded map behind `negative_cache` and `fallback_verdict`.
+//! check. `key_map` is the bounded map behind `credit`, `negative_cache` and `fallback_verdict`.
 //!
 //! | Module | Runs on | Decides |
 //! | --- | --- | --- |
 //! | `group_by_owner` | entry node | which node decides each limit |
+//! | `credit` | entry node | whether a check is admitted before its owner is charged |
 //! | `negative_cache` | entry node | whether a recent refusal is repeated without asking the owner |
 //! | `in_flight` | entry node | when a forwarded check times out |
 //! | `retry_and_failover` | entry node | whether to resend, ask the standby or fall back after a forward fails |
@@ -16,6 +17,7 @@
 //! | `provisional_charges` | receiving node | whether a refusal may be due to a charge that will be rolled back |
 
 pub(crate) mod combine_and_roll_back;
+pub(crate) mod credit;
 pub(crate) mod decide_or_relay;
 pub(crate) mod fallback_verdict;
 pub(crate) mod group_by_owner;

@@ -10,7 +10,7 @@
 //! INV-LATE-COUNTS-NOTHING ([`PauseWatch`]), INV-DECIDED-ONCE ([`DedupRing`]), INV-GIVEN-BACK-ONCE
 //! ([`AdjustmentWindow`]), INV-REFUSAL-KEEPS-NOTHING ([`Combiner`]), INV-DENIAL-SOUND ([`NegativeCache`]),
 //! INV-SWITCHES-CONVERGE ([`SwitchBoard`]), INV-STATE-CONVERGES ([`StateMap`]),
-//! INV-OWED-UNTIL-ACKNOWLEDGED ([`ReportScheduler`]).
+//! INV-OWED-UNTIL-ACKNOWLEDGED ([`ReportScheduler`]), INV-CREDIT-BOUNDED (`CreditAccounts`).
 
 #![warn(
     clippy::arithmetic_side_effects,
@@ -91,6 +91,11 @@ pub use self::{
     replication_stream::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender},
     series_transfer::{MergeCounts, merge_series},
     switch_registers::{Switch, SwitchBoard},
+};
+
+#[doc(hidden)]
+pub use self::check::credit::{
+    ChargeDue, CreditAccounts, CreditTerms, MAX_CREDIT_ACCOUNTS, OwnerResponse,
 };
 
 #[expect(deprecated, reason = "released names stay exported")]

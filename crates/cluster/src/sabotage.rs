@@ -62,6 +62,8 @@ pub enum NodeMutant {
     ReceiptReusable,
     /// Failures that a node counted locally during fallback are reported to the owner a second time.
     FailuresReportedTwice,
+    /// A key without a current reading is taken for unused, so that each membership change renews its credit.
+    CreditWithoutReading,
 }
 
 impl NodeMutant {

@@ -57,6 +57,8 @@ impl ChargedAt {
             DecidedBy::Standby | DecidedBy::Fallback if decision.awaits_cost() => Some(Self::Owner),
             DecidedBy::Standby => Some(Self::Standby),
             DecidedBy::Fallback => Some(Self::Local),
+            // An admission on credit.
+            DecidedBy::Cached if decision.verdict.is_allowed() => Some(Self::Owner),
             // Neither a cached refusal nor the kill switch charges a counter.
             DecidedBy::Cached | DecidedBy::Switch => None,
         }

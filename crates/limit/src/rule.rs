@@ -322,7 +322,9 @@ pub struct FixedWindow {
 
 impl FixedWindow {
     /// The start and end of the window that contains Unix time `unix`.
-    pub(crate) fn window_at(&self, unix: Nanos) -> (Nanos, Nanos) {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn window_at(&self, unix: Nanos) -> (Nanos, Nanos) {
         match self.alignment {
             Alignment::Epoch(window) => epoch_window_at(window, unix),
             Alignment::Calendar(unit, zone) => window_at(unit, zone, unix),

@@ -131,7 +131,7 @@ pub enum DecidedBy {
     Owner,
     /// The key's standby: the node that holds a replica and decides while the owner does not respond.
     Standby,
-    /// The node that received the check, from its cache of recent refusals.
+    /// The node that received the check, from its cache of recent refusals, or from the credit of a `tolerance`.
     Cached,
     /// The node that received the check, by the limit's fallback: count against a local share, allow or deny.
     Fallback,

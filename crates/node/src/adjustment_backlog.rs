@@ -13,7 +13,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{Ask, Nanos, NodeId};
 use tollgate_wire::identity::BootId;
@@ -34,12 +34,29 @@ pub(crate) struct AdjustmentBacklog {
 
 /// One or more reserved places, which are freed on drop.
 #[derive(Debug)]
-pub(crate) struct BacklogRoom(OwnedSemaphorePermit);
+pub(crate) struct BacklogRoom {
+    places: OwnedSemaphorePermit,
+    on_drop: Option<oneshot::Sender<()>>,
+}
 
 impl BacklogRoom {
+    const fn new(places: OwnedSemaphorePermit) -> Self {
+        Self {
+            places,
+            on_drop: None,
+        }
+    }
+
+    /// Completes when the room is dropped, which is when its adjustment has been applied or has expired.
+    pub(crate) fn freed(&mut self) -> impl Future<Output = ()> + use<> {
+        let (sender, receiver) = oneshot::channel();
+        self.on_drop = Some(sender);
+        async { receiver.await.unwrap_or_default() }
+    }
+
     /// Splits off one place. Returns `None` if no place is left.
     pub(crate) fn split(&mut self) -> Option<Self> {
-        self.0.split(1).map(Self)
+        self.places.split(1).map(Self::new)
     }
 }
 
@@ -75,7 +92,7 @@ impl AdjustmentBacklog {
     pub(crate) fn reserve(&self, count: usize) -> Option<BacklogRoom> {
         let count = u32::try_from(count).ok()?;
         let permits = Arc::clone(&self.capacity).try_acquire_many_owned(count);
-        permits.ok().map(BacklogRoom)
+        permits.ok().map(BacklogRoom::new)
     }
 
     /// Queues an adjustment that cannot be delivered now.
@@ -138,6 +155,10 @@ impl AdjustmentBacklog {
     /// Whether any place is occupied or reserved. That includes an action that waits to claim its receipt.
     pub(crate) fn is_in_use(&self) -> bool {
         self.capacity.available_permits() < MAX_WAITING
+    }
+
+    pub(crate) fn is_half_full(&self) -> bool {
+        self.capacity.available_permits() <= MAX_WAITING / 2
     }
 
     /// Waits until an adjustment is queued. Cancel safe.

@@ -11,6 +11,7 @@
 //! selection. `claim` runs this node's own checks, which keep a client from getting the same refund twice.
 
 mod blocks_and_switches;
+mod credit;
 mod deadline_and_waits;
 mod fallback_and_minority;
 mod finish;
@@ -45,7 +46,10 @@ use tollgate_wire::identity::BootId;
 
 pub use self::deadline_and_waits::TimeoutAdvice;
 pub(crate) use self::{
-    blocks_and_switches::Intent, forward::Forwarder, own_counters::empty_verdict,
+    blocks_and_switches::Intent,
+    credit::{AfterCharge, Credit},
+    forward::Forwarder,
+    own_counters::empty_verdict,
     pipeline::Pipeline,
 };
 use self::{
@@ -163,6 +167,10 @@ impl Checker {
         &self.pipeline.cache
     }
 
+    pub(crate) fn credit(&self) -> &Arc<Credit> {
+        &self.pipeline.finisher.credit
+    }
+
     /// The counters that this node charges while a key's owner is unreachable.
     pub(crate) fn fallback_counters(&self) -> &FallbackCounters {
         &self.pipeline.fallback_counters
@@ -184,6 +192,7 @@ impl Checker {
             .and_then(|trace| self.spans.begin(trace, now));
         let params = CheckParams {
             trace: span.map(|span| span.context),
+            may_use_credit: !options.is_reservation && options.max_delay.is_none(),
             ..self.new_params(now, mode_of(question, options), Purpose::Client)
         };
         let sample = (self.traffic.hot).sample(params.id.number, question, applied);
@@ -272,6 +281,7 @@ impl Checker {
             may_await_handoff: true,
             // A batch of direct operations must apply in order.
             is_ordered: true,
+            may_use_credit: false,
             trace: None,
         };
         let mut applied = AppliedLimits::new();
@@ -293,6 +303,7 @@ impl Checker {
             purpose,
             may_await_handoff: true,
             is_ordered: false,
+            may_use_credit: false,
             trace: None,
         }
     }

@@ -32,7 +32,7 @@ use tollgate_limit::{
 };
 use tollgate_wire::identity::BootId;
 
-/// Stands in for the process that made a charge, once the charge has moved from a fallback counter to the key's owner.
+/// Stands in for the process that made a charge, if it reached the key's owner from a fallback counter or from credit.
 /// No process has this id, so a rollback that names it goes to the owner, which subtracts the cost.
 pub(crate) const FALLBACK_BOOT: BootId = BootId(0);
 

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use arc_swap::{ArcSwap, Guard};
 use tokio::sync::{Notify, futures::Notified};
 use tollgate_cluster::{MemberIndex, Placement, failover_target};
-use tollgate_limit::{Ask, NodeId, SlotId};
+use tollgate_limit::{Ask, Nanos, NodeId, SlotId};
 use tollgate_wire::{
     identity::{BootId, Identity},
     peer::MemberStatus,
@@ -48,7 +48,10 @@ impl RouteTable {
         self.current.load_full()
     }
 
-    pub(crate) fn publish(&self, routes: Routes) {
+    pub(crate) fn publish(&self, now: Nanos, mut routes: Routes) {
+        let old = self.load();
+        let is_same = old.view.placement.fingerprint() == routes.view.placement.fingerprint();
+        routes.placement_since = if is_same { old.placement_since } else { now };
         self.current.store(Arc::new(routes));
         self.changed.notify_waiters();
     }
@@ -82,6 +85,8 @@ impl PartialEq for Target<'_> {
 #[derive(Debug)]
 pub(crate) struct Routes {
     pub(crate) view: Arc<View>,
+    /// When the active members last changed.
+    pub(crate) placement_since: Nanos,
     /// Indexed like the placement's members; `None` for this node.
     by_index: Vec<Option<Arc<Link>>>,
     /// All other members, in any phase.
@@ -100,6 +105,7 @@ impl Routes {
             .collect();
         Self {
             view,
+            placement_since: Nanos::ZERO,
             by_index,
             by_node,
         }

@@ -86,6 +86,8 @@ impl<'a> RawItem<'a> {
             DecidedBy::Standby | DecidedBy::Fallback if decision.awaits_cost() => AT_OWNER,
             DecidedBy::Standby => AT_STANDBY,
             DecidedBy::Fallback => AT_LOCAL,
+            // An admission on credit.
+            DecidedBy::Cached if decision.verdict.is_allowed() => AT_OWNER,
             DecidedBy::Cached | DecidedBy::Switch => return None,
         };
         Some(Self {

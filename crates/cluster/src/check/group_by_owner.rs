@@ -87,6 +87,15 @@ impl Plan {
         }
     }
 
+    /// Keeps the remote limits for which `keep(owner, limit)` holds.
+    #[doc(hidden)]
+    pub fn retain_remote(&mut self, mut keep: impl FnMut(usize, usize) -> bool) {
+        self.remote.retain(|group| {
+            group.limits.retain(|limit| keep(group.owner, *limit));
+            !group.limits.is_empty()
+        });
+    }
+
     /// Whether the check consumes or peeks.
     #[must_use]
     pub const fn mode(&self) -> Mode {

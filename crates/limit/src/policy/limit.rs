@@ -316,6 +316,13 @@ impl Limit {
         self.shared.tolerance
     }
 
+    /// The least capacity of its tiers, apart from those that admit nothing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn smallest_capacity(&self) -> Option<u64> {
+        self.rules.tiers.smallest_capacity()
+    }
+
     /// The shares of the capacity at which a key causes an event, in ascending order.
     #[doc(hidden)]
     #[must_use]

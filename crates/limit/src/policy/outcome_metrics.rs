@@ -15,6 +15,7 @@ pub struct Tally {
     refused: [AtomicU64; 5],
     reasons: [AtomicU64; Reason::ALL.len()],
     skipped: AtomicU64,
+    remote: AtomicU64,
     pub(super) skips: SkipRecorder,
 }
 
@@ -28,6 +29,19 @@ impl Tally {
                 increment(&self.reasons, reason_index(reason));
             }
         }
+    }
+
+    /// Records that another node gave the verdict that was just counted.
+    #[doc(hidden)]
+    pub fn count_remote(&self) {
+        self.remote.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The number of verdicts that another node gave.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn remote(&self) -> u64 {
+        self.remote.load(Ordering::Relaxed)
     }
 
     /// Counts a check that skipped the limit because an attribute was missing.

@@ -42,6 +42,7 @@ pub(super) enum Tiers {
         default: Tier,
         /// The listed tier with the highest rate, not counting unlimited tiers.
         largest: Option<Box<TierRules>>,
+        smallest_capacity: Option<u64>,
     },
     /// The whole limit is `unlimited`, so it has no rules.
     Exempt,
@@ -63,6 +64,11 @@ impl Tiers {
             tier.set_ceiling(ceiling);
         }
         let limited = listed.iter().filter_map(|(_, tier)| tier.rules());
+        let capacities = limited
+            .clone()
+            .chain(default.rules())
+            .map(|it| it.full.capacity());
+        let smallest_capacity = capacities.filter(|it| *it > 0).min();
         let size = |rule: &Rule| (rule.algorithm.units_per_window(), rule.capacity());
         let largest = limited.max_by_key(|rules| size(&rules.full));
         let largest = largest.copied().map(Box::new);
@@ -70,6 +76,18 @@ impl Tiers {
             listed: TierMap::new(reader, listed),
             default,
             largest,
+            smallest_capacity,
+        }
+    }
+
+    /// The least capacity of the tiers that admit anything.
+    pub(super) fn smallest_capacity(&self) -> Option<u64> {
+        match self {
+            Self::One(rules) => Some(rules.full.capacity()).filter(|it| *it > 0),
+            Self::ByAttribute {
+                smallest_capacity, ..
+            } => *smallest_capacity,
+            Self::Exempt => None,
         }
     }
 

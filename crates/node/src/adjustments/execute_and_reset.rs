@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     adjustment_backlog::BacklogRoom,
-    check::{Checker, Intent},
+    check::{AfterCharge, Checker, Intent},
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
 };
@@ -144,6 +144,7 @@ impl Actions {
     pub(crate) async fn reset(&self, key: KeyHash, rule: Rule) -> Result<(), CounterUnreachable> {
         // This node may have its own count for the key, and a cached refusal.
         self.checker.fallback_counters().reset(key);
+        self.checker.credit().charge(key, AfterCharge::Adjustment);
         self.checker.negative_cache().forget(key);
         let Timing { now, deadline, .. } = self.timing(self.clock.now());
         let cost = Cost::ZERO;
@@ -210,6 +211,10 @@ impl Actions {
         let (adjuster, Timing { now, deadline, .. }) = (&self.adjuster, timing);
         // A refusal that this node has cached may no longer be true.
         self.checker.negative_cache().forget(adjustment.ask.key);
+        // A refund must not overtake a charge that this node still owes.
+        self.checker
+            .credit()
+            .charge(adjustment.ask.key, AfterCharge::Adjustment);
         let expires = now.saturating_add(adjustment.life_left(timing.min_charge_age));
         let envelope = AdjustmentEnvelope::new(adjustment, expires, update.charged_by);
         let for_owner = match update.holder {

@@ -7,10 +7,11 @@
 use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, Rollback};
-use tollgate_limit::{Charge, Decision, LimitDecision, Mode, Nanos, NodeId};
+use tollgate_limit::{Charge, Cost, DecidedBy, Decision, LimitDecision, Mode, Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 
 use super::{
+    credit::Credit,
     probe_waiters::SharedNegativeCache,
     running_check::{CheckParams, Purpose, RunningCheck},
 };
@@ -28,6 +29,7 @@ pub(super) struct Finisher {
     pub(super) routes: Arc<RouteTable>,
     /// Queues the rollbacks that must wait for their key's owner.
     pub(super) backlog: Arc<AdjustmentBacklog>,
+    pub(super) credit: Arc<Credit>,
     pub(super) cache: Arc<SharedNegativeCache>,
     /// The counters that this node charges while a key's owner is unreachable.
     pub(super) fallback_counters: Arc<FallbackCounters>,
@@ -40,10 +42,22 @@ impl Finisher {
         let combined = check.combiner.finish(params.mode, &check.applied);
         let (limits, rollbacks) = (combined.limits, combined.give_back);
         let age = now.saturating_sub(params.now);
+        let cached = || {
+            limits
+                .iter()
+                .filter(|it| it.decided_by == DecidedBy::Cached)
+        };
+        for limit in cached().filter(|it| it.charged > Cost::ZERO) {
+            self.credit.commit(now, limit.key, limit.charged);
+        }
+        let is_on_credit = |charge: &Charge| cached().any(|it| it.key == charge.key);
         for rollback in &rollbacks {
             match rollback {
                 Rollback::Owner(charge) => self.roll_back_in_store(now, age, charge),
                 Rollback::Fallback(charge) => self.roll_back_on_fallback(now, age, charge),
+                Rollback::Peer(_, charge) if is_on_credit(charge) => {
+                    self.credit.accounts.release(charge.key, charge.cost)
+                }
                 Rollback::Peer(peer, charge) => self.roll_back_at_peer(now, age, charge, peer),
             }
         }
@@ -105,6 +119,9 @@ impl Finisher {
                 false => limit.limit.tally(),
             };
             tally.count(&limit.verdict, limit.decided_by);
+            if limit.boot != self.local.boot.0 && limit.decided_by != DecidedBy::Cached {
+                tally.count_remote();
+            }
             if limit.degraded && limit.verdict.is_allowed() {
                 self.local.metrics.degraded_admissions.increment();
             }

@@ -7,7 +7,7 @@
 
 use std::{borrow::Cow, sync::Arc};
 
-use tollgate_cluster::{ChargeSite, Failure, LimitVerdict};
+use tollgate_cluster::{ChargeSite, Failure, LimitVerdict, OwnerResponse};
 use tollgate_limit::{DecidedBy, Nanos, NodeId, Verdict};
 use tollgate_wire::{
     identity::BootId,
@@ -15,6 +15,7 @@ use tollgate_wire::{
 };
 
 use super::{
+    credit::Credit,
     deadline_and_waits::{LOCAL_DECISION_RESERVE, attempt_timeout},
     probe_waiters::SharedNegativeCache,
     retry_loop::Retry,
@@ -38,6 +39,7 @@ pub(crate) struct Forwarder {
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) control: Control,
     pub(crate) timeouts: Timeouts,
+    pub(crate) credit: Arc<Credit>,
     /// The owners' recent refusals, which this node repeats without asking.
     pub(crate) cache: Arc<SharedNegativeCache>,
     /// The counters on which this node decides when neither owner nor standby responds.
@@ -164,13 +166,21 @@ impl Forwarder {
     /// which this node starts counting if it later has to decide without the owner.
     fn remember(&self, now: Nanos, forward: &Forward, by: &Attribution<'_>, verdicts: &[Verdict]) {
         let (sent_at, asks) = (forward.params.now, forward.asks.as_slice());
-        if by.role == DecidedBy::Owner && !by.is_degraded {
+        let is_exact = by.role == DecidedBy::Owner && !by.is_degraded;
+        if is_exact {
             let refusals = &self.cache.refusals;
             refusals.handle_answers(sent_at, now, (asks, verdicts), by.is_provisional);
         }
         for (ask, verdict) in asks.iter().zip(verdicts) {
             self.fallback_counters
                 .record_owner_usage(now, ask, verdict.used);
+            let response = OwnerResponse {
+                sent_at,
+                received_at: now,
+                verdict: is_exact.then_some(*verdict),
+            };
+            self.credit
+                .handle_forwarded(ask, &response, by.is_provisional);
         }
     }
 }

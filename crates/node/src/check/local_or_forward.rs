@@ -108,6 +108,15 @@ impl<'a> CheckPlan<'a> {
         })
     }
 
+    /// Keeps the remote limits for which `keep(owner, limit)` holds.
+    pub(super) fn retain_remote(
+        &mut self,
+        mut keep: impl FnMut(Option<&Arc<Link>>, usize) -> bool,
+    ) {
+        self.groups
+            .retain_remote(|owner, limit| keep(self.peers[owner], limit));
+    }
+
     pub(super) fn has_remote(&self) -> bool {
         !self.groups.remote().is_empty()
     }

@@ -4,11 +4,12 @@
 //!
 //! 1. [`CheckPlan`] groups the limits by the node that owns their keys.
 //! 2. `decide_local` decides the limits that need no peer.
-//! 3. `consult_cache` repeats a remote owner's recent refusal.
-//! 4. The [`Dispatcher`] sends the other limits to their owners.
-//! 5. The [`Finisher`] builds the decision. If a limit has refused, it rolls back the charges of the others.
+//! 3. [`Credit`](super::Credit) admits the remote limits that have a `tolerance` and enough credit.
+//! 4. `consult_cache` repeats a remote owner's recent refusal.
+//! 5. The [`Dispatcher`] sends the other limits to their owners.
+//! 6. The [`Finisher`] builds the decision. If a limit has refused, it rolls back the charges of the others.
 //!
-//! Stages 1 to 3 can make a check [`Wait`] and start again, but only before it has charged anything. A check that needs
+//! Stages 1 to 4 can make a check [`Wait`] and start again, but only before it has charged anything. A check that needs
 //! no peer and no wait is decided without a future. Every check is answered within its deadline.
 
 use std::sync::Arc;
@@ -70,6 +71,7 @@ impl Pipeline {
             local: Arc::clone(&forwarder.local),
             routes: Arc::clone(&forwarder.routes),
             backlog,
+            credit: Arc::clone(&forwarder.credit),
             cache: Arc::clone(&forwarder.cache),
             fallback_counters: Arc::clone(&forwarder.fallback_counters),
             traffic,
@@ -148,11 +150,14 @@ impl Pipeline {
         let routes = self.routes.load();
         let mut check = RunningCheck::new(params, applied);
         // There is no plan while a counter of the check is still on its way to this node.
-        let Some(plan) = CheckPlan::new(&self.local, &routes, &check) else {
+        let Some(mut plan) = CheckPlan::new(&self.local, &routes, &check) else {
             return self.restart_after(Wait::Handoff, check);
         };
         if let Err(wait) = self.decide_local(&mut check, &plan) {
             return self.restart_after(wait, check);
+        }
+        if !check.is_refused() {
+            self.finisher.credit.decide(&routes, &mut check, &mut plan);
         }
         if check.is_refused() || !plan.has_remote() {
             return Checked::Now(self.finisher.finish(params.now, check));

@@ -66,6 +66,8 @@ pub(super) struct CheckParams {
     /// Whether later checks of the key must not overtake this one. Such a check never waits for another check's
     /// response, because a later check could be sent during that wait.
     pub(super) is_ordered: bool,
+    /// Whether a limit with a `tolerance` may admit the check before its owner is charged.
+    pub(super) may_use_credit: bool,
     /// The parent of the spans that peers record.
     pub(super) trace: Option<TraceContext>,
 }

@@ -113,6 +113,7 @@ fn params(now: Nanos, mode: Mode) -> CheckParams {
         purpose: Purpose::Client,
         may_await_handoff: true,
         is_ordered: false,
+        may_use_credit: false,
         trace: None,
     }
 }

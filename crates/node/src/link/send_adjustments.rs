@@ -141,7 +141,11 @@ impl Link {
     }
 
     pub(crate) fn has_pending_adjustments(&self) -> bool {
-        !self.state.lock().adjustments.unacked.is_empty()
+        self.pending_adjustments() > 0
+    }
+
+    pub(crate) fn pending_adjustments(&self) -> usize {
+        self.state.lock().adjustments.unacked.len()
     }
 
     /// Puts a queued adjustment on the wire. If the send queue is full, a later tick of the link resends it.

@@ -114,6 +114,13 @@ impl Node {
         self.traffic.limit_activity(self.now())
     }
 
+    /// The number of keys for which this node has a credit account.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn credit_accounts(&self) -> usize {
+        self.checker.credit().accounts.count()
+    }
+
     /// Leaves the checks that these limits have skipped so far out of their [activity](Self::limit_activity).
     #[doc(hidden)]
     pub fn forget_skips(&self, counters_ids: &[u64]) {

@@ -135,6 +135,7 @@ impl Maintenance {
             node.server.callers.sweep(now);
             node.fallback.sweep_answers(now);
             node.checker.pipeline.cache.refusals.sweep(now);
+            node.checker.credit().accounts.sweep(now);
         }
     }
 

@@ -58,10 +58,10 @@ impl Router {
             self.update_status(&view);
             self.local.handle_view(&view);
             self.sync_links(&mut running, &view);
-            self.routes.publish(Routes::new(
-                view,
-                running.values().map(|running| &running.link),
-            ));
+            self.routes.publish(
+                self.local.clock.now(),
+                Routes::new(view, running.values().map(|running| &running.link)),
+            );
             self.local.activity.wake();
             if views.changed().await.is_err() {
                 return;

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     adjustments::{Actions, Adjuster},
-    check::{Checker, Forwarder, Pipeline},
+    check::{Checker, Credit, Forwarder, Pipeline},
     clock::{Clock as _, TokioClock},
     config::{ControlHost, NodeConfig, NodeOptions, Surroundings},
     credentials::Credentials,
@@ -373,12 +373,14 @@ impl SharedState {
         policies: Arc<Policies>,
         adjuster: &Adjuster,
     ) -> Checker {
+        let credit = Credit::new(&self.local, &self.routes, &adjuster.backlog, &self.fallback);
         let forwarder = Forwarder {
             local: Arc::clone(&self.local),
             routes: Arc::clone(&self.routes),
             control: self.control.clone(),
             timeouts: config.timeouts,
-            cache: Arc::default(),
+            cache: Arc::clone(&credit.cache),
+            credit: Arc::new(credit),
             fallback_counters: Arc::clone(&self.fallback),
         };
         let backlog = Arc::clone(&adjuster.backlog);

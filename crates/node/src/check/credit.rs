@@ -1,0 +1,412 @@
+//! Admits the remote limits that have a `tolerance` on credit, and charges their owners in batches.
+//!
+//! [`CreditAccounts`] holds the rule. A batch is an ordinary adjustment, followed on the same stream by a peek whose
+//! verdict renews the credit. Unlike a read of the counter, a peek says whether the owner is degraded.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use parking_lot::Mutex;
+use tokio::time::sleep_until;
+use tollgate_cluster::{
+    ADJUSTMENT_WINDOW, Adjustment, AdjustmentEnvelope, ChargeDue, ChargeSite, CreditAccounts,
+    CreditTerms, LimitVerdict, OwnerResponse,
+};
+use tollgate_limit::{
+    Algorithm, AppliedLimit, Ask, Change, Cost, DecidedBy, KeyHash, Mode, Nanos, TokenBucket,
+    Verdict,
+};
+use tollgate_wire::peer::Route;
+
+use super::{
+    local_or_forward::CheckPlan, own_counters::exact_verdict, probe_waiters::SharedNegativeCache,
+    running_check::RunningCheck,
+};
+use crate::{
+    adjustment_backlog::{AdjustmentBacklog, BacklogRoom},
+    clock::Clock as _,
+    fallback_counters::{FALLBACK_BOOT, FallbackCounters},
+    link::{AdjustmentRejected, AskGroup, Link, PeerCheck, Response, SentRequest},
+    owner::LocalNode,
+    routes::{RouteTable, Routes, Target},
+};
+
+/// The longest that an account collects units before it sends them.
+const BATCH_DELAY: Nanos = Nanos::from_millis(100);
+/// Batches that are due within this time are sent together, so that they share packets.
+const COALESCING: Nanos = Nanos::from_millis(10);
+/// No check waits for a reading, so it may take much longer than a check's deadline.
+const READING_TIMEOUT: Nanos = Nanos::from_millis(1_000);
+
+#[derive(Debug)]
+pub(crate) struct Credit {
+    pub(crate) accounts: CreditAccounts,
+    local: Arc<LocalNode>,
+    routes: Arc<RouteTable>,
+    backlog: Arc<AdjustmentBacklog>,
+    pub(crate) cache: Arc<SharedNegativeCache>,
+    fallback_counters: Arc<FallbackCounters>,
+    schedule: Mutex<Schedule>,
+    is_stopping: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Schedule {
+    /// Each key with the time of its next batch, in that order. It has at most one entry for each account.
+    due: VecDeque<(Nanos, KeyHash)>,
+    has_task: bool,
+}
+
+/// What follows a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AfterCharge {
+    Reading,
+    /// The caller sends an adjustment, which would outdate a reading.
+    Adjustment,
+}
+
+/// A peek that follows the adjustment `sequence` on `link`.
+struct PendingReading {
+    link: Arc<Link>,
+    sequence: u64,
+    request: SentRequest,
+}
+
+impl Credit {
+    pub(crate) fn new(
+        local: &Arc<LocalNode>,
+        routes: &Arc<RouteTable>,
+        backlog: &Arc<AdjustmentBacklog>,
+        fallback_counters: &Arc<FallbackCounters>,
+    ) -> Self {
+        Self {
+            accounts: CreditAccounts::default(),
+            local: Arc::clone(local),
+            routes: Arc::clone(routes),
+            backlog: Arc::clone(backlog),
+            cache: Arc::default(),
+            fallback_counters: Arc::clone(fallback_counters),
+            schedule: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+        }
+    }
+
+    /// The pipeline's stage. Removes the limits that it admits from `plan`.
+    #[inline]
+    pub(super) fn decide(
+        self: &Arc<Self>,
+        routes: &Routes,
+        check: &mut RunningCheck,
+        plan: &mut CheckPlan<'_>,
+    ) {
+        if check
+            .applied
+            .iter()
+            .all(|it| it.limit.tolerance().is_none())
+        {
+            return;
+        }
+        let is_eligible = check.params.may_use_credit
+            && check.params.mode == Mode::Consume
+            && routes.view.own.is_some()
+            && !self.is_stopping.load(Ordering::Relaxed)
+            && !check.applied.iter().any(|it| it.limit.is_concurrency());
+        plan.retain_remote(|owner, limit| {
+            let (now, applied) = (check.params.now, &check.applied[limit]);
+            let owner = owner.filter(|_| is_eligible);
+            let Some(verdict) = owner.and_then(|it| self.hold(now, routes, it, applied)) else {
+                // The owner should know of this node's earlier admissions before it decides.
+                self.charge(applied.key, AfterCharge::Reading);
+                return true;
+            };
+            check.combiner.record(ChargeSite::Peer, &[limit], [verdict]);
+            false
+        });
+    }
+
+    fn hold(
+        &self,
+        now: Nanos,
+        routes: &Routes,
+        owner: &Link,
+        applied: &AppliedLimit,
+    ) -> Option<LimitVerdict> {
+        let terms = CreditTerms {
+            tolerance: applied.limit.tolerance()?,
+            members: routes.view.placement.members().len(),
+            members_since: routes.placement_since,
+        };
+        let ask = applied.ask();
+        if !owner.is_usable()
+            || self.is_congested(Some(owner))
+            || self.local.degradation.is_degraded(now, &ask)
+        {
+            return None;
+        }
+        let mut verdict = self.accounts.hold(now, &ask, &terms)?;
+        estimate_times(
+            &mut verdict,
+            &ask,
+            self.local.clock.unix_origin().saturating_add(now),
+        );
+        Some(LimitVerdict {
+            // No process can locate this charge, so a refund must subtract its cost at the owner.
+            boot: FALLBACK_BOOT.0,
+            ..exact_verdict(&self.local, verdict, DecidedBy::Cached)
+        })
+    }
+
+    /// Batches leave half of each queue to refunds and rollbacks.
+    fn is_congested(&self, owner: Option<&Link>) -> bool {
+        self.backlog.is_half_full()
+            || owner.is_some_and(|it| it.pending_adjustments() >= ADJUSTMENT_WINDOW / 2)
+    }
+
+    /// Owes the cost of a check that all its limits have admitted.
+    pub(super) fn commit(self: &Arc<Self>, now: Nanos, key: KeyHash, cost: Cost) {
+        match self.accounts.commit(key, cost) {
+            Some(ChargeDue::Now) => self.charge(key, AfterCharge::Reading),
+            Some(ChargeDue::Later) => self.schedule(now, key),
+            None => {}
+        }
+    }
+
+    fn schedule(self: &Arc<Self>, now: Nanos, key: KeyHash) {
+        let mut schedule = self.schedule.lock();
+        schedule
+            .due
+            .push_back((now.saturating_add(BATCH_DELAY), key));
+        if !std::mem::replace(&mut schedule.has_task, true) {
+            tokio::spawn(Self::run_schedule(Arc::downgrade(self)));
+        }
+    }
+
+    /// Sends batches when they are due, until none is left.
+    async fn run_schedule(credit: Weak<Self>) {
+        while let Some(credit) = credit.upgrade() {
+            let clock = &credit.local.clock;
+            credit.charge_due(clock.now().saturating_add(COALESCING));
+            let next = {
+                let mut schedule = credit.schedule.lock();
+                schedule.has_task = !schedule.due.is_empty();
+                schedule.due.front().map(|(at, _)| clock.instant(*at))
+            };
+            drop(credit);
+            let Some(next) = next else { return };
+            sleep_until(next).await;
+        }
+    }
+
+    fn charge_due(self: &Arc<Self>, until: Nanos) {
+        let mut schedule = self.schedule.lock();
+        let count = schedule
+            .due
+            .iter()
+            .take_while(|(at, _)| *at <= until)
+            .count();
+        let keys: Vec<_> = schedule.due.drain(..count).collect();
+        drop(schedule);
+        for (_, key) in keys {
+            self.accounts.set_scheduled(key, false);
+            self.charge(key, AfterCharge::Reading);
+        }
+    }
+
+    /// Sends what is owed, and gives no further credit.
+    pub(crate) fn stop(self: &Arc<Self>) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+        self.charge_due(Nanos::MAX);
+    }
+
+    pub(crate) fn has_scheduled_charges(&self) -> bool {
+        self.schedule.lock().has_task
+    }
+
+    /// Sends what a key owes, if anything. A request that the caller sends to the owner next arrives after it.
+    pub(crate) fn charge(self: &Arc<Self>, key: KeyHash, next: AfterCharge) {
+        if !self.accounts.owes(key) {
+            return;
+        }
+        let (sent_at, routes) = (self.local.clock.now(), self.routes.load());
+        let owner = match self.local.target(&routes, key.slot()) {
+            Target::Peer(link) => Some(link),
+            Target::Local | Target::Unavailable => None,
+        };
+        let has_room = !self.is_congested(owner.map(Arc::as_ref));
+        let Some(mut room) = has_room.then(|| self.backlog.reserve(1)).flatten() else {
+            if self.accounts.set_scheduled(key, true) {
+                self.schedule(sent_at, key);
+            }
+            return;
+        };
+        let Some(charge) = self.accounts.poll_charge(key) else {
+            return;
+        };
+        let delivered = room.freed();
+        let sent = self.send(sent_at, owner, charge, room);
+        let visible_after = self.local.clock.now();
+        let sent = sent.filter(|_| next == AfterCharge::Reading);
+        let reading = sent.and_then(|it| PendingReading::request(sent_at, it, &charge));
+        // A weak reference, because the delivery can outlast the node.
+        let credit = Arc::downgrade(self);
+        tokio::spawn(async move {
+            let response = match reading {
+                Some(reading) => reading.receive(sent_at).await,
+                None => None,
+            };
+            delivered.await;
+            if let Some(credit) = credit.upgrade() {
+                credit.handle_delivered(&charge, visible_after, response);
+            }
+        });
+    }
+
+    /// Queues a charge on the link to its owner and returns its sequence number, or else puts it into the backlog.
+    fn send<'a>(
+        &self,
+        now: Nanos,
+        owner: Option<&'a Arc<Link>>,
+        ask: Ask,
+        room: BacklogRoom,
+    ) -> Option<(&'a Arc<Link>, u64)> {
+        let change = Change::Charge;
+        let charge = Adjustment { ask, change };
+        let expires = now.saturating_add(charge.lifetime());
+        let envelope = AdjustmentEnvelope::for_any_owner(charge, expires);
+        let room = match owner {
+            Some(link) => match link.queue_adjustment(now, envelope, Some(room)) {
+                Ok(sequence) => return Some((link, sequence)),
+                Err(AdjustmentRejected(room)) => room?,
+            },
+            None => room,
+        };
+        self.backlog.put(now, room, envelope);
+        None
+    }
+
+    fn handle_delivered(
+        &self,
+        charge: &Ask,
+        visible_after: Nanos,
+        response: Option<(OwnerResponse, bool)>,
+    ) {
+        let Some((response, is_provisional)) = response else {
+            let now = self.local.clock.now();
+            let unread = OwnerResponse {
+                sent_at: now,
+                received_at: now,
+                verdict: None,
+            };
+            return self.accounts.handle_charged(charge, now, &unread);
+        };
+        self.accounts
+            .handle_charged(charge, visible_after, &response);
+        self.cache_excess(&one_unit_of(charge), &response, is_provisional);
+        if let Some(verdict) = response.verdict {
+            self.fallback_counters
+                .record_owner_usage(response.received_at, charge, verdict.used);
+        }
+    }
+
+    /// Takes the response to a forwarded check as a reading.
+    #[inline]
+    pub(super) fn handle_forwarded(
+        &self,
+        ask: &Ask,
+        response: &OwnerResponse,
+        is_provisional: bool,
+    ) {
+        if self.accounts.handle_forwarded(ask, response) {
+            self.cache_excess(ask, response, is_provisional);
+        }
+    }
+
+    /// Caches the refusal of a key that is beyond its capacity. The entry's lifetime counts from the response, as the
+    /// suspension of credit does. Otherwise the checks of one round trip between the two would wait for the owner.
+    fn cache_excess(&self, ask: &Ask, response: &OwnerResponse, is_provisional: bool) {
+        if let Some(verdict) = response.verdict.filter(|it| it.used > ask.rule.capacity()) {
+            let at = response.received_at;
+            self.cache
+                .refusals
+                .handle_answers(at, at, (&[*ask], &[verdict]), is_provisional);
+        }
+    }
+}
+
+impl PendingReading {
+    fn request(now: Nanos, (link, sequence): (&Arc<Link>, u64), charge: &Ask) -> Option<Self> {
+        let peek = PeerCheck {
+            group: AskGroup {
+                asks: &[one_unit_of(charge)],
+                mode: Mode::Peek,
+                is_provisional: false,
+            },
+            deadline: now.saturating_add(READING_TIMEOUT),
+            extended_deadline: None,
+            route: Route::Owner,
+            retry_of: None,
+            trace: None,
+        };
+        Some(Self {
+            request: link.send(now, peek)?,
+            link: Arc::clone(link),
+            sequence,
+        })
+    }
+
+    /// The response, and whether a provisional charge may have caused a refusal. `None` if it may lack any counts.
+    async fn receive(self, sent_at: Nanos) -> Option<(OwnerResponse, bool)> {
+        let Ok(Response::Verdicts(received_at, decider, verdicts)) = self.request.response.await
+        else {
+            return None;
+        };
+        let is_exact = decider
+            .as_ref()
+            .is_none_or(|it| it.by == DecidedBy::Owner && !it.degraded);
+        let verdict = verdicts.first().copied();
+        let response = OwnerResponse {
+            sent_at,
+            received_at,
+            verdict,
+        };
+        let is_provisional = decider.is_some_and(|it| it.provisional);
+        (is_exact && self.link.is_acknowledged(self.sequence)).then_some((response, is_provisional))
+    }
+}
+
+const fn one_unit_of(charge: &Ask) -> Ask {
+    Ask {
+        cost: Cost::ONE,
+        ..*charge
+    }
+}
+
+/// Extends the times of a reading by the charge that is being admitted at Unix time `unix`.
+fn estimate_times(verdict: &mut Verdict, ask: &Ask, unix: Nanos) {
+    if let Algorithm::FixedWindow(window) = ask.rule.algorithm {
+        let (start, end) = window.window_at(unix);
+        verdict.charged_slice = start.as_nanos();
+        verdict.reset_after = end.saturating_sub(unix);
+        verdict.more_after = verdict.reset_after;
+    } else if let Algorithm::TokenBucket(bucket) = ask.rule.algorithm {
+        let time_for =
+            |burst| Algorithm::TokenBucket(TokenBucket { burst, ..bucket }).refill_time();
+        (verdict.more_after, verdict.reset_after) = (time_for(1), time_for(verdict.used));
+    } else {
+        let has_older_charges = verdict.reset_after > Nanos::ZERO;
+        verdict.reset_after = verdict.reset_after.max(ask.rule.window().span());
+        let per_unit = Nanos::new(verdict.reset_after.as_nanos() / verdict.used.max(1));
+        verdict.more_after = match has_older_charges {
+            true => verdict.more_after.max(per_unit),
+            false => verdict.reset_after,
+        };
+    }
+    if verdict.remaining < ask.cost.units() {
+        verdict.retry_after = Some(verdict.more_after);
+    }
+}
