@@ -4,6 +4,7 @@
 //! reports. Every message names a cause and a remedy.
 
 mod callers;
+pub(crate) mod credit;
 mod health_report;
 #[cfg(test)]
 mod tests;
@@ -23,7 +24,7 @@ const EXPIRY_WARNING_MS: u64 = 30 * 24 * HOUR_MS;
 const MAX_NAMED: usize = 5;
 
 /// The kinds of warnings, most urgent first. They are metric labels, and so part of the public interface.
-pub(crate) const KINDS: [&str; 15] = [
+pub(crate) const KINDS: [&str; 16] = [
     "switch_on",
     "member_down",
     "member_unreachable",
@@ -38,6 +39,7 @@ pub(crate) const KINDS: [&str; 15] = [
     "policies_differ",
     "certificates",
     "clock",
+    "no_credit",
     "older_release",
 ];
 
@@ -51,6 +53,8 @@ pub(crate) struct Survey {
     /// The members whose release cannot report, with the fingerprints of their policies.
     pub(crate) older: Vec<(String, Option<String>)>,
     pub(crate) switches: Switches,
+    /// What the asking node has found in its own policies.
+    pub(crate) of_policies: Vec<ClusterWarning>,
 }
 
 impl Survey {
@@ -63,6 +67,7 @@ impl Survey {
         warnings.extend(self.own_problems());
         warnings.extend(self.different_policies());
         warnings.extend(self.wrong_clocks());
+        warnings.extend(self.of_policies);
         warnings.sort_by_key(|it| KINDS.iter().position(|kind| *kind == it.kind));
         let members = self.reports.into_iter().map(|(id, report)| MemberPolicies {
             id,

@@ -11,7 +11,8 @@ use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase};
 
 use super::{NodeAdapter, metrics::to_u64, overrides, switches};
 use crate::warnings::{
-    HealthReport, KINDS, MEMBERS, Survey, certificate_expiry, policy_fingerprints, rejected_files,
+    HealthReport, KINDS, MEMBERS, Survey, certificate_expiry, credit, policy_fingerprints,
+    rejected_files,
 };
 
 /// Leaves room for the frame's header.
@@ -114,6 +115,7 @@ impl NodeAdapter {
         let remaining_ms = cluster.certificate_remaining.ceil_millis();
         let expiry = certificate_expiry(MEMBERS, remaining_ms, self.renews_certificate());
         report.add_problems("certificates", expiry);
+        report.add_problems("no_credit", credit::full_accounts(node));
         if node.recent_checks().by_fallback > 0 {
             let text = format!(
                 "fallbacks decided checks on {MEMBERS} in the last 10 s, so counts are not exact; \
@@ -144,6 +146,7 @@ fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>
     let members = node.report().members;
     let mut survey = Survey {
         switches: switches(node),
+        of_policies: credit::small_limits(node),
         ..Survey::default()
     };
     for (id, response) in responses {

@@ -30,6 +30,16 @@ impl Inspector for NodeAdapter {
         Box::pin(self.warning_counts.read(&self.node))
     }
 
+    fn remote_checks(&self) -> BTreeMap<(String, String), u64> {
+        let limits = self.node.limit_activity();
+        let limits = limits
+            .iter()
+            .map(|it| (it.limit.policy(), it.limit.name(), it.limit.tally()));
+        let all = limits.chain([("", "inline", self.node.inline_tally())]);
+        all.map(|(policy, name, tally)| ((policy.to_owned(), name.to_owned()), tally.remote()))
+            .collect()
+    }
+
     fn resolve_aliases(&self, aliases: Vec<KeyHash>) -> Pending<'_, BTreeMap<KeyHash, KeyHash>> {
         Box::pin(self.node.resolve_aliases(aliases))
     }

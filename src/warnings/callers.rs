@@ -85,7 +85,7 @@ fn probable_proxy(parts: &[&Addresses]) -> Option<IpAddr> {
     by_address.find(|(_, ages)| ages.len() >= needed)?.0
 }
 
-fn policy_warning(kind: &str, policy: &str, message: &str) -> ClusterWarning {
+pub(super) fn policy_warning(kind: &str, policy: &str, message: &str) -> ClusterWarning {
     ClusterWarning {
         policy: Some(policy.to_owned()),
         ..warning(kind, message, &[])

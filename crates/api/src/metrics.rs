@@ -6,7 +6,7 @@
 mod cluster;
 mod scrape;
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use prometheus_client::{
     collector::Collector,
@@ -96,6 +96,10 @@ pub(crate) fn render(
 ) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape {
+        remote_checks: operator
+            .inspector()
+            .map(|it| it.remote_checks())
+            .unwrap_or_default(),
         node: operator.metrics(),
         connectivity: operator.connectivity(),
         persistence: operator.persistence(),
@@ -118,6 +122,7 @@ pub(crate) fn render(
 #[derive(Debug)]
 struct Scrape {
     node: MetricsSnapshot,
+    remote_checks: BTreeMap<(String, String), u64>,
     connectivity: ConnectivityView,
     persistence: Option<PersistenceView>,
     overrides: Option<OverrideMetrics>,
@@ -203,6 +208,18 @@ impl Scrape {
         )?;
         for limit in &self.node.limits {
             skipped.value(&labels_of(limit), limit.skipped)?;
+        }
+        let mut remote = Family::counter(
+            encoder,
+            "tollgate_limit_remote_checks",
+            "Limit decisions that another node made; the others were local",
+        )?;
+        for limit in &self.node.limits {
+            let labels @ [(_, policy), (_, name)] = labels_of(limit);
+            let checks = self
+                .remote_checks
+                .get(&(policy.to_owned(), name.to_owned()));
+            remote.value(&labels, checks.copied().unwrap_or(0))?;
         }
         Ok(())
     }

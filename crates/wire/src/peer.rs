@@ -19,7 +19,7 @@ mod switches;
 pub use self::{
     check::{CheckHead, MAX_ASKS, PeerAsk, Route},
     inspection::{
-        CheckCounts, Inspection, KeyCounts, LimitCounts, PeriodReport, RefusedKey, SkippedChecks,
+        CheckCounts, Inspection, KeyCounts, LimitChecks, LimitCounts, PeriodReport, RefusedKey,
         TrafficReport,
     },
     operator_state::{StateEntry, StateMessage, StateValue, StateVersion},

@@ -9,7 +9,7 @@ use tollgate_limit::{
     TierNumber,
 };
 use tollgate_wire::peer::{
-    CheckCounts, KeyCounts, LimitCounts, PeriodReport, RefusedKey, SkippedChecks, TrafficReport,
+    CheckCounts, KeyCounts, LimitChecks, LimitCounts, PeriodReport, RefusedKey, TrafficReport,
 };
 
 use super::{REFUSED, node};
@@ -43,12 +43,16 @@ fn report_with_period() -> TrafficReport {
         idle_ms: 60_000,
         seen_with: vec![("customer".to_owned(), "acme".to_owned())],
     }];
-    let skipped = vec![SkippedChecks {
+    let skipped = vec![LimitChecks {
         policy: "api".to_owned(),
         name: "per-key".to_owned(),
         checks: 45,
     }];
-    report.period = Some(PeriodReport { refused, skipped });
+    report.period = Some(PeriodReport {
+        refused,
+        skipped,
+        remote: Vec::new(),
+    });
     report
 }
 

@@ -37,7 +37,9 @@ pub(crate) struct ClusterTrafficBody<'a> {
     refused_keys: Vec<RefusedKeyBody<'a>>,
     /// The limits that skipped checks in the period, because those lacked an attribute.
     skipped: Vec<SkippedBody<'a>>,
-    /// The members of release 0.3.0. They add nothing to `skipped`, and only their last 10 to 20 seconds to `refused_keys`.
+    /// For each configured limit with checks in the period, those that the entry node decided itself.
+    local: Vec<LocalBody<'a>>,
+    /// The members of release 0.3.0. They add nothing to `skipped` and `local`, and only their last 10 to 20 seconds to `refused_keys`.
     partial: Vec<&'a str>,
 }
 
@@ -157,6 +159,16 @@ struct SkippedBody<'a> {
     share: f64,
 }
 
+#[derive(Serialize, ToSchema)]
+#[schema(as = LocalChecks)]
+struct LocalBody<'a> {
+    policy: &'a str,
+    name: &'a str,
+    checks: u64,
+    /// Their share of the checks that the limit decided, from 0 to 1.
+    share: f64,
+}
+
 impl<'a> ClusterTrafficBody<'a> {
     /// Sums reports that were requested at `now_ms`, with steps that end on multiples of `step_ms`.
     pub(crate) fn new(gathered: &'a [MemberTraffic], now_ms: u64, step_ms: u64) -> Self {
@@ -209,6 +221,7 @@ impl<'a> ClusterTrafficBody<'a> {
             most_refused,
             refused_keys: refused_keys(&reports),
             skipped: skipped(&reports),
+            local: local(&reports),
             partial,
         }
     }
@@ -326,6 +339,37 @@ fn skipped<'a>(reports: &[&'a TrafficReport]) -> Vec<SkippedBody<'a>> {
             share: share(checks, all),
         }
     });
+    bodies.collect()
+}
+
+fn local<'a>(reports: &[&'a TrafficReport]) -> Vec<LocalBody<'a>> {
+    let mut sums: BTreeMap<_, (u64, u64)> = BTreeMap::new();
+    for report in reports {
+        let Some(period) = &report.period else {
+            continue;
+        };
+        let remote: BTreeMap<_, _> = period
+            .remote
+            .iter()
+            .map(|it| ((&it.policy, &it.name), it.checks))
+            .collect();
+        for it in report.limits.iter().filter(|it| !it.policy.is_empty()) {
+            let limit = (&it.policy, &it.name);
+            let decided = it.total.admitted.saturating_add(it.total.refused);
+            let (local, all) = sums.entry(limit).or_default();
+            *local =
+                local.saturating_add(decided.saturating_sub(*remote.get(&limit).unwrap_or(&0)));
+            *all = all.saturating_add(decided);
+        }
+    }
+    let bodies = sums
+        .into_iter()
+        .map(|((policy, name), (checks, all))| LocalBody {
+            policy,
+            name,
+            checks,
+            share: share(checks, all),
+        });
     bodies.collect()
 }
 

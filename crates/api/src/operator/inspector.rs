@@ -32,6 +32,12 @@ pub trait Inspector: Send + Sync {
         Box::pin(async { Vec::new() })
     }
 
+    /// The policy and name of each limit, with the number of its checks that another node decided.
+    #[doc(hidden)]
+    fn remote_checks(&self) -> BTreeMap<(String, String), u64> {
+        BTreeMap::new()
+    }
+
     /// The counters of those [aliases](Limit::alias_of) that a member knows.
     fn resolve_aliases(&self, aliases: Vec<KeyHash>) -> BoxFuture<'_, BTreeMap<KeyHash, KeyHash>>;
 

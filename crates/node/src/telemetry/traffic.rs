@@ -3,7 +3,7 @@
 //! A check costs one atomic addition to a running total. Each limit has its own totals, called its *tally*. The
 //! maintenance task copies the totals into a [`History`], which covers the last hour. The history of all checks has a
 //! sample every second (128 KiB for the hour), and that of each limit has one every ten seconds (16 KiB, and 8 KiB
-//! for its skipped checks).
+//! each for its skipped and its forwarded checks).
 
 use std::{
     cmp::Reverse,
@@ -15,7 +15,7 @@ use std::{
 use parking_lot::Mutex;
 use tollgate_limit::{DecidedBy, Limit, LimitDecision, Nanos, Tally};
 use tollgate_wire::peer::{
-    CheckCounts, Inspection, LimitCounts, PeriodReport, SkippedChecks, TrafficReport,
+    CheckCounts, Inspection, LimitChecks, LimitCounts, PeriodReport, TrafficReport,
 };
 
 use super::{hot_keys::HotKeys, metrics::MetricCounter};
@@ -70,6 +70,7 @@ struct Histories {
 struct LimitHistory {
     decided: History,
     skipped: History<u64>,
+    remote: History<u64>,
     /// The totals when the limit's current definition was loaded.
     decided_at_load: CheckCounts,
     skipped_at_load: u64,
@@ -152,7 +153,9 @@ impl Traffic {
                     let decided = History::new(LIMIT_INTERVAL, Sample { at, totals });
                     let totals = skipped_at_load;
                     let skipped = History::new(LIMIT_INTERVAL, Sample { at, totals });
+                    let totals = limit.tally().remote();
                     LimitHistory {
+                        remote: History::new(LIMIT_INTERVAL, Sample { at, totals }),
                         decided,
                         skipped,
                         decided_at_load,
@@ -175,6 +178,7 @@ impl Traffic {
         for (limit, history) in histories.limits.values_mut() {
             history.decided.record(now, || totals_of(limit.tally()));
             history.skipped.record(now, || limit.tally().skipped());
+            history.remote.record(now, || limit.tally().remote());
         }
     }
 
@@ -235,7 +239,8 @@ impl Traffic {
             let span = steps.start_age(TrafficReport::STEPS);
             report.period = Some(PeriodReport {
                 refused: self.hot.most_refused(now, span),
-                skipped: self.skipped_checks(now, span),
+                skipped: self.checks_by_limit(now, span, Tally::skipped, |it| &it.skipped),
+                remote: self.checks_by_limit(now, span, Tally::remote, |it| &it.remote),
             });
         }
         Some(Inspection::Traffic(Box::new(report)))
@@ -284,24 +289,30 @@ impl Traffic {
         busiest
     }
 
-    /// The limits that skipped checks in the last `span`, those with the most first.
-    fn skipped_checks(&self, at: Nanos, span: Nanos) -> Vec<SkippedChecks> {
-        let mut skipped = Vec::new();
+    /// The limits whose `total` has grown in the last `span`, those with the most first.
+    fn checks_by_limit(
+        &self,
+        at: Nanos,
+        span: Nanos,
+        total: fn(&Tally) -> u64,
+        history_of: fn(&LimitHistory) -> &History<u64>,
+    ) -> Vec<LimitChecks> {
+        let mut limits = Vec::new();
         for ((policy, name), (limit, history)) in &self.histories.lock().limits {
-            let totals = limit.tally().skipped();
-            let checks = history.skipped.counts_in_last(span, Sample { at, totals });
+            let totals = total(limit.tally());
+            let checks = history_of(history).counts_in_last(span, Sample { at, totals });
             if checks > 0 {
                 let (policy, name) = (policy.clone(), name.clone());
-                skipped.push(SkippedChecks {
+                limits.push(LimitChecks {
                     policy,
                     name,
                     checks,
                 });
             }
         }
-        skipped.sort_by_key(|it| Reverse(it.checks));
-        skipped.truncate(TrafficReport::MAX_LIMITS);
-        skipped
+        limits.sort_by_key(|it| Reverse(it.checks));
+        limits.truncate(TrafficReport::MAX_LIMITS);
+        limits
     }
 
     fn totals(&self) -> CheckCounts {

@@ -69,7 +69,10 @@ pub struct TrafficReport {
 pub struct PeriodReport {
     /// Most refused first.
     pub refused: Vec<RefusedKey>,
-    pub skipped: Vec<SkippedChecks>,
+    /// The checks that skipped a limit, because they lacked an attribute.
+    pub skipped: Vec<LimitChecks>,
+    /// The checks that another node decided.
+    pub remote: Vec<LimitChecks>,
 }
 
 /// One of the most refused keys.
@@ -84,10 +87,10 @@ pub struct RefusedKey {
     pub seen_with: Vec<(String, String)>,
 }
 
-/// The checks that a limit skipped, because they lacked an attribute.
+/// A number of one limit's checks.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SkippedChecks {
+pub struct LimitChecks {
     pub policy: String,
     pub name: String,
     pub checks: u64,
@@ -278,12 +281,12 @@ impl PeriodReport {
             codec::put(body, &it.idle_ms)?;
             codec::put_list(body, MAX_ATTRIBUTES, &it.seen_with, codec::put)
         })?;
-        codec::put_list(
-            body,
-            TrafficReport::MAX_LIMITS,
-            &self.skipped,
-            |body, it| codec::put(body, &(&it.policy, &it.name, it.checks)),
-        )
+        for list in [&self.skipped, &self.remote] {
+            codec::put_list(body, TrafficReport::MAX_LIMITS, list, |body, it| {
+                codec::put(body, &(&it.policy, &it.name, it.checks))
+            })?;
+        }
+        Ok(())
     }
 
     fn take(body: &mut &[u8]) -> Result<Self, CodecError> {
@@ -294,15 +297,21 @@ impl PeriodReport {
                 seen_with: take_attributes(body)?,
             })
         })?;
-        let skipped = codec::take_list(body, TrafficReport::MAX_LIMITS, |body| {
-            let (policy, name) = owned(codec::take(body)?);
-            Ok(SkippedChecks {
-                policy,
-                name,
-                checks: codec::take(body)?,
+        let mut take_limits = || {
+            codec::take_list(body, TrafficReport::MAX_LIMITS, |body| {
+                let (policy, name) = owned(codec::take(body)?);
+                Ok(LimitChecks {
+                    policy,
+                    name,
+                    checks: codec::take(body)?,
+                })
             })
-        })?;
-        Ok(Self { refused, skipped })
+        };
+        Ok(Self {
+            refused,
+            skipped: take_limits()?,
+            remote: take_limits()?,
+        })
     }
 }
 
@@ -379,7 +388,7 @@ mod tests {
     use tollgate_limit::KeyHash;
 
     use super::{
-        CheckCounts, Inspection, KeyCounts, LimitCounts, PeriodReport, RefusedKey, SkippedChecks,
+        CheckCounts, Inspection, KeyCounts, LimitChecks, LimitCounts, PeriodReport, RefusedKey,
         TrafficReport,
     };
 
@@ -416,13 +425,17 @@ mod tests {
             idle_ms: 9,
             seen_with: vec![("c".to_owned(), "d".to_owned())],
         }];
-        let skipped = vec![SkippedChecks {
+        let skipped = vec![LimitChecks {
             policy: "p".to_owned(),
             name: "l".to_owned(),
             checks: 3,
         }];
         TrafficReport {
-            period: Some(PeriodReport { refused, skipped }),
+            period: Some(PeriodReport {
+                refused,
+                skipped,
+                remote: Vec::new(),
+            }),
             ..report()
         }
     }
@@ -433,7 +446,7 @@ mod tests {
         let (step_ms, lag_ms) = (5, 6);
         let traffic = b"\x0d\x01\x01\x02\x03\x04\x05\x06\x01\x07\x08\x09\x01\x01p\x01l\x01\x02\x03\x04\x05\x06\
                         \x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b";
-        let period = b"\x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b\x09\x01\x01c\x01d\x01\x01p\x01l\x03";
+        let period = b"\x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b\x09\x01\x01c\x01d\x01\x01p\x01l\x03\x00";
         let with_period = [&[14], &traffic[1..], period].concat();
         let cases: [(Inspection, &[u8]); 8] = [
             (Inspection::ReportHealth, &[14, 2]),

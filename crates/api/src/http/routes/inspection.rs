@@ -74,6 +74,7 @@ fn restrict(report: &mut TrafficReport, scope: Scope<'_>) {
     report.keys.retain(|it| scope.contains(&it.policy));
     if let Some(period) = &mut report.period {
         period.refused.retain(|it| scope.contains(&it.key.policy));
+        period.remote.retain(|it| scope.contains(&it.policy));
         period.skipped.retain(|it| scope.contains(&it.policy));
     }
 }

@@ -82,6 +82,7 @@ function showLimits(traffic, overrides) {
     const id = idOf({ policy, name });
     limits.set(id, { policy, name, per_second: none, total: none, ...limits.get(id), skipped: share });
   }
+  const localShares = new Map(traffic.local.map((it) => [idOf(it), percent(it.share, 1)]));
   const skipsAll = (limit) => limit.skipped === 1;
   const filter = byId("limit-filter").value.trim().toLowerCase();
   const matching = [...limits.values()].filter((limit) => `${idOf(limit)} ${limit.key ?? ""}`.toLowerCase().includes(filter));
@@ -101,6 +102,7 @@ function showLimits(traffic, overrides) {
       refused(limit.per_second.refused, rate(limit.per_second.refused)),
       refused(limit.total.refused, grouped(limit.total.refused)),
       refused(skipsAll(limit), limit.skipped ? percent(limit.skipped, 1) : ""),
+      element("td.number", localShares.get(idOf(limit)) ?? ""),
     ];
   }), filter ? "No limit matches the filter." : "This node has no policies, and no check has used an inline limit.");
   byId("limit-filter").hidden = !filter && limits.size <= SHOWN.limits;

@@ -1,0 +1,37 @@
+//! Warns of a `tolerance` that has no effect.
+
+use tollgate_api::ClusterWarning;
+use tollgate_cluster::MAX_CREDIT_ACCOUNTS;
+use tollgate_node::Node;
+
+use super::{MEMBERS, callers::policy_warning};
+
+/// The limits that are too small to give each member a credit of one unit.
+pub(crate) fn small_limits(node: &Node) -> Vec<ClusterWarning> {
+    let members = u64::try_from(node.view().placement.members().len()).unwrap_or(u64::MAX);
+    let policies = node.policies();
+    let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
+    let warnings = limits.filter(|_| members > 1).filter_map(|limit| {
+        let (tolerance, capacity) = limit.tolerance().zip(limit.smallest_capacity())?;
+        let (policy, name, share) = (limit.policy(), limit.name(), tolerance.as_f64());
+        let remedy = match members.saturating_mul(1_000).div_ceil(capacity) {
+            needed @ ..1_000 => format!("raise tolerance to 0.{needed:03}, or remove it"),
+            _ => "remove tolerance, or use fewer members".to_owned(),
+        };
+        let message = format!(
+            "limit {policy}/{name} gives no credit, so its checks wait for their owners: a tolerance \
+             of {share} of {capacity} is less than one unit for each of {members} members; {remedy}"
+        );
+        (tolerance.floor_of(capacity) < members).then(|| policy_warning("no_credit", policy, &message))
+    });
+    warnings.collect()
+}
+
+pub(crate) fn full_accounts(node: &Node) -> Option<String> {
+    (node.credit_accounts() >= MAX_CREDIT_ACCOUNTS).then(|| {
+        format!(
+            "all {MAX_CREDIT_ACCOUNTS} credit accounts are in use on {MEMBERS}, so checks of further \
+             keys wait for their owners; set tolerance only on limits with fewer keys"
+        )
+    })
+}
