@@ -22,7 +22,7 @@ import servers
 from chart import bar_chart
 
 CONNECTIONS = 32
-LIMIT = 1_000_000
+LIMIT = 10_000_000
 POLICIES = f'[[limit]]\nname = "per-key"\nkey = ["key"]\nlimit = {LIMIT}\nwindow = "1m"\n'
 # Twelve characters, which each load generator replaces with as many digits.
 KEY = "__rand_int__"
@@ -68,6 +68,17 @@ class Server:
     def is_admission(self, response: bytes) -> bool:
         return response.startswith(b"HTTP/1.1 200") and not re.search(rb'"allowed":false|tollgate-degraded', response)
 
+    def check(self, key: str) -> bytes:
+        with socket.create_connection(("127.0.0.1", self.port)) as connection:
+            connection.sendall(self.request.replace(KEY, key).encode())
+            return connection.recv(4096)
+
+    def with_remote_key(self) -> "Server":
+        """Always sends one key that the entry node does not own."""
+        keys = (f"{number:012}" for number in range(1000))
+        self.request = self.request.replace(KEY, next(key for key in keys if b'"node":"n1"' not in self.check(key)))
+        return self
+
     def measure_cpu(self, folder: Path, seconds: int) -> None:
         before, start = sum(map(servers.cpu_nanos, self.pids)), time.monotonic()
         checks = self.saturate(folder, seconds)
@@ -110,8 +121,8 @@ def post(path: str, body: str, header: str = "") -> str:
 def start(stack: ExitStack, folder: Path, options: argparse.Namespace) -> list[Server]:
     """Starts all servers. The first is the baseline."""
 
-    def tollgate(name: str, binary: str, nodes: int, header: str = "", keys: int = Server.keys) -> Server:
-        cluster = stack.enter_context(servers.dev(binary, f"--nodes={nodes}", f"--policies={folder}/policies.toml"))
+    def tollgate(name: str, binary: str, nodes: int, header: str = "", keys: int = Server.keys, file: str = "policies") -> Server:
+        cluster = stack.enter_context(servers.dev(binary, f"--nodes={nodes}", f"--policies={folder}/{file}.toml"))
         port = int(cluster["nodes"][0]["http"].rsplit(":")[-1])
         request = post("/v1/check", f'{{"attributes":{{"key":"{KEY}"}}}}', header)
         return Server(name, [node["pid"] for node in cluster["nodes"]], port, request, keys)
@@ -121,6 +132,19 @@ def start(stack: ExitStack, folder: Path, options: argparse.Namespace) -> list[S
     command = ("throttlecrab-server", "--log-level=error", "--http", "--http-host=127.0.0.1", "--http-port")
     pid, port = stack.enter_context(servers.listening(*command))
     body = f'{{"key":"{KEY}","max_burst":{LIMIT},"count_per_period":{LIMIT},"period":60}}'
+    if options.tolerance:
+        (folder / "tolerant.toml").write_text(f"{POLICIES}tolerance = 0.05\n")
+        started = [
+            Server("throttlecrab, one key", [pid], port, post("/throttle", body), keys=1),
+            tollgate("One node, one key", options.binary, 1, keys=1),
+            tollgate("Three nodes, one key", options.binary, 3, keys=1).with_remote_key(),
+            tollgate("Three nodes, one key, tolerance", options.binary, 3, keys=1, file="tolerant").with_remote_key(),
+            tollgate("Three nodes, 100,000 keys", options.binary, 3),
+            tollgate("Three nodes, 100,000 keys, tolerance", options.binary, 3, file="tolerant"),
+        ]
+        # New keys get credit once the members have been stable for a window.
+        servers.wait_until(lambda: b'"cached"' in started[-1].check(f"{random.getrandbits(48):012x}"))
+        return started
     started = [
         Server("throttlecrab", [pid], port, post("/throttle", body)),
         tollgate("Tollgate", options.binary, 1),
@@ -158,6 +182,7 @@ def main() -> None:
     parser.add_argument("binary", help="path of the tollgate binary")
     parser.add_argument("--previous", help="path of another tollgate binary to measure beside it")
     parser.add_argument("--million", action="store_true", help="also measure a node with 1,000,000 keys")
+    parser.add_argument("--tolerance", action="store_true", help="measure a hot key and a limit with a tolerance instead")
     parser.add_argument("--rounds", type=int, default=21, help="number of runs per server")
     parser.add_argument("--seconds", type=int, default=1, help="length of each run at full load")
     parser.add_argument("--rate", type=int, default=1000, help="checks per second for the latencies")
@@ -175,7 +200,7 @@ def main() -> None:
         for server in measured * options.rounds:
             server.measure_latency(options.rate)
         for server in measured:
-            server.saturate(folder, server.keys // 50_000)
+            server.saturate(folder, max(1, server.keys // 50_000))
         for server in measured * options.rounds:
             server.measure_cpu(folder, options.seconds)
     report(measured, options.chart)

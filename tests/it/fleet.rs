@@ -9,6 +9,7 @@ mod faults;
 mod idle;
 mod latency;
 mod network;
+mod regions;
 mod scale;
 
 use std::time::Duration;

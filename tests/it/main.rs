@@ -49,6 +49,7 @@ mod survival;
 mod tidy;
 mod tls;
 mod tokens;
+mod tolerance;
 mod traces;
 mod warnings;
 mod watching;

@@ -1,6 +1,6 @@
 //! Checks a history against the cluster's guarantees.
 //!
-//! Each guarantee has a module: [`bound`] (P1, P2: over-admission), [`refusals`] (P9: a check that fits is admitted),
+//! Each guarantee has a module: [`bound`] (P1, P2, P12: over-admission), [`refusals`] (P9: a check that fits is admitted),
 //! [`total`] (P6: final counts), [`owners`] (one owner at a time, and no needless failover) and [`bans`]. The deadline
 //! (P3) is checked here.
 //!
@@ -17,17 +17,26 @@ mod refusals;
 mod total;
 mod violation;
 
+use std::collections::BTreeMap;
+
 use self::key_history::KeyHistory;
 pub use self::{bound::Over, violation::Violation};
 use crate::history::{Fault, History};
 
+/// The tolerance of each counter that has one, in units.
+pub(crate) type Tolerances = BTreeMap<String, u64>;
+
 /// Returns every violation in a history.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
+    check_with(history, &Tolerances::new())
+}
+
+pub(crate) fn check_with(history: &History, tolerances: &Tolerances) -> Vec<Violation> {
     let mut violations = Vec::new();
     deadline(history, &mut violations);
     for (name, rule) in &history.rules {
-        let key = KeyHistory::of(history, name, *rule);
+        let key = KeyHistory::of(history, name, *rule, tolerances);
         bound::check(&key, &mut violations);
         bans::check(&key, &mut violations);
         refusals::check(&key, &mut violations);
@@ -40,9 +49,13 @@ pub fn check(history: &History) -> Vec<Violation> {
 /// Returns the window that exceeds its algorithm's limit by the most, if any exceeds it.
 #[must_use]
 pub fn worst(history: &History) -> Option<Over> {
+    worst_with(history, &Tolerances::new())
+}
+
+pub(crate) fn worst_with(history: &History, tolerances: &Tolerances) -> Option<Over> {
     let rules = history.rules.iter();
-    let worst =
-        rules.filter_map(|(name, rule)| bound::worst(&KeyHistory::of(history, name, *rule)));
+    let worst = rules
+        .filter_map(|(name, rule)| bound::worst(&KeyHistory::of(history, name, *rule, tolerances)));
     worst.max_by_key(Over::units)
 }
 

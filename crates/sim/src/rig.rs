@@ -29,7 +29,9 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{sync::mpsc, task::JoinSet};
 use tollgate_cluster::ClusterName;
-use tollgate_limit::{Ask, Limit, LimitSpec, Nanos, NodeId, Policies, PolicyError, SpecError};
+use tollgate_limit::{
+    Ask, Limit, LimitOptions, LimitSpec, Nanos, NodeId, Policies, PolicyError, Share, SpecError,
+};
 use tollgate_node::{
     Node, Span, StartError, Timeouts,
     certificates::{AUTHORITY_SPAN, Authority, IssueError, LEAF_SPAN, Validity},
@@ -83,6 +85,7 @@ struct Shared {
     authority: Authority,
     seats: Mutex<BTreeMap<Seat, SeatState>>,
     disks: Mutex<BTreeMap<Seat, Disk>>,
+    tolerances: Mutex<BTreeMap<String, Share>>,
     is_persistent: AtomicBool,
     clock_shift_ms: AtomicI64,
     late_rollbacks: Arc<Mutex<Vec<(Duration, Ask)>>>,
@@ -174,7 +177,7 @@ impl Rig {
     /// # Errors
     /// [`RigError`] if a limit is invalid.
     pub fn new(simulation: &Simulation, settings: Settings) -> Result<Self, RigError> {
-        policies(&settings.limits)?;
+        policies(&settings.limits, &BTreeMap::new())?;
         let cluster =
             ClusterName::new(CLUSTER).ok_or_else(|| RigError::Name(CLUSTER.to_owned()))?;
         let validity = Validity::new(UNIX_SECONDS, AUTHORITY_SPAN);
@@ -189,6 +192,7 @@ impl Rig {
                 authority,
                 seats: Mutex::default(),
                 disks: Mutex::default(),
+                tolerances: Mutex::default(),
                 is_persistent: AtomicBool::new(false),
                 clock_shift_ms: AtomicI64::new(0),
                 late_rollbacks: Arc::default(),
@@ -284,6 +288,13 @@ impl Rig {
     /// Makes nodes that start from now on use their disks.
     pub fn enable_persistence(&self) {
         self.shared.is_persistent.store(true, Ordering::Relaxed);
+    }
+
+    /// Gives a limit a tolerance on the nodes that start from now on.
+    #[doc(hidden)]
+    pub fn set_tolerance(&self, limit: &str, tolerance: f64) {
+        let entry = Share::new(tolerance).map(|it| (limit.to_owned(), it));
+        self.shared.tolerances.lock().extend(entry);
     }
 
     /// The disk of a seat.
@@ -397,10 +408,15 @@ impl Rig {
 }
 
 /// Compiles these limits into the policy [`POLICY`].
-fn policies(limits: &[LimitSpec]) -> Result<Policies, RigError> {
+fn policies(
+    limits: &[LimitSpec],
+    tolerances: &BTreeMap<String, Share>,
+) -> Result<Policies, RigError> {
     let mut policies = Policies::new();
     for spec in limits {
-        let limit = Limit::new(POLICY, spec.clone(), &HASH_KEY)?;
+        let mut options = LimitOptions::default();
+        options.tolerance = tolerances.get(&spec.name).copied();
+        let limit = Limit::with_options(POLICY, spec.clone(), options, &HASH_KEY)?;
         policies.add(POLICY, limit)?;
     }
     Ok(policies)

@@ -30,12 +30,12 @@ pub use self::{
     plan::Profile,
 };
 use crate::{
-    Simulation, check,
+    Simulation,
+    checker::{Tolerances, check_with, worst_with},
     history::{End, Fault, History, MemberChange, Terms},
     load::{Answered, Load, LoadSpec},
     report::Report,
     rig::{Rig, RigError, Settings},
-    worst,
 };
 
 /// The virtual time after the last fault within which all nodes must use one placement.
@@ -62,6 +62,7 @@ const LONGEST_DELAY: Nanos = Nanos::from_millis(10);
 /// The observations of one run.
 struct Observations {
     history: History,
+    tolerances: Tolerances,
     log: FaultLog,
     answers: Vec<Answered>,
     settled: Option<Duration>,
@@ -114,10 +115,10 @@ pub fn run_profile(seed: u64, profile: Profile) -> Report {
                     .filter(|it| it.is_degraded())
                     .count(),
             ),
-            violations: check(&observed.history),
+            violations: check_with(&observed.history, &observed.tolerances),
             trouble: observed.trouble,
             settled: observed.settled,
-            worst: worst(&observed.history),
+            worst: worst_with(&observed.history, &observed.tolerances),
             hash,
             history: Some(observed.history),
         },
@@ -157,6 +158,9 @@ async fn scenario(
         spans: None,
     };
     let rig = Rig::new(simulation, settings)?;
+    for limit in load::TOLERANT {
+        rig.set_tolerance(limit, load::TOLERANCE);
+    }
     rig.start_all(plan.nodes)?;
     rig.settle(FORM_TIMEOUT).await?;
 
@@ -214,7 +218,9 @@ async fn scenario(
         .chain(log.changes.iter().cloned())
         .collect();
     trouble.extend(log.trouble.iter().cloned());
+    record::attribute_credit(&mut history);
     Ok(Observations {
+        tolerances: record::tolerances(&rig, &counters),
         history,
         log,
         answers,

@@ -35,6 +35,11 @@ impl Network {
 
     /// Kills all nodes of a cluster and configures them to use the proxy.
     pub(super) fn stop_and_interpose(cluster: &Dev, round_trip: Duration) -> Self {
+        Self::with_regions(cluster, round_trip, 1)
+    }
+
+    /// The same, with no delay within each group of `region_size` consecutive nodes.
+    pub(super) fn with_regions(cluster: &Dev, round_trip: Duration, region_size: usize) -> Self {
         let nodes: Arc<[SocketAddr]> = cluster
             .nodes
             .iter()
@@ -48,7 +53,7 @@ impl Network {
             .iter()
             .map(|socket| socket.local_addr().unwrap().to_string())
             .collect();
-        let network = Self::start(&nodes, &sockets, round_trip / 2);
+        let network = Self::start(&nodes, &sockets, round_trip / 2, region_size);
         // Otherwise `dev` reports each exit.
         send_signal(cluster.process_id(), Signal::Stop);
         stop_all(cluster, |node, config| {
@@ -73,7 +78,12 @@ impl Network {
         self.broken.lock().unwrap().clear();
     }
 
-    fn start(nodes: &Arc<[SocketAddr]>, sockets: &Arc<[UdpSocket]>, delay: Duration) -> Self {
+    fn start(
+        nodes: &Arc<[SocketAddr]>,
+        sockets: &Arc<[UdpSocket]>,
+        delay: Duration,
+        region_size: usize,
+    ) -> Self {
         let broken = Arc::new(Mutex::new(BTreeSet::new()));
         let mut workers = Workers::default();
         for (to, socket) in sockets.iter().enumerate() {
@@ -81,20 +91,28 @@ impl Network {
             socket.set_read_timeout(Some(WAKE_UP)).unwrap();
             let (queue, queued) = mpsc::sync_channel(MAX_QUEUED);
             let mut buffer = vec![0; usize::from(u16::MAX)];
+            let (senders, nodes) = (Arc::clone(sockets), Arc::clone(nodes));
+            let (receiver, broken) = (nodes[to], Arc::clone(&broken));
+            let deliver = move |from: usize, packet: &[u8]| {
+                if !broken.lock().unwrap().contains(&(from, to)) {
+                    senders[from].send_to(packet, receiver).unwrap();
+                }
+            };
+            let deliver_now = deliver.clone();
             workers.repeat(move || {
-                if let Ok((length, sender)) = socket.recv_from(&mut buffer) {
-                    drop(queue.send((now() + delay, sender, buffer[..length].to_vec())));
+                if let Ok((length, sender)) = socket.recv_from(&mut buffer)
+                    && let Some(from) = nodes.iter().position(|node| *node == sender)
+                {
+                    match from / region_size == to / region_size {
+                        true => deliver_now(from, &buffer[..length]),
+                        false => drop(queue.send((now() + delay, from, buffer[..length].to_vec()))),
+                    }
                 }
             });
-            let (nodes, sockets, broken) =
-                (Arc::clone(nodes), Arc::clone(sockets), Arc::clone(&broken));
             workers.repeat(move || {
-                if let Ok((due, sender, packet)) = queued.recv()
-                    && let Some(from) = nodes.iter().position(|node| *node == sender)
-                    && !broken.lock().unwrap().contains(&(from, to))
-                {
+                if let Ok((due, from, packet)) = queued.recv() {
                     hold(due.saturating_duration_since(now()));
-                    sockets[from].send_to(&packet, nodes[to]).unwrap();
+                    deliver(from, &packet);
                 }
             });
         }

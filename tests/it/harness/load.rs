@@ -64,6 +64,17 @@ impl Load {
         Self::run(clients, rate, Backlog::Skip, key, Totals::default())
     }
 
+    /// Sends `rate` checks a second in all, the n-th for the address `key(n)`. Each entry is a lane.
+    pub(crate) fn with_keys(
+        cluster: &Dev,
+        entries: impl Iterator<Item = usize>,
+        rate: u64,
+        key: impl Fn(u64) -> String + Clone + Send + 'static,
+    ) -> Self {
+        let clients = entries.map(|it| Client::new(cluster, &[it])).collect();
+        Self::run(clients, rate, Backlog::Send, key, Totals::default())
+    }
+
     fn run(
         clients: Vec<Client>,
         rate: u64,

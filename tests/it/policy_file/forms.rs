@@ -82,6 +82,51 @@ fn a_wrong_form_is_named() {
     }
 }
 
+#[test]
+fn a_wrong_share_is_named() {
+    for (line, expected) in [
+        ("tolerance = 5", "tolerance: 5 is out of range"),
+        ("tolerance = -0.1", "such as 0.05"),
+        ("tolerance = nan", "out of range"),
+        ("notify_at = [0.5, 80]", "notify_at: 80 is out of range"),
+        (
+            "notify_at = [0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9]",
+            "at most 8",
+        ),
+    ] {
+        assert_error(MINUTE, line, expected);
+    }
+    assert_error(
+        "unlimited = true",
+        "meter = true",
+        "meter: cannot be combined",
+    );
+}
+
+#[test]
+fn a_setting_that_needs_exact_counts_excludes_a_tolerance() {
+    for line in [
+        "hard = true",
+        "algorithm = 'sliding-log'",
+        "algorithm = 'leaky-bucket'",
+        "ban = { for = '1h', after = 3 }",
+        "count = 'failures'",
+        "set_aside = { by = 'a', values = ['b'], share = 0.2 }",
+        "fallback = 'deny'",
+        "minority = 'fallback'",
+    ] {
+        let field = line.split(' ').next().unwrap();
+        let expected = format!("tolerance: cannot be combined with {field}");
+        assert_error(MINUTE, &format!("{line}\ntolerance = 0.05"), &expected);
+        taken(&format!("{HEAD}{MINUTE}\n{line}\ntolerance = 0\n"));
+    }
+    assert_error(
+        "limit = 5\nalgorithm = 'concurrency'\nttl = '1m'",
+        "tolerance = 1",
+        "concurrency",
+    );
+}
+
 fn assert_error(base: &str, line: &str, expected: &str) {
     let error = told(&format!("{HEAD}{base}\n{line}\n"));
     assert!(error.contains(expected), "{line}: {error}");

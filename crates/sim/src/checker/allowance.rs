@@ -27,8 +27,13 @@ pub(super) struct Allowance {
 }
 
 impl Allowance {
-    /// Computes the terms for a window that holds `admissions`, ends at `to` and has the limit `most`.
-    pub(super) fn of(key: &KeyHistory<'_>, admissions: &[&Answer], to: Nanos, most: u64) -> Self {
+    /// Computes the terms for a window that holds `admissions`, spans two instants and has the limit `most`.
+    pub(super) fn of(
+        key: &KeyHistory<'_>,
+        admissions: &[&Answer],
+        (from, to): (Nanos, Nanos),
+        most: u64,
+    ) -> Self {
         let unmarked: Vec<_> = admissions
             .iter()
             .filter(|it| !it.degraded)
@@ -36,7 +41,7 @@ impl Allowance {
             .collect();
         let open = admissions.iter().filter(|answer| answer.degraded);
         Self {
-            crash: crash(key, &unmarked, to, most),
+            crash: crash(key, &unmarked, to, most).saturating_add(key.credit_at_risk(from, to)),
             dual: dual(key, &unmarked).min(undetected(key, to)),
             open: sum(open.copied()),
         }

@@ -1,8 +1,9 @@
-//! P1 and P2: no window holds more admissions than the formula allows.
+//! P1, P2 and P12: no window holds more admissions than the formula allows.
 //!
 //! The formula is `admitted <= a*L + X_crash + X_dual + X_open`, where `a*L` is the algorithm's own bound. Only windows
 //! that end with an admission are checked, because any overfull window can be shifted until it does. An admission whose
-//! exact time is unknown counts only in windows that contain both its request and its response.
+//! exact time is unknown counts only in windows that contain both its request and its response. A tolerance
+//! adds to `L`, and the credit that faults put at risk adds to `X_crash`.
 
 use std::fmt;
 
@@ -92,18 +93,28 @@ impl From<Over> for Violation {
 fn visit_windows(key: &KeyHistory<'_>, visit: &mut dyn FnMut(&Window<'_>, u64)) {
     match key.rule.algorithm {
         Algorithm::SlidingWindow(rule) => {
-            for (length, most) in spans(&rule) {
+            for (length, most) in spans(&SlidingWindow {
+                limit: rule.limit + key.tolerance,
+                ..rule
+            }) {
                 sliding(key, length, most, visit);
             }
         }
         Algorithm::SlidingLog(rule) => sliding(key, rule.window.span(), rule.limit, visit),
         Algorithm::FixedWindow(rule) => match rule.alignment {
-            Alignment::Epoch(window) => fixed(key, window.span(), rule.limit, visit),
+            Alignment::Epoch(window) => {
+                fixed(key, window.span(), rule.limit + key.tolerance, visit)
+            }
             // Calendar windows are not checked.
             Alignment::Calendar(..) => {}
         },
         Algorithm::TokenBucket(rule) => {
-            bucket(key, rule.burst, (rule.limit, rule.window.span()), visit);
+            bucket(
+                key,
+                rule.burst + key.tolerance,
+                (rule.limit, rule.window.span()),
+                visit,
+            );
         }
         Algorithm::LeakyBucket(rule) => {
             let rate = (rule.limit, rule.window.span());
@@ -243,7 +254,7 @@ impl<'a> Window<'a> {
             to: self.to,
             admitted,
             most,
-            allowance: Allowance::of(self.key, &self.admissions, self.to, most),
+            allowance: Allowance::of(self.key, &self.admissions, (from, self.to), most),
         })
     }
 }

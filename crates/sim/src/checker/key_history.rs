@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tollgate_limit::{Nanos, NodeId, Rule};
 
 use self::replication::is_unreplicated;
+use super::Tolerances;
 use crate::history::{Amend, Amended, Answer, Copied, Fault, Held, History, Said};
 
 /// Within this time of a fault, all but one of the nodes that decide a key mark their responses degraded.
@@ -18,6 +19,8 @@ pub(super) struct KeyHistory<'a> {
     pub(super) history: &'a History,
     pub(super) name: &'a str,
     pub(super) rule: Rule,
+    /// The units that all nodes together may admit on credit.
+    pub(super) tolerance: u64,
     /// Sorted by arrival.
     pub(super) answers: Vec<&'a Answer>,
     /// The answers that admitted units, sorted by [`Answer::latest`].
@@ -37,7 +40,12 @@ pub(super) struct KeyHistory<'a> {
 }
 
 impl<'a> KeyHistory<'a> {
-    pub(super) fn of(history: &'a History, name: &'a str, rule: Rule) -> Self {
+    pub(super) fn of(
+        history: &'a History,
+        name: &'a str,
+        rule: Rule,
+        tolerances: &Tolerances,
+    ) -> Self {
         let answers = history.answers.iter().filter(|answer| answer.key == name);
         let mut answers: Vec<_> = answers.collect();
         answers.sort_by_key(|answer| answer.asked);
@@ -58,6 +66,7 @@ impl<'a> KeyHistory<'a> {
             history,
             name,
             rule,
+            tolerance: tolerances.get(name).copied().unwrap_or(0),
             answers,
             admissions,
             amends,
@@ -68,6 +77,15 @@ impl<'a> KeyHistory<'a> {
         let unreplicated = charges.filter(|it| is_unreplicated(&key, it));
         key.unreplicated = unreplicated.map(|it| it.check).collect();
         key
+    }
+
+    /// P12: each fault between two instants may lose, delay or repeat the charges of one tolerance.
+    pub(super) fn credit_at_risk(&self, from: Nanos, to: Nanos) -> u64 {
+        let faults = self.history.faults.iter().filter(|it| {
+            it.since() <= to && from <= it.until().saturating_add(self.history.terms.recovery)
+        });
+        let onsets: BTreeSet<_> = faults.map(Fault::since).collect();
+        onsets.iter().map(|_| self.tolerance).sum()
     }
 
     /// Whether any fault is in effect at an instant.

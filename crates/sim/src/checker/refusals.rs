@@ -20,7 +20,8 @@ pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     if !key.is_fault_free() || key.rule.set_aside > 0 {
         return;
     }
-    let capacity = key.rule.open_capacity();
+    // Charges on credit arrive late, and so expire late.
+    let capacity = key.rule.open_capacity().saturating_sub(key.tolerance);
     for answer in &key.answers {
         let Said::Refused(Reason::LimitExceeded | Reason::QueueFull | Reason::SetAside) =
             answer.said

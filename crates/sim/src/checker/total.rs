@@ -17,7 +17,8 @@ pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     let admitted = key.admissions.iter().map(|it| it.admitted());
     let admitted = admitted.fold(0_u64, u64::saturating_add);
     let (least_refunded, most_refunded) = refunded(key);
-    let (lost, unknown) = (lost(key), unknown(key));
+    let credit = key.credit_at_risk(Nanos::ZERO, Nanos::MAX);
+    let [lost, unknown] = [lost(key), unknown(key)].map(|it| it.saturating_add(credit));
     let least = if reset {
         0
     } else {
@@ -59,7 +60,8 @@ fn refunded(key: &KeyHistory<'_>) -> (u64, u64) {
         }
         // A refund may remove less than its units if it names no check (the counter may hold less), if a later crash
         // loses it, or if two concurrent owners remove the same units.
-        let kept = of.is_some()
+        // It may also overtake a charge on credit.
+        let kept = named.flatten().is_some_and(|it| it.by != DecidedBy::Cached)
             && !may_be_lost(key, amend.asked)
             && amend
                 .answered

@@ -105,7 +105,10 @@ impl Rig {
             resolver: shared.dns.resolver(seat),
             spans: shared.settings.spans.clone(),
         };
-        let policies = Arc::new(policies(&shared.settings.limits)?);
+        let policies = Arc::new(policies(
+            &shared.settings.limits,
+            &shared.tolerances.lock(),
+        )?);
         let credentials = state.credentials.clone();
         let is_persistent = shared.is_persistent.load(Ordering::Relaxed);
         let persistence = is_persistent.then(|| self.disk(seat).mount(max_memory_bytes));

@@ -10,6 +10,15 @@ use crate::{
 
 /// The prefix of the limits of which nothing expires within a run, so that their totals can be checked.
 pub(super) const LASTING: &str = "lasting";
+/// The limits that have a tolerance.
+pub(super) const TOLERANT: [&str; 4] = [
+    "credit-soft",
+    "credit-fixed",
+    "credit-token",
+    "lasting-credit",
+];
+/// Gives each of six members a credit of at least three units, the highest cost.
+pub(super) const TOLERANCE: f64 = 0.2;
 const HOUR: Nanos = seconds(3_600);
 const TEN_YEARS: Nanos = seconds(3_650 * 86_400);
 
@@ -33,7 +42,7 @@ pub(super) fn limits(seed: u64) -> Vec<LimitSpec> {
         limit("lasting-permit", 30, Concurrency { ttl: HOUR }),
         limit("quick", 10, window(seconds(1))),
         limit("hard", 40, window(seconds(4))),
-        limit("soft", 40, soft),
+        limit("soft", 40, soft.clone()),
         limit("log", 50, SlidingLog { window: seconds(6) }),
         limit("fixed", 40, FixedWindow { window: seconds(5) }),
         limit("token", 60, token(seconds(10), Some(40))),
@@ -49,13 +58,17 @@ pub(super) fn limits(seed: u64) -> Vec<LimitSpec> {
             }),
             ..limit("login", 5, window(HOUR))
         },
+        limit("credit-soft", 100, soft),
+        limit("credit-fixed", 100, FixedWindow { window: seconds(5) }),
+        limit("credit-token", 100, token(seconds(5), None)),
+        limit("lasting-credit", 300, FixedWindow { window: HOUR }),
     ];
     let mut random = StdRng::seed_from_u64(seed);
     for limit in &mut limits {
         limit.fallback = match random.random_range(0..5) {
             0 => Fallback::LocalFair,
             1 => Fallback::Allow,
-            2 => Fallback::Deny,
+            2 if !TOLERANT.contains(&limit.name.as_str()) => Fallback::Deny,
             _ => Fallback::LocalFull,
         };
     }
@@ -77,6 +90,8 @@ pub(super) fn specs() -> Vec<LoadSpec> {
     rates.extend(std::iter::repeat_n(hot.clone(), 5));
     let pairs = [["lasting", "hard"], ["token", "fixed"], ["log", "blocked"]];
     rates.extend(pairs.map(|limits| topic(&limits, 1)));
+    let mut on_credit = topics(&TOLERANT, 1);
+    on_credit.push(topic(&["lasting-credit", "quick"], 2));
     let endings = [(Ending::Failure, 300), (Ending::Success, 700)];
     vec![
         LoadSpec {
@@ -107,6 +122,12 @@ pub(super) fn specs() -> Vec<LoadSpec> {
                 .map(|(ending, share)| (FollowUp::Report(ending), share))
                 .into(),
             ..clients(2, topics(&["login"], 4))
+        },
+        LoadSpec {
+            pause_ms: 1..60,
+            cost: 1..4,
+            follow_ups: vec![(FollowUp::Refund, 10)],
+            ..clients(3, on_credit)
         },
     ]
 }

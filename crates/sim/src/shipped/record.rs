@@ -1,9 +1,10 @@
 //! Converts the clients' records into a history.
 
-use tollgate_limit::{Ending, LimitDecision, Mode, Nanos, NodeId, Outcome};
+use tollgate_limit::{DecidedBy, Ending, LimitDecision, Mode, Nanos, NodeId, Outcome};
 use tollgate_wire::identity::BootId;
 
 use crate::{
+    checker::Tolerances,
     history::{Amend, Amended, Answer, History, Rollback, Said},
     load::{Answered, FollowUp, LoadSpec},
     rig::Rig,
@@ -72,9 +73,7 @@ fn answer(
         answered: decision.map(|_| response.answered.into()),
         decided: None,
         said,
-        by: decision.map_or(tollgate_limit::DecidedBy::Owner, |decision| {
-            decision.decided_by
-        }),
+        by: decision.map_or(DecidedBy::Owner, |decision| decision.decided_by),
         node: decision.map_or_else(|| entry.clone(), |decision| decision.node.clone()),
         boot: BootId(decision.map_or(0, |decision| decision.boot)),
         degraded: decision.is_some_and(|decision| decision.degraded),
@@ -103,6 +102,29 @@ pub(super) fn rules(history: &mut History, rig: &Rig, counters: &[(String, Strin
                 units: ask.cost.units(),
                 at: (*at).into(),
             }));
+        }
+    }
+}
+
+pub(super) fn tolerances(rig: &Rig, counters: &[(String, String)]) -> Tolerances {
+    let tolerances = counters.iter().filter_map(|(limit, value)| {
+        let capacity = rig.counter(limit, value)?.1.capacity();
+        Some((
+            name(limit, value),
+            rig.limit(limit)?.tolerance()?.floor_of(capacity),
+        ))
+    });
+    tolerances.collect()
+}
+
+/// Attributes each admission on credit to the key's owner at the time, because a fault of that node can lose it.
+pub(super) fn attribute_credit(history: &mut History) {
+    let admissions = history.answers.iter_mut().filter(|it| it.admitted() > 0);
+    for answer in admissions.filter(|it| it.by == DecidedBy::Cached) {
+        let holds = history.holds.iter();
+        let begun = holds.filter(|it| it.key == answer.key && it.since <= answer.asked);
+        if let Some(owner) = begun.max_by_key(|it| (it.until.min(answer.asked), it.since)) {
+            (answer.node, answer.boot) = (owner.node.clone(), owner.boot);
         }
     }
 }

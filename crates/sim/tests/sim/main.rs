@@ -37,5 +37,6 @@ mod runs;
 mod standby_refunds;
 mod survival;
 mod tokens;
+mod tolerance;
 mod traces;
 mod wall_clock;

@@ -10,7 +10,7 @@ use tollgate_limit::{
 };
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
-    LinkConditions, Simulation,
+    LinkConditions, Simulation, Violation,
     rig::{Rig, Seat, Settings},
     shipped::{self, Profile},
 };
@@ -429,4 +429,18 @@ fn the_checker_reports_a_mutant_in_a_seeded_run() {
     let report = shipped::run_profile(2, Profile::Crash);
     sabotage::set(None);
     assert_ne!(report.violations, []);
+}
+
+#[test]
+fn the_checker_reports_credit_that_restarts_renew() {
+    sabotage::set_node(Some(NodeMutant::CreditWithoutReading));
+    let report = shipped::run_profile(1, Profile::Planned);
+    sabotage::set_node(None);
+    let is_excess =
+        |it: &Violation| matches!(it, Violation::TooMany { key, .. } if key.contains("credit"));
+    assert!(
+        report.violations.iter().any(is_excess),
+        "{:?}",
+        report.violations
+    );
 }

@@ -1,6 +1,6 @@
 //! Whole runs with seeded faults, judged by the checker.
 
-use tollgate_limit::{Nanos, Reason};
+use tollgate_limit::{DecidedBy, Nanos, Reason};
 use tollgate_sim::{
     Report,
     history::{History, Said},
@@ -28,6 +28,16 @@ fn a_healthy_cluster_is_exact() {
     for limit in [
         "lasting/", "quick", "hard", "soft", "log/", "fixed", "token", "permit",
     ] {
+        assert!(refuses(limit, Reason::LimitExceeded), "{limit}");
+    }
+    for limit in [
+        "credit-soft",
+        "credit-fixed",
+        "credit-token",
+        "lasting-credit",
+    ] {
+        let mut admissions = history.answers.iter().filter(|it| it.admitted() > 0);
+        assert!(admissions.any(|it| it.key.starts_with(limit) && it.by == DecidedBy::Cached));
         assert!(refuses(limit, Reason::LimitExceeded), "{limit}");
     }
     assert!(refuses("leaky", Reason::QueueFull));
