@@ -14,8 +14,8 @@ run_parts "early exits good" "$@"
 """
 
 
-def run(*parts: str) -> tuple[int, str]:
-    command = ["bash", "-c", SCRIPT, "long", *parts]
+def run(*parts: str, skip: str = "") -> tuple[int, str]:
+    command = ["env", f"TOLLGATE_SKIP={skip}", "bash", "-c", SCRIPT, "long", *parts]
     result = subprocess.run(command, cwd=Path(__file__).parent.parent, capture_output=True, text=True, check=False)
     return result.returncode, result.stdout
 
@@ -32,6 +32,14 @@ class Parts(unittest.TestCase):
         self.assertEqual(status, 0)
         self.assertIn("good-ran", output)
         self.assertNotIn("early", output)
+
+    def test_skipped_parts_appear_in_the_table(self) -> None:
+        status, output = run(skip="early exits")
+        self.assertEqual(status, 0)
+        self.assertRegex(output, r"early +SKIPPED\nexits +SKIPPED\ngood +passed")
+
+    def test_listing_runs_nothing(self) -> None:
+        self.assertEqual(run("--list"), (0, "early\nexits\ngood\n"))
 
     def test_an_unknown_part_is_rejected_before_any_runs(self) -> None:
         self.assertEqual(run("good", "typo"), (2, ""))
