@@ -1,0 +1,59 @@
+"""Tests `deploy/release --check` on a copy of the files that state the version."""
+
+import shutil
+import subprocess
+import tempfile
+import tomllib
+import unittest
+from pathlib import Path
+
+ROOT = Path(__file__).parent.parent
+VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+MANIFESTS = (
+    "clients/node/package.json",
+    "clients/python/pyproject.toml",
+    "clients/python/src/tollgate_ratelimit/__init__.py",
+    "deploy/helm/tollgate/Chart.yaml",
+)
+
+
+class Check(unittest.TestCase):
+    def setUp(self) -> None:
+        self.copy = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        for name in (*MANIFESTS, ".ci/common", "Cargo.toml", "deploy/release"):
+            (self.copy / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, self.copy / name)
+        (self.copy / "CHANGELOG.md").write_text(f"## {VERSION}\n")
+        git = ["git", "-C", self.copy, "-c", "user.name=test", "-c", "user.email=test"]
+        for command in ("init", "add .", "commit --no-gpg-sign --message release"):
+            subprocess.run([*git, *command.split()], capture_output=True, check=True)
+
+    def check(self, tag: str = f"v{VERSION}") -> str:
+        command = [self.copy / "deploy/release", "--check", tag]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        self.assertEqual(result.returncode, 1 if result.stderr else 0, result.stderr)
+        return result.stderr
+
+    def test_all_packages_have_the_workspace_version(self) -> None:
+        self.assertEqual(self.check(), "")
+
+    def test_a_package_with_another_version_is_named(self) -> None:
+        for name in MANIFESTS:
+            (self.copy / name).write_text((ROOT / name).read_text().replace(VERSION, "0.0.0"))
+            self.assertIn(name, self.check())
+            shutil.copy(ROOT / name, self.copy / name)
+
+    def test_another_tag_is_rejected(self) -> None:
+        self.assertIn(f"requires v{VERSION}", self.check("v0.0.0"))
+
+    def test_an_unreleased_changelog_is_rejected(self) -> None:
+        (self.copy / "CHANGELOG.md").write_text(f"## {VERSION} (unreleased)\n")
+        self.assertIn("CHANGELOG.md", self.check())
+
+    def test_uncommitted_changes_are_rejected(self) -> None:
+        (self.copy / "stray").touch()
+        self.assertIn("uncommitted", self.check())
+
+
+if __name__ == "__main__":
+    unittest.main()
