@@ -67,18 +67,18 @@ fn only_plain_checks_use_credit_and_operators_see_their_share() {
     let (ip, mut node) = (assert_refunds(&dev), dev.node(0));
     let metric = r#"tollgate_limit_remote_checks_total{policy="default",limit="per-ip"}"#;
     let before = node.metric(metric);
-    for (path, field, decided_by) in [
-        ("/v1/check", "cost", "cached"),
-        ("/v1/reserve", "cost", "owner"),
-        ("/v1/check", "max_wait_ms", "owner"),
+    for (path, decided_by) in [
+        ("/v1/check", "cached"),
+        ("/v1/reserve", "owner"),
+        ("/v1/check?max_wait_ms=1", "owner"),
     ] {
         let response = node
             .post(
                 path,
-                json!({"attributes": {"ip": ip}, field: 1}).to_string(),
+                json!({"attributes": {"ip": ip}, "cost": 1}).to_string(),
             )
             .unwrap();
-        assert_eq!(response.limit()["decided_by"], decided_by, "{path} {field}");
+        assert_eq!(response.limit()["decided_by"], decided_by, "{path}");
     }
     let remote = node.metric(metric);
     assert_eq!(remote, before + 2);

@@ -302,6 +302,7 @@ fn admitted_through(rollouts: usize) -> u64 {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn restarts_do_not_renew_the_credit() {
     assert!((LIMIT..=LIMIT * 105 / 100).contains(&admitted_through(3)));
     sabotage::set_node(Some(NodeMutant::CreditWithoutReading));
