@@ -46,10 +46,7 @@ use tollgate_wire::identity::BootId;
 
 pub use self::deadline_and_waits::TimeoutAdvice;
 pub(crate) use self::{
-    blocks_and_switches::Intent,
-    credit::{AfterCharge, Credit},
-    forward::Forwarder,
-    own_counters::empty_verdict,
+    blocks_and_switches::Intent, credit::Credit, forward::Forwarder, own_counters::empty_verdict,
     pipeline::Pipeline,
 };
 use self::{

@@ -87,7 +87,7 @@ impl CreditAccounts {
     /// [`release`](Self::release) it. `None` means that the check must go to the owner.
     pub fn hold(&self, now: Nanos, ask: &Ask, terms: &CreditTerms) -> Option<Verdict> {
         let credit = terms.credit(&ask.rule);
-        if !(1..=credit).contains(&ask.cost.units()) {
+        if credit == 0 || ask.cost == Cost::ZERO {
             return None;
         }
         let hold = |account: &mut Account| account.hold(now, ask, credit, terms.valid_from());
@@ -163,6 +163,20 @@ impl CreditAccounts {
                 account.rule = ask.rule;
             }
             account.handle_response(response);
+        };
+        !self.0.is_empty() && self.0.update(ask.key, update).is_some()
+    }
+
+    /// Takes the counter's state after a refund, settlement or reset as a reading. That state does not say whether the
+    /// owner is degraded, so it only replaces a reading that is just as valid.
+    pub fn handle_adjusted(&self, ask: &Ask, response: &OwnerResponse) -> bool {
+        let update = |account: &mut Account| {
+            let old = account.reading.filter(|_| account.rule == ask.rule);
+            account.handle_response(response);
+            account.reading = old.zip(account.reading).map(|(old, new)| Reading {
+                sent_at: old.sent_at.min(new.sent_at),
+                ..new
+            });
         };
         !self.0.is_empty() && self.0.update(ask.key, update).is_some()
     }

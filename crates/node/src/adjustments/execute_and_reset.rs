@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     adjustment_backlog::BacklogRoom,
-    check::{AfterCharge, Checker, Intent},
+    check::{Checker, Intent},
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
 };
@@ -144,7 +144,6 @@ impl Actions {
     pub(crate) async fn reset(&self, key: KeyHash, rule: Rule) -> Result<(), CounterUnreachable> {
         // This node may have its own count for the key, and a cached refusal.
         self.checker.fallback_counters().reset(key);
-        self.checker.credit().charge(key, AfterCharge::Adjustment);
         self.checker.negative_cache().forget(key);
         let Timing { now, deadline, .. } = self.timing(self.clock.now());
         let cost = Cost::ZERO;
@@ -156,7 +155,7 @@ impl Actions {
         let delivery = self
             .adjuster
             .deliver_and_read(now, deadline, envelope, None, rule);
-        let reading = delivery.await;
+        let reading = self.after_credit(reset.ask, delivery).await;
         // A refusal that was in flight may have been cached meanwhile.
         self.checker.negative_cache().forget(key);
         reading.map(drop)
@@ -211,10 +210,6 @@ impl Actions {
         let (adjuster, Timing { now, deadline, .. }) = (&self.adjuster, timing);
         // A refusal that this node has cached may no longer be true.
         self.checker.negative_cache().forget(adjustment.ask.key);
-        // A refund must not overtake a charge that this node still owes.
-        self.checker
-            .credit()
-            .charge(adjustment.ask.key, AfterCharge::Adjustment);
         let expires = now.saturating_add(adjustment.life_left(timing.min_charge_age));
         let envelope = AdjustmentEnvelope::new(adjustment, expires, update.charged_by);
         let for_owner = match update.holder {
@@ -236,7 +231,16 @@ impl Actions {
         };
         let reading =
             adjuster.deliver_and_read(now, deadline, for_owner, Some(room), update.charge.rule);
-        reading.await.ok()
+        self.after_credit(update.charge, reading).await.ok()
+    }
+
+    fn after_credit(
+        &self,
+        counter: Ask,
+        delivery: impl Future<Output = Result<CounterReading, CounterUnreachable>>,
+    ) -> impl Future<Output = Result<CounterReading, CounterUnreachable>> {
+        let credit = self.checker.credit();
+        credit.around_adjustment(counter, delivery, |it| Some(it.as_ref().ok()?.verdict))
     }
 
     async fn read(&self, deadline: Nanos, counter: Ask) -> Option<CounterReading> {

@@ -62,14 +62,6 @@ struct Schedule {
     has_task: bool,
 }
 
-/// What follows a batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AfterCharge {
-    Reading,
-    /// The caller sends an adjustment, which would outdate a reading.
-    Adjustment,
-}
-
 /// A peek that follows the adjustment `sequence` on `link`.
 struct PendingReading {
     link: Arc<Link>,
@@ -121,7 +113,7 @@ impl Credit {
             let owner = owner.filter(|_| is_eligible);
             let Some(verdict) = owner.and_then(|it| self.hold(now, routes, it, applied)) else {
                 // The owner should know of this node's earlier admissions before it decides.
-                self.charge(applied.key, AfterCharge::Reading);
+                self.charge(applied.key);
                 return true;
             };
             check.combiner.record(ChargeSite::Peer, &[limit], [verdict]);
@@ -170,7 +162,7 @@ impl Credit {
     /// Owes the cost of a check that all its limits have admitted.
     pub(super) fn commit(self: &Arc<Self>, now: Nanos, key: KeyHash, cost: Cost) {
         match self.accounts.commit(key, cost) {
-            Some(ChargeDue::Now) => self.charge(key, AfterCharge::Reading),
+            Some(ChargeDue::Now) => self.charge(key),
             Some(ChargeDue::Later) => self.schedule(now, key),
             None => {}
         }
@@ -213,7 +205,7 @@ impl Credit {
         drop(schedule);
         for (_, key) in keys {
             self.accounts.set_scheduled(key, false);
-            self.charge(key, AfterCharge::Reading);
+            self.charge(key);
         }
     }
 
@@ -228,7 +220,7 @@ impl Credit {
     }
 
     /// Sends what a key owes, if anything. A request that the caller sends to the owner next arrives after it.
-    pub(crate) fn charge(self: &Arc<Self>, key: KeyHash, next: AfterCharge) {
+    fn charge(self: &Arc<Self>, key: KeyHash) {
         if !self.accounts.owes(key) {
             return;
         }
@@ -250,7 +242,6 @@ impl Credit {
         let delivered = room.freed();
         let sent = self.send(sent_at, owner, charge, room);
         let visible_after = self.local.clock.now();
-        let sent = sent.filter(|_| next == AfterCharge::Reading);
         let reading = sent.and_then(|it| PendingReading::request(sent_at, it, &charge));
         // A weak reference, because the delivery can outlast the node.
         let credit = Arc::downgrade(self);
@@ -326,6 +317,27 @@ impl Credit {
         }
     }
 
+    /// Runs an adjustment, after the charges that it must not overtake. `verdict_of` gives the counter's new state.
+    pub(crate) async fn around_adjustment<T>(
+        self: &Arc<Self>,
+        ask: Ask,
+        adjustment: impl Future<Output = T>,
+        verdict_of: fn(&T) -> Option<Verdict>,
+    ) -> T {
+        self.charge(ask.key);
+        let sent_at = self.local.clock.now();
+        let result = adjustment.await;
+        let response = OwnerResponse {
+            sent_at,
+            received_at: self.local.clock.now(),
+            verdict: verdict_of(&result),
+        };
+        if self.accounts.handle_adjusted(&ask, &response) {
+            self.cache.forget(ask.key);
+        }
+        result
+    }
+
     /// Caches the refusal of a key that is beyond its capacity. The entry's lifetime counts from the response, as the
     /// suspension of credit does. Otherwise the checks of one round trip between the two would wait for the owner.
     fn cache_excess(&self, ask: &Ask, response: &OwnerResponse, is_provisional: bool) {
@@ -397,9 +409,13 @@ fn estimate_times(verdict: &mut Verdict, ask: &Ask, unix: Nanos) {
         let time_for =
             |burst| Algorithm::TokenBucket(TokenBucket { burst, ..bucket }).refill_time();
         (verdict.more_after, verdict.reset_after) = (time_for(1), time_for(verdict.used));
-    } else {
+    } else if let Algorithm::SlidingWindow(window) = ask.rule.algorithm {
         let has_older_charges = verdict.reset_after > Nanos::ZERO;
-        verdict.reset_after = verdict.reset_after.max(ask.rule.window().span());
+        // A charge can stay one slice longer than the window.
+        let span = window.window.span();
+        verdict.reset_after = span.saturating_add(Nanos::new(
+            span.as_nanos() / u64::from(window.slices.max(1)),
+        ));
         let per_unit = Nanos::new(verdict.reset_after.as_nanos() / verdict.used.max(1));
         verdict.more_after = match has_older_charges {
             true => verdict.more_after.max(per_unit),

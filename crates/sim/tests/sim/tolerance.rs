@@ -19,7 +19,7 @@ use tollgate_sim::{
 };
 
 use crate::{
-    asking::{HOUR, acquire, act, ask, limit, permits, receipt, window},
+    asking::{HOUR, acquire, act, ask, limit, permits, receipt, settling, window},
     fleet::PATIENCE,
 };
 
@@ -171,6 +171,38 @@ fn an_admission_on_credit_can_be_refunded() {
             });
         }
     }
+}
+
+#[test]
+fn a_settlement_updates_the_reading_of_its_node() {
+    run(3, MONTH, async |rig| {
+        let key = Key::new(rig).await;
+        for (used, actual) in [(41, 5), (46, LIMIT)] {
+            let decision = key.on_credit(40).await;
+            assert_eq!(
+                (decision.limits[0].verdict.used, key.used().await),
+                (used, used)
+            );
+            act(
+                &key.entry(),
+                &receipt(&key.entry(), &decision),
+                settling(actual),
+            )
+            .await
+            .unwrap();
+        }
+        assert!(!key.check(1).await.is_allowed());
+    });
+}
+
+#[test]
+fn a_cost_beyond_the_credit_gives_a_reading() {
+    run(3, SLIDING, async |rig| {
+        let value = rig.value_at(OWNER, "user", 0).unwrap();
+        let key = Key { rig, value };
+        assert!(key.check(LIMIT).await.is_allowed());
+        assert!(!key.check(1).await.is_allowed());
+    });
 }
 
 #[test]
