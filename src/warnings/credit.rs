@@ -6,7 +6,7 @@ use tollgate_node::Node;
 
 use super::{MEMBERS, callers::policy_warning};
 
-/// The limits that are too small to give each member a credit of one unit.
+/// The limits that are too small to give each member credit for one check.
 pub(crate) fn small_limits(node: &Node) -> Vec<ClusterWarning> {
     let members = u64::try_from(node.view().placement.members().len()).unwrap_or(u64::MAX);
     let policies = node.policies();
@@ -14,15 +14,17 @@ pub(crate) fn small_limits(node: &Node) -> Vec<ClusterWarning> {
     let warnings = limits.filter(|_| members > 1).filter_map(|limit| {
         let (tolerance, capacity) = limit.tolerance().zip(limit.smallest_capacity())?;
         let (policy, name, share) = (limit.policy(), limit.name(), tolerance.as_f64());
-        let remedy = match members.saturating_mul(1_000).div_ceil(capacity) {
+        let units = members.saturating_mul(limit.smallest_cost());
+        let remedy = match units.saturating_mul(1_000).div_ceil(capacity) {
             needed @ ..1_000 => format!("raise tolerance to 0.{needed:03}, or remove it"),
             _ => "remove tolerance, or use fewer members".to_owned(),
         };
         let message = format!(
-            "limit {policy}/{name} gives no credit, so its checks wait for their owners: a tolerance \
-             of {share} of {capacity} is less than one unit for each of {members} members; {remedy}"
+            "limit {policy}/{name} gives no credit to keys with a capacity of {capacity}, so their checks \
+             wait for the owner: tolerance = {share} is less than one check for each of {members} \
+             members; {remedy}"
         );
-        (tolerance.floor_of(capacity) < members).then(|| policy_warning("no_credit", policy, &message))
+        (tolerance.floor_of(capacity) < units).then(|| policy_warning("no_credit", policy, &message))
     });
     warnings.collect()
 }

@@ -91,7 +91,7 @@ fn only_plain_checks_use_credit_and_operators_see_their_share() {
 fn a_tier_without_credit_causes_a_warning_whose_advice_ends_it() {
     let tiers = EXACT.replace(
         "600",
-        "{ by = 'plan', values = { free = 40, closed = 0 }, default = 600 }",
+        "{ by = 'plan', values = { free = 80, closed = 0 }, default = 600 }\ncost = 2",
     );
     let dev = Dev::start(&options(&format!("{tiers}tolerance = 0.05\n")));
     until_warned(&dev, "no_credit", &["default/per-ip", "0.075"]);

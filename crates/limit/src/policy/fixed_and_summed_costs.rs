@@ -12,7 +12,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(super) struct CostTerms {
     /// The sum of the numbers.
-    fixed: u64,
+    pub(super) fixed: u64,
     pub(super) attributes: Vec<String>,
     /// The whole text, if it is a sum. `+` is legal in a name, so a check may have an attribute called `read+written`.
     /// If it does, that attribute's value is the cost, and the terms are ignored.

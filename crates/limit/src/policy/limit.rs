@@ -316,6 +316,14 @@ impl Limit {
         self.shared.tolerance
     }
 
+    /// The least that a check costs if it costs anything.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn smallest_cost(&self) -> u64 {
+        let terms = self.shared.cost_terms.as_ref();
+        terms.map_or(1, |it| it.fixed.max(1))
+    }
+
     /// The least capacity of its tiers, apart from those that admit nothing.
     #[doc(hidden)]
     #[must_use]
