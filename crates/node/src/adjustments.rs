@@ -26,6 +26,7 @@ use tollgate_cluster::{Adjustment, AdjustmentEnvelope, SlotState};
 use tollgate_limit::{Ask, Change, Cost, Nanos, NodeId, Rule, Verdict};
 use tracing::debug;
 
+pub use self::refund_settle_report::CorrectionObserver;
 pub(crate) use self::{execute_and_reset::Actions, refusals_towards_ban::count_refusals};
 use crate::{
     adjustment_backlog::{

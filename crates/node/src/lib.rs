@@ -52,7 +52,7 @@ pub mod transport;
 mod view;
 
 pub use self::{
-    adjustments::{CounterReading, CounterUnreachable},
+    adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},
     check::{Checked, TimeoutAdvice},
     clock::{Clock, TokioClock},
     config::{

@@ -161,6 +161,24 @@ impl<'a> Attributes<'a> {
         }
     }
 
+    /// A copy that outlives the request.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_static(&self) -> Attributes<'static> {
+        let owned = |text: &str| Cow::Owned(text.to_owned());
+        Attributes {
+            pairs: self
+                .pairs
+                .iter()
+                .map(|(name, value)| (owned(name), owned(value)))
+                .collect(),
+            proxied: self.proxied,
+            accepts_masks: self.accepts_masks,
+            reading: self.reading,
+            other_paths: self.other_paths.clone(),
+        }
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         self.pairs.len() >= MAX_ATTRIBUTES
     }

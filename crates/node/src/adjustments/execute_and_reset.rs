@@ -15,7 +15,10 @@
 //! The client gets its response within the deadline of a check. An adjustment that is undelivered by then is retried
 //! until it expires. A release, a refund without a receipt and a reset need no claim.
 
-use std::{iter, sync::Arc};
+use std::{
+    iter,
+    sync::{Arc, OnceLock},
+};
 
 use futures_util::future::join_all;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
@@ -26,7 +29,9 @@ use tollgate_limit::{
 
 use super::{
     Adjuster, CounterReading, CounterUnreachable,
-    refund_settle_report::{CounterUpdate, Updates, updates_for, updates_without_receipt},
+    refund_settle_report::{
+        CorrectionObserver, CounterUpdate, Updates, updates_for, updates_without_receipt,
+    },
     single_use_receipts::{Claims, UnclaimedAction},
     standby_and_fallback_refunds::{
         ChargeHolder, adjust_fallback_counter, is_charge_still_at_standby, release_at_standby,
@@ -45,6 +50,7 @@ pub(crate) struct Actions {
     pub(super) adjuster: Arc<Adjuster>,
     pub(super) claims: Claims,
     pub(super) clock: TokioClock,
+    pub(crate) observer: OnceLock<Arc<dyn CorrectionObserver>>,
     /// How long a client waits for its response at most.
     longest_wait: Nanos,
 }
@@ -69,6 +75,7 @@ impl Actions {
             adjuster: Arc::clone(adjuster),
             claims: Claims::new(Arc::clone(checker), Arc::clone(adjuster), &config.hash_key)?,
             clock: adjuster.local.clock.clone(),
+            observer: OnceLock::new(),
             longest_wait: config.timeouts.longest_wait(),
         })
     }
@@ -177,6 +184,12 @@ impl Actions {
         updates: Updates,
         mut room: BacklogRoom,
     ) -> Vec<AmendedLimit> {
+        if let Some(observer) = self.observer.get() {
+            let policies = self.checker.policies.load();
+            for update in &updates {
+                update.report_to(&**observer, &policies);
+            }
+        }
         let places = iter::from_fn(|| room.split());
         let applying =
             iter::zip(updates, places).map(|(update, place)| self.apply_one(timing, update, place));

@@ -1,7 +1,8 @@
-//! Sends an operator's query to every member and collects the responses. There are three queries:
+//! Sends an operator's query to every member and collects the responses. There are four queries:
 //!
 //! - What traffic has the member received?
 //! - What does it contribute to the cluster's warnings?
+//! - What are its recent events?
 //! - Which counters do these *aliases* stand for? Reports mask credentials such as API keys, so an operator may know
 //!   only the mask. An alias is a hash that can be computed from either the credential or its mask. A member that has
 //!   reported the credential remembers which counter belongs to the alias.
@@ -23,8 +24,9 @@ use tollgate_wire::{
 
 use super::Node;
 use crate::{
+    adjustments::CorrectionObserver,
     link::Link,
-    telemetry::traffic::{HealthSource, LimitActivity},
+    telemetry::traffic::{JsonSource, LimitActivity},
     transport::frames::{Filled, FrameReader},
 };
 
@@ -79,19 +81,44 @@ impl Node {
     /// Sets the function that writes this node's health report, which must fit a frame. Only the first call counts.
     #[doc(hidden)]
     pub fn set_health_source(&self, source: Box<dyn Fn() -> String + Send + Sync>) {
-        self.traffic.health.get_or_init(|| HealthSource(source));
+        self.traffic.health.get_or_init(|| JsonSource(source));
     }
 
     /// The health report of every member, this node first. Returns within 4 s.
     #[doc(hidden)]
     pub async fn cluster_health(&self) -> Vec<(NodeId, Result<String, InspectionError>)> {
+        self.query_json(&Inspection::ReportHealth).await
+    }
+
+    /// Sets the observer of corrections, and the function that lists this node's recent events within one frame. Only
+    /// the first call counts.
+    #[doc(hidden)]
+    pub fn enable_events(
+        &self,
+        observer: Arc<dyn CorrectionObserver>,
+        recent: Box<dyn Fn() -> String + Send + Sync>,
+    ) {
+        self.actions.observer.get_or_init(|| observer);
+        self.traffic.events.get_or_init(|| JsonSource(recent));
+    }
+
+    /// The recent events of every member, this node first; `null` if it has not enabled them. Returns within 4 s.
+    #[doc(hidden)]
+    pub async fn cluster_events(&self) -> Vec<(NodeId, Result<String, InspectionError>)> {
+        self.query_json(&Inspection::ReportEvents).await
+    }
+
+    async fn query_json(
+        &self,
+        request: &Inspection,
+    ) -> Vec<(NodeId, Result<String, InspectionError>)> {
         let json = |response| {
-            let Inspection::Health(json) = response else {
+            let (Inspection::Health(json) | Inspection::Events(json)) = response else {
                 return Err(InspectionError::Unreachable);
             };
             Ok(json)
         };
-        let responses = self.query_all(&Inspection::ReportHealth).await.into_iter();
+        let responses = self.query_all(request).await.into_iter();
         responses
             .map(|(node, response)| (node, response.and_then(json)))
             .collect()
@@ -183,7 +210,7 @@ impl Node {
         link: Option<&Arc<Link>>,
         request: &Inspection,
     ) -> Result<Inspection, InspectionError> {
-        let lacks_query = *request == Inspection::ReportHealth
+        let lacks_query = matches!(request, Inspection::ReportHealth | Inspection::ReportEvents)
             && self
                 .statuses
                 .read(peer, |it| it.release.starts_with("0.3."))

@@ -28,7 +28,8 @@ const HOUR: Nanos = Nanos::from_millis(3_600_000);
 
 #[derive(Debug)]
 pub(crate) struct Traffic {
-    pub(crate) health: OnceLock<HealthSource>,
+    pub(crate) health: OnceLock<JsonSource>,
+    pub(crate) events: OnceLock<JsonSource>,
     pub(crate) hot: HotKeys,
     /// One tally for all *inline* limits, which come with a request instead of from a policy and so are unbounded in
     /// number. It is leaked, once per start, because `Node::inline_tally` is `const` and cannot dereference an `Arc`.
@@ -40,12 +41,12 @@ pub(crate) struct Traffic {
     histories: Mutex<Histories>,
 }
 
-/// Writes this node's [`Inspection::Health`]. Only the program knows all of its problems, such as a rejected file.
-pub(crate) struct HealthSource(pub(crate) Box<dyn Fn() -> String + Send + Sync>);
+/// Writes this node's [`Inspection::Health`] or [`Inspection::Events`], whose content only the program knows.
+pub(crate) struct JsonSource(pub(crate) Box<dyn Fn() -> String + Send + Sync>);
 
-impl fmt::Debug for HealthSource {
+impl fmt::Debug for JsonSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("HealthSource")
+        f.write_str("JsonSource")
     }
 }
 
@@ -102,6 +103,7 @@ impl Traffic {
         };
         Self {
             health: OnceLock::new(),
+            events: OnceLock::new(),
             hot: HotKeys::default(),
             inline_tally: Box::leak(Box::<Tally>::default()),
             admitted: MetricCounter::default(),
@@ -219,6 +221,12 @@ impl Traffic {
         if *request == Inspection::ReportHealth {
             let json = self.health.get().map(|source| source.0());
             return Some(Inspection::Health(json.unwrap_or_default()));
+        }
+        if *request == Inspection::ReportEvents {
+            let json = self.events.get().map(|source| source.0());
+            return Some(Inspection::Events(
+                json.unwrap_or_else(|| "null".to_owned()),
+            ));
         }
         // An alias stands for a key whose credential is masked in the report of the busiest keys.
         if let Inspection::ResolveAliases(aliases) = request {

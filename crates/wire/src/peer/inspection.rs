@@ -38,6 +38,12 @@ pub enum Inspection {
     /// The response to that request. It is a JSON object, so that releases can add fields.
     #[doc(hidden)]
     Health(String),
+    /// Requests the peer's recent events.
+    #[doc(hidden)]
+    ReportEvents,
+    /// The response to that request: a JSON array, or `null` if the peer keeps no events.
+    #[doc(hidden)]
+    Events(String),
 }
 
 /// The checks that one node has received from its callers.
@@ -173,6 +179,8 @@ impl Inspection {
             }
             Self::ReportHealth => body.extend([LATER_VARIANT, 2]),
             Self::Health(json) => codec::put(body, &(LATER_VARIANT, 3_u8, json))?,
+            Self::ReportEvents => body.extend([LATER_VARIANT, 4]),
+            Self::Events(json) => codec::put(body, &(LATER_VARIANT, 5_u8, json))?,
             Self::ResolveAliases(aliases) => {
                 body.extend([VARIANT, 2]);
                 codec::put_list(body, Self::MAX_ALIASES, aliases, put_hash)?;
@@ -213,6 +221,8 @@ impl Inspection {
             }
             (LATER_VARIANT, 2) => Self::ReportHealth,
             (LATER_VARIANT, 3) => Self::Health(codec::take::<&str>(body)?.to_owned()),
+            (LATER_VARIANT, 4) => Self::ReportEvents,
+            (LATER_VARIANT, 5) => Self::Events(codec::take::<&str>(body)?.to_owned()),
             (VARIANT, 2) => {
                 Self::ResolveAliases(codec::take_list(body, Self::MAX_ALIASES, take_hash)?)
             }
@@ -448,7 +458,9 @@ mod tests {
                         \x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b";
         let period = b"\x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b\x09\x01\x01c\x01d\x01\x01p\x01l\x03\x00";
         let with_period = [&[14], &traffic[1..], period].concat();
-        let cases: [(Inspection, &[u8]); 8] = [
+        let cases: [(Inspection, &[u8]); 10] = [
+            (Inspection::ReportEvents, &[14, 4]),
+            (Inspection::Events("[]".to_owned()), b"\x0e\x05\x02[]"),
             (Inspection::ReportHealth, &[14, 2]),
             (Inspection::Health("{}".to_owned()), b"\x0e\x03\x02{}"),
             (Inspection::ReportPeriod { step_ms, lag_ms }, &[14, 0, 5, 6]),
