@@ -26,6 +26,7 @@ pub(crate) enum Endpoint {
     Traffic,
     ClusterTraffic,
     ClusterWarnings,
+    ClusterEvents,
     Usage,
     Policies,
     Keys,
@@ -68,7 +69,7 @@ impl Access {
 }
 
 impl Endpoint {
-    pub(crate) const ALL: [Self; 31] = [
+    pub(crate) const ALL: [Self; 32] = [
         Self::Check,
         Self::Checks,
         Self::Explain,
@@ -84,6 +85,7 @@ impl Endpoint {
         Self::Traffic,
         Self::ClusterTraffic,
         Self::ClusterWarnings,
+        Self::ClusterEvents,
         Self::Usage,
         Self::Policies,
         Self::Keys,
@@ -148,6 +150,7 @@ impl Endpoint {
             | Self::Traffic
             | Self::ClusterTraffic
             | Self::ClusterWarnings
+            | Self::ClusterEvents
             | Self::Usage
             | Self::Policies
             | Self::Keys
@@ -190,6 +193,7 @@ impl Endpoint {
             Self::Traffic => "/v1/traffic",
             Self::ClusterTraffic => "/v1/cluster/traffic",
             Self::ClusterWarnings => "/v1/cluster/warnings",
+            Self::ClusterEvents => "/v1/cluster/events",
             Self::Usage => "/v1/usage",
             Self::Policies => "/v1/policies",
             Self::Keys => "/v1/keys",
@@ -227,6 +231,7 @@ impl Endpoint {
             Self::Traffic => "traffic",
             Self::ClusterTraffic => "cluster_traffic",
             Self::ClusterWarnings => "cluster_warnings",
+            Self::ClusterEvents => "cluster_events",
             Self::Usage => "usage",
             Self::Policies => "policies",
             Self::Keys => "keys",

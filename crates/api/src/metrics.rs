@@ -20,8 +20,8 @@ use crate::{
     envoy::{Hits, Outcome, RuleSet},
     front_end::RequestBudget,
     operator::{
-        Breaker, ConnectivityView, LimitMetrics, MetricsSnapshot, Operator, OverrideMetrics,
-        PeerMetrics, PersistenceView, ProtocolCount,
+        Breaker, ConnectivityView, EventMetrics, LimitMetrics, MetricsSnapshot, Operator,
+        OverrideMetrics, PeerMetrics, PersistenceView, ProtocolCount,
     },
 };
 
@@ -84,6 +84,7 @@ pub(crate) struct Counts {
     pub(crate) protocols: Vec<ProtocolCount>,
     /// The cluster's warnings, by kind.
     pub(crate) warnings: Vec<(&'static str, u64)>,
+    pub(crate) events: Option<EventMetrics>,
 }
 
 /// Renders all metrics.
@@ -149,6 +150,9 @@ impl Collector for Scrape {
         }
         if let Some(overrides) = &self.overrides {
             cluster::encode_overrides(overrides, &mut encoder)?;
+        }
+        if let Some(events) = &self.counts.events {
+            cluster::encode_events(events, &mut encoder)?;
         }
         cluster::encode_warnings(&self.counts.warnings, &mut encoder)?;
         self.encode_forwarding(&mut encoder)?;

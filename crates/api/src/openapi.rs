@@ -33,8 +33,8 @@ use utoipa::{
 
 use crate::operator::json::{ClusterBody, ExplanationBody, TrafficBody};
 use crate::operator::{
-    cluster_traffic::ClusterTrafficBody, overrides::OverridesBody, policies::PoliciesBody,
-    usage::UsageBody, warnings::ClusterWarningsBody,
+    ClusterEvents, cluster_traffic::ClusterTrafficBody, overrides::OverridesBody,
+    policies::PoliciesBody, usage::UsageBody, warnings::ClusterWarningsBody,
 };
 
 /// The name of the bearer token's security scheme.
@@ -115,6 +115,7 @@ fn components() -> Components {
         schemas_of::<ClusterBody<'_>>(),
         schemas_of::<TrafficBody<'_>>(),
         schemas_of::<ClusterWarningsBody>(),
+        schemas_of::<ClusterEvents>(),
         schemas_of::<ClusterTrafficBody<'_>>(),
         schemas_of::<UsageBody<'_>>(),
         schemas_of::<PoliciesBody<'_>>(),

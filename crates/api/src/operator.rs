@@ -3,6 +3,7 @@
 
 mod cluster;
 pub(crate) mod cluster_traffic;
+mod events;
 mod inspector;
 pub(crate) mod json;
 mod metrics;
@@ -22,6 +23,7 @@ pub use self::{
         ClusterView, ConnectivityView, HandoffView, MemberView, PathView, PersistenceView,
         ShortTimeout,
     },
+    events::{ClusterEvents, EventMetrics, RecentEvent},
     inspector::{Inspector, MemberTraffic},
     metrics::{
         Breaker, FollowerMetrics, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,

@@ -4,10 +4,12 @@
 
 use std::fmt::Display;
 
+use serde_json::json;
 use tollgate_limit::{Override, TierNumber};
 use tracing::info;
 
 use super::auth::Caller;
+use crate::operator::Operator;
 
 /// The value of `old` or `new` if the node could not read it.
 pub(super) const UNKNOWN: &str = "unknown";
@@ -35,8 +37,8 @@ pub(super) enum Action {
     ForgetMember,
 }
 
-/// Records a change that `caller` has made.
-pub(super) fn record(caller: &Caller, change: &Change) {
+/// Records a change that `caller` has made, in the log and as an event.
+pub(super) fn record(operator: &dyn Operator, caller: &Caller, change: &Change) {
     let address = match caller.origin.is_unix_socket {
         true => Some("unix".to_owned()),
         false => caller.origin.peer.map(|it| it.to_canonical().to_string()),
@@ -53,6 +55,21 @@ pub(super) fn record(caller: &Caller, change: &Change) {
         new = change.new,
         "an operator made a change"
     );
+    if let Some(inspector) = operator.inspector() {
+        inspector.audit(&|| {
+            json!({
+                "action": change.action.name(),
+                "token": caller.grant.as_ref().map(|it| &it.name),
+                "address": address,
+                "id": change.id,
+                "policy": change.policy,
+                "limit": change.limit,
+                "target": change.attributes,
+                "old": change.old,
+                "new": change.new,
+            })
+        });
+    }
 }
 
 impl Change {

@@ -59,6 +59,10 @@ pub(super) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Rou
             Endpoint::ClusterWarnings.path(),
             get(inspection::cluster_warnings::<C, O>),
         )
+        .route(
+            Endpoint::ClusterEvents.path(),
+            get(inspection::cluster_events::<C, O>),
+        )
         .route(Endpoint::Usage.path(), get(inspection::usage::<C, O>))
         .route(Endpoint::Policies.path(), get(inspection::policies::<C, O>))
         .route(

@@ -6,7 +6,8 @@ use prometheus_client::encoding::DescriptorEncoder;
 
 use super::Family;
 use crate::operator::{
-    ConnectivityView, FollowerMetrics, MetricsSnapshot, OverrideMetrics, PersistenceView,
+    ConnectivityView, EventMetrics, FollowerMetrics, MetricsSnapshot, OverrideMetrics,
+    PersistenceView,
 };
 
 /// A per-follower gauge's name, help text and accessor.
@@ -33,6 +34,22 @@ pub(super) fn encode_warnings(
     let mut warnings = Family::gauge(encoder, "tollgate_cluster_warnings", help)?;
     for (kind, count) in counts {
         warnings.value(&[("kind", *kind)], *count)?;
+    }
+    Ok(())
+}
+
+pub(super) fn encode_events(
+    events: &EventMetrics,
+    encoder: &mut DescriptorEncoder<'_>,
+) -> Result<(), fmt::Error> {
+    let help = "Events that this node has created";
+    Family::counter(encoder, "tollgate_events", help)?.value(&[], events.created)?;
+    let help = "Events that wait on disk for the webhook";
+    Family::gauge(encoder, "tollgate_events_spool_bytes", help)?.value(&[], events.spool_bytes)?;
+    let help = "Events that this node has dropped, by reason";
+    let mut dropped = Family::counter(encoder, "tollgate_events_dropped", help)?;
+    for (reason, count) in &events.dropped {
+        dropped.value(&[("reason", *reason)], *count)?;
     }
     Ok(())
 }

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::operator::json::{ClusterBody, ExplanationBody, SwitchesBody, TrafficBody};
 use crate::operator::{
-    cluster_traffic::ClusterTrafficBody, overrides::OverridesBody, policies::PoliciesBody,
-    usage::UsageBody, warnings::ClusterWarningsBody,
+    ClusterEvents, cluster_traffic::ClusterTrafficBody, overrides::OverridesBody,
+    policies::PoliciesBody, usage::UsageBody, warnings::ClusterWarningsBody,
 };
 
 /// The description of one endpoint.
@@ -226,6 +226,7 @@ fn counters() -> Vec<Endpoint> {
 fn inspection() -> Vec<Endpoint> {
     let traffic = "Returns the traffic of all members, with its history and the busiest keys.";
     let warnings = "Returns the problems of all members, each with its cause and remedy.";
+    let events = "Returns the recent thresholds, bans and changes of all members.";
     let usage = "Returns every counter, override and block that applies to some attributes.";
     let policies = "Returns the limits that this node has loaded.";
     let json = |path, schema, summary| get(path, ResponseKind::Json(schema), summary);
@@ -253,6 +254,7 @@ fn inspection() -> Vec<Endpoint> {
             name::<ClusterWarningsBody>(),
             warnings,
         ),
+        json("/v1/cluster/events", name::<ClusterEvents>(), events),
         json("/v1/policies", name::<PoliciesBody<'_>>(), policies),
     ]
 }

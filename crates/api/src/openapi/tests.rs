@@ -92,6 +92,7 @@ async fn the_document_and_the_router_have_the_same_endpoints() {
             | Endpoint::Traffic
             | Endpoint::ClusterTraffic
             | Endpoint::ClusterWarnings
+            | Endpoint::ClusterEvents
             | Endpoint::Usage
             | Endpoint::Policies
             | Endpoint::Page

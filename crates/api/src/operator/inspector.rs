@@ -1,12 +1,16 @@
 //! The trait through which the operator endpoints read the traffic of all members and the counters of one customer.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use futures_util::future::BoxFuture;
+use serde_json::Value;
 use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, NodeId, Override};
 use tollgate_wire::peer::TrafficReport;
 
-use super::{ClusterWarnings, CounterError, CounterView};
+use super::{ClusterEvents, ClusterWarnings, CounterError, CounterView, EventMetrics};
 
 /// A member, and its traffic or the reason why that is missing.
 pub type MemberTraffic = (NodeId, Result<TrafficReport, String>);
@@ -37,6 +41,22 @@ pub trait Inspector: Send + Sync {
     fn remote_checks(&self) -> BTreeMap<(String, String), u64> {
         BTreeMap::new()
     }
+
+    /// Asks every member for its recent events: those of `policies`, or else all.
+    #[doc(hidden)]
+    fn cluster_events(&self, _policies: Option<BTreeSet<String>>) -> BoxFuture<'_, ClusterEvents> {
+        Box::pin(async { ClusterEvents::default() })
+    }
+
+    /// `None` if events are off.
+    #[doc(hidden)]
+    fn event_metrics(&self) -> Option<EventMetrics> {
+        None
+    }
+
+    /// Publishes an operator's change. `data` is called only if events are on.
+    #[doc(hidden)]
+    fn audit(&self, _data: &dyn Fn() -> Value) {}
 
     /// The counters of those [aliases](Limit::alias_of) that a member knows.
     fn resolve_aliases(&self, aliases: Vec<KeyHash>) -> BoxFuture<'_, BTreeMap<KeyHash, KeyHash>>;

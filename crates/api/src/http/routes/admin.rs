@@ -72,7 +72,7 @@ pub(super) async fn forget_member<C: Checker, O: Operator>(
     if forgotten.is_ok() {
         let mut change = Change::new(Action::ForgetMember, "missing", "forgotten");
         change.id = id.map(str::to_owned);
-        audit::record(&caller, &change);
+        audit::record(&*shared.operator, &caller, &change);
     }
     let forgotten = forgotten.map_err(|error| {
         let status = match error {

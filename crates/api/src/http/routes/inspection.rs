@@ -1,4 +1,5 @@
-//! The operator endpoints that only read: the cluster's traffic and warnings, one customer's usage, and the loaded policies.
+//! The operator endpoints that only read: the cluster's traffic, warnings and events, one customer's usage, and the
+//! loaded policies.
 
 use std::sync::Arc;
 
@@ -124,6 +125,18 @@ fn redact(warnings: &mut Vec<ClusterWarning>) {
         }
         is_repeated
     });
+}
+
+/// `GET /v1/cluster/events`.
+pub(super) async fn cluster_events<C: Checker, O: Operator>(
+    State(shared): State<Arc<Shared<C, O>>>,
+    Extension(caller): Extension<Caller>,
+) -> Response {
+    let body = async {
+        let policies = caller.scope().0.cloned();
+        Ok(to_json(&inspector(&shared)?.cluster_events(policies).await))
+    };
+    json_response(body.await)
 }
 
 /// `GET /v1/usage?policy=&value=&attr.<name>=`.

@@ -113,7 +113,7 @@ pub(super) async fn reset<C: Checker, O: Operator>(
             if reset.is_err() {
                 audit::UNKNOWN.clone_into(&mut change.new);
             }
-            audit::record(&caller, &change);
+            audit::record(&*shared.operator, &caller, &change);
         }
         let is_restoring = || {
             shared

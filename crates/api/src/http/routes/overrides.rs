@@ -69,7 +69,7 @@ pub(super) async fn set<C: Checker, O: Operator>(
         for spec in &specs {
             require_scope(caller.scope(), spec, &policies)?;
         }
-        let changes = change(store, &caller, &specs).await;
+        let changes = change(&*shared.operator, store, &caller, &specs).await;
         let changes = changes.map_err(|error| problem(error, is_batch))?;
         let reach = store.reach_warning();
         let mut overrides = bodies(changes.iter().map(|it| &it.entry).collect(), store).await;
@@ -114,6 +114,7 @@ fn policy_of(spec: &OverrideSpec) -> Option<&str> {
 
 /// Sets overrides, and records that.
 async fn change(
+    operator: &dyn Operator,
     store: &dyn OverrideStore,
     caller: &Caller,
     specs: &[OverrideSpec],
@@ -122,6 +123,7 @@ async fn change(
     for it in result.as_deref().unwrap_or_default() {
         tokio::task::consume_budget().await;
         audit::record(
+            operator,
             caller,
             &Change::override_set(it.replaced.as_deref(), &it.entry),
         );
@@ -133,7 +135,7 @@ async fn change(
             let mut change = Change::new(Action::SetOverride, audit::UNKNOWN, value);
             (change.policy, change.limit) =
                 (policy_of(spec).map(str::to_owned), spec.limit.clone());
-            audit::record(caller, &change);
+            audit::record(operator, caller, &change);
         }
     }
     result
@@ -212,7 +214,7 @@ pub(super) async fn remove<C: Checker, O: Operator>(
             .and_then(OverrideId::parse)
             .ok_or_else(|| Fault::new("id", "invalid", ID))?;
         let entry = find(store, caller.scope(), id).map_err(|it| problem(it, false))?;
-        remove_entry(store, &caller, &entry).await?;
+        remove_entry(&*shared.operator, store, &caller, &entry).await?;
         let mut response = no_content(Ok(()));
         let warning = store.reach_warning().and_then(|it| it.parse().ok());
         response
@@ -225,13 +227,14 @@ pub(super) async fn remove<C: Checker, O: Operator>(
 
 /// Removes an override, and records that.
 async fn remove_entry(
+    operator: &dyn Operator,
     store: &dyn OverrideStore,
     caller: &Caller,
     entry: &Override,
 ) -> Result<(), Problem> {
     let result = store.remove(entry.id).await;
     if matches!(result, Ok(()) | Err(OverrideError::NotSaved(_))) {
-        audit::record(caller, &Change::override_removed(entry));
+        audit::record(operator, caller, &Change::override_removed(entry));
     }
     result.map_err(|it| problem(it, false))
 }

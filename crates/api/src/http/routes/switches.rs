@@ -73,7 +73,7 @@ async fn apply<C, O: Operator>(
     let [old, new] = [was_on, on].map(|it| if it { "on" } else { "off" });
     let mut change = Change::new(Action::SetSwitch, old, new);
     change.id = Some(name.to_owned());
-    audit::record(caller, &change);
+    audit::record(&*shared.operator, caller, &change);
     if let Some(store) = shared.operator.overrides() {
         // A switch is for emergencies, so it succeeds even if the disk fails.
         store.commit().await;

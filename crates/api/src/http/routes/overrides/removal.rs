@@ -79,7 +79,7 @@ pub(in crate::http::routes) async fn remove<C: Checker, O: Operator>(
             return Err(Problem::new(StatusCode::CONFLICT, detail));
         }
         for entry in &found {
-            remove_entry(store, &caller, entry).await?;
+            remove_entry(&*shared.operator, store, &caller, entry).await?;
         }
         let mut overrides = bodies(found.iter().collect(), store).await;
         for (body, entry) in overrides.iter_mut().zip(&found) {

@@ -1,13 +1,16 @@
-// Polls the node, and shows the cluster's health, traffic, limits, keys, overrides and members.
+// Polls the node, and shows the cluster's health, traffic, limits, keys, overrides, events and members.
 
 const INTERVAL_MS = 2000;
-const SHOWN = { limits: 6, keys: 5, overrides: 100 };
-const choices = { period: "5m", periodText: "5\u00a0min", ranking: "refused_keys", allLimits: false, allKeys: false };
+const EVENTS_INTERVAL_MS = 10000;
+const SHOWN = { limits: 6, keys: 5, events: 5, overrides: 100 };
+const choices = { period: "5m", periodText: "5\u00a0min", ranking: "refused_keys", allLimits: false, allKeys: false, allEvents: false };
 /** The node's clock at the last refresh. Expiry times are relative to it, because the browser's clock may differ. */
 let nodeTime = 0;
 let policies = { fingerprint: null, limits: [] };
 /** The keys and overrides of the last refresh, for the dialogs and the look-up. */
 let latest = { refused: [], hottest: [], overrides: [] };
+/** The last response with events, and the time and token of its request. */
+let recent = null;
 let refreshes = 0;
 let refreshTimer = null;
 
@@ -184,6 +187,20 @@ function showOverrides({ overrides, next, error }) {
   setText(byId("more-overrides"), `Only ${SHOWN.overrides} are shown. Look up a customer to see theirs, or run “tollgate overrides list”.`);
 }
 
+function showEvents({ events, missing }) {
+  fill("events", events.slice(0, choices.allEvents ? Infinity : SHOWN.events).map((event) => [
+    event.id,
+    element("td", element("span.tag", event.type.replace("tollgate.", "")), " ", event.summary),
+    Object.assign(element("td.number", `${duration(nodeTime - Date.parse(event.time)).split(" ")[0]} ago`), { title: event.time }),
+    element("td.number", event.node),
+  ]), "No threshold, ban or change is known.");
+  const reasons = [...Map.groupBy(Object.keys(missing), (id) => missing[id])];
+  byId("missing-events").hidden = !reasons.length;
+  setText(byId("missing-events"), reasons.map(([reason, ids]) => `No events from ${listed(ids)}: ${reason}.`).join(" "));
+  byId("all-events").hidden = events.length <= SHOWN.events;
+  setText(byId("all-events"), choices.allEvents ? "Show fewer" : `Show ${events.length}`);
+}
+
 function showMembers(cluster, traffic, protocols) {
   const different = withOtherPolicies(cluster.members);
   const millis = (ms, digits) => (ms === null ? "–" : `${ms.toFixed(digits)}\u00a0ms`);
@@ -211,6 +228,12 @@ function showMembers(cluster, traffic, protocols) {
   setText(byId("protocols"), `Calls to ${cluster.self} since it started: ${calls.join(", ")}.`);
 }
 
+/** Every member sends its whole list, so events are loaded less often than the rest. */
+async function loadEvents() {
+  if (recent?.token === token && performance.now() - recent.at < EVENTS_INTERVAL_MS) return;
+  recent = { token, at: performance.now(), ...(await call("/v1/cluster/events")) };
+}
+
 async function load() {
   const [cluster, { warnings }, traffic, { protocols }, overrides] = await Promise.all([
     call("/v1/cluster"),
@@ -219,6 +242,7 @@ async function load() {
     call("/v1/traffic"),
     // A joining node has no overrides yet, but can show everything else.
     call(`/v1/overrides?page_size=${SHOWN.overrides}`).catch((error) => ({ overrides: [], error: `Unknown: ${error.message}.` })),
+    loadEvents(),
   ]);
   if (policies.fingerprint !== cluster.policies) policies = { ...(await call("/v1/policies")), fingerprint: cluster.policies };
   return { cluster, warnings, traffic, protocols, overrides };
@@ -239,6 +263,7 @@ function show({ cluster, warnings, traffic, protocols, overrides }) {
   showLimits(traffic, overrides.overrides);
   showKeys(traffic);
   showOverrides(overrides);
+  showEvents(recent);
   showSwitch("shadow", cluster.switches.shadow, "count checks but admit all of them");
   showSwitch("kill", cluster.switches.kill, "stop counting and admit all checks");
   showMembers(cluster, traffic, protocols);
@@ -278,7 +303,7 @@ function onToggle(id, choose) {
 
 onToggle("periods", (option) => Object.assign(choices, { period: option.value, periodText: option.textContent.replace(" ", "\u00a0") }));
 onToggle("rankings", (option) => (choices.ranking = option.value));
-for (const [id, choice] of [["all-limits", "allLimits"], ["all-keys", "allKeys"]]) {
+for (const [id, choice] of [["all-limits", "allLimits"], ["all-keys", "allKeys"], ["all-events", "allEvents"]]) {
   byId(id).onclick = () => {
     choices[choice] = !choices[choice];
     refresh();
