@@ -4,6 +4,7 @@
 //! the API reports and the node does not know: policy settings and the results of reloads. This file has the
 //! check path, and `operator` has the operator endpoints.
 
+mod events;
 mod health;
 mod inspector;
 mod long_limits;
@@ -16,7 +17,7 @@ use std::{
     path::PathBuf,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -48,6 +49,7 @@ use crate::{
     config::{
         ConfigError, CredentialTexts, Identity, Listener, PolicyFile, PolicyFolder, Settings,
     },
+    events::Events,
     telemetry::LogQueue,
 };
 
@@ -69,6 +71,8 @@ pub(crate) struct NodeAdapter {
     leaving: AtomicBool,
     address_warning: Mutex<Option<String>>,
     warning_counts: Arc<WarningCounts>,
+    /// Unset without `[events]`.
+    events: OnceLock<Arc<Events>>,
 }
 
 impl NodeAdapter {
@@ -94,6 +98,7 @@ impl NodeAdapter {
             leaving: AtomicBool::new(false),
             address_warning: Mutex::default(),
             warning_counts: Arc::default(),
+            events: OnceLock::new(),
         }
     }
 
@@ -131,11 +136,13 @@ impl NodeAdapter {
         self.long_limits.replace_policies(&file.policies);
         let old = active.fingerprint();
         let new = file.policies.fingerprint();
+        self.audit_reload(&file);
         // Replace the settings first, so that a new policy never responds with stale ones.
         self.policies.replace(file.settings);
         self.node.replace_policies(file.policies);
         let (old, new) = (format!("{old:016x}"), format!("{new:016x}"));
         info!(%old, %new, "new policies are in force");
+        self.log_unreported_limits();
     }
 
     /// Includes the Envoy configuration in the policies fingerprint.
@@ -234,7 +241,7 @@ impl Checker for NodeAdapter {
     }
 
     fn check(&self, now: Nanos, question: &Question<'_>) -> Result<Checked, CheckError> {
-        self.node.check(now, question).map(checked_of)
+        self.check_with(now, question, CheckOptions::default())
     }
 
     fn check_with(
@@ -243,7 +250,11 @@ impl Checker for NodeAdapter {
         question: &Question<'_>,
         options: CheckOptions,
     ) -> Result<Checked, CheckError> {
-        self.node.check_with(now, question, options).map(checked_of)
+        let checked = self.node.check_with(now, question, options).map(checked_of);
+        match self.events.get() {
+            None => checked,
+            Some(events) => Ok(self.observe(events, now, question, options, checked?)),
+        }
     }
 
     fn inline_limit(&self, spec: LimitSpec) -> Result<Arc<Limit>, CheckError> {

@@ -1,5 +1,6 @@
 //! The command line.
 
+mod events;
 mod logs;
 mod node;
 mod operator;
@@ -13,7 +14,10 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use clap::{ArgGroup, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tollgate_api::duration;
 
-pub(crate) use self::overrides::pair_or_address;
+pub(crate) use self::{
+    events::{EventCommand, EventsArguments, Period, UsageArguments},
+    overrides::pair_or_address,
+};
 pub use self::{
     logs::{BacktestArguments, LogMapping, MoreLogs, ReplayArguments},
     node::NodeArguments,
@@ -65,7 +69,7 @@ impl Args for Arguments {
         let command = token::add_flag(DerivedArguments::augment_args(command))
             .mut_subcommand("status", StatusOptions::augment_args)
             .mut_subcommand("policies", |it| it.subcommand(show));
-        tls::add_flags(command)
+        tls::add_flags(EventCommand::augment_subcommands(command))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -81,7 +85,7 @@ impl FromArgMatches for Arguments {
             None => DerivedArguments::from_arg_matches(matches)?.command,
         };
         token::apply(matches, &mut command);
-        tls::apply(matches, &mut command)?;
+        tls::apply(matches, tls::urls(&mut command))?;
         Ok(Self { command })
     }
 

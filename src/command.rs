@@ -6,6 +6,7 @@ mod bench;
 mod certs;
 mod check;
 mod dev;
+mod events;
 mod files;
 mod keys;
 mod node;
@@ -16,6 +17,7 @@ mod replay;
 mod signals;
 mod status;
 mod top;
+mod usage;
 
 use std::{io, process::ExitCode};
 
@@ -25,7 +27,7 @@ use thiserror::Error;
 use tollgate_logs::LogError;
 
 use crate::{
-    arguments::{Arguments, CertsCommand, Command, PoliciesCommand, StatusOptions},
+    arguments::{Arguments, CertsCommand, Command, EventCommand, PoliciesCommand, StatusOptions},
     config::ConfigError,
     output,
 };
@@ -129,17 +131,24 @@ pub fn run(command: Command) -> Result<Exit, Failure> {
     }
 }
 
-/// As [`run`], and also applies the flags in `matches` for which [`Command`] has no field.
+/// As [`run`], and also knows the subcommands and flags for which [`Command`] has no variant or field.
+///
+/// # Errors
+/// The outer error is for invalid arguments.
 #[doc(hidden)]
-pub fn run_parsed(command: Command, matches: &ArgMatches) -> Result<Exit, Failure> {
-    match (command, matches.subcommand_matches("status")) {
-        (Command::Status(arguments), Some(flags)) => {
-            let options = StatusOptions::from_arg_matches(flags);
-            let options = options.map_err(|error| Failure::Usage(error.to_string()))?;
-            on_runtime(status::run(arguments, &options))
-        }
+pub fn run_parsed(matches: &ArgMatches) -> Result<Result<Exit, Failure>, clap::Error> {
+    let command = match EventCommand::parse(matches)? {
+        Some(EventCommand::Events(arguments)) => return Ok(on_runtime(events::run(arguments))),
+        Some(EventCommand::Usage(arguments)) => return Ok(usage::run(&arguments)),
+        None => Arguments::from_arg_matches(matches)?.command,
+    };
+    Ok(match (command, matches.subcommand_matches("status")) {
+        (Command::Status(arguments), Some(flags)) => on_runtime(status::run(
+            arguments,
+            &StatusOptions::from_arg_matches(flags)?,
+        )),
         (command, _) => run(command),
-    }
+    })
 }
 
 /// Runs an I/O-bound command on a single-threaded runtime.

@@ -51,7 +51,10 @@ pub use self::{
 pub(crate) use self::{
     envoy_folder::SkippedFile,
     listener_tls::{Listener, ListenerTls, TlsTexts},
-    node_file::own_address,
+    node_file::{
+        events::{EventFile, EventSettings, WebhookSettings},
+        own_address,
+    },
     pem::Pem,
     policy_file::{FolderTexts, PolicyFolder},
 };

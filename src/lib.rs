@@ -7,6 +7,7 @@ mod adapter;
 pub mod arguments;
 pub mod command;
 pub mod config;
+mod events;
 mod http3;
 pub mod http_client;
 mod output;

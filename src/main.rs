@@ -3,7 +3,7 @@
 use std::{io::Write as _, process::ExitCode};
 
 use clap::{
-    CommandFactory as _, FromArgMatches as _,
+    CommandFactory as _,
     error::{ContextKind, ContextValue, ErrorKind},
 };
 use tollgate::{arguments::Arguments, command};
@@ -15,9 +15,7 @@ fn main() -> ExitCode {
     let mut parser = Arguments::command();
     let matches = parser.try_get_matches_from_mut(std::env::args_os());
     let matches = matches.unwrap_or_else(|error| with_subcommands(error).exit());
-    let arguments = Arguments::from_arg_matches(&matches);
-    let arguments = arguments.unwrap_or_else(|error| error.format(&mut parser).exit());
-    match command::run_parsed(arguments.command, &matches) {
+    match command::run_parsed(&matches).unwrap_or_else(|error| error.format(&mut parser).exit()) {
         Ok(exit) => exit.into(),
         Err(failure) => {
             if !failure.is_closed_pipe() {

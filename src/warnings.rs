@@ -24,7 +24,7 @@ const EXPIRY_WARNING_MS: u64 = 30 * 24 * HOUR_MS;
 const MAX_NAMED: usize = 5;
 
 /// The kinds of warnings, most urgent first. They are metric labels, and so part of the public interface.
-pub(crate) const KINDS: [&str; 16] = [
+pub(crate) const KINDS: [&str; 17] = [
     "switch_on",
     "member_down",
     "member_unreachable",
@@ -35,6 +35,7 @@ pub(crate) const KINDS: [&str; 16] = [
     "fallback",
     "overrides",
     "persistence",
+    "events",
     "policies_rejected",
     "policies_differ",
     "certificates",

@@ -98,6 +98,7 @@ impl NodeAdapter {
         let connectivity = self.node_problems();
         report.add_problems("node", connectivity.warnings());
         report.add_problems("overrides", overrides::warnings(node));
+        report.add_problems("events", self.event_problems());
         if let Some(mut persistence) = self.persistence() {
             // Every restart restores counters before the node is ready.
             persistence.incomplete &= node.is_active() && node.is_restored();

@@ -1,12 +1,19 @@
 //! Implements the operator endpoints for the cluster's traffic and one customer's counters.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use tollgate_api::{ClusterWarnings, CounterError, CounterView, Inspector, MemberTraffic};
+use serde_json::Value;
+use tollgate_api::{
+    ClusterEvents, ClusterWarnings, CounterError, CounterView, EventMetrics, Inspector,
+    MemberTraffic,
+};
 use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, Override, OverrideId};
 use tollgate_node::Clock as _;
 
-use super::{NodeAdapter, health, overrides::Pending, read_counter};
+use super::{NodeAdapter, events, health, overrides::Pending, read_counter};
 
 impl Inspector for NodeAdapter {
     fn unix_ms(&self) -> u64 {
@@ -38,6 +45,20 @@ impl Inspector for NodeAdapter {
         let all = limits.chain([("", "inline", self.node.inline_tally())]);
         all.map(|(policy, name, tally)| ((policy.to_owned(), name.to_owned()), tally.remote()))
             .collect()
+    }
+
+    fn cluster_events(&self, policies: Option<BTreeSet<String>>) -> Pending<'_, ClusterEvents> {
+        Box::pin(events::cluster_events(&self.node, policies))
+    }
+
+    fn event_metrics(&self) -> Option<EventMetrics> {
+        Some(self.events.get()?.status.metrics())
+    }
+
+    fn audit(&self, data: &dyn Fn() -> Value) {
+        if let Some(events) = self.events.get() {
+            events.audit(&data());
+        }
     }
 
     fn resolve_aliases(&self, aliases: Vec<KeyHash>) -> Pending<'_, BTreeMap<KeyHash, KeyHash>> {

@@ -34,7 +34,7 @@ pub(super) fn add_flags(command: clap::Command) -> clap::Command {
 }
 
 /// Reads the files that the flags name, and attaches them to the command's URLs.
-pub(super) fn apply(mut matches: &ArgMatches, command: &mut Command) -> Result<(), Error> {
+pub(super) fn apply(mut matches: &ArgMatches, urls: &mut [NodeUrl]) -> Result<(), Error> {
     while let Some((_, inner)) = matches.subcommand() {
         matches = inner;
     }
@@ -45,7 +45,7 @@ pub(super) fn apply(mut matches: &ArgMatches, command: &mut Command) -> Result<(
     }
     let unusable = |error| invalid(format!("cannot use --{CERTIFICATE} and --{KEY}: {error}"));
     tls.config().map_err(unusable)?;
-    for url in urls(command) {
+    for url in urls {
         // The token would otherwise travel in plaintext, against the user's intent.
         if !url.is_https() {
             return Err(invalid(format!(
@@ -72,7 +72,7 @@ fn read(matches: &ArgMatches) -> Result<ClientTls, ConfigError> {
     Ok(tls)
 }
 
-fn urls(command: &mut Command) -> &mut [NodeUrl] {
+pub(super) fn urls(command: &mut Command) -> &mut [NodeUrl] {
     use OverridesCommand as Overrides;
     slice::from_mut(match command {
         Command::Replay(it) => return &mut it.to,

@@ -45,6 +45,7 @@ use crate::{
     adapter::NodeAdapter,
     arguments::NodeArguments,
     config::{DataDir, DataDirError, Identity, Listener, NodeFile, SecretOrigin, Settings},
+    events::{Sinks, Writer},
     http3,
     reload::{
         CertificateSource, GrpcFiles, PolicySource, SecretSource, TlsListeners, TokenSource, Watch,
@@ -111,6 +112,7 @@ struct Startup {
     tls: TlsListeners,
     persistence: Option<Persistence>,
     has_saved_counters: bool,
+    sinks: Option<Sinks>,
     seed: u64,
 }
 
@@ -156,7 +158,10 @@ impl Startup {
             clients: file.quic.clients,
             timeouts: file.timeouts,
         };
+        let events = file.front_ends.events.as_ref();
+        let sinks = events.map(|it| Sinks::open(it, &file.data_dir));
         Ok(Self {
+            sinks: sinks.transpose().map_err(Failure::Runtime)?,
             credentials,
             grpc: GrpcFiles::load(&file)?,
             tls: TlsListeners::load(&file)?,
@@ -196,11 +201,7 @@ async fn run_node(
         startup.persistence,
     );
     let node = node.map_err(|error| failed(&error))?;
-    let http3 = startup
-        .file
-        .quic
-        .http3
-        .then(|| node.offer_http3(&startup.credentials));
+    let http3 = (startup.file.quic.http3).then(|| node.offer_http3(&startup.credentials));
     let http3 = http3.transpose().map_err(|error| failed(&error))?;
     info!(node_id = %name, cluster = %startup.file.cluster.name, http = %startup.file.http.listen,
         quic = %startup.file.quic.listen, grpc = startup.file.grpc.advertise.map(display),
@@ -213,6 +214,7 @@ async fn run_node(
         &startup.file.quic.identity,
         log,
     ));
+    let events = adapter.start_events(startup.sinks)?;
     let mut watches = watch_files(&startup.file, &startup.tls, &adapter)?;
     let grpc = startup
         .grpc
@@ -243,7 +245,7 @@ async fn run_node(
     };
     info!(node_id = %name, "the node leaves");
     adapter.leave();
-    shut_down(&node, front_ends, traces).await;
+    shut_down(&node, front_ends, traces, events).await;
     info!(node_id = %name, "the node has left");
     exit
 }
@@ -342,15 +344,27 @@ fn start_front_ends(
 }
 
 /// Leaves the cluster, and saves the last changes even if that took too long.
-async fn shut_down(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
+async fn shut_down(
+    node: &Node,
+    front_ends: FrontEnds,
+    traces: Option<Traces>,
+    events: Option<Writer>,
+) {
     let saved = timeout(EXIT_TIMEOUT, node.save());
+    // A slow handoff leaves little time for the last write.
+    let events = events.inspect(Writer::flush);
+    let written = events.map(|it| timeout(EXIT_TIMEOUT, it.stop()));
     if timeout(LEAVE_TIMEOUT, leave(node, front_ends, traces))
         .await
         .is_err()
     {
         error!(node_id = %node.config().node, "leaving has taken too long");
     }
-    if saved.await.is_err() {
+    let (saved, written) = tokio::join!(saved, async { Some(written?.await) });
+    if matches!(written, Some(Err(_))) {
+        error!("stopping before the last events were written");
+    }
+    if saved.is_err() {
         error!("stopping before the last counters were saved");
     }
 }

@@ -1,5 +1,6 @@
 //! `node.toml`: the settings of one node.
 
+pub(super) mod events;
 mod fields;
 mod front_ends;
 mod identity;

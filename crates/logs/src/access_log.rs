@@ -40,7 +40,7 @@ pub use self::{
     entry::Entry,
     fields::{Fault, Fields},
     form::Form,
-    input::Lines,
+    input::{Lines, open_text},
     log::{Log, OpenError, Reading},
     request::Request,
     time::{TimeError, TimeFormat, parse_time},

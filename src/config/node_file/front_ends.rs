@@ -14,6 +14,7 @@ use tollgate_api::{Token, TokenSet, envoy::HeaderNames};
 use toml::Spanned;
 
 use super::{
+    events::EventSettings,
     fields,
     raw::{ChargeRefused, RawEnvoy, RawGrpc, RawNode, RawRedis},
     tokens,
@@ -138,6 +139,8 @@ pub struct FrontEndOptions {
     pub envoy_headers: Option<HeaderNames>,
     pub(crate) http_tls: Option<GrpcTlsFiles>,
     pub(crate) redis_tls: Option<GrpcTlsFiles>,
+    /// `[events]`, for which the released `NodeFile` has no field.
+    pub(crate) events: Option<EventSettings>,
 }
 
 pub(super) fn options(
@@ -166,6 +169,11 @@ pub(super) fn options(
     }
     let loaded = [http.token.clone(), service_token.clone()];
     Ok(FrontEndOptions {
+        events: raw
+            .events
+            .as_ref()
+            .map(|it| it.validate(source))
+            .transpose()?,
         token_files: tokens::files(source, &raw.http, overrides, loaded)?,
         tokens: TokenSet::default(),
         require_token: raw

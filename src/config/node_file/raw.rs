@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::{persistence::RawPersistence, tokens::RawToken};
+use super::{events::RawEvents, persistence::RawPersistence, tokens::RawToken};
 use crate::config::raw::{Span, Whole};
 
 #[derive(Debug, Deserialize)]
@@ -40,6 +40,7 @@ pub(super) struct RawNode {
     #[serde(default)]
     pub(super) open_refunds: bool,
     pub(super) persistence: Option<RawPersistence>,
+    pub(super) events: Option<RawEvents>,
     pub(super) log: Option<RawLog>,
     pub(super) traces: Option<RawTraces>,
 }

@@ -92,6 +92,15 @@ impl Input {
     }
 }
 
+/// Opens a file, or standard input for `-`, as text with lines of at most 16 MiB. It may be gzip or UTF-16.
+///
+/// # Errors
+/// Any I/O error, or content that is not such text.
+#[doc(hidden)]
+pub fn open_text(path: &Path) -> io::Result<impl BufRead + use<>> {
+    Ok(Input::open(path, &ProgressBar::hidden())?.text)
+}
+
 /// Whether `path` stands for standard input.
 pub(super) fn is_stdin(path: &Path) -> bool {
     path == Path::new("-")

@@ -1,0 +1,37 @@
+//! `tollgate events`: the cluster's recent thresholds, bans and changes, oldest first.
+
+use http::StatusCode;
+use tollgate_api::ClusterEvents;
+use tollgate_logs::format::printable;
+
+use super::{Exit, Failure, operator};
+use crate::{arguments::EventsArguments, http_client::Call, output};
+
+pub(super) async fn run(arguments: EventsArguments) -> Result<Exit, Failure> {
+    let response = operator::exchange(&arguments.target, Call::read("/v1/cluster/events")).await?;
+    if response.status == StatusCode::NOT_FOUND {
+        let message = "the node does not list events; that needs release 0.4.0 or later";
+        return Err(Failure::Usage(message.to_owned()));
+    }
+    let list: ClusterEvents = operator::parse(&operator::require_success(response)?)?;
+    if arguments.json {
+        output::json(&list)?;
+    } else if list.events.is_empty() {
+        output::note("no recent events");
+    } else {
+        for event in list.events.iter().rev() {
+            let kind = event.kind.trim_start_matches("tollgate.");
+            let line = format!(
+                "{}  {}  {kind:9}  {}",
+                event.time, event.node, event.summary
+            );
+            output::line(printable(&line))?;
+        }
+    }
+    for (node, reason) in &list.missing {
+        output::note(printable(&format!(
+            "warning: no events from {node}: {reason}"
+        )));
+    }
+    Ok(Exit::Done)
+}

@@ -1,0 +1,215 @@
+//! Reads event files, and sums their usage records by key and period.
+//!
+//! Invariant: a line that could hold usage is summed, rejected or named in a warning.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    io::BufRead as _,
+    path::Path,
+};
+
+use jiff::Timestamp;
+use serde::{Deserialize, de::Error as _};
+use serde_json::{Error, value::RawValue};
+use tollgate_limit::{HashKey, KeyHash, KeyHasher};
+use tollgate_logs::access_log::open_text;
+
+use crate::{
+    arguments::{Period, UsageArguments},
+    events::format::{Kind, VERSION},
+};
+
+#[derive(Debug)]
+pub(super) struct Ledger<'a> {
+    arguments: &'a UsageArguments,
+    /// A hash of each record's source and id.
+    seen: HashSet<KeyHash>,
+    /// Each key and its sums by period, by the key's hash.
+    accounts: HashMap<String, (Key, BTreeMap<String, Sum>)>,
+    uncounted: u128,
+    /// A warning for each file with lines that were skipped.
+    skipped: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct Row<'a> {
+    pub(super) period: &'a str,
+    pub(super) hash: &'a str,
+    pub(super) key: &'a Key,
+    pub(super) sum: Sum,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Key {
+    /// `None` if the files have only corrections of this key.
+    pub(super) policy: Option<String>,
+    pub(super) limit: String,
+    pub(super) attributes: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Sum {
+    pub(super) units: i128,
+    pub(super) refused: i128,
+}
+
+#[derive(Deserialize)]
+struct Event<'a> {
+    #[serde(rename = "type")]
+    kind: String,
+    id: String,
+    source: String,
+    time: String,
+    formatversion: u64,
+    #[serde(borrow)]
+    data: &'a RawValue,
+}
+
+#[derive(Deserialize)]
+struct Record {
+    policy: Option<String>,
+    limit: String,
+    #[serde(default)]
+    attributes: BTreeMap<String, String>,
+    hash: String,
+    units: i64,
+    refused: u64,
+    #[serde(default)]
+    uncounted: u64,
+}
+
+impl<'a> Ledger<'a> {
+    pub(super) fn new(arguments: &'a UsageArguments) -> Self {
+        Self {
+            arguments,
+            seen: HashSet::new(),
+            accounts: HashMap::new(),
+            uncounted: 0,
+            skipped: Vec::new(),
+        }
+    }
+
+    /// Adds a file. It may also have log lines, as a container's output does, and lines that a crash has cut off.
+    pub(super) fn read(&mut self, file: &Path) -> Result<(), String> {
+        const EXPECTED: &str = "expected one event in JSON on each line";
+        let text =
+            open_text(file).map_err(|it| it.to_string().replace("--log", "tollgate usage"))?;
+        let (mut has_events, mut skipped, mut first_skipped) = (false, 0_u64, None);
+        for (number, bytes) in (1_u64..).zip(text.split(b'\n')) {
+            let bytes = bytes.map_err(|error| format!("line {number}: {error}"))?;
+            let line = bytes
+                .strip_prefix("\u{feff}".as_bytes())
+                .unwrap_or(&bytes)
+                .trim_ascii();
+            if line.is_empty() {
+                continue;
+            }
+            let Err(error) = self.add_line(line) else {
+                has_events = true;
+                continue;
+            };
+            if String::from_utf8_lossy(line).contains(Kind::Usage.name()) {
+                if !error.is_eof() {
+                    let error = error.to_string();
+                    let cause = error.split(" at line ").next().unwrap_or_default();
+                    return Err(format!(
+                        "line {number}: invalid usage event: {cause:.200}; {EXPECTED}"
+                    ));
+                }
+                has_events = true;
+            }
+            skipped += 1;
+            first_skipped.get_or_insert(number);
+        }
+        if let Some(first) = first_skipped {
+            if !has_events {
+                return Err(format!("the file has no events; {EXPECTED}"));
+            }
+            self.skipped.push(format!(
+                "{}: skipped lines that are cut off or are not events: {skipped}, starting with line {first}",
+                file.display()
+            ));
+        }
+        Ok(())
+    }
+
+    /// Adds an event, or a webhook's batch.
+    fn add_line(&mut self, line: &[u8]) -> Result<(), Error> {
+        if !line.starts_with(b"[") {
+            return self.add(&serde_json::from_slice(line)?);
+        }
+        let batch: Vec<Event<'_>> = serde_json::from_slice(line)?;
+        batch.iter().try_for_each(|it| self.add(it))
+    }
+
+    fn add(&mut self, event: &Event<'_>) -> Result<(), Error> {
+        if event.kind != Kind::Usage.name() {
+            return Ok(());
+        }
+        if event.formatversion != VERSION {
+            let version = event.formatversion;
+            return Err(Error::custom(format!(
+                "format {version} needs a later release of Tollgate"
+            )));
+        }
+        let record: Record = serde_json::from_str(event.data.get())?;
+        let time = event.time.parse::<Timestamp>();
+        let time = time.map_err(|error| Error::custom(format!("`time`: {error}")))?;
+        let mut id = KeyHasher::new(&HashKey::new(*b"an event's id   "));
+        id.part(event.source.as_bytes());
+        id.part(event.id.as_bytes());
+        if !self.seen.insert(id.finish()) {
+            return Ok(());
+        }
+        let date = self.arguments.time_zone.to_datetime(time).date();
+        let period = match self.arguments.by {
+            Period::Day => date.to_string(),
+            Period::Month => format!("{:04}-{:02}", date.year(), date.month()),
+        };
+        let (key, sums) = self.accounts.entry(record.hash).or_default();
+        if key.policy.is_none() {
+            *key = Key {
+                policy: record.policy,
+                limit: record.limit,
+                attributes: record.attributes,
+            };
+        }
+        let sum = sums.entry(period).or_default();
+        sum.units += i128::from(record.units);
+        sum.refused += i128::from(record.refused);
+        self.uncounted += u128::from(record.uncounted);
+        Ok(())
+    }
+
+    pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+        self.accounts.iter().flat_map(|(hash, (key, sums))| {
+            sums.iter().map(move |(period, &sum)| Row {
+                period,
+                hash,
+                key,
+                sum,
+            })
+        })
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.skipped.clone();
+        if self.accounts.is_empty() {
+            warnings.push("the files have no usage; set `meter = true` on a limit".to_owned());
+        }
+        let unknown = self.accounts.values().filter(|it| it.0.policy.is_none());
+        if let count @ 1.. = unknown.count() {
+            warnings.push(format!(
+                "keys with corrections but no checks: {count}; a node's file may be missing, or a limit without \
+                 `meter` has the name of a metered one"
+            ));
+        }
+        if let count @ 1.. = self.uncounted {
+            warnings.push(format!(
+                "admitted checks whose units are missing: {count}; the kill switch, shadow mode, an `unlimited` \
+                 override or a fallback let them pass uncounted"
+            ));
+        }
+        warnings
+    }
+}

@@ -1,0 +1,127 @@
+//! A node's most recent events, and the list that results from those of all members.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use parking_lot::Mutex;
+use serde_json::Value;
+use tollgate_api::{ClusterEvents, RecentEvent};
+use tollgate_limit::NodeId;
+use tollgate_node::InspectionError;
+
+use super::format::Kind;
+
+/// The bounds are for each type, so that a flood of thresholds does not displace the changes.
+const MAX_EVENTS: usize = 100;
+const MAX_BYTES: usize = 128 << 10;
+
+#[derive(Debug, Default)]
+pub(crate) struct Recent(Mutex<BTreeMap<Kind, VecDeque<String>>>);
+
+impl Recent {
+    pub(super) fn push(&self, kind: Kind, event: String) {
+        let mut lists = self.0.lock();
+        let list = lists.entry(kind).or_default();
+        list.push_back(event);
+        while list.len() > MAX_EVENTS || list.iter().map(String::len).sum::<usize>() > MAX_BYTES {
+            list.pop_front();
+        }
+    }
+
+    pub(crate) fn to_json(&self) -> String {
+        let lists = self.0.lock();
+        let events = Vec::from_iter(lists.values().flatten().map(String::as_str));
+        format!("[{}]", events.join(","))
+    }
+}
+
+/// Merges the members' lists. With `policies`, it keeps only the events that name one of them.
+pub(crate) fn merge(
+    responses: Vec<(NodeId, Result<String, InspectionError>)>,
+    policies: Option<&BTreeSet<String>>,
+) -> ClusterEvents {
+    let is_visible = |event: &RecentEvent| {
+        let policy = event.data["policy"].as_str();
+        policies.is_none_or(|scope| policy.is_some_and(|it| scope.contains(it)))
+    };
+    let ClusterEvents {
+        mut events,
+        mut missing,
+    } = ClusterEvents::default();
+    for (node, response) in responses {
+        let reason = match response.map(|json| serde_json::from_str::<Option<Vec<_>>>(&json)) {
+            Ok(Ok(Some(theirs))) => {
+                events.extend(theirs.into_iter().filter(is_visible));
+                keep_newest(&mut events);
+                continue;
+            }
+            Ok(Ok(None)) => "node.toml has no [events]".to_owned(),
+            Ok(Err(_)) => "invalid response".to_owned(),
+            Err(InspectionError::OlderRelease) => "runs a release before 0.4.0".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        missing.insert(node.to_string(), reason);
+    }
+    events.reverse();
+    for event in &mut events {
+        event.summary = summary(event);
+    }
+    ClusterEvents { events, missing }
+}
+
+/// Sorts by time, and keeps the first event of each id and the last [`MAX_EVENTS`] of each type.
+fn keep_newest(events: &mut Vec<RecentEvent>) {
+    events.sort_by(|one, other| one.time.cmp(&other.time));
+    let (mut ids, mut counts) = (BTreeSet::new(), BTreeMap::new());
+    events.retain(|it| ids.insert(it.id.clone()));
+    events.reverse();
+    events.retain(|it| {
+        let count = counts.entry(it.kind.clone()).or_insert(0);
+        *count += 1;
+        *count <= MAX_EVENTS
+    });
+    events.reverse();
+}
+
+fn summary(RecentEvent { kind, data, .. }: &RecentEvent) -> String {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let joined = |parts: &[String], separator| {
+        Vec::from_iter(parts.iter().map(String::as_str).filter(|it| !it.is_empty())).join(separator)
+    };
+    let field = |name: &str| text(&data[name]);
+    let limit = joined(&[field("policy"), field("limit")], "/");
+    let attributes = data["attributes"].as_object().into_iter().flatten();
+    let pairs = Vec::from_iter(attributes.map(|(name, value)| format!("{name}={}", text(value))));
+    let key = if pairs.is_empty() {
+        "all callers".to_owned()
+    } else {
+        pairs.join(", ")
+    };
+    if kind == Kind::Threshold.name() {
+        let percent = (data["threshold"].as_f64().unwrap_or_default() * 1e6).round() / 1e4;
+        format!(
+            "{key} reached {percent} % of {limit}: {} of {}",
+            data["used"], data["size"]
+        )
+    } else if kind == Kind::Ban.name() {
+        let shadow = if data["shadow"] == true {
+            ", in shadow mode"
+        } else {
+            ""
+        };
+        format!("{limit} banned {key} until {}{shadow}", field("until"))
+    } else if kind == Kind::Audit.name() {
+        let target = field(if data["target"].is_null() {
+            "id"
+        } else {
+            "target"
+        });
+        let subject = joined(&[field("action").replace('_', " "), limit, target], " ");
+        let change = format!("{subject}: {} -> {}", field("old"), field("new"));
+        joined(
+            &[change, joined(&[field("token"), field("address")], " at ")],
+            ", by ",
+        )
+    } else {
+        data.to_string()
+    }
+}
