@@ -57,6 +57,9 @@ maxMemoryMb: 256
 # Extra lines for node.toml, such as `check_deadline_ms = 30`. Write the keys of a table with dots, not under a header:
 # `envoy.shadow_mode = true`. A line replaces the chart's own line for that key.
 settings: ""
+events:
+  # Secret whose key `secret` signs the webhook's requests. Set `events.webhook` in `settings`.
+  webhookSecret: ""
 # Extra seeds for a cluster that spans namespaces: "dns:tollgate.OTHER-NAMESPACE.svc:7601". List every other namespace.
 seeds: []
 # How old a DNS answer can be, at most 4m. A new pod that meets no peer stays unready for this long.

@@ -147,6 +147,7 @@ fn enabled_protocols_get_their_files_ports_and_policy() {
         "grpc": {"enabled": true, "tokenSecret": "a", "tlsSecret": "b", "clientCertificates": true},
         "envoy": {"configMap": "c"},
         "redis": {"enabled": true, "tokenSecret": "d", "tlsSecret": "e", "clientCertificates": true},
+        "events": {"webhookSecret": "f"},
         "http3": false,
     });
     let objects = render(&values).unwrap();
@@ -161,6 +162,11 @@ fn enabled_protocols_get_their_files_ports_and_policy() {
         (&config["redis"]["token_file"], "/secret/secretName", "d"),
         (&config["redis"]["key"], "/secret/secretName", "e"),
         (&config["redis"]["authority"], "/secret/secretName", "e"),
+        (
+            &config["events"]["webhook_secret_file"],
+            "/secret/secretName",
+            "f",
+        ),
     ] {
         let path = Path::new(path.as_str().unwrap());
         let mut mounts = pod["containers"][0]["volumeMounts"]
@@ -190,7 +196,7 @@ fn enabled_protocols_get_their_files_ports_and_policy() {
     assert_eq!(config["grpc"]["socket"], "/run/tollgate-sockets/grpc.sock");
 
     assert_rejected(&json!({"grpc": {"enabled": true}}), "envoy.configMap");
-    let unset = json!({"http": null, "grpc": null, "envoy": null, "redis": null, "http3": null});
+    let unset = json!({"http": null, "grpc": null, "envoy": null, "redis": null, "events": null, "http3": null});
     assert_eq!(render(&unset), render(&json!({})));
 }
 

@@ -65,6 +65,10 @@ http.trusted_proxies = {{ toJson . }}
 {{- end }}
 {{- include "tollgate.tls" (list $name $values) }}
 {{- end }}
+{{- if (.Values.events).webhookSecret }}
+
+events.webhook_secret_file = "/etc/tollgate/events/secret"
+{{- end }}
 {{- if (.Values.envoy).configMap }}
 
 envoy.config = "/etc/tollgate/envoy"

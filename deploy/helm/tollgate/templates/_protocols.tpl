@@ -23,6 +23,9 @@ redis: 7603
 {{- with (.Values.http).tlsSecret }}
 http-tls: { secret: { secretName: {{ quote . }} } }
 {{- end }}
+{{- with (.Values.events).webhookSecret }}
+events: { secret: { secretName: {{ quote . }} } }
+{{- end }}
 {{- with (.Values.envoy).configMap }}
 envoy: { configMap: { name: {{ quote . }} } }
 {{- end }}
