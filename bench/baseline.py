@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares the CPU time per check with a baseline: an earlier binary, or a node without persistence or overrides.
+"""Compares the CPU time per check with a baseline: an earlier binary, or a node without one feature.
 
 Both sides share a CPU and are loaded at the same time, so that changes in the machine's speed affect both. Each round
 starts new processes, because a process keeps a bias of a few percent for its whole life. Requires Linux. Files go to
@@ -22,7 +22,8 @@ import overrides
 import servers
 from servers import Cluster, Node
 
-PERSISTENCE_TARGET, OVERRIDES_TARGET = 1.10, 1.15
+PERSISTENCE_TARGET, OVERRIDES_TARGET, EVENTS_TARGET = 1.10, 1.15, 1.15
+EVENTS_CAP_MIB = 100
 Side = Callable[[], AbstractContextManager[Cluster]]
 
 
@@ -99,13 +100,47 @@ def compare_overrides(options: argparse.Namespace) -> None:
         Comparison(name, empty, partial(filled, first_key), OVERRIDES_TARGET).report(options)
 
 
-def compare_persistence(options: argparse.Namespace) -> None:
-    @contextmanager
-    def with_empty_disk(node: Node) -> Iterator[Cluster]:
-        shutil.rmtree(node.state, ignore_errors=True)
-        with node.running() as cluster:
-            yield cluster
+@contextmanager
+def with_empty_disk(node: Node) -> Iterator[Cluster]:
+    for folder in (node.state, node.folder / "events"):
+        shutil.rmtree(folder, ignore_errors=True)
+    with node.running() as cluster:
+        yield cluster
 
+
+def compare_events(options: argparse.Namespace) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        nodes = plain, metering = [Node(options.binary, Path(folder, name)) for name in ("plain", "metering")]
+        for node, table in ((plain, ""), (metering, '[events]\nfile = "events/events.jsonl"')):
+            node.config.write_text(node.config.read_text().replace("[persistence]", table))
+        policies, keys = metering.folder / "policies.toml", options.keys[0]
+        policies.write_text(servers.POLICIES + "meter = true\nnotify_at = [0.8]\n")
+        sides = [partial(with_empty_disk, it) for it in nodes]
+        Comparison(f"metering {keys} keys", *sides, EVENTS_TARGET, keys, runs=(3, 10)).report(options)
+
+        policies.write_text(servers.POLICIES + "meter = true\nnotify_at = [0.000001]\n")
+        extra = flood(metering, options.keys[-1]) - flood(plain, options.keys[-1])
+        print(f"events took {extra:.0f} MiB; cap {EVENTS_CAP_MIB}: {'met' if extra <= EVENTS_CAP_MIB else 'missed'}")
+
+
+def flood(node: Node, keys: int) -> float:
+    """Checks this many distinct keys, and returns the node's peak memory in MiB."""
+    with with_empty_disk(node) as cluster:
+        target, seconds = servers.quic_options(node.addresses["quic"], node.folder), 4
+        while node.metric("tollgate_store_keys ") < keys:
+            if seconds > 64:
+                raise SystemExit(f"the node does not reach {keys} keys")
+            servers.load(node.binary, "bench", *target, f"--clients={keys}", f"--seconds={seconds}")
+            seconds *= 2
+        status = Path(f"/proc/{cluster['nodes'][0]['pid']}/status").read_text()
+        peak = int(status.split("VmHWM:")[1].split()[0]) / 1024
+        events = node.metric("tollgate_events_total")
+        dropped = node.metric('tollgate_events_dropped_total{reason="memory"}')
+        print(f"flood of {keys} keys, {node.folder.name}: {peak:.0f} MiB, {events:.0f} events, {dropped:.0f} dropped")
+        return peak
+
+
+def compare_persistence(options: argparse.Namespace) -> None:
     with tempfile.TemporaryDirectory() as folder:
         plain, saving = (Node(options.binary, Path(folder, name)) for name in ("plain", "saving"))
         plain.config.write_text(plain.config.read_text().replace("[persistence]", ""))
@@ -126,17 +161,17 @@ def report_restore(node: Node) -> None:
 
 
 def main() -> None:
+    features = {"persistence": compare_persistence, "overrides": compare_overrides, "events": compare_events}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", help="path of the tollgate binary")
     baseline = parser.add_mutually_exclusive_group(required=True)
     baseline.add_argument("baseline", nargs="?", help="path of the earlier binary")
-    baseline.add_argument("--without", choices=["persistence", "overrides"], help="the feature that the baseline lacks")
+    baseline.add_argument("--without", choices=features, help="the feature that the baseline lacks")
     parser.add_argument("--rounds", type=int, default=8)
-    parser.add_argument("--seconds", type=int, help="length of each run (default: 3, or 10 for persistence)")
-    parser.add_argument("--keys", type=int, nargs="+", default=[100_000, 1_000_000], help="keys for persistence")
+    parser.add_argument("--seconds", type=int, help="length of each run (default: 3, or 10 for persistence and events)")
+    parser.add_argument("--keys", type=int, nargs="+", default=[100_000, 1_000_000], help="for persistence and events")
     options = parser.parse_args()
-    comparisons = {None: compare_binaries, "persistence": compare_persistence, "overrides": compare_overrides}
-    comparisons[options.without](options)
+    features.get(options.without, compare_binaries)(options)
 
 
 if __name__ == "__main__":

@@ -23,6 +23,7 @@ mod death;
 mod dev;
 mod disk;
 mod envoy;
+mod events;
 mod exact;
 mod fleet;
 mod harness;

@@ -5,6 +5,7 @@
 mod chart;
 mod clock;
 mod envoy;
+mod events;
 mod http3;
 mod interop;
 pub(crate) mod page;

@@ -1,0 +1,240 @@
+//! Events of real nodes: their settings, the list of recent events, and helpers for the other subjects.
+
+mod delivery;
+mod metering;
+pub(crate) mod receiver;
+mod reports;
+mod thresholds;
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+
+use crate::{
+    harness::{Dev, DevOptions, Node, PATIENT, assert_exit, until},
+    listeners::restart_with,
+    tokens, warnings,
+};
+
+const WITHIN: Duration = Duration::from_secs(90);
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/events-v1");
+pub(crate) const WEBHOOK_SECRET: &str = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=";
+/// The window ends too rarely to matter to a test.
+pub(crate) const QUOTA: &str = "[[limit]]\nname = 'quota'\nkey = ['customer']\nlimit = 10\n\
+    algorithm = 'fixed-window'\nwindow = '3660d'\nnotify_at = [0.8, 1.0]\nmeter = true\n";
+pub(crate) const BAN: &str = "ban = { after = 2, within = '1h', for = '1h' }\n";
+const FILE: &str = "file = 'events/NODE.jsonl'\n";
+
+/// A cluster whose nodes have these lines in `[events]`, with each node's name for `NODE`.
+pub(crate) fn start(nodes: u16, policies: &str, settings: &str) -> Dev {
+    let mut dev = Dev::start(&DevOptions {
+        nodes,
+        policies,
+        more: &PATIENT,
+    });
+    enable(&mut dev, settings);
+    dev
+}
+
+pub(crate) fn enable(dev: &mut Dev, settings: &str) {
+    let secrets = format!(
+        "\u{feff}# Two, as during a rotation\r\n{}\r\n{WEBHOOK_SECRET}\r\n",
+        "A".repeat(32)
+    );
+    fs::write(dev.folder.join("webhook.secret"), secrets).unwrap();
+    for number in 0..dev.nodes.len() {
+        let path = &dev.nodes[number].config;
+        let settings = settings.replace("NODE", &format!("n{}", number + 1));
+        let config = fs::read_to_string(path).unwrap();
+        fs::write(path, format!("{config}\n[events]\n{settings}")).unwrap();
+        dev.stop(number);
+        restart(dev, number);
+    }
+}
+
+fn restart(dev: &mut Dev, number: usize) {
+    dev.restart(number);
+    for node in 0..dev.nodes.len() {
+        dev.until_seen(node, "all are active", WITHIN, |it| {
+            it.active().len() == dev.nodes.len()
+        });
+    }
+}
+
+/// Sends a check for each customer, and returns the results.
+pub(crate) fn charge(
+    node: &mut Node,
+    customers: impl IntoIterator<Item = impl ToString>,
+    cost: u64,
+) -> Vec<Value> {
+    let check = |name: String| json!({"attributes": {"customer": name}, "cost": cost});
+    let checks = Vec::from_iter(customers.into_iter().map(|it| check(it.to_string())));
+    let results = checks.chunks(50).flat_map(|batch| {
+        let response = node.post("/v1/checks", json!({"checks": batch}).to_string());
+        response.unwrap().body["results"]
+            .as_array()
+            .unwrap()
+            .clone()
+    });
+    results.collect()
+}
+
+/// With [`QUOTA`] and [`BAN`], causes two thresholds, a ban, a correction and a change.
+pub(crate) fn cause_each_type(dev: &Dev, customer: &str) {
+    let mut node = dev.node(0);
+    let results = charge(&mut node, [customer], 10);
+    for _ in 0..4 {
+        assert_eq!(charge(&mut node, [customer], 1)[0]["allowed"], false);
+    }
+    let settle = json!({"id": results[0]["id"], "cost": 12});
+    let raise = json!({"limit": "quota", "attributes": {"customer": "other"}, "value": 50});
+    for (path, body) in [("/v1/settle", settle), ("/v1/overrides", raise)] {
+        assert_eq!(node.post(path, body.to_string()).unwrap().status, 200);
+    }
+}
+
+fn files(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).unwrap();
+    entries.map(|it| it.unwrap().path()).collect()
+}
+
+/// The events of one type in the files of all nodes, without a line that is still being written.
+fn written(dev: &Dev, kind: &str) -> Vec<Value> {
+    let mut events = Vec::<Value>::new();
+    for file in files(&dev.folder.join("events")) {
+        let text = fs::read_to_string(file).unwrap();
+        let lines = text.split_inclusive('\n').filter(|it| it.ends_with('\n'));
+        events.extend(lines.map(|it| serde_json::from_str::<Value>(it).unwrap()));
+    }
+    events.retain(|it| it["type"] == format!("tollgate.{kind}"));
+    events
+}
+
+#[test]
+fn any_node_lists_the_events_of_all_once_they_are_enabled() {
+    let policies = format!("{QUOTA}{BAN}");
+    let mut dev = Dev::start(&DevOptions {
+        nodes: 3,
+        policies: &policies,
+        more: &PATIENT,
+    });
+    let command = format!("events --to {}", dev.nodes[2].http);
+    warnings::until_warned(&dev, "events", &["has no effect on default/quota"]);
+    dev.until_logged(0, "the events of some limits have no destination", 1);
+    assert_exit(
+        &dev.folder,
+        &command,
+        0,
+        "no events from n2: node.toml has no [events]",
+    );
+
+    enable(&mut dev, FILE);
+    warnings::until_no_warning(&dev);
+    cause_each_type(&dev, "a\u{202e}b");
+    charge(&mut dev.node(0), ["twice"], 8);
+    charge(&mut dev.node(1), ["twice"], 1);
+    fs::write(dev.folder.join("policies.toml"), QUOTA).unwrap();
+    dev.until_logged(1, "new policies are in force", 1);
+    let printed = assert_exit(&dev.folder, &command, 0, "");
+    for part in [
+        r"n1  threshold  customer=a\u{202e}b reached 80 % of default/quota: 10 of 10",
+        "reached 100 %",
+        "customer=twice reached 80 %",
+        "default/quota banned customer=a",
+        "set override default/quota customer=other: none -> 50, by 127.0.0.1",
+        "n2  audit      reload policy default: ",
+    ] {
+        assert_eq!(printed.matches(part).count(), 1, "{part}: {printed}");
+    }
+
+    charge(&mut dev.node(0), 0..150, 8);
+    charge(&mut dev.node(1), 150..300, 8);
+    let printed = assert_exit(&dev.folder, &command, 0, "set override");
+    assert_eq!(printed.matches(" threshold ").count(), 100);
+}
+
+#[test]
+fn a_token_sees_only_its_policies_and_no_credential() {
+    const KEY: &str = "sk-live-0123456789abcdef0001";
+    let mut dev = tokens::start(Dev::start);
+    let limit = |policy| {
+        format!(
+            "{}policy = '{policy}'\n",
+            QUOTA.replace("customer", "api_key")
+        )
+    };
+    fs::write(
+        dev.folder.join("policies.toml"),
+        limit("shop") + &limit("bank"),
+    )
+    .unwrap();
+    restart_with(&mut dev, "events.file = 'events/all'");
+    for policy in ["shop", "bank"] {
+        let key = format!(r#""policy": "{policy}", "attributes": {{"api_key": "{KEY}"}}"#);
+        for request in [
+            format!(r#"POST /v1/check {{{key}, "cost": 8}}"#),
+            format!(r#"POST /v1/overrides {{{key}, "limit": "quota", "value": 50}}"#),
+        ] {
+            tokens::call(&dev, "operator", &request, 200);
+        }
+    }
+    tokens::call(
+        &dev,
+        "operator",
+        r#"PUT /v1/switches/shadow {"on": true}"#,
+        200,
+    );
+    let [all, own] =
+        ["read", "shop-read"].map(|it| tokens::call(&dev, it, "GET /v1/cluster/events", 200));
+    assert_eq!(
+        [&all, &own].map(|it| it.body["events"].as_array().unwrap().len()),
+        [5, 2]
+    );
+    assert!(own.text.contains("by operator at") && !own.text.contains("bank"));
+    dev.stop(0);
+    let file = fs::read_to_string(dev.folder.join("events/all")).unwrap();
+    assert_eq!(file.matches("***0001#").count(), 6, "{file}");
+    assert!(!file.contains(KEY) && !all.text.contains(KEY));
+}
+
+#[test]
+fn invalid_settings_stop_the_start() {
+    let folder = tempfile::tempdir().unwrap();
+    let write = |name, text: &str| fs::write(folder.path().join(name), text).unwrap();
+    write("policies.toml", QUOTA);
+    write("short", "whsec_c2hvcnQ=");
+    for (settings, code, message) in [
+        ("webhook = 'http://127.0.0.1:1'", 2, "set both"),
+        (
+            "webhook = 'localhost:1'\nwebhook_secret_file = 'short'",
+            2,
+            "starts with https://",
+        ),
+        (
+            "webhook = 'http://127.0.0.1:1'\nwebhook_secret_file = 'short'",
+            2,
+            "24 to 64 bytes",
+        ),
+        ("max_disk_mb = 0", 2, "1 to 65536"),
+        ("usage_interval = '7s'", 2, "divides a minute"),
+        ("file = '.'", 3, "not a regular file"),
+        ("file = 'short/events'", 3, "events.file: cannot open"),
+    ] {
+        write("node.toml", &format!("[events]\n{settings}"));
+        let printed = assert_exit(folder.path(), "node --config node.toml", code, message);
+        assert!(!printed.contains("c2hvcnQ"));
+    }
+}
+
+fn until_warning(dev: &Dev, words: &str) {
+    let mut node = dev.node(0);
+    until(words, WITHIN, || {
+        node.get("/v1/cluster/warnings")
+            .ok()
+            .filter(|it| it.text.contains(words))
+    });
+}

@@ -1,0 +1,225 @@
+//! The file and the webhook under faults: every event arrives or is counted, and checks go on.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{BufRead as _, BufReader},
+    ops::Range,
+    os::unix::fs::symlink,
+    path::Path,
+    process::Stdio,
+    time::Duration,
+};
+
+use serde_json::Value;
+
+use super::{
+    FILE, FIXTURES, QUOTA, WITHIN, charge, files,
+    receiver::{OK, Receiver},
+    restart, until_warning, written,
+};
+use crate::{
+    harness::{Dev, hold, tollgate, until},
+    listeners::kill,
+};
+
+fn start(settings: &str) -> Dev {
+    super::start(1, &QUOTA.replace("meter = true", ""), settings)
+}
+
+/// Causes one event for each customer, and waits until the node has handled them.
+fn cause(dev: &Dev, customers: Range<u64>) {
+    let mut node = dev.node(0);
+    let total = node.metric("tollgate_events_total") + customers.end - customers.start;
+    assert!(
+        charge(&mut node, customers, 8)
+            .iter()
+            .all(|it| it["allowed"] == true)
+    );
+    until("the events are written", WITHIN, || {
+        (node.metric("tollgate_events_total") == total).then_some(())
+    });
+}
+
+fn dropped(dev: &Dev, reason: &str) -> usize {
+    let name = format!("tollgate_events_dropped_total{{reason=\"{reason}\"}}");
+    dev.node(0).metric(&name).try_into().unwrap()
+}
+
+fn customers(events: &[Value]) -> BTreeSet<usize> {
+    let names = events
+        .iter()
+        .map(|it| &it["data"]["attributes"]["customer"]);
+    names
+        .map(|it| it.as_str().unwrap().parse().unwrap())
+        .collect()
+}
+
+#[test]
+fn a_batch_outlasts_refusals_a_crash_and_a_hang() {
+    let mut receiver = Receiver::new();
+    let mut dev = start(&receiver.settings());
+    cause(&dev, 0..10);
+    until_warning(&dev, "Connection refused");
+    receiver.respond(Some("429 Too Many Requests\r\nRetry-After: 600"));
+    until_warning(&dev, "responded with 429");
+    cause(&dev, 10..20);
+    kill(&dev);
+    receiver.respond(None);
+    restart(&mut dev, 0);
+    cause(&dev, 20..30);
+    assert_eq!(dev.stop(0), Some(0));
+    assert!(dev.log(0).contains("undelivered events stay in the spool"));
+    receiver.respond(Some("500 Internal Server Error"));
+    restart(&mut dev, 0);
+    until_warning(&dev, "responded with 500");
+    receiver.respond(Some(OK));
+    assert_eq!(customers(&receiver.until_accepted(30)), (0..30).collect());
+    assert!(
+        !dev.until_logged(0, "delivering events again", 1)
+            .contains("hidden")
+    );
+
+    let requests = receiver.requests.lock();
+    let accepted = requests.iter().position(|it| it.status == Some(OK));
+    let attempts = requests[..=accepted.unwrap()].iter();
+    let batches = BTreeSet::from_iter(attempts.map(|it| (&it.headers["webhook-id"], &it.body)));
+    assert_eq!(batches.len(), 1);
+}
+
+/// `TOLLGATE_OUTAGE_SECONDS` lengthens the outage.
+#[test]
+#[ignore = "long tier"]
+fn events_outlast_an_outage_and_a_timeout() {
+    let seconds = std::env::var_os("TOLLGATE_OUTAGE_SECONDS");
+    let seconds: u16 = seconds.map_or(5, |it| it.to_str().unwrap().parse().unwrap());
+    let mut receiver = Receiver::new();
+    let dev = start(&receiver.settings());
+    for second in 0..u64::from(seconds) {
+        cause(&dev, second * 10..second * 10 + 10);
+        hold(Duration::from_secs(1));
+    }
+    receiver.respond(None);
+    until_warning(&dev, "timed out");
+    receiver.respond(Some(OK));
+    let count = usize::from(seconds) * 10;
+    assert_eq!(
+        customers(&receiver.until_accepted(count)),
+        (0..count).collect()
+    );
+}
+
+#[test]
+fn at_the_cap_the_spool_keeps_the_oldest_and_the_file_the_newest() {
+    const ALL: usize = 4_000;
+    let mut receiver = Receiver::new();
+    let mut dev = start(&format!("{FILE}{}max_disk_mb = 1", receiver.settings()));
+    let foreign = dev.folder.join("events/n1.jsonl.1");
+    fs::write(&foreign, "").unwrap();
+    cause(&dev, 0..ALL as u64);
+    for folder in ["events", "n1/spool"] {
+        let sizes = files(&dev.folder.join(folder)).into_iter();
+        let bytes: u64 = sizes.map(|it| it.metadata().unwrap().len()).sum();
+        assert!((800 << 10..=1 << 20).contains(&bytes), "{folder}: {bytes}");
+    }
+    assert!(foreign.exists());
+    let [deleted, rejected] = ["file_cap", "spool_cap"].map(|it| dropped(&dev, it));
+    until_warning(
+        &dev,
+        &format!("({deleted} so far), because the oldest event file"),
+    );
+    until_warning(
+        &dev,
+        &format!("({rejected} so far), because the webhook's spool was full"),
+    );
+    assert_eq!(
+        customers(&written(&dev, "threshold")),
+        (deleted..ALL).collect()
+    );
+    dev.stop(0);
+    receiver.respond(Some(OK));
+    restart(&mut dev, 0);
+    let arrived = customers(&receiver.until_accepted(ALL - rejected));
+    assert_eq!(arrived.len(), ALL - rejected);
+    assert!(arrived.is_superset(&(0..2_000).collect()));
+    assert!(
+        receiver
+            .requests
+            .lock()
+            .iter()
+            .all(|it| it.body.len() <= 512 << 10)
+    );
+}
+
+#[test]
+fn a_full_disk_drops_events_until_it_has_room() {
+    let mut receiver = Receiver::new();
+    receiver.respond(Some(OK));
+    let dev = start(&format!("{FILE}{}", receiver.settings()));
+    let paths = ["events/n1.jsonl", "n1/spool/events.jsonl"].map(|it| dev.folder.join(it));
+    for path in &paths {
+        fs::remove_file(path).unwrap();
+        symlink("/dev/full", path).unwrap();
+    }
+    cause(&dev, 0..10);
+    until_warning(&dev, "cannot write events.file: No space left");
+    paths.iter().for_each(|it| fs::remove_file(it).unwrap());
+    cause(&dev, 10..20);
+    assert_eq!(
+        ["file_error", "spool_error"].map(|it| dropped(&dev, it)),
+        [10, 10]
+    );
+    until_warning(&dev, "events were dropped (10 so far)");
+    for events in [receiver.until_accepted(10), written(&dev, "threshold")] {
+        assert_eq!(customers(&events), (10..20).collect());
+    }
+}
+
+#[test]
+fn a_blocked_standard_output_holds_up_no_check() {
+    const ALL: usize = 4_500;
+    let mut dev = start("file = '-'");
+    dev.stop(0);
+    let mut command = tollgate();
+    command
+        .args(["node", "--until-stdin-ends", "--config"])
+        .arg(&dev.nodes[0].config);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.stderr(Stdio::null()).spawn().unwrap();
+    dev.until_seen(0, "it is back", WITHIN, |it| it.active().len() == 1);
+    let results = charge(
+        &mut dev.node(0),
+        (0..ALL).map(|it| format!("{it:01000}")),
+        10,
+    );
+    assert!(results.iter().all(|it| it["allowed"] == true));
+    until_warning(&dev, "faster than they were written");
+    let lost = dropped(&dev, "memory");
+    drop(child.stdin.take());
+    let lines = BufReader::new(child.stdout.take().unwrap()).lines().count();
+    assert!(child.wait().unwrap().success());
+    assert_eq!(lines + lost, 2 * ALL);
+}
+
+#[test]
+fn a_spool_of_format_1_is_delivered_without_its_partial_line() {
+    let mut receiver = Receiver::new();
+    receiver.respond(Some(OK));
+    let mut dev = start(&receiver.settings());
+    dev.stop(0);
+    for file in files(&Path::new(FIXTURES).join("spool")) {
+        fs::copy(
+            &file,
+            dev.folder.join("n1/spool").join(file.file_name().unwrap()),
+        )
+        .unwrap();
+    }
+    restart(&mut dev, 0);
+    until_warning(
+        &dev,
+        "(1 so far), because the webhook's spool was unwritable or damaged",
+    );
+    let text = fs::read_to_string(format!("{FIXTURES}/events.jsonl")).unwrap();
+    let expected: Vec<Value> = text.lines().map(|it| it.parse().unwrap()).collect();
+    assert_eq!(receiver.until_accepted(expected.len()), expected);
+}

@@ -1,0 +1,156 @@
+//! `tollgate usage` on prepared files.
+
+use std::{fs, io::Write as _};
+
+use flate2::{Compression, write::GzEncoder};
+use serde_json::{Value, json};
+
+use super::{BAN, FILE, FIXTURES, QUOTA, cause_each_type, start, written};
+use crate::harness::assert_exit;
+
+#[track_caller]
+fn usage(content: impl AsRef<[u8]>, flags: &str, code: i32) -> String {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("file"), content).unwrap();
+    assert_exit(folder.path(), &format!("usage file {flags}"), code, "")
+}
+
+/// A usage record; without a customer, a correction.
+fn record(time: &str, hash: &str, customer: Option<&str>, units: i64) -> String {
+    let mut data = json!({"limit": "l", "hash": hash, "units": units, "refused": 0});
+    if let Some(name) = customer {
+        (data["policy"], data["attributes"]) = (json!("p"), json!({"customer": name}));
+    }
+    let event = json!({"type": "tollgate.usage", "formatversion": 1, "source": "/s", "data": data,
+        "id": format!("{time}{hash}"), "time": format!("2026-{time}:00:00Z")});
+    format!("{event}\n")
+}
+
+fn fixture() -> String {
+    fs::read_to_string(format!("{FIXTURES}/events.jsonl")).unwrap()
+}
+
+#[test]
+fn format_1_is_read_however_it_was_saved() {
+    let expected = "period   limit          key            units  refused\n\
+                    2026-12  default/quota  customer=acme     12        4\n";
+    let clean = fixture();
+    let windows = format!("\u{feff}{}", clean.replace('\n', "\r\n\r\n"));
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+    gzip.write_all(clean.as_bytes()).unwrap();
+    for content in [
+        gzip.finish().unwrap(),
+        windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        windows.repeat(2).into(),
+        format!("[{}]", clean.trim().replace('\n', ",")).into(),
+        clean.into(),
+    ] {
+        assert_eq!(usage(content, "", 0), expected);
+    }
+}
+
+#[test]
+fn a_node_writes_every_field_of_format_1() {
+    let mut dev = start(1, &format!("{QUOTA}{BAN}"), FILE);
+    cause_each_type(&dev, "acme");
+    dev.stop(0);
+    let has_fields = |new: &Value, old: &Value| {
+        let mut fields = old.as_object().unwrap().iter();
+        fields.all(|(name, it)| {
+            new.get(name).map(std::mem::discriminant) == Some(std::mem::discriminant(it))
+        })
+    };
+    for old in fixture().lines().map(|it| it.parse::<Value>().unwrap()) {
+        let new = written(
+            &dev,
+            old["type"]
+                .as_str()
+                .unwrap()
+                .trim_start_matches("tollgate."),
+        );
+        assert!(
+            new.iter()
+                .any(|it| has_fields(it, &old) && has_fields(&it["data"], &old["data"])),
+            "{old}"
+        );
+    }
+}
+
+#[test]
+fn rows_follow_the_period_the_zone_and_the_size() {
+    let file = [
+        record("01-30T11", "x", None, -3),
+        record("01-30T10", "x", Some("a"), 10),
+        record("01-31T23", "x", Some("a"), 5),
+        record("01-31T10", "y", Some("b"), 20),
+    ]
+    .concat();
+    for (flags, rows) in [
+        ("", "2026-01,p,l,20,0,y,b\n2026-01,p,l,12,0,x,a\n"),
+        ("--over 12", "2026-01,p,l,20,0,y,b\n"),
+        (
+            "--by day --over 5",
+            "2026-01-30,p,l,7,0,x,a\n2026-01-31,p,l,20,0,y,b\n",
+        ),
+        (
+            "--time-zone Europe/Berlin",
+            "2026-01,p,l,20,0,y,b\n2026-01,p,l,7,0,x,a\n2026-02,p,l,5,0,x,a\n",
+        ),
+    ] {
+        let expected = format!("period,policy,limit,units,refused,hash,customer\n{rows}");
+        assert_eq!(usage(&file, &format!("--csv {flags}"), 0), expected);
+    }
+}
+
+#[test]
+fn a_name_stays_text() {
+    for (name, cell) in [
+        ("=1+A1", "'=1+A1"),
+        (" @SUM(A1)", "\"' @SUM(A1)\""),
+        ("a;=B1", "\"a;'=B1\""),
+        ("007", "'007"),
+        ("1e5", "'1e5"),
+        ("'a", "''a"),
+        ("192.0.2.1", "192.0.2.1"),
+        ("Müller, \"M\"", "\"Müller, \"\"M\"\"\""),
+        ("\t=1\u{1b}", r"\t=1\u{1b}"),
+    ] {
+        let file = record("01-01T00", "x", Some(name), 1);
+        let csv = usage(&file, "--csv", 0);
+        assert!(csv.ends_with(&format!(",x,{cell}\n")), "{csv}");
+        assert!(!usage(&file, "", 0).contains(['\t', '\u{1b}']));
+    }
+}
+
+#[test]
+fn usage_that_cannot_be_summed_is_named() {
+    let good = record("01-01T00", "x", Some("a"), 5);
+    for (content, code, message) in [
+        (String::new(), 0, "the files have no usage"),
+        (
+            format!("INFO a log line\n{good}"),
+            0,
+            "1, starting with line 1",
+        ),
+        (
+            record("01-01T00", "x", None, -5),
+            0,
+            "corrections but no checks: 1;",
+        ),
+        ("a,b\n1,2\n".to_owned(), 2, "file: the file has no events"),
+        (
+            format!("{good}n1 | {good}"),
+            2,
+            "file: line 2: invalid usage event",
+        ),
+        (good.replace("units", "unit"), 2, "missing field `units`"),
+        (
+            good.replace(":1,", ":2,"),
+            2,
+            "format 2 needs a later release",
+        ),
+    ] {
+        let printed = usage(content, "", code);
+        assert!(printed.contains(message), "{printed}");
+    }
+}

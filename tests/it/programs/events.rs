@@ -1,0 +1,62 @@
+//! Events in the reference libraries of their two specifications, and on the status page.
+
+use std::{fs, process::Command};
+
+use super::{interop::succeed, page::browser::Page, program};
+use crate::{
+    events::{
+        BAN, QUOTA, WEBHOOK_SECRET, cause_each_type, enable,
+        receiver::{OK, Receiver},
+        start,
+    },
+    harness::{Dev, DevOptions, PATIENT},
+};
+
+#[test]
+#[ignore = "needs cloudevents and standardwebhooks"]
+fn the_reference_libraries_verify_and_parse_each_type() {
+    let mut receiver = Receiver::new();
+    receiver.respond(Some(OK));
+    let mut dev = start(1, &format!("{QUOTA}{BAN}"), &receiver.settings());
+    cause_each_type(&dev, "Müller \"&\" \\ 株式会社");
+    dev.stop(0);
+    let path = dev.folder.join("requests.json");
+    fs::write(
+        &path,
+        serde_json::to_vec(&*receiver.requests.lock()).unwrap(),
+    )
+    .unwrap();
+    let mut python = Command::new(program("events-python"));
+    python.args(["-c", include_str!("events/verify.py"), WEBHOOK_SECRET]);
+    assert_eq!(
+        succeed(python.arg(path)),
+        "tollgate.audit tollgate.ban tollgate.threshold tollgate.usage\n"
+    );
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn the_page_lists_another_members_events_as_text() {
+    let mut dev = Dev::start_alone(&DevOptions {
+        nodes: 2,
+        policies: &format!("{QUOTA}{BAN}"),
+        more: &PATIENT,
+    });
+    enable(&mut dev, "");
+    cause_each_type(&dev, "<b id=x>");
+    let mut page = Page::open(&program("chromium"), &dev.nodes[1].http);
+    for words in [
+        "customer=<b id=x> reached 80 %",
+        "banned customer",
+        "set override",
+    ] {
+        page.until(
+            words,
+            &format!("byId('events').textContent.includes('{words}') && !byId('x')"),
+        );
+    }
+    page.until(
+        "metering needs a destination",
+        "byId('health').textContent.includes('has no effect')",
+    );
+}
