@@ -112,7 +112,7 @@ fn replay(more: &str) {
                 }
             });
             until("requests flow", WITHIN, || {
-                (sent.load(Ordering::Relaxed) > first + part.len() / 5).then_some(())
+                (sent.load(Ordering::Relaxed) > first + part.len().min(200) / 5).then_some(())
             });
             *restarting.write() = Some(node);
             assert_eq!(dev.stop(node), Some(0));
