@@ -179,7 +179,8 @@ class Release:
         return json.loads(text)
 
     def _start_watch(self) -> subprocess.Popen[bytes]:
-        path = f"/api/v1/namespaces/{self.namespace}/pods?watch=true"
+        # Without a version, the watch times out unless the API server's cache of pods catches up with etcd.
+        path = f"/api/v1/namespaces/{self.namespace}/pods?watch=true&resourceVersion=0"
         return subprocess.Popen(["kubectl", "get", "--raw", path], stdout=subprocess.PIPE)
 
     def _follow_pods(self) -> None:
@@ -198,6 +199,10 @@ class Release:
             if not line.endswith(b"\n"):
                 return
             event = json.loads(line)
+            if event["type"] == "ERROR":
+                print(f"   restarting the watch of pods: {event['object'].get('message')}")
+                self._watch.terminate()
+                return
             pod = Pod.parse(event["object"])
             if event["type"] == "DELETED":
                 self._pods.pop(pod.name, None)

@@ -54,6 +54,8 @@ def rollouts(release: Release, replicas: int) -> Problems:
 def daemonset(release: Release) -> Problems:
     """A restart of the DaemonSet keeps every count. Its zones come from the hosts' labels."""
     release.install_daemonset("zone.label=topology.kubernetes.io/zone")
+    # Kubernetes replaces all pods at once that have been ready for less than `minReadySeconds`.
+    release.await_rollout()
     yield from stays_exact(release, HOSTS, lambda _: restart(release, times=1))
     members = release.get(release.ready()[0], "/v1/cluster")["members"]
     zones = {member.get("zone") for member in members}
