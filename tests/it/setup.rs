@@ -9,13 +9,17 @@ mod secrets;
 mod single;
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
+    io::{self, Write as _},
     net::{SocketAddr, TcpListener, UdpSocket},
     path::PathBuf,
     process::{Child, Command, Output, Stdio},
+    thread,
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use crate::harness::{Node, Signal, send_signal, text, tollgate, until};
@@ -34,14 +38,8 @@ impl Host {
     pub(crate) fn new() -> Self {
         let host = Self {
             directory: tempfile::tempdir().unwrap(),
-            http: TcpListener::bind("127.0.0.1:0")
-                .unwrap()
-                .local_addr()
-                .unwrap(),
-            quic: UdpSocket::bind("127.0.0.1:0")
-                .unwrap()
-                .local_addr()
-                .unwrap(),
+            http: unused_address(|any| TcpListener::bind(any)?.local_addr()),
+            quic: unused_address(|any| UdpSocket::bind(any)?.local_addr()),
         };
         host.write("policies.toml", POLICIES);
         host
@@ -120,6 +118,29 @@ impl Host {
         until(message, PATIENCE, || {
             (self.logged(message) >= times).then_some(())
         });
+    }
+}
+
+impl Drop for Host {
+    /// Shows the node's log after a failure, since the directory is about to be deleted.
+    fn drop(&mut self) {
+        if thread::panicking()
+            && let Ok(log) = fs::read_to_string(self.path("log"))
+        {
+            drop(writeln!(io::stderr(), "log of {}:\n{log}", self.http));
+        }
+    }
+}
+
+/// A free loopback address that no other host has. The kernel may offer a port again until its node has bound it, and
+/// one node would then answer the requests for both hosts.
+fn unused_address(bind: impl Fn(&str) -> io::Result<SocketAddr>) -> SocketAddr {
+    static TAKEN: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
+    loop {
+        let address = bind("127.0.0.1:0").unwrap();
+        if TAKEN.lock().insert(address) {
+            return address;
+        }
     }
 }
 
