@@ -3,7 +3,7 @@
 #   docker-compose -f docker/compose.yml up -d
 #   docker-compose -f docker/compose.yml exec n1 /tollgate status --token-file /etc/tollgate/token
 #
-# The HTTP ports are published on 127.0.0.1:7611 to 7615. See docs/docker.md.
+# The HTTP ports are published on 127.0.0.1:7611 to 7615. See docs/guide/deploy.md.
 version: "3.8"
 
 x-node: &node

@@ -15,7 +15,7 @@ import (
 
 // manualBlock returns the manual's first code block in a language.
 func manualBlock(language string) string {
-	page := must(os.ReadFile("../../docs/go.md"))
+	page := must(os.ReadFile("../../docs/reference/go.md"))
 	return string(regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindSubmatch(page)[1])
 }
 

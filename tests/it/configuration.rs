@@ -69,10 +69,10 @@ fn the_samples_are_valid() {
 
 #[test]
 fn the_limits_of_the_documentation_are_valid() {
-    let file = limits_shown_in("docs/policies.md");
+    let file = limits_shown_in("docs/reference/policies.md");
     assert!(file.policies.policy("login").is_some());
     assert_eq!(file.settings.of("login").deny_status, 403);
-    let file = limits_shown_in("docs/algorithms.md");
+    let file = limits_shown_in("docs/guide/policies.md");
     for policy in ["api", "login", "jobs"] {
         assert!(file.policies.policy(policy).is_some(), "{policy}");
     }

@@ -27,7 +27,7 @@ RECOVERED_WITHIN_SECONDS = 45
 
 
 def install(release: Release) -> Problems:
-    """The install and verify commands of docs/kubernetes.md show every node at once."""
+    """The install and verify commands of docs/guide/deploy.md show every node at once."""
     start = time.monotonic()
     release.install_daemonset()
     release.await_rollout()

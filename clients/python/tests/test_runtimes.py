@@ -15,7 +15,7 @@ from tls_proxy import client_files, tls_proxy
 
 from tollgate_ratelimit import AsyncClient, Client, RequestError
 
-TUTORIAL = dict(reversed(code_blocks("docs/tutorial.md")))
+TUTORIAL = dict(reversed(code_blocks("docs/guide/tutorial.md")))
 
 
 @contextmanager

@@ -51,7 +51,7 @@ def localise(text, ports):
 
 @pytest.mark.parametrize("source", ["python archive", "python git", "node archive"])
 def test_the_tutorial(source, tmp_path):
-    blocks, environment = code_blocks("docs/tutorial.md"), install(source, tmp_path)
+    blocks, environment = code_blocks("docs/guide/tutorial.md"), install(source, tmp_path)
     ports, output, compared = {"8000": free_port()}, "", 0
     with ExitStack() as stack:
         for language, text in blocks:

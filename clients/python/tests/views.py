@@ -160,7 +160,8 @@ def flask_app():
 
 def run_recipe(first_line, namespace):
     """Runs the code block of the manual that starts with this line."""
-    manual = (PACKAGE.parents[1] / "docs/python.md").read_text()
+    pages = ["docs/reference/python.md", "docs/guide/clients.md"]
+    manual = "".join((PACKAGE.parents[1] / page).read_text() for page in pages)
     exec(re.search(f"```python\n({re.escape(first_line)}.*?)```", manual, re.DOTALL)[1], namespace)  # noqa: S102
     return namespace
 

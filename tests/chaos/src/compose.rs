@@ -1,4 +1,4 @@
-//! The image and the compose files are what `docs/docker.md` says.
+//! The image and the compose files are what `docs/guide/deploy.md` says.
 
 use std::{
     process::{Command, Output},

@@ -2,7 +2,7 @@
 
 use super::{Files, json};
 
-const MANUAL: &str = include_str!("../../../docs/policies.md");
+const MANUAL: &str = include_str!("../../../docs/reference/policies.md");
 
 /// The number of refused requests. A row has the day, the subscription's start and the units.
 fn refused(calendar: &str, rows: &[(&str, &str, u32)]) -> u64 {

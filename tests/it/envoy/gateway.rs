@@ -1,4 +1,4 @@
-//! Runs Envoy with the recipes of `docs/envoy.md`, on loopback ports.
+//! Runs Envoy with the recipes of `docs/guide/migrate.md`, on loopback ports.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ use crate::{
 };
 
 fn documented(first_line: &str) -> &'static str {
-    let mut blocks = include_str!("../../../docs/envoy.md")
+    let mut blocks = include_str!("../../../docs/guide/migrate.md")
         .split("```")
         .filter_map(|block| block.strip_prefix("yaml\n"));
     blocks.find(|block| block.starts_with(first_line)).unwrap()

@@ -101,7 +101,7 @@ impl Pod {
             fs::copy(cluster.join("localhost.key"), to.join("tls.key")).unwrap();
             return;
         }
-        // As docs/kubernetes.md has them made.
+        // As docs/reference/containers.md has them made.
         let files: &[&str] = match volume["secret"]["secretName"].as_str() {
             None => &[],
             Some("tollgate-cluster") => &["authority.pem", "hash.key", "token"],

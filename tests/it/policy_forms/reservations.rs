@@ -12,11 +12,12 @@ use crate::{
     harness::{Dev, run},
 };
 
-const MANUAL: &str = include_str!("../../../docs/llm-gateway.md");
+const MANUAL: &str = include_str!("../../../docs/guide/policies.md");
 
-/// The text that follows each `start` in the manual, up to `end`.
+/// The text that follows each `start` in the manual's section on LLM gateways, up to `end`.
 fn excerpts(start: &str, end: &str) -> Vec<&'static str> {
-    let rests = MANUAL.split(start).skip(1);
+    let (_, section) = MANUAL.split_once("## Limits for an LLM gateway").unwrap();
+    let rests = section.split(start).skip(1);
     rests.map(|rest| rest.split_once(end).unwrap().0).collect()
 }
 

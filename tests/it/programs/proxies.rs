@@ -1,4 +1,4 @@
-//! Runs the same scenarios on each recipe of `docs/proxies.md`, with a real proxy and three nodes.
+//! Runs the same scenarios on each recipe of `docs/guide/proxies.md`, with a real proxy and three nodes.
 
 mod additions;
 mod client;

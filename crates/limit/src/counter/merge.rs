@@ -1,4 +1,4 @@
-//! Merges the replicas of a counter, by dispatching to its algorithm. See `docs/decisions/0008-series.md`.
+//! Merges the replicas of a counter, by dispatching to its algorithm. See `docs/internals/decisions/0008-series.md`.
 //!
 //! A *series* is the counts of one *writer* (a node), and is *foreign* if that is another node. Checks are decided on
 //! the *total* of all series. The store holds the total and the foreign series, but not the local one. For example:

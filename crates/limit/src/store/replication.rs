@@ -4,7 +4,7 @@
 //! place while the holder is unreachable. So several stores may charge one counter.
 //!
 //! Each of those stores writes its own *series*: counts, with a writer id and a version. Stores exchange whole series,
-//! and keep the highest version under each id (a CRDT; see `docs/decisions/0008-series.md`). Say the holder A has
+//! and keep the highest version under each id (a CRDT; see `docs/internals/decisions/0008-series.md`). Say the holder A has
 //! admitted 7 units, and the standby B has admitted 2:
 //!
 //! 1. A calls [`Store::take_due`], which returns A's series of 7 units.

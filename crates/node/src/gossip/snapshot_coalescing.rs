@@ -110,7 +110,7 @@ fn view_of(membership: &Membership) -> View {
     }
 }
 
-/// Logs a membership change. The messages are documented in `docs/monitoring.md`.
+/// Logs a membership change. The messages are documented in `docs/reference/monitoring.md`.
 fn log_change(change: &Change) {
     match change {
         Change::MemberUp(new) => {

@@ -1,4 +1,4 @@
-//! Runs the recipes of `docs/proxy-recipes.md`, each added to the recipe of a real proxy.
+//! Runs the recipes of `docs/reference/proxy-recipes.md`, each added to the recipe of a real proxy.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},

@@ -1,4 +1,4 @@
-//! Turns the code blocks of `docs/proxies.md` and `docs/proxy-recipes.md` into configuration files and a command.
+//! Turns the code blocks of `docs/guide/proxies.md` and `docs/reference/proxy-recipes.md` into configuration files and a command.
 //!
 //! Each recipe gains the proxy's own access rules: `/private` needs a password, and `/forbidden` is
 //! denied. Admin endpoints, ACME, version checks and telemetry are off.
@@ -113,7 +113,7 @@ impl Setup {
 /// The code block with this index in a section of the pages.
 pub(super) fn code_block(heading: &str, index: usize) -> String {
     let read = |name| fs::read_to_string(format!("{}/docs/{name}.md", env!("CARGO_MANIFEST_DIR")));
-    let page = ["proxies", "proxy-recipes"]
+    let page = ["guide/proxies", "reference/proxy-recipes"]
         .map(|name| read(name).unwrap())
         .concat();
     let section = page
