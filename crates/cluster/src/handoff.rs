@@ -48,21 +48,21 @@
 //!
 //! Checks do not call the machine, unless they time out. They read each slot's [`SlotState`], which the machine sets.
 
-mod accept_offer;
-mod handed_off_slots;
+mod give_handler;
+mod incoming;
 mod ledger;
-mod locate_counters;
-mod old_owner;
-mod owned_and_replicated_slots;
-mod placement_change;
+mod locator;
+mod offer_handler;
 mod recovery;
 mod retention;
 mod slot_states;
 mod slots_by_member;
 mod subscriptions;
-mod take_requests;
 #[cfg(test)]
 mod tests;
+mod transfers;
+mod view;
+mod view_handler;
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -70,21 +70,21 @@ use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
 use tollgate_wire::identity::BootId;
 
 use self::{
-    accept_offer::{EarlyOffers, OfferHandler},
+    give_handler::{GiveHandler, Takes},
     ledger::Ledger,
-    old_owner::{GiveHandler, Takes},
-    owned_and_replicated_slots::View,
-    placement_change::ViewHandler,
+    offer_handler::{EarlyOffers, OfferHandler},
     recovery::RecoveryHandler,
     retention::Retention,
     slot_states::NewState,
     subscriptions::Subscriptions,
+    view::View,
+    view_handler::ViewHandler,
 };
 pub use self::{
-    owned_and_replicated_slots::HandoffView,
+    incoming::RETRY,
     retention::FORGET_AFTER,
     slot_states::{SlotState, SlotStates},
-    take_requests::RETRY,
+    view::HandoffView,
 };
 
 /// Tracks which slots this node holds, and hands them off when the placement changes.

@@ -27,49 +27,49 @@
     )
 )]
 
-mod adjustment_age_and_expiry;
-mod adjustment_resend_and_dedup;
+mod adjustment;
+mod adjustment_delivery;
 mod check;
 mod circuit_breaker;
 mod deprecated;
 mod failover_reports;
 mod handoff;
 mod membership;
-mod overload_timeouts;
-mod override_merge_and_tombstones;
-mod pause_and_late_checks;
+mod pause;
 mod placement;
 mod replication_stream;
 pub mod sabotage;
 mod series_transfer;
-mod switch_registers;
+mod state_map;
+mod switch_board;
 #[cfg(test)]
 mod testing;
+mod timeout_slack;
 
 pub use tollgate_wire::name::{ClusterName, Role, cluster_fingerprint};
 
 pub use self::{
-    adjustment_age_and_expiry::{Adjustment, AdjustmentEnvelope},
-    adjustment_resend_and_dedup::{
+    adjustment::{Adjustment, AdjustmentEnvelope},
+    adjustment_delivery::{
         ADJUSTMENT_WINDOW, Acceptance, AdjustmentQueue, AdjustmentWindow, QueueFull,
     },
     check::{
-        combine_and_roll_back::{ChargeSite, Combined, Combiner, LimitVerdict, Rollback},
-        decide_or_relay::{AskedAs, Disposition, OwnerStatus},
+        combiner::{ChargeSite, Combined, Combiner, LimitVerdict, Rollback},
+        dedup_ring::{DedupRing, MAX_RING, MIN_RING},
+        disposition::{AskedAs, Disposition, OwnerStatus},
         fallback_verdict::{
             LastAnswers, MAX_LAST_ANSWERS, Substitute, UNDECIDED_RETRY_AFTER, substitute_for,
         },
-        group_by_owner::{Group, Indices, Place, Plan},
         in_flight::{Full, InFlight, MAX_IN_FLIGHT, Pending},
         negative_cache::{
             CacheLookup, MAX_CACHED_REFUSALS, MAX_REFUSAL_TTL, NegativeCache,
             PROVISIONAL_REFUSAL_TTL, ProbeTicket,
         },
+        plan::{Group, Indices, Place, Plan},
         provisional_charges::{PROVISIONAL_CHARGE_TTL, ProvisionalCharges},
-        retry_and_failover::{
+        retry::{
             Attempts, Failure, LEAST_TIME_TO_ASK, NewestOwner, NextStep, failover_target, next_step,
         },
-        verdict_ring::{DedupRing, MAX_RING, MIN_RING},
     },
     circuit_breaker::{Breaker, BreakerTransition, OpenReason, PING_INTERVAL, TIMEOUTS_IN_A_ROW},
     failover_reports::{
@@ -82,15 +82,15 @@ pub use self::{
         joining::{
             JOIN_TIMEOUT, JoinTimeoutOutcome, Joining, REFUSED_AGAIN_AFTER, Seeds, WARM_TIMEOUT,
         },
-        voters_and_majority::{MINORITY_TIMEOUT, Quorum},
+        quorum::{MINORITY_TIMEOUT, Quorum},
     },
-    overload_timeouts::TimeoutSlack,
-    override_merge_and_tombstones::{Author, MAX_TOMBSTONES, StateChange, StateMap},
-    pause_and_late_checks::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
+    pause::{HEARTBEAT, Pause, PauseWatch, REPLACED_AFTER},
     placement::{MAX_MEMBERS, Member, MemberIndex, Placement, Zone},
     replication_stream::{MAX_QUEUED, MAX_QUEUED_BYTES, ReplicationSender},
     series_transfer::{MergeCounts, merge_series},
-    switch_registers::{Switch, SwitchBoard},
+    state_map::{Author, MAX_TOMBSTONES, StateChange, StateMap},
+    switch_board::{Switch, SwitchBoard},
+    timeout_slack::TimeoutSlack,
 };
 
 #[doc(hidden)]

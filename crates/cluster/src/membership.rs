@@ -12,7 +12,7 @@
 //! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node.
 
 pub(crate) mod joining;
-pub(crate) mod voters_and_majority;
+pub(crate) mod quorum;
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -13,7 +13,7 @@
 
 mod best_draws;
 mod member_cap;
-mod zones_and_replicas;
+mod zone;
 
 use std::{cmp::Reverse, hash::Hasher as _};
 
@@ -24,11 +24,11 @@ use tollgate_wire::identity::{Identity, Phase, ZoneId};
 use self::{
     best_draws::BestDraws,
     member_cap::normalized,
-    zones_and_replicas::{standby_of, zones_in_use},
+    zone::{standby_of, zones_in_use},
 };
 pub use self::{
     member_cap::{MAX_MEMBERS, Member},
-    zones_and_replicas::Zone,
+    zone::Zone,
 };
 
 /// A member's index in one placement, in the order of node ids. It is not valid in any other placement.

@@ -10,10 +10,10 @@
 //! | `log` | `sliding-log`, `concurrency` |
 //! | `bucket` | `token-bucket`, `leaky-bucket` |
 //!
-//! No algorithm decides by itself: it computes the usage, and `admission_and_retry_after` turns that into a verdict.
+//! No algorithm decides by itself: it computes the usage, and `admission` turns that into a verdict.
 //! `grid` counts per slice of time, for the sliding window and for a bucket's history of recent charges.
 
-pub(crate) mod admission_and_retry_after;
+pub(crate) mod admission;
 pub(crate) mod bucket;
 pub(crate) mod fixed_window;
 mod grid;

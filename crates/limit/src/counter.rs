@@ -14,7 +14,7 @@ use std::num::NonZeroU64;
 pub(crate) use crate::algorithm::{CounterMut, CounterRef};
 use crate::{
     algorithm::{
-        admission_and_retry_after::{Admission, Usage},
+        admission::{Admission, Usage},
         bucket::{self, BucketParams, BucketUsage},
         fixed_window::{self, FixedUsage},
         log::{self, Locator, LogUsage},

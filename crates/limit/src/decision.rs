@@ -1,8 +1,8 @@
 //! The response to a check, which holds each limit's verdict. Also defines the ids of checks and nodes.
 //!
-//! [`shadow_and_headline`] combines the verdicts. A *boot* is a number that identifies one run of a node's process.
+//! [`summary`] combines the verdicts. A *boot* is a number that identifies one run of a node's process.
 
-mod shadow_and_headline;
+mod summary;
 
 use std::{fmt, sync::Arc};
 

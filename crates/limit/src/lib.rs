@@ -31,7 +31,7 @@ mod counter;
 mod decision;
 mod delay_cap;
 mod deprecated;
-mod envoy_redis;
+mod direct_counter;
 mod key;
 mod policy;
 mod question;
@@ -48,7 +48,7 @@ pub use self::{
     calendar::{CalendarUnit, PeriodStart, Zone},
     decision::{CheckId, Decision, LimitDecision, NodeId},
     delay_cap::DelayCap,
-    envoy_redis::{CounterOperation, CounterState, DirectCounter, KeySpace},
+    direct_counter::{CounterOperation, CounterState, DirectCounter, KeySpace},
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
         AppliedLimit, AppliedLimits, CallKind, CheckError, CounterSelection, DEFAULT_POLICY,

@@ -1,24 +1,24 @@
-//! Policies: named groups of compiled limits. `matching_and_exemptions` selects those that apply to a check.
+//! Policies: named groups of compiled limits. `matcher` selects those that apply to a check.
 //!
 //! A [`Limit`] is compiled once from its `spec`: the rule is validated, patterns are parsed and the fixed
 //! part of the key is hashed. A check therefore looks up only its policy by name.
 
 mod address_sample;
-mod defaults_and_bounds;
-pub(crate) mod fixed_and_summed_costs;
-mod ignore_case_and_trim;
+mod attribute_reader;
+mod condition;
+pub(crate) mod cost_terms;
 mod limit;
-mod limit_from_request;
-mod match_patterns;
-mod matching_and_exemptions;
-mod outcome_metrics;
+mod matcher;
 pub(crate) mod overrides;
+mod per_check_rule;
 mod route;
 mod set_aside;
 pub(crate) mod share;
 mod skip_cause;
 pub(crate) mod spec;
+mod tally;
 mod tiers;
+mod validation;
 
 use std::{
     borrow::Cow,
@@ -31,17 +31,17 @@ use smallvec::SmallVec;
 use self::address_sample::AddressSampler;
 pub use self::{
     address_sample::RecentAddresses,
-    defaults_and_bounds::{DEFAULT_POLICY, DEFAULT_SLICES, MAX_LIMITS_PER_POLICY, PolicyError},
+    condition::{Pattern, parse_network},
     limit::{CounterSelection, Limit, LimitDescription},
-    match_patterns::{Pattern, parse_network},
-    matching_and_exemptions::{CallKind, Mismatch, MismatchCause},
-    outcome_metrics::Tally,
+    matcher::{CallKind, Mismatch, MismatchCause},
     route::route_parameters,
     skip_cause::SkipCause,
+    tally::Tally,
+    validation::{DEFAULT_POLICY, DEFAULT_SLICES, MAX_LIMITS_PER_POLICY, PolicyError},
 };
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
-    policy::{defaults_and_bounds::validate_new_limit, spec::SpecError},
+    policy::{spec::SpecError, validation::validate_new_limit},
     request::{AttributeError, AttributeRules, Attributes},
     rule::Rule,
     store::Ask,

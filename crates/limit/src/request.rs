@@ -7,10 +7,10 @@
 //! output is normalised: extracting it again changes nothing. Settings such as `ignore_case` are applied later, when a
 //! limit reads an attribute, so that they also cover attributes that a caller passes directly.
 
-mod attribute_bounds;
-pub(crate) mod client_ip_and_prefix;
+pub(crate) mod address;
+mod attributes;
 pub(crate) mod credential_masks;
-pub(crate) mod headers_and_host;
+pub(crate) mod headers;
 pub(crate) mod path;
 mod reading;
 #[cfg(test)]
@@ -18,15 +18,13 @@ mod tests;
 
 use std::{borrow::Cow, fmt};
 
-pub(crate) use self::attribute_bounds::{HEADER, same_name};
+pub(crate) use self::attributes::{HEADER, same_name};
 use self::reading::{Occurrence, OtherPaths};
 pub use self::{
-    attribute_bounds::{
-        AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH,
-    },
-    client_ip_and_prefix::{DEFAULT_IPV6_PREFIX, client_address, parse_address},
+    address::{DEFAULT_IPV6_PREFIX, client_address, parse_address},
+    attributes::{AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH},
     credential_masks::{is_credential, is_mask},
-    headers_and_host::header_text,
+    headers::header_text,
     reading::{Reading, StatedDefaults},
 };
 
@@ -143,7 +141,7 @@ impl AttributeRules {
             attributes.insert_proxied("ip", ip);
         }
         if let Some(method) = first("method") {
-            attributes.insert_proxied("method", map_cow(method, headers_and_host::method));
+            attributes.insert_proxied("method", map_cow(method, headers::method));
         }
         if let Some(raw_target) = raw_target.clone() {
             let mut path = map_cow(raw_target, |it| self.path_of_target(it));
@@ -156,7 +154,7 @@ impl AttributeRules {
         }
         let host_in_target = || target.authority.map(|it| Cow::Owned(it.to_owned()));
         if let Some(host) = first("host").or_else(host_in_target) {
-            attributes.insert_proxied("host", map_cow(host, headers_and_host::host));
+            attributes.insert_proxied("host", map_cow(host, headers::host));
         }
         if !self.raw_path
             && let Some(alternative) = path::alternative(target.path)
@@ -208,7 +206,7 @@ impl AttributeRules {
     {
         if name.starts_with(HEADER) {
             let header = ascii_lowercase(name);
-            return headers_and_host::value(&header, field(&header), self.repeated);
+            return headers::value(&header, field(&header), self.repeated);
         }
         // A log may have the attribute as a field of its own.
         if let Some(logged) = Repeated::First.choose(field(name)) {
@@ -224,7 +222,7 @@ impl AttributeRules {
         }
         let cookie = name.strip_prefix("cookie.")?;
         let lines: Vec<_> = field("header.cookie").into_iter().collect();
-        self.choose(reading.cookie, headers_and_host::cookies(cookie, &lines))
+        self.choose(reading.cookie, headers::cookies(cookie, &lines))
     }
 
     /// The raw fields that the `wanted` attributes are derived from, each once.

@@ -22,7 +22,7 @@
 //! | `compaction` | Background work that frees surplus series, and the cluster states that allow it |
 //! | `shard` | The state behind one lock, and insertion within the budget |
 //! | `memory_budget` | The memory that all shards share, and which of them evicts next |
-//! | `eviction`, `clock_set_back` | Which counters to drop; fixed windows after a clock correction |
+//! | `eviction`, `clock_steps` | Which counters to drop; fixed windows after a clock correction |
 //! | `ban` | When a key is banned, for how long, and what its checks get |
 //! | `table`, `hash_index`, `arena` | A shard's hash table, its index and its memory |
 //! | `cell` | The stored form of a total, a foreign series or a tombstone |
@@ -33,7 +33,7 @@ mod atomic_check;
 mod ban;
 mod bulk_load;
 mod cell;
-mod clock_set_back;
+mod clock_steps;
 mod compaction;
 mod eviction;
 mod hash_index;
@@ -56,7 +56,7 @@ pub use self::{
     adjust::Change,
     atomic_check::Ask,
     compaction::ClusterState,
-    replication::when_to_replicate::{MIN_REPLICATED_WINDOW, SEND_AFTER},
+    replication::urgency::{MIN_REPLICATED_WINDOW, SEND_AFTER},
 };
 use self::{
     adjust::NO_PERMIT,

@@ -7,17 +7,17 @@
 //! retries. That takes a place in the queue, which the caller must have reserved beforehand. The reservation is called
 //! `room` below. Without one, the adjustment is dropped.
 //!
-//! An adjustment for a charge that the owner did not make may go elsewhere: see `standby_and_fallback_refunds`.
+//! An adjustment for a charge that the owner did not make may go elsewhere: see `charge_holder`.
 //!
 //! A peer *rejects* an adjustment if it does not have the counter, for example because the key has moved. The
 //! adjustment then returns to the backlog, with a [`Rejection`] that names the peer.
 
-mod execute_and_reset;
+mod actions;
+mod charge_holder;
+mod claims;
+mod counter_update;
 mod missing_counters;
-mod refund_settle_report;
-mod refusals_towards_ban;
-mod single_use_receipts;
-mod standby_and_fallback_refunds;
+mod refusal_ban;
 
 use std::sync::{Arc, Weak};
 
@@ -26,8 +26,8 @@ use tollgate_cluster::{Adjustment, AdjustmentEnvelope, SlotState};
 use tollgate_limit::{Ask, Change, Cost, Nanos, NodeId, Rule, Verdict};
 use tracing::debug;
 
-pub use self::refund_settle_report::CorrectionObserver;
-pub(crate) use self::{execute_and_reset::Actions, refusals_towards_ban::count_refusals};
+pub use self::counter_update::CorrectionObserver;
+pub(crate) use self::{actions::Actions, refusal_ban::count_refusals};
 use crate::{
     adjustment_backlog::{
         AdjustmentBacklog, BacklogRoom, QueuedAdjustment, RETRY_INTERVAL, Rejection,
@@ -270,7 +270,7 @@ impl Adjuster {
         if self.must_await_restore(&envelope) {
             return Some(queued);
         }
-        let recipient = standby_and_fallback_refunds::recipient(&self.local, now, routes, &queued);
+        let recipient = charge_holder::recipient(&self.local, now, routes, &queued);
         if let Target::Peer(link) = recipient
             && let Some(Rejection { peer, not_before }) = &queued.rejection
             && peer == link.peer()

@@ -10,19 +10,19 @@
 //! There are two other ways in. `check_direct` serves Envoy and Redis clients, which name one counter and so need no
 //! selection. `claim` runs this node's own checks, which keep a client from getting the same refund twice.
 
-mod blocks_and_switches;
 mod credit;
-mod deadline_and_waits;
-mod fallback_and_minority;
+mod deadline;
+mod dispatcher;
+mod fallback;
 mod finish;
 mod forward;
-mod local_or_forward;
 mod own_counters;
 mod pipeline;
 mod probe_waiters;
 mod reservation;
 mod retry_loop;
 mod running_check;
+mod selection;
 #[cfg(test)]
 mod tests;
 
@@ -44,10 +44,13 @@ use tollgate_limit::{
 };
 use tollgate_wire::identity::BootId;
 
-pub use self::deadline_and_waits::TimeoutAdvice;
+pub use self::deadline::TimeoutAdvice;
 pub(crate) use self::{
-    blocks_and_switches::Intent, credit::Credit, forward::Forwarder, own_counters::empty_verdict,
+    credit::Credit,
+    forward::Forwarder,
+    own_counters::empty_verdict,
     pipeline::Pipeline,
+    selection::Intent,
 };
 use self::{
     probe_waiters::SharedNegativeCache,

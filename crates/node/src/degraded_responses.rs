@@ -5,11 +5,11 @@
 //! they are still on a disk, because another node is counting the same key, or because all their copies were lost.
 //!
 //! A *standby* decides on its replica when the owner does not respond. Its response is also degraded if the replica is
-//! incomplete or the owner seems to be running. [`standby_when_owner_runs`] decides that.
+//! incomplete or the owner seems to be running. [`standby`] decides that.
 //!
 //! On a healthy node the test costs four atomic reads.
 
-mod standby_when_owner_runs;
+mod standby;
 
 use std::sync::{
     Arc, OnceLock,

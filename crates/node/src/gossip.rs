@@ -21,7 +21,7 @@ mod identity;
 mod isolation;
 mod list_transfer;
 mod pool;
-mod snapshot_coalescing;
+mod publisher;
 mod swim_intervals;
 
 #[cfg(test)]
@@ -50,7 +50,7 @@ pub(crate) use self::{
 use self::{
     driver::Driver,
     list_transfer::{FetchError, MemberList},
-    snapshot_coalescing::Published,
+    publisher::Published,
 };
 use crate::{
     config::{ControlHost, NodeConfig},

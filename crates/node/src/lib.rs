@@ -17,16 +17,16 @@
 //! 7. `gossip`, `link`
 //! 8. `transport`
 //! 9. `config`, `status`
-//! 10. `compaction_delay`, `lost_slots`, `persistence_state`, `telemetry`
+//! 10. `absences`, `lost_slots`, `persistence_state`, `telemetry`
 //! 11. `activity`, `adjustment_backlog`, `certificates`, `clock`, `credentials`, `fallback_counters`, `seeds`, `view`
 
+mod absences;
 mod activity;
 mod adjustment_backlog;
 mod adjustments;
 pub mod certificates;
 mod check;
 mod clock;
-mod compaction_delay;
 mod config;
 pub mod credentials;
 mod degraded_responses;

@@ -12,21 +12,21 @@
 //! | [`session`] | Run the tasks of one connection; read the peer's replies and dispatch them |
 //! | [`requests`] | Send checks and reads, and complete or time out each |
 //! | [`send_adjustments`] | Deliver *adjustments*: later changes to a counter, such as refunds |
-//! | [`late_reply_rollback`] | Undo what the peer charged for a check that had timed out |
+//! | [`late_replies`] | Undo what the peer charged for a check that had timed out |
 //! | [`announcer`] | Tell the peer this node's status, overrides and switches |
-//! | [`silence_and_redial`] | Track the peer's silence; ping it, and resend what it has missed |
+//! | [`health`] | Track the peer's silence; ping it, and resend what it has missed |
 //! | [`round_trip_estimate`] | Estimate the round trip from the latest pings |
 //! | [`send_queue`] | Buffer outgoing frames and number their rules |
 
 mod announcer;
 mod connection;
-mod late_reply_rollback;
+mod health;
+mod late_replies;
 mod requests;
 mod round_trip_estimate;
 mod send_adjustments;
 mod send_queue;
 mod session;
-mod silence_and_redial;
 
 use std::sync::{
     Arc,
@@ -42,17 +42,17 @@ use tollgate_wire::identity::BootId;
 use tracing::{info, warn};
 
 use self::{
-    announcer::Announcer, late_reply_rollback::LateReplies, requests::Requests,
+    announcer::Announcer, late_replies::LateReplies, requests::Requests,
     send_adjustments::Adjustments, send_queue::SendQueue,
 };
 pub(crate) use self::{
     connection::{Dialler, Replicate, run},
-    late_reply_rollback::HandledCharges,
+    health::Health,
+    late_replies::HandledCharges,
     requests::{AskGroup, PeerCheck, RequestId, Response, SentRequest},
     send_adjustments::AdjustmentRejected,
     send_queue::MAX_SHAPES,
     session::open_stream,
-    silence_and_redial::Health,
 };
 use crate::{
     activity::Activity,

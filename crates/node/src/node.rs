@@ -1,25 +1,25 @@
 //! [`Node`], the facade through which the front ends use a running node.
 //!
 //! The submodules start it (`start`), run its background tasks (`router`, `maintenance`,
-//! `reachability_and_routine_pings`, `voter_removal_and_inherited_minority`, `settled_cluster`,
-//! `detour_start_and_relay`), report its state (`report`) and that of all members (`inspection`), change the operator
+//! `monitor`, `voters`, `settled_cluster`,
+//! `detour`), report its state (`report`) and that of all members (`inspection`), change the operator
 //! state (`operator_facade`) and stop it (`leave`).
 
-mod detour_start_and_relay;
+mod detour;
 mod forget_member;
-mod heartbeat_and_stalls;
+mod heartbeat;
 mod inspection;
 mod leave;
 mod maintenance;
+mod monitor;
 mod operator_facade;
-mod reachability_and_routine_pings;
 mod report;
 mod router;
 mod settled_cluster;
 mod start;
 #[cfg(test)]
 pub(crate) mod tests;
-mod voter_removal_and_inherited_minority;
+mod voters;
 
 use std::{
     net::IpAddr,

@@ -1,19 +1,19 @@
 //! This node's copy of the *operator state*: the overrides, blocks and switches of the whole cluster.
 //!
 //! The replicated map is the truth. Each change to it is *published*, under the map's lock, to what checks read: the
-//! index of overrides and the switch board. `override_edits_and_cap` changes the map's overrides,
-//! `save_and_acknowledge` saves the map, and `pull_and_catch_up` replicates it: a node *announces* a hash of its map,
+//! index of overrides and the switch board. `override_edits` changes the map's overrides,
+//! `saver` saves the map, and `pull` replicates it: a node *announces* a hash of its map,
 //! and a peer with another hash pulls the entries that it lacks.
 //!
 //! Invariant: the map's lock and the index's lock are held only for a bounded number of entries, because the threads
 //! that serve checks take both.
 
 mod expiry_clock;
-mod override_edits_and_cap;
-mod pull_and_catch_up;
+mod override_edits;
+mod pull;
 mod reindex;
-mod save_and_acknowledge;
 mod saved_switches;
+mod saver;
 
 use std::{
     path::PathBuf,
@@ -34,8 +34,8 @@ use tollgate_wire::{
 use tracing::{info, warn};
 
 use self::{
-    expiry_clock::ExpiryClock, pull_and_catch_up::PullQueue, reindex::Reindexing,
-    save_and_acknowledge::DiskStatus, saved_switches::SavedSwitches,
+    expiry_clock::ExpiryClock, pull::PullQueue, reindex::Reindexing, saved_switches::SavedSwitches,
+    saver::DiskStatus,
 };
 use crate::{
     clock::{Clock as _, TokioClock},

@@ -23,8 +23,8 @@ mod handoff_driver;
 mod handoff_pacing;
 mod order_queue;
 mod overdue_handoff;
-mod report_fallback_counts;
-mod stream_table;
+mod replicator;
+mod unreported;
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -37,11 +37,9 @@ use tollgate_limit::{
 };
 use tollgate_wire::{identity::BootId, peer::Decider};
 
-pub use self::stream_table::FollowerReport;
-use self::{
-    handoff_driver::HandoffDriver, report_fallback_counts::Unreported, stream_table::Replicator,
-};
-pub(crate) use self::{order_queue::OrderQueue, stream_table::FollowerStream};
+pub use self::replicator::FollowerReport;
+use self::{handoff_driver::HandoffDriver, replicator::Replicator, unreported::Unreported};
+pub(crate) use self::{order_queue::OrderQueue, replicator::FollowerStream};
 use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},

@@ -3,34 +3,34 @@
 //!
 //! While the node runs:
 //!
-//! - `write_interval_and_snapshots` appends changed counters to a log on disk, and compacts that log with snapshots.
-//! - `write_stall_and_retry` deals with a disk that hangs or fails.
+//! - `writer` appends changed counters to a log on disk, and compacts that log with snapshots.
+//! - `writer_health` deals with a disk that hangs or fails.
 //! - `roster` and `stale_disk` record changes of membership, from which a later start tells which counters are stale.
 //!
 //! At the next start, while the node already serves checks:
 //!
-//! 1. `replay_and_downtime` reads the log into a [`Replay`].
+//! 1. `replay` reads the log into a [`Replay`].
 //! 2. `stale_disk` finds the members that kept running, and so have newer counters.
-//! 3. `restore_to_owners` discards the saved counters that those members held, and sends the rest to their owners.
+//! 3. `recovery` discards the saved counters that those members held, and sends the rest to their owners.
 //! 4. `missing_nodes` decides how long to wait for the saved counters of the other members.
 //!
 //! Invariant: the log of the previous run is kept until the current owners have had time to save its counters.
 
 mod missing_nodes;
 mod persister;
-mod replay_and_downtime;
-mod restore_to_owners;
+mod recovery;
+mod replay;
 mod roster;
 mod stale_disk;
-mod write_interval_and_snapshots;
-mod write_stall_and_retry;
+mod writer;
+mod writer_health;
 
 use std::{io, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
 
 use tollgate_wire::peer::StateEntry;
 
-pub use self::replay_and_downtime::Replay;
-pub(crate) use self::{persister::Persister, write_interval_and_snapshots::JOURNAL_LAG};
+pub use self::replay::Replay;
+pub(crate) use self::{persister::Persister, writer::JOURNAL_LAG};
 use crate::config::ControlHost;
 
 /// A durable log of blocks. With [`ControlHost::OwnThread`] it gets a thread and may block.

@@ -1,7 +1,7 @@
 //! The state that persistence shares with replication and with the check path: changed counters on their way to the
 //! disk, saved counters on their way back after a restart ([`Staging`]), and the progress of each member's restart.
 
-mod save_filter_and_buffer;
+mod journal;
 mod status_exchange;
 
 use parking_lot::Mutex;
@@ -9,7 +9,7 @@ use tollgate_limit::{Nanos, Series, SlotSet, Store};
 use tollgate_wire::replica::saved::Record;
 
 pub(crate) use self::{
-    save_filter_and_buffer::{Journal, SaveFilter},
+    journal::{Journal, SaveFilter},
     status_exchange::{PeerRecovery, RecoveryStatuses},
 };
 

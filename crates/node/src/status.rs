@@ -27,8 +27,8 @@ use tollgate_wire::{
 };
 
 use crate::{
-    compaction_delay::Absences, credentials::Credentials, down_members::DownMembers,
-    lost_slots::LostSlots, view::View,
+    absences::Absences, credentials::Credentials, down_members::DownMembers, lost_slots::LostSlots,
+    view::View,
 };
 
 /// The most statuses that are kept of nodes outside the current view.

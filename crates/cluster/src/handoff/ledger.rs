@@ -23,8 +23,8 @@ use tollgate_limit::{Nanos, NodeId, SlotSet};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    HandoffAction, Output, handed_off_slots::Transfers, owned_and_replicated_slots::View,
-    slot_states::NewState, slots_by_member::SlotsByMember, take_requests::Incoming,
+    HandoffAction, Output, incoming::Incoming, slot_states::NewState,
+    slots_by_member::SlotsByMember, transfers::Transfers, view::View,
 };
 use crate::sabotage::{self, Sabotage};
 

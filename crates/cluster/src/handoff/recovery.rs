@@ -24,9 +24,9 @@ use tollgate_wire::identity::BootId;
 
 use super::{
     ledger::Ledger,
-    owned_and_replicated_slots::View,
     slot_states::{NewState, SlotStates},
     slots_by_member::SlotsByMember,
+    view::View,
 };
 
 /// How long this node waits for its view to catch up with a handoff. After that, it trusts the view: it asks for the

@@ -12,8 +12,7 @@ use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::identity::{BootId, Phase};
 
 use super::{
-    owned_and_replicated_slots::View, slot_states::SlotStates, slots_by_member::SlotsByMember,
-    take_requests::Incoming,
+    incoming::Incoming, slot_states::SlotStates, slots_by_member::SlotsByMember, view::View,
 };
 
 /// The slots that this node subscribes to, and those of which it has a complete replica.

@@ -14,9 +14,9 @@
 //! - An operator lowers the *ceiling*, the largest capacity of all tiers. The level is then cut to the new ceiling.
 
 mod charge_sum;
+mod history;
 mod layout;
 pub(crate) mod merge;
-mod out_of_order_refunds;
 mod params;
 
 pub(crate) mod refund;
@@ -29,10 +29,9 @@ pub(crate) use self::{
     params::BucketParams,
 };
 use self::{
-    out_of_order_refunds::History, params::Parts, starting_point::StartingPoint,
-    tier_switch::TierSwitch,
+    history::History, params::Parts, starting_point::StartingPoint, tier_switch::TierSwitch,
 };
-use super::{CounterMut, CounterRef, admission_and_retry_after::Usage};
+use super::{CounterMut, CounterRef, admission::Usage};
 use crate::{
     rule::{Algorithm, Rule},
     units::{Cost, Nanos},

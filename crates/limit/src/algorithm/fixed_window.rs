@@ -4,11 +4,11 @@
 //! be admitted around a boundary.
 //!
 //! A counter stays in its window until that ends. This holds even for a window that has not yet begun locally, which a
-//! node with a faster clock can replicate here. `store::clock_set_back` handles clock corrections.
+//! node with a faster clock can replicate here. `store::clock_steps` handles clock corrections.
 
 pub(crate) mod merge;
 
-use super::{admission_and_retry_after::Usage, units_in};
+use super::{admission::Usage, units_in};
 use crate::{
     rule::FixedWindow,
     units::{Cost, Nanos},

@@ -13,7 +13,7 @@ use std::num::NonZeroU64;
 
 pub(crate) use self::ring::words_for;
 use self::ring::{Entry, Ring, RingMut};
-use super::{CounterMut, admission_and_retry_after::Usage};
+use super::{CounterMut, admission::Usage};
 use crate::units::{Cost, Nanos, Window};
 
 const MIN_ENTRIES: usize = 3;

@@ -1,6 +1,6 @@
 //! The sliding window: a *ring* of counts, one for each *slice* of time. `algorithm::grid` maintains the ring.
 //!
-//! The window rarely starts at a slice boundary, so its oldest slice lies partly outside it. [`hard_or_weighted`]
+//! The window rarely starts at a slice boundary, so its oldest slice lies partly outside it. [`oldest_slice`]
 //! decides how much of that slice counts, which is its *weight*. Newer slices count in full.
 //!
 //! Each count is an `i64`, stored in a `u64`.
@@ -13,13 +13,13 @@
 //! - No arithmetic overflows.
 //! - If the clock goes back, the time is clamped to that of the last charge.
 
-mod hard_or_weighted;
 pub(crate) mod merge;
+mod oldest_slice;
 
-use self::hard_or_weighted::{time_until_weight_fits, weight};
+use self::oldest_slice::{time_until_weight_fits, weight};
 use super::{
     CounterMut,
-    admission_and_retry_after::{Admission, Usage},
+    admission::{Admission, Usage},
     grid::{Cursor, Grid, LiveCounts, units_at},
     to_u64, units_in,
 };

@@ -9,37 +9,37 @@
 //!
 //! A limit is *configured* in the policy file, sent *inline* with a check, or *internal* to the node.
 
-mod ban_after_refusals;
-mod counter_identity;
 mod inspection;
-mod missing_or_invalid_attribute;
+mod key_builder;
+mod on_missing;
 mod overridden_rule;
+mod refusal_ban;
 
 use std::{borrow::Cow, sync::Arc};
 
 pub use self::inspection::LimitDescription;
-use self::{
-    ban_after_refusals::compile_refusal_ban,
-    counter_identity::{KeySettings, LimitIdentity, Origin},
-    missing_or_invalid_attribute::OnMissing,
-    overridden_rule::Overridden,
-};
 pub(super) use self::{
-    counter_identity::{KeyBuilder, PartialKey},
+    key_builder::{KeyBuilder, PartialKey},
     overridden_rule::rule_with_limit,
+};
+use self::{
+    key_builder::{KeySettings, LimitIdentity, Origin},
+    on_missing::OnMissing,
+    overridden_rule::Overridden,
+    refusal_ban::compile_refusal_ban,
 };
 use crate::{
     key::{HashKey, KeyHash, KeyHasher},
     policy::{
         CheckError, Tally,
-        defaults_and_bounds::{validate_key, validate_name},
-        fixed_and_summed_costs::{CostTerms, MissingCost},
-        limit_from_request::{InvalidValue, PerCheckRule},
-        matching_and_exemptions::{Matcher, Mismatch},
+        cost_terms::{CostTerms, MissingCost},
+        matcher::{Matcher, Mismatch},
+        per_check_rule::{InvalidValue, PerCheckRule},
         set_aside::{SetAside, SetAsideShare},
         share::{self, Share},
         spec::{CostSource, Counted, Fallback, LimitOptions, LimitSpec, SpecError},
         tiers::{TierRules, Tiers, compile_tiers},
+        validation::{validate_key, validate_name},
     },
     request::{AttributeRules, Attributes},
     rule::{Algorithm, Rule},

@@ -1,8 +1,8 @@
 //! Overrides: an operator's run-time changes to the policies.
 //!
 //! An override either gives a limit another number, for one key or for all, or is a *block*, which refuses every check
-//! with certain attributes. This file defines the types. `invalid_or_inactive` turns an operator's [`OverrideSpec`]
-//! into an [`Override`], `stored_values_and_masks` converts its values, and `warnings` looks for values that the
+//! with certain attributes. This file defines the types. `validation` turns an operator's [`OverrideSpec`]
+//! into an [`Override`], `value_forms` converts its values, and `warnings` looks for values that the
 //! operator probably mistyped. An [`OverrideIndex`] applies overrides to checks.
 //!
 //! Invariants:
@@ -11,21 +11,21 @@
 //! - An override never holds a credential, only its *mask*: a short suffix and a keyed hash.
 
 mod blocks;
-mod invalid_or_inactive;
+mod index;
 mod mask_index;
-mod match_by_value_or_network;
 pub(super) mod network_warnings;
-mod precedence_and_unlimited;
-mod stored_values_and_masks;
+mod table;
 #[cfg(test)]
 mod tests;
+mod validation;
+mod value_forms;
 mod warnings;
 
 use std::{fmt, sync::Arc};
 
 use thiserror::Error;
 
-pub use self::precedence_and_unlimited::OverrideIndex;
+pub use self::index::OverrideIndex;
 use crate::{
     policy::{
         AppliedLimit, Limit, Policies, Policy,

@@ -10,7 +10,7 @@ mod integer;
 
 use std::borrow::Cow;
 
-use super::ignore_case_and_trim::AttributeReader;
+use super::attribute_reader::AttributeReader;
 use crate::request::{AttributeRules, Attributes, path};
 
 /// The attribute whose values are templates.

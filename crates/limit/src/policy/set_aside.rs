@@ -5,10 +5,10 @@
 //! operator's override replaces the limit's number.
 
 use super::{
-    defaults_and_bounds::validate_attribute_name,
-    match_patterns::Condition,
+    condition::Condition,
     share::Share,
     spec::{SetAsideSpec, SpecError},
+    validation::validate_attribute_name,
 };
 use crate::{
     request::{AttributeRules, Attributes},

@@ -16,13 +16,11 @@ use ipnet::IpNet;
 
 use crate::{
     policy::{
-        defaults_and_bounds::{
-            compile_algorithm, compile_ban, validate_attribute_name, validate_options,
-        },
-        ignore_case_and_trim::{AttributeReader, ValueKind},
+        attribute_reader::{AttributeReader, ValueKind},
         parse_network,
         set_aside::SetAsideShare,
         spec::{AlgorithmSpec, LimitNumber, LimitOptions, LimitSpec, SpecError, TierNumber},
+        validation::{compile_algorithm, compile_ban, validate_attribute_name, validate_options},
     },
     request::{Attributes, ascii_lowercase, parse_address},
     rule::{Ban, Enforcement, Rule, bucket_ceiling},

@@ -25,7 +25,7 @@ use super::{
         CounterId, Identity, Part, length,
         total::{self, Written},
     },
-    replication::{retirement, sum, when_to_replicate::Urgency},
+    replication::{retirement, sum, urgency::Urgency},
     shard::{Shard, insert},
     shard_of,
     slot_mask::SlotMask,

@@ -1,12 +1,12 @@
 //! Bans: when reported failures ban a key, and how its checks are then refused.
 //!
-//! A ban is stored and replicated as three `u64` *words*. [`length_and_escalation`] defines them, and decides how long
+//! A ban is stored and replicated as three `u64` *words*. [`state`] defines them, and decides how long
 //! each ban lasts.
 
-mod length_and_escalation;
+mod state;
 
-use self::length_and_escalation::begin;
-pub(super) use self::length_and_escalation::{
+use self::state::begin;
+pub(super) use self::state::{
     MAX_LEVEL, WORDS, end, is_valid, level, level_zero_at, merge, remaining,
 };
 use super::{
@@ -22,7 +22,7 @@ use super::{
     write,
 };
 use crate::{
-    algorithm::admission_and_retry_after::Usage as _,
+    algorithm::admission::Usage as _,
     counter::{ClockReading, CounterUsage},
     key::KeyHash,
     rule::{Ban, Rule},

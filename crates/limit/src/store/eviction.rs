@@ -29,13 +29,13 @@
 //!
 //! The cache is also dropped when it runs out of victims, or when its dirty list overflows.
 
-pub(super) mod cell_summary;
+pub(super) mod class;
 pub(super) mod victim_cache;
 
 use std::cmp::Ordering;
 
 use self::{
-    cell_summary::EvictionClass,
+    class::EvictionClass,
     victim_cache::{KeyState, VictimCache},
 };
 use super::{

@@ -15,7 +15,7 @@
 //!
 //! | Job | Module | Responsibility |
 //! | --- | --- | --- |
-//! | Sending | `when_to_replicate` | Decides whether a changed counter is sent, and how soon |
+//! | Sending | `urgency` | Decides whether a changed counter is sent, and how soon |
 //! | | `outbox` | Queues a changed counter, and tells the sender which shards have some |
 //! | | `export` | Turns a stored counter into series |
 //! | Receiving | `merge_series` | Validates and stores a series |
@@ -35,7 +35,7 @@ pub(super) mod retirement;
 mod series_cap;
 pub(super) mod sum;
 pub(super) mod tombstones;
-pub(super) mod when_to_replicate;
+pub(super) mod urgency;
 
 use std::sync::atomic::Ordering;
 

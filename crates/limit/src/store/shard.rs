@@ -34,13 +34,13 @@ use std::sync::Arc;
 use self::{exclusive_slots::Slots, writer_ids::WriterIds};
 use super::{
     cell::{self, CounterId, total},
-    clock_set_back::ClockSteps,
+    clock_steps::ClockSteps,
     compaction::ClusterState,
-    eviction::{DropCounts, Evictor, cell_summary::is_unexpired_total, victim_cache::VictimCache},
+    eviction::{DropCounts, Evictor, class::is_unexpired_total, victim_cache::VictimCache},
     memory_budget::{Budget, Priority},
     replication::{
         outbox::{Outbox, QueueBounds},
-        when_to_replicate::Urgency,
+        urgency::Urgency,
     },
     slot_mask::SlotMask,
     table::Table,

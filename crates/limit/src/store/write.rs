@@ -11,7 +11,7 @@ use super::{
         tombstone::{Tombstone, TombstoneKind},
         total::{self, NewTotal, Written},
     },
-    replication::when_to_replicate::Urgency,
+    replication::urgency::Urgency,
     shard::{
         Shard, insert,
         writer_ids::{VERSION_STEP, is_holder_series},

@@ -10,8 +10,8 @@ use tollgate_wire::identity::Phase;
 
 use super::{
     Adjuster,
-    refund_settle_report::{CounterUpdate, Updates},
-    standby_and_fallback_refunds::ChargeHolder,
+    charge_holder::ChargeHolder,
+    counter_update::{CounterUpdate, Updates},
 };
 use crate::routes::Target;
 

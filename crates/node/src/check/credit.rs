@@ -24,7 +24,7 @@ use tollgate_limit::{
 use tollgate_wire::peer::Route;
 
 use super::{
-    local_or_forward::CheckPlan, own_counters::exact_verdict, probe_waiters::SharedNegativeCache,
+    dispatcher::CheckPlan, own_counters::exact_verdict, probe_waiters::SharedNegativeCache,
     running_check::RunningCheck,
 };
 use crate::{

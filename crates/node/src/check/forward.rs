@@ -16,7 +16,7 @@ use tollgate_wire::{
 
 use super::{
     credit::Credit,
-    deadline_and_waits::{LOCAL_DECISION_RESERVE, attempt_timeout},
+    deadline::{LOCAL_DECISION_RESERVE, attempt_timeout},
     probe_waiters::SharedNegativeCache,
     retry_loop::Retry,
     running_check::{Asks, CheckParams, Finality, GroupOutcome, Purpose},

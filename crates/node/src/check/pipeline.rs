@@ -21,11 +21,11 @@ use tollgate_limit::{
 
 use super::{
     Checked,
-    deadline_and_waits::await_handoff,
-    fallback_and_minority::FallbackDecider,
+    deadline::await_handoff,
+    dispatcher::{CheckPlan, Dispatcher},
+    fallback::FallbackDecider,
     finish::Finisher,
     forward::Forwarder,
-    local_or_forward::{CheckPlan, Dispatcher},
     own_counters::{decide_as_owner, empty_verdict, exact_verdict},
     probe_waiters::{Probe, SharedNegativeCache},
     running_check::{CheckParams, Finality, RunningCheck},

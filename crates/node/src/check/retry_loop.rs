@@ -34,7 +34,7 @@ use tollgate_limit::{Mode, Nanos};
 use tollgate_wire::{identity::BootId, peer::Route};
 
 use super::{
-    deadline_and_waits::{attempt_timeout, skips_standby},
+    deadline::{attempt_timeout, skips_standby},
     forward::{Forward, Forwarder, PEER_UNAVAILABLE},
     own_counters::{Replica, decide_as_owner, decide_as_standby},
     running_check::{Asks, Finality, GroupOutcome, Purpose},

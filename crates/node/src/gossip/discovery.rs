@@ -28,7 +28,7 @@ mod dns_delisting;
 mod dns_ttl_wait;
 pub(super) mod duplicate_id;
 mod name_lookup;
-mod seed_dialling;
+mod rounds;
 mod seed_warnings;
 mod silent_member_wait;
 
@@ -39,12 +39,12 @@ use tollgate_cluster::{JoinTimeoutOutcome, Joining, Seeds, WARM_TIMEOUT};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
-pub(super) use self::seed_dialling::{RoundIo, Urgency};
+pub(super) use self::rounds::{RoundIo, Urgency};
 pub(crate) use self::seed_warnings::{DiscoveryReport, list};
 use self::{
     dns_delisting::SeedAddresses,
     dns_ttl_wait::DnsWait,
-    seed_dialling::{Attempts, Round, Rounds},
+    rounds::{Attempts, Round, Rounds},
     seed_warnings::DiscoveryLog,
     silent_member_wait::SilentMemberWait,
 };

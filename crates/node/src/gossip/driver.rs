@@ -12,9 +12,9 @@
 //! by handing off its counters, and then *departs* by announcing that it is down.
 
 mod discovery_events;
+mod local_member;
 mod member_sync;
 mod packets;
-mod rejoin;
 mod swim;
 
 use std::net::IpAddr;
@@ -27,12 +27,12 @@ use tokio::{
 use tollgate_cluster::cluster_fingerprint;
 use tollgate_limit::Nanos;
 
-use self::{member_sync::MemberSync, rejoin::LocalMember};
+use self::{local_member::LocalMember, member_sync::MemberSync};
 use super::{
     Command, ControlStart, Event,
     discovery::{Discovery, RoundIo},
     pool::Pool,
-    snapshot_coalescing::{Published, Publisher, coalescing_interval},
+    publisher::{Published, Publisher, coalescing_interval},
 };
 use crate::{
     clock::{Clock as _, TokioClock},

@@ -21,9 +21,7 @@ use tollgate_wire::{
     peer::{CheckHead, Decider, PENDING_VERSION, PeerAsk, Request, Route, put_check},
 };
 
-use super::{
-    Link, State, late_reply_rollback::LateReply, send_queue::FrameWriter, session::FrameId,
-};
+use super::{Link, State, late_replies::LateReply, send_queue::FrameWriter, session::FrameId};
 use crate::clock::Clock as _;
 
 /// A timeout that this node notices later than this is its own fault, and is not held against the peer.

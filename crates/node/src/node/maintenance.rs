@@ -13,8 +13,8 @@ use tracing::warn;
 
 use super::{
     Node,
-    heartbeat_and_stalls::{IDLE_FULL_RUN_INTERVAL, PauseTracker, Schedule, WakeWindow, sleep},
-    reachability_and_routine_pings::Monitor,
+    heartbeat::{IDLE_FULL_RUN_INTERVAL, PauseTracker, Schedule, WakeWindow, sleep},
+    monitor::Monitor,
     settled_cluster::ClusterStateTracker,
 };
 use crate::{clock::Clock as _, telemetry::memory_warnings::CLEAR_BELOW_PERCENT};

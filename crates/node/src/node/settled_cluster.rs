@@ -33,7 +33,7 @@ use tollgate_wire::{
 };
 
 use super::Node;
-use crate::{compaction_delay::AbsentNodes, owner::LocalNode, view::View};
+use crate::{absences::AbsentNodes, owner::LocalNode, view::View};
 
 /// Gives a member that has returned the time to send the counts that it made while it was away.
 const STABLE_AFTER: Nanos = Nanos::from_millis(3_000);

@@ -21,8 +21,8 @@ use tollgate_limit::{OverrideIndex, Policies, SpecError, StoreConfig};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    Node, detour_start_and_relay::Relay, inspection::MAX_INSPECTIONS, maintenance,
-    reachability_and_routine_pings::LinkEvidence, router::Router,
+    Node, detour::Relay, inspection::MAX_INSPECTIONS, maintenance, monitor::LinkEvidence,
+    router::Router,
 };
 use crate::{
     adjustments::{Actions, Adjuster},

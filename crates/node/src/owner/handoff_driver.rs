@@ -22,8 +22,8 @@ use tracing::debug;
 
 use super::{
     handoff_pacing::{Turns, backoff},
-    report_fallback_counts::Unreported,
-    stream_table::Replicator,
+    replicator::Replicator,
+    unreported::Unreported,
 };
 use crate::view::{View, ViewStamp};
 

@@ -27,12 +27,12 @@ use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
 
 use super::{
     Persistence, PersistenceReport, missing_nodes,
-    replay_and_downtime::Loader,
-    restore_to_owners::Recovery,
+    recovery::Recovery,
+    replay::Loader,
     roster::{Roster, are_counters_in_place},
     spawn_writer,
     stale_disk::{self, DepartureTracker},
-    write_interval_and_snapshots::{FinalChanges, OldLog, Writer, WriterState},
+    writer::{FinalChanges, OldLog, Writer, WriterState},
 };
 use crate::{
     clock::Clock as _,

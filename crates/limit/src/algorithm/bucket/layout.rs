@@ -6,13 +6,13 @@
 //! | 2, 3 | The [`Tier`] at the last write: the limit (drain rate) and the capacity | Checks |
 //! | 4 | The [charge sum](super::charge_sum): a running sum of all charges | Refunds, to measure later charges |
 //! | 5 to 7 | This node's [`Progress`]: what it has charged and refunded | Merges, to tell new charges from old |
-//! | 8 to 17 | The [history](out_of_order_refunds): the units charged in each recent time slice | Refunds, to avoid erasing later charges |
+//! | 8 to 17 | The [history](history): the units charged in each recent time slice | Refunds, to avoid erasing later charges |
 //!
 //! The level is in [`Parts`], which are fractions of a unit. A unit has as many parts as the window has nanoseconds. A
 //! bucket that does not exist has no words, and missing words read as zero.
 
 use super::{
-    out_of_order_refunds,
+    history,
     params::{Parts, Tier},
 };
 use crate::units::{Nanos, Window};
@@ -27,7 +27,7 @@ const OWN_STARTED_AT: usize = 6;
 const OWN_REFUNDED: usize = 7;
 /// The number of words before the history.
 pub(super) const HEADER_WORDS: usize = 8;
-pub(crate) const WORDS: usize = HEADER_WORDS + out_of_order_refunds::WORDS;
+pub(crate) const WORDS: usize = HEADER_WORDS + history::WORDS;
 
 /// Refunds are counted in `1 / REFUND_SCALE` of a unit, rounded down, so a replica may miss that fraction of a refund.
 const REFUND_SCALE: u128 = 1024;

@@ -39,8 +39,9 @@ use self::{
     progress::WriterProgress,
 };
 use super::{
-    charge_sum, layout,
-    out_of_order_refunds::History,
+    charge_sum,
+    history::History,
+    layout,
     params::{Parts, Tier},
 };
 use crate::{

@@ -21,8 +21,7 @@
 //! It never removes a later charge, so unrefunded admissions stay within the limit.
 
 use super::{
-    BucketParams, Position, StartingPoint, charge_sum, layout, out_of_order_refunds::History,
-    params::Parts,
+    BucketParams, Position, StartingPoint, charge_sum, history::History, layout, params::Parts,
 };
 use crate::{
     algorithm::CounterMut,

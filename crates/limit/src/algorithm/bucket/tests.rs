@@ -7,7 +7,7 @@ use super::{
     refund::{self, Charge},
 };
 use crate::{
-    algorithm::{OwnedCounter, admission_and_retry_after::Usage as _},
+    algorithm::{OwnedCounter, admission::Usage as _},
     units::{Cost, MAX_UNITS, Nanos, Window},
 };
 

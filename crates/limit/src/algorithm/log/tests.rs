@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::{Locator, LogUsage, MIN_WORDS, charge, copy_to, refund_at, refund_oldest, words_for};
 use crate::{
-    algorithm::{CounterMut, admission_and_retry_after::Usage as _},
+    algorithm::{CounterMut, admission::Usage as _},
     units::{Cost, Nanos, Window},
 };
 

@@ -6,7 +6,7 @@ use super::{WindowUsage, charge, decide, refund_at};
 use crate::{
     algorithm::{
         OwnedCounter,
-        admission_and_retry_after::{Admission, Usage as _},
+        admission::{Admission, Usage as _},
     },
     rule::{Algorithm, OldestSlice, Rule, SlidingWindow},
     units::{Cost, MAX_UNITS, Nanos, Window},

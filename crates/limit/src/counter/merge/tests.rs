@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::{BucketWriters, SeriesRef, build_total, local_series, update_total, words_needed};
 use crate::{
-    algorithm::{OwnedCounter, admission_and_retry_after::Usage as _, log},
+    algorithm::{OwnedCounter, admission::Usage as _, log},
     counter::{
         ClockReading, CounterMut, CounterUsage, charge, refund_by_position,
         refund_without_position, word_count,

@@ -16,10 +16,10 @@ use std::sync::Arc;
 use super::{Limit, RuleSelector};
 use crate::{
     policy::{
-        defaults_and_bounds::{validate_log_limit, validate_permit_limit, validate_units},
-        limit_from_request::set_limit,
         overrides::{Override, OverrideId},
+        per_check_rule::set_limit,
         spec::{SpecError, TierNumber},
+        validation::{validate_log_limit, validate_permit_limit, validate_units},
     },
     request::Attributes,
     rule::{Algorithm, Rule},

@@ -18,7 +18,7 @@ use std::{
 
 use super::{
     FixedVerdict, Override,
-    match_by_value_or_network::{Column, OverrideTable, Row},
+    table::{Column, OverrideTable, Row},
 };
 use crate::{
     key::HashKey,

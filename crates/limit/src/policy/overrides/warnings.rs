@@ -15,7 +15,7 @@
 
 use super::{
     Override, OverrideAttribute, OverrideSpec, one_of,
-    stored_values_and_masks::{canonical, is_respelled_before_masking},
+    value_forms::{canonical, is_respelled_before_masking},
 };
 use crate::{
     policy::{
@@ -23,8 +23,8 @@ use crate::{
         route::{self, ROUTE},
     },
     request::{
-        AttributeRules, HEADER, headers_and_host::is_authorization, is_derived_from_requests,
-        is_mask, same_name,
+        AttributeRules, HEADER, headers::is_authorization, is_derived_from_requests, is_mask,
+        same_name,
     },
 };
 

@@ -18,7 +18,7 @@ use crate::{
         Algorithm, Alignment, Concurrency, FixedWindow, LeakyBucket, OldestSlice, Rule, SlidingLog,
         SlidingWindow, TokenBucket,
     },
-    store::replication::when_to_replicate,
+    store::replication::urgency,
     units::{Nanos, Window},
 };
 
@@ -98,7 +98,7 @@ impl Identity {
     /// Whether changes are sent to the replicas. A counter with a window under 2 s is sent only when its key moves to
     /// another node.
     pub(in crate::store) const fn is_replicated(self) -> bool {
-        when_to_replicate::is_replicated(self.window)
+        urgency::is_replicated(self.window)
     }
 
     /// Whether a key's new owner may merge the counts of earlier owners into its own. Bans cannot be added up, and

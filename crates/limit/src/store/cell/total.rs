@@ -35,13 +35,13 @@ use crate::{
     counter::{ClockReading, CounterMut, CounterRef, merge},
     rule::Rule,
     series::{BucketWriters, SeriesUpdate},
-    store::replication::when_to_replicate::{self, Urgency},
+    store::replication::urgency::{self, Urgency},
     units::Nanos,
 };
 
 const VERSION_INCREMENT: u64 = 1 << VERSION_SHIFT;
 
-const UNSENT_MASK: u64 = when_to_replicate::MAX_UNSENT;
+const UNSENT_MASK: u64 = urgency::MAX_UNSENT;
 const CLOCK_LEAD_SHIFT: u32 = UNSENT_MASK.count_ones();
 
 /// Describes a total that is about to be inserted, with all counts at zero.
@@ -279,8 +279,8 @@ pub(super) fn set_unsent_units(total: &mut [u64], units: u64) {
 
 /// Whether the total has so many unsent units that it must be sent at once.
 pub(in crate::store) fn is_urgent(total: &[u64]) -> bool {
-    when_to_replicate::is_replicated(window(total))
-        && unsent_units(total) >= when_to_replicate::urgent_threshold(recorded_capacity(total))
+    urgency::is_replicated(window(total))
+        && unsent_units(total) >= urgency::urgent_threshold(recorded_capacity(total))
 }
 
 /// How far the total's clock runs ahead of the store's, in nanoseconds. It is zero unless the total has taken over

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use proptest::prelude::*;
 
-use super::cell_summary::EvictionClass;
+use super::class::EvictionClass;
 use crate::{
     key::KeyHash,
     rule::{OldestSlice, Rule},

@@ -19,7 +19,7 @@ use std::sync::atomic::AtomicU64;
 
 use smallvec::SmallVec;
 
-use super::{conflict, series_cap, tombstones, when_to_replicate::Urgency};
+use super::{conflict, series_cap, tombstones, urgency::Urgency};
 use crate::{
     counter::{ClockReading, merge},
     rule::{Algorithm, MAX_SLICES, Rule},

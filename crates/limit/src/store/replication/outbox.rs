@@ -1,6 +1,6 @@
 //! Queues changed counters until the replication task, the *sender*, takes them.
 //!
-//! A counter is *due* (to be sent by a deadline) or *urgent* (to be sent at once), as [`when_to_replicate`] decides.
+//! A counter is *due* (to be sent by a deadline) or *urgent* (to be sent at once), as [`urgency`] decides.
 //! Each *shard* (one lock's part of the store) has an [`Outbox`] with one deadline, set by its oldest write, so one
 //! visit sends all its changes. Polling all shards would contend with checks. Instead, an outbox raises [`Signals`],
 //! and the sender locks only the shards that have done so.
@@ -16,7 +16,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use super::when_to_replicate::{self, Urgency};
+use super::urgency::{self, Urgency};
 use crate::{store::SHARD_COUNT, units::Nanos};
 
 const CELLS_PER_ENTRY: usize = 8;
@@ -99,7 +99,7 @@ impl Outbox {
     /// Queues a key to be sent by the shard's deadline, which the first such key sets.
     pub(in crate::store) fn push_due(&mut self, now: Nanos, hash: u64, bounds: QueueBounds) {
         if !self.has_due() {
-            self.deadline = when_to_replicate::deadline(now);
+            self.deadline = urgency::deadline(now);
             self.signals.signal_due_at(self.shard, self.deadline);
         }
         self.due_overflowed |= !try_push(&mut self.due, hash, bounds);

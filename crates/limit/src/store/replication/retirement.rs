@@ -14,7 +14,7 @@
 //! A *standby* is a store that charges a key while the holder is unreachable. It retires its idle series too, at the
 //! *final version*, which promises no more changes. The holder can then add them to its own series, which saves memory.
 
-use super::{export, when_to_replicate::Urgency};
+use super::{export, urgency::Urgency};
 use crate::{
     series::FINAL_VERSION,
     store::{

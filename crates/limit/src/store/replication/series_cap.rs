@@ -31,7 +31,7 @@ use crate::{
             foreign::{self, OwnedSeries, SeriesHeader},
             tombstone::{Tombstone, TombstoneKind},
         },
-        eviction::cell_summary::EvictionClass,
+        eviction::class::EvictionClass,
         shard::{Shard, insert},
         table::Table,
     },

@@ -15,7 +15,7 @@
 
 use smallvec::SmallVec;
 
-use super::when_to_replicate::Urgency;
+use super::urgency::Urgency;
 use crate::{
     counter::{ClockReading, merge},
     key::KeyHash,

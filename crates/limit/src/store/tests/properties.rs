@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     algorithm::{
         OwnedCounter,
-        admission_and_retry_after::{Admission, Usage as _},
+        admission::{Admission, Usage as _},
         sliding_window::{self, WindowUsage},
     },
     calendar::{CalendarUnit, Zone},

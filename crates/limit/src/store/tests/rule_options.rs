@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     rule::{Ban, Enforcement},
-    store::{eviction::cell_summary::EvictionClass, shard::Shard},
+    store::{eviction::class::EvictionClass, shard::Shard},
 };
 
 /// Two of ten units are set aside, so other callers can use eight.

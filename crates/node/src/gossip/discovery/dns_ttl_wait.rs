@@ -13,7 +13,7 @@ use tollgate_cluster::MINORITY_TIMEOUT;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::{Identity, Phase};
 
-use super::{KnownMembers, seed_dialling::Round};
+use super::{KnownMembers, rounds::Round};
 
 /// A node waits this long for each joining node with a lower id, for at most [`MAX_STAGGER_STEPS`] of them.
 const STAGGER_STEP_MS: u64 = 2_000;

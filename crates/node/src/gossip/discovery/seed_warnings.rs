@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, fmt::Display, net::SocketAddr};
 
 use tollgate_limit::Nanos;
 
-use super::{JoinProgress, KnownMembers, dns_delisting::name_of, seed_dialling::Rounds};
+use super::{JoinProgress, KnownMembers, dns_delisting::name_of, rounds::Rounds};
 use crate::{gossip::list_transfer::FetchError, telemetry::LogThrottle};
 
 /// The operator is warned of a seed address that has never been a member and has been silent for this long.

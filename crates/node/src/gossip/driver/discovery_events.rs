@@ -13,14 +13,14 @@ use tollgate_limit::Nanos;
 use tollgate_wire::identity::Phase;
 
 use super::{
+    local_member::{LocalMember, Shutdown},
     member_sync,
-    rejoin::{LocalMember, Shutdown},
 };
 use crate::gossip::{
     RoundProgress,
     discovery::{KnownMembers, Urgency},
     list_transfer::{FetchError, MemberList},
-    snapshot_coalescing::Publisher,
+    publisher::Publisher,
 };
 
 /// When to call [`run_timers`] next.

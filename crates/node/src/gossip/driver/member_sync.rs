@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
-use super::{rejoin::LocalMember, swim::Spread};
+use super::{local_member::LocalMember, swim::Spread};
 use crate::{
     gossip::{
         ConnectionRef, Event, MemberListRequest,

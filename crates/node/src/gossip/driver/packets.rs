@@ -12,7 +12,7 @@ use tollgate_limit::Nanos;
 use tollgate_wire::identity::Identity;
 
 use super::{
-    rejoin::{LocalMember, Shutdown},
+    local_member::{LocalMember, Shutdown},
     swim::Spread,
 };
 use crate::{

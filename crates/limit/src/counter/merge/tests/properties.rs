@@ -7,7 +7,7 @@ use super::{
     log, sliding, summed, token_bucket,
 };
 use crate::{
-    algorithm::admission_and_retry_after::Usage as _,
+    algorithm::admission::Usage as _,
     counter::{ClockReading, merge},
     rule::{Algorithm, OldestSlice, Rule},
     series::SeriesWords,

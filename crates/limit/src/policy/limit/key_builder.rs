@@ -1,0 +1,327 @@
+//! Computes the *key* that identifies a check's counter, and the forms in which reports show that key.
+//!
+//! Say the limit `per-user` counts by `user`, which is then its *key attribute*. For a check with `user = alice`, the
+//! key is a hash of the limit's [identity](LimitIdentity), the name `user` and the value `alice`. Values are first made
+//! *canonical*, so that all spellings of a value share one counter.
+//!
+//! The identity does not include how much the limit allows. Raising 100 a minute to 200 a minute therefore keeps the
+//! counters, while changing it to 100 an hour starts new ones.
+//!
+//! A key attribute may hold a credential, such as an API token. Reports show only its *mask*: at most its last four
+//! characters and a hash, as in `***0001#fbaafe90`. An operator may paste a mask into a query, but the key cannot be
+//! computed from a mask. So such a counter also has an [*alias*](KeyBuilder::alias): a second hash, made from masks.
+
+use std::{borrow::Cow, sync::Arc};
+
+use crate::{
+    key::{HashKey, KeyHash, KeyHasher},
+    policy::{
+        attribute_reader::{AttributeReader, ValueKind},
+        route::Routes,
+    },
+    request::{AttributeRules, Attributes, address, credential_masks::Mask, map_cow},
+    rule::{Algorithm, Alignment},
+};
+
+/// Builds the keys of one limit.
+#[derive(Debug)]
+pub(in crate::policy) struct KeyBuilder {
+    /// The part of the hash that is the same for every check, computed once.
+    common_part: PartialKey,
+    /// The key attributes.
+    names: Vec<String>,
+    /// For each of `names`, the reader that finds its value in a check and makes it canonical.
+    readers: Vec<AttributeReader>,
+    /// Those of `names` that hold credentials, which reports must mask.
+    credentials: Vec<String>,
+    /// The limit's route templates, such as `/users/{id}`, which derive `route` and `route.id` from the path.
+    routes: Option<Box<Routes>>,
+    /// Addresses that share a prefix of this length share a counter.
+    ipv4_prefix: u8,
+    ipv6_prefix: u8,
+    attribute_rules: Arc<AttributeRules>,
+    /// The seed of every hash, which is the same on all nodes.
+    hash_key: HashKey,
+}
+
+/// What a limit counts by. [`KeyBuilder`] describes the fields.
+pub(super) struct KeySettings<'a> {
+    pub(super) names: Vec<String>,
+    pub(super) routes: Option<&'a Routes>,
+    pub(super) ipv4_prefix: u8,
+    pub(super) ipv6_prefix: u8,
+    pub(super) attribute_rules: Arc<AttributeRules>,
+}
+
+/// A key attribute that a check lacks.
+pub(super) struct MissingAttribute<'a> {
+    pub(super) name: &'a str,
+}
+
+impl KeyBuilder {
+    pub(super) fn new(
+        identity: &LimitIdentity<'_>,
+        settings: KeySettings<'_>,
+        hash_key: &HashKey,
+    ) -> Self {
+        let KeySettings {
+            names,
+            attribute_rules,
+            ..
+        } = settings;
+        let readers = names
+            .iter()
+            .map(|name| AttributeReader::new(name, &attribute_rules));
+        let credentials = names.iter().filter(|name| attribute_rules.is_masked(name));
+        Self {
+            common_part: PartialKey::new(identity.hash(hash_key), names.first()),
+            readers: readers.collect(),
+            credentials: credentials.cloned().collect(),
+            names,
+            routes: settings.routes.cloned().map(Box::new),
+            ipv4_prefix: settings.ipv4_prefix,
+            ipv6_prefix: settings.ipv6_prefix,
+            attribute_rules,
+            hash_key: *hash_key,
+        }
+    }
+
+    pub(super) fn names(&self) -> &[String] {
+        &self.names
+    }
+
+    pub(super) const fn attribute_rules(&self) -> &Arc<AttributeRules> {
+        &self.attribute_rules
+    }
+
+    /// The key of a check.
+    #[inline]
+    pub(super) fn hash(
+        &self,
+        attributes: &Attributes<'_>,
+    ) -> Result<KeyHash, MissingAttribute<'_>> {
+        let mut key = self.start_key();
+        for reader in &self.readers {
+            let name = &reader.name;
+            let value = self
+                .find_value(reader, attributes)
+                .ok_or(MissingAttribute { name })?;
+            key.add_value(name, &self.canonicalize_with(reader, &value));
+        }
+        Ok(key.finish())
+    }
+
+    /// Starts a key, to which the caller adds the values.
+    #[inline]
+    pub(in crate::policy) fn start_key(&self) -> PartialKey {
+        self.common_part.clone()
+    }
+
+    /// The name and canonical value of each key attribute. A missing value is empty.
+    pub(in crate::policy) fn canonical_values(
+        &self,
+        attributes: &Attributes<'_>,
+    ) -> impl Iterator<Item = (&str, String)> {
+        self.readers.iter().map(|reader| {
+            let found = self.find_value(reader, attributes).unwrap_or_default();
+            let canonical = map_cow(found, |value| self.canonicalize_with(reader, value));
+            (reader.name.as_str(), canonical.into_owned())
+        })
+    }
+
+    /// The form in which a value enters the key, whatever its spelling. An address becomes its network.
+    pub(super) fn canonicalize<'v>(&self, name: &str, value: &'v str) -> Cow<'v, str> {
+        self.canonicalize_with(&AttributeReader::new(name, &self.attribute_rules), value)
+    }
+
+    #[inline]
+    fn canonicalize_with<'v>(&self, reader: &AttributeReader, value: &'v str) -> Cow<'v, str> {
+        match reader.kind {
+            ValueKind::Address => {
+                address::key_text(value.trim_ascii(), self.ipv4_prefix, self.ipv6_prefix)
+            }
+            ValueKind::Path | ValueKind::Text => reader.canonicalize(value),
+        }
+    }
+
+    /// The value of a key attribute, not yet canonical. If the check lacks the attribute, a route template may take
+    /// the value from the check's path.
+    #[inline]
+    fn find_value<'a>(
+        &self,
+        reader: &AttributeReader,
+        attributes: &'a Attributes<'_>,
+    ) -> Option<Cow<'a, str>> {
+        reader.raw_value_for_key(attributes).or_else(|| {
+            let derived = self.routes.as_ref()?.derive(&reader.name, attributes)?;
+            Some(derived.into())
+        })
+    }
+
+    /// A hash of everything in the keys except a check's values.
+    pub(super) fn counters_id(&self) -> u64 {
+        let mut hasher = self.common_part.hasher.clone();
+        // The common part has the first name already. Hashing it again is harmless: an id is never compared with a key.
+        for name in &self.names {
+            hasher.part(name.as_bytes());
+        }
+        hasher.finish().low()
+    }
+
+    /// The redacted form in which reports show a credential, such as `***0001#fbaafe90`.
+    pub(super) fn mask(&self, secret: &str) -> String {
+        Mask::of(secret, &self.hash_key).short().to_string()
+    }
+
+    /// As [`Self::canonical_values`], with each credential masked.
+    pub(super) fn masked_values(
+        &self,
+        attributes: &Attributes<'_>,
+    ) -> impl Iterator<Item = (&str, String)> {
+        self.canonical_values(attributes).map(|(name, value)| {
+            let is_credential = self.credentials.iter().any(|it| it == name);
+            if is_credential {
+                (name, self.mask(&value))
+            } else {
+                (name, value)
+            }
+        })
+    }
+
+    /// A hash of the key attributes in which each credential is replaced by its mask. A check with the credential and
+    /// an operator's query with the mask yield the same alias. `None` if no key attribute is a credential.
+    pub(super) fn alias(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
+        if self.credentials.is_empty() {
+            return None;
+        }
+        let mut hasher = self.common_part.hasher.clone();
+        // As in `counters_id`, the first name is hashed twice. An alias is only compared with other aliases.
+        for (name, value) in self.canonical_values(attributes) {
+            hasher.part(name.as_bytes());
+            if self.attribute_rules.is_masked(name) {
+                // In an operator's query, the value may be a mask already.
+                let pasted_mask = attributes.mask(name);
+                let mask = pasted_mask.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
+                // Reports shorten a mask's hash, so a query may have only the short form.
+                mask.short().write_to(&mut hasher);
+            } else {
+                hasher.part(value.as_bytes());
+            }
+        }
+        Some(hasher.finish())
+    }
+}
+
+/// A key that is being hashed. The caller adds or skips each key attribute, in the limit's order.
+///
+/// [`KeyBuilder::hash`] only adds values. Adding a mask and skipping are for the tables that look up an operator's
+/// run-time overrides, which hash their rows in the same way as keys.
+#[derive(Clone, Debug)]
+pub(in crate::policy) struct PartialKey {
+    hasher: KeyHasher,
+    /// True until an attribute is added or skipped. The first attribute's name is hashed in advance, by `new`, which
+    /// saves each check that work.
+    is_at_first_attribute: bool,
+}
+
+impl PartialKey {
+    fn new(mut hasher: KeyHasher, first_name: Option<&String>) -> Self {
+        if let Some(name) = first_name {
+            hasher.part(name.as_bytes());
+        }
+        Self {
+            hasher,
+            is_at_first_attribute: true,
+        }
+    }
+
+    #[inline]
+    pub(in crate::policy) fn add_value(&mut self, name: &str, canonical_value: &str) {
+        self.add_name(name);
+        self.hasher.part(canonical_value.as_bytes());
+    }
+
+    /// Adds a credential by its mask, which is all that an override stores of it.
+    pub(in crate::policy) fn add_mask(&mut self, name: &str, mask: Mask<'_>) {
+        self.add_name(name);
+        mask.write_to(&mut self.hasher);
+    }
+
+    /// Leaves out an attribute that the caller compares in another way, as it compares an address by prefix. If it is
+    /// the first attribute, its name stays in the hash. That is harmless, because rows and lookups skip alike.
+    pub(in crate::policy) const fn skip_attribute(&mut self) {
+        self.is_at_first_attribute = false;
+    }
+
+    #[inline]
+    fn add_name(&mut self, name: &str) {
+        if !self.is_at_first_attribute {
+            self.hasher.part(name.as_bytes());
+        }
+        self.is_at_first_attribute = false;
+    }
+
+    #[inline]
+    pub(in crate::policy) fn finish(&self) -> KeyHash {
+        self.hasher.finish()
+    }
+}
+
+/// What keeps the counters of one limit apart from those of all others.
+pub(super) struct LimitIdentity<'a> {
+    pub(super) origin: Origin,
+    pub(super) policy: &'a str,
+    pub(super) name: &'a str,
+    /// [`hash_algorithm`] says which of its settings count. `None` for a limit that counts nothing.
+    pub(super) algorithm: Option<&'a Algorithm>,
+}
+
+/// Where a limit is defined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// In the policy file.
+    Configured,
+    /// In a check (inline), or in the node's own code (internal).
+    InlineOrInternal,
+}
+
+impl LimitIdentity<'_> {
+    fn hash(&self, hash_key: &HashKey) -> KeyHasher {
+        let mut hasher = KeyHasher::new(hash_key);
+        hasher.part(match self.origin {
+            Origin::Configured => b"configured",
+            Origin::InlineOrInternal => b"inline",
+        });
+        hasher.part(self.policy.as_bytes());
+        hasher.part(self.name.as_bytes());
+        if let Some(algorithm) = self.algorithm {
+            hash_algorithm(&mut hasher, algorithm);
+        }
+        hasher
+    }
+}
+
+/// Hashes the kind of algorithm and how it divides time: its window, slices, or calendar unit and time zone. Counts
+/// that were stored under one such setting mean nothing under another.
+fn hash_algorithm(hasher: &mut KeyHasher, algorithm: &Algorithm) {
+    hasher.part(algorithm.name().as_bytes());
+    match algorithm {
+        Algorithm::SlidingWindow(rule) => {
+            hasher.part(&rule.window.span().as_nanos().to_le_bytes());
+            hasher.part(&[rule.slices]);
+        }
+        Algorithm::FixedWindow(rule) => match rule.alignment {
+            Alignment::Epoch(window) => hasher.part(&window.span().as_nanos().to_le_bytes()),
+            Alignment::Calendar(unit, zone) => {
+                hasher.part(unit.name().as_bytes());
+                hasher.part(zone.name().as_bytes());
+            }
+        },
+        Algorithm::SlidingLog(_)
+        | Algorithm::TokenBucket(_)
+        | Algorithm::LeakyBucket(_)
+        | Algorithm::Concurrency(_) => {
+            hasher.part(&algorithm.window().span().as_nanos().to_le_bytes());
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Decides whether a check skips a limit or is an error, if it lacks an attribute or has an invalid value.
+//!
+//! A limit is *configured* in the policy file, sent *inline* with a check, or *internal* to the node. A configured
+//! limit is *optional* unless the file marks it as `required`. This matters when a check's attributes are incomplete:
+//!
+//! | The check | Optional limit | Any other limit |
+//! | --- | --- | --- |
+//! | lacks an attribute of the key | is skipped | error |
+//! | has no value for any term of the cost | is skipped, or [costs zero](Limit::apply_with) | error |
+//! | has a value for only some terms of the cost | charges those terms | error |
+//! | has an invalid value, such as a cost of `abc` | error, with [one exception](Limit::on_invalid_value) | error |
+//!
+//! A skipped limit neither counts nor refuses the check. The skip is recorded in the limit's metrics, its `Tally`.
+
+use super::{CounterSelection, Limit};
+use crate::{
+    key::KeyHash,
+    policy::{
+        CheckError,
+        cost_terms::{CostTerms, MissingCost},
+        tiers::TierRules,
+    },
+    request::Attributes,
+    units::Cost,
+};
+
+/// What happens to a check that lacks an attribute of the limit's key or cost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OnMissing {
+    /// The check skips the limit.
+    Skip,
+    /// The check is invalid, because the policy file marks the limit as `required`.
+    RejectAsRequired,
+    /// The check is invalid, because the limit is inline or internal.
+    RejectAsEmptyKey,
+}
+
+impl Limit {
+    /// The counter's key for these attributes. `None`, tallied as skipped, if an optional attribute is missing.
+    ///
+    /// # Errors
+    /// [`CheckError::Required`] or [`CheckError::EmptyKey`] if the missing attribute is the caller's fault.
+    pub fn key_of(&self, attributes: &Attributes<'_>) -> Result<Option<KeyHash>, CheckError> {
+        match self.shared.key_builder.hash(attributes) {
+            Ok(key) => Ok(Some(key)),
+            Err(missing) => self.skip_or_reject(missing.name, attributes),
+        }
+    }
+
+    /// Adds up the terms of the cost, as the table at the top of this file says. `None` if the limit is skipped.
+    pub(super) fn cost_of(
+        &self,
+        terms: &CostTerms,
+        attributes: &Attributes<'_>,
+        missing_cost: MissingCost,
+    ) -> Result<Option<Cost>, CheckError> {
+        let sum = terms
+            .read(attributes)
+            .map_err(|invalid| CheckError::NoCost {
+                limit: self.shared.name.clone(),
+                attribute: invalid.attribute.to_owned(),
+            })?;
+        // `sum.cost` adds up the terms that have a value. It is `None` if no term has one.
+        let cost = match missing_cost {
+            MissingCost::SkipLimit => sum.cost,
+            MissingCost::ChargeZero => sum.cost.or(Some(Cost::ZERO)),
+        };
+        let Some(missing_attribute) = sum.first_missing else {
+            return Ok(cost);
+        };
+        if self.is_optional() && cost.is_some() {
+            return Ok(cost);
+        }
+        self.skip_or_reject(missing_attribute, attributes)
+    }
+
+    fn is_optional(&self) -> bool {
+        self.shared.on_missing == OnMissing::Skip
+    }
+
+    /// Handles a missing attribute: tallies the check as skipped and returns `None`, or fails it.
+    fn skip_or_reject<T>(
+        &self,
+        attribute: &str,
+        sent: &Attributes<'_>,
+    ) -> Result<Option<T>, CheckError> {
+        match self.shared.on_missing {
+            OnMissing::Skip => {
+                self.record_skip(attribute, sent);
+                Ok(None)
+            }
+            OnMissing::RejectAsRequired => Err(CheckError::Required {
+                limit: self.shared.name.clone(),
+                attribute: attribute.to_owned(),
+            }),
+            OnMissing::RejectAsEmptyKey => Err(CheckError::EmptyKey {
+                attribute: attribute.to_owned(),
+            }),
+        }
+    }
+
+    /// Handles an invalid value: returns `error`, except in one case.
+    ///
+    /// A reverse proxy may send a check for each request that it receives. If that check fails, the proxy refuses the
+    /// end user's request. A limit in *shadow mode* is meant to observe traffic without refusing any. So if such a
+    /// limit is optional, it is skipped for a proxy's check instead.
+    pub(super) fn on_invalid_value(
+        &self,
+        error: CheckError,
+        tier: &TierRules,
+        attributes: &Attributes<'_>,
+    ) -> Result<Option<CounterSelection>, CheckError> {
+        if tier.is_shadow() && self.is_optional() && attributes.are_proxied() {
+            self.record_skip(error.faulty_attribute().unwrap_or_default(), attributes);
+            return Ok(None);
+        }
+        Err(error)
+    }
+}

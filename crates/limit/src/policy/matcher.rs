@@ -1,0 +1,306 @@
+//! Decides which limits of a policy apply to a check.
+//!
+//! Every limit that matches the check's attributes applies, unless one of them is an *exemption* (`unlimited = true`),
+//! which lifts the whole policy. Concurrency limits apply only when the caller acquires permits. A limit matches by the
+//! conditions in its policy file:
+//!
+//! ```toml
+//! match = { path = "/api/*" }         # every condition must hold
+//! except = [{ path = "/api/help/*" }] # an entry excludes a check if all its conditions hold
+//! absent = ["header.authorization"]   # each attribute must be missing
+//! ```
+//!
+//! A client could evade such a limit with an *ambiguous* path. `/a%2F..%2Fb` is one segment to some servers, while
+//! others decode it and serve `/b`. So doubt is always resolved towards limiting. An exemption lifts limits, which
+//! reverses what is safe. For an ambiguous path, a condition on the path holds as follows:
+//!
+//! | | in `match` | in `except` |
+//! | --- | --- | --- |
+//! | limit | if either interpretation matches | never |
+//! | exemption | never | always |
+
+use std::sync::Arc;
+
+use super::{
+    AppliedLimit, AppliedLimits, CheckError, Limit, Policy,
+    attribute_reader::AttributeReader,
+    condition::Condition,
+    cost_terms::MissingCost,
+    route::{ROUTE, Routes},
+};
+use crate::{
+    policy::spec::{LimitNumber, LimitOptions, LimitSpec},
+    request::Attributes,
+    units::Cost,
+};
+
+/// The kind of call, which determines whether a policy's concurrency limits apply.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum CallKind {
+    /// A plain check. It skips concurrency limits, because the caller would never release their permits.
+    #[default]
+    Check,
+    /// A call that also acquires permits, so that concurrency limits apply too.
+    Acquire,
+}
+
+impl Policy {
+    /// The limits that apply to a check, in the order of the file; none if an exemption matches. A limit that
+    /// needs a missing attribute is left out and tallied as skipped.
+    ///
+    /// # Errors
+    /// Those of [`Limit::apply`], or [`CheckError::OnlyConcurrency`] if only concurrency limits match a
+    /// [`CallKind::Check`]. Both are the caller's fault.
+    pub fn select(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+        call: CallKind,
+    ) -> Result<AppliedLimits, CheckError> {
+        let mut applied = AppliedLimits::new();
+        self.select_into(attributes, cost, call, &mut applied)?;
+        Ok(applied)
+    }
+
+    /// As [`select`](Self::select), but fills an empty list, which saves copying it.
+    ///
+    /// # Errors
+    /// Those of [`select`](Self::select).
+    pub fn select_into(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+        call: CallKind,
+        applied: &mut AppliedLimits,
+    ) -> Result<(), CheckError> {
+        self.select_with(attributes, cost, call, MissingCost::SkipLimit, applied)
+    }
+
+    /// As [`select`](Self::select), for a check whose costs are estimates. A limit whose cost attribute is missing
+    /// applies with a cost of zero, so that the caller can report the actual cost later.
+    ///
+    /// # Errors
+    /// Those of [`select`](Self::select).
+    pub fn select_for_reservation(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+    ) -> Result<AppliedLimits, CheckError> {
+        let mut applied = AppliedLimits::new();
+        self.select_with(
+            attributes,
+            cost,
+            CallKind::Check,
+            MissingCost::ChargeZero,
+            &mut applied,
+        )?;
+        Ok(applied)
+    }
+
+    #[inline]
+    fn select_with(
+        &self,
+        attributes: &Attributes<'_>,
+        cost: Cost,
+        call: CallKind,
+        missing_cost: MissingCost,
+        applied: &mut AppliedLimits,
+    ) -> Result<(), CheckError> {
+        // An exemption wins wherever it is in the file, so an exempt check need not have required attributes.
+        if self.exemption(attributes).is_some() {
+            return Ok(());
+        }
+        let mut skipped_concurrency = false;
+        for limit in self.limits.iter().filter(|limit| limit.matches(attributes)) {
+            if call == CallKind::Check && limit.is_concurrency() {
+                skipped_concurrency = true;
+                continue;
+            }
+            if let Some(selection) = limit.apply_with(attributes, cost, missing_cost)? {
+                applied.push(AppliedLimit::new(Arc::clone(limit), selection));
+            }
+        }
+        if skipped_concurrency && applied.is_empty() && self.rejects_concurrency_only(attributes) {
+            return Err(CheckError::OnlyConcurrency);
+        }
+        Ok(())
+    }
+
+    /// Whether it is an error that only concurrency limits match a plain check. A reverse proxy sends a check for every
+    /// request that it receives, and cannot choose. For its checks, it is an error only if the policy has no other
+    /// limits.
+    fn rejects_concurrency_only(&self, attributes: &Attributes<'_>) -> bool {
+        !attributes.are_proxied() || self.limits.iter().all(|limit| limit.is_concurrency())
+    }
+
+    /// The limit that exempts these attributes from the whole policy, if any.
+    #[must_use]
+    pub fn exemption(&self, attributes: &Attributes<'_>) -> Option<&Limit> {
+        let mut exempting = self.limits.iter().filter(|limit| limit.exempts());
+        let found = exempting.find(|limit| limit.matches(attributes));
+        found.map(AsRef::as_ref)
+    }
+}
+
+/// Why a limit does not select a check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Mismatch<'a> {
+    /// The attribute that keeps the limit from applying.
+    pub attribute: &'a str,
+    /// The condition that the attribute fails.
+    pub cause: MismatchCause,
+}
+
+/// The condition that excludes a check from a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MismatchCause {
+    /// The attribute does not satisfy `match`.
+    Match,
+    /// The path satisfies the `match` of an exemption, but is ambiguous.
+    Ambiguous,
+    /// The attribute satisfies `except`.
+    Except,
+    /// The attribute is present, and listed in `absent`.
+    Absent,
+}
+
+/// The `match`, `except` and `absent` conditions of one limit.
+#[derive(Debug)]
+pub(super) struct Matcher {
+    matches: Vec<Condition>,
+    except: Vec<Vec<Condition>>,
+    absent: Vec<AttributeReader>,
+    effect: Effect,
+}
+
+/// What happens to the selected checks.
+#[derive(Clone, Copy, Debug)]
+enum Effect {
+    Limit,
+    Exempt,
+}
+
+impl Matcher {
+    pub(super) fn new(spec: &LimitSpec, options: &LimitOptions) -> Self {
+        let rules = &*options.rules;
+        let compile_table = |table: &Vec<(String, Vec<String>)>| {
+            table
+                .iter()
+                .map(|(name, values)| Condition::new(name, values, rules))
+                .collect()
+        };
+        let absent = options.absent.iter();
+        Self {
+            matches: compile_table(&spec.matches),
+            except: options.except.iter().map(compile_table).collect(),
+            absent: absent
+                .map(|name| AttributeReader::new(name, rules))
+                .collect(),
+            effect: match spec.limit {
+                LimitNumber::Unlimited => Effect::Exempt,
+                LimitNumber::One(_) | LimitNumber::By { .. } => Effect::Limit,
+            },
+        }
+    }
+
+    /// The first attribute that keeps the limit from applying, or `None` if the limit applies.
+    #[inline]
+    pub(super) fn mismatch(&self, attributes: &Attributes<'_>) -> Option<Mismatch<'_>> {
+        for condition in &self.matches {
+            if !self.holds_in_match(condition, attributes) {
+                return Some(Mismatch {
+                    attribute: condition.attribute(),
+                    cause: self.cause_of_failure(condition, attributes),
+                });
+            }
+        }
+        for table in &self.except {
+            if table.iter().all(|it| self.holds_in_except(it, attributes)) {
+                return Some(Mismatch {
+                    attribute: table.first()?.attribute(),
+                    cause: MismatchCause::Except,
+                });
+            }
+        }
+        for reader in &self.absent {
+            if reader
+                .canonical_value(attributes)
+                .is_some_and(|value| !value.is_empty())
+            {
+                return Some(Mismatch {
+                    attribute: &reader.name,
+                    cause: MismatchCause::Absent,
+                });
+            }
+        }
+        None
+    }
+
+    #[inline]
+    fn holds_in_match(&self, condition: &Condition, attributes: &Attributes<'_>) -> bool {
+        match self.effect {
+            Effect::Limit => condition.may_hold(attributes),
+            Effect::Exempt => condition.certainly_holds(attributes),
+        }
+    }
+
+    #[inline]
+    fn holds_in_except(&self, condition: &Condition, attributes: &Attributes<'_>) -> bool {
+        match self.effect {
+            Effect::Limit => condition.certainly_holds(attributes),
+            // An ambiguous path might be the excepted one, whatever it looks like.
+            Effect::Exempt => {
+                condition.may_hold(attributes) || condition.compares_ambiguous_path(attributes)
+            }
+        }
+    }
+
+    /// Why a condition in `match` has failed.
+    #[inline]
+    fn cause_of_failure(&self, failed: &Condition, attributes: &Attributes<'_>) -> MismatchCause {
+        match self.effect {
+            Effect::Exempt if failed.compares_path(attributes) && failed.may_hold(attributes) => {
+                MismatchCause::Ambiguous
+            }
+            Effect::Exempt | Effect::Limit => MismatchCause::Match,
+        }
+    }
+
+    /// The attributes that the conditions read, possibly repeated.
+    pub(super) fn attributes(&self) -> impl Iterator<Item = &str> {
+        let absent = self.absent.iter().map(|reader| reader.name.as_str());
+        self.conditions()
+            .flat_map(Condition::attributes)
+            .chain(absent)
+    }
+
+    fn conditions(&self) -> impl Iterator<Item = &Condition> {
+        self.matches.iter().chain(self.except.iter().flatten())
+    }
+
+    /// The templates, such as `/users/{id}`, of the first condition on `route` in `match`.
+    pub(super) fn routes(&self) -> Option<&Routes> {
+        self.matches.iter().find_map(Condition::routes)
+    }
+
+    /// The text of all route templates in `match`, possibly repeated.
+    pub(super) fn route_templates(&self) -> impl Iterator<Item = &str> {
+        self.matches
+            .iter()
+            .filter_map(Condition::routes)
+            .flat_map(Routes::texts)
+    }
+
+    /// Whether the check's path can stand in for an attribute such as `route` or `route.id`.
+    pub(super) fn can_derive(&self, attribute: &str, attributes: &Attributes<'_>) -> bool {
+        // A condition on `route` can be evaluated for any path, even one that matches no template.
+        let path_replaces_route = attribute == ROUTE
+            && attributes.value("path").is_some()
+            && self.conditions().any(|it| it.routes().is_some());
+        path_replaces_route
+            || self
+                .routes()
+                .is_some_and(|routes| routes.derive(attribute, attributes).is_some())
+    }
+}

@@ -1,0 +1,281 @@
+//! Carries out a client's *actions* on its earlier charges, and resets counters.
+//!
+//! A check returns a *receipt* that lists its charges. The client can later present the receipt with an action: refund
+//! the charges, settle them at their actual cost, release a concurrency permit, or report how its request ended.
+//!
+//! Say that a check has charged two counters, and the client asks for a refund. [`updates_for`] plans one
+//! [`CounterUpdate`] for each counter. The refund must not happen twice, even if the client asks twice. It must also
+//! survive an unreachable *owner*, the node that has a counter. That takes three steps:
+//!
+//! 1. Reserve two places (`room`) in the *backlog*, the bounded queue of changes to retry. If the backlog is full or
+//!    a counter is out of reach (`missing_counters`), the action fails and the receipt stays valid.
+//! 2. *Claim* the receipt, which marks it as used (`claims`).
+//! 3. Send each owner an [`Adjustment`], the message that changes its counter. Read the counter for the response.
+//!
+//! The client gets its response within the deadline of a check. An adjustment that is undelivered by then is retried
+//! until it expires. A release, a refund without a receipt and a reset need no claim.
+
+use std::{
+    iter,
+    sync::{Arc, OnceLock},
+};
+
+use futures_util::future::join_all;
+use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
+use tollgate_limit::{
+    Action, ActionError, AmendedLimit, AppliedLimits, Ask, Change, CheckError, Cost, KeyHash,
+    Nanos, Question, Receipt, Rule, SpecError,
+};
+
+use super::{
+    Adjuster, CounterReading, CounterUnreachable,
+    charge_holder::{
+        ChargeHolder, adjust_fallback_counter, is_charge_still_at_standby, release_at_standby,
+    },
+    claims::{Claims, UnclaimedAction},
+    counter_update::{CorrectionObserver, CounterUpdate, Updates, updates_for, updates_without_receipt},
+};
+use crate::{
+    adjustment_backlog::BacklogRoom,
+    check::{Checker, Intent},
+    clock::{Clock as _, TokioClock},
+    config::NodeConfig,
+};
+
+#[derive(Debug)]
+pub(crate) struct Actions {
+    checker: Arc<Checker>,
+    pub(super) adjuster: Arc<Adjuster>,
+    pub(super) claims: Claims,
+    pub(super) clock: TokioClock,
+    pub(crate) observer: OnceLock<Arc<dyn CorrectionObserver>>,
+    /// How long a client waits for its response at most.
+    longest_wait: Nanos,
+}
+
+/// When an action was requested, and when its response is due.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timing {
+    pub(super) now: Nanos,
+    deadline: Nanos,
+    /// A lower bound on the age of the charge.
+    pub(super) min_charge_age: Nanos,
+}
+
+impl Actions {
+    pub(crate) fn new(
+        config: &NodeConfig,
+        checker: &Arc<Checker>,
+        adjuster: &Arc<Adjuster>,
+    ) -> Result<Self, SpecError> {
+        Ok(Self {
+            checker: Arc::clone(checker),
+            adjuster: Arc::clone(adjuster),
+            claims: Claims::new(Arc::clone(checker), Arc::clone(adjuster), &config.hash_key)?,
+            clock: adjuster.local.clock.clone(),
+            observer: OnceLock::new(),
+            longest_wait: config.timeouts.longest_wait(),
+        })
+    }
+
+    /// Refunds, settles, reports on or releases a receipt.
+    pub(crate) async fn act(
+        self: &Arc<Self>,
+        now: Nanos,
+        receipt: Receipt,
+        action: Action,
+    ) -> Result<Vec<AmendedLimit>, ActionError> {
+        // The operator's kill switch disables all counting.
+        if self.checker.switches.is_killed() {
+            return Ok(Vec::new());
+        }
+        let updates = updates_for(&receipt, &action, self.adjuster.local.boot)?;
+        if updates.is_empty() {
+            return Ok(Vec::new());
+        }
+        let room = self.reserve_room(&updates)?;
+        let timing = self.receipt_timing(now, &receipt);
+        // An expired receipt gets the same error as one that is not recognised. This age is in whole seconds, and a
+        // receipt is still accepted in the second in which it equals the lifetime.
+        if action != Action::Release && timing.min_charge_age > receipt.lifetime() {
+            return Err(ActionError::Unknown);
+        }
+        if self.adjuster.may_lack_charge(now, &updates) {
+            return Err(ActionError::Unreachable);
+        }
+        // Releasing is idempotent, so it needs no claim.
+        if action == Action::Release {
+            return Ok(self.apply_all(timing, updates, room).await);
+        }
+        let unclaimed = UnclaimedAction {
+            timing,
+            receipt,
+            updates,
+            room,
+        };
+        // A client that disconnects drops this future. Use a task, so that a claimed receipt always gets its updates.
+        let task = tokio::spawn(unclaimed.claim_and_apply(Arc::clone(self)));
+        // The task fails only when the runtime shuts down.
+        task.await.unwrap_or(Err(ActionError::Unreachable))
+    }
+
+    /// Refunds the cost of a request without a receipt.
+    pub(crate) fn refund(
+        self: Arc<Self>,
+        now: Nanos,
+        question: &Question<'_>,
+    ) -> Result<
+        impl Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send + use<>,
+        CheckError,
+    > {
+        let mut applied = AppliedLimits::new();
+        (self.checker).select(now, question, Intent::Refund, &mut applied)?;
+        let updates = updates_without_receipt(&applied);
+        Ok(async move {
+            let room = self.reserve_room(&updates)?;
+            let timing = self.timing(now);
+            if self
+                .adjuster
+                .may_lack_units(now, timing.deadline, &updates)
+                .await
+            {
+                return Err(ActionError::Unreachable);
+            }
+            Ok(self.apply_all(timing, updates, room).await)
+        })
+    }
+
+    /// Empties a counter at its owner. A reset that cannot be delivered is not retried.
+    pub(crate) async fn reset(&self, key: KeyHash, rule: Rule) -> Result<(), CounterUnreachable> {
+        // This node may have its own count for the key, and a cached refusal.
+        self.checker.fallback_counters().reset(key);
+        self.checker.negative_cache().forget(key);
+        let Timing { now, deadline, .. } = self.timing(self.clock.now());
+        let cost = Cost::ZERO;
+        let reset = Adjustment {
+            ask: Ask { key, rule, cost },
+            change: Change::Reset,
+        };
+        let envelope = AdjustmentEnvelope::for_any_owner(reset, deadline);
+        let delivery = self
+            .adjuster
+            .deliver_and_read(now, deadline, envelope, None, rule);
+        let reading = self.after_credit(reset.ask, delivery).await;
+        // A refusal that was in flight may have been cached meanwhile.
+        self.checker.negative_cache().forget(key);
+        reading.map(drop)
+    }
+
+    /// Fails if the backlog could never deliver the updates, or is full because owners are unreachable.
+    fn reserve_room(&self, updates: &Updates) -> Result<BacklogRoom, ActionError> {
+        if self.adjuster.lacks_owner(updates) {
+            return Err(ActionError::Unreachable);
+        }
+        let room = self.adjuster.backlog.reserve(updates.len());
+        room.ok_or(ActionError::Unreachable)
+    }
+
+    /// Sends all updates concurrently. `room` has one place for each.
+    pub(super) async fn apply_all(
+        &self,
+        timing: Timing,
+        updates: Updates,
+        mut room: BacklogRoom,
+    ) -> Vec<AmendedLimit> {
+        if let Some(observer) = self.observer.get() {
+            let policies = self.checker.policies.load();
+            for update in &updates {
+                update.report_to(&**observer, &policies);
+            }
+        }
+        let places = iter::from_fn(|| room.split());
+        let applying =
+            iter::zip(updates, places).map(|(update, place)| self.apply_one(timing, update, place));
+        join_all(applying.collect::<Vec<_>>()).await
+    }
+
+    /// Changes one counter, or only reads it if it is settled at the charged cost. Returns the client's response.
+    async fn apply_one(
+        &self,
+        timing: Timing,
+        update: CounterUpdate,
+        room: BacklogRoom,
+    ) -> AmendedLimit {
+        let reading = match update.adjustment {
+            Some(adjustment) => self.adjust(timing, &update, adjustment, room).await,
+            // The check was decided without the owner, so there is no owner's count to show.
+            None if update.holder == ChargeHolder::Fallback => None,
+            None => self.read(timing.deadline, update.charge).await,
+        };
+        update.response(reading)
+    }
+
+    /// Sends an adjustment to the counter that has its charge. Returns the counter's new state if the owner gave it.
+    async fn adjust(
+        &self,
+        timing: Timing,
+        update: &CounterUpdate,
+        adjustment: Adjustment,
+        room: BacklogRoom,
+    ) -> Option<CounterReading> {
+        let (adjuster, Timing { now, deadline, .. }) = (&self.adjuster, timing);
+        // A refusal that this node has cached may no longer be true.
+        self.checker.negative_cache().forget(adjustment.ask.key);
+        let expires = now.saturating_add(adjustment.life_left(timing.min_charge_age));
+        let envelope = AdjustmentEnvelope::new(adjustment, expires, update.charged_by);
+        let for_owner = match update.holder {
+            ChargeHolder::Standby if is_charge_still_at_standby(adjuster, &envelope) => {
+                // The task that retries the backlog knows how to deliver to a standby.
+                adjuster.backlog.put(now, room, envelope);
+                return None;
+            }
+            ChargeHolder::Owner | ChargeHolder::Standby => envelope,
+            // This returns early if the owner needs nothing.
+            ChargeHolder::Fallback => {
+                adjust_fallback_counter(self.checker.fallback_counters(), now, envelope)?
+            }
+            // A permit has the same number on every node, so the standby and the owner can release it independently.
+            ChargeHolder::Permit { granted_by } => {
+                release_at_standby(adjuster, now, granted_by, adjustment);
+                envelope
+            }
+        };
+        let reading =
+            adjuster.deliver_and_read(now, deadline, for_owner, Some(room), update.charge.rule);
+        self.after_credit(update.charge, reading).await.ok()
+    }
+
+    fn after_credit(
+        &self,
+        counter: Ask,
+        delivery: impl Future<Output = Result<CounterReading, CounterUnreachable>>,
+    ) -> impl Future<Output = Result<CounterReading, CounterUnreachable>> {
+        let credit = self.checker.credit();
+        credit.around_adjustment(counter, delivery, |it| Some(it.as_ref().ok()?.verdict))
+    }
+
+    async fn read(&self, deadline: Nanos, counter: Ask) -> Option<CounterReading> {
+        let routes = self.adjuster.routes_after_handoff(deadline, counter).await;
+        let reading = self.adjuster.read_counter(&routes, deadline, counter);
+        reading.await.ok()
+    }
+
+    fn timing(&self, now: Nanos) -> Timing {
+        let deadline = now.saturating_add(self.longest_wait);
+        Timing {
+            now,
+            deadline,
+            min_charge_age: Nanos::ZERO,
+        }
+    }
+
+    /// As [`timing`](Self::timing), with the age of the receipt. A receipt records its time in whole seconds, so the
+    /// computed age may be up to a second too high. Subtracting a second makes it a lower bound.
+    pub(super) fn receipt_timing(&self, now: Nanos, receipt: &Receipt) -> Timing {
+        let seconds = self.clock.unix_seconds(now).saturating_sub(receipt.made);
+        Timing {
+            min_charge_age: Nanos::from_millis(seconds.saturating_sub(1).saturating_mul(1000)),
+            ..self.timing(now)
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! A *receipt* lists a check's charges, so that a client can refund them. A client must not use it twice.
+//! Each use therefore makes a *claim*: a check against a limit of one, keyed by the receipt's id. The first claim wins.
+//!
+//! An ordinary counter records the claim. Its window is the receipt's lifetime, rounded up, plus [`CLOCK_SKEW`].
+//! The counter expires one to two windows after the use, so it outlives the receipt. For a receipt of one hour, the
+//! window is 61 minutes and the counter lasts at most 122.
+//!
+//! This costs memory. Such a counter is at its limit, and a full store evicts counters at their limit last. Millions of
+//! used receipts can therefore displace other counters.
+//!
+//! Only the key's *owner*, the node that decides its checks, decides a claim. A claim never fails over, because a slow
+//! owner and its replica would each accept one use. Without the owner it stays undecided: the client is told that its
+//! action is *pending*, and this node retries the claim every second until the receipt expires.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use tollgate_cluster::{Adjustment, sabotage::NodeMutant};
+use tollgate_limit::{
+    ActionError, AlgorithmSpec, AmendedLimit, Attributes, CallKind, Cost, DecidedBy, Decision,
+    Fallback, HashKey, Limit, LimitDecision, LimitNumber, LimitSpec, Mode, Nanos, Question,
+    Receipt, SpecError, Subject,
+};
+use tollgate_wire::identity::BootId;
+use tracing::debug;
+
+use super::{
+    Adjuster,
+    actions::{Actions, Timing},
+    counter_update::Updates,
+};
+use crate::{adjustment_backlog::BacklogRoom, check::Checker, clock::Clock as _};
+
+/// A receipt's lifetime is rounded up to one of these, so that three limits cover all receipts.
+const LIFETIMES: [Nanos; 3] = [
+    Nanos::from_millis(60_000),
+    Nanos::from_millis(600_000),
+    Nanos::from_millis(3_600_000),
+];
+/// Added to each window, to allow for clock skew between nodes.
+const CLOCK_SKEW: Nanos = Nanos::from_millis(60_000);
+/// The interval between attempts to claim a receipt. An attempt that timed out may still have marked the receipt as
+/// used, and the interval leaves time for the link to undo that mark when the owner's late reply arrives.
+const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The attribute that holds the id.
+const ID: &str = "id";
+
+/// The result of a claim that was not refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Claim {
+    /// This is the receipt's first use.
+    First,
+    /// The owner did not respond, or may be missing counts. The receipt is not marked, and the caller may retry.
+    Undecided,
+}
+
+/// The limits that record used receipts, one for each of [`LIFETIMES`].
+#[derive(Debug)]
+pub(super) struct Claims {
+    checker: Arc<Checker>,
+    adjuster: Arc<Adjuster>,
+    limits: [Arc<Limit>; LIFETIMES.len()],
+}
+
+impl Claims {
+    pub(super) fn new(
+        checker: Arc<Checker>,
+        adjuster: Arc<Adjuster>,
+        hash_key: &HashKey,
+    ) -> Result<Self, SpecError> {
+        let [short, middle, long] = LIFETIMES;
+        let limits = [
+            limit(short, hash_key)?,
+            limit(middle, hash_key)?,
+            limit(long, hash_key)?,
+        ];
+        let rules = limits
+            .iter()
+            .filter_map(|limit| limit.representative_rule().copied());
+        let degradation = &adjuster.local.degradation;
+        degradation.receipt_rules.get_or_init(|| rules.collect());
+        Ok(Self {
+            checker,
+            adjuster,
+            limits,
+        })
+    }
+
+    fn limit_for(&self, lifetime: Nanos) -> &Arc<Limit> {
+        let index = LIFETIMES.partition_point(|it| *it < lifetime);
+        &self.limits[index.min(LIFETIMES.len() - 1)]
+    }
+
+    /// Marks a receipt as used. Fails with [`ActionError::Used`] if it already was.
+    async fn claim(&self, now: Nanos, receipt: &Receipt) -> Result<Claim, ActionError> {
+        let mut key = Attributes::new();
+        key.insert(ID, receipt.id.to_string())
+            .map_err(|_never| ActionError::Unknown)?;
+        let question = Question {
+            subject: Subject::Inline {
+                limit: Arc::clone(self.limit_for(receipt.lifetime())),
+                key,
+            },
+            cost: Cost::ONE,
+            mode: Mode::Consume,
+            call: CallKind::Check,
+            trace: None,
+        };
+        let checked = self
+            .checker
+            .claim(now, &question)
+            .map_err(|_never| ActionError::Unknown)?;
+        let decision = checked.decision().await;
+        let is_fallback = |limit: &LimitDecision| limit.decided_by == DecidedBy::Fallback;
+        // The simulator injects the bug `ReceiptReusable` to test its checker.
+        let is_used = !decision.is_allowed() && !NodeMutant::ReceiptReusable.is_active();
+        if decision.limits.iter().any(is_fallback) {
+            Ok(Claim::Undecided)
+        } else if is_used {
+            Err(ActionError::Used)
+        } else if decision.is_degraded() {
+            // Degraded: the owner may have missed an earlier use. Roll this one back, so that a retry can succeed.
+            self.roll_back(now, &decision);
+            Ok(Claim::Undecided)
+        } else {
+            Ok(Claim::First)
+        }
+    }
+
+    /// Undoes a claim that was just made.
+    fn roll_back(&self, now: Nanos, decision: &Decision) {
+        // `Receipt::of` only serves to list the decision's charges here, so its time does not matter.
+        let (charges, age) = (Receipt::of(decision, 0).items, Nanos::ZERO);
+        for (item, limit) in charges.iter().zip(&decision.limits) {
+            let rollback = Adjustment::rollback_of(&item.charge, age);
+            let boot = BootId(item.charge.boot);
+            let (routes, backlog) = (self.adjuster.routes.load(), &self.adjuster.backlog);
+            match routes.link_to(&limit.node) {
+                Some(link) => link.roll_back(now, age, rollback, Some(boot)),
+                None => backlog.queue_rollback(now, age, rollback, boot),
+            }
+        }
+    }
+}
+
+/// An action whose receipt has not been claimed yet. Its room in the retry queue bounds the number of such actions.
+pub(super) struct UnclaimedAction {
+    /// The timing of the client's request.
+    pub(super) timing: Timing,
+    pub(super) receipt: Receipt,
+    pub(super) updates: Updates,
+    pub(super) room: BacklogRoom,
+}
+
+impl UnclaimedAction {
+    /// Applies the action if the receipt can be claimed now. Otherwise responds that it is pending, and keeps trying.
+    pub(super) async fn claim_and_apply(
+        self,
+        actions: Arc<Actions>,
+    ) -> Result<Vec<AmendedLimit>, ActionError> {
+        match actions.claims.claim(self.timing.now, &self.receipt).await? {
+            Claim::First => Ok(actions
+                .apply_all(self.timing, self.updates, self.room)
+                .await),
+            Claim::Undecided if Self::may_outlast_node(&actions.adjuster) => {
+                Err(ActionError::Unreachable)
+            }
+            Claim::Undecided => {
+                // A response without a reading means "pending".
+                let pending = self.updates.iter().map(|it| it.response(None)).collect();
+                tokio::spawn(self.retry(Arc::downgrade(&actions)));
+                Ok(pending)
+            }
+        }
+    }
+
+    /// Whether this node may well stop before a retry succeeds.
+    fn may_outlast_node(adjuster: &Adjuster) -> bool {
+        adjuster.is_leaving() || adjuster.local.degradation.is_former_member_down()
+    }
+
+    /// Applies the action as soon as the receipt can be claimed. Gives up if the receipt expires or turns out to be
+    /// used, or if the node stops.
+    async fn retry(self, actions: Weak<Actions>) {
+        loop {
+            tokio::time::sleep(CLAIM_RETRY_INTERVAL).await;
+            let Some(actions) = actions.upgrade() else {
+                return;
+            };
+            let now = actions.clock.now();
+            let mut timing = actions.receipt_timing(now, &self.receipt);
+            // An age in whole seconds is too coarse for a short window: an expired charge could seem live, and undoing
+            // it would remove another request's charge. The time waited here is exact, so use it too, and allow no
+            // extra second as `act` does.
+            let waited = now.saturating_sub(self.timing.now);
+            timing.min_charge_age = timing
+                .min_charge_age
+                .max(self.timing.min_charge_age.saturating_add(waited));
+            if timing.min_charge_age >= self.receipt.lifetime() {
+                debug!("a receipt expired before it could be claimed");
+                return;
+            }
+            match actions.claims.claim(now, &self.receipt).await {
+                Ok(Claim::First) => {
+                    let applied = actions.apply_all(timing, self.updates, self.room);
+                    drop(applied.await);
+                    return;
+                }
+                Ok(Claim::Undecided) => {}
+                Err(ActionError::Used) => {
+                    debug!("a pending receipt was used on another node");
+                    return;
+                }
+                // The other errors mean that the claim's own request is malformed, which cannot happen.
+                Err(_never) => return,
+            }
+        }
+    }
+}
+
+fn limit(lifetime: Nanos, hash_key: &HashKey) -> Result<Arc<Limit>, SpecError> {
+    let algorithm = AlgorithmSpec::SlidingWindow {
+        window: lifetime.saturating_add(CLOCK_SKEW),
+        slices: 1,
+        hard: false,
+    };
+    let spec = LimitSpec {
+        key: vec![ID.to_owned()],
+        fallback: Fallback::Deny,
+        ..LimitSpec::new("ids", LimitNumber::One(1), algorithm)
+    };
+    // Names in policies and checks cannot contain a space, so they cannot collide with this one.
+    Limit::internal("used once", spec, hash_key).map(Arc::new)
+}

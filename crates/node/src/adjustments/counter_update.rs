@@ -1,0 +1,200 @@
+//! Works out what a client's action does to each counter. Nothing here changes one.
+//!
+//! A check returns a *receipt*, with one item per charged limit. The client can later act on it:
+//!
+//! | Action | Items that it affects | Change |
+//! | --- | --- | --- |
+//! | refund | all but *permits* (charges to a concurrency limit) | rolls back the charge |
+//! | release | permits | rolls back the charge |
+//! | settle | all but permits | charges or rolls back the difference to the actual cost |
+//! | report a success | limits that count failed requests | rolls back the charge |
+//! | report a failure | limits that count failed requests | counts a failure towards a ban |
+
+use std::{cmp::Ordering, fmt, sync::Arc};
+
+use smallvec::SmallVec;
+use tollgate_cluster::Adjustment;
+use tollgate_limit::{
+    Action, ActionError, Algorithm, AmendedLimit, AppliedLimit, Ask, Change, Cost, Counted, Ending,
+    KeyHash, Nanos, Policies, Receipt, ReceiptItem,
+};
+use tollgate_wire::identity::BootId;
+
+use super::{
+    CounterReading,
+    charge_holder::{ChargeHolder, holder_of},
+};
+
+/// A placeholder for the age that a rollback states. The real age of the charge is filled in on delivery.
+const UNKNOWN_AGE: Nanos = Nanos::MAX;
+
+pub(super) type Updates = SmallVec<[CounterUpdate; 2]>;
+
+/// Learns of the refunds and settlements of metered limits, once for each receipt.
+#[doc(hidden)]
+pub trait CorrectionObserver: Send + Sync + fmt::Debug {
+    /// `units` is negative for a refund. The call must not block.
+    fn correct(&self, limit: &str, key: KeyHash, units: i64);
+}
+
+/// What an action does to one counter.
+#[derive(Clone, Debug)]
+pub(super) struct CounterUpdate {
+    limit_name: Arc<str>,
+    /// The counter's key and rule, and the cost that was charged.
+    pub(super) charge: Ask,
+    pub(super) holder: ChargeHolder,
+    /// `None` if the counter is only read.
+    pub(super) adjustment: Option<Adjustment>,
+    /// For a rollback, the *boot* (process run) that made the charge. Only that boot can identify it.
+    pub(super) charged_by: Option<BootId>,
+}
+
+impl CounterUpdate {
+    /// The refund of a cost for which the client has no receipt. It subtracts the cost from the owner's counter.
+    fn refund_without_receipt(applied: &AppliedLimit) -> Self {
+        let (ask, change) = (applied.ask(), Change::Refund);
+        Self {
+            limit_name: applied.limit.name().into(),
+            charge: ask,
+            holder: ChargeHolder::Owner,
+            adjustment: (ask.cost > Cost::ZERO).then_some(Adjustment { ask, change }),
+            charged_by: None,
+        }
+    }
+
+    /// Reports the change of a metered limit's units. Releasing a permit changes none.
+    pub(super) fn report_to(&self, observer: &dyn CorrectionObserver, policies: &Policies) {
+        let is_permit = matches!(self.charge.rule.algorithm, Algorithm::Concurrency(_));
+        let changes_units = |it: &Adjustment| !is_permit && it.change != Change::Failure;
+        let Some(Adjustment { ask, change }) = self.adjustment.filter(changes_units) else {
+            return;
+        };
+        // A receipt does not name its policy.
+        let mut namesakes = policies
+            .iter()
+            .filter_map(|(_, it)| it.limit(&self.limit_name));
+        if namesakes.any(|it| it.is_metered()) {
+            let units = i64::try_from(ask.cost.units()).unwrap_or(i64::MAX);
+            let units = if change == Change::Charge {
+                units
+            } else {
+                -units
+            };
+            observer.correct(&self.limit_name, ask.key, units);
+        }
+    }
+
+    /// The client's response for this counter. Without a `reading`, it shows the update as pending.
+    pub(super) fn response(&self, reading: Option<CounterReading>) -> AmendedLimit {
+        AmendedLimit {
+            limit: Arc::clone(&self.limit_name),
+            rule: self.charge.rule,
+            now: reading.as_ref().map(|reading| reading.verdict),
+            node: reading.map(|reading| reading.owner),
+        }
+    }
+}
+
+/// The updates that an action requires, if the process `own_boot` carries it out.
+pub(super) fn updates_for(
+    receipt: &Receipt,
+    action: &Action,
+    own_boot: BootId,
+) -> Result<Updates, ActionError> {
+    let is_own_receipt = receipt.id.boot == own_boot.0;
+    let (mut updates, mut is_out_of_reach) = (Updates::new(), false);
+    for item in receipt.items.iter().filter(|item| affects(action, item)) {
+        let adjustment = match action {
+            Action::Refund | Action::Release | Action::Report(Ending::Success) => {
+                Some(Adjustment::rollback_of(&item.charge, UNKNOWN_AGE))
+            }
+            Action::Report(Ending::Failure) => Some(Adjustment {
+                ask: ask_of(item, item.charge.cost),
+                change: Change::Failure,
+            }),
+            Action::Settle(costs) => match costs.cost_of(&item.cost_source)? {
+                Some(actual) => correction_to(actual, item),
+                None => continue,
+            },
+        };
+        let Some(holder) = holder_of(item, action, is_own_receipt) else {
+            is_out_of_reach = true;
+            continue;
+        };
+        let is_rollback = adjustment.is_some_and(|it| it.is_rollback());
+        updates.push(CounterUpdate {
+            limit_name: item.limit.as_str().into(),
+            charge: ask_of(item, item.charge.cost),
+            holder,
+            adjustment,
+            charged_by: is_rollback.then_some(BootId(item.charge.boot)),
+        });
+    }
+    if is_out_of_reach {
+        return Err(ActionError::Unknown);
+    }
+    if updates.is_empty() {
+        check_empty_action(receipt, action)?;
+    }
+    Ok(updates)
+}
+
+/// The updates for a refund without a receipt. It skips concurrency limits, because only a receipt identifies a permit.
+pub(super) fn updates_without_receipt(applied: &[AppliedLimit]) -> Updates {
+    let refundable = applied.iter().filter(|it| !it.limit.is_concurrency());
+    refundable
+        .map(CounterUpdate::refund_without_receipt)
+        .collect()
+}
+
+fn affects(action: &Action, item: &ReceiptItem) -> bool {
+    let is_charged = item.charge.cost > Cost::ZERO;
+    match action {
+        Action::Refund => is_charged && !item.is_permit(),
+        Action::Release => item.is_permit(),
+        Action::Settle(_) => !item.is_permit(),
+        Action::Report(_) => is_charged && item.counted != Counted::Requests,
+    }
+}
+
+/// Checks an action that affects no item of its receipt.
+///
+/// That is normally the client's mistake. But a check may have charged nothing without the client knowing, so any
+/// action on a receipt without charges is accepted.
+fn check_empty_action(receipt: &Receipt, action: &Action) -> Result<(), ActionError> {
+    let has_cost = receipt.items.iter().any(|it| it.charge.cost > Cost::ZERO);
+    let (action, has_other_charges) = match action {
+        // Having nothing to refund is never an error.
+        Action::Refund => return Ok(()),
+        // Settling can raise a cost of zero, so that counts as a charge.
+        Action::Settle(_) => ("settle", !receipt.items.is_empty()),
+        Action::Report(_) => ("report on", has_cost),
+        Action::Release => ("release", has_cost),
+    };
+    match has_other_charges {
+        true => Err(ActionError::Nothing { action }),
+        false => Ok(()),
+    }
+}
+
+/// The adjustment from the charged to the actual cost: a new charge, or a partial rollback.
+fn correction_to(actual: Cost, item: &ReceiptItem) -> Option<Adjustment> {
+    let charged = item.charge.cost;
+    let change = match actual.cmp(&charged) {
+        Ordering::Equal => return None,
+        Ordering::Greater => Change::Charge,
+        Ordering::Less => Adjustment::rollback_of(&item.charge, UNKNOWN_AGE).change,
+    };
+    let difference = Cost::new(actual.units().abs_diff(charged.units()));
+    let ask = ask_of(item, difference.unwrap_or(Cost::ZERO));
+    Some(Adjustment { ask, change })
+}
+
+const fn ask_of(item: &ReceiptItem, cost: Cost) -> Ask {
+    Ask {
+        key: item.charge.key,
+        rule: item.charge.rule,
+        cost,
+    }
+}

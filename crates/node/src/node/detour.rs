@@ -1,0 +1,107 @@
+//! Decides when this node starts a *detour*, on which a third member relays the QUIC packets for a peer whose direct
+//! path may be broken. Also relays the packets of other members' detours.
+//!
+//! A packet addressed `To` a member is forwarded to it, marked with its origin. A packet marked `From` an origin is for
+//! this node, and is delivered to its socket.
+//!
+//! Packets go only to members, over authenticated connections, and take one relay at most.
+
+use std::sync::Arc;
+
+use quinn::RecvStream;
+use rand::{rngs::StdRng, seq::IteratorRandom as _};
+use tollgate_limit::{Nanos, NodeId};
+use tollgate_wire::relay::{Hop, Relayed};
+
+use super::monitor::{OVERDUE_AFTER, Peer};
+use crate::{
+    routes::RouteTable,
+    transport::{
+        DetourSocket, NodeConnection,
+        frames::{Filled, FrameReader, FramesError, StreamError},
+    },
+};
+
+/// With this much slack, overload is the likely cause of silence. Detours would add load, so none is started.
+const OVERLOADED_SLACK: Nanos = Nanos::from_millis(1_000);
+
+#[derive(Debug, Default)]
+pub(super) struct DetourStarter {
+    next_at: Nanos,
+}
+
+impl DetourStarter {
+    /// Gives each peer whose reply is overdue a detour through a random healthy peer, at most once per
+    /// [`OVERDUE_AFTER`]. `slack` is the time by which overload has extended this node's timeouts.
+    pub(super) fn start(
+        &mut self,
+        socket: &DetourSocket,
+        now: Nanos,
+        slack: Nanos,
+        peers: &[Peer<'_>],
+        random: &mut StdRng,
+    ) {
+        if slack >= OVERLOADED_SLACK || now < self.next_at {
+            return;
+        }
+        for peer in peers.iter().filter(|peer| peer.is_overdue()) {
+            let relays = peers
+                .iter()
+                .filter(|it| it.link.is_usable() && !it.is_overdue() && !it.has_detour);
+            if let Some(tunnel) = relays.choose(random).and_then(|relay| relay.link.tunnel()) {
+                socket.start_detour(now, peer.member.address(), tunnel);
+                self.next_at = now.saturating_add(OVERDUE_AFTER);
+            }
+        }
+    }
+}
+
+/// Reads *tunnels*: the one-way streams on which peers send relayed packets.
+#[derive(Clone, Debug)]
+pub(super) struct Relay {
+    pub(super) routes: Arc<RouteTable>,
+    pub(super) socket: Arc<DetourSocket>,
+}
+
+impl Relay {
+    /// Serves an accepted peer connection until it ends.
+    pub(super) async fn serve(self, peer: NodeConnection) {
+        while let Ok(stream) = peer.connection.accept_uni().await {
+            if let Err(error) = self.read(stream, &peer.node).await {
+                error.close(&peer.connection, &peer.node);
+            }
+        }
+    }
+
+    async fn read(&self, stream: RecvStream, peer: &NodeId) -> Result<(), StreamError> {
+        let mut frames = FrameReader::new(stream);
+        while frames.fill().await? == Filled::More {
+            while let Some(frame) = frames.next().map_err(FramesError::from)? {
+                // A dropped packet needs no handling, because QUIC treats it as lost.
+                self.route(Relayed::read(frame.body)?, peer);
+            }
+        }
+        Ok(())
+    }
+
+    /// Delivers or forwards a packet. Returns `None` if it drops it, as for a non-member or a second relay.
+    fn route(&self, relayed: Relayed<'_>, sender: &NodeId) -> Option<()> {
+        let routes = self.routes.load();
+        let (source, link_to_sender) = routes.peers().find(|(member, _)| member.node == *sender)?;
+        match relayed.hop {
+            Hop::From(origin) => self
+                .socket
+                .deliver(origin, relayed, link_to_sender.tunnel()),
+            // This node's own path to that member is relayed too.
+            Hop::To(address) if self.socket.detour_via(address).is_some() => return None,
+            Hop::To(address) => {
+                let (_, link) = routes
+                    .peers()
+                    .find(|(member, _)| member.address() == address)?;
+                let hop = Hop::From(source.address());
+                link.tunnel()?.send(Relayed { hop, ..relayed });
+            }
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,328 @@
+//! Watches the links to all peers, and reacts to silence sooner than gossip can declare a member down.
+//!
+//! The maintenance task calls [`Monitor::check_links`] a few times a second. It acts on how late each peer's reply is:
+//! - After [`OVERDUE_AFTER`] the peer is *overdue*. Perhaps only the direct path is broken, so its packets also take a
+//!   *detour*: another member relays them.
+//! - After [`UNREACHABLE_AFTER`] it no longer counts towards this node's majority of the cluster.
+//!
+//! An overloaded node reads replies late, and would blame healthy peers. So it allows them extra time, its *slack*.
+//! Only a peer that was asked something can be late; [`Pinger`] chooses whom to ask.
+//!
+//! The monitor also logs peers whose secret or CA differs, and notices when the cluster refuses this node.
+//! [`LinkEvidence`] tells gossip what the links have heard from a peer.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use tollgate_cluster::PING_INTERVAL;
+use tollgate_limit::{Nanos, NodeId};
+use tollgate_wire::identity::{Identity, Phase};
+use tracing::warn;
+
+use super::{
+    Node,
+    detour::DetourStarter,
+    voters::{Reachability, Voters},
+};
+use crate::{
+    activity::Activity,
+    clock::{Clock as _, TokioClock},
+    config::Timeouts,
+    gossip::{LastHeard, SMALL_CLUSTER},
+    link::{Fingerprints, Health, Link},
+    routes::RouteTable,
+    transport::DetourSocket,
+    view::View,
+};
+
+pub(super) const OVERDUE_AFTER: Nanos = Nanos::from_millis(250);
+const UNREACHABLE_AFTER: Nanos = Nanos::from_millis(750);
+/// How long a round-trip sample reflects the current load.
+const SAMPLE_LIFETIME: Nanos = Nanos::from_millis(1_500);
+
+#[derive(Debug)]
+pub(super) struct Monitor {
+    /// A typical recent round trip. It rises when packets queue in this node's sockets, a sign of overload.
+    pub(super) typical_round_trip: Nanos,
+    /// Determines whether this node can reach a majority of the cluster.
+    voters: Voters,
+    pinger: Pinger,
+    /// The peers whose secret or CA differed at the last check, so that only a change is logged.
+    ca_mismatches: Vec<NodeId>,
+    random: StdRng,
+    detours: DetourStarter,
+}
+
+/// One peer, as a call of [`Monitor::check_links`] finds it.
+pub(super) struct Peer<'a> {
+    pub(super) member: &'a Identity,
+    pub(super) link: &'a Link,
+    health: Health,
+    /// How long a reply has been awaited, beyond the time that distance and this node's slack explain.
+    lateness: Nanos,
+    pub(super) has_detour: bool,
+}
+
+impl<'a> Peer<'a> {
+    fn new(
+        member: &'a Identity,
+        link: &'a Link,
+        socket: &DetourSocket,
+        now: Nanos,
+        slack: Nanos,
+    ) -> Self {
+        let health = link.health();
+        let expected_delay = link.round_trip().min(OVERDUE_AFTER).saturating_add(slack);
+        Self {
+            member,
+            link,
+            health,
+            lateness: health.silence(now).saturating_sub(expected_delay),
+            has_detour: socket.detour_via(member.address()).is_some(),
+        }
+    }
+
+    pub(super) fn is_overdue(&self) -> bool {
+        self.lateness >= OVERDUE_AFTER
+    }
+
+    fn is_reachable(&self) -> bool {
+        self.health.last_heard.is_some() && self.lateness < UNREACHABLE_AFTER
+    }
+}
+
+impl Monitor {
+    pub(super) fn new(rng_seed: u64) -> Self {
+        Self {
+            typical_round_trip: Nanos::ZERO,
+            voters: Voters::default(),
+            pinger: Pinger::default(),
+            ca_mismatches: Vec::new(),
+            random: StdRng::seed_from_u64(rng_seed),
+            detours: DetourStarter::default(),
+        }
+    }
+
+    /// Examines all links once. Returns whether a link needs another check soon.
+    pub(super) fn check_links(&mut self, node: &Node, now: Nanos, slack: Nanos) -> bool {
+        let (routes, socket) = (node.routes.load(), &node.transport.socket);
+        socket.expire(now);
+        let mut has_link_work = false;
+        let mut peers = Vec::with_capacity(routes.view.members.len());
+        for (member, link) in routes.peers() {
+            has_link_work |= link.tick(now, slack);
+            peers.push(Peer::new(member, link, socket, now, slack));
+        }
+        // Least recently pinged first. Ties are random, since neighbouring names often share a side of a partition.
+        peers.shuffle(&mut self.random);
+        peers.sort_by_key(|peer| peer.health.last_ping);
+        self.typical_round_trip = typical_round_trip(now, &peers);
+        self.detours
+            .start(socket, now, slack, &peers, &mut self.random);
+        let reachability = peers.iter().map(|peer| Reachability {
+            member: peer.member,
+            is_reachable: peer.is_reachable(),
+        });
+        self.voters.update(node, now, &routes, reachability);
+        self.log_ca_mismatches(node, &routes.view);
+        let is_refused = node.control.discovery().is_alone_and_refused;
+        node.local.degradation.degrade_if_refused(now, is_refused);
+        let has_pings_left = self.pinger.run(node, now, slack, &routes.view, &peers);
+        has_link_work || has_pings_left
+    }
+
+    fn log_ca_mismatches(&mut self, node: &Node, view: &View) {
+        let mismatches = node.statuses.ca_mismatches(view);
+        if !mismatches.is_empty() && mismatches != self.ca_mismatches {
+            let peers: Vec<_> = mismatches.iter().map(NodeId::as_str).collect();
+            warn!(
+                ?peers,
+                "secrets or CAs differ between members: new connections will fail"
+            );
+        }
+        self.ca_mismatches = mismatches;
+    }
+}
+
+/// The slowest of the faster half of the samples, or zero with fewer than two. This is below the median on purpose,
+/// because a few slow peers say nothing about this node.
+fn typical_round_trip(now: Nanos, peers: &[Peer<'_>]) -> Nanos {
+    let since = now.saturating_sub(SAMPLE_LIFETIME);
+    let mut samples: Vec<_> = peers
+        .iter()
+        .filter_map(|it| it.health.round_trips.sample_since(since))
+        .collect();
+    samples.sort_unstable();
+    let faster_half = &samples[..samples.len() / 2];
+    faster_half.last().copied().unwrap_or(Nanos::ZERO)
+}
+
+/// Lets gossip consult the links before it declares a member down.
+pub(super) struct LinkEvidence {
+    pub(super) routes: Arc<RouteTable>,
+    pub(super) activity: Arc<Activity>,
+    pub(super) clock: TokioClock,
+}
+
+impl LastHeard for LinkEvidence {
+    fn last_heard(&self, node: &NodeId) -> Option<Nanos> {
+        self.routes.load().link_to(node)?.health().last_heard
+    }
+
+    fn probe(&self, node: &NodeId) {
+        if let Some(link) = self.routes.load().link_to(node) {
+            link.ping_if_due(self.clock.now());
+        }
+    }
+
+    fn silence(&self, node: &NodeId) -> Option<Nanos> {
+        let health = self.routes.load().link_to(node)?.health();
+        Some(health.silence(self.clock.now()))
+    }
+
+    fn slack(&self) -> Nanos {
+        self.activity.slack()
+    }
+}
+
+/// How many other peers are pinged when a single one has stopped replying.
+const WITNESSES: usize = 4;
+/// The minimum time between routine pings. Overload lengthens it, up to [`PER_PEER_INTERVAL`].
+const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
+/// A peer that was pinged within this time gets no routine ping, and none out of turn either.
+const PER_PEER_INTERVAL: Nanos = Nanos::from_millis(900);
+/// With this much slack, the node is too overloaded to ping diverged peers out of turn.
+const PACING_SLACK: Nanos = PING_INTERVAL;
+/// The most diverged peers that are pinged at once.
+const MAX_DIVERGED_PINGS: usize = 2;
+/// After this node's fingerprints change, peers get this long to follow before a difference counts.
+const CONVERGENCE_TIME: Nanos = Nanos::from_millis(400);
+/// The minimum time between two fetches of a member list.
+const FETCH_INTERVAL: Nanos = Nanos::from_millis(1_500);
+
+/// Chooses which peers to ping. Pinging them all would be too costly in a large cluster, so there are four rules:
+///
+/// - When a peer stops replying, others are pinged at once, to learn whether this node is the one that is cut off.
+/// - *Routine* pings go to one peer after another, and keep the measured round trips current.
+/// - A peer on a *detour* (reached through another member) is pinged out of turn, since that path is in doubt.
+/// - A pong carries *fingerprints*: hashes of the peer's policies and of its placement (which member owns which keys).
+///   A peer whose last pong differed from this node has *diverged*, and is asked again out of turn.
+///
+/// If a new pong still shows another placement, this node may have missed gossip. It fetches that peer's member list.
+#[derive(Debug, Default)]
+struct Pinger {
+    own_fingerprints: Option<Fingerprints>,
+    /// When peers should have caught up with `own_fingerprints`.
+    converged_at: Nanos,
+    next_routine: Nanos,
+    next_fetch: Nanos,
+}
+
+impl Pinger {
+    /// Sends the due pings, and returns whether diverged peers still await one. `peers` is sorted by last ping, oldest
+    /// first. `slack` is the extra time that this node allows while it is overloaded.
+    fn run(
+        &mut self,
+        node: &Node,
+        now: Nanos,
+        slack: Nanos,
+        view: &View,
+        peers: &[Peer<'_>],
+    ) -> bool {
+        let own = Fingerprints {
+            placement: view.placement.fingerprint(),
+            policies: node.server.policies_fingerprint.load(Ordering::Relaxed),
+        };
+        if self.own_fingerprints != Some(own) {
+            self.own_fingerprints = Some(own);
+            self.converged_at = now.saturating_add(CONVERGENCE_TIME).saturating_add(slack);
+        }
+        ping_witnesses(now, peers);
+        self.fetch_if_placement_differs(node, now, own.placement, peers);
+
+        let (mut diverged, mut routine) = (Vec::new(), Vec::new());
+        for peer in peers {
+            // A peer whose reply is this late is already pinged by its own link, every `PING_INTERVAL`.
+            let is_silent = peer.health.silence(now) > PING_INTERVAL;
+            let was_pinged_recently = now < peer.health.last_ping.saturating_add(PER_PEER_INTERVAL);
+            if is_silent || was_pinged_recently {
+                continue;
+            }
+            if peer.has_detour {
+                peer.link.ping(now);
+            } else if now >= self.converged_at && peer.link.fingerprints() != Some(own) {
+                diverged.push(peer);
+            } else {
+                routine.push(peer);
+            }
+        }
+        let is_routine_due = now >= self.next_routine;
+        if is_routine_due {
+            let interval = slack.clamp(ROUTINE_INTERVAL, PER_PEER_INTERVAL);
+            self.next_routine = now.saturating_add(interval);
+            send_routine_pings(&node.config.timeouts, now, &routine);
+        }
+        // After a change all members find that the others have diverged, so a large or overloaded cluster keeps to the
+        // routine pace.
+        let must_pace = peers.len() > SMALL_CLUSTER || slack >= PACING_SLACK;
+        let allowed_pings = match must_pace && !is_routine_due {
+            true => 0,
+            false => MAX_DIVERGED_PINGS,
+        };
+        for peer in diverged.iter().take(allowed_pings) {
+            peer.link.ping(now);
+        }
+        diverged.len() > allowed_pings
+    }
+
+    fn fetch_if_placement_differs(
+        &mut self,
+        node: &Node,
+        now: Nanos,
+        own_placement: u64,
+        peers: &[Peer<'_>],
+    ) {
+        // Ignoring pongs from before `next_fetch` also limits the rate of fetches.
+        let pongs_since = self.converged_at.max(self.next_fetch);
+        let differs = |peer: &&Peer<'_>| {
+            let has_new_pong = peer.health.round_trips.sample_since(pongs_since).is_some();
+            has_new_pong && peer.link.fingerprints().map(|it| it.placement) != Some(own_placement)
+        };
+        if let Some(peer) = peers.iter().find(differs) {
+            node.control.fetch_member_list(&peer.member.node);
+            self.next_fetch = now.saturating_add(FETCH_INTERVAL);
+        }
+    }
+}
+
+/// Pings the least recently pinged peer, and another whose round trip is unconfirmed or too long.
+fn send_routine_pings(timeouts: &Timeouts, now: Nanos, peers: &[&Peer<'_>]) {
+    let to_measure = peers.iter().skip(1).find(|peer| {
+        let is_too_slow = || timeouts.advice(peer.link.round_trip()).is_some();
+        peer.health.round_trips.needs_sample() || is_too_slow()
+    });
+    for peer in peers.first().into_iter().chain(to_measure) {
+        peer.link.ping(now);
+    }
+}
+
+/// Once an active peer's reply is overdue, pings [`WITNESSES`] others. With two such peers this node may have
+/// lost the majority, so it pings all others. Pings sent since the latest silence began count towards the number.
+fn ping_witnesses(now: Nanos, peers: &[Peer<'_>]) {
+    let (mut overdue, others): (Vec<_>, Vec<_>) = peers.iter().partition(|peer| peer.is_overdue());
+    overdue.retain(|peer| peer.member.phase == Phase::Active);
+    let silences = overdue.iter().filter_map(|peer| peer.health.silent_since);
+    let Some(since) = silences.max() else {
+        return;
+    };
+    let wanted = match overdue.len() {
+        1 => WITNESSES,
+        _ => peers.len(),
+    };
+    let (pinged, unpinged): (Vec<_>, Vec<_>) = others
+        .into_iter()
+        .partition(|peer| peer.health.last_ping > since);
+    for peer in unpinged.iter().take(wanted.saturating_sub(pinged.len())) {
+        peer.link.ping(now);
+    }
+}
