@@ -1,3 +1,5 @@
+//! Tests of the credit accounts.
+
 use tollgate_limit::{Algorithm, Alignment, FixedWindow};
 
 use super::*;
