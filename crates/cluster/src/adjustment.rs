@@ -1,4 +1,4 @@
-//! An *adjustment* is a change to a counter outside a check. This file says when one expires, and how it ages.
+//! Decides how an adjustment ages, and when it expires.
 //!
 //! Say that a check charges limit A on one node, and limit B on another node then refuses the check. The charge to A
 //! must be undone by an adjustment. These are all the kinds:
@@ -12,8 +12,8 @@
 //! | `Failure` | Counts a client's failed request, such as a wrong password, towards a ban. |
 //! | `Reset` | Deletes the counts and the ban. |
 //!
-//! An adjustment may wait a long time for the *owner*, the node that has the counter. Say that a charge in a 60 s
-//! window is to be rolled back. Three things can happen while the rollback waits:
+//! An adjustment may wait a long time for the owner. Say that a charge in a 60 s window is to be rolled back. Three
+//! things can happen while the rollback waits:
 //!
 //! - The charge gets older. The rollback states that age, so the age is updated on sending.
 //! - The counter moves to another owner, where the position means nothing. The rollback becomes a `RefundOf`.
@@ -144,7 +144,7 @@ pub struct AdjustmentEnvelope {
     pub amendment: Adjustment,
     /// When the adjustment becomes irrelevant.
     pub expires: Nanos,
-    /// The only *boot* (run of a node process) that can apply it unchanged; `None` if any owner of the key can.
+    /// The only boot that can apply it unchanged; `None` if any owner of the key can.
     pub boot: Option<BootId>,
 }
 

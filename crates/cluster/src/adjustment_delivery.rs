@@ -1,4 +1,4 @@
-//! Delivers an adjustment (a rollback, refund or reset) to a key's owner once, by means of sequence numbers.
+//! Delivers an adjustment to a key's owner once, by means of sequence numbers.
 //!
 //! The sender's [`AdjustmentQueue`] resends each adjustment until the owner acknowledges it. The owner's
 //! [`AdjustmentWindow`] remembers the outcome of the sender's last [`ADJUSTMENT_WINDOW`] numbers. A duplicate gets the
@@ -62,7 +62,7 @@ impl<H> Entry<H> {
 }
 
 impl<H> AdjustmentQueue<H> {
-    /// An empty queue for one boot of the owner: one run of its process.
+    /// An empty queue for one boot of the owner.
     #[must_use]
     pub const fn new(owner: BootId) -> Self {
         Self {

@@ -1,7 +1,7 @@
-//! The rules for a *check* (a rate-limit request) between its *entry node*, which the client asked, and key owners.
+//! The rules for a check's path between its entry node and the owners of its keys.
 //!
-//! A key's *standby* keeps a replica of the owner's counter. The *receiving node* is any node that gets a forwarded
-//! check. `key_map` is the bounded map behind `credit`, `negative_cache` and `fallback_verdict`.
+//! The *receiving node* is any node that gets a forwarded check. `key_map` is the bounded map behind `credit`,
+//! `negative_cache` and `fallback_verdict`.
 //!
 //! | Module | Runs on | Decides |
 //! | --- | --- | --- |

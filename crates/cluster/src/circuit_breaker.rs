@@ -1,7 +1,7 @@
-//! A circuit breaker for one peer: stops forwarding checks to a peer that does not respond.
+//! Decides when to stop forwarding checks to a peer that does not respond.
 //!
-//! It opens on a lost connection, on [`TIMEOUTS_IN_A_ROW`] consecutive timeouts, or on one timeout during which nothing
-//! arrived from the peer. Only a response to a ping closes it.
+//! The breaker opens on a lost connection, on [`TIMEOUTS_IN_A_ROW`] consecutive timeouts, or on one timeout during
+//! which nothing arrived from the peer. Only a response to a ping closes it.
 //!
 //! It bounds the cost of a dead peer: only the checks in flight and at most
 //! [`TIMEOUTS_IN_A_ROW`] more wait for it, each within its own deadline.

@@ -1,5 +1,6 @@
-//! The former names of released items. Most lead to the item under its current name. The exceptions are `HOLD` and
-//! `Hold`, which are still defined here.
+//! The former names of released items.
+//!
+//! Most lead to the item under its current name. The exceptions are `HOLD` and `Hold`, which are still defined here.
 //!
 //! An enum is re-exported, because its variants cannot be imported through a type alias.
 

@@ -1,4 +1,4 @@
-//! Schedules *reports*, which send the owner of a *slot* (partition of the keys) the counts that it missed.
+//! Schedules *reports*, which send the owner of a slot the counts that it missed.
 //!
 //! Say that the owner is unreachable for a while, and this node admits 3 requests in its place. The owner must learn of
 //! those 3. The slot goes through three stages:
@@ -15,8 +15,6 @@
 //! For a retry, the caller can usually read the counts again. The exception is counts in *fallback counters*, the
 //! temporary counters that a node uses when it can reach no copy of a key. The caller *withdraws* (removes) those
 //! counts when it sends them. So the scheduler keeps the withdrawn counts, and returns them with the retry.
-//!
-//! Counts travel as [`Series`]. A series is one node's part of one counter.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -83,13 +81,12 @@ pub struct ReportScheduler {
     /// Marked slots that bypass the throttle, because a charge was refunded. Until the owner learns of a refund, it may
     /// refuse checks that it should admit.
     urgent_marks: Arc<UnreportedSlots>,
-    /// Slots that wait for a report.
     waiting: SlotSet,
     in_flight: InFlight,
     throttle: Throttle,
     retry_buffer: RetryBuffer,
     next_frame: u64,
-    /// The shard (a run of 64 slots) that the next poll begins with.
+    /// The shard that the next poll begins with.
     next_shard: usize,
 }
 
@@ -332,7 +329,6 @@ impl InFlight {
         }
     }
 
-    /// Removes and returns the matching reports.
     fn remove_if(&mut self, matches: impl Fn(&SentReport) -> bool) -> Vec<SentReport> {
         let removed: Vec<_> = self.reports.extract_if(.., |it| matches(it)).collect();
         for report in &removed {
@@ -393,7 +389,7 @@ impl RetryBuffer {
     }
 }
 
-/// A *shard* is a run of slots that fills one word of a bitmap.
+/// A shard is a run of slots that fills one word of a bitmap.
 const SLOTS_PER_SHARD: usize = 64;
 
 /// An atomic bitmap of slots with unreported counts, which threads that decide checks mark without a lock.

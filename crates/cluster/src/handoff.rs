@@ -1,8 +1,7 @@
-//! Handoff: how a *slot* (one of 65,536 partitions of the keys) and its counters move from one node to another.
+//! Decides how a slot and its counters move from one node to another.
 //!
-//! Node A *holds* a slot, which means that A has the slot's counters and decides its checks. Then B joins, and the new
-//! placement makes B the slot's *owner*, the node that should hold it. If B simply started deciding, A and B would each
-//! admit the full limit. So they exchange three messages:
+//! Node A holds a slot. Then B joins, and the new placement makes B the slot's owner. If B simply started deciding, A
+//! and B would each admit the full limit. So they exchange three messages:
 //!
 //! | Message | Before it is sent | [`SlotState`] on A | [`SlotState`] on B |
 //! | --- | --- | --- | --- |

@@ -1,6 +1,6 @@
 //! The cluster's decision logic: placement, membership, failover, replication and handoff.
 //!
-//! Keys hash to *slots*. The *placement* gives each slot an *owner*, which decides its checks, and a *standby* replica.
+//! The glossary in the manual defines terms such as slot, series, owner and standby.
 //!
 //! Everything here is a pure state machine. Events go in through `handle_*`, and actions come out as return values or
 //! through `poll_*`. The caller passes `now` from one monotonic clock. The crate has no sockets, tasks, timers, clocks

@@ -1,13 +1,12 @@
-//! Membership: which nodes are in the cluster, and which of them own *slots* (partitions of the keys).
+//! Decides which nodes are in the cluster, and which of them own slots.
 //!
 //! The inputs are gossip notifications, packets received directly from peers, and time. A report that a member is down
 //! does not move its slots at once. The member keeps them for [`GRACE`], because a false report is refuted within a
 //! round trip. It also keeps them while packets still arrive from it ([`VETO`]), because one node that cannot receive
 //! would report every other node down.
 //!
-//! An [`Identity`] has a node id, an address, a *boot* (one run of the process), a *phase* (joining,
-//! active, leaving) and a *generation*, which rises with every change. The *placement*, which maps slots to owners, is
-//! computed from the active members, including this node.
+//! The generation of an [`Identity`] rises with every change. The placement is computed from the active members,
+//! including this node.
 //!
 //! INV-ONE-SELF: each node has one identity, its newest, and each address belongs to one node.
 

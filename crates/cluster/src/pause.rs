@@ -1,6 +1,7 @@
-//! Detects that this process was paused, for example by a signal, a suspend or CPU starvation. A
-//! *pause* is a gap between two heartbeats of more than one *check deadline*, the time that a
-//! sender waits for a response. A request is *late* if it may have waited through a pause.
+//! Detects that this process was paused, for example by a signal, a suspend or CPU starvation.
+//!
+//! A *pause* is a gap between two heartbeats of more than one check deadline. A request is *late* if it may have waited
+//! through a pause.
 //!
 //! A paused process wakes with old requests in its buffers. Their senders have since asked another node, so deciding
 //! them would count them twice. A request does not reveal its age, because its time budget starts when it is read.
@@ -92,7 +93,6 @@ impl PauseWatch {
     /// Whether a request handled at `now` may have waited through a pause.
     #[must_use]
     pub fn was_recently_paused(&self, now: Nanos) -> bool {
-        // A sabotage is a deliberate bug, which tests switch on to show that they would catch it.
         if sabotage::is(Sabotage::PausedNodeCounts) {
             return false;
         }

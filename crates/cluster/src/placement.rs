@@ -1,11 +1,11 @@
-//! Placement: the owner and standby of each *slot* (partition of the keys). The owner decides the slot's checks.
+//! Chooses the owner, the successor and the standby of each slot.
 //!
 //! Rendezvous hashing ranks the active members for every slot by a hash of (slot, node id), so a change moves only the
 //! slots of the member that changed. Joining and leaving members own no slot. Each slot has three roles:
 //!
-//! - The *owner* ranks first.
-//! - The *successor* ranks second, and owns the slot if the owner leaves.
-//! - The *standby* decides while the owner is unreachable. It is normally the successor. If the successor is in the
+//! - The owner ranks first.
+//! - The successor ranks second, and owns the slot if the owner leaves.
+//! - The standby decides while the owner is unreachable. It is normally the successor. If the successor is in the
 //!   owner's [`Zone`], the standby is the best-ranked member outside that zone, if there is one.
 //!
 //! INV-SAME-PLACEMENT: a placement is a pure function of the set of (node id, weight, zone), on every platform and
@@ -290,7 +290,6 @@ impl Ranks {
 /// Scoring every member for every slot is slow in a large cluster. So a slot's owner and successor are compared only
 /// with the members that joined, unless one of the two has left. Both ways give the same result.
 struct MemberChange {
-    /// The new list.
     members: Vec<Weighted>,
     /// By old index: the member's new index, or `None` if it left.
     new_indexes: Vec<Option<MemberIndex>>,

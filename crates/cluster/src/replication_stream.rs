@@ -1,9 +1,9 @@
-//! Streams this node's counters to one *follower*, a member that keeps replicas of them.
+//! Streams this node's counters to one follower.
 //!
 //! # Copies and changes
 //!
-//! The follower subscribes to *slots* (partitions of the keys). It gets a full copy of each slot, and a `Copied`
-//! message to say that the copy is complete. From then on it gets each changed *series* (one node's part of a counter).
+//! The follower subscribes to slots. It gets a full copy of each slot, and a `Copied` message to say that the copy is
+//! complete. From then on it gets each changed series.
 //!
 //! A change waits in two places. First the store marks the counter as *unsent*. Later the caller collects the marked
 //! counters and adds them to this sender's queue. The queue is bounded, so that a slow follower cannot exhaust this
@@ -278,7 +278,7 @@ struct Chunk {
 
 impl Chunk {
     /// Exports `slots` in ascending order, until the chunk is full. `read` appends the series of the slots that it is
-    /// given. The store locks a *shard*, a run of 64 slots, at a time, so slots are read by shard.
+    /// given. The store locks a shard at a time, so slots are read by shard.
     fn export(slots: &SlotSet, mut read: impl FnMut(&SlotSet, &mut Vec<Series>)) -> Self {
         let mut chunk = Self::default();
         let mut bytes = 0_usize;

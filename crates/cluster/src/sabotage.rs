@@ -9,7 +9,7 @@ pub enum Sabotage {
     DeleteBeforeAck,
     /// Owners send no replicas to their standbys.
     NoReplication,
-    /// A series (one node's part of a counter) that is received twice is counted twice.
+    /// A series that is received twice is counted twice.
     MergeTwice,
     /// A merge ignores refunds, so refunded units count again.
     MergeUndoesRefund,

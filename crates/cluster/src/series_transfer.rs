@@ -1,4 +1,4 @@
-//! What happens to a *series* (one node's part of a counter) on its way to another node.
+//! Ages a series on its way to another node, and merges it on arrival.
 //!
 //! The sender holds it as a [`WaitingSeries`], which keeps the age of its counts right. The receiver passes it to
 //! [`merge_series`]. The senders are `replication_stream` and `failover_reports`.

@@ -1,11 +1,7 @@
-//! The operator state: a last-writer-wins map of overrides and switches, which every node holds in full.
+//! Merges the operator state: a last-writer-wins map of overrides and switches, which every node holds in full.
 //!
-//! An *override* changes a limit for some keys, such as 500 per minute for one user. A *switch*, such as the kill
-//! switch, changes how the whole cluster enforces limits.
-//!
-//! A removed or expired override leaves a *tombstone*, so that an old copy cannot bring it back. Tombstones do not age,
-//! because a node may restart from an arbitrarily old disk. Beyond [`MAX_TOMBSTONES`], every node
-//! drops the oldest.
+//! A removed or expired override leaves a tombstone, so that an old copy cannot bring it back. Tombstones do not age,
+//! because a node may restart from an arbitrarily old disk. Beyond [`MAX_TOMBSTONES`], every node drops the oldest.
 //!
 //! Each node expires overrides by its own clock, and the tombstone keeps the override's version. An override that has
 //! not expired wins over such a tombstone, so a node whose clock is ahead cannot expire it for the others.
@@ -92,7 +88,7 @@ pub struct Author<'a> {
 }
 
 impl<'a> Author<'a> {
-    /// The node of this name, in the run of its process that `boot` identifies.
+    /// The node of this name, in this boot.
     #[must_use]
     pub const fn new(node: &'a str, boot: u64) -> Self {
         Self { node, boot }

@@ -1,4 +1,4 @@
-//! The cluster-wide switches: kill (admit everything, count nothing) and shadow (enforce no refusal).
+//! Decides which write of the kill switch or the shadow switch wins.
 //!
 //! Each switch is a last-writer-wins *register*: a value, a counter and the writer's name. The higher counter wins, and
 //! ties go to the greater node name, and then to *on*. Nodes therefore converge however updates are reordered or

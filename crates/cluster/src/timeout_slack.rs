@@ -1,4 +1,4 @@
-//! The *slack* that a slow node adds to its failure detection timeouts, after Lifeguard (arXiv 1707.00788).
+//! Computes the *slack* that a slow node adds to its failure detection timeouts, after Lifeguard (arXiv 1707.00788).
 //!
 //! A node whose timers fire late, or whose packets queue, cannot tell a slow peer from its own delay. It waits longer
 //! before it suspects one, and repeats messages less often. A delay raises the slack to `4 * (delay - 10 ms)`, at most

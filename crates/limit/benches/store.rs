@@ -1,5 +1,6 @@
-//! A decision in the store, key hashing included, beside governor's keyed limiter: a million keys,
-//! uniform and zipf, on one thread and on two. Then the bytes that a key takes.
+//! Compares the store's decisions, key hashing included, with governor's keyed limiter, and measures bytes per key.
+//!
+//! It uses a million keys, with uniform and Zipf distributions, on one thread and on two.
 //!
 //! Compare within one run only: the ratios are what counts. `cargo bench -p tollgate-limit`; with
 //! `-- --test` each function runs once.

@@ -1,4 +1,4 @@
-//! Calendar windows: the hours, days, weeks, months and years of a time zone, as spans of Unix time.
+//! Computes calendar windows: the hours, days, weeks, months and years of a time zone, as spans of Unix time.
 //!
 //! The zone data is bundled, so all nodes of one build agree on any machine.
 //!

@@ -1,6 +1,6 @@
 //! The response to a check, which holds each limit's verdict. Also defines the ids of checks and nodes.
 //!
-//! [`summary`] combines the verdicts. A *boot* is a number that identifies one run of a node's process.
+//! [`summary`] combines the verdicts.
 
 mod summary;
 
@@ -75,7 +75,7 @@ impl LimitDecision {
     }
 }
 
-/// The id of a check: the boot of the node that received it (the *entry node*), and a sequence number.
+/// The id of a check: the boot of its entry node, and a sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CheckId {
     /// The boot of the entry node.

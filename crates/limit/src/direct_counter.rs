@@ -1,4 +1,4 @@
-//! The counters of Envoy descriptors and Redis `CL.THROTTLE` keys: their rules, hashed keys and names in reports.
+//! Derives the rule, the hashed key and the reported name of an Envoy descriptor or a Redis `CL.THROTTLE` key.
 //!
 //! These protocols address a counter directly, by arbitrary bytes and without a policy, and send its limit with each
 //! request. An Envoy counter is a fixed window that also counts refused requests. A Redis counter is a token bucket.

@@ -1,7 +1,7 @@
-//! Keys: the identity of a counter as a keyed 128-bit hash, and the slot that it belongs to.
+//! Hashes the identity of a counter into a 128-bit key, and maps the key to its slot.
 //!
-//! A *slot* is a range of keys that one node owns. The hash is SipHash-1-3-128 under the cluster's secret, so a client
-//! cannot target one node. Parts are length-prefixed, so different lists of parts never produce the same input.
+//! The hash is SipHash-1-3-128 under the cluster's secret, so a client cannot target one node. Parts are
+//! length-prefixed, so different lists of parts never produce the same input.
 
 use std::hash::Hasher as _;
 
@@ -42,7 +42,7 @@ impl KeyHash {
         Self { high, low }
     }
 
-    /// The half that selects the slot and the shard (a separately locked part of the store).
+    /// The half that selects the slot and the shard.
     #[must_use]
     pub const fn high(self) -> u64 {
         self.high

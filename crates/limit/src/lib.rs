@@ -1,10 +1,12 @@
 //! Rate limit policies, algorithms and the counter store.
 //!
+//! The glossary in the manual defines terms such as slot, series, owner and standby.
+//!
 //! The crate is pure: callers pass in the time as [`Nanos`] of one monotonic clock. It depends on no clock, I/O, async
 //! runtime or serde, and contains no wire formats or cluster code.
 //!
-//! A *check* asks whether a request may proceed. A [`Policy`] selects the limits that apply and hashes their keys, the
-//! [`Store`] on the node that owns each key returns a [`Verdict`], and a [`Decision`] combines the verdicts.
+//! A [`Policy`] selects the limits that apply to a check and hashes their keys, the [`Store`] on the node that owns
+//! each key returns a [`Verdict`], and a [`Decision`] combines the verdicts.
 
 #![warn(
     clippy::arithmetic_side_effects,

@@ -1,9 +1,7 @@
-//! Receipts, which record what a check charged, and the [`Action`]s that a client can take on one after its request has
-//! run: refund the cost, correct it, report a failure or release the concurrency permits.
+//! Records what a check charged, so that a client can take an [`Action`] after its request has run.
 //!
 //! A receipt is sealed with the cluster's key and returned in the response's `id` field, so any node can act on it
-//! without having remembered the check. It is valid while a charge may still count, for at most one hour. The *entry
-//! node* is the node that received the check, and a *boot* is a number that identifies one run of a node's process.
+//! without having remembered the check. It is valid while a charge may still count, for at most one hour.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Derives the attributes of an HTTP request, which are the named values that limits match on and count by.
+//! Derives the attributes of an HTTP request.
 //!
 //! Every request gets `ip`, `method`, `path` and `host`, and those `header.NAME`, `query.NAME` and `cookie.NAME`
 //! attributes that its policy uses. Of repeated values, the first counts by default.

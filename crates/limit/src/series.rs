@@ -5,7 +5,7 @@
 //! version with each change. Every store keeps the highest version of each series, so reordered and repeated deliveries
 //! give the same state. If A's series holds 4 and B's holds 5, checks are decided on their *total*, 9.
 //!
-//! To bound the number of series, a store may *compact* two old ones: it replaces them with their sum.
+//! To bound the number of series, a store may compact two old ones: it replaces them with their sum.
 //!
 //! Nodes share no clock, so times in a series are on its writer's monotonic clock. The sender attaches that clock's
 //! reading. If a series sent at 100 s arrives when the local clock reads 530 s, its *clock offset* is 430 s, and its
@@ -19,8 +19,8 @@ use crate::{key::KeyHash, rule::Algorithm, units::Nanos};
 /// The id that tells a counter's series apart. One node at a time writes under it.
 ///
 /// A node begins the series of many keys under one id, say 7. When it hands those keys off to another node, that node
-/// may *continue* the series: it writes the next versions, still under 7. The first node takes a new id, as it also
-/// does after losing its counts. Its new series then cannot overwrite the old ones, which other nodes still hold.
+/// may continue the series: it writes the next versions, still under 7. The first node takes a new id, as it also does
+/// after losing its counts. Its new series then cannot overwrite the old ones, which other nodes still hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriterId(u64);
 

@@ -1,4 +1,4 @@
-//! Sets of slots (the 65,536 partitions of the key space), as a bitmap with one word for each *shard* of 64 slots.
+//! Sets of slots, as a bitmap with one word for each shard of 64 slots.
 //!
 //! A node keeps several sets for each peer, and in a large cluster each has only a few slots. Such a set stores
 //! just its non-zero words, so memory and time follow its size. A large set takes 8 KiB.
@@ -338,7 +338,6 @@ fn slots_in(shard: usize, mut word: u64) -> impl Iterator<Item = SlotId> {
             return None;
         }
         let lowest_bit = usize::try_from(word.trailing_zeros()).ok()?;
-        // Clears that bit.
         word &= word.wrapping_sub(1);
         let slot = u16::try_from(first_slot.saturating_add(lowest_bit)).ok()?;
         Some(SlotId::new(slot))

@@ -1,10 +1,10 @@
 //! The counter store: all counters of a node within a fixed memory budget.
 //!
-//! A key hashes to one of 65,536 *slots*, and 64 consecutive slots form a *shard* with its own lock. No counter is used
+//! A key hashes to one of 65,536 slots, and 64 consecutive slots form a *shard* with its own lock. No counter is used
 //! outside that lock, so an eviction or a transfer to another node cannot lose an update (guarantee P1).
 //!
 //! Stores also send their counts to each other. Say this store has admitted 7 units for a key, and node B admitted 2
-//! while the link was down. The counts of one store are called a *series*, and a key can use three kinds of record:
+//! while the link was down. A key can use three kinds of record:
 //!
 //! - A *foreign series* is a read-only copy of another store's series, here B's 2 units.
 //! - The *total* is this store's own counts plus the foreign series, here 9. Checks are decided on the total.
@@ -164,7 +164,6 @@ pub struct Store {
     budget: Arc<Budget>,
     unix_origin: AtomicU64,
     next_permit: AtomicU64,
-    /// The shard at which the next `sweep` starts.
     sweep_cursor: AtomicUsize,
     /// The shard at which the next [`Store::compact`] starts.
     compact_cursor: AtomicUsize,

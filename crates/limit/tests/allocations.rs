@@ -1,5 +1,6 @@
-//! A check of a known key allocates nothing. A binary of its own, since it counts what the whole
-//! process allocates.
+//! A check of a known key allocates nothing.
+//!
+//! This test has its own binary, because it counts the allocations of the whole process.
 
 #![allow(clippy::expect_used, reason = "a test may panic")]
 

@@ -1,16 +1,14 @@
-//! Decides how long compaction waits for an *absent* node: a member that disappeared without leaving, and may still be
-//! running behind a partition.
+//! Decides how long compaction waits for an absent node.
 //!
-//! Say that A disappears and B takes over its counters. A counter has one record for each node that has charged it,
-//! and the second record costs memory. To *compact* them, B adds its counts to A's record and writes that record from
-//! then on. If A is still running, both nodes write the record, and one overwrites the other. So B *awaits* A, until a
+//! Say that A disappears and B takes over its counters. To compact them, B adds its counts to A's series and continues
+//! it. If A is still running, both nodes write the series, and one overwrites the other. So B *awaits* A, until a
 //! member appears with A's id (A is back) or with A's address (A has stopped).
 //!
 //! If neither happens, B eventually *presumes* that A has stopped:
 //!
 //! - after an hour, or earlier if B's store is short of memory;
-//! - after 24 hours if A is on the majority side of a partition. That side starts to write the minority's records
-//!   after an hour. Only one side may do so, so the minority holds back for much longer.
+//! - after 24 hours if A is on the majority side of a partition. That side starts to write the minority's series after
+//!   an hour. Only one side may do so, so the minority holds back for much longer.
 //!
 //! A presumption can be wrong, so A's entry stays. If the same process returns, B warns that counts may be lost.
 //! A node sends its entries to each peer that connects, so that they outlast a rolling restart.

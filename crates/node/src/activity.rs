@@ -1,6 +1,4 @@
-//! Wakes the maintenance task, which sleeps while the node is idle, and shares the slack that it measures.
-//!
-//! *Slack* is the time that an overloaded node adds to its timeouts, so that it does not blame peers for its own delay.
+//! Wakes the maintenance task, which sleeps while the node is idle, and shares the timeout slack that it measures.
 
 use std::{
     pin::pin,

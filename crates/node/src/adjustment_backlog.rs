@@ -1,4 +1,4 @@
-//! The *backlog*: a bounded queue of the adjustments (changes to counters, such as refunds) that await another try.
+//! Queues the adjustments that await another try, in a bounded *backlog*.
 //!
 //! Say that this node must send a refund to node B, which has the counter. B may be unknown or busy, or may reject the
 //! refund. The refund then waits here, and a background task retries it through [`AdjustmentBacklog::offer_each`].
@@ -62,7 +62,6 @@ impl BacklogRoom {
 
 #[derive(Debug)]
 pub(crate) struct QueuedAdjustment {
-    /// The adjustment itself, with its expiry.
     pub(crate) envelope: AdjustmentEnvelope,
     pub(crate) queued_at: Nanos,
     pub(crate) rejection: Option<Rejection>,

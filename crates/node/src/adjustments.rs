@@ -1,7 +1,7 @@
-//! Delivers an *adjustment*, a change to a counter outside a check, and reads the counter's new state.
+//! Delivers an adjustment, and reads the counter's new state.
 //!
-//! Say that a client asks node A for a refund, and that node B is the *owner* of the key: B has the key's counter. A
-//! sends B the adjustment, reads the counter from B, and responds to the client. A may also be the owner itself.
+//! Say that a client asks node A for a refund, and that node B owns the key. A sends B the adjustment, reads the
+//! counter from B, and responds to the client. A may also be the owner itself.
 //!
 //! If A cannot deliver the adjustment now, A puts it into the *backlog*, a bounded queue that [`Adjuster::run`]
 //! retries. That takes a place in the queue, which the caller must have reserved beforehand. The reservation is called
@@ -126,8 +126,7 @@ impl Adjuster {
         }
     }
 
-    /// Returns the current routes. If this node has just become the owner, it first waits for the *handoff*, in which
-    /// the previous owner sends it the counter.
+    /// Returns the current routes. If this node has just become the owner, it first waits for the handoff.
     async fn routes_after_handoff(&self, deadline: Nanos, counter: Ask) -> Arc<Routes> {
         if self.local.slot_state(&[counter]) == SlotState::Awaiting {
             self.local.await_handoff(&[counter], deadline).await;

@@ -1,4 +1,4 @@
-//! Starts a check (one rate-limit request) on the node that received it from the client.
+//! Starts a check on its entry node.
 //!
 //! The [`Checker`] gives the check an id and a deadline, has the [`Pipeline`] decide it, and records the result for the
 //! hot-key report and for tracing. Say that a client's check falls under two limits, one per user and one per address:
@@ -117,7 +117,7 @@ pub(crate) struct Checker {
     traffic: Arc<Traffic>,
     spans: Arc<Spans>,
     clock: TokioClock,
-    /// This run of the process. With `next_number`, it makes the id of a check unique.
+    /// With `next_number`, it makes the id of a check unique.
     boot: BootId,
     /// The time from the start of a check to its deadline.
     longest_wait: Nanos,

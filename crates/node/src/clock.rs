@@ -47,7 +47,6 @@ pub struct TokioClock {
     start: Instant,
     /// Shared by all clones.
     unix_millis_at_origin: Arc<AtomicU64>,
-    /// Whether its wall time is the system's.
     is_system: bool,
 }
 

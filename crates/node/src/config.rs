@@ -17,7 +17,7 @@ pub struct NodeConfig {
     pub hash_key: HashKey,
     /// This node's name, stable over restarts.
     pub node: NodeId,
-    /// The node's share of the slots (the partitions of the key space), relative to other nodes. At least 1.
+    /// The node's share of the slots, relative to other nodes. At least 1.
     pub weight: u8,
     /// The address that gossip advertises to peers. The socket itself is in [`Surroundings`].
     pub peer_address: SocketAddr,
@@ -112,8 +112,8 @@ pub enum ControlHost {
 
 /// A node's timeouts.
 ///
-/// A check is forwarded to its key's *owner*. If that times out, it goes to the *standby*, which
-/// has a replica. If that times out too, this node decides. All of it fits in one deadline.
+/// A check is forwarded to its key's owner. If that times out, it goes to the standby, which has a replica. If that
+/// times out too, this node decides. All of it fits in one deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
     /// The maximum time to answer a check.

@@ -4,8 +4,8 @@
 //! counts from zero and admits too much. The owner still answers, but marks the response. Counts can be missing because
 //! they are still on a disk, because another node is counting the same key, or because all their copies were lost.
 //!
-//! A *standby* decides on its replica when the owner does not respond. Its response is also degraded if the replica is
-//! incomplete or the owner seems to be running. [`standby`] decides that.
+//! A standby's response is degraded in those cases, and also if the replica is incomplete or the owner seems to be
+//! running. [`standby`] decides that.
 //!
 //! On a healthy node the test costs four atomic reads.
 
@@ -30,7 +30,7 @@ pub(crate) struct Degradation {
     cluster_size_if_minority: AtomicUsize,
     /// Until this instant, other nodes may be deciding any of this node's keys.
     contested_until: AtomicU64,
-    /// The slots (partitions of the key space) that have lost all copies of their counters.
+    /// The slots that have lost all copies of their counters.
     pub(crate) lost: Arc<LostSlots>,
     /// The rules by which [receipt counters](Self::is_receipt_rule) are recognised.
     pub(crate) receipt_rules: OnceLock<Vec<Rule>>,
@@ -43,7 +43,6 @@ pub(crate) struct Degradation {
 }
 
 impl Degradation {
-    /// Whether a decision on the key and rule of `ask` is degraded.
     #[inline]
     pub(crate) fn is_degraded(&self, now: Nanos, ask: &Ask) -> bool {
         if self.is_recovery_incomplete() && self.is_affected_by_recovery(&ask.rule) {
@@ -106,7 +105,7 @@ impl Degradation {
         }
     }
 
-    /// Whether this is the rule of the internal counters that record which *receipts* (refund tokens) have been used.
+    /// Whether this is the rule of the internal counters that record which receipts have been used.
     ///
     /// If such a count is too low, a receipt could work twice, so a refund waits while that counter is degraded. Only a
     /// restore in progress ends soon enough to wait for. The other causes can last minutes, so they do not degrade

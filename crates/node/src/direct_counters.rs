@@ -313,7 +313,6 @@ struct Finished {
     state: CounterState,
 }
 
-/// An operation that has started.
 enum Started {
     Finished(Finished),
     /// A check on its way to a remote owner. Later checks of its key follow on the same stream, and cannot overtake it.

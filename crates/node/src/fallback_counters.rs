@@ -1,7 +1,7 @@
-//! Fallback counters, on which a node decides a check when the key's *owner*, the node that normally decides, cannot.
+//! Decides a check on this node's fallback counters when neither the key's owner nor its standby can.
 //!
-//! Say that node A cannot reach a key's owner B, nor the node that keeps B's replica. A must still answer its client,
-//! so A counts the key by itself. When B is reachable again, A takes those counts out and reports them to B.
+//! Say that node A cannot reach a key's owner B, nor the key's standby. A must still answer its client, so A counts the
+//! key by itself. When B is reachable again, A takes those counts out and reports them to B.
 //!
 //! A limit also falls back when all nodes are stopping, so that no key has an owner. And it can be set to fall back on
 //! the minority side of a partition. In each case, the limit's [`Fallback`] setting says how to decide:
@@ -86,11 +86,11 @@ impl FallbackCounters {
         adjustment.is_rollback() && self.counters.adjust(now, ask, Change::Refund)
     }
 
-    /// Takes the counters in `slots` (partitions of the keys) out of the store, so that the caller can report them to
-    /// their owner or save them. Appends one [`Series`] per counter to `out`.
+    /// Takes the counters in `slots` out of the store, so that the caller can report them to their owner or save them.
+    /// Appends one [`Series`] per counter to `out`.
     ///
-    /// The store is emptied one shard (a group of slots under one lock) at a time. Once `out` has gained `max_series`
-    /// entries, the remaining slots are skipped. Returns the skipped slots.
+    /// The store is emptied one shard at a time. Once `out` has gained `max_series` entries, the remaining slots are
+    /// skipped. Returns the skipped slots.
     pub(crate) fn withdraw(
         &self,
         now: Nanos,
@@ -99,7 +99,6 @@ impl FallbackCounters {
         out: &mut Vec<Series>,
     ) -> SlotSet {
         let mut skipped = SlotSet::new();
-        // A `NodeMutant` is a deliberate bug that only tests switch on.
         if !self.in_use.load(Ordering::Relaxed) || NodeMutant::FallbackNotReported.is_active() {
             return skipped;
         }

@@ -3,7 +3,7 @@
 //! One task, the `driver`, owns the gossip library (foca), the membership and the join procedure. The *data plane* (the
 //! code that serves checks) reaches it through [`Control`]. Gossip packets are datagrams on dedicated QUIC connections.
 //!
-//! A node is in one of three *phases*, and owns *slots* (key partitions) only while it is active:
+//! A node is in one of three phases, and owns slots only while it is active:
 //!
 //! | Phase | The node | Until the data plane calls |
 //! | --- | --- | --- |
@@ -273,7 +273,6 @@ impl Control {
 /// An input of the control task from its handle, [`Control`].
 #[derive(Debug)]
 enum Command {
-    /// Fetch a member's list of members.
     FetchMemberList(NodeId),
     /// Rejoin under a new identity.
     Rejoin,
@@ -282,7 +281,6 @@ enum Command {
     /// The counters that this node will own have arrived, for this view of the membership. If the view is still the
     /// latest, a joining node may become active.
     CountersReceived(ViewStamp),
-    /// Enter the leaving phase.
     StartLeaving(oneshot::Sender<()>),
     /// Announce the departure and stop.
     Depart(oneshot::Sender<()>),
@@ -303,7 +301,6 @@ struct ConnectionRef {
     node: NodeId,
 }
 
-/// A peer's request for this node's member list.
 #[derive(Debug)]
 struct MemberListRequest {
     source: ConnectionRef,

@@ -11,7 +11,7 @@
 //! | [`connection`] | Dial the peer, and replace old connections |
 //! | [`session`] | Run the tasks of one connection; read the peer's replies and dispatch them |
 //! | [`requests`] | Send checks and reads, and complete or time out each |
-//! | [`send_adjustments`] | Deliver *adjustments*: later changes to a counter, such as refunds |
+//! | [`send_adjustments`] | Deliver adjustments |
 //! | [`late_replies`] | Undo what the peer charged for a check that had timed out |
 //! | [`announcer`] | Tell the peer this node's status, overrides and switches |
 //! | [`health`] | Track the peer's silence; ping it, and resend what it has missed |

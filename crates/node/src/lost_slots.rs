@@ -1,14 +1,14 @@
-//! Tracks the *slots* (groups of keys) that have lost every copy of their counters, so that responses say `degraded`.
+//! Tracks the slots that have lost every copy of their counters, so that responses say `degraded`.
 //!
 //! Say that A owns a slot and crashes before its standby B has copied it. The slot's counts restart from zero, and
-//! clients must be told. B detects this and announces a `Loss`, which names A's *boot* (run of its process) and the
-//! slots. Every member records the loss, because the slots may move. Responses for those slots are then marked as
-//! degraded for the limit's window, but for at most [`MARKED_FOR`].
+//! clients must be told. B detects this and announces a `Loss`, which names A's boot and the slots. Every member
+//! records the loss, because the slots may move. Responses for those slots are then marked as degraded for the limit's
+//! window, but for at most [`MARKED_FOR`].
 //!
 //! If A was only partitioned, it returns with its counters, which cancels the loss. A peer that missed the return would
 //! keep announcing the loss. So a node that sees A rejoin announces a *retraction*: a `Loss` without slots, which
-//! overrides the original. A's *generation* jumps each time it rejoins, which tells one loss of A from the next. It
-//! also rises by one with each change of phase, so two nodes may announce the same crash with different generations.
+//! overrides the original. A's generation jumps each time it rejoins, which tells one loss of A from the next. It also
+//! rises by one with each change of phase, so two nodes may announce the same crash with different generations.
 //!
 //! The table and a status message have room for 32 losses. Further ones are combined in one *overflow* loss, which has
 //! all their slots and the age of the newest. No member's return cancels it, so it may mark too much but never too
@@ -303,7 +303,7 @@ impl Entry {
 /// have, and reports such a slot as lost if it does not have them. When member A disappears, this node is expected to
 /// have:
 ///
-/// - the slots that A owned and of which this node was the *standby*, the member that keeps the replica;
+/// - the slots that A owned and of which this node was the standby;
 /// - the slots that A owned and this node now owns, if their standby has disappeared too;
 /// - the slots that A was about to hand off to this node.
 ///

@@ -81,7 +81,6 @@ pub struct Node {
     fallback: Arc<FallbackCounters>,
     /// Decides clients' checks, here or by forwarding them.
     pub(crate) checker: Arc<Checker>,
-    /// Serves the requests of peers.
     pub(crate) server: Arc<PeerServer>,
     statuses: Arc<StatusBoard>,
     /// The overrides, blocks and switches.
@@ -274,7 +273,7 @@ impl Node {
         self.control.changes()
     }
 
-    /// Whether this node is neither joining nor leaving, and so is assigned slots (groups of keys).
+    /// Whether this node is neither joining nor leaving, and so is assigned slots.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.view().phase() == Phase::Active

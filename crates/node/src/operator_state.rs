@@ -1,4 +1,4 @@
-//! This node's copy of the *operator state*: the overrides, blocks and switches of the whole cluster.
+//! Holds this node's copy of the operator state, and publishes its changes to checks.
 //!
 //! The replicated map is the truth. Each change to it is *published*, under the map's lock, to what checks read: the
 //! index of overrides and the switch board. `override_edits` changes the map's overrides,
@@ -47,8 +47,8 @@ use crate::{
 /// The ids of the switches' entries in the map.
 const KILL_ID: u64 = 0;
 const SHADOW_ID: u64 = 1;
-/// An entry's version includes the *boot id*, which identifies one run of the node that wrote it. Older releases drop
-/// that id when they pass a switch on. Every switch therefore uses this id, so that its version survives the trip.
+/// An entry's version includes the boot id of the node that wrote it. Older releases drop that id when they pass a
+/// switch on. Every switch therefore uses this id, so that its version survives the trip.
 const SWITCH_BOOT: u64 = 0;
 /// The most overrides that expire in one call, to keep it short. Checks ignore expired overrides that remain.
 const MAX_EXPIRED_AT_ONCE: usize = 2_000;
@@ -97,8 +97,7 @@ pub struct OverridesReport {
     pub overrides: usize,
     /// Those that do not fit this node's policies, and so do not apply.
     pub inactive: usize,
-    /// Those whose *mask*, the stored hash of a credential, may no longer match, because a reload changed
-    /// `ignore_case` or `trim`.
+    /// Those whose mask may no longer match, because a reload changed `ignore_case` or `trim`.
     pub stale_masks: usize,
     /// Removed and expired overrides that the node remembers.
     pub tombstones: usize,

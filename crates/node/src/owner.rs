@@ -1,14 +1,12 @@
 //! Decides checks on this node's own counters, as their owner or as their standby.
 //!
-//! Keys map to *slots*. The placement gives each slot an *owner*, which should decide its checks, and a *standby*,
-//! which keeps a replica and decides if the owner does not respond. When the placement changes, a *handoff* moves the
-//! slot: the old owner stops deciding and sends its last changes, the *final delta*, to the new owner.
+//! In a handoff, the old owner stops deciding and sends its last changes, the *final delta*, to the new owner.
 //!
 //! A slot's [`SlotState`] says what this node does with the slot's checks:
 //!
 //! | State | Meaning | A check goes to |
 //! | --- | --- | --- |
-//! | `Held` | this node *holds* the slot: it has the live counters | `try_decide` |
+//! | `Held` | this node holds the slot | `try_decide` |
 //! | `Awaiting` | this node is the new owner, and the final delta has not arrived | `await_handoff` |
 //! | `Overdue` | a check has timed out in that wait, so this node uses the counts that it has | `try_decide` |
 //! | `HandedOff`, `NotHeld` | another node decides | that node; if it fails, the standby's `decide_on_replica` |
@@ -17,7 +15,7 @@
 //! in `Held` and `Overdue`, and otherwise *closed*. `try_decide` tests that flag under the same lock as the charge, and
 //! so no charge can miss the final delta. During a handoff, the flag and the [`SlotState`] can briefly disagree.
 //!
-//! A decision is *degraded* if it is possibly inexact. [`Degradation`] has the conditions.
+//! [`Degradation`] decides whether a decision is degraded.
 
 mod handoff_driver;
 mod handoff_pacing;
@@ -65,14 +63,13 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct LocalNode {
     pub(crate) node: NodeId,
-    /// Identifies this run of the process.
     pub(crate) boot: BootId,
     pub(crate) clock: TokioClock,
     pub(crate) store: Store,
     pub(crate) slot_states: Arc<SlotStates>,
     /// Moves slots to and from other nodes.
     pub(crate) handoff: HandoffDriver,
-    /// Sends changes to the *followers*: the nodes that keep replicas.
+    /// Sends changes to the followers.
     pub(crate) replicator: Arc<Replicator>,
     /// The slots in which this node has counted in the owner's place. It must *report* (send) those counts to the
     /// owner.
@@ -91,7 +88,7 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    /// All slots are closed until a view (a snapshot of the membership) assigns them to this node.
+    /// All slots are closed until a view assigns them to this node.
     pub(crate) fn new(
         config: &NodeConfig,
         boot: BootId,
@@ -314,7 +311,7 @@ impl LocalNode {
     }
 }
 
-/// Statistics on one node's replication and handoffs. A *series* is the counts that one node has made for one key.
+/// Statistics on one node's replication and handoffs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaReport {
     /// Slots that this node owns and whose final delta has not arrived.

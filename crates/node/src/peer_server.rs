@@ -6,7 +6,7 @@
 //! `Pull` into a transfer of the operator state.
 //!
 //! Invariants:
-//! - INV-ONE-OWNER: this node decides as owner only in slots that it *holds*: it has taken over their counters.
+//! - INV-ONE-OWNER: this node decides as owner only in slots that it holds.
 //! - INV-LATE-COUNTS-NOTHING: a request that waited through a pause of this process is rejected.
 //! - INV-DECIDED-ONCE: a duplicate request gets the original verdicts.
 //! - A stream whose first frame is not a valid hello is closed.

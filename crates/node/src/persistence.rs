@@ -1,5 +1,6 @@
-//! Saves a node's counters to a [`Storage`], and restores them after a restart. This file has the public settings and
-//! types; [`Persister`] runs the parts below.
+//! Saves a node's counters to a [`Storage`], and restores them after a restart.
+//!
+//! This file has the public settings and types; [`Persister`] runs the parts below.
 //!
 //! While the node runs:
 //!

@@ -1,5 +1,7 @@
-//! The state that persistence shares with replication and with the check path: changed counters on their way to the
-//! disk, saved counters on their way back after a restart ([`Staging`]), and the progress of each member's restart.
+//! Holds the state that persistence shares with replication and with the check path.
+//!
+//! That is the changed counters on their way to the disk, the saved counters on their way back after a restart
+//! ([`Staging`]), and the progress of each member's restart.
 
 mod journal;
 mod status_exchange;
@@ -41,7 +43,7 @@ impl PersistenceState {
 /// Holds the counters that a restarted node has read from disk, until they have reached their current owners.
 ///
 /// They stay apart from the live store because they may be stale: another node may have taken over a key and reset it.
-/// Each *slot* (partition of the keys) that is worth restoring leaves in three steps:
+/// Each slot that is worth restoring leaves in three steps:
 ///
 /// 1. Recovery calls [`Staging::release`], for a few slots at a time so that checks run in between.
 /// 2. Replication sends the slot's counters to their owner ([`Staging::export`]). If this node is the owner, it moves

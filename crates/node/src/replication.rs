@@ -1,13 +1,13 @@
-//! Replication: the tasks that copy the counters of *slots* (fixed parts of the key space) between nodes.
+//! Runs the tasks that copy counters between nodes.
 //!
 //! A node subscribes to a peer's slots on one stream (`follower_task`), and the peer serves the other end
 //! (`source_task`). This file has the three jobs that run on timers instead:
 //!
 //! - It queues changed counters for the peers that subscribe to them.
 //! - It sends *reports*, which give a slot's owner the counts that this node made while the owner was unreachable.
-//! - It fires the timeouts of *handoffs*, which move a slot to a new owner. The same task activates a joining node.
+//! - It fires the timeouts of handoffs. The same task activates a joining node.
 //!
-//! Unreported counts can be in three places. A report sends them as *series*, each one node's part of a counter.
+//! Unreported counts can be in three places.
 //!
 //! | Place | How the counts got there | Sending them |
 //! | --- | --- | --- |

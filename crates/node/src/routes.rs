@@ -1,5 +1,4 @@
-//! Routing: finds the link (the managed connection) to a slot's owner, or to its *standby*, which keeps a replica and
-//! decides when the owner fails. Also broadcasts this node's status to all peers.
+//! Finds the link to a slot's owner or standby, and broadcasts this node's status to all peers.
 //!
 //! [`Routes`] is a snapshot of the membership view with a link to each other member. It is replaced as a whole, so a
 //! check never sees half of a membership change.
@@ -115,7 +114,7 @@ impl Routes {
         self.view.placement.owner(slot)
     }
 
-    /// The current run of the process of a slot's owner.
+    /// The current boot of a slot's owner.
     pub(crate) fn owner_boot(&self, slot: SlotId) -> Option<BootId> {
         self.view.boot_of(self.owner(slot)?)
     }

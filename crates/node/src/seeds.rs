@@ -1,4 +1,4 @@
-//! The DNS resolver for the names of seeds: the configured addresses at which a node looks for other members.
+//! Resolves the DNS names of seeds.
 //!
 //! The caller provides the resolver, so that the simulator can use its own.
 

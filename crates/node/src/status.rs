@@ -4,11 +4,11 @@
 //! - the sender's release, its zone and the CAs that it trusts;
 //! - *losses*: slots whose counters have lost every copy;
 //! - *absences*: former members that may still be running;
-//! - if the sender is in a minority, the *voters* (members that count towards a majority) that it cannot reach;
+//! - if the sender is in a minority, the voters that it cannot reach;
 //! - *forgotten* voters: those that an operator has told the cluster to stop counting;
 //! - the members that are joining, so that newcomers learn of each other.
 //!
-//! A status is valid only for the *boot* (one run of a node process) that sent it.
+//! A status is valid only for the boot that sent it.
 
 use std::{
     collections::BTreeMap,

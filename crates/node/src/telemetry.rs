@@ -1,5 +1,4 @@
-//! Observability: metrics, traffic history, hot keys and the aliases by which masked ones are looked up, memory
-//! warnings, trace spans, and a throttle for repeated log lines.
+//! Observability: metrics, traffic history, hot keys, memory warnings, trace spans and a throttle for log lines.
 
 pub(crate) mod hot_keys;
 pub(crate) mod memory_warnings;

@@ -1,5 +1,4 @@
-//! The immutable snapshot of the cluster that the control task publishes and checks read: the members, and the
-//! *placement*, which assigns each slot (a fixed part of the key space) to an active member.
+//! The immutable snapshot of the members and the placement, which the control task publishes and checks read.
 
 use std::sync::Arc;
 
@@ -24,7 +23,7 @@ pub struct View {
 }
 
 impl View {
-    /// The boot (one run of a node process) of an active member; `None` for this node or an unknown member.
+    /// The boot of an active member; `None` for this node or an unknown member.
     pub(crate) fn boot_of(&self, member: MemberIndex) -> Option<BootId> {
         Some(self.peer(self.placement.member(member)?)?.boot)
     }

@@ -1,7 +1,7 @@
 //! Combines the verdicts of a check's limits into one result, and lists the charges to roll back.
 //!
-//! A *group* is the limits that one node decides atomically. If an enforced limit refuses,
-//! the group charges nothing. If a *shadow* (unenforced) limit refuses, only it goes uncharged.
+//! A *group* is the limits that one node decides atomically. If an enforced limit refuses, the group charges nothing.
+//! If a shadow limit refuses, only it goes uncharged.
 //!
 //! INV-REFUSAL-KEEPS-NOTHING (P4 in `docs/guide/guarantees.md`): if an enforced limit refuses, exactly the charges that the
 //! check's other groups made are listed for rollback.
@@ -20,7 +20,7 @@ pub struct LimitVerdict {
     pub decided_by: DecidedBy,
     /// The node that decided.
     pub node: NodeId,
-    /// The *boot* of that node: the id of the process run that decided.
+    /// The boot of the node that decided.
     pub boot: u64,
     /// Whether counts may have been missing from the decision.
     pub degraded: bool,

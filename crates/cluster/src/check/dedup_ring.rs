@@ -1,4 +1,4 @@
-//! Deduplication of forwarded checks: an owner remembers its recent verdicts by request number.
+//! Deduplicates forwarded checks: an owner remembers its recent verdicts by request number.
 //!
 //! INV-DECIDED-ONCE: the owner decides each request number of a *caller* (one link from one run of a forwarding node)
 //! at most once. It keeps verdicts for two check deadlines, after which the caller no longer retries. A rejection for
@@ -53,7 +53,6 @@ impl DedupRing {
     /// The verdicts recorded for this request, if they are still kept.
     #[must_use]
     pub fn verdicts(&self, number: u64) -> Option<&[Verdict]> {
-        // A deliberate bug that only tests can switch on.
         if sabotage::is(Sabotage::RepeatDecidedTwice) {
             return None;
         }
@@ -80,7 +79,7 @@ impl DedupRing {
         is_late || self.find(number).is_some_and(is_rejection)
     }
 
-    /// Marks a recorded decision as *degraded* (made with counts possibly missing), so that a retry reports the same.
+    /// Marks a recorded decision as degraded, so that a retry reports the same.
     pub fn mark_degraded(&mut self, number: u64) {
         let entry = self.entry_for_mut(number);
         if let Some(entry) = entry.filter(|entry| entry.number == Some(number)) {

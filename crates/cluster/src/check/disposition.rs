@@ -1,7 +1,7 @@
-//! What the receiver of a forwarded check does: decide it, wait for a handoff, relay it or reject it.
+//! Chooses what the receiver of a forwarded check does: decide it, wait for a handoff, relay it or reject it.
 //!
-//! A node that *holds* the check's *slots* (key partitions) has their live counters and decides. A node that awaits
-//! their handoff waits. Any other node acts by whether it was addressed as owner or as *standby* (the owner's replica):
+//! The holder of the check's slots decides. A node that awaits their handoff waits. Any other node acts by whether it
+//! was addressed as owner or as standby:
 //!
 //! | Addressed as | Can relay | Cannot relay, or the relay fails |
 //! | --- | --- | --- |
@@ -11,7 +11,7 @@
 //! A node that has handed the slots off (`SlotState::HandedOff`) relays to their recipient. A node that has waited
 //! too long for the handoff (`SlotState::Overdue`) decides as the owner, with the counts of its replica.
 //!
-//! No node relays a relayed check, so the longest path is entry node (which the client asked), standby, owner.
+//! No node relays a relayed check, so the longest path is entry node, standby, owner.
 
 use tollgate_limit::{Nanos, NodeId};
 
@@ -32,7 +32,7 @@ pub enum AskedAs {
     Relayed,
 }
 
-/// The slots' owner in this node's *placement* (its map from slots to members), and this node's connection to it.
+/// The slots' owner in this node's placement, and this node's connection to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnerStatus {
     /// The owner.
@@ -139,7 +139,6 @@ impl SlotState {
 /// Whether a standby should try the owner first: the owner is reachable, and half the time left is enough to ask.
 fn may_relay(owner: &OwnerStatus, now: Nanos, until: Nanos) -> bool {
     let has_time = standby_relay_deadline(now, until).saturating_sub(now) >= LEAST_TIME_TO_ASK;
-    // A `Sabotage` is a deliberate bug that only tests can switch on.
     owner.is_usable && has_time && !sabotage::is(Sabotage::StandbyNeverRelays)
 }
 

@@ -1,4 +1,4 @@
-//! Fallback: how a node decides a client's check when neither the key's owner nor its replica (the *standby*) responds.
+//! Decides a check when neither the key's owner nor its standby responds.
 //!
 //! [`substitute_for`] applies the limit's `fallback` setting. `LocalFull` enforces the whole limit on this node, and
 //! `LocalFair` the limit divided by the number of members. `Allow` admits but still counts, and `Deny` refuses.

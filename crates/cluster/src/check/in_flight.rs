@@ -1,4 +1,4 @@
-//! The forwarded checks that await one peer's response, with a single timer for all their deadlines.
+//! Times out the forwarded checks that await one peer's response, with a single timer for all their deadlines.
 //!
 //! Request numbers are dense and increasing, so requests are stored in a ring indexed by number.
 //! Deadlines mostly arrive in order and go into a FIFO queue; the few that do not go into a heap. With

@@ -1,4 +1,4 @@
-//! The negative cache: a node repeats recent refusals itself, so a flooded key does not overload the node that owns it.
+//! Decides when an entry node repeats a recent refusal itself, so that a flooded key does not overload its owner.
 //!
 //! Say that owner B refuses a cost of 2 with "retry in 300 ms". Capacity returns only with time, so for those 300 ms
 //! node A can refuse any cost of 2 or more without asking B. When the entry expires, A sends one check to B as a

@@ -1,7 +1,7 @@
-//! The plan of a check: its limits, grouped by the node that decides them.
+//! Plans a check: groups its limits by the node that decides them.
 //!
-//! The *entry node*, which received the check, first decides the limits that it owns. It then applies the `fallback`
-//! setting of each limit that has no owner. If none refuses, it sends the other limits to their owners in parallel.
+//! The entry node first decides the limits that it owns. It then applies the `fallback` setting of each limit that has
+//! no owner. If none refuses, it sends the other limits to their owners in parallel.
 //!
 //! Invariant: every applied limit is in exactly one group, and groups keep the order of the limits.
 
@@ -11,7 +11,7 @@ use tollgate_limit::{AppliedLimits, Mode, SlotId};
 /// Indices into a check's *applied limits* (the limits that match the request), in ascending order.
 pub type Indices = SmallVec<[usize; 2]>;
 
-/// Where a *slot* (a partition of the keys) is decided, as the entry node sees it.
+/// Where a slot is decided, as the entry node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// On this node.

@@ -67,7 +67,6 @@ impl ProvisionalCharges {
             bucket.deciding.load(Ordering::Acquire) > 0
                 || now.as_nanos() < bucket.until.load(Ordering::Relaxed)
         };
-        // `sabotage` is a deliberate bug that only tests can switch on.
         !sabotage::is(Sabotage::ProvisionalIsFinal) && self.bucket(key).is_some_and(is_charged)
     }
 

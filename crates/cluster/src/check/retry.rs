@@ -1,5 +1,4 @@
-//! What the *entry node* (which the client asked) does when a check that it forwarded to a key's owner fails: retry,
-//! fail over to the *standby* (the member with the replica), or fall back to deciding alone.
+//! Decides what the entry node does when a forwarded check fails: retry, fail over to the standby, or fall back.
 //!
 //! - After a timeout, a `TooLate` response or an open circuit breaker, it fails over at once.
 //! - After a lost connection, it resends once and then fails over.
@@ -24,7 +23,7 @@ pub const LEAST_TIME_TO_ASK: Nanos = Nanos::from_millis(1);
 /// Why a forwarded check returned no verdicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Failure {
-    /// The peer has a different *placement* (map from key slots to members). It counted nothing.
+    /// The peer has a different placement. It counted nothing.
     NotOwner,
     /// The request may have waited through a pause of the peer's process. The peer counted nothing.
     TooLate,

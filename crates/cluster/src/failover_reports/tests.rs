@@ -287,7 +287,6 @@ enum Step {
     Disconnect(bool),
     /// The slots change their owner.
     Move,
-    /// Sets whether sending fails.
     FailSends(bool),
 }
 

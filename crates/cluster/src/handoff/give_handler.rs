@@ -1,9 +1,6 @@
-//! The old owner's side of a handoff, which moves a *slot* (partition of the keys) to another node.
+//! Decides when this node *gives* a slot: stops deciding it, and sends its counters to the requester.
 //!
-//! The *view* (member list and placement) names each slot's *owner*, the node that should decide the slot's checks. The
-//! *holder* is the node that does decide them now. When the two differ, the owner asks for the slot with a `Take`
-//! message, and the holder may prompt that request with an `Offer`. To *give* a slot is to stop deciding it and to send
-//! its counters to the requester.
+//! The new owner asks for the slot with a `Take` message, and the holder may prompt that request with an `Offer`.
 //!
 //! Say that B asks this node for a slot. There are two cases:
 //!
@@ -41,7 +38,7 @@ const EXPIRY_PERIOD: Nanos = Nanos::from_millis(300);
 /// The most requesters, and the most pending requests. Further ones are ignored.
 const MAX_REQUESTERS: usize = 2 * MAX_MEMBERS;
 
-/// Stands for the *boot* (process run) of a requester that has no stream to this node and is not in the view.
+/// Stands for the boot of a requester that has no stream to this node and is not in the view.
 const UNKNOWN_BOOT: BootId = BootId(0);
 
 /// Borrows the parts of the handoff state machine that giving needs.

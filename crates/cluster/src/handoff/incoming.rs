@@ -1,4 +1,4 @@
-//! The new owner's side of a handoff: the *slots* (partitions of the keys) that this node waits for, and from whom.
+//! Tracks the new owner's side of a handoff: the slots that this node waits for, and from whom.
 //!
 //! This node sends `Take` to a *source*, a member that streams counters to it, and repeats it until `Final` says that
 //! the source has stopped deciding the slots.
@@ -19,7 +19,7 @@ pub const RETRY: Nanos = Nanos::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct Incoming {
-    /// The members to which this node has a stream, each with its *boot* (run of its process).
+    /// The members to which this node has a stream, each with its boot.
     connected: BTreeMap<NodeId, BootId>,
     /// Slots that this node owns and does not decide yet, by the member that must hand them off.
     awaited: SlotsByMember,

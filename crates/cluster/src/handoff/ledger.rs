@@ -1,8 +1,4 @@
-//! Records where each *slot* (partition of the keys) stands on this node, with one method for each transition.
-//!
-//! The placement names each slot's *owner*. The node that decides the slot's checks *holds* the slot. In a *handoff*,
-//! the owner asks the holder for the slot with a `Take` message. The holder stops deciding, and sends the counters and
-//! then `Final`. The owner starts deciding, and replies `Acked`.
+//! Records where each slot stands on this node, with one method for each transition.
 //!
 //! The ledger answers four questions about a slot:
 //!
@@ -143,7 +139,6 @@ impl Ledger {
         self.offered.subtract(slots);
         self.held_elsewhere.subtract(slots);
         self.transfers.record(now, recipient, boot, slots);
-        // A deliberate bug that only tests can switch on.
         if sabotage::is(Sabotage::DeleteBeforeAck) {
             self.undelivered.subtract(slots);
             self.output.push(HandoffAction::Forget(slots.clone()));

@@ -1,17 +1,10 @@
-//! Works out which member has the counters of each *slot* (partition of the keys) after the membership has changed.
+//! Works out which member has the counters of each slot after the membership has changed.
 //!
 //! A node that becomes a slot's owner must fetch the slot's counters, or its keys would start again from zero. No
-//! directory says where the counters are. So the node compares the *views* (member list and placement) from before and
-//! after the change. A peer *survives* the change if the same *boot* (run of its process) is in both views.
+//! directory says where the counters are. So the node compares the views from before and after the change. A peer
+//! *survives* the change if the same boot is in both views.
 //!
-//! A placement covers only the *active* members, not those that are joining or leaving. It gives each slot:
-//!
-//! - an *owner*;
-//! - a *standby*, which has a replica, and decides from it while the owner is unreachable;
-//! - a *successor*, which also has a replica, and would own the slot if the owner left. This is the standby, unless the
-//!   standby was chosen for being in another zone.
-//!
-//! This node searches in two steps:
+//! A placement covers only the active members. This node searches in two steps:
 //!
 //! 1. It tries the old owner, the old standby and the old successor, in that order, and picks the first that survives.
 //!    If it comes to itself first, it uses its own copy. A node that was not active tries only the old owner.

@@ -1,9 +1,7 @@
-//! Answers `Offer`s. With an offer, a member says: "I have counters of these *slots* (partitions of the keys), and I
-//! think that you are their owner." This node accepts by sending `Take`. The member then stops deciding the slots'
-//! checks, and sends the counters.
+//! Decides whether to accept an `Offer` from a member that has a slot's counters and takes this node for its owner.
 //!
-//! The answer depends on whether this node *owns* the slot in its *view* (member list and placement), and on whether it
-//! *holds* the slot, that is, already decides its checks:
+//! This node accepts by sending `Take`. The member then stops deciding the slot's checks, and sends the counters. The
+//! answer depends on whether this node owns the slot in its own view, and on whether it already holds the slot:
 //!
 //! | This node | Answer |
 //! | --- | --- |

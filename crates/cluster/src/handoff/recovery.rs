@@ -1,13 +1,12 @@
-//! Recovers handoffs of *slots* (partitions of the keys) whose other party has crashed, restarted or gone silent.
+//! Recovers handoffs of slots whose other party has crashed, restarted or gone silent.
 //!
-//! This node's *view* (member list and placement) names the *owner* of each slot. A *handoff* moves the slot's counters
-//! from a *source* to a *recipient*. The recipient then *opens* the slot: it starts deciding the slot's checks. If
-//! either party fails halfway, no node decides the slot, unless the other party acts.
+//! A handoff moves a slot's counters from a *source* to a *recipient*. The recipient then *opens* the slot: it starts
+//! deciding the slot's checks. If either party fails halfway, no node decides the slot, unless the other party acts.
 //!
 //! As the recipient, this node *awaits* the slot: it repeats its request until the source answers. If the source is
 //! gone, this node asks another member. If there is none to ask, it opens the slot with its own replica.
 //!
-//! As the source, this node keeps the counters for a while, and *relays* the slot's checks to the recipient. So it can
+//! As the source, this node keeps the counters for a while, and relays the slot's checks to the recipient. So it can
 //! undo the handoff. What it does depends on who owns the slot by then:
 //!
 //! | Problem | If this node owns the slot | If another node does |
@@ -45,7 +44,7 @@ pub(super) struct RecoveryHandler<'a> {
 }
 
 impl RecoveryHandler<'_> {
-    /// One *boot* (process run) of a member has left the view. Recovers the slots that were moving to or from it.
+    /// One boot of a member has left the view. Recovers the slots that were moving to or from it.
     pub(super) fn handle_member_gone(&mut self, member: &NodeId, boot: BootId) {
         self.give_up_on_source(member);
         // A newer boot of the member may already have taken slots. That handoff stands.
@@ -143,8 +142,8 @@ impl RecoveryHandler<'_> {
     ///
     /// 1. The first choice is a running member to which this node gave the slot earlier. Say that this node gave the
     ///    slot to B, later became the owner again, and asked C. If C is gone, B may never have passed the slot on.
-    /// 2. The second choice is the slot's *successor*, which would own the slot without this node. The successor may
-    ///    have received the slot from `gone`, or may have taken it over before this node became the owner.
+    /// 2. The second choice is the slot's successor, which would own the slot without this node. The successor may have
+    ///    received the slot from `gone`, or may have taken it over before this node became the owner.
     fn next_sources(&self, orphans: &SlotSet, gone: &NodeId) -> SlotsByMember {
         let mut sources = SlotsByMember::default();
         let Some(view) = self.view else {

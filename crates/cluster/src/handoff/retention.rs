@@ -1,4 +1,4 @@
-//! Decides when to drop the counters of *slots* (partitions of the keys) that this node no longer needs.
+//! Decides when to drop the counters of slots that this node no longer needs.
 
 use std::collections::VecDeque;
 

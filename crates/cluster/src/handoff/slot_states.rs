@@ -1,4 +1,4 @@
-//! The handoff state of every *slot* (partition of the keys). Checks read it, and a held slot costs one atomic load.
+//! Publishes the handoff state of every slot to checks. Reading a held slot costs one atomic load.
 //!
 //! Each slot has one 32-bit [`SlotWord`]. It has the [`SlotState`], the member to which checks are relayed (the
 //! *recipient*), and the member from which this node has a complete replica (the *source*). Members are stored as
@@ -14,7 +14,7 @@ use tollgate_wire::identity::BootId;
 
 use crate::placement::MAX_MEMBERS;
 
-/// Whether this node *holds* a slot (has its live counters and decides its checks), and if not, what a check does.
+/// Whether this node holds a slot, and if not, what a check does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SlotState {
     /// This node holds the slot and decides its checks.
@@ -76,7 +76,7 @@ impl SlotStates {
         }
     }
 
-    /// Whether this node has a complete replica of a slot from that *boot* (process run) of its owner.
+    /// Whether this node has a complete replica of a slot from that boot of its owner.
     #[must_use]
     pub fn has_complete_replica(&self, slot: SlotId, owner: BootId) -> bool {
         self.peers.boot(self.word(slot).source()) == Some(owner)
@@ -262,7 +262,7 @@ impl PeerIndex {
     }
 }
 
-/// One run of a member's process.
+/// One boot of a member.
 #[derive(Debug)]
 struct Peer {
     node: NodeId,

@@ -1,4 +1,4 @@
-//! Slots by member: which slots a handoff awaits from, requests from or offers to each member.
+//! Records which slots a handoff awaits from, requests from or offers to each member.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,6 @@ impl SlotsByMember {
         }
     }
 
-    /// Removes `slots` from every member.
     pub(super) fn remove_slots(&mut self, slots: &SlotSet) {
         self.0.retain(|_, known| {
             known.subtract(slots);

@@ -1,8 +1,8 @@
-//! Tracks this node's replicas of other members' *slots* (partitions of the keys).
+//! Tracks this node's replicas of other members' slots.
 //!
 //! A *subscription* asks a member, the *source*, to stream some slots. A replica becomes *complete* when the source's
-//! full copy has arrived. It stays so until the slot leaves the subscription or the source's *boot* (run of its
-//! process) ends. Each change is copied to [`SlotStates`], where a failover reads it without a lock.
+//! full copy has arrived. It stays so until the slot leaves the subscription or the source's boot ends. Each change is
+//! copied to [`SlotStates`], where a failover reads it without a lock.
 //!
 //! A joining node subscribes to the slots that it will own, and waits for their copies before it becomes active.
 
@@ -34,7 +34,7 @@ struct CompleteReplicas {
 }
 
 impl Subscriptions {
-    /// Marks every subscription as stale after a view (member list or placement) change.
+    /// Marks every subscription as stale after a change of view.
     pub(super) fn invalidate<'a>(&mut self, connected: impl Iterator<Item = &'a NodeId>) {
         self.stale.extend(connected.cloned());
         self.stale.extend(self.complete.keys().cloned());

@@ -1,7 +1,8 @@
-//! Records the *slots* (partitions of the keys) that this node has handed off, and to which member, the *recipient*.
+//! Records the slots that this node has handed off, and to which member, the *recipient*.
+//!
 //! The record lets this node send the slots again, relay their checks, and take them back if the recipient fails.
 //!
-//! A slot is *in flight* until the recipient acknowledges it. Its checks are *relayed* to the recipient until
+//! A slot is *in flight* until the recipient acknowledges it. Its checks are relayed to the recipient until
 //! [`RELAY_FOR`] after that. The slot stays on record until it returns to this node or its counters are dropped.
 
 use std::collections::BTreeMap;
@@ -21,7 +22,7 @@ pub(super) struct Transfers {
     by_recipient: BTreeMap<NodeId, Transfer>,
 }
 
-/// The slots handed to one *boot* (process run) of a recipient. The other sets are subsets of `slots`.
+/// The slots handed to one boot of a recipient. The other sets are subsets of `slots`.
 #[derive(Debug)]
 pub(super) struct Transfer {
     pub(super) boot: BootId,

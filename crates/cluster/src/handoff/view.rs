@@ -1,7 +1,7 @@
-//! Computes which *slots* (partitions of the keys) a *view* of the cluster tells this node to own and to replicate.
+//! Computes which slots a view of the cluster tells this node to own and to replicate.
 //!
-//! A member is joining, active or leaving, and only active members own slots. A joining node replicates the slots
-//! that it will own, so that it has their counters when it becomes active.
+//! Only active members own slots. A joining node replicates the slots that it will own, so that it has their counters
+//! when it becomes active.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -33,7 +33,6 @@ pub struct HandoffView {
 #[derive(Debug)]
 pub(super) struct View {
     pub(super) placement: Arc<Placement>,
-    /// This node's phase.
     pub(super) phase: Phase,
     /// Whether a joining node can tell from this view which slots it will own. It cannot finish joining before that.
     pub(super) knows_future_slots: bool,
@@ -48,7 +47,6 @@ pub(super) struct View {
 
 #[derive(Debug)]
 struct Peer {
-    /// Identifies the current run of the member's process.
     boot: BootId,
     phase: Phase,
 }
@@ -178,7 +176,6 @@ fn owned_and_replicated(
     let future = prospective.and_then(|prospective| future_slots(view, prospective));
     let replicated = future.as_ref().unwrap_or(&replicas).without(&owned);
     let replicated = SlotsByMember::group(placement, &replicated, |slot| placement.owner(slot));
-    // A deliberate bug that only tests can switch on.
     if let Some(future) = future.filter(|_| sabotage::is(Sabotage::JoiningNodeOwns)) {
         owned = future;
     }

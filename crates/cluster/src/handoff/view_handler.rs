@@ -1,8 +1,7 @@
-//! Applies a new *view* (member list and placement) to the handoffs of *slots* (partitions of the keys).
+//! Applies a new view to the handoffs of slots.
 //!
-//! A view names each slot's *owner*. The node that decides the slot's checks *holds* the slot. To *open* a slot is to
-//! start deciding it, and to *close* it is to stop. Say that A holds a slot, and a new view makes B the owner. Each
-//! node has something to do:
+//! To *open* a slot is to start deciding it, and to *close* it is to stop. Say that A holds a slot, and a new view
+//! makes B the owner. Each node has something to do:
 //!
 //! - B asks A for the slot and *awaits* it: checks wait until A has sent the counters, or until their deadline. If no
 //!   member has the counters, B opens the slot at once.
@@ -11,9 +10,9 @@
 //!
 //! This node plays all three parts, for different slots. It also repairs the handoffs that the change has interrupted.
 //!
-//! A member is joining, active or leaving, and only active members own slots. A view without an active member is
-//! *vacant*. During a vacancy, the holders keep deciding, and offer their slots to everyone. The other members record
-//! those offers, and send checks straight to the holders.
+//! Only active members own slots. A view without an active member is *vacant*. During a vacancy, the holders keep
+//! deciding, and offer their slots to everyone. The other members record those offers, and send checks straight to the
+//! holders.
 
 use tollgate_limit::{Nanos, SlotId, SlotSet};
 use tollgate_wire::identity::Phase;
@@ -71,13 +70,12 @@ impl ViewHandler<'_> {
 
     /// A node that is joining again, as after a pause, must decide nothing: others may have taken its slots.
     fn close_all_if_joining(&mut self) {
-        // `sabotage` is a deliberate bug that only tests can switch on.
         if self.after.phase == Phase::Joining && !sabotage::is(Sabotage::JoiningNodeOwns) {
             self.ledger.close_all();
         }
     }
 
-    /// Forgets each *boot* (run of a peer's process) that has left the view, and recovers its handoffs.
+    /// Forgets each boot that has left the view, and recovers its handoffs.
     fn forget_departed_members(&mut self) {
         let Some(before) = self.before else { return };
         for (member, boot) in before.peer_boots() {

@@ -1,8 +1,8 @@
-//! Joining: decides when a starting node may become *active*, and so own *slots* (partitions of the keys).
+//! Decides when a starting node may become active, and so own slots.
 //!
-//! The node fetches a member list from its *seeds* (the configured peer addresses). It then waits for the counters of
-//! its future slots, so that no counts are lost. It becomes active without them after [`WARM_TIMEOUT`], so that checks
-//! are answered. If no seed responds, it starts alone.
+//! The node fetches a member list from its seeds. It then waits for the counters of its future slots, so that no counts
+//! are lost. It becomes active without them after [`WARM_TIMEOUT`], so that checks are answered. If no seed responds,
+//! it starts alone.
 //!
 //! ```text
 //! NoResponse <--> Refused

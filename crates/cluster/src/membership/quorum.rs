@@ -1,6 +1,6 @@
-//! During a partition, both sides may decide the same keys. This module tells a node whether its side is the minority.
+//! Decides whether this node is on the minority side of a partition, in which both sides may decide the same keys.
 //!
-//! A majority is more than half of the *voters*, or exactly half including the lowest node id. An active, reachable
+//! A majority is more than half of the voters, or exactly half including the lowest node id. An active, reachable
 //! member becomes a voter. A minority adds no voters, so new nodes cannot turn it into a second majority.
 //!
 //! | A voter is | when it is | It stops being a voter |

@@ -1,4 +1,4 @@
-//! The cap on a cluster's members, and which members a *placement* (the table of owners) keeps from a longer list.
+//! Caps a cluster's members, and decides which of them a placement keeps from a longer list.
 //!
 //! Every node keeps the same ones, in whatever order it learned of them. `membership` applies the same cap to its list.
 

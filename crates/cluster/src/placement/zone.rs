@@ -1,10 +1,10 @@
-//! Zones (failure domains), and the rule that keeps a slot's *standby* (its replica) outside its owner's zone.
+//! Keeps a slot's standby outside its owner's zone.
 //!
 //! The standby is the member with the best rendezvous score outside the owner's zone. If the owner has no zone, or no
 //! member is outside it, the standby is the successor: the second-best member overall. Zones never change the owner.
 //! The successor keeps a replica in either case. Zones take effect only once every member's release supports them.
 //!
-//! A *slot* is a partition of the keys. A member without a zone counts as outside every zone.
+//! A member without a zone counts as outside every zone.
 
 use std::{
     cmp::Reverse,

@@ -1,11 +1,11 @@
-//! The bounded queue of what waits to be sent to one *follower*, a member that keeps replicas of this node's counters.
+//! Bounds the queue of what waits to be sent to one follower.
 //!
 //! Each kind of item has its own bound, and its own behaviour at that bound:
 //!
 //! | Item | When there is no room |
 //! | --- | --- |
-//! | a changed *series* (one node's part of a counter) | the caller drops it, and sends a full copy later |
-//! | a handoff of *slots* (partitions of the keys) | it joins the last queued handoff, because it must not be lost |
+//! | a changed series | the caller drops it, and sends a full copy later |
+//! | a handoff of slots | it joins the last queued handoff, because it must not be lost |
 //! | the acknowledgement of counts that the follower sent | it is dropped, and the follower sends them again |
 
 use std::collections::VecDeque;
@@ -100,7 +100,6 @@ impl Queue {
         Some(item)
     }
 
-    /// Pops the first item if it is a change.
     pub(super) fn pop_change(&mut self) -> Option<WaitingSeries> {
         if matches!(self.items.front(), Some(Item::Change(_)))
             && let Some(Item::Change(change)) = self.pop()

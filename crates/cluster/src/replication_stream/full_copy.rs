@@ -1,7 +1,7 @@
-//! Tracks how much a *follower* (a member that keeps replicas) has been sent of each *slot* (partition of the keys).
+//! Tracks how much a follower has been sent of each slot.
 //!
-//! This decides what the follower is sent next. It also decides the size of a *handoff*, in which this node stops
-//! deciding a slot and the follower takes over. A handoff must first send every count that the follower lacks.
+//! This decides what the follower is sent next. It also decides the size of a handoff, which must first send every
+//! count that the follower lacks.
 //!
 //! A subscribed slot is in one of three states:
 //!
@@ -45,7 +45,6 @@ impl Progress {
         self.subscribed.contains(slot) && !self.needs_copy.contains(slot)
     }
 
-    /// Replaces the subscription.
     pub(super) fn subscribe(&mut self, slots: &SlotSet) {
         self.needs_copy.extend(&slots.without(&self.subscribed));
         self.needs_copy.intersect(slots);

@@ -9,8 +9,8 @@
 //! The bucket stores usage and not the remaining capacity, so the level stays valid when its parameters change:
 //!
 //! - An operator edits the limit. The new rate then applies to all the time since the last charge.
-//! - The caller moves to another *tier*: the limit and capacity of a plan, such as free or paid. The caller keeps its
-//!   bucket, and [`tier_switch`] computes the level that the new tier sees.
+//! - The caller moves to another tier. The caller keeps its bucket, and [`tier_switch`] computes the level that the new
+//!   tier sees.
 //! - An operator lowers the *ceiling*, the largest capacity of all tiers. The level is then cut to the new ceiling.
 
 mod charge_sum;

@@ -1,4 +1,4 @@
-//! The fixed window: one count that restarts with each window of wall time.
+//! Reads and charges a fixed window: one count that restarts with each window of wall time.
 //!
 //! The state is a [`WindowCount`]: the window of the last charge, and its count. By design, up to twice the limit can
 //! be admitted around a boundary.

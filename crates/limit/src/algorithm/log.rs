@@ -1,7 +1,7 @@
-//! The sliding log and concurrency permits: one timed entry per charge. Usage is the sum of the unexpired entries.
+//! Reads and charges a sliding log or concurrency permits: one timed entry per charge, summed until it expires.
 //!
-//! An entry made at `t` counts until just before `t + window`, so no window contains more than the limit. A *permit* is
-//! a concurrency limit's entry: it has a unique id, and its window is its TTL.
+//! An entry made at `t` counts until just before `t + window`, so no window contains more than the limit. A permit is a
+//! concurrency limit's entry: it has a unique id, and its window is its TTL.
 //!
 //! The entries are kept in a [`ring`] buffer, oldest first. Expired entries stay there until the next charge. An
 //! entry's `cost` is negative if another node's refund was replicated before its charge. Its `units()` are then zero.
@@ -52,7 +52,6 @@ impl<'a> LogUsage<'a> {
         }
     }
 
-    /// Whether the ring is full of live entries.
     pub(crate) fn is_full(&self) -> bool {
         self.expired == 0 && self.ring.is_full()
     }

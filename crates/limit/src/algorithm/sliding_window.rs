@@ -1,4 +1,4 @@
-//! The sliding window: a *ring* of counts, one for each *slice* of time. `algorithm::grid` maintains the ring.
+//! Reads and charges a sliding window: a ring of counts, one for each slice. `algorithm::grid` maintains the ring.
 //!
 //! The window rarely starts at a slice boundary, so its oldest slice lies partly outside it. [`oldest_slice`]
 //! decides how much of that slice counts, which is its *weight*. Newer slices count in full.

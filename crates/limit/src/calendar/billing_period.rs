@@ -1,4 +1,4 @@
-//! Billing periods: calendar periods that start on another day or at another time than the calendar's.
+//! Computes billing periods: calendar periods that start on another day or at another time than the calendar's.
 //!
 //! A monthly quota may renew on the 15th at 09:00, for example, instead of on the 1st at midnight.
 

@@ -1,7 +1,6 @@
 //! Merges the replicas of a counter, by dispatching to its algorithm. See `docs/internals/decisions/0008-series.md`.
 //!
-//! A *series* is the counts of one *writer* (a node), and is *foreign* if that is another node. Checks are decided on
-//! the *total* of all series. The store holds the total and the foreign series, but not the local one. For example:
+//! The store holds the total and the foreign series, but not the local one. For example:
 //!
 //! 1. Foreign series of 4 and 5 arrive, and [`build_total`] builds a total of 9. A local charge of 1 raises it to 10.
 //! 2. [`local_series`] finds what this node must send: 10 - 4 - 5 = 1.

@@ -1,7 +1,7 @@
 //! Combines the verdicts of a check's limits: whether it is admitted, its delay, and which limit the response shows.
 //!
-//! A check is admitted if no enforced limit refuses it, and its delay is the longest of theirs. A *shadow* limit is
-//! reported but not enforced. The *headline* is the enforced limit that represents the whole response.
+//! A check is admitted if no enforced limit refuses it, and its delay is the longest of theirs. The *headline* is the
+//! enforced limit that represents the whole response.
 
 use std::cmp::Reverse;
 

@@ -1,4 +1,4 @@
-//! A condition on one attribute of a check, such as `path = ["/login", "/api/*"]` or `ip = "10.0.0.0/8"`.
+//! Decides whether an attribute meets a condition, such as `path = ["/login", "/api/*"]` or `ip = "10.0.0.0/8"`.
 //!
 //! Servers disagree about some paths: `/a%2F..%2Fb` is one segment to some, while others serve `/b`. For such an
 //! *ambiguous* path, a condition may hold, but it never certainly holds. A path with dot segments has just two readings,

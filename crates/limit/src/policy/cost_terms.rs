@@ -1,4 +1,4 @@
-//! Costs that a limit states itself: a fixed number, an attribute, or a sum of these.
+//! Computes the cost that a limit states itself: a fixed number, an attribute, or a sum of these.
 //!
 //! [`CostSource::Attribute`] holds the text of all three, such as `"3"`, `"tokens"` or `"read+written+1"`.
 
@@ -8,7 +8,6 @@ use crate::{
     units::{Cost, MAX_UNITS},
 };
 
-/// The parsed terms of a cost.
 #[derive(Clone, Debug)]
 pub(super) struct CostTerms {
     /// The sum of the numbers.

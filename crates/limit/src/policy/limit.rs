@@ -4,7 +4,7 @@
 //! check with `user = alice, plan = pro`. [`Limit::apply`] finds:
 //!
 //! - the *key*, a hash of the limit's identity and `user = alice`, from its [`KeyBuilder`];
-//! - the *rule* (the algorithm and its numbers) from its [`RuleSelector`], here 600 for the *tier* `pro`;
+//! - the *rule* (the algorithm and its numbers) from its [`RuleSelector`], here 600 for the tier `pro`;
 //! - the *cost*, which is the check's own unless the limit has [`CostTerms`], such as `read+written`.
 //!
 //! A limit is *configured* in the policy file, sent *inline* with a check, or *internal* to the node.
@@ -51,7 +51,6 @@ use crate::{
 pub struct Limit {
     shared: Arc<Shared>,
     policy: Arc<str>,
-    /// Chooses the rule for each check.
     rules: RuleSelector,
     cost: CostSource,
     counted: Counted,

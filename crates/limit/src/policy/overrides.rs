@@ -1,14 +1,13 @@
 //! Overrides: an operator's run-time changes to the policies.
 //!
-//! An override either gives a limit another number, for one key or for all, or is a *block*, which refuses every check
-//! with certain attributes. This file defines the types. `validation` turns an operator's [`OverrideSpec`]
-//! into an [`Override`], `value_forms` converts its values, and `warnings` looks for values that the
-//! operator probably mistyped. An [`OverrideIndex`] applies overrides to checks.
+//! This file defines the types. `validation` turns an operator's [`OverrideSpec`] into an [`Override`], `value_forms`
+//! converts its values, and `warnings` looks for values that the operator probably mistyped. An [`OverrideIndex`]
+//! applies overrides to checks.
 //!
 //! Invariants:
 //! - An override's id depends only on its *target*: its policy, limit and attributes. A second override of the same
 //!   target replaces the first.
-//! - An override never holds a credential, only its *mask*: a short suffix and a keyed hash.
+//! - An override never holds a credential, only its mask.
 
 mod blocks;
 mod index;
@@ -123,7 +122,6 @@ impl Override {
         self.expires_at_ms.is_some_and(|at| at <= unix_ms)
     }
 
-    /// Whether it applies in the policy of this name.
     fn covers(&self, policy: &str) -> bool {
         self.policy.as_deref().is_none_or(|it| it == policy)
     }

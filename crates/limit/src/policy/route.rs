@@ -1,4 +1,4 @@
-//! Route templates such as `/users/{id}/orders`, which `match` and `except` compare with a check's path.
+//! Matches a check's path against route templates such as `/users/{id}/orders`.
 //!
 //! A parameter matches one segment, or the part of it between a fixed prefix and suffix, and is never empty. A `*` does
 //! the same without a name, but a final `/*` matches the rest of the path. Matching takes linear time.

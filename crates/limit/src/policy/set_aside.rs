@@ -15,7 +15,6 @@ use crate::{
     rule::Rule,
 };
 
-/// The maximum number of values in `set_aside.values`.
 const MAX_VALUES: usize = 1024;
 
 /// A limit's compiled `set_aside` setting.

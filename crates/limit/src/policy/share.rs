@@ -46,7 +46,6 @@ impl Share {
         units.and_then(|it| it.try_into().ok()).unwrap_or(size)
     }
 
-    /// This share of `size`, rounded up.
     pub(super) fn ceil_of(self, size: u64) -> u64 {
         u64::try_from(self.scale(size).div_ceil(MILLION.into())).unwrap_or(size)
     }

@@ -34,7 +34,7 @@ pub struct LimitSpec {
     pub set_aside: Option<SetAsideSpec>,
     /// Whether the limit is evaluated and counted but not enforced.
     pub shadow: bool,
-    /// What to do when neither the key's owner (the node that decides it) nor its standby (the replica) responds.
+    /// What to do when neither the key's owner nor its standby responds.
     pub fallback: Fallback,
     /// Whether a missing key attribute is an error. Otherwise the check skips the limit.
     pub required: bool,
@@ -308,7 +308,6 @@ impl SpecError {
         }
     }
 
-    /// An error in the value of an attribute.
     pub(super) fn in_attribute(name: &str, problem: impl Into<String>, expected: &str) -> Self {
         Self::new(&format!("attributes.{name}"), problem, expected)
     }

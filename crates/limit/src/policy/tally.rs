@@ -1,4 +1,4 @@
-//! Per-limit counts of check outcomes, for metrics. A check updates them without a lookup.
+//! Counts the outcomes of each limit's checks, for metrics. A check updates the counts without a lookup.
 //!
 //! The atomics are relaxed: each count is exact, but several counts are not read as one snapshot.
 

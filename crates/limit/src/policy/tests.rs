@@ -42,7 +42,6 @@ fn limit(spec: LimitSpec) -> Limit {
     Limit::new("api", spec, &HASH_KEY).expect("a valid spec")
 }
 
-/// The policy `api`, with these limits.
 fn policy(specs: impl IntoIterator<Item = LimitSpec>) -> Policy {
     let mut policies = Policies::new();
     for spec in specs {

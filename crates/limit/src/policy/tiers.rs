@@ -1,7 +1,7 @@
 //! Selects a limit's rule (its algorithm and numbers) by the value of an attribute.
 //!
-//! Say a limit allows 60 a minute for `plan = free` and 600 for `plan = pro`. Each of these is a *tier*. A tier may
-//! also be unlimited. A check whose value is missing or not listed gets the default tier.
+//! Say a limit has two tiers: 60 a minute for `plan = free` and 600 for `plan = pro`. A tier may also be unlimited. A
+//! check whose value is missing or not listed gets the default tier.
 //!
 //! - An IP address selects the tier with the longest network prefix that contains it.
 //! - Any other value selects the tier with an equal value.
@@ -29,12 +29,10 @@ use crate::{
 /// The maximum number of values in `limit.values` or `burst.values`.
 const MAX_VALUES: usize = 1024;
 
-/// All tiers of a limit.
 #[derive(Debug)]
 pub(super) enum Tiers {
     /// One tier for all checks.
     One(TierRules),
-    /// Tiers selected by an attribute.
     ByAttribute {
         listed: TierMap<Tier>,
         default: Tier,

@@ -1,4 +1,4 @@
-//! The defaults and bounds of the settings in a policy file, and the combinations of them that are errors.
+//! Validates the settings of a policy file: their defaults, their bounds, and the combinations that are errors.
 //!
 //! A `compile_*` function returns the validated form of a setting, and a `validate_*` function only checks it. The
 //! first error is returned, and names the field as it is written in a policy file.

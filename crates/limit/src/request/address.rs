@@ -1,4 +1,4 @@
-//! Client addresses: parsing, grouping for keys, and finding the client in a forwarding header.
+//! Finds a request's client address, and decides which addresses share a key.
 //!
 //! One client gets one counter however its address is written. IPv4-mapped addresses become IPv4, ports and zones are
 //! removed, and IPv6 addresses are grouped by prefix because a client has at least a /64 (RFC 6177).

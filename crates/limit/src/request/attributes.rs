@@ -1,4 +1,4 @@
-//! Attributes: the names and values that describe a request in a check.
+//! Holds a check's attributes, and enforces their bounds.
 //!
 //! A caller's values are UTF-8 without control characters and at most 1 KiB long. An empty value counts as absent.
 
@@ -57,7 +57,6 @@ impl<'a> Attributes<'a> {
         self.reading
     }
 
-    /// Whether the framework's router ignores the case of the path.
     pub(crate) fn router_ignores_case(&self) -> bool {
         self.reading.is_some_and(|it| it.ignores_case)
     }
@@ -198,8 +197,8 @@ impl<'a> Attributes<'a> {
         self.proxied
     }
 
-    /// Lets a *mask*, the `***SUFFIX#HASH` that reports show in place of a credential, stand for that credential when
-    /// its overrides and counters are looked up. Use it only for an operator's query: a caller could otherwise pass for
+    /// Lets a mask, the `***SUFFIX#HASH` that reports show in place of a credential, stand for that credential when its
+    /// overrides and counters are looked up. Use it only for an operator's query: a caller could otherwise pass for
     /// another.
     pub const fn accept_masks(&mut self) {
         self.accepts_masks = true;

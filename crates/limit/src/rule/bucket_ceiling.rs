@@ -1,7 +1,7 @@
 //! Chooses a rule's *ceiling*, and uses it to tell why the rule of a token or leaky bucket has changed.
 //!
-//! A limit can have several *tiers*, such as a free and a paid plan, each with its own rate and capacity. Each check
-//! hands the bucket the rule of its tier. That rule can differ from the previous check's for two reasons:
+//! A limit can have several tiers, each with its own rate and capacity. Each check hands the bucket the rule of its
+//! tier. That rule can differ from the previous check's for two reasons:
 //!
 //! - A *switch*: the caller has changed tiers. The bucket then drains the old usage so that switching gains nothing.
 //! - An *edit*: an operator has changed the limit. The bucket then applies the new numbers at once, and forgets any

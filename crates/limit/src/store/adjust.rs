@@ -1,8 +1,7 @@
-//! Applies *adjustments*: the changes to a counter that are not checks. They are refunds, forced charges, resets, and
-//! reported failures, which go to [`ban`]. [`set_baseline`] is here too, because it is a forced charge.
+//! Applies adjustments: refunds, forced charges, resets, and reported failures, which go to [`ban`].
 //!
-//! An adjustment writes the counter's *total*, the sum of this store's counts and read-only counts from other stores.
-//! If a counter has only read-only counts, [`sum::materialize`] first creates a total from them.
+//! [`set_baseline`] is here too, because it is a forced charge. An adjustment writes the counter's total. If a counter
+//! has only foreign series, [`sum::materialize`] first creates a total from them.
 //!
 //! Say a check charged 10 units to the third time slice of a sliding window. The check reports that slice as the
 //! charge's *position*. A refund that names the position subtracts from exactly that slice. Without a position, a
@@ -35,7 +34,7 @@ use crate::{
 /// The permit number of a charge that grants no permit of a concurrency limit.
 pub(super) const NO_PERMIT: u64 = 0;
 
-/// An *adjustment*: a change to a counter other than a check. [`Store::adjust`](crate::Store::adjust) applies it.
+/// An adjustment: a change to a counter other than a check. [`Store::adjust`](crate::Store::adjust) applies it.
 ///
 /// A refund should return only what its charge still adds to the counter. Say that a charge of 10 goes into an empty
 /// bucket that drains 1 unit per second. After 4 s only 6 are left, and refunding 10 could erase later charges. The
@@ -48,8 +47,8 @@ pub(super) const NO_PERMIT: u64 = 0;
 /// | `Refund` | Nothing, so the whole cost is subtracted |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Rolls back one charge of this store, down to zero, or releases a *permit* (a unit of a concurrency limit). Does
-    /// nothing once the charge has expired.
+    /// Rolls back one charge of this store, down to zero, or releases a permit. Does nothing once the charge has
+    /// expired.
     ///
     /// A bucket refunds only the part of the charge that has not drained; older charges drain first. Where it cannot
     /// tell that part exactly, it refunds less, but at least the cost minus what can drain in `age`.

@@ -1,4 +1,4 @@
-//! An arena: dense storage for *cells* (records of `u64` words) of one length, and the [`Handle`] that locates a cell.
+//! Stores cells of one length densely, and locates each by a [`Handle`].
 //!
 //! The store has a memory budget, so an arena must waste little. It keeps its cells in *chunks* (vectors), and grows
 //! only the last chunk. Each growth *step* is about 1 KiB or 1/16 of that chunk, whichever is larger. A removal moves

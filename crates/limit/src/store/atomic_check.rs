@@ -1,10 +1,7 @@
 //! Decides a check: charges all of its limits or none (guarantee P4).
 //!
-//! [`Store::decide_all`] locks the *shards* (parts of the store) of all limits, and asks each limit whether it
+//! [`Store::decide_all`] locks the shards of all limits, and asks each limit whether it
 //! [`would_admit`](Shard::would_admit). If one refuses, [`preview`](Shard::preview) supplies the verdicts.
-//!
-//! Several nodes may have charged the same key. If this store has charged 4 units and has received 5 from store B, the
-//! algorithm must see 9. That sum is the counter's *total*, which is stored in a *cell*, a slice of words.
 //!
 //! Only [`Shard::decide`] charges. It takes these steps for one limit:
 //!

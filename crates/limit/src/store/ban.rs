@@ -1,4 +1,4 @@
-//! Bans: when reported failures ban a key, and how its checks are then refused.
+//! Decides when reported failures ban a key, and how its checks are then refused.
 //!
 //! A ban is stored and replicated as three `u64` *words*. [`state`] defines them, and decides how long
 //! each ban lasts.

@@ -1,12 +1,10 @@
 //! Restores saved counters after a restart, without merging them into the live store one by one.
 //!
 //! A restarted node first reads its disk into a separate *saved* store ([`Store::load`]), because it does not know yet
-//! which *slots* (partitions of the keys) it will own. It later moves the slots that it needs to the *live* store, on
-//! which checks are decided ([`Store::restore_from`]).
+//! which slots it will own. It later moves the slots that it needs to the *live* store, on which checks are decided
+//! ([`Store::restore_from`]).
 //!
-//! A store consists of shards. Each shard covers 64 slots and has one table of *cells*. A saved cell holds a *series*:
-//! one process's counts for one counter of a key. The series is *foreign*, because the process that wrote it is not
-//! this one.
+//! Each shard has one table of cells. A saved cell holds a foreign series, because another process wrote it.
 //!
 //! Almost every saved counter has one series, and a key that the live store does not know. Merging that series would
 //! only copy it. So the live shard takes over the saved shard's whole table, and adds the few cells that it had itself.
@@ -113,7 +111,6 @@ fn insert_if_new(shard: &mut Shard, now: Nanos, series: &Series, may_reserve: bo
     true
 }
 
-/// Whether all keys of a table are in `slots`.
 fn is_within(table: &Table, slots: SlotMask) -> bool {
     let is_in_slots = |cell: &[u64]| cell::key_of(cell).is_some_and(|key| slots.contains(key));
     slots == SlotMask::ALL || table.cells().all(|(_, cell)| is_in_slots(cell))

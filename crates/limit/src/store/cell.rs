@@ -1,9 +1,9 @@
-//! A *cell* is the store's unit of storage: a slice of `u64` words, with a header and a body. This file reads and
-//! writes what all cells have in common.
+//! Reads and writes what all cells have in common.
 //!
-//! Each node has a store, and several stores may charge the same counter. A store sends its counts to the others as a
-//! *series*, which has a *writer id* and a version. Say this store has charged 4 units, store B has sent a series of 5,
-//! and the series of store C was deleted by a reset. The counter then has three cells here, one in each [`Role`]:
+//! A *cell* is the store's unit of storage: a slice of `u64` words, with a header and a body.
+//!
+//! Say this store has charged 4 units, store B has sent a series of 5, and the series of store C was deleted by a
+//! reset. The counter then has three cells here, one in each [`Role`]:
 //!
 //! | Role | Holds | Its time is | Its role word is |
 //! | --- | --- | --- | --- |
@@ -233,7 +233,6 @@ fn body_range(cell: &[u64]) -> Range<usize> {
     start..end
 }
 
-/// The header of a new cell.
 struct Header {
     id: CounterId,
     version: u64,

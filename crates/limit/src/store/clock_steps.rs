@@ -26,7 +26,7 @@ use crate::{
     units::Nanos,
 };
 
-/// What a shard (one lock's part of the store) remembers about the steps of the wall clock.
+/// What a shard remembers about the steps of the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClockSteps {
     /// The latest step back. Both of its times are zero if there was none.
@@ -96,7 +96,7 @@ impl ClockSteps {
             // The clock has only ever stepped forward, which just ends windows early.
             return to_send;
         }
-        // A *cell* is one stored record. It holds this store's counter, or a copy of another store's counts.
+        // A cell holds this store's counter, or a copy of another store's counts.
         let handles: Vec<_> = table.cells().map(|(handle, _)| handle).collect();
         for handle in handles {
             if let Some(cell) = table.cell_mut(handle)
@@ -136,7 +136,7 @@ impl ClockSteps {
     }
 }
 
-/// Marks this store's counter (its *total*) as changed. Returns `None` for a copy of another store's counts.
+/// Marks this store's counter (its total) as changed. Returns `None` for a copy of another store's counts.
 fn mark_for_sending(cell: &mut [u64], rule: &Rule) -> Option<(KeyHash, Urgency)> {
     if cell::role(cell) != Role::Total {
         return None;

@@ -1,17 +1,16 @@
-//! Background work that frees memory by reducing each counter to one series, and the cluster states that allow it.
+//! Decides in which cluster states the store reduces each counter to one series, and does so in the background.
 //!
-//! A *series* is a replicated count with one writer at a time. A counter gains a series with every store that charges
-//! it: each new *holder* (the store that decides the key's checks), and a *standby* that steps in during a failover.
-//! Two operations remove the surplus:
+//! A counter gains a series with every store that charges it: each new holder, and a standby that steps in during a
+//! failover. Two operations remove the surplus:
 //!
 //! - A store *retires* a series: it stops writing it. If it charges the key again, it starts a new series.
-//! - The holder *continues* a counter: it takes over one stopped series as its writer, and adds the others to that one.
+//! - The holder continues a counter: it takes over one stopped series as its writer, and adds the others to that one.
 //!
 //! Continuing loses charges if the previous writer has in fact not stopped. A standby says when it has retired, but an
-//! earlier holder may have crashed or be cut off. So the holder continues counters only in *exclusive* slots (ranges of
-//! keys), where the handoff or the [`ClusterState`] shows that no other holder is left.
+//! earlier holder may have crashed or be cut off. So the holder continues counters only in exclusive slots, where the
+//! handoff or the [`ClusterState`] shows that no other holder is left.
 //!
-//! [`apply_state`] decides which slots those are, and [`maintain_shard`] does the work. A shard contains a few slots.
+//! [`apply_state`] decides which slots those are, and [`maintain_shard`] does the work.
 
 use std::sync::atomic::Ordering;
 
@@ -56,8 +55,8 @@ impl Store {
         }
     }
 
-    /// Tells the next `shards` shards (parts of the store) the cluster's state, and does their background work. If
-    /// `state` allows, that leaves each counter one series.
+    /// Tells the next `shards` shards the cluster's state, and does their background work. If `state` allows, that
+    /// leaves each counter one series.
     pub fn compact(&self, now: Nanos, shards: usize, state: ClusterState) {
         let shards = shards.min(SHARD_COUNT);
         let first = self.compact_cursor.fetch_add(shards, Ordering::Relaxed);

@@ -1,18 +1,17 @@
-//! Eviction: which counters a shard (one lock's part of the store) drops when its memory is full.
+//! Decides which counters a shard drops when its memory is full.
 //!
 //! Evicting a counter lets its key start again from zero. A client at its limit must not get a fresh start by flooding
 //! the store with new keys. So eviction starts where the least is lost.
 //!
-//! The unit of eviction is the *cell*, a stored record. A key can have several cells, such as one for its charges and
-//! one for its ban. [`EvictionClass`] puts each cell into one of three groups, which are evicted in this order:
+//! The unit of eviction is the cell. A key can have several cells, such as one for its charges and one for its ban.
+//! [`EvictionClass`] puts each cell into one of three groups, which are evicted in this order:
 //!
-//! 1. Cells without usage: empty counters, and most *tombstones* (records that counts were deleted).
+//! 1. Cells without usage: empty counters, and most tombstones.
 //! 2. Cells below their limit, by the smallest fraction used and then the oldest last charge.
 //! 3. Cells at their limit, only when no others are left. They go one at a time, starting with the first to *recover*:
 //!    to have room for one more unit.
 //!
-//! A counter's *total* may include counts from other nodes. Copies of those counts, the *foreign series*, are cells
-//! too. They belong to no group while the total needs them, and are removed together with it.
+//! Foreign series belong to no group while their counter's total needs them, and are removed together with it.
 //!
 //! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of group 1, and then cells of group 2 until the
 //! batch is 1/16 of the shard.
@@ -54,7 +53,6 @@ pub(super) struct DropCounts {
     pub(super) expired: u64,
     /// Evicted while below their limit.
     pub(super) evicted: u64,
-    /// Evicted while at their limit.
     pub(super) evicted_at_limit: u64,
 }
 

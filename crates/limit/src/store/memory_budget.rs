@@ -1,4 +1,4 @@
-//! The memory budget that all shards of a store share, and the order in which they give memory back.
+//! Shares a store's memory budget among its shards, and decides in which order they give memory back.
 //!
 //! Any shard may use any free memory, and records its size here after it allocates or frees. The last 1/64 of the
 //! budget is *headroom*. Once that is in use, the next write first *reclaims* it: it visits the shards in rotation, and

@@ -1,12 +1,11 @@
-//! The store's interface for *handoff*: the transfer of slots (ranges of keys) to a new owner.
+//! Opens and closes the store's slots for a handoff.
 //!
 //! A slot is *open* while this store decides its checks, and otherwise *closed*. The `_if_open` calls do nothing in a
 //! closed slot. A standby, which decides while the owner is unreachable, uses the plain calls. Those also charge a
 //! closed slot.
 //!
-//! A counter has a separate *series* of counts for each store that has charged it. To save memory, the new owner goes
-//! on writing the old owner's series. That is safe in an *exclusive* slot, where all earlier owners are known to have
-//! stopped writing. A handoff from A to B therefore passes on both the counts and the exclusivity:
+//! The new owner continues the old owner's series, which is safe only in an exclusive slot. A handoff from A to B
+//! therefore passes on both the counts and the exclusivity:
 //!
 //! 1. A calls `close` to stop writing. It then calls `seal`, which only exports the *final delta*: the counters that B
 //!    still lacks.
@@ -125,7 +124,7 @@ impl Store {
         exported
     }
 
-    /// Gives up the exclusivity of the closed slots in `slots`, and returns those that had it. A slot is *exclusive* if
+    /// Gives up the exclusivity of the closed slots in `slots`, and returns those that had it. A slot is exclusive if
     /// no earlier owner still writes in it. Send the result to the new owner after the output of [`seal`](Self::seal).
     pub fn release_exclusive(&self, slots: &SlotSet) -> SlotSet {
         let mut released = SlotSet::new();

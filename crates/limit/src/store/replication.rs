@@ -1,10 +1,7 @@
 //! The store's interface for replication: sending changed counters, and merging received ones.
 //!
-//! A key's *holder* is the store that decides its checks. Its *standby* keeps a replica, and decides in the holder's
-//! place while the holder is unreachable. So several stores may charge one counter.
-//!
-//! Each of those stores writes its own *series*: counts, with a writer id and a version. Stores exchange whole series,
-//! and keep the highest version under each id (a CRDT; see `docs/internals/decisions/0008-series.md`). Say the holder A has
+//! Each store that charges a counter writes its own series, under a writer id. Stores exchange whole series,
+//! and keep the highest version under each id (a CRDT; see `docs/decisions/0008-series.md`). Say the holder A has
 //! admitted 7 units, and the standby B has admitted 2:
 //!
 //! 1. A calls [`Store::take_due`], which returns A's series of 7 units.
@@ -48,7 +45,7 @@ use crate::{
 };
 
 impl Store {
-    /// Exports all series of all counters in `slots` (ranges of keys). Counters that were due stay due.
+    /// Exports all series of all counters in `slots`. Counters that were due stay due.
     pub fn export(&self, now: Nanos, slots: &SlotSet, out: &mut Vec<Series>) {
         self.export_scope(now, slots, Scope::AllWriters, out);
     }

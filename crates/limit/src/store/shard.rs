@@ -1,10 +1,10 @@
-//! One shard: everything that the store keeps for 64 *slots* (ranges of keys), behind one lock.
+//! One shard: everything that the store keeps for 64 slots, behind one lock.
 //!
 //! A [`Shard`] joins these parts, and reports their size to the store's memory [`Budget`]:
 //!
 //! | Part | Holds |
 //! | --- | --- |
-//! | [`Table`] | The counters, each as one or more *cells* (slices of words) |
+//! | [`Table`] | The counters, each as one or more cells |
 //! | [`Slots`] | Which slots are *open*, meaning that this store decides their checks |
 //! | [`WriterIds`] | Each slot's *writer id*, under which this store sends its counts to other stores |
 //! | [`Outbox`] | The changed keys that wait to be sent |

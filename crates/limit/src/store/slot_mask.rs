@@ -1,4 +1,4 @@
-//! A set of the 64 slots (ranges of keys) of one shard. A [`SlotSet`] covers the whole store, with one mask per shard.
+//! A set of the 64 slots of one shard. A [`SlotSet`] covers the whole store, with one mask per shard.
 
 use super::SLOTS_PER_SHARD;
 use crate::{key::KeyHash, slot_set::SlotSet};

@@ -1,9 +1,5 @@
 //! The hash table of one shard: an [`Index`] from keys to handles (locations), and the [`Arena`]s that hold the cells.
 //!
-//! A *cell* is a slice of words that stores one piece of a counter, in one of three [`Role`]s. If this store has
-//! charged 4 units and store B has sent 5, the counter has a *total* of 9 and a *foreign series* with B's 5. If B's
-//! counts are deleted, a *tombstone* takes the place of that series. Either carries B's *writer* id.
-//!
 //! All cells of a key have the same hash, so one probe sequence finds them all. The table counts its bytes, and the
 //! shard enforces the budget.
 //!
@@ -40,9 +36,9 @@ pub(super) struct Table {
     tracked: TrackedCounters,
 }
 
-/// The number of counters in some of the shard's slots (ranges of keys), which each insertion and removal updates.
-/// It lets the store report how many keys it owns without a scan. A counter counts if it has a *live* cell, which is
-/// any cell but a tombstone.
+/// The number of counters in some of the shard's slots, which each insertion and removal updates. It lets the store
+/// report how many keys it owns without a scan. A counter counts if it has a *live* cell, which is any cell but a
+/// tombstone.
 #[derive(Debug)]
 struct TrackedCounters {
     slots: SlotMask,
@@ -58,7 +54,6 @@ impl Default for TrackedCounters {
     }
 }
 
-/// The result of looking up a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lookup {
     Total(Handle),

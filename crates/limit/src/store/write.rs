@@ -1,9 +1,4 @@
-//! The steps that checks and adjustments share when they write a counter: creating it, growing it, updating it, and
-//! telling the evictor and the replicas afterwards.
-//!
-//! Each step works on the counter's *total*: the sum of this store's counts and those that it has received. The total
-//! is stored in a *cell*, a slice of words. This store sends its own counts to the replicas under a *writer id* and a
-//! version. For each id, every store keeps only the highest version.
+//! Writes a counter's total for a check or an adjustment, and then tells the evictor and the replicas.
 
 use super::{
     cell::{
@@ -101,9 +96,9 @@ pub(super) fn notify_evictor_and_replicas(
 
 /// Saves a cell when a key is charged again after a reset.
 ///
-/// Say the key's counts had writer id 7 and version 50. The reset left a *tombstone*, a cell that rejects late copies
-/// of id 7 up to version 50. A total with id 7 and a higher version rejects the same copies. So this function removes
-/// the tombstone, and inserts such a total. `new` must have the tombstone's writer id.
+/// Say the key's counts had writer id 7 and version 50. The reset left a tombstone, a cell that rejects late copies of
+/// id 7 up to version 50. A total with id 7 and a higher version rejects the same copies. So this function removes the
+/// tombstone, and inserts such a total. `new` must have the tombstone's writer id.
 fn replace_tombstone<'a>(
     shard: &'a mut Shard,
     now: Nanos,
@@ -147,7 +142,7 @@ fn replaceable_tombstone(shard: &Shard, id: CounterId) -> Option<Tombstone> {
 }
 
 /// Whether the tombstone is of the kind that a reset leaves, and its id can be written again. The id must come from a
-/// *holder* (a store that decided the key's checks, not a stand-in), and its version must leave room for more writes.
+/// holder, and its version must leave room for more writes.
 fn is_reusable(tombstone: &Tombstone) -> bool {
     tombstone.kind == TombstoneKind::Lasting
         && is_holder_series(tombstone.writer, tombstone.version)

@@ -1,11 +1,11 @@
 //! Carries out a client's *actions* on its earlier charges, and resets counters.
 //!
-//! A check returns a *receipt* that lists its charges. The client can later present the receipt with an action: refund
-//! the charges, settle them at their actual cost, release a concurrency permit, or report how its request ended.
+//! The client presents a check's receipt with an action: refund the charges, settle them at their actual cost, release
+//! a concurrency permit, or report how its request ended.
 //!
 //! Say that a check has charged two counters, and the client asks for a refund. [`updates_for`] plans one
 //! [`CounterUpdate`] for each counter. The refund must not happen twice, even if the client asks twice. It must also
-//! survive an unreachable *owner*, the node that has a counter. That takes three steps:
+//! survive an unreachable owner. That takes three steps:
 //!
 //! 1. Reserve two places (`room`) in the *backlog*, the bounded queue of changes to retry. If the backlog is full or
 //!    a counter is out of reach (`missing_counters`), the action fails and the receipt stays valid.

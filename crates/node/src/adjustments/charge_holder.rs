@@ -1,10 +1,8 @@
-//! Decides where a refund, settlement or release goes if the key's *owner*, the node that normally decides its checks,
-//! did not make the charge.
+//! Decides where a refund, settlement or release goes if the key's owner did not make the charge.
 //!
-//! Say that owner B is unreachable, so node C decides a check in its place. C is the *standby*: it keeps a replica of
-//! B's counters, and charges that replica. B learns of the charge only when C reports it. Until then, a rollback of the
-//! charge must go to C. So a rollback names the *boot* (one run of a node's process) that made the charge, and goes to
-//! that boot if it is a standby.
+//! Say that owner B is unreachable, so standby C decides a check and charges its replica. B learns of the charge only
+//! when C reports it. Until then, a rollback of the charge must go to C. So a rollback names the boot that made the
+//! charge, and goes to that boot if it is a standby.
 //!
 //! If C is unreachable too, the node that received the check charges its own *fallback counter*, and reports that to B
 //! later. No other node can change a fallback counter.
@@ -158,7 +156,7 @@ pub(super) fn release_at_standby(
     }
 }
 
-/// Finds the node whose process `charged_by` made a charge in `slot`, the partition of the keys that has the key.
+/// Finds the node whose process `charged_by` made a charge in `slot`.
 ///
 /// Returns that node if it is a standby that may still have the charge. `None` means that only the owner can help.
 fn charging_standby<'a>(
@@ -168,7 +166,6 @@ fn charging_standby<'a>(
     charged_by: BootId,
 ) -> Option<Standby<'a>> {
     if charged_by == local.boot {
-        // A node that *holds* a slot decides it as the owner.
         let is_standby =
             !local.slot_states.holds(slot) && local.unreported.has_replica_charges(slot);
         return is_standby.then_some(Standby::ThisNode);

@@ -1,5 +1,6 @@
-//! A *receipt* lists a check's charges, so that a client can refund them. A client must not use it twice.
-//! Each use therefore makes a *claim*: a check against a limit of one, keyed by the receipt's id. The first claim wins.
+//! Keeps a client from using a receipt twice.
+//!
+//! Each use makes a *claim*: a check against a limit of one, keyed by the receipt's id. The first claim wins.
 //!
 //! An ordinary counter records the claim. Its window is the receipt's lifetime, rounded up, plus [`CLOCK_SKEW`].
 //! The counter expires one to two windows after the use, so it outlives the receipt. For a receipt of one hour, the
@@ -8,9 +9,9 @@
 //! This costs memory. Such a counter is at its limit, and a full store evicts counters at their limit last. Millions of
 //! used receipts can therefore displace other counters.
 //!
-//! Only the key's *owner*, the node that decides its checks, decides a claim. A claim never fails over, because a slow
-//! owner and its replica would each accept one use. Without the owner it stays undecided: the client is told that its
-//! action is *pending*, and this node retries the claim every second until the receipt expires.
+//! Only the key's owner decides a claim. A claim never fails over, because a slow owner and its replica would each
+//! accept one use. Without the owner it stays undecided: the client is told that its action is *pending*, and this node
+//! retries the claim every second until the receipt expires.
 
 use std::{
     sync::{Arc, Weak},
@@ -44,7 +45,6 @@ const CLOCK_SKEW: Nanos = Nanos::from_millis(60_000);
 /// The interval between attempts to claim a receipt. An attempt that timed out may still have marked the receipt as
 /// used, and the interval leaves time for the link to undo that mark when the owner's late reply arrives.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The attribute that holds the id.
 const ID: &str = "id";
 
 /// The result of a claim that was not refused.

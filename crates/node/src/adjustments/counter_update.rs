@@ -1,10 +1,10 @@
 //! Works out what a client's action does to each counter. Nothing here changes one.
 //!
-//! A check returns a *receipt*, with one item per charged limit. The client can later act on it:
+//! A receipt has one item per charged limit:
 //!
 //! | Action | Items that it affects | Change |
 //! | --- | --- | --- |
-//! | refund | all but *permits* (charges to a concurrency limit) | rolls back the charge |
+//! | refund | all but permits | rolls back the charge |
 //! | release | permits | rolls back the charge |
 //! | settle | all but permits | charges or rolls back the difference to the actual cost |
 //! | report a success | limits that count failed requests | rolls back the charge |
@@ -46,7 +46,7 @@ pub(super) struct CounterUpdate {
     pub(super) holder: ChargeHolder,
     /// `None` if the counter is only read.
     pub(super) adjustment: Option<Adjustment>,
-    /// For a rollback, the *boot* (process run) that made the charge. Only that boot can identify it.
+    /// For a rollback, the boot that made the charge. Only that boot can identify it.
     pub(super) charged_by: Option<BootId>,
 }
 

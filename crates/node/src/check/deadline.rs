@@ -1,8 +1,5 @@
 //! Divides a check's deadline: how long this node waits for an owner, for a standby and for a handoff.
 //!
-//! A check is forwarded to its key's *owner*. If that times out, it goes to the *standby*, which has a replica. If that
-//! times out too, this node applies the fallback. In a *handoff*, a previous owner sends this node the key's counters.
-//!
 //! A fixed 20 ms would always give up on a peer that is 30 ms away. An *adaptive* timeout grows with the round trip
 //! instead. For fixed timeouts, a [`TimeoutAdvice`] tells the operator which setting to raise.
 
@@ -77,8 +74,8 @@ pub(super) async fn await_handoff(
 }
 
 impl Timeouts {
-    /// How long a check or an adjustment (such as a refund) may wait for other nodes: the deadline less
-    /// [`RESPONSE_RESERVE`], but at least three quarters of the deadline.
+    /// How long a check or an adjustment may wait for other nodes: the deadline less [`RESPONSE_RESERVE`], but at least
+    /// three quarters of the deadline.
     pub(crate) fn longest_wait(&self) -> Nanos {
         let reserve = RESPONSE_RESERVE.min(self.check_deadline / 4);
         self.check_deadline.saturating_sub(reserve).into()

@@ -1,6 +1,5 @@
 //! Routes each limit of a check to the node that decides it, sends the remote ones, and collects their verdicts.
 //!
-//! Keys are partitioned into *slots*. Each slot has an owner, and a *standby* that keeps a replica of its counters.
 //! [`CheckPlan`] groups a check's limits by owner, and refers to a limit by its index in the check.
 //!
 //! The [`Dispatcher`] sends all remote *groups* at once. A group goes to its owner if that is reachable, and else to
@@ -327,7 +326,6 @@ impl Dispatcher {
     }
 }
 
-/// Adds a limit to the group of its standby, or starts that group.
 fn add_to_standby<'a>(routed: &mut RoutedGroups<'a>, standby: &'a Arc<Link>, limit: usize) {
     match routed.iter_mut().find(|it| Arc::ptr_eq(it.link, standby)) {
         Some(group) => group.limits.push(limit),

@@ -1,5 +1,7 @@
-//! Applies a limit's `fallback` setting, always with a degraded verdict: when neither the key's owner nor its standby
-//! can decide, or when the limit has `minority = "fallback"` and this node cannot reach a majority of the cluster.
+//! Applies a limit's `fallback` setting, always with a degraded verdict.
+//!
+//! It applies when neither the key's owner nor its standby can decide, or when the limit has `minority = "fallback"`
+//! and this node cannot reach a majority of the cluster.
 
 use std::sync::Arc;
 

@@ -1,9 +1,8 @@
 //! Forwards a *group* (the limits of a check that one node decides together) to a peer, and reads the response.
 //!
-//! The peer is the owner of the group's keys, or their *standby*, the node with the replica. An *attempt* is one
-//! numbered request on the [`Link`] to that peer. [`Forwarder::send`] sends the first attempt without awaiting
-//! anything, so checks of one key keep their order. [`Forwarder::complete`] then waits, and hands a failure to
-//! [`Retry`].
+//! The peer is the owner of the group's keys, or their standby. An *attempt* is one numbered request on the [`Link`] to
+//! that peer. [`Forwarder::send`] sends the first attempt without awaiting anything, so checks of one key keep their
+//! order. [`Forwarder::complete`] then waits, and hands a failure to [`Retry`].
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -188,7 +187,6 @@ impl Forwarder {
 /// Which node decided a group, and how far its verdicts can be trusted.
 struct Attribution<'a> {
     node: Cow<'a, NodeId>,
-    /// The run of that node's process.
     boot: BootId,
     role: DecidedBy,
     /// Whether the node may have been missing counts.

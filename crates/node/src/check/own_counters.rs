@@ -1,8 +1,7 @@
-//! Decides limits on this node's own counters: as the owner of their keys, or as their *standby*, on its replica of an
-//! unreachable owner's counters.
+//! Decides limits on this node's own counters, as the owner or the standby of their keys.
 //!
 //! After a pause of this process, either role may decline with `Undecided`. An owner declines only if the pause was
-//! long enough for another node to take over. A standby declines after any pause. A `degraded` verdict may be inexact.
+//! long enough for another node to take over. A standby declines after any pause.
 
 use smallvec::SmallVec;
 use tollgate_cluster::{ChargeSite, LimitVerdict, sabotage::NodeMutant};
@@ -12,13 +11,12 @@ use super::running_check::GroupOutcome;
 use crate::{link::AskGroup, owner::LocalNode, routes::Routes};
 
 /// Decides as the owner. Returns `None`, with nothing charged, if this node has just begun to hand off one of the keys'
-/// slots (the partitions of the key space).
+/// slots.
 pub(super) fn decide_as_owner(
     local: &LocalNode,
     now: Nanos,
     group: AskGroup<'_>,
 ) -> Option<GroupOutcome> {
-    // A `NodeMutant` is a deliberate bug that only tests switch on.
     if local.pause.may_be_replaced(now) && !NodeMutant::PausedOwnerDecides.is_active() {
         return Some(GroupOutcome::Undecided);
     }

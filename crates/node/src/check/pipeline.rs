@@ -1,4 +1,4 @@
-//! The check pipeline: decides all limits of one check, wherever their counters are.
+//! Decides all limits of one check, wherever their counters are.
 //!
 //! [`Pipeline::run_stages`] runs these stages. Once a limit has refused, it skips to the last.
 //!

@@ -1,4 +1,4 @@
-//! Lets checks wait for a refresh of the [`NegativeCache`], the owners' refusals that this node repeats without asking.
+//! Lets checks wait for a refresh of the [`NegativeCache`].
 //!
 //! When an entry expires, only one check, the *probe*, goes to the owner. The key's other checks wait for its result.
 

@@ -1,12 +1,12 @@
 //! Retries a *group* whose first request has failed. A group is those limits of a check that one peer decides together.
 //!
-//! That peer is normally the *owner* of their keys. [`Retry`] is a loop that takes one step in each round, until a node
+//! That peer is normally the owner of their keys. [`Retry`] is a loop that takes one step in each round, until a node
 //! has decided the group. [`next_step`] chooses the step from the last failure, and never repeats a step:
 //!
 //! - After a lost connection, ask the same peer again.
 //! - After the reply `NotOwner`, look for the keys: ask their new owner, ask for each limit apart, or pull the peer's
 //!   member list.
-//! - After any other failure, or if those steps do not help, ask the *standby*, which has a replica of the counters.
+//! - After any other failure, or if those steps do not help, ask the standby.
 //! - If that fails too, or time runs out, the group stays `Undecided`. Each limit's `fallback` setting then decides.
 //!
 //! Retries must not charge a check twice. Requests are numbered on each [`Link`], this node's channel to one peer. Say
@@ -18,8 +18,8 @@
 //!
 //! A request that is repeated on its own link needs no dedup id, because it keeps its number (`retry_of`).
 //!
-//! A *claim* needs more care. It is an internal check that marks a client's refund token as used, and only the first
-//! claim of a token may be admitted. Two nodes would each admit one, so a claim never goes to the standby.
+//! A *claim* needs more care. It is an internal check that marks a receipt as used, and only the first claim of a
+//! receipt may be admitted. Two nodes would each admit one, so a claim never goes to the standby.
 
 use std::{sync::Arc, time::Duration};
 
@@ -157,8 +157,7 @@ impl<'a> Retry<'a> {
 
     /// Decides the group here if this node has become its owner.
     ///
-    /// A new owner first waits for the *handoff*, in which the previous owner sends it the counters. It stops waiting
-    /// at the check's deadline.
+    /// A new owner first waits for the handoff. It stops waiting at the check's deadline.
     async fn decide_here_if_owner(&self) -> Option<GroupOutcome> {
         let (local, Forward { asks, params, .. }) = (&self.forwarder.local, &*self.forward);
         // A peer may already have admitted this claim. Only that peer can tell this retry from a second use of the
@@ -344,7 +343,6 @@ impl<'a> Retry<'a> {
     fn roll_back_late_charges(self, outcome: &GroupOutcome) {
         if self.forward.params.mode == Mode::Peek
             || self.in_doubt.is_empty()
-            // A `NodeMutant` is a deliberate bug that only tests switch on.
             || NodeMutant::LateChargeKept.is_active()
         {
             return;
@@ -359,7 +357,7 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// The charge behind `outcome`, if a peer made it, as the *boot* (process run) that charged and the dedup id.
+    /// The charge behind `outcome`, if a peer made it, as the boot that charged and the dedup id.
     ///
     /// A late reply from the owner has the same dedup id as the standby's reply, so the boot tells the two cases apart.
     /// A standby that only passed the request on names the owner's boot, and one that decided names its own.
@@ -374,7 +372,7 @@ impl<'a> Retry<'a> {
     }
 }
 
-/// Whether this node owns keys whose *slots* (partitions of the keys) are in this state.
+/// Whether this node owns keys whose slots are in this state.
 ///
 /// An owner has the counters (`Held`), is waiting for their handoff (`Awaiting`), or has stopped waiting and decides on
 /// its replica (`Overdue`).

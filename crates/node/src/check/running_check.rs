@@ -1,4 +1,4 @@
-//! The state of one check (a rate-limit request) while the pipeline decides it.
+//! Holds the state of one check while the pipeline decides it.
 //!
 //! A check can fall under several limits, whose counters may be on different nodes. The limits that one node decides
 //! together, charging all of them or none, are a *group*. Deciding a group gives a [`GroupOutcome`], whose verdicts
@@ -92,7 +92,7 @@ pub(super) enum Purpose {
     Client,
     /// A client's check that an operator's block refuses, whatever its limits decide.
     Blocked,
-    /// An internal check that marks a *receipt* (a client's token for a refund) as used.
+    /// An internal check that marks a receipt as used.
     ///
     /// A claim never fails over, because a slow owner and its standby would each accept one use. Each receipt has a key
     /// of its own, so a claim is not worth caching or sampling.

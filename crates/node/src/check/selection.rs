@@ -1,9 +1,8 @@
 //! Selects the limits of a check, on the node that received it. Three things decide them, in this order:
 //!
 //! 1. The policy file, or the one limit that came with the check.
-//! 2. The operator's *overrides*. One may give a limit another number, make it `unlimited`, or be a
-//!    *block*, which refuses every check with certain attributes.
-//! 3. The operator's *shadow switch*, which makes all limits count without refusing.
+//! 2. The operator's overrides and blocks.
+//! 3. The shadow switch.
 //!
 //! A request to another node carries the resulting rule, so no other node needs to know of an override.
 //!

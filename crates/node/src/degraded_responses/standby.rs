@@ -1,7 +1,7 @@
-//! Decides whether a *standby* marks its response `degraded`, which tells the client that the count may be too low.
+//! Decides whether a standby marks its response `degraded`.
 //!
-//! A standby decides on its replica when a key's owner does not respond. If the owner has crashed, a complete replica
-//! is as good as the original. But an owner that is only slow, or out of this node's reach, goes on counting for others.
+//! If the owner has crashed, a complete replica is as good as the original. But an owner that is only slow, or out of
+//! this node's reach, goes on counting for others.
 
 use tollgate_cluster::SlotStates;
 use tollgate_limit::{Ask, MIN_REPLICATED_WINDOW, Nanos};

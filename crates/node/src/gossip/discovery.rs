@@ -1,7 +1,7 @@
-//! Finds the running cluster through the *seeds*, which are configured addresses or DNS names.
+//! Finds the running cluster through the seeds.
 //!
 //! Say nodes A and B are running, and node C starts. If C began to decide checks without finding them, it would count
-//! the same keys separately, and callers could use each limit twice. So C must *join* before it becomes *active* and
+//! the same keys separately, and callers could use each limit twice. So C must *join* before it becomes active and
 //! decides checks. Joining has two steps, each with a timeout:
 //!
 //! 1. The *search*: C dials the seeds and fetches their member lists, until it finds an active member or sees that the

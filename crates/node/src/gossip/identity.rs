@@ -1,5 +1,6 @@
-//! Creates this node's [`Identity`], the record that it gossips, and adapts it to foca, the SWIM library. A record's
-//! version is its *generation*, which is at least the Unix time in milliseconds and so also grows across restarts.
+//! Creates this node's [`Identity`], the record that it gossips, and adapts it to foca, the SWIM library.
+//!
+//! A generation is at least the Unix time in milliseconds, and so also grows across restarts.
 //!
 //! Invariants: of two identities with the same address, the higher generation wins; each new identity of a node has a
 //! higher generation than all its known earlier ones.
@@ -17,7 +18,7 @@ use crate::{
     view::GENERATION_STEP,
 };
 
-/// The identity with which a node starts, in the joining phase. `boot` identifies this run of the process.
+/// The identity with which a node starts, in the joining phase.
 #[must_use]
 pub fn first_identity(config: &NodeConfig, boot: BootId, clock: &TokioClock) -> Identity {
     Identity {
@@ -55,7 +56,6 @@ impl Gossiped {
     }
 }
 
-/// The identity in one of foca's member records.
 pub(super) fn identity_of(member: &foca::Member<Gossiped>) -> &Identity {
     member.id().identity()
 }

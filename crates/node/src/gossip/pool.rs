@@ -143,14 +143,14 @@ impl Pool {
         }
     }
 
-    /// Records a packet on this connection. `boot` identifies the run of the peer's process that sent it.
+    /// Records a packet on this connection. `boot` is that of its sender.
     pub(super) fn handle_heard(&mut self, now: Nanos, source: &ConnectionRef, boot: BootId) {
         if let Some(peer) = self.peers.get_mut(&source.node) {
             peer.handle_heard(now, source.id, boot);
         }
     }
 
-    /// Removes a closed connection. If the peer closed it to shut down, returns the peer's boot (run of its process).
+    /// Removes a closed connection. If the peer closed it to shut down, returns the peer's boot.
     pub(super) fn handle_closed(
         &mut self,
         now: Nanos,

@@ -1,4 +1,4 @@
-//! The intervals and limits of gossip, how they scale with the cluster, and the timer queue for the SWIM library foca.
+//! Scales the intervals and limits of gossip with the cluster, and queues the timers of the SWIM library foca.
 //!
 //! Invariants: a probe ends before the next begins; a packet fits a QUIC datagram on every path.
 

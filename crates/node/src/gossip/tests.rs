@@ -69,7 +69,6 @@ struct TestCluster {
     boots: Cell<u64>,
 }
 
-/// The settings of a node to start.
 struct NodeSpec {
     name: String,
     /// Its certificate; a new one if none.
@@ -315,7 +314,6 @@ impl Write for Writer {
     }
 }
 
-/// Starts capturing this crate's log.
 fn capture_log() {
     LOG.take();
     CAPTURE.call_once(|| {

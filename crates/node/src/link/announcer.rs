@@ -1,8 +1,8 @@
 //! Tells one peer two things about this node that gossip does not carry.
 //!
 //! - Its *status*: its release, zone and similar facts.
-//! - Its *operator state*: the overrides and switches that operators have set. Only a digest is sent, and a peer with
-//!   another digest fetches the state. A peer with an older protocol version is sent the switches in full instead.
+//! - Its operator state. Only a digest is sent, and a peer with another digest fetches the state. A peer with an older
+//!   protocol version is sent the switches in full instead.
 //!
 //! An announcement that does not fit into the send queue is delayed: the link's next tick sends the then current value.
 

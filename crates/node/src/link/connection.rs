@@ -58,8 +58,8 @@ pub(crate) struct Dialler {
     pub(crate) drain_timeout: Duration,
 }
 
-/// Keeps `link` connected. `identity_updates` holds the peer's current address and *boot* (the run of its process), and
-/// closes when the peer is no longer a member.
+/// Keeps `link` connected. `identity_updates` holds the peer's current address and boot, and closes when the peer is no
+/// longer a member.
 pub(crate) async fn run(
     link: Arc<Link>,
     dialler: Dialler,

@@ -7,10 +7,10 @@
 //! The reply can arrive before or after the check finishes. [`LateReplies`] waits for both events, and then returns an
 //! [`UnusedReply`], whose charge the link rolls back. Entries are bounded in number and age; dropping one over-counts.
 //!
-//! One charge can be reported twice. Say C does not decide the check, but *relays* it to B. B recognizes the check and
+//! One charge can be reported twice. Say C does not decide the check, but relays it to B. B recognizes the check and
 //! charges it once, but replies both directly and through C. If A uses either reply, the charge must stay. If A uses
-//! neither, the charge must be rolled back only once. [`HandledCharges`] tracks this at A. B may also mark a reply
-//! as `repeated`, which means that an earlier reply has reported the same charge.
+//! neither, the charge must be rolled back only once. [`HandledCharges`] tracks this at A. B may also mark a reply as
+//! `repeated`, which means that an earlier reply has reported the same charge.
 //!
 //! A node that only relays a check for another node rolls nothing back. It subscribes to the reply and passes it on.
 
@@ -84,7 +84,6 @@ struct FinishedCheck {
     charges: Arc<HandledCharges>,
 }
 
-/// A late reply to a check that has finished without it.
 #[derive(Debug)]
 pub(super) struct UnusedReply {
     sent_at: Nanos,
@@ -244,7 +243,7 @@ pub(crate) struct HandledCharges {
     handled: Mutex<SmallVec<[ChargeId; 2]>>,
 }
 
-/// A node's process (its *boot*) charges each request at most once, so the two identify a charge.
+/// A boot charges each request at most once, so the two identify a charge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ChargeId {
     boot: BootId,

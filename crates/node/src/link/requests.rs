@@ -1,4 +1,4 @@
-//! The life of a request to a peer, which is a check or the read of a counter.
+//! Sends a check or the read of a counter to a peer, and completes it or times it out.
 //!
 //! A request gets a number, is registered as in flight, and is put into the link's send queue. Its caller then receives
 //! exactly one [`Response`], from whichever of these comes first:

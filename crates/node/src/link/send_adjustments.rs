@@ -1,4 +1,4 @@
-//! Delivers *adjustments* to a peer: later changes to its counters, such as a refund or the rollback of a charge.
+//! Delivers adjustments to a peer.
 //!
 //! An adjustment gets a sequence number, by which the peer deduplicates it. Adjustments are sent only while the link
 //! is *usable*: connected, and getting replies. Each is resent until the peer acknowledges it or it expires.
@@ -46,7 +46,7 @@ impl Adjustments {
         }
     }
 
-    /// The peer's current *boot*: one run of its process.
+    /// The peer's current boot.
     pub(super) const fn peer_boot(&self) -> BootId {
         self.unacked.target_boot()
     }

@@ -1,4 +1,4 @@
-//! One connection of a link to a peer, and the three tasks that use it.
+//! Runs the three tasks of one connection to a peer.
 //!
 //! The writer sends the link's queued frames, the reader handles the replies, and the replication task copies the
 //! peer's counters over a stream of its own.
@@ -71,9 +71,7 @@ pub(crate) async fn open_stream(
 pub(super) enum Disconnect {
     /// The peer is no longer a member.
     Removed,
-    /// The peer's address has changed.
     NewAddress,
-    /// The connection broke.
     Lost,
     /// The peer is shutting down, or this node closed the connection.
     Planned,
@@ -222,7 +220,6 @@ async fn read_replies(link: Arc<Link>, receive: RecvStream) {
     }
 }
 
-/// Handles the reply to the frame `id`.
 fn handle_reply(link: &Link, now: Nanos, id: FrameId, mut body: &[u8]) -> Result<(), CodecError> {
     if is_pending(body) {
         // The peer is still working on a check. Its final reply follows.

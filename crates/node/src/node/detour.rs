@@ -1,5 +1,4 @@
-//! Decides when this node starts a *detour*, on which a third member relays the QUIC packets for a peer whose direct
-//! path may be broken. Also relays the packets of other members' detours.
+//! Decides when this node starts a detour, and relays the packets of other members' detours.
 //!
 //! A packet addressed `To` a member is forwarded to it, marked with its origin. A packet marked `From` an origin is for
 //! this node, and is delivered to its socket.

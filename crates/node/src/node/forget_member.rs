@@ -1,7 +1,6 @@
 //! Lets an operator make the cluster *forget* a node that is gone for good, so that the survivors regain a majority.
 //!
-//! A *voter* is a node that counts towards the majority. A node can be forgotten if some member misses its vote, or
-//! if the cluster warns that it is down.
+//! A node can be forgotten if some member misses its vote, or if the cluster warns that it is down.
 
 use std::collections::BTreeSet;
 

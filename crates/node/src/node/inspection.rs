@@ -2,10 +2,7 @@
 //!
 //! - What traffic has the member received?
 //! - What does it contribute to the cluster's warnings?
-//! - What are its recent events?
-//! - Which counters do these *aliases* stand for? Reports mask credentials such as API keys, so an operator may know
-//!   only the mask. An alias is a hash that can be computed from either the credential or its mask. A member that has
-//!   reported the credential remembers which counter belongs to the alias.
+//! - Which counters do these aliases stand for? A member that has reported a credential's mask remembers its counter.
 //!
 //! Each query uses a stream of its own, so a large response never delays a check's frames. A member that does not
 //! respond is reported with the cause, and never as having no traffic.

@@ -1,6 +1,6 @@
-//! Graceful shutdown. A node that simply stopped would lose two kinds of counts:
+//! Shuts a node down gracefully. A node that simply stopped would lose two kinds of counts:
 //!
-//! - The counts in its own *slots*, the partitions of the keys for which it decides checks.
+//! - The counts in its own slots.
 //! - *Failover counts*. The node made these for another member's keys, while that member was unreachable.
 //!
 //! So [`Node::leave`] takes three steps. Each step has a timeout, after which the shutdown continues.
@@ -27,7 +27,7 @@ const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(4);
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// After the handoff, peers with an old member list still send checks here. The node passes them on for this long.
 const RELAY_PERIOD: Duration = Duration::from_secs(1);
-/// The longest wait for owners to acknowledge failover counts and adjustments (such as refunds).
+/// The longest wait for owners to acknowledge failover counts and adjustments.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a stopping node waits for its disk.

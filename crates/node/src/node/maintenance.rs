@@ -1,4 +1,4 @@
-//! The node's periodic task. All timed work on counters shares one task, because a wakeup costs more than the work.
+//! Runs all timed work on counters in one periodic task, because a wakeup costs more than the work.
 //!
 //! Each run detects pauses of this process and replicates the changes that are due. A *full run* also checks the links
 //! to the peers and removes expired state. Full runs are at least 100 ms apart.

@@ -2,7 +2,7 @@
 //!
 //! The maintenance task calls [`Monitor::check_links`] a few times a second. It acts on how late each peer's reply is:
 //! - After [`OVERDUE_AFTER`] the peer is *overdue*. Perhaps only the direct path is broken, so its packets also take a
-//!   *detour*: another member relays them.
+//!   detour.
 //! - After [`UNREACHABLE_AFTER`] it no longer counts towards this node's majority of the cluster.
 //!
 //! An overloaded node reads replies late, and would blame healthy peers. So it allows them extra time, its *slack*.
@@ -204,9 +204,9 @@ const FETCH_INTERVAL: Nanos = Nanos::from_millis(1_500);
 ///
 /// - When a peer stops replying, others are pinged at once, to learn whether this node is the one that is cut off.
 /// - *Routine* pings go to one peer after another, and keep the measured round trips current.
-/// - A peer on a *detour* (reached through another member) is pinged out of turn, since that path is in doubt.
-/// - A pong carries *fingerprints*: hashes of the peer's policies and of its placement (which member owns which keys).
-///   A peer whose last pong differed from this node has *diverged*, and is asked again out of turn.
+/// - A peer on a detour is pinged out of turn, since that path is in doubt.
+/// - A pong carries *fingerprints*: hashes of the peer's policies and of its placement. A peer whose last pong differed
+///   from this node has *diverged*, and is asked again out of turn.
 ///
 /// If a new pong still shows another placement, this node may have missed gossip. It fetches that peer's member list.
 #[derive(Debug, Default)]

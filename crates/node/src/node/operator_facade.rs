@@ -1,6 +1,4 @@
-//! The node's interface to the cluster-wide *operator state*: overrides (a different limit value
-//! for some keys), blocks (which refuse matching checks), and two switches. The *kill* switch admits every
-//! check uncounted, and the *shadow* switch counts checks but refuses none.
+//! The node's interface to the operator state: overrides, blocks and switches.
 
 use std::sync::Arc;
 
@@ -125,8 +123,7 @@ impl Node {
         index.find_block(policy, attributes, self.operator_state.unix_ms())
     }
 
-    /// Completes a shortened `mask` from a traffic report, if an override has the full one. A *mask* stands for a
-    /// credential: at most its last four characters, and a hash.
+    /// Completes a shortened `mask` from a traffic report, if an override has the full one.
     #[must_use]
     pub fn full_mask(&self, mask: &str) -> Option<String> {
         self.operator_state

@@ -19,7 +19,7 @@ use crate::{
 /// A snapshot of a node's metrics. They are not read atomically, so related counts may disagree slightly.
 #[derive(Clone, Debug)]
 pub struct NodeReport {
-    /// Fingerprint of its placement: the assignment of slots (groups of keys) to members.
+    /// Fingerprint of its placement.
     pub placement: u64,
     /// Fingerprint of its policies.
     pub policies: u64,
@@ -90,7 +90,7 @@ pub struct PeerReport {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Connectivity {
-    /// Whether it cannot reach a majority of the *voters*: the active members, and those that were lost recently.
+    /// Whether it cannot reach a majority of the voters.
     pub minority: bool,
     /// The other members, by id.
     pub peers: Vec<PeerPath>,

@@ -1,5 +1,7 @@
-//! Turns each new view (a snapshot of the membership) into routes: the view plus a link to every other member. It first
-//! records the slots that lost every copy, then lets [`LocalNode`] start the handoffs, then starts and drops links.
+//! Turns each new view into routes: the view plus a link to every other member.
+//!
+//! It first records the slots that lost every copy, then lets [`LocalNode`] start the handoffs, then starts and drops
+//! links.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,14 +1,14 @@
-//! Tells the store whether the cluster has *settled*, so that it can safely save memory after a failover.
+//! Tells the store whether the cluster has settled, so that it can safely save memory after a failover.
 //!
-//! A counter is the sum of *series*, one for each node that has charged it. If node A fails and B takes over, B counts
-//! in a second series, which costs memory. B would rather *continue* A's series: write its own counts there too.
+//! If node A fails and B takes over, B counts in a second series, which costs memory. B would rather continue A's
+//! series.
 //!
 //! That is safe only if A has stopped writing. If A is merely partitioned from B, both would write the same series, and
 //! one node's counts would overwrite the other's. When A hands its keys to B in an orderly way, the store knows that A
 //! has stopped. For all other keys, the store relies on the [`ClusterState`] that this module chooses.
 //!
-//! The main danger is an *absent* node: one that has disappeared without announcing that it leaves. An absence ends
-//! when the node returns, when another node appears at its address, or after a timeout, normally an hour.
+//! The main danger is an absent node. An absence ends when the node returns, when another node appears at its address,
+//! or after a timeout, normally an hour.
 //!
 //! The first row that applies wins:
 //!
@@ -38,7 +38,6 @@ use crate::{absences::AbsentNodes, owner::LocalNode, view::View};
 /// Gives a member that has returned the time to send the counts that it made while it was away.
 const STABLE_AFTER: Nanos = Nanos::from_millis(3_000);
 
-/// Tracks the [`ClusterState`].
 #[derive(Debug, Default)]
 pub(super) struct ClusterStateTracker {
     /// The membership at the last update. The `members` of a view exclude this node.

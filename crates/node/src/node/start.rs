@@ -136,7 +136,6 @@ impl Node {
         persistence: Option<Persistence>,
     ) -> Result<Arc<Self>, StartError> {
         let rng_seed = surroundings.seed;
-        // The boot id names this run of the process.
         let boot = BootId(StdRng::seed_from_u64(rng_seed).random());
         let startup = Startup {
             config,

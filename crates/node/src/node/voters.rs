@@ -1,10 +1,9 @@
-//! Decides when a voter is removed early or kept past its timeout, and when a new node inherits a minority. A node in a
-//! minority marks its responses as degraded.
+//! Decides when a voter is removed early or kept past its timeout, and when a new node inherits a minority.
 //!
 //! Say a partition splits five nodes into A, B, C and D, E. Each side declares the other down and decides the same
-//! keys, and neither member list shows that anything is wrong. So each node also counts *voters*: the active members,
-//! and those that went down recently. D reaches two of five voters, so [`Quorum`] finds it in a minority. D then
-//! announces the voters that it cannot reach, A, B and C, as *missing*.
+//! keys, and neither member list shows that anything is wrong. So each node also counts voters: the active members, and
+//! those that went down recently. D reaches two of five voters, so [`Quorum`] finds it in a minority. D then announces
+//! the voters that it cannot reach, A, B and C, as *missing*.
 //!
 //! A new node F that joins D and E has never seen A, B and C, and would count a majority. F therefore *inherits* the
 //! minority from the members that announce missing voters.

@@ -1,4 +1,4 @@
-//! The time by which expired overrides are deleted. It follows a forward step of the wall clock an hour late.
+//! Decides when expired overrides are deleted, by a clock that follows a forward step of the wall clock an hour late.
 //!
 //! Checks ignore an override as soon as the wall clock passes its expiry. But deleting it is final on a single node, so
 //! a clock that is fast for a moment would end a block for good.

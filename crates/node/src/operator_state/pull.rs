@@ -1,6 +1,6 @@
-//! Replicates the *operator state*, the cluster's map of overrides (such as a higher limit for one key) and switches
-//! (such as the kill switch). Nodes compare *digests*: hashes of the whole map, and of each *bucket* (range of entry
-//! ids).
+//! Replicates the operator state by pulling it from a peer whose copy differs.
+//!
+//! Nodes compare *digests*: hashes of the whole map, and of each *bucket* (range of entry ids).
 //!
 //! 1. Node A *announces* its digest to node B when it connects, with every ping, and at once after a change of its own.
 //! 2. If B's digest differs, B *pulls*: it opens a stream and sends the digests of its buckets.
@@ -321,7 +321,6 @@ impl PullScheduler {
         }
     }
 
-    /// Records a failed pull.
     fn handle_failure(&mut self, now: Nanos, peer: &NodeId, status: PeerStatus) -> AfterFailure {
         let pull = self.pending.get(peer);
         let is_overdue = pull.is_some_and(|pull| now >= pull.since.saturating_add(RETRY_FOR));

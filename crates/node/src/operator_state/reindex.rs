@@ -22,7 +22,6 @@ pub(super) struct Reindexing {
 
 #[derive(Debug)]
 struct Progress {
-    /// The last id that was copied.
     copied_up_to: u64,
     /// The changes of copied entries since the last step.
     changes: Vec<StateChange>,

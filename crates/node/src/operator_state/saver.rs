@@ -1,5 +1,4 @@
-//! Saves the *operator state*, the cluster's map of overrides and switches. It has a log of its own, so that a change
-//! neither waits for nor fails with the counters.
+//! Saves the operator state in a log of its own, so that a change neither waits for nor fails with the counters.
 //!
 //! Each change is appended at once. Replay merges the entries, so their order does not matter. A *snapshot* replaces
 //! the log at the first write of a run, after a failure, and when the log has twice as many entries as the map. The
@@ -170,7 +169,6 @@ impl DiskStatus {
     }
 }
 
-/// The task that saves.
 struct Saver {
     state: Weak<OperatorState>,
     storage: Box<dyn Storage>,

@@ -1,5 +1,4 @@
-//! Drives the handoff state machine, [`Handoff`]: feeds it events and executes its actions. A *handoff* moves a slot to
-//! its new owner: the old one stops deciding and sends its last changes, the *final delta*.
+//! Drives the handoff state machine, [`Handoff`]: feeds it events and executes its actions.
 //!
 //! The old owner may prompt a handoff with `Offer`. The new owner sends `Take`, the old owner responds with the final
 //! delta (`Give`), and the new owner confirms with `Acked`. The messages other than `Give` are called *orders*.
@@ -47,7 +46,7 @@ pub(crate) struct HandoffDriver {
 #[derive(Debug)]
 struct State {
     machine: Handoff,
-    /// Identifies the last view (snapshot of the membership) that the machine was given.
+    /// Identifies the last view that the machine was given.
     view_stamp: ViewStamp,
     /// While this node is joining: the placement that will apply once it is active.
     prospective: Option<Arc<Placement>>,
@@ -157,7 +156,7 @@ impl HandoffDriver {
         self.state.lock().machine.awaited_from(source)
     }
 
-    /// The slots of which this node has received a full copy from `boot`, one run of the process of `source`.
+    /// The slots of which this node has received a full copy from this boot of `source`.
     pub(crate) fn complete_replicas_from(&self, source: &NodeId, boot: BootId) -> SlotSet {
         self.state
             .lock()

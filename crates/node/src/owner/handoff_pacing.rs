@@ -1,4 +1,4 @@
-//! Paces the messages of *handoffs*, which move counters to a new owner, so that they do not crowd out checks.
+//! Paces the messages of handoffs, so that they do not crowd out checks.
 //!
 //! A node repeats its own requests less often in a large cluster or under load. It handles one peer's messages per turn
 //! of its event loop.

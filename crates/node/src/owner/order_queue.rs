@@ -1,4 +1,4 @@
-//! The outgoing queue of *orders* to one *source*, a peer from which this node replicates *slots* (groups of keys).
+//! Queues the *orders* to one *source*, a peer from which this node replicates slots.
 //!
 //! - `Subscribe` replaces the set of slots to replicate.
 //! - `Take` asks the source to hand slots off to this node, their new owner. `Acked` confirms that they have arrived.
@@ -14,10 +14,9 @@ use tokio::{sync::Notify, time::timeout};
 use tollgate_limit::SlotSet;
 use tollgate_wire::replica::Order;
 
-/// The most orders in the queue.
 const MAX_ORDERS: usize = 1_024;
-/// No further report is made while this many *series* (one node's counts of one key) wait. Unacknowledged reports are
-/// repeated, so they would otherwise pile up behind a slow owner.
+/// No further report is made while this many series wait. Unacknowledged reports are repeated, so they would otherwise
+/// pile up behind a slow owner.
 const MAX_SERIES: usize = 4_096;
 
 /// A `Subscribe` that only removes slots waits this long, plus up to [`LINGER_JITTER_MS`], unless

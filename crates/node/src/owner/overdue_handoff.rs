@@ -1,4 +1,4 @@
-//! Decides when a *handoff*, which brings the counters of a *slot* (partition of the keys) to this node, is overdue.
+//! Decides when a handoff to this node is overdue.
 //!
 //! There is no timer for that. A check waits for the counters, and if its time runs out first, the slot becomes
 //! `Overdue`. This node then decides on the counts that it has and marks its responses degraded, until the handoff

@@ -1,8 +1,6 @@
 //! Holds the send queues of this node's replication streams, and feeds changed counters into them.
 //!
-//! Keys are grouped into *slots*. A *follower* is a peer that keeps replicas of some of this node's slots. Changes
-//! travel as *series*, each of which is one node's part of a counter. To *publish* a series is to queue it for the
-//! followers of its slot, and for the *journal*, the log of changes on disk.
+//! To *publish* a series is to queue it for the followers of its slot, and for the journal.
 //!
 //! This node can hand a slot off to a follower, which then starts deciding the slot's checks. No earlier change may
 //! reach the follower after that. The `followers` lock ensures this. It is held from when a change is read from the
@@ -36,7 +34,7 @@ use crate::persistence_state::PersistenceState;
 /// The most streams of one follower. Beyond it, the oldest receives no more updates.
 const MAX_STREAMS: usize = 4;
 
-/// The store groups consecutive slots into *shards*.
+/// The store groups consecutive slots into shards.
 const SLOTS_PER_SHARD: usize = SLOT_COUNT / SHARD_COUNT;
 
 /// The queues of all replication streams, in both directions.
@@ -54,7 +52,6 @@ pub(crate) struct Replicator {
 pub(crate) struct ReplicationTotals {
     /// Series sent to followers.
     pub(crate) sent: AtomicU64,
-    /// Slots that this node has handed off.
     pub(crate) handed_off_slots: AtomicU64,
     /// Received series that were new to this node.
     pub(crate) merged: AtomicU64,
@@ -259,7 +256,7 @@ struct Followers {
 #[derive(Debug)]
 struct Entry {
     peer: NodeId,
-    /// The *boot*: the run of the peer's process that opened the stream.
+    /// The boot of the peer that opened the stream.
     boot: BootId,
     stream: Arc<FollowerStream>,
     /// The shards that have a subscribed slot. A change thus skips most streams without taking their locks.
@@ -293,7 +290,6 @@ impl Followers {
         has_taken_over.then(|| self.entries[latest_at].boot)
     }
 
-    /// Replaces a stream's subscription.
     fn subscribe(&mut self, stream: &FollowerStream, slots: &SlotSet) {
         if let Some(at) = self.position(stream) {
             self.entries[at].subscribed = ShardSet::new(slots.shards());

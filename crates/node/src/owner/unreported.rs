@@ -1,8 +1,6 @@
-//! Tracks the *slots* (partitions of the keys) in which this node has counts that the slot's owner has not seen.
+//! Tracks the slots in which this node has counts that the slot's owner has not seen.
 //!
-//! When an owner does not respond, the node with the slot's replica charges that replica. If that node does not respond
-//! either, the node that received the check charges a local *fallback counter*. Both kinds of count must reach the
-//! owner later, in a *report*.
+//! Charges on a replica or on a fallback counter must reach the owner later, in a *report*.
 //!
 //! This file decides when a slot becomes *due*, which means that it may be reported. [`ReportScheduler`] does the rest.
 //! It keeps a slot due until the owner has acknowledged the report, and sends nothing while the owner is known to be

@@ -1,4 +1,4 @@
-//! Applies each *adjustment* from a peer at most once. An adjustment is a change to a counter outside a check.
+//! Applies each adjustment from a peer at most once.
 //!
 //! Say that node A sends this node a refund, and the reply is lost. A sends the refund again, and applying both copies
 //! would refund twice. So A numbers its adjustments, and this node remembers what it did with each recent number.
@@ -71,7 +71,7 @@ impl AdjustmentHistory {
 /// The counter to which an adjustment must be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Destination {
-    /// The live counter, because this node is the key's *owner*: the node that decides its checks.
+    /// The live counter, because this node is the key's owner.
     Store,
     /// This node's replica of another owner's counter. This node charges the replica while that owner is
     /// unreachable. Only this node can undo such a charge, and it reports the result to the owner.
@@ -83,8 +83,6 @@ enum Destination {
 impl Destination {
     fn of(local: &LocalNode, adjustment: &Adjustment) -> Self {
         let ask = &adjustment.ask;
-        // Keys move between nodes in partitions called *slots*. In a *handoff*, the previous owner of a slot sends its
-        // counters to the new owner.
         match local.slot_state(std::slice::from_ref(ask)) {
             // This node is the owner, and has the counters.
             SlotState::Held => Self::Store,

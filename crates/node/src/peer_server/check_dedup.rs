@@ -2,7 +2,7 @@
 //!
 //! Say node A sends check 7 to this node, loses the connection and sends it again. Without a record of the first, the
 //! check would be charged twice. So this node keeps a [`CheckHistory`], and answers a known number with its earlier
-//! verdicts. It also repeats whether they were *degraded*: decided while counts may have been missing.
+//! verdicts. It also repeats whether they were degraded.
 //!
 //! A check that waited through a pause of this process is *late*. Its sender may have failed over to another node, so
 //! deciding it here could count it twice. It is rejected, and so is every later copy of it.
@@ -25,7 +25,6 @@ use crate::{link::AskGroup, owner::LocalNode};
 /// The most callers with a history. Beyond it one is evicted, preferably one that is not in use.
 const MAX_CALLERS: usize = 1_024;
 
-/// One arrival of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival {
     pub(super) now: Nanos,

@@ -1,8 +1,8 @@
 //! Handles the checks that arrive on one peer's stream.
 //!
 //! A check is decided at once if this node has the live counters of its keys. Any other check is *deferred* to a task,
-//! [`DeferredCheck`]. That task waits for the counters, *relays* the check to the node that has them, or decides on
-//! this node's replica.
+//! [`DeferredCheck`]. That task waits for the counters, relays the check to the node that has them, or decides on this
+//! node's replica.
 //!
 //! One check can arrive twice, and must be charged only once. Say that node A sends a check to B, and B relays it here.
 //! A times out, and sends the check here itself. The two copies arrive on different streams.
@@ -36,7 +36,6 @@ use crate::{link::AskGroup, telemetry::spans::OpenSpan, transport::frames::Strea
 /// The most deferred checks of one stream.
 const MAX_DEFERRED: usize = 4_096;
 
-/// One check from the stream.
 #[derive(Clone, Copy)]
 pub(super) struct IncomingCheck<'a> {
     /// The id that the response must carry.

@@ -1,14 +1,10 @@
 //! Handles a peer's check that this node cannot decide on arrival, because it does not have the key's counter.
 //!
-//! Keys are partitioned into *slots*. Each slot is assigned to an *owner*, and to a *standby* that keeps a replica. The
-//! node that has a slot's live counters *holds* the slot. That is normally the owner. When the owner changes, the old
-//! owner holds the slot until it has sent the counters to the new one, in a *handoff*.
-//!
 //! Nodes learn of changes at different times. So node A, the *sender*, may send this node a check for a slot that node
 //! C holds. Each such check gets a task, which does one of three things:
 //!
 //! - If the slot is on its way to this node, the task waits for the handoff, and then decides as owner.
-//! - Otherwise the task *relays* the check to C, and passes C's response on to A.
+//! - Otherwise the task relays the check to C, and passes C's response on to A.
 //! - If relaying is impossible or fails, the role in which A asked this node matters. As standby, the task decides the
 //!   check itself, normally on the replica. As owner, it replies with a failure, and A then asks another node.
 //!
@@ -159,7 +155,7 @@ impl DeferredCheck {
                         return answer;
                     }
                 }
-                // The "copy" is the replica. A decision is *degraded* if the replica may lack some counts.
+                // The "copy" is the replica. A decision is degraded if the replica may lack some counts.
                 Disposition::DecideOnCopy { degraded } => return self.decide_as_standby(degraded),
                 Disposition::NotOwner => return Some(self.not_owner()),
             }
@@ -378,7 +374,7 @@ impl DeferredCheck {
 }
 
 /// The answer that passes on a peer's verdicts. A peer that decided normally, as owner, sends no `decider`. The sender
-/// would then attribute the verdicts to this node, so name the peer and its `boot` (the run of its process).
+/// would then attribute the verdicts to this node, so name the peer and its `boot`.
 fn relayed_answer(
     link: &Link,
     boot: BootId,

@@ -48,7 +48,7 @@ pub(super) enum StreamKind {
     /// Further requests: the stream carries on as before.
     Requests,
     Replication,
-    /// The *operator state* (what operators set at run time) that the peer lacks, given a digest of each part of it.
+    /// The operator state that the peer lacks, given a digest of each part of it.
     Pull(Vec<u64>),
 }
 

@@ -1,5 +1,7 @@
-//! Decides how long a restarted node waits for *missing* members: those that stopped along with it, and have not yet
-//! sent their saved counters to their owners. Responses for saved limits are degraded until the wait ends.
+//! Decides how long a restarted node waits for missing members.
+//!
+//! A member is *missing* if it stopped along with this node, and has not yet sent its saved counters to their owners.
+//! Responses for saved limits are degraded until the wait ends.
 //!
 //! A *survivor* is a member that kept running. A peer's *status* says how far that peer is with restoring its counters.
 

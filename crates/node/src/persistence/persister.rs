@@ -1,5 +1,7 @@
-//! [`Persister`] is a node's handle on its persistence. It starts and stops the *writer*, the task that saves counters
-//! to a log on disk, and it reports the writer's health. It also takes the node through the stages of a restart.
+//! Takes a node through the stages of a restart.
+//!
+//! [`Persister`] also starts and stops the *writer*, the task that saves counters to a log on disk, and reports its
+//! health.
 //!
 //! Say that nodes A, B and C all stop, and A starts again. A serves checks at once, but its earlier counts are still
 //! in the *old log*, the log of its previous run. [`Persister::advance`] runs regularly, and moves A through:

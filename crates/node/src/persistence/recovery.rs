@@ -1,4 +1,4 @@
-//! The state machine that, after a restart, sends the counters in this node's log on disk to their current owners.
+//! Sends the saved counters to their current owners after a restart.
 //!
 //! It first discards the counters of which a *survivor*, a member that kept running, has a newer copy (`stale_disk`).
 //! Afterwards it waits for the *missing* members, which stopped too and have yet to send theirs (`missing_nodes`).
@@ -230,15 +230,15 @@ impl Recovery {
     }
 }
 
-/// About this many series (one node's part of a counter) await acknowledgement at a time.
+/// About this many series await acknowledgement at a time.
 const SERIES_IN_FLIGHT: usize = 4_096;
 /// The store keeps its slots in shards of this size, each with its own lock.
 const SLOTS_PER_SHARD: usize = SLOT_COUNT / SHARD_COUNT;
 
 /// Paces the sending of saved counters to their owners after a restart, so that checks run in between.
 ///
-/// The counters wait in [`Staging`], grouped in *slots* (partitions of the keys). The queue releases a few slots at a
-/// time to replication, which sends them. As the owners acknowledge slots, the queue releases more.
+/// The counters wait in [`Staging`], grouped in slots. The queue releases a few slots at a time to replication, which
+/// sends them. As the owners acknowledge slots, the queue releases more.
 #[derive(Debug)]
 struct RestoreQueue {
     /// The saved slots that have been neither discarded nor released.

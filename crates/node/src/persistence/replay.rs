@@ -1,5 +1,7 @@
-//! Reads the log of the previous run. [`Replay`] rebuilds the saved counters, by merging each record into an empty
-//! store at the time it was made. [`Loader`] passes the result to the running node.
+//! Rebuilds the saved counters from the log of the previous run.
+//!
+//! [`Replay`] merges each record into an empty store at the time it was made. [`Loader`] passes the result to the
+//! running node.
 //!
 //! Ages come from *log time*, a monotonic clock that continues across restarts. The wall clock only measures the
 //! downtime: log time resumes at that of the last record plus the wall time since then.
@@ -24,7 +26,7 @@ use crate::{
 };
 
 const MAX_HEADROOM_BYTES: u64 = 64 << 20;
-/// The assumed size of a series (one node's part of a counter), to estimate when the headroom is full.
+/// The assumed size of a series, to estimate when the headroom is full.
 const BYTES_PER_SERIES: u64 = 512;
 /// The least log time between two sweeps, as on a running node.
 const SWEEP_INTERVAL: Nanos = Nanos::from_millis(10_000);
@@ -54,8 +56,8 @@ impl Replay {
             max_bytes: max_bytes + headroom_bytes(max_bytes),
             ..StoreConfig::default()
         });
-        // A store merges several nodes' counts of a key into one, unless the key's slot (partition) is closed. Only the
-        // key's owner may do that, so close all slots.
+        // A store merges several nodes' counts of a key into one, unless the key's slot is closed. Only the key's owner
+        // may do that, so close all slots.
         store.close(&SlotSet::all());
         Self {
             store,

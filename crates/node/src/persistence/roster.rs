@@ -1,4 +1,4 @@
-//! The *roster*: the saved list of the members that hold the cluster's counters, and their zones.
+//! Decides when to save the *roster*: the list of the members that hold the cluster's counters, and their zones.
 //!
 //! A restarted node must not restore a counter of which a running member has a newer copy. From its last roster, it
 //! recomputes the placement, and so learns which members had a copy of each counter. For that to be true, a node saves

@@ -11,7 +11,7 @@
 //!
 //! A can recognise C as a survivor in two ways:
 //!
-//! 1. C still runs the *boot* (one run of a node process) that the saved list names.
+//! 1. C still runs the boot that the saved list names.
 //! 2. A peer sends a [`Departure`]: a record that the cluster has continued without A's previous boot. Every other
 //!    member then counts as a survivor, even if it has since been restarted or replaced.
 //!
@@ -59,7 +59,7 @@ pub(super) struct FormerCluster {
     stopped_at_ms: u64,
     /// The member list that this node saved.
     pub(super) manifest: Manifest,
-    /// Which members held each slot (partition of the keys) at that time.
+    /// Which members held each slot at that time.
     placement: Placement,
     pub(super) survivors: BTreeSet<NodeId>,
     restored: BTreeSet<NodeId>,
@@ -245,7 +245,6 @@ impl DepartureTracker {
         self.unannounced.retain(|it| is_gone(it.vanished.boot));
     }
 
-    /// Announces and saves the departures that are due.
     pub(super) fn announce_due(
         &mut self,
         now: Nanos,

@@ -1,4 +1,4 @@
-//! The task that keeps a node's counters in a *log* on disk, so that they survive a restart.
+//! Decides when to append changed counters to the log on disk, and when to replace the log with a snapshot.
 //!
 //! Changed counters collect in a buffer in memory, the *journal*. The writer appends the journal to the log once per
 //! save interval. The node also puts a few records about the cluster's membership in the journal.
@@ -54,7 +54,6 @@ pub(super) struct Writer {
     storage: Box<dyn Storage>,
     /// Has the store with the live counters.
     local: Weak<LocalNode>,
-    /// Has the journal.
     persistence: Arc<PersistenceState>,
     clock: TokioClock,
     /// How long a record may wait in the journal: the save interval minus [`JOURNAL_LAG`].

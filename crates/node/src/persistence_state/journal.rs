@@ -1,5 +1,7 @@
-//! The journal: a buffer of encoded changes that wait for the disk. It takes bans, used receipts, and counters whose
-//! window is at least `min_window`. If the disk falls behind, changes are dropped and a snapshot replaces them.
+//! Decides which changes are saved, and buffers them for the disk.
+//!
+//! The journal takes bans, used receipts, and counters whose window is at least `min_window`. If the disk falls behind,
+//! changes are dropped and a snapshot replaces them.
 //!
 //! The journal is fed by replication, which already exports every changed counter, so a check does
 //! no extra work. Its lock is never held during I/O.
@@ -42,8 +44,8 @@ pub(crate) struct Journal {
 #[derive(Debug)]
 pub(crate) struct SaveFilter {
     pub(crate) min_window: Nanos,
-    /// A receipt is a token for one refund or release, and a special counter marks it as used. These are the algorithms
-    /// of those counters, which are saved however short their window is, or a restart would allow a second refund.
+    /// A special counter marks a receipt as used. These are the algorithms of those counters, which are saved however
+    /// short their window is, or a restart would allow a second refund.
     pub(crate) receipts: Vec<Algorithm>,
 }
 
@@ -92,7 +94,7 @@ impl Journal {
         self.pending.lock().blocks.splice(..0, blocks);
     }
 
-    /// Records changed series (one node's part of a counter), unless [`MAX_BYTES`] are pending.
+    /// Records changed series, unless [`MAX_BYTES`] are pending.
     pub(crate) fn push_changes(&self, now: Nanos, series: &[Series]) {
         let mut pending = self.pending.lock();
         if pending.bytes >= MAX_BYTES {

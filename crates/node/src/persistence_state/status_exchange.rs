@@ -1,5 +1,7 @@
-//! Holds what the members tell each other about the counters on their disks: this node's [`Status`], and the latest
-//! status of each peer. A status travels on the replication stream to each peer, and has three parts.
+//! Holds what the members tell each other about the counters on their disks.
+//!
+//! That is this node's [`Status`], and the latest status of each peer. A status travels on the replication stream to
+//! each peer, and has three parts.
 //!
 //! Say that nodes A and B crash while C keeps running, and that only A restarts.
 //!
@@ -7,9 +9,9 @@
 //!    that own them now. It is then `Restored`, or `Unavailable` if its saved data was missing or damaged.
 //! 2. **`is_incomplete`** asks the peers to mark their responses as degraded, because counts may be too low. A sets it
 //!    once it has joined the cluster. A keeps it set while it restores, and afterwards while it waits for B to restore.
-//! 3. **Departures** are notices for nodes that stopped. C creates a [`Departure`] for A's crashed *boot* (one run of a
-//!    process), and lists B's boot in its `lost_with`. The restarted A concludes that every member except B kept
-//!    running. So A discards the saved counters of which C had a copy, because C's copies are newer.
+//! 3. **Departures** are notices for nodes that stopped. C creates a [`Departure`] for A's crashed boot, and lists B's
+//!    boot in its `lost_with`. The restarted A concludes that every member except B kept running. So A discards the
+//!    saved counters of which C had a copy, because C's copies are newer.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 

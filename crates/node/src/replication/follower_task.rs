@@ -1,12 +1,11 @@
-//! The receiving end of a replication stream. This node is the *follower*, and the peer that it copies the *source*.
+//! Receives a replication stream. This node is the follower, and the peer that it copies is the *source*.
 //!
-//! The follower sends requests, called *orders*. They are about *slots* (groups of keys). The source responds with
-//! *deliveries*:
+//! The follower sends requests, called *orders*. The source responds with *deliveries*:
 //!
 //! | The follower | The source responds with |
 //! | --- | --- |
 //! | subscribes to slots | `Batch`es of their counters, `Copied` once the copy is complete, and then further changes |
-//! | asks for a *handoff*, to take over deciding the slots' checks | their last changes, and then `Final` |
+//! | asks for a handoff | their last changes, and then `Final` |
 //! | sends a *report* of counts that it made while the source was unreachable | `Reported`, an acknowledgement |
 //!
 //! Deliveries are handled in sequence. So a slot's last changes are in the store before `Final` lets this node decide
@@ -48,8 +47,8 @@ impl Replicate for LocalNode {
     }
 }
 
-/// Follows a peer until the stream ends. Each *boot* (one run of the peer's process) gets a new stream, because a copy
-/// from an earlier boot is not a replica of the current one.
+/// Follows a peer until the stream ends. Each boot gets a new stream, because a copy from an earlier boot is not a
+/// replica of the current one.
 async fn follow(
     local: Arc<LocalNode>,
     connection: Connection,

@@ -1,11 +1,11 @@
-//! The sending end of a replication stream. This node is the *source*, and the peer that copies from it the *follower*.
+//! Sends a replication stream to a follower. This node is the *source*.
 //!
 //! The follower sends *orders*, and the source responds with *deliveries*:
 //!
 //! | Order | Meaning | Deliveries |
 //! | --- | --- | --- |
-//! | `Subscribe` | The follower replicates these *slots* (groups of keys). | `Batch`es of counters, and `Copied` |
-//! | `Take` | The follower is the slots' new owner, and requests their *handoff*. | The last changes, then `Final` |
+//! | `Subscribe` | The follower replicates these slots. | `Batch`es of counters, and `Copied` |
+//! | `Take` | The follower is the slots' new owner, and requests their handoff. | The last changes, then `Final` |
 //! | `Acked` | The follower has received `Final`. | |
 //! | `Offer` | The follower decides slots that this node now owns, and asks it to take them. | |
 //! | `Report` | The follower charged this node's keys while this node was unreachable. | `Reported` |
@@ -38,7 +38,7 @@ use crate::{
     transport::frames::{Filled, FrameReader, FramesError, StreamError},
 };
 
-/// Serves a follower's stream until it ends. `boot` identifies the current run of the follower's process.
+/// Serves a follower's stream until it ends.
 pub(crate) async fn serve_follower(
     local: &Arc<LocalNode>,
     send: SendStream,
@@ -151,9 +151,8 @@ impl StatusFeed {
     }
 }
 
-/// Appends the frame that precedes `Final` and lists the *exclusive* slots: those that no earlier owner still writes.
-/// In such a slot the new owner may add to this node's counts instead of keeping its own beside them, which saves
-/// memory.
+/// Appends the frame that precedes `Final` and lists the exclusive slots. In such a slot the new owner may add to this
+/// node's counts instead of keeping its own beside them, which saves memory.
 ///
 /// The slots cease to be exclusive on this node, even if the follower is too old to receive the frame. They are then
 /// exclusive on neither node, which is safe.

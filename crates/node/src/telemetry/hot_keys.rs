@@ -7,9 +7,8 @@
 //! count of 100,000, the stride is 100,000 / 4,096 = 24, rounded up to a power of two: 32. The load may also rise
 //! within a period, so the stride doubles after every [`SAMPLES_PER_PERIOD`] samples.
 //!
-//! A report covers the current and the previous period; the [`refusals`] are kept for an hour. It shows a credential, such as an API key, only as a *mask*
-//! that hides most of it. An operator may later ask for the counter of a masked key. So the node remembers each such
-//! counter under an *alias*: a hash that can be computed from either the credential or its mask.
+//! A report covers the current and the previous period; the [`refusals`] are kept for an hour. It shows only the mask
+//! of a credential. An operator may later ask for the counter of a masked key, so the node remembers its alias.
 
 mod key_name;
 mod refusals;
@@ -35,7 +34,6 @@ use self::{
 };
 
 const PERIOD: Nanos = Nanos::from_millis(10_000);
-/// The target number of samples in a period.
 const SAMPLES_PER_PERIOD: u64 = 4_096;
 /// 2^64 divided by the golden ratio.
 const FIBONACCI_HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -37,7 +37,7 @@ pub(crate) struct MemoryWatch {
     throttle: LogThrottle,
 }
 
-/// Predicts this node's usage with one member gone, from the number of *slots* (partitions of the keys) that it keeps.
+/// Predicts this node's usage with one member gone, from the number of slots that it keeps.
 #[derive(Debug, Default)]
 struct Forecaster {
     placement_fingerprint: u64,

@@ -1,5 +1,4 @@
-//! Creates the spans of traced checks: one on the *entry node*, which received the check from the client, and a child
-//! on each node that decides or relays it.
+//! Creates the spans of traced checks: one on the entry node, and a child on each node that decides or relays it.
 //!
 //! Invariants: no span is created without an exporter; a slow exporter loses spans and never delays a check.
 

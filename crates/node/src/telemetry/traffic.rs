@@ -129,7 +129,6 @@ impl Traffic {
         }
     }
 
-    /// Counts one check that an operator's block refused.
     pub(crate) fn count_blocked(&self) {
         self.refused.increment();
     }
@@ -371,7 +370,6 @@ struct Sample<T = CheckCounts> {
     totals: T,
 }
 
-/// One or more counts.
 trait Counts: Copy + PartialEq {
     /// Combines each count with the same count of `other`.
     fn zip(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self;

@@ -278,7 +278,6 @@ async fn classify_own_id(connection: &Connection) -> DialError {
     }
 }
 
-/// The cluster and role in the remote certificate.
 fn role_of_connection(connection: &Connection) -> Result<(ClusterName, Role), RoleError> {
     let chain = connection.peer_identity().ok_or(RoleError::NoCertificate)?;
     let chain = chain.downcast::<Vec<CertificateDer<'static>>>();

@@ -1,5 +1,4 @@
-//! Hands the connections of clients to the front ends: byte streams for the client protocol, and whole
-//! connections for HTTP/3.
+//! Hands clients to the front ends: byte streams for the client protocol, and whole connections for HTTP/3.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! A UDP socket that can also reach an unresponsive peer through a third node: a *detour*.
+//! A UDP socket that can also reach an unresponsive peer through a third node: a detour.
 //!
 //! Say the path between this node A and its peer B is broken, and both still reach C. A then sends each packet for B
-//! twice: directly, and through its [`Tunnel`] (a QUIC stream) to C, which *relays* the packet to B. QUIC discards any
+//! twice: directly, and through its [`Tunnel`] (a QUIC stream) to C, which relays the packet to B. QUIC discards any
 //! duplicates, so checks, replication, handoffs and gossip need no logic of their own for detours.
 //!
 //! Each relayed packet says whether its sender hears the recipient directly. Once both sides do, nothing extends the

@@ -37,7 +37,6 @@ pub(super) enum Refusal {
     OtherCluster(ClusterName),
     /// A client requested a peer protocol.
     ClientAsPeer(String),
-    /// The client protocol is disabled.
     ClientsOff,
     /// The remote side has this node's id.
     OwnName(NodeId),

@@ -102,7 +102,6 @@ fn ring_provider() -> Arc<CryptoProvider> {
     Arc::new(provider::default_provider())
 }
 
-/// The TLS configurations for the current credentials.
 #[derive(Debug)]
 pub(super) struct TlsConfigs {
     client_configs: ArcSwap<ClientConfigs>,

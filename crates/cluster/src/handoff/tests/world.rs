@@ -177,7 +177,6 @@ impl World {
         }
     }
 
-    /// Delivers one piece of gossip.
     pub(super) fn gossip(&mut self, which: usize) -> bool {
         let waiting = self.news.iter().filter(|(_, news)| !news.is_empty());
         let waiting: Vec<_> = waiting.map(|(between, _)| between.clone()).collect();

@@ -27,7 +27,7 @@ pub(super) const SLICE_PERIOD: u64 = 1 << (u64::BITS - SUM_BITS);
 
 /// The number that a caller keeps to have its charge refunded.
 ///
-/// The low 56 bits hold the charge sum. The high 8 bits hold the charge's *slice* of time, modulo 256, by which the
+/// The low 56 bits hold the charge sum. The high 8 bits hold the charge's slice of time, modulo 256, by which the
 /// refund finds the charge in the bucket's history of recent charges.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Position(pub(crate) u64);

@@ -1,8 +1,8 @@
 //! Records a bucket's recent charges, so that a refund does not cancel later charges.
 //!
-//! A bucket drains 1 unit per second. It is charged 10, and 8 seconds later 5, so its *level* (used capacity) is 7.
-//! Refunding all 10 would now erase the 5 too. The refund must stop at the level that the later charges alone would
-//! have left. Here that is 5, so only 2 units are refunded.
+//! A bucket drains 1 unit per second. It is charged 10, and 8 seconds later 5, so its level is 7. Refunding all 10
+//! would now erase the 5 too. The refund must stop at the level that the later charges alone would have left. Here that
+//! is 5, so only 2 units are refunded.
 //!
 //! A refund first removes its own charge from the history, and then calls [`History::level_from_charges_since`] to
 //! compute that level. It finds its charge by the *position*, a number in the check's receipt, or else by its age.
@@ -11,8 +11,7 @@
 //! The span is cut into seven *slices*. A ring holds the units charged in each, and in the slice that is in progress.
 //!
 //! The history does not know when in its slice a charge was made, and assumes the latest possible time. The computed
-//! level can therefore be too high by what drains in one slice. Levels are measured in [`Parts`], which are fractions
-//! of a unit, so that draining needs no rounding.
+//! level can therefore be too high by what drains in one slice.
 //!
 //! Invariant: take any slice, and add up its count and all newer counts. That sum is at least the units that were
 //! charged since the slice began and not refunded. So the computed level is never too low. See
@@ -252,7 +251,6 @@ impl<'a> Recorded<'a> {
     }
 }
 
-/// The charges in one slice.
 #[derive(Clone, Copy, Debug)]
 struct SliceCharges {
     units: u64,

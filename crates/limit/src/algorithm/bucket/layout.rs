@@ -2,7 +2,7 @@
 //!
 //! | Word | Field | Used by |
 //! | --- | --- | --- |
-//! | 0, 1 | The level (used capacity) at the last write, as 128 bits | Checks |
+//! | 0, 1 | The level at the last write, as 128 bits | Checks |
 //! | 2, 3 | The [`Tier`] at the last write: the limit (drain rate) and the capacity | Checks |
 //! | 4 | The [charge sum](super::charge_sum): a running sum of all charges | Refunds, to measure later charges |
 //! | 5 to 7 | This node's [`Progress`]: what it has charged and refunded | Merges, to tell new charges from old |
@@ -98,7 +98,6 @@ pub(super) fn set_progress(words: &mut [u64], progress: Progress) {
     write(words, OWN_REFUNDED, progress.refunded);
 }
 
-/// Adds a charge to this node's progress.
 pub(super) fn record_own_charge(words: &mut [u64], units: u64) {
     wrapping_add(words, OWN_CHARGED, units);
 }

@@ -1,9 +1,7 @@
-//! Merges the replicas of a token or leaky bucket into the *total*, the bucket on which this node decides checks.
+//! Merges the replicas of a token or leaky bucket into the total, the bucket on which this node decides checks.
 //!
-//! A *writer* is a node that charges the bucket. Each writer sends its copy of the bucket, called a *series*, to the
-//! others. A series holds the *level* (the used capacity). It also holds each writer's *progress*: how much of that
-//! writer's charges and refunds the level includes. Levels are measured in [`Parts`], which are fractions of a unit, so
-//! that draining needs no rounding.
+//! Each writer's series holds its copy of the bucket's level. It also holds each writer's *progress*: how much of that
+//! writer's charges and refunds the level includes.
 //!
 //! Levels cannot be added, because they overlap. Say A and B both have level 8 when a partition begins. A charges 6, B
 //! charges 4, and each drains 3, which leaves 11 and 9. The progress shows that A misses only B's 4, so the merged

@@ -1,4 +1,4 @@
-//! A bucket's parameters, and exact arithmetic on its *level* (the used capacity).
+//! A bucket's parameters, and exact arithmetic on its level.
 //!
 //! Draining whole units would need rounding, so the level is measured in [`Parts`]. A unit has as many parts as the
 //! window has nanoseconds. At 5 per second, a unit is 10^9 parts, and exactly 5 parts drain per nanosecond.
@@ -8,7 +8,6 @@ use crate::{
     units::{Nanos, Window},
 };
 
-/// The parameters of a token or leaky bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BucketParams {
     /// Units that drain per window.

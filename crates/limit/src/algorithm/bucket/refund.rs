@@ -1,4 +1,4 @@
-//! Refunds a charge from a bucket, whose *level* (used capacity) may have drained since.
+//! Refunds a charge from a bucket, whose level may have drained since.
 //!
 //! Only what the charge still adds to the level may be refunded. That amount is not stored, but there are three lower
 //! bounds on it. The largest is refunded, and never more than the charge's cost:
@@ -10,12 +10,10 @@
 //! Say 1 unit drains per second, and the bucket is charged 10 at 0 s and 5 at 2 s. At 12 s its level is 3, and the 10
 //! are refunded. The first two bounds are 0. Without the 10, the bucket would be empty, so the third bound is 3.
 //!
-//! The bucket keeps two records for this purpose. The *charge sum* is a running sum of all charges. The *history*
-//! adds up the recent charges per *slice*, a short interval of time. Each charge is given a *position*: one number that
-//! holds the charge's slice, and the charge sum just after the charge. A refund that presents the position can use all
-//! three bounds. A refund that knows only the charge's age cannot use the second.
-//!
-//! Levels are measured in [`Parts`], which are fractions of a unit, so that draining needs no rounding.
+//! The bucket keeps two records for this purpose. The *charge sum* is a running sum of all charges. The *history* adds
+//! up the recent charges per slice. Each charge is given a *position*: one number that holds the charge's slice, and
+//! the charge sum just after the charge. A refund that presents the position can use all three bounds. A refund that
+//! knows only the charge's age cannot use the second.
 //!
 //! Invariant: a refund leaves the level where it would be without the charge, or higher if that cannot be determined.
 //! It never removes a later charge, so unrefunded admissions stay within the limit.
@@ -28,7 +26,6 @@ use crate::{
     units::{Cost, Nanos},
 };
 
-/// The charge to refund.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Charge {
     pub(crate) cost: Cost,
@@ -82,7 +79,6 @@ pub(crate) fn by_age(
     refund.lower_level(refundable)
 }
 
-/// A refund in progress.
 struct Refund<'a> {
     counter: CounterMut<'a>,
     /// The bucket's level and parameters before the refund, and the `date` under which the refund is written.

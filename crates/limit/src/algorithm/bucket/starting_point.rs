@@ -1,8 +1,7 @@
 //! Chooses the state from which a write to a bucket starts.
 //!
-//! A bucket stores a *level* (used capacity), the *date* of that level, and a *tier*: the drain rate and capacity of
-//! the caller's plan. Normally a check stores the level that the caller sees plus the charge, dated now, with the
-//! caller's tier.
+//! A bucket stores a level, the *date* of that level, and a *tier*: the drain rate and capacity of the caller's plan.
+//! Normally a check stores the level that the caller sees plus the charge, dated now, with the caller's tier.
 //!
 //! That fails for a caller that has moved to a much smaller tier. Say the tier `pro` holds 6,000 units and drains 10 a
 //! second, and `free` holds 60 and drains 1 a second. A caller fills `pro` at 0 s and moves to `free`. So that the
@@ -61,7 +60,7 @@ impl StartingPoint {
         }
     }
 
-    /// For an *adjustment*, which corrects the charge of an earlier check. It adds `units`, or 0 if it is a refund.
+    /// For an adjustment. It adds `units`, or 0 if it is a refund.
     ///
     /// `params` are those of that earlier check. The tier or the configuration may have changed since, so the write
     /// keeps the stored tier.

@@ -1,9 +1,9 @@
-//! Computes the *level* (used capacity) that a caller sees in its bucket after it has switched tiers.
+//! Computes the level that a caller sees in its bucket after it has switched tiers.
 //!
-//! A *tier* is the capacity and the drain rate (`limit` units per window) of a plan. A caller keeps its bucket when it
-//! switches. Cutting the level to a smaller capacity would let the caller switch back and regain the difference.
-//! Draining all of it at the smaller rate would block the caller for long. So until the next write, and whichever way
-//! the caller has switched, the level drains in two steps:
+//! Each tier has a capacity and a drain rate (`limit` units per window). A caller keeps its bucket when it switches.
+//! Cutting the level to a smaller capacity would let the caller switch back and regain the difference. Draining all of
+//! it at the smaller rate would block the caller for long. So until the next write, and whichever way the caller has
+//! switched, the level drains in two steps:
 //!
 //! 1. The *excess*, the part above the smaller capacity, drains at the larger rate.
 //! 2. The rest then drains at the smaller rate.
@@ -19,8 +19,6 @@
 //! | 30 s | 700 | 700 |
 //! | 60 s | 400 | 20, because the excess is now hidden |
 //! | 70 s | 300 | 10 |
-//!
-//! Levels are measured in [`Parts`], which are fractions of a unit.
 
 use super::{
     BucketParams, layout,

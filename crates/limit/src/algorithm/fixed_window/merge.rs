@@ -1,7 +1,7 @@
 //! Merges the replicas of a fixed window by adding the counts of the newest window.
 //!
-//! A *series* is one node's [`WindowCount`], and is *foreign* if that is another node. The *total*, on which checks are
-//! decided, is the sum of all series. The local series is not stored, but recovered by subtraction.
+//! Each series is a [`WindowCount`], and the total is their sum. The local series is not stored, but recovered by
+//! subtraction.
 //!
 //! Windows are in wall time, so all nodes share their boundaries. Earlier windows are ignored: they have ended, or
 //! their node's clock is behind. A count is signed, because a node that refunds another node's charge goes below zero.

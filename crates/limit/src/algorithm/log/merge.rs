@@ -1,8 +1,7 @@
 //! Merges the replicas of a sliding log, or of a concurrency limit's permits, into one list of entries.
 //!
-//! A *series* is the entries of one node, and is *foreign* if that is another node. Checks are decided on the *total*,
-//! the sum of all series. The local series is not stored, but recovered by subtraction. With entries written as
-//! `cost@instant`, a total is updated like this when a foreign series changes:
+//! The local series is not stored, but recovered by subtraction. With entries written as `cost@instant`, a total is
+//! updated like this when a foreign series changes:
 //!
 //! ```text
 //! total {2@10, 3@20} - old foreign {3@20}       = local {2@10}

@@ -63,7 +63,6 @@ impl Entry {
 pub(super) struct Header {
     /// The place of the oldest entry.
     pub(super) head: usize,
-    /// The number of entries.
     pub(super) length: usize,
     /// The sum of the entries' units.
     pub(super) sum: u64,

@@ -1,11 +1,10 @@
 //! Merges the replicas of a sliding window by adding their counts, time slice by time slice.
 //!
-//! A sliding window is a *ring* with one count for each recent *slice* of time. The ring's newest slice is that of its
+//! A sliding window is a *ring* with one count for each recent slice of time. The ring's newest slice is that of its
 //! last charge, made at `updated_at`. A `Grid` says where the slices begin. Counts are `i64`s, stored as `u64`s.
 //!
-//! A *series* is one node's ring, and is *foreign* if that is another node. Checks are decided on the *total*, the ring
-//! that holds the sum of all series. The local series is not stored: it is the total minus the [`ForeignSum`]. So when
-//! a foreign series changes, [`update_total`] subtracts the old sum and adds the new one.
+//! Each series is a ring, and so is the total. The local series is not stored: it is the total minus the
+//! [`ForeignSum`]. So when a foreign series changes, [`update_total`] subtracts the old sum and adds the new one.
 //!
 //! A count can be negative. Say node B charges 5, the key moves to this node, and the caller asks for a refund. The
 //! total falls to 0 while B's series still says 5, so the local series now holds -5 in that slice.
@@ -349,7 +348,6 @@ impl SliceMapper {
     }
 }
 
-/// One slice of a foreign series.
 #[derive(Clone, Copy, Debug)]
 struct MappedSlice {
     /// Its number by the other node's clock.

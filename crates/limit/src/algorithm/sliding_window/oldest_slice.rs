@@ -1,6 +1,6 @@
 //! Decides the *weight* of a sliding window's oldest slice: how many of its units count against the limit.
 //!
-//! A window counts its charges per *slice* of time, and the oldest slice lies partly outside the window.
+//! A window counts its charges per slice of time, and the oldest slice lies partly outside the window.
 //!
 //! - With `hard` ([`OldestSlice::Full`]), the whole slice counts. No interval as long as the window exceeds the limit.
 //! - Otherwise ([`OldestSlice::Weighted`]), the share inside the window counts, rounded up. For example, a 60 s window

@@ -1,12 +1,8 @@
-//! What operators can learn about a limit: its settings in words, and which counter a masked key stands for.
+//! Describes a limit to operators: its settings in words, and which counter a masked key stands for.
 //!
-//! Reports never show a credential, only its *mask*: a suffix and a short keyed hash, such as
-//! `***0001#fbaafe90`. An operator may copy that mask into a query. But a counter's key is a hash of
-//! the credential itself, so the mask does not lead to the counter.
-//!
-//! The *alias* bridges this gap. It is computed like the key, with each credential replaced by its
-//! mask, so both the original check and the operator's query yield it. The node that reported the
-//! mask remembers the pair of alias and key.
+//! A counter's key is a hash of the credential itself, so a mask in an operator's query does not lead to the counter.
+//! The alias is computed like the key, with each credential replaced by its mask, so both the original check and the
+//! query yield it. The node that reported the mask remembers the pair of alias and key.
 
 use ipnet::IpNet;
 
@@ -29,7 +25,7 @@ const MAX_LISTED: usize = 8;
 pub struct LimitDescription {
     /// Its `match`, `except` and `absent` settings, such as `method = GET, HEAD`.
     pub conditions: Vec<String>,
-    /// Its *tiers*: each listed attribute value with its number, such as `pro` and 600.
+    /// Its tiers: each listed attribute value with its number, such as `pro` and 600.
     pub tiers: Vec<(String, TierNumber)>,
     /// The networks that it matches, if it is an exemption. They are sorted and disjoint.
     pub(crate) exempt_networks: Vec<IpNet>,

@@ -1,4 +1,4 @@
-//! Computes the *key* that identifies a check's counter, and the forms in which reports show that key.
+//! Computes the key that identifies a check's counter, and the forms in which reports show that key.
 //!
 //! Say the limit `per-user` counts by `user`, which is then its *key attribute*. For a check with `user = alice`, the
 //! key is a hash of the limit's [identity](LimitIdentity), the name `user` and the value `alice`. Values are first made
@@ -7,9 +7,8 @@
 //! The identity does not include how much the limit allows. Raising 100 a minute to 200 a minute therefore keeps the
 //! counters, while changing it to 100 an hour starts new ones.
 //!
-//! A key attribute may hold a credential, such as an API token. Reports show only its *mask*: at most its last four
-//! characters and a hash, as in `***0001#fbaafe90`. An operator may paste a mask into a query, but the key cannot be
-//! computed from a mask. So such a counter also has an [*alias*](KeyBuilder::alias): a second hash, made from masks.
+//! Reports show only the mask of a credential. An operator may paste a mask into a query, but the key cannot be
+//! computed from it. So such a counter also has an [alias](KeyBuilder::alias).
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -23,7 +22,6 @@ use crate::{
     rule::{Algorithm, Alignment},
 };
 
-/// Builds the keys of one limit.
 #[derive(Debug)]
 pub(in crate::policy) struct KeyBuilder {
     /// The part of the hash that is the same for every check, computed once.
@@ -94,7 +92,6 @@ impl KeyBuilder {
         &self.attribute_rules
     }
 
-    /// The key of a check.
     #[inline]
     pub(super) fn hash(
         &self,

@@ -1,7 +1,7 @@
 //! Decides whether a check skips a limit or is an error, if it lacks an attribute or has an invalid value.
 //!
-//! A limit is *configured* in the policy file, sent *inline* with a check, or *internal* to the node. A configured
-//! limit is *optional* unless the file marks it as `required`. This matters when a check's attributes are incomplete:
+//! A limit in the policy file is *optional* unless the file marks it as `required`. This matters when a check's
+//! attributes are incomplete:
 //!
 //! | The check | Optional limit | Any other limit |
 //! | --- | --- | --- |
@@ -27,7 +27,6 @@ use crate::{
 /// What happens to a check that lacks an attribute of the limit's key or cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OnMissing {
-    /// The check skips the limit.
     Skip,
     /// The check is invalid, because the policy file marks the limit as `required`.
     RejectAsRequired,

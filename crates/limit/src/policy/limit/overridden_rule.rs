@@ -1,4 +1,4 @@
-//! The copy of a limit that represents an operator's override in one check.
+//! Builds the copy of a limit that represents an operator's override in one check.
 //!
 //! A response is built from the [`Limit`]s in the decision. So when an override applies, the check
 //! gets a copy of the limit that carries the override's id. There are three kinds:
@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | A number, such as 500 instead of 100 | One rule, with that number, and a default `burst` or `queue` resized |
 //! | `unlimited` | A fixed verdict that admits |
-//! | A *block*, which refuses matching checks | A fixed verdict that refuses |
+//! | A block | A fixed verdict that refuses |
 //!
 //! A copy shares the original's counters and metrics.
 
@@ -82,7 +82,7 @@ impl Limit {
         Some(self.rules.apply_set_aside(overridden, attributes))
     }
 
-    /// The rule that an override starts from if the check has none, because its *tier* (such as its plan) is unlimited.
+    /// The rule that an override starts from if the check has none, because its tier is unlimited.
     pub(in crate::policy) fn rule_for_unlimited_tier(
         &self,
         attributes: &Attributes<'_>,

@@ -1,4 +1,4 @@
-//! Finds the *block* that refuses a check. A block is an operator's order to refuse all checks with certain attributes.
+//! Finds the block that refuses a check.
 //!
 //! Blocks with the same attribute names share a hash table. Say there are 1,000 blocks on `ip`, and 50 on `user` and
 //! `method`. They fill two tables, so a check searches only those two. If several blocks match, the one that lasts
@@ -38,7 +38,6 @@ const METRICS_POLICY: &str = "(overrides)";
 /// Limits the lookups of a check; see [`Combination`]. It refuses only new blocks, never saved ones or a peer's.
 const MAX_COMBINATIONS: usize = 256;
 
-/// All blocks of a node.
 #[derive(Debug)]
 pub(super) struct Blocks {
     hash_key: HashKey,

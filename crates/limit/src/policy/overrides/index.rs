@@ -4,9 +4,9 @@
 //! alice first selects its limits from the policy. [`OverrideIndex::apply`] then finds the override, and
 //! replaces `per-user` with a copy that allows 500. An override may also make a limit unlimited.
 //!
-//! Each overridden limit has a few hash tables, such as one for single keys and one for all keys. A check
-//! searches only those. A key's own override wins over one for all keys, and otherwise the one that was set later.
-//! *Blocks*, which refuse checks outright, are in [`Blocks`].
+//! Each overridden limit has a few hash tables, such as one for single keys and one for all keys. A check searches only
+//! those. A key's own override wins over one for all keys, and otherwise the one that was set later. Blocks are in
+//! [`Blocks`].
 //!
 //! An override that does not fit the policies, as after its limit was renamed, is *inactive* and in no table.
 
@@ -100,8 +100,8 @@ impl OverrideIndex {
         self.inactive_count
     }
 
-    /// The number of overrides whose *mask*, the hash that they store in place of a credential, may no longer match.
-    /// That happens when a reload changes `ignore_case` or `trim` for the credential.
+    /// The number of overrides whose mask may no longer match. That happens when a reload changes `ignore_case` or
+    /// `trim` for the credential.
     #[must_use]
     pub fn stale_mask_count(&self) -> usize {
         self.stale_masks.len()
@@ -326,8 +326,7 @@ impl OverrideIndex {
         find_winner(tables, limit, attributes, None, unix_ms).map(|row| &row.entry)
     }
 
-    /// Reports show a credential as a *mask* with 8 hexadecimal digits of its hash, and overrides store
-    /// 16. Given the short mask, this returns the long one that some override has.
+    /// Given a report's mask, with 8 hexadecimal digits of its hash, returns the mask with 16 that some override has.
     #[must_use]
     pub fn full_mask(&self, mask: &str) -> Option<&str> {
         self.masks.full_mask(mask)

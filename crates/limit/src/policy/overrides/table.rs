@@ -1,9 +1,8 @@
-//! A hash table that finds the *overrides* that match a check.
+//! A hash table that finds the overrides that match a check.
 //!
-//! An override is an operator's run-time order about checks with certain attributes, such as "allow `user = alice` 500"
-//! or "refuse `user = bob` from `ip = 10.0.0.0/8`". All overrides in one table have the same attribute names, which are
-//! the table's *columns*. An override is stored under a hash of its values. A check hashes its own values in the same
-//! way, and looks that hash up. There are two complications:
+//! All overrides in one table have the same attribute names, which are the table's *columns*. An override is stored
+//! under a hash of its values. A check hashes its own values in the same way, and looks that hash up. There are two
+//! complications:
 //!
 //! - A check may spell a value as the operator did (`Example.com`), or as it is extracted from an HTTP request
 //!   (`example.com`). If the two spellings differ, the override is stored twice, with one row for each.
@@ -61,8 +60,8 @@ pub(super) struct OverrideTable {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Column {
     Text,
-    /// An override never stores a credential, only its *mask*: a few characters and a hash. That hash is short if the
-    /// operator copied the mask from a report, and full if the operator gave the credential.
+    /// An override never stores a credential, only its mask. The mask's hash is short if the operator copied the mask
+    /// from a report, and full if the operator gave the credential.
     Mask(MaskLength),
     /// An address matches a network that contains it. A table has at most one such column.
     Network,
@@ -77,7 +76,7 @@ impl Column {
         }
     }
 
-    /// The column for a *block*, an override that refuses checks. A block can also name a network.
+    /// The column for a block, which can also name a network.
     pub(super) fn for_block(attribute: &OverrideAttribute, rules: &AttributeRules) -> Self {
         match Self::for_key(attribute) {
             Self::Text if rules.is_address(&attribute.name) => Self::Network,

@@ -1,7 +1,6 @@
 //! Validates an operator's request, and turns it into an [`Override`] with an id.
 //!
-//! An override either changes the number of one limit, for one key or for all, or names no limit and is a *block*. A
-//! block refuses all *checks* (rate limit requests) with certain attributes, such as `user = bob`.
+//! An override that names no limit is a block.
 //!
 //! [`compile_override`] checks the request itself, and [`stored_form`] converts its values and hides credentials.
 //! [`validate`] tests whether the result fits a node's policies. A new override is refused if it does not. A stored

@@ -1,7 +1,6 @@
 //! Converts the values that an operator types into an override, so that they match the values of rate limit checks.
 //!
-//! An override either changes a limit's number for one *key*, such as `user = alice`, or is a *block*, which refuses
-//! all checks with certain attributes. There are three conversions:
+//! There are three conversions:
 //!
 //! - `http` spells a value as the node would read it from an HTTP request: `Example.org:80` becomes `example.org`.
 //! - `canonical` applies the policy's settings, as is done to every check: under `ignore_case`, `Bob` becomes `bob`.

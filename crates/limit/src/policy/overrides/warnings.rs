@@ -1,10 +1,7 @@
 //! Warns of accepted overrides that may not select the checks that the operator has in mind.
 //!
-//! An *override* is an operator's run-time change for the checks with certain attributes. It either gives one limit
-//! another number, or is a *block*, which refuses those checks. A mistyped override would silently match nothing.
-//!
-//! An override never stores a credential, such as an API token. It stores the credential's *mask*: at most the last
-//! four characters and a hash, as in `***cdef#fbaafe90`. Reports show masks too, so an operator may give either one.
+//! A mistyped override would silently match nothing. An override stores only the mask of a credential. Reports show
+//! masks too, so an operator may give either one.
 //!
 //! - [`warnings`] and [`OverrideSpec::credential_warnings`] only warn. They find names and values that are unlikely in
 //!   a *proxied* request, whose attributes the node extracts from HTTP. But a caller of the check API can pass any

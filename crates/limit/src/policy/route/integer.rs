@@ -1,4 +1,4 @@
-//! The value of a route parameter such as `{id:int}`, in every spelling that web frameworks convert to an integer.
+//! Parses a route parameter such as `{id:int}`, in every spelling that web frameworks convert to an integer.
 
 use percent_encoding::percent_decode_str;
 

@@ -1,4 +1,4 @@
-//! A *clock lead*: how far the clock of one sliding window runs ahead of the store's.
+//! Chooses a *clock lead*: how far the clock of one sliding window runs ahead of the store's.
 //!
 //! Each store cuts time into slices by its own clock. Say this store takes over another's counts, whose 10 s slices
 //! begin at 7 s, 17 s and so on by this store's clock. Moving the counts into slices that begin at 10 s and 20 s would
@@ -23,8 +23,8 @@ pub(in crate::store) struct ClockLead {
 }
 
 impl ClockLead {
-    /// Chooses the lead that keeps the slices of `base`, the *series* (one store's counts) that is being taken over. It
-    /// is zero unless the rule is a sliding window. Also converts `all` series of the counter to the leading clock.
+    /// Chooses the lead that keeps the slices of `base`, the series that is being taken over. It is zero unless the
+    /// rule is a sliding window. Also converts `all` series of the counter to the leading clock.
     pub(in crate::store) fn align_with(
         rule: &Rule,
         base: SeriesRef<'_>,

@@ -3,8 +3,8 @@
 //! A counter is therefore identified by its key, [`Part`], algorithm, window and slice count. The limit is left out.
 //! Changing 100 a minute to 200 a minute keeps the counts. Changing it to 100 an hour starts a new counter.
 //!
-//! The store keeps a counter in *cells*, which are slices of `u64` words. Two words of a cell's header hold its
-//! [`Identity`]: `window` holds the window, and `meta` holds the part, algorithm and slice count as bit fields.
+//! Two words of a cell's header hold its [`Identity`]: `window` holds the window, and `meta` holds the part, algorithm
+//! and slice count as bit fields.
 
 use super::{
     FAILURES_FLAG, FULL_SLICE_FLAG, IDENTITY_MASK, KIND_MASK, KIND_SHIFT, SLICES_MASK,

@@ -1,4 +1,4 @@
-//! Reads and writes a *foreign series*: a cell (stored slice of words) with a read-only copy of one writer's counts.
+//! Reads and writes a *foreign series*: a cell with a read-only copy of one writer's counts.
 //!
 //! A store usually receives such a series from another store. It also *retires* its own counts into one when it hands
 //! a key off, because the next owner goes on writing them.
@@ -49,7 +49,6 @@ pub(in crate::store) fn cell_len(
     length::with_extra_field(id, header.recorded_capacity, body_len)
 }
 
-/// Fills a cell with a series.
 pub(in crate::store) fn init(
     cell: &mut [u64],
     id: CounterId,

@@ -1,4 +1,4 @@
-//! Chooses the length of a *cell*: a stored slice of words, with a header and a body that holds the algorithm's counts.
+//! Chooses the length of a cell.
 //!
 //! Cells of each length need their own allocator, and a hash table can address fewer than 64 allocators. So there must
 //! be few different lengths. A body of up to 34 words keeps its length, and a longer one is padded to 38, 42, 46, ...

@@ -1,5 +1,6 @@
-//! Packs a rule's window and capacity into one word of a *cell* (a stored record). The cell's header then has room
-//! for another field: the offset of another node's clock, or the id of a series.
+//! Packs a rule's window and capacity into one word of a cell.
+//!
+//! The cell's header then has room for another field: the offset of another node's clock, or the id of a series.
 //!
 //! | Bits | Content |
 //! | --- | --- |

@@ -1,7 +1,7 @@
-//! How a *tombstone* is stored and sent. It records that a *series*, the versioned counts of one writer, is deleted.
+//! Encodes a tombstone for the store and for replication.
 //!
-//! Say B's series is reset at version 7. Its tombstone then rejects a delayed copy of version 7 or lower, while
-//! version 8 replaces the tombstone. In the store, a tombstone is a *cell* (a slice of words) with only a header.
+//! Say B's series is reset at version 7. Its tombstone then rejects a delayed copy of version 7 or lower, while version
+//! 8 replaces the tombstone. In the store, a tombstone is a cell with only a header.
 //!
 //! A *lasting* tombstone is kept for as long as the deleted counts could matter. A *brief* one is normally kept 30 s.
 

@@ -1,10 +1,10 @@
 //! Reads and writes a *total*: the stored counter on which checks are decided.
 //!
 //! If this store has charged 4 units and has received 5 from store B, the total holds 9. B's 5 are also stored apart,
-//! so the store can subtract them. It sends the remaining 4 to its replicas, under a *writer id* and a version.
+//! so the store can subtract them. It sends the remaining 4 to its replicas, under a writer id and a version.
 //!
-//! A total is a *cell*: a slice of words, with a header and then the algorithm's counts. The central function is
-//! [`write()`], which lets an algorithm change the counts and then updates the header. The rest are accessors.
+//! The central function is [`write()`], which lets an algorithm change the counts and then updates the header. The rest
+//! are accessors.
 //!
 //! | Header word | Holds |
 //! | --- | --- |

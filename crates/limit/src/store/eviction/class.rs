@@ -1,10 +1,4 @@
-//! Classifies a stored *cell* by what its eviction would lose: nothing, some usage, or an exhausted limit.
-//!
-//! Say this store has charged a counter 4 units, and store B has charged it 5. There are three kinds of cell:
-//!
-//! - The *total* holds the sum of 9, on which checks are decided.
-//! - A *foreign series* holds a copy of B's 5. B is its *writer*.
-//! - A *tombstone* records that B's series is deleted, and rejects late copies of it.
+//! Classifies a stored cell by what its eviction would lose: nothing, some usage, or an exhausted limit.
 //!
 //! A cell records the rule that last charged it, and is judged under that rule. A cell without a rule holds a ban.
 //!

@@ -1,9 +1,9 @@
-//! A cache of the next eviction victims, for a shard (one lock's part of the store) with every counter at its limit.
+//! Caches the next eviction victims of a shard in which every counter is at its limit.
 //!
 //! Such counters are evicted one at a time, starting with the first to *recover*: to have room for one more unit.
 //! Without the cache, each insert would scan the shard. The cache has two bounded lists: a *queue* of the keys that
 //! recover first, and the *dirty* keys, which were written after the scan and may be below their limit. It stores keys
-//! rather than locations, because a counter's storage *cells* move.
+//! rather than locations, because a counter's storage cells move.
 //!
 //! The *horizon* is the latest recovery time in the queue.
 //!

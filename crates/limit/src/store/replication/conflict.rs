@@ -1,15 +1,14 @@
 //! Handles a received series that has one of this store's own writer ids.
 //!
-//! A *series* is one store's counts for a counter, with a writer id and a version. Every store keeps only the highest
-//! version under each id. A series that comes back to its writer is usually just an echo, and is ignored.
+//! A series that comes back to its writer is usually just an echo, and is ignored.
 //!
-//! But say this store, A, is a key's *holder*: it decides the key's checks. A partition makes node B believe that A has
-//! stopped, so B becomes the holder too. To save memory, B does one of two things with A's series:
+//! But say this store, A, is a key's holder. A partition makes node B believe that A has stopped, so B becomes the
+//! holder too. To save memory, B does one of two things with A's series:
 //!
 //! - B goes on writing the series, under A's id. A later receives counts at a higher version than its own. Only one of
 //!   the two versions can survive, and the one with more units wins.
-//! - B adds A's units to another series, and deletes A's series. A later receives a *tombstone* (a deletion marker) for
-//!   its own id. A deletes its counts, unless they have a higher version than the tombstone.
+//! - B adds A's units to another series, and deletes A's series. A later receives a tombstone for its own id. A deletes
+//!   its counts, unless they have a higher version than the tombstone.
 //!
 //! Either way, charges that were made during the partition may be lost. That is a *conflict*, and it is counted for the
 //! operator. A reset of the key also sends A a tombstone, but that is no conflict.
@@ -49,7 +48,7 @@ pub(super) fn resolve(
     let (id, writer, version) = (incoming.id, incoming.header.writer, incoming.header.version);
     // After a planned handoff, B is meant to write A's series. Finish giving up the id, so that this is no conflict.
     retirement::run_if_pending(shard, at.now, SlotMask::of(id.key));
-    // A counter's *total* is the stored sum of this store's series and all received ones. It carries the writer id and
+    // A counter's total is the stored sum of this store's series and all received ones. It carries the writer id and
     // version of this store's series.
     let total = shard.table.total(id);
     let Some(total) = total.filter(|total| shard.writer_ids.of_total(id.key, total) == writer)
@@ -134,8 +133,7 @@ fn overrule(shard: &mut Shard, now: Nanos, id: CounterId, peer_version: u64) {
 }
 
 /// Loses a conflict. This *retires* the local series: it becomes a read-only copy, which the peer's version can
-/// replace. The store then needs a new writer id. All keys of a slot (range of keys) share that id, so the whole slot
-/// is retired.
+/// replace. The store then needs a new writer id. All keys of a slot share that id, so the whole slot is retired.
 fn give_up(shard: &mut Shard, now: Nanos, id: CounterId) {
     shard.slots.pending_retirement.insert(SlotMask::of(id.key));
     retirement::run_pending(shard, now);

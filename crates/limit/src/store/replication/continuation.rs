@@ -1,13 +1,12 @@
 //! Lets a key's new holder go on writing the previous holder's series, instead of starting another.
 //!
-//! A key's *holder* is the store that decides its checks. It counts in a *series*: counts with a writer id and a
-//! version. Every store keeps the highest version under each id, so every further id costs memory on every replica.
+//! Every store keeps the highest version under each writer id, so every further id costs memory on every replica.
 //!
-//! Say A hands a key off to B, with a series of 7 units. B *continues* that series: its first charge makes it 8 units,
+//! Say A hands a key off to B, with a series of 7 units. B continues that series: its first charge makes it 8 units,
 //! under A's id and at a higher version.
 //!
-//! After a failure, B may find several series. Some come from a *standby*, a store that charged the key while the
-//! holder was unreachable. B then continues one series, the *base*, and *absorbs* (adds to it) all that it can:
+//! After a failure, B may find several series. Some come from a standby. B then continues one series, the *base*, and
+//! *absorbs* (adds to it) all that it can:
 //!
 //! | Series | Before | After |
 //! | --- | --- | --- |
@@ -16,8 +15,8 @@
 //! | That of a standby which has stopped | 4 | Absorbed |
 //! | That of a standby which is still charging | 5 | 5. It is *kept*. |
 //!
-//! B stores a *copy* of each other store's series, and one *total* of all series. The series that B writes has no
-//! record of its own: it is the total minus the copies, and the total carries its id and version. So the example is:
+//! B stores a *copy* of each other store's series, and one total of all series. The series that B writes has no record
+//! of its own: it is the total minus the copies, and the total carries its id and version. So the example is:
 //!
 //! | Record | Before | After |
 //! | --- | --- | --- |
@@ -102,7 +101,7 @@ pub(in crate::store) fn continue_counter(
     }
     shard.resend(at.now, id);
 
-    // 5. Leave a *tombstone* for each absorbed series: a marker that deletes the replicas' copies, and late ones.
+    // 5. Leave a tombstone for each absorbed series, to delete the replicas' copies and reject late ones.
     for absorbed in plan.combined.iter().filter(|it| it.writer != writer) {
         tombstones::delete_absorbed(shard, at.now, id, absorbed);
     }

@@ -1,7 +1,6 @@
-//! Turns stored counters into *series*, the form in which they are sent to other stores or to disk.
+//! Turns stored counters into series, the form in which they are sent to other stores or to disk.
 //!
-//! A series is one store's counts for a counter, with a writer id and a version. A counter is stored differently, as
-//! records called *cells*. There are three kinds:
+//! A counter is stored as three kinds of cell:
 //!
 //! | Cell | Content | Example |
 //! | --- | --- | --- |
@@ -12,8 +11,8 @@
 //! The example is exported as three series: this store's 4 units, B's 5, and the tombstone. This store's own series,
 //! the *local series*, has no cell. It is computed as the total minus the foreign series.
 //!
-//! The counters to export are either those in given *slots* (ranges of keys), or those in the *outbox*, the queue of
-//! changed counters. Only an export from the outbox marks them as sent.
+//! The counters to export are either those in given slots, or those in the *outbox*, the queue of changed counters.
+//! Only an export from the outbox marks them as sent.
 //!
 //! Stores share no clock, so each series has its own. If its last charge was at 50 s and its clock now reads 53 s, both
 //! numbers are sent. The receiver concludes that the charge is 3 s old.
@@ -52,7 +51,6 @@ const MIN_SCAN_BATCH: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) enum CounterFilter {
     All,
-    /// Those with unsent changes.
     Unsent,
     /// Those with unsent changes and a window that is long enough to be replicated.
     UnsentReplicated,

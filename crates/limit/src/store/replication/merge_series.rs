@@ -1,17 +1,13 @@
 //! Validates a series from a peer or from disk, and merges it unless its version is already known.
 //!
-//! Each store that charges a counter is a *writer* of that counter. It sends its counts as a *series*, with a writer id
-//! and a version. This store keeps a read-only *copy* of the highest version from each other writer.
-//!
-//! If this store has charged the counter itself, it also has a *total*: its own counts plus all copies. Checks are
-//! decided on the total. Say the total is 9, of which 5 are B's, and B now sends 7. The merge takes three steps:
+//! This store keeps a read-only *copy* of the highest version from each other writer. If it has charged the counter
+//! itself, it also has a total. Say the total is 9, of which 5 are B's, and B now sends 7. The merge takes three steps:
 //!
 //! 1. The total becomes 9 - 5 + 7 = 11.
 //! 2. The copy of B's series becomes 7.
-//! 3. If this store is the key's *holder*, the store that decides its checks, it queues the copy for its replicas.
+//! 3. If this store is the key's holder, it queues the copy for its replicas.
 //!
-//! In place of counts, a series may carry a *tombstone*, which deletes the writer's counts. A tombstone is merged in
-//! the same three steps, with no new counts. Each total, copy or tombstone is stored in a *cell*, a slice of words.
+//! A tombstone is merged in the same three steps, with no new counts.
 //!
 //! Invariant: merging is idempotent and commutative, so duplicated or reordered updates give the same state.
 
@@ -142,7 +138,6 @@ fn update_total(
 /// Steps 2 and 3: stores counts in place of their writer's previous copy or tombstone, and queues them.
 fn store_copy(shard: &mut Shard, now: Nanos, incoming: &Incoming<'_>, words: &[u64]) {
     let (id, header) = (incoming.id, &incoming.header);
-    // A slot (range of keys) is open in its holder.
     let is_holder = shard.slots.is_open(id.key);
     // A counter with an unsent copy is in the queue already. Test that before the new copy is marked as unsent.
     let was_queued = shard.table.has_unsent_copy(id);
@@ -250,7 +245,7 @@ impl<'a> Incoming<'a> {
         !matches!(self.payload, Payload::Counts(_))
     }
 
-    /// Whether these counts were written by a *holder*, a store that decided the key's checks, and not a stand-in.
+    /// Whether these counts were written by a holder, and not by a standby or a fallback.
     pub(in crate::store) const fn is_from_holder(&self) -> bool {
         !self.is_tombstone() && is_holder_series(self.header.writer, self.header.version)
     }

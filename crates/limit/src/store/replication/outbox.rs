@@ -1,12 +1,12 @@
 //! Queues changed counters until the replication task, the *sender*, takes them.
 //!
-//! A counter is *due* (to be sent by a deadline) or *urgent* (to be sent at once), as [`urgency`] decides.
-//! Each *shard* (one lock's part of the store) has an [`Outbox`] with one deadline, set by its oldest write, so one
-//! visit sends all its changes. Polling all shards would contend with checks. Instead, an outbox raises [`Signals`],
-//! and the sender locks only the shards that have done so.
+//! A counter is *due* (to be sent by a deadline) or *urgent* (to be sent at once), as [`urgency`] decides. Each shard
+//! has an [`Outbox`] with one deadline, set by its oldest write, so one visit sends all its changes. Polling all shards
+//! would contend with checks. Instead, an outbox raises [`Signals`], and the sender locks only the shards that have
+//! done so.
 //!
-//! The queues are only hints, since each *cell* (a stored piece of a counter) records whether it is unsent. A duplicate
-//! entry costs one lookup, and an entry that does not fit causes a scan of the shard.
+//! The queues are only hints, since each cell records whether it is unsent. A duplicate entry costs one lookup, and an
+//! entry that does not fit causes a scan of the shard.
 //!
 //! Invariant: a queue has at most one entry for every [`CELLS_PER_ENTRY`] cells, or
 //! [`MIN_QUEUE_LIMIT`] entries in a small shard. Beyond that, a scan is no more expensive.
@@ -194,7 +194,6 @@ pub(in crate::store) struct Signals {
     due_at: [AtomicU64; SHARD_COUNT],
     urgent: ShardSet,
     due: ShardSet,
-    /// Whether any shard may be urgent.
     any_urgent: AtomicBool,
 }
 
@@ -265,7 +264,6 @@ impl Signals {
         shards.skip_while(move |shard| *shard < first).chain(before)
     }
 
-    /// Signals a shard as due, with the deadline `at`.
     fn signal_due_at(&self, shard: usize, at: Nanos) {
         if let Some(due_at) = self.due_at.get(shard) {
             due_at.store(at.as_nanos(), Ordering::Relaxed);

@@ -1,8 +1,6 @@
 //! Makes this store stop writing its series for good, so that another store can take them over.
 //!
-//! A *series* is one store's counts for a counter, with a writer id and a version. Every store keeps only the highest
-//! version under each id. Keys move between stores in ranges called *slots*. A slot's *holder* is the store that
-//! decides its checks, and a new holder goes on writing the series of the previous one.
+//! A slot's new holder continues the series of the previous one, and every store keeps only the highest version.
 //!
 //! Say A hands off a series at version 10, and B charges it, which makes version 11. If A then charged the same series,
 //! there would be two versions 11, and one charge would be lost. So before A charges the slot again, it *retires* the
@@ -11,8 +9,8 @@
 //! Retiring visits every counter of the slot, which would delay a handoff. The handoff therefore only marks the slot's
 //! retirement as *pending*. The work runs before the next write to the slot, or in the background.
 //!
-//! A *standby* is a store that charges a key while the holder is unreachable. It retires its idle series too, at the
-//! *final version*, which promises no more changes. The holder can then add them to its own series, which saves memory.
+//! A standby retires its idle series too, at the *final version*, which promises no more changes. The holder can then
+//! add them to its own series, which saves memory.
 
 use super::{export, urgency::Urgency};
 use crate::{
@@ -25,8 +23,8 @@ use crate::{
     units::Nanos,
 };
 
-/// Call this before every write to `slots`. A *shard* is one part of a store, and contains a few slots. If any of
-/// `slots` is pending, all pending slots of the shard are retired together.
+/// Call this before every write to `slots`. If any of `slots` is pending, all pending slots of the shard are retired
+/// together.
 #[inline]
 pub(in crate::store) fn run_if_pending(shard: &mut Shard, now: Nanos, slots: SlotMask) {
     if shard.slots.pending_retirement.overlaps(slots) {
@@ -50,9 +48,9 @@ pub(super) fn run_pending(shard: &mut Shard, now: Nanos) {
 
 /// Replaces a counter's total with a read-only copy of this store's series. Does nothing if there is no total.
 ///
-/// The *total* is what checks write to. It is the sum of this store's series and all *foreign* series, the read-only
+/// The total is what checks write to. It is the sum of this store's series and all *foreign* series, the read-only
 /// copies from other stores. With a total of 9 and a foreign series of 5, this store's series is 4. The counter is then
-/// left with two foreign series, of 5 and 4. Each total or foreign series is stored in a *cell*, a slice of words.
+/// left with two foreign series, of 5 and 4.
 fn retire_series(shard: &mut Shard, now: Nanos, counter: CounterId) {
     let Some(mut series) = export::local_series(shard, now, counter) else {
         return;

@@ -1,10 +1,9 @@
 //! Caps the number of series in a counter, by replacing two old series with their sum.
 //!
-//! A *series* is the versioned counts of one *writer*, a store that charges the counter. During a long partition, each
-//! new *holder* of a key (the store that decides its checks) starts another series. Without a cap, they would pile up.
+//! During a long partition, each new holder of a key starts another series. Without a cap, they would pile up.
 //!
-//! Say the holder has old series of 3 units from A and 4 from B. It *compacts* them: it stores a new series of 7 units,
-//! and replaces the two with *tombstones*, which reject late copies. Only a holder does this, and never its replicas.
+//! Say the holder has old series of 3 units from A and 4 from B. It compacts them: it stores a new series of 7 units,
+//! and replaces the two with tombstones, which reject late copies. Only a holder does this, and never its replicas.
 //!
 //! A holder across the partition may compact A and B too, and the two sums must not add up to 14. So a sum never
 //! changes, and its writer id is derived from the ids of the pair. Both holders produce the same series, which every
@@ -55,7 +54,6 @@ const IDLE_AFTER: Nanos = Nanos::from_millis(3_600_000);
 
 /// Makes room for one more series in a counter. Returns false if that is impossible.
 pub(super) fn make_room_for_series(shard: &mut Shard, at: ClockReading, id: CounterId) -> bool {
-    // A slot (range of keys) is open in its holder.
     let is_holder = shard.slots.is_open(id.key);
     let count = shard.table.series_count(id);
     if count < COMPACT_THRESHOLD || (!is_holder && count < MAX_REPLICA_SERIES) {

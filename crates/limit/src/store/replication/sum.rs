@@ -1,7 +1,6 @@
-//! Builds the *total* of a counter that this store has only received counts for, and never charged.
+//! Builds the total of a counter that this store has only received counts for, and never charged.
 //!
-//! A check is decided on the total: this store's own counts plus the *foreign series*, the counts received from other
-//! stores. A replica keeps only the foreign series, say 4 units from A and 5 from B. If it must then decide a check:
+//! A replica keeps only the foreign series, say 4 units from A and 5 from B. If it must then decide a check:
 //!
 //! - a read-only check sums them into a temporary total of 9 ([`with_total`]);
 //! - a charge of 1 first stores that total ([`materialize`]), then raises it to 10. From then on, a merge updates the
@@ -65,8 +64,8 @@ pub(in crate::store) fn with_total<T>(
 
 /// Stores a total for a counter that has only foreign series; does nothing for any other.
 ///
-/// If the writers of those series are known to have stopped, this store *continues* one series: it takes the series
-/// over and counts its own charges there, which saves memory. Otherwise it starts a new series.
+/// If the writers of those series are known to have stopped, this store continues one series: it takes the series over
+/// and counts its own charges there, which saves memory. Otherwise it starts a new series.
 pub(in crate::store) fn materialize(
     shard: &mut Shard,
     at: ClockReading,
@@ -196,7 +195,7 @@ impl Sum {
         }
     }
 
-    /// Stores the sum as the counter's total, and returns the total's cell (its stored words).
+    /// Stores the sum as the counter's total, and returns the total's cell.
     pub(super) fn insert_as_total<'a>(
         &self,
         shard: &'a mut Shard,

@@ -1,8 +1,7 @@
-//! Deletes counters by leaving *tombstones*, and decides how long those are kept.
+//! Deletes counters by leaving tombstones, and decides how long those are kept.
 //!
-//! A counter has one *series* (versioned counts) for each store that has charged it. Say a reset simply removed B's
-//! series at version 5. A delayed copy would bring the counts back. So a tombstone takes the place of the series, and
-//! rejects B's versions up to 5.
+//! Say a reset simply removed B's series at version 5. A delayed copy would bring the counts back. So a tombstone takes
+//! the place of the series, and rejects B's versions up to 5.
 //!
 //! A reset leaves *lasting* tombstones: they stay until every copy of the counts has expired.
 //!
@@ -101,9 +100,9 @@ pub(super) fn delete_absorbed(
     id: CounterId,
     absorbed: &OwnedSeries,
 ) {
-    // An earlier *holder* (a store that decided the key's checks) never writes its series again, so the tombstone also
-    // covers versions that have not arrived here. A standby, or this store, may write under the same id again, and the
-    // tombstone must not delete those writes.
+    // An earlier holder never writes its series again, so the tombstone also covers versions that have not arrived
+    // here. A standby, or this store, may write under the same id again, and the tombstone must not delete those
+    // writes.
     let is_of_earlier_holder = is_holder_series(absorbed.writer, absorbed.version)
         && absorbed.writer != shard.writer_ids.as_holder(id.key);
     let tombstone = Tombstone {
@@ -135,7 +134,7 @@ pub(super) fn store_tombstone(shard: &mut Shard, now: Nanos, id: CounterId, tomb
     if !room::make_for_optional(shard, now, Tombstone::CELL_LEN) {
         return;
     }
-    // A slot (range of keys) is open if this store decides its checks.
+    // A slot is open if this store decides its checks.
     let must_pass_on = shard.slots.is_open(id.key);
     insert::cell_with(shard, now, id.key, Tombstone::CELL_LEN, |cell| {
         tombstone.write_to(cell, id);

@@ -1,11 +1,10 @@
-//! Tracks, for each of a shard's 64 *slots* (ranges of keys), whether this store may write another store's counts.
+//! Tracks, for each of a shard's 64 slots, whether this store may write another store's counts.
 //!
-//! A slot is *open* in the store that decides its checks, its *holder*, and *closed* in all others. The holder counts
-//! each key in a *series*: counts with a writer id and a version. Stores keep only the highest version of a series.
+//! A slot is *open* in its holder, and *closed* in all other stores.
 //!
-//! Each series costs memory. So when a slot moves from A to B, B *continues* A's series: it writes the next versions
+//! Each series costs memory. So when a slot moves from A to B, B continues A's series: it writes the next versions
 //! under the same id. If A were still writing too, the charges of A or of B would be lost. B must therefore know that
-//! the slot is *exclusive*, which means that all earlier holders have stopped writing.
+//! the slot is exclusive.
 //!
 //! A planned handoff passes exclusivity on like a token, while the slot is closed in both stores:
 //!

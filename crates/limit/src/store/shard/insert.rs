@@ -1,12 +1,9 @@
-//! Adds *cells* (stored slices of words) to a shard, or moves them to longer cells, within the memory budget.
+//! Adds cells to a shard, or moves them to longer cells, within the memory budget.
 //!
-//! The cell on which a counter's checks are decided is its *total*. Other cells hold a *series*, which is a read-only
-//! copy of some store's counts, or record that a series was deleted.
-//!
-//! This store sends the counts of a total to its replicas under a *writer id* and a version. For each id, a replica
-//! keeps only the highest version that it has seen. Say a total is evicted at version 50, and its key is charged again.
-//! If the new total started at version 1, the replicas would ignore it. So the table remembers the highest version of
-//! any removed total, its *version floor*, and a new total starts above that floor.
+//! This store sends the counts of a total to its replicas under a writer id and a version. For each id, a replica keeps
+//! only the highest version that it has seen. Say a total is evicted at version 50, and its key is charged again. If
+//! the new total started at version 1, the replicas would ignore it. So the table remembers the highest version of any
+//! removed total, its *version floor*, and a new total starts above that floor.
 
 use smallvec::SmallVec;
 

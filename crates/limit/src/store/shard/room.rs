@@ -1,5 +1,4 @@
-//! Keeps a shard within the store's memory budget: tests whether a new *cell* (a stored slice of words) fits, and
-//! evicts if it does not. The `eviction` module chooses the victims.
+//! Keeps a shard within the store's memory budget: evicts until a new cell fits. `eviction` chooses the victims.
 //!
 //! All shards share one budget, whose last 1/64 is *headroom*. A shard may grow into whatever the other shards leave
 //! free, but never beyond [`MAX_SHARD_BYTES`]. `Shard::max_bytes` is the smaller of those two bounds.
@@ -26,7 +25,6 @@ use crate::{
     units::Nanos,
 };
 
-/// Whether one more cell fits without eviction.
 pub(in crate::store) fn fits(shard: &Shard, cell_len: usize, priority: Priority) -> bool {
     let more = shard.table.bytes_for_one_more(cell_len);
     shard.bytes().saturating_add(more) <= shard.max_bytes(priority)

@@ -1,16 +1,16 @@
-//! The *writer ids* under which one shard replicates its counts.
+//! Chooses the writer ids under which one shard replicates its counts.
 //!
-//! A store sends its counts of a key as a *series*: a writer id, a version and the counts. Every store keeps only the
-//! highest version under each id, so two stores must never write one key under the same id at the same time.
+//! Every store keeps only the highest version under each id, so two stores must never write one key under the same id
+//! at the same time.
 //!
-//! All slots (ranges of keys) start with the same id, but a slot's id can change on its own. There are two reasons for
-//! a change. Say that A has counted 50 under id 7:
+//! All slots start with the same id, but a slot's id can change on its own. There are two reasons for a change. Say
+//! that A has counted 50 under id 7:
 //!
 //! - A hands the slot off to B, which goes on writing under id 7. If A counts there again, it uses id 8.
 //! - A drops its counts. Starting from zero under id 7 would overwrite the 50 in other stores, so A uses id 8.
 //!
-//! Those are the ids of a *holder*, the store that decides a slot's checks. A standby that charges a key in the
-//! holder's place writes a *failover series*, under an id with a tag that every store can recognise.
+//! Those are the ids of a holder. A standby that charges a key in the holder's place writes a *failover series*, under
+//! an id with a tag that every store can recognise.
 
 use crate::{
     key::KeyHash,

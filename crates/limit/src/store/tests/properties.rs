@@ -212,7 +212,6 @@ fn arbitrary_rules_clocks_and_costs_keep_the_bounds() {
     }
 }
 
-/// The same rule with another limit.
 fn with_limit(mut rule: Rule, number: u64) -> Rule {
     let log_limit = number.min(MAX_LOG_LIMIT);
     match &mut rule.algorithm {

@@ -127,7 +127,6 @@ fn a_shadow_ban_does_not_block_the_check() {
     assert_eq!(used(&store, &enforced), 2);
 }
 
-/// An enforced ban refuses the whole check.
 #[test]
 fn a_ban_refuses_a_check_of_several_limits_and_charges_none() {
     let store = store(16 * MEBIBYTE);

@@ -1,4 +1,4 @@
-//! Tracks the addresses of the seeds (the configured contact points), and detects those that DNS has stopped listing.
+//! Tracks the addresses of the seeds, and detects those that DNS has stopped listing.
 //!
 //! An address is *delisted* after [`MISSES`] successful lookups in a row without it; a failed lookup changes nothing. A
 //! member that is down and delisted was removed on purpose, so it no longer counts when a node decides whether it is

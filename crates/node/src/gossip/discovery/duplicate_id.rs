@@ -1,7 +1,7 @@
 //! Decides that a node id is used twice: a *duplicate* is another running process with the same id.
 //!
 //! A fetched member list is rejected if it would put two processes under one id and both respond. A joining node that
-//! finds its own duplicate stays unready for as long as that process responds. A *boot* is one run of a process.
+//! finds its own duplicate stays unready for as long as that process responds.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! Schedules discovery *rounds* and chooses whom they dial. A round looks up the *seeds* (configured addresses or DNS
-//! names), then fetches a member list from each chosen address. Only one round runs at a time.
+//! Schedules discovery *rounds* and chooses whom they dial.
+//!
+//! A round looks up the seeds, then fetches a member list from each chosen address. Only one round runs at a time.
 //!
 //! A node that is joining or alone must find its cluster quickly. It runs an *urgent* round every second, and dials
 //! many addresses. Any other node runs a *routine* round every few seconds, and dials only seeds that are not members.
@@ -87,7 +88,6 @@ pub(in crate::gossip) struct Round {
 enum DialOrder {
     /// A process that may share this node's id.
     Duplicate,
-    /// A former peer at a seed's address.
     FormerPeerAndSeed,
     FormerPeer,
     Seed,

@@ -1,4 +1,4 @@
-//! Tells the operator about problems with the *seeds* (configured addresses or DNS names), in the status and the log.
+//! Tells the operator about problems with the seeds, in the status and the log.
 //!
 //! If a node cannot join the nodes behind a seed, both sides keep their own counters for the same keys. That must never
 //! go unnoticed. Such a seed is either *silent*, which may be temporary, or it *refuses* this node, for example because

@@ -1,12 +1,6 @@
-//! This node as a member of the cluster. It applies SWIM's reports that peers are up or down, and it makes every change
-//! to this node's own identity.
+//! Applies SWIM's reports that peers are up or down, and makes every change to this node's own [`Identity`].
 //!
-//! An [`Identity`] is the record that a node gossips about itself. It contains:
-//!
-//! - the node's id, and its *boot*, which identifies one run of the process;
-//! - two addresses: `peer`, at which other nodes reach it and which `address()` returns, and `api`, for callers;
-//! - its *phase*: joining, active or leaving. Only active members are given keys;
-//! - its *generation*, which rises with every change. Of two records for one node, peers keep the higher generation.
+//! Each change raises the identity's generation. Of two identities of one node, peers keep the higher generation.
 //!
 //! Say node A is paused for a minute. Its peers declare it down and take over its keys. In SWIM, an identity that was
 //! declared down stays down. So A must *rejoin*: it takes a new identity and goes through joining again. A node also
@@ -104,7 +98,6 @@ impl LocalMember {
         self.shutdown
     }
 
-    /// The identities of the other members.
     pub(super) fn peers(&self) -> impl Iterator<Item = &Identity> {
         self.membership.peers().map(|peer| peer.identity)
     }

@@ -169,9 +169,9 @@ pub(super) fn adopt(local: &mut LocalMember, now: Nanos, list: MemberList) {
 
 /// Takes a new identity if the list shows that this node needs one.
 ///
-/// An identity's *generation* is its version, and peers prefer the highest one for an id or address. If they remember a
-/// higher one than this node's, from an earlier process, this node must outrank it to be accepted. Otherwise this
-/// node rejoins if hearing from the responder shows that it was cut off, and wrongly declared its peers down.
+/// Peers prefer the highest generation for an id or address. If they remember a higher one than this node's, from an
+/// earlier process, this node must outrank it to be accepted. Otherwise this node rejoins if hearing from the responder
+/// shows that it was cut off, and wrongly declared its peers down.
 fn reconcile_own_identity(local: &mut LocalMember, now: Nanos, list: &MemberList) {
     let own = local.identity();
     let listed = list.members.iter().map(identity_of);
@@ -185,8 +185,8 @@ fn reconcile_own_identity(local: &mut LocalMember, now: Nanos, list: &MemberList
 
 /// Adds the running members of a separately started cluster, and gossips them to this one.
 pub(super) fn merge_separate_cluster(local: &mut LocalMember, now: Nanos, list: MemberList) {
-    // A `boot` identifies one run of a process. If the responder's boot is known, the responder is a member or is
-    // across a partition, which gossip heals by itself.
+    // If the responder's boot is known, the responder is a member or is across a partition, which gossip heals by
+    // itself.
     if local
         .swim
         .known_peers()

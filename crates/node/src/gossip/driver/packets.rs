@@ -1,7 +1,7 @@
-//! Validates what a peer tells this node directly, and passes it on to SWIM: gossip packets, closed connections, and
-//! identities sent outside gossip.
+//! Validates what a peer tells this node directly, and passes it on to SWIM.
 //!
-//! An [`Identity`] has a node id, a *boot* (one run of the process) and a *generation* (the identity's version).
+//! That covers gossip packets, closed connections, and identities sent outside gossip.
+//!
 //! While a *duplicate* (another process with this node's id) runs, this node stays out of the cluster and adds no peer.
 //!
 //! Invariant: a packet whose sender does not match the connection's certificate changes nothing.

@@ -1,5 +1,6 @@
-//! The gossip connections to one peer. Packets go to the most recently active one, or are buffered during a dial. The
-//! last *probe* (a packet that expects a reply) is kept, so that the pool can resend it on a new connection.
+//! Chooses the gossip connection for a packet to one peer: the most recently active one.
+//!
+//! Packets are buffered during a dial. The last probe is kept, so that the pool can resend it on a new connection.
 //!
 //! Invariants: there are at most [`MAX_CONNECTIONS`] connections and [`MAX_BUFFERED`] buffered packets.
 
@@ -41,11 +42,10 @@ struct OpenConnection {
     opened_at: Nanos,
     /// When it was opened, or when a packet last arrived on it.
     active_at: Nanos,
-    /// The boot (run of the peer's process) that sent its last packet; `None` until a packet has arrived.
+    /// The boot that sent its last packet; `None` until a packet has arrived.
     last_sender: Option<BootId>,
 }
 
-/// A dial in progress.
 #[derive(Debug)]
 struct Dial {
     started_at: Nanos,

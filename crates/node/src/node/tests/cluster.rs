@@ -17,7 +17,6 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) const HASH_KEY: HashKey = HashKey::new(*b"sixteen of bytes");
 
-/// A test cluster.
 pub(crate) struct Cluster {
     ca: TestCa,
     timeouts: Timeouts,
@@ -207,7 +206,6 @@ pub(crate) fn key_of(limit: &Limit, attribute: &str, value: &str) -> KeyHash {
     limit.key_of(&attributes).unwrap().unwrap()
 }
 
-/// Waits until something is true.
 pub(crate) async fn await_that(what: &str, is_true: impl Fn() -> bool) {
     let waited = tokio::time::timeout(TIMEOUT, async {
         while !is_true() {

@@ -120,13 +120,12 @@ const HALF_CAPACITY: usize = 16_384;
 
 /// Lets an operator look up a counter whose key contains a credential, knowing only the credential's mask.
 ///
-/// A limit may count by API key. Reports of the busiest keys never show that secret, only its *mask*: at most its last
-/// four characters, and a hash. An operator may paste the mask into a query for that customer's usage. But the counter
-/// is stored under a hash of the real credential, which the mask does not yield.
+/// A limit may count by API key. Reports of the busiest keys never show that secret, only its mask. An operator may
+/// paste the mask into a query for that customer's usage. But the counter is stored under a hash of the real
+/// credential, which the mask does not yield.
 ///
-/// An [*alias*](tollgate_limit::Limit::alias_of) bridges the two: it is a second hash of the key,
-/// which both the credential and its mask yield. A node remembers the alias of each key that it
-/// reports. It holds hashes, never credentials.
+/// An [alias](tollgate_limit::Limit::alias_of) bridges the two. A node remembers the alias of each key that it reports.
+/// It holds hashes, never credentials.
 #[derive(Debug, Default)]
 pub(super) struct Aliases {
     newer: BTreeMap<KeyHash, KeyHash>,

@@ -1,4 +1,4 @@
-//! The most refused keys of the last hour, in bounded memory.
+//! Finds the most refused keys of the last hour, in bounded memory.
 //!
 //! The sketch of the most frequent keys cannot supply them: under load it evicts a key that is always refused but has
 //! a small share of all checks. So each minute has a Space-Saving summary of the sampled refusals alone.

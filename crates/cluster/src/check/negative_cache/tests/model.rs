@@ -66,7 +66,6 @@ enum Fate {
     Answered,
     /// The response is lost.
     Lost,
-    /// The caller cancels the check.
     Cancelled,
 }
 

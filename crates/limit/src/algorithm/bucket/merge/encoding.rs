@@ -1,8 +1,8 @@
-//! Encodes, reads and validates a bucket's *series*: the `u64` words that one *writer* (a node) sends to the others.
+//! Encodes, reads and validates a bucket's series.
 //!
-//! A series starts with the bucket's own [`WORDS`], which [`layout`] describes. They hold the level (the used capacity)
-//! and the writer's [`Progress`]: how much it has charged and refunded. Up to [`MAX_OTHER_WRITERS`] records follow,
-//! with the progress of the other writers whose charges the level includes.
+//! A series starts with the bucket's own [`WORDS`], which [`layout`] describes. They hold the level and the writer's
+//! [`Progress`]: how much it has charged and refunded. Up to [`MAX_OTHER_WRITERS`] records follow, with the progress of
+//! the other writers whose charges the level includes.
 
 use super::progress::WriterProgress;
 use crate::{

@@ -1,4 +1,4 @@
-//! Computes one *level* (used capacity) for a bucket that several *writers* (nodes) charge.
+//! Computes one level for a bucket that several writers charge.
 //!
 //! Each writer's level is only an *estimate*, because it misses the charges and refunds that have not reached that
 //! writer. The estimates cannot be summed, because they include many of the same charges. Instead, each estimate is
@@ -15,7 +15,7 @@
 //! The charges of a *deleted* writer no longer count, as after a reset of the key. Its own estimate is never passed in.
 //! But other estimates may still list its progress, which is ignored, and their levels may still hold its charges.
 //!
-//! Levels are measured in [`Parts`], which are fractions of a unit. The size of a part depends on the bucket's window.
+//! The size of a level's [`Parts`] depends on the bucket's window.
 
 use std::{cmp::Reverse, iter};
 
@@ -41,7 +41,7 @@ pub(super) struct Estimate {
 }
 
 impl Estimate {
-    /// Decodes a *series*, a writer's replicated bucket, and drains it until `now` at the limit stored in it.
+    /// Decodes a series and drains it until `now` at the limit stored in it.
     pub(super) fn new(series: SeriesRef<'_>, now: Nanos) -> Self {
         Self::with_rate_cap(series, now, None)
     }

@@ -1,9 +1,9 @@
-//! A version vector that tracks which charges and refunds a bucket's *level* (its used capacity) includes.
+//! A version vector that tracks which charges and refunds a bucket's level includes.
 //!
-//! Each *writer* (a node that charges the bucket) counts its own charges and refunds. These counts are its *progress*.
-//! They grow, wrap on overflow, and restart if the writer recreates its bucket. A level comes with the progress of
-//! every writer that contributed to it. If a level includes writer B up to 7 charged units, and B now reports 10, then
-//! 3 units are new. Once those are merged, a second report of 10 adds nothing.
+//! Each writer counts its own charges and refunds. These counts are its *progress*. They grow, wrap on overflow, and
+//! restart if the writer recreates its bucket. A level comes with the progress of every writer that contributed to it.
+//! If a level includes writer B up to 7 charged units, and B now reports 10, then 3 units are new. Once those are
+//! merged, a second report of 10 adds nothing.
 
 use std::cmp::Ordering;
 

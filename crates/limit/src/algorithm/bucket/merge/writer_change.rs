@@ -1,8 +1,8 @@
-//! Rewrites a bucket's record of who has charged it, when charges pass from one *writer* (a node) to another.
+//! Rewrites a bucket's record of who has charged it, when charges pass from one writer to another.
 //!
-//! A writer replicates its copy of a bucket as a *series*. The series holds the *level* (the used capacity) and the
-//! writer's [`Progress`]. The progress is the running totals of what that writer has charged and refunded, and the time
-//! at which those totals started. The series also lists the progress of other writers whose charges the level includes.
+//! A bucket's series holds the level and the writer's [`Progress`]. The progress is the running totals of what that
+//! writer has charged and refunded, and the time at which those totals started. The series also lists the progress of
+//! other writers whose charges the level includes.
 //!
 //! A receiver finds new charges by comparing progress. If A reported 7 charged units before and reports 10 now, the
 //! receiver adds 3. If the receiver has never heard of A, or if A reports a later start time, the receiver takes all 10

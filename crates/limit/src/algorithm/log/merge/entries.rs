@@ -1,8 +1,8 @@
 //! Adds and subtracts the log entries of several nodes, and cancels refunds against their charges.
 //!
-//! An entry is a charge of a sliding log, or a permit of a concurrency limit. A *series* is the entries of one node,
-//! dated by its clock. After a key has moved, its new node may refund a charge, or release a permit, that the old node
-//! made. It records that *refund* as a negative entry, which must cancel the original when the two meet.
+//! An entry is a charge of a sliding log, or a permit of a concurrency limit. Each node dates its entries by its own
+//! clock. After a key has moved, its new node may refund a charge, or release a permit, that the old node made. It
+//! records that *refund* as a negative entry, which must cancel the original when the two meet.
 //!
 //! Permits have unique ids, so they match exactly. Charges have only their instant. An instant from another node is
 //! converted to the local clock on each delivery, with an error that depends on the network delay. Two rules make up

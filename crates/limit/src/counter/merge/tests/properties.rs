@@ -239,7 +239,6 @@ proptest! {
         }
     }
 
-    /// Forged words are rejected or harmless.
     #[test]
     fn forged_series_are_harmless(
         forged in prop::collection::vec(any::<(Vec<u64>, u64, u64)>(), 1..4),
