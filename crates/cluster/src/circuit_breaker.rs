@@ -160,7 +160,7 @@ mod tests {
     use crate::testing::at;
 
     #[test]
-    fn a_lost_connection_opens_it_once() {
+    fn a_lost_connection_opens_the_breaker_once() {
         let mut breaker = Breaker::new();
         let opened = Some(BreakerTransition::Opened(OpenReason::ConnectionLost));
         assert_eq!(breaker.handle_lost(), opened);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn one_timeout_in_silence_opens_it() {
+    fn one_timeout_from_a_silent_peer_opens_the_breaker() {
         let opened = Some(BreakerTransition::Opened(OpenReason::Silence));
         for (last_heard, turn) in [(9, opened), (10, opened), (11, None)] {
             let mut breaker = Breaker::new();
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn three_timeouts_in_a_row_open_it() {
+    fn three_consecutive_timeouts_open_the_breaker() {
         let mut breaker = Breaker::new();
         for _ in 0..2 {
             for _ in 0..2 {
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_that_we_noticed_late_do_not_count() {
+    fn timeouts_detected_late_do_not_count() {
         let mut breaker = Breaker::new();
         for _ in 0..100 {
             breaker.handle_late_timeout();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_pong_closes_it() {
+    fn only_a_pong_closes_the_breaker() {
         let mut breaker = Breaker::new();
         breaker.handle_lost();
         breaker.handle_answer();

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_read_before_the_first_beat_is_late() {
+    fn a_batch_read_before_the_first_heartbeat_is_late() {
         let watch = PauseWatch::new(at(0), DEADLINE);
         assert!(watch.was_recently_paused(at(51)));
     }
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_goes_back_is_no_pause() {
+    fn a_backward_clock_step_is_not_a_pause() {
         let watch = PauseWatch::new(at(100), DEADLINE);
         assert_eq!(watch.heartbeat(at(20)), None);
         assert!(!watch.was_recently_paused(at(110)));

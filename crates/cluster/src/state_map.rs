@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_override_keeps_its_permanent_predecessor_away() {
+    fn an_expired_override_does_not_restore_its_permanent_predecessor() {
         let (mut live, mut old) = (StateMap::default(), StateMap::default());
         live.write(5, Author::new("a", 1), 300, block(300, None));
         pull(&mut old, &live, 5);

@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn days_are_as_long_as_the_clocks_make_them() {
+    fn day_lengths_follow_clock_changes() {
         // Forward on 2024-03-31: 23 hours. Back on 2024-10-27: 25 hours.
         let days = [
             "2024-03-31T10:00Z in 2024-03-30T23:00Z..2024-03-31T22:00Z",
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_have_names() {
+    fn zones_are_looked_up_by_name() {
         assert_eq!(
             Zone::named("europe/berlin").map(Zone::name),
             Some("Europe/Berlin")
@@ -377,7 +377,7 @@ mod tests {
     proptest! {
         /// INV-CALENDAR-PARTITION, from 1970 to the end of representable time.
         #[test]
-        fn windows_follow_each_other(
+        fn windows_have_no_gaps_or_overlaps(
             unit in any_unit(),
             zone in any::<prop::sample::Index>(),
             at in prop_oneof![0_u64..4_102_444_800_000_000_000, any::<u64>()],

@@ -126,7 +126,7 @@ mod tests {
     use super::{CheckId, NodeId};
 
     #[test]
-    fn a_node_id_has_few_characters() {
+    fn a_node_id_has_a_restricted_format() {
         for name in ["n1", "A-b_c.9", &"n".repeat(64)] {
             assert_eq!(NodeId::new(name).unwrap().as_str(), name);
         }
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_id_is_of_fixed_length() {
+    fn a_check_id_has_a_fixed_length() {
         let id = CheckId {
             boot: 0xab,
             number: 1,

@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_keeps_what_was_used_when_its_numbers_change() {
+    fn a_bucket_keeps_its_usage_when_its_parameters_change() {
         let store = Store::new(&StoreConfig::default());
         // Capacity, count, cost; then over, remaining, seconds to retry, seconds until full.
         for (capacity, count, cost, expected) in [

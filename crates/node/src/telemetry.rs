@@ -37,7 +37,7 @@ mod tests {
     use super::LogThrottle;
 
     #[test]
-    fn it_is_due_at_once_and_then_once_a_minute() {
+    fn the_throttle_allows_the_first_line_and_then_one_a_minute() {
         let mut line = LogThrottle::default();
         let due: Vec<u64> = (5..=130)
             .filter(|second| line.try_acquire(Nanos::from_millis(second * 1_000)))

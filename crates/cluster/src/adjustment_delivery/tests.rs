@@ -303,7 +303,7 @@ fn a_jump_clears_the_entries_that_it_passes() {
 proptest! {
     /// INV-GIVEN-BACK-ONCE, and no number within the window is reported as too old.
     #[test]
-    fn it_behaves_as_a_set(steps in prop::collection::vec((0_u64..1_500, 0_u64..1_200), 1..400)) {
+    fn the_window_matches_a_reference_set(steps in prop::collection::vec((0_u64..1_500, 0_u64..1_200), 1..400)) {
         let mut window = AdjustmentWindow::new();
         let (mut seen, mut highest) = (BTreeSet::new(), 0);
         for (forward, back) in steps {

@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded_in_number_and_span() {
+    fn checks_in_flight_are_bounded_in_number_and_span() {
         let mut queue = InFlight::new();
         let most = u64::try_from(MAX_IN_FLIGHT).unwrap();
         for number in 100..100 + most {
@@ -393,7 +393,7 @@ mod tests {
     proptest! {
         /// The queue is a map from number to deadline, whatever the order of events.
         #[test]
-        fn it_behaves_as_a_map(events in prop::collection::vec(event(), 1..200)) {
+        fn operations_match_a_reference_map(events in prop::collection::vec(event(), 1..200)) {
             let mut queue = InFlight::new();
             let mut model = BTreeMap::new();
             let mut next = 5_u64;

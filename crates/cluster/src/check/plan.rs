@@ -215,7 +215,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_joining_node_asks_the_owners_for_all() {
+    fn a_joining_node_forwards_every_limit() {
         let placement = placement(2);
         let plan = plan_at(&applied_in(&[1, 2, 3, 4]), &placement, 9);
         assert!(plan.local().is_empty() && plan.ownerless().is_empty());

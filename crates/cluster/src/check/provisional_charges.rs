@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_charge_is_provisional_for_its_time() {
+    fn a_charge_is_provisional_until_its_ttl_expires() {
         let charges = ProvisionalCharges::new();
         charges.flag_while(NOW, &[ask(1, 1), ask(2, 1)], || true);
         let until = NOW.saturating_add(PROVISIONAL_CHARGE_TTL);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_clock_reading_does_not_shorten_it() {
+    fn an_earlier_clock_reading_does_not_shorten_the_ttl() {
         let charges = ProvisionalCharges::new();
         charges.flag_while(NOW, &[ask(1, 1)], || true);
         let earlier = NOW.saturating_sub(PROVISIONAL_CHARGE_TTL);

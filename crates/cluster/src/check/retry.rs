@@ -223,7 +223,7 @@ mod tests {
 
     /// Any sequence of failures ends after at most five steps, with the standby last.
     #[test]
-    fn every_chain_ends() {
+    fn every_sequence_of_retries_terminates() {
         fn longest(attempts: Attempts) -> u32 {
             let mut most = 0;
             for failure in FAILURES {

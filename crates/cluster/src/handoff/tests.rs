@@ -139,7 +139,7 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn planned_moves_lose_nothing(steps in prop::collection::vec(planned(), 0..250)) {
+    fn planned_handoffs_lose_no_counts(steps in prop::collection::vec(planned(), 0..250)) {
         let mut world = World::new();
         for step in steps {
             apply(&mut world, step);
@@ -184,7 +184,7 @@ fn active(nodes: usize) -> World {
 }
 
 #[test]
-fn a_node_alone_holds_all() {
+fn a_single_node_holds_all_slots() {
     let world = World::new();
     let node = &world.nodes[&name(0)];
     assert_eq!(node.held, SlotSet::all());
@@ -334,7 +334,7 @@ fn an_overdue_slot_is_open_until_it_has_another_owner() {
 
 /// A node drops the slots of which it is neither owner nor standby.
 #[test]
-fn slots_of_others_are_forgotten_after_a_while() {
+fn slots_of_other_nodes_are_eventually_dropped() {
     let mut world = active(4);
     let begun = world.now;
     world.assert_settled();

@@ -205,7 +205,7 @@ mod tests {
     use crate::testing::at;
 
     #[test]
-    fn without_seeds_it_is_done_at_once() {
+    fn a_join_without_seeds_completes_at_once() {
         let mut joining = Joining::new(at(5), Seeds::None, JOIN_TIMEOUT);
         assert!(joining.is_done());
         assert_eq!(joining.poll_timeout(), None);

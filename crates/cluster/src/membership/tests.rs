@@ -92,7 +92,7 @@ fn three_members() -> Membership {
 }
 
 #[test]
-fn a_node_alone_owns_all_once_it_is_active() {
+fn a_single_node_owns_all_slots_once_it_is_active() {
     let mut membership = Membership::new(with_phase(1, Phase::Joining));
     assert_eq!(owners(&membership), []);
     membership.handle_own(identity(1));
@@ -121,7 +121,7 @@ fn only_active_members_own_slots() {
 }
 
 #[test]
-fn down_moves_slots_after_the_grace() {
+fn a_down_member_loses_its_slots_after_the_grace_period() {
     let mut membership = three_members();
     membership.handle_down(at(100), &identity(2));
     membership.handle_down(at(200), &identity(2));
@@ -169,7 +169,7 @@ fn a_member_that_comes_back_within_the_grace_keeps_its_slots() {
 }
 
 #[test]
-fn datagrams_veto_a_down_until_they_stop() {
+fn datagrams_veto_a_down_report_until_they_stop() {
     let mut membership = three_members();
     membership.handle_heard(at(50), &name(2));
     membership.handle_down(at(100), &identity(2));
@@ -231,7 +231,7 @@ fn a_restarted_peer_replaces_its_old_identity_at_once() {
 }
 
 #[test]
-fn down_holds_for_a_boot_in_any_phase() {
+fn a_down_report_applies_to_a_boot_in_any_phase() {
     let mut membership = three_members();
     membership.handle_down(at(0), &with_phase(2, Phase::Joining));
     assert_eq!(changes(&mut membership), [Change::MemberDoubted(name(2))]);

@@ -41,7 +41,7 @@ fn an_empty_cluster_has_no_owners() {
 }
 
 #[test]
-fn one_member_owns_all_and_has_no_standby() {
+fn a_single_member_owns_all_slots_and_has_no_standby() {
     let placement = plain(1);
     let own = placement.index_of(&node(0)).unwrap();
     assert!(all_slots().all(|slot| placement.owner(slot) == Some(own)));
@@ -84,7 +84,7 @@ fn a_share_is_proportional_to_its_weight() {
 }
 
 #[test]
-fn names_that_look_alike_are_spread_independently() {
+fn similar_node_ids_are_placed_independently() {
     let names = ["a", "b", "a.a", "aa", "node-1", "node-10"];
     let members = names.map(|name| (NodeId::new(name).unwrap(), 1));
     let placement = Placement::new(&members);
@@ -99,7 +99,7 @@ fn names_that_look_alike_are_spread_independently() {
 }
 
 #[test]
-fn a_leaver_hands_its_slots_to_the_standby_and_nothing_else_moves() {
+fn a_leave_moves_only_that_members_slots_to_their_standbys() {
     let before = plain(5);
     let after = before.without_member(&node(2));
     for slot in all_slots() {
@@ -112,7 +112,7 @@ fn a_leaver_hands_its_slots_to_the_standby_and_nothing_else_moves() {
 }
 
 #[test]
-fn a_joiner_takes_its_share_and_nothing_else_moves() {
+fn a_join_moves_only_the_new_members_share() {
     let before = plain(4);
     let after = before.with_member(&node(9), 1);
     let mut taken = 0;
@@ -280,7 +280,7 @@ proptest! {
 
     /// INV-SAME-PLACEMENT: only the final set of members matters, not the order of joins and leaves.
     #[test]
-    fn any_order_of_events_gives_the_placement_of_the_set(
+    fn the_placement_does_not_depend_on_the_order_of_events(
         events in prop::collection::vec((0_usize..12, prop::option::of(1_u8..4)), 1..24),
     ) {
         let mut set = BTreeMap::new();

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_restrictive_limit_makes_the_headline() {
+    fn the_most_restrictive_limit_is_the_headline() {
         let allow = |remaining, reset| verdict(Outcome::Allow, remaining, Some(0), reset);
         let exceeded = Outcome::Refuse(Reason::LimitExceeded);
         let refuse = |wait| verdict(exceeded, 9, wait, 1);
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shadow_limit_never_denies_and_makes_no_headline() {
+    fn a_shadow_limit_neither_refuses_nor_becomes_the_headline() {
         let refused = verdict(Outcome::Refuse(Reason::LimitExceeded), 0, Some(5), 1);
         let mut shadow = limit("shadow", refused);
         shadow.rule.enforcement = Enforcement::Shadow;

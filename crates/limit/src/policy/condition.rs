@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_matches_any_run() {
+    fn a_wildcard_matches_any_substring() {
         check("free", &["free"], &["", "fre", "freee", "xfree"]);
         check("*", &["", "anything"], &[]);
         check("/v1/*", &["/v1/", "/v1/a/b"], &["/v1", "/v2/a"]);

@@ -79,7 +79,7 @@ fn the_matching_limits_apply_in_their_order() {
 }
 
 #[test]
-fn a_required_attribute_must_be_there() {
+fn a_required_attribute_must_be_present() {
     let mut per_user = spec("per-user", &["user"]);
     per_user.required = true;
     let error = policy([per_user])
@@ -91,7 +91,7 @@ fn a_required_attribute_must_be_there() {
 }
 
 #[test]
-fn a_policy_is_bounded_and_its_names_differ() {
+fn a_policy_has_a_bounded_size_and_unique_limit_names() {
     let mut policies = Policies::new();
     for number in 0..MAX_LIMITS_PER_POLICY {
         let added = policies.add("api", limit(spec(&format!("n{number}"), &[])));

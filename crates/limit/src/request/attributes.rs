@@ -290,7 +290,7 @@ mod tests {
     use super::{AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH};
 
     #[test]
-    fn an_empty_value_is_an_absent_one() {
+    fn an_empty_value_counts_as_absent() {
         let mut attributes = Attributes::new();
         attributes.insert("ip", "::1").expect("legal");
         attributes.insert("user", "").expect("legal");
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_kept_and_name_the_attribute() {
+    fn bounds_are_enforced_and_errors_name_the_attribute() {
         let mut attributes = Attributes::new();
         let name = || "a".to_owned();
         let mut insert = |name: String, value: String| attributes.insert(name, value);

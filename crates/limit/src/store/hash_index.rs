@@ -274,7 +274,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(300))]
 
         #[test]
-        fn handles_are_found_as_in_a_plain_map(calls in prop::collection::vec(call(), 1..400)) {
+        fn lookups_match_a_reference_map(calls in prop::collection::vec(call(), 1..400)) {
             let mut index = Index::default();
             let mut model: HashMap<usize, Handle> = HashMap::new();
             let mut version = 0;

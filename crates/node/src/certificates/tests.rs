@@ -72,7 +72,7 @@ fn the_adjust_right_is_granted_only_on_request_and_only_for_the_same_cluster() {
 }
 
 #[test]
-fn only_legal_dns_names_are_given() {
+fn certificates_contain_only_valid_dns_names() {
     let authority = authority();
     let names = |node: &str| {
         let node = NodeId::new(node).unwrap();
@@ -156,7 +156,7 @@ fn a_ca_round_trips_through_pem() {
 }
 
 #[test]
-fn a_clients_name_must_be_legal() {
+fn a_client_name_must_be_valid() {
     for illegal in ["", "a/b", "ä", &"a".repeat(65)] {
         let refused = authority().issue_client(illegal, leaf());
         assert_eq!(refused.unwrap_err(), IssueError::ClientName);

@@ -162,7 +162,7 @@ fn each_mistake_has_its_own_error() {
 }
 
 #[test]
-fn the_file_that_cannot_be_read_is_named() {
+fn the_error_names_the_unreadable_file() {
     let authority = authority();
     let leaf = issue(&authority, "n1");
     let part = |leaf: &Pem| {

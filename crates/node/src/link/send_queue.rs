@@ -426,7 +426,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_rule_is_new_once() {
+    fn a_rule_is_reported_as_new_only_once() {
         let mut table = RuleTable::default();
         assert_eq!(table.find_or_assign(&rule(1), &[]), RuleNumber::New(0));
         assert_eq!(table.find_or_assign(&rule(2), &[]), RuleNumber::New(1));

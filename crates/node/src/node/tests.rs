@@ -40,7 +40,7 @@ async fn a_key_is_decided_by_its_owner_from_any_entry_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_key_from_all_nodes_at_once_admits_just_the_limit() {
+async fn concurrent_checks_from_all_nodes_admit_exactly_the_limit() {
     let cluster = Cluster::start(3, vec![limit("user", 500, Fallback::LocalFull)]).await;
     let mut clients = tokio::task::JoinSet::new();
     for client in 0..6 {
@@ -57,7 +57,7 @@ async fn one_key_from_all_nodes_at_once_admits_just_the_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_check_notices_that_connections_are_replaced() {
+async fn replacing_connections_does_not_affect_checks() {
     let limits = vec![limit("user", 1_000_000, Fallback::Deny)];
     let cluster = Cluster::start_aging(2, limits, Duration::from_millis(200)).await;
     let key = cluster.owned_by(1, "user", 0);

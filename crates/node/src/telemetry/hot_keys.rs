@@ -421,7 +421,7 @@ mod tests {
     proptest! {
         /// The two guarantees of Space-Saving, on streams of up to 256 keys, some of them frequent.
         #[test]
-        fn frequent_keys_are_held_and_overcounted_by_a_share_at_most(
+        fn frequent_keys_are_tracked_with_a_bounded_overcount(
             stream in prop::collection::vec(prop_oneof![0_u8..8, any::<u8>()], 0..4_000)
         ) {
             let spec = limit("user", 1, Fallback::Deny);

@@ -169,7 +169,7 @@ async fn a_client_without_a_certificate_is_admitted_only_if_clients_are_open() {
 }
 
 #[tokio::test]
-async fn open_to_clients_is_not_open_to_peers() {
+async fn open_client_access_does_not_admit_anonymous_peers() {
     let ca = TestCa::new("prod");
     let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Open, any_port());
     let end = end(&anonymous_client(&ca, ALPN_PEER), &n1).await;

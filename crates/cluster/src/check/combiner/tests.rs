@@ -272,7 +272,7 @@ proptest! {
     /// INV-REFUSAL-KEEPS-NOTHING: after the rollbacks, nothing is charged if an enforced limit refused.
     /// Otherwise each limit that admitted is charged its cost.
     #[test]
-    fn all_or_nothing(
+    fn a_check_charges_all_its_limits_or_none(
         refusals in prop::collection::vec(any::<bool>(), 5),
         shadows in prop::collection::vec(any::<bool>(), 5),
         costs in prop::collection::vec(0_u64..4, 5),

@@ -74,7 +74,7 @@ fn key(number: usize) -> KeyHash {
 }
 
 #[test]
-fn full_is_the_rule_itself() {
+fn local_full_uses_the_unchanged_rule() {
     let substitute = substitute_for(&rule(10), Fallback::LocalFull, 5);
     assert_eq!(substitute, Substitute::Decide(rule(10)));
 }
@@ -136,7 +136,7 @@ fn fair_keeps_some_capacity_open() {
 }
 
 #[test]
-fn fair_keeps_the_other_terms() {
+fn fair_keeps_the_other_fields_of_the_rule() {
     let terms = Rule {
         enforcement: Enforcement::Shadow,
         ban: Some(Ban {
@@ -158,7 +158,7 @@ proptest! {
     /// The members' shares sum to at most the whole, except that each gets at least one unit. The same
     /// holds for the open capacity.
     #[test]
-    fn shares_are_parts(
+    fn fair_shares_do_not_exceed_the_whole_limit(
         limit in prop_oneof![0_u64..200, 0..=10_000_u64],
         burst in 0_u64..200,
         part in any::<u64>(),
@@ -219,7 +219,7 @@ fn allow_admits_and_counts_with_the_full_rule() {
 }
 
 #[test]
-fn the_last_answer_holds_for_a_window() {
+fn the_last_answer_is_kept_for_one_window() {
     let answers = LastAnswers::new();
     assert_eq!(answers.used(at(0), key(1)), None);
     answers.record(at(100), key(1), 7, window(1_000));
@@ -278,7 +278,7 @@ fn a_full_cache_keeps_its_keys_and_drops_new_ones() {
 
 /// Racing threads keep the count exact and within the cap.
 #[test]
-fn threads_share_it() {
+fn concurrent_writers_keep_the_cache_size_exact() {
     let answers = LastAnswers::new();
     std::thread::scope(|scope| {
         for thread in 0..4 {

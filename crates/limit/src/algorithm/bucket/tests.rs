@@ -94,7 +94,7 @@ fn the_drain_is_exact_to_the_nanosecond() {
 }
 
 #[test]
-fn fractions_are_never_lost_however_often_it_is_charged() {
+fn frequent_charges_lose_no_fractions() {
     let mut bucket = Bucket::new(params(7, 11, 1000));
     for step in 0..100_000 {
         bucket.charge(step * 1_571_429, 1);
@@ -177,7 +177,7 @@ fn history_from_another_rate_is_not_used() {
 }
 
 #[test]
-fn a_clock_that_goes_back_stands_still() {
+fn a_backward_clock_step_is_clamped() {
     let mut bucket = Bucket::new(params(60, 60, 10));
     bucket.charge(10 * SECOND, 4);
     assert_eq!(bucket.used(3 * SECOND), 4);
@@ -224,7 +224,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(5000))]
 
     #[test]
-    fn any_numbers_follow_the_model(
+    fn arbitrary_parameters_match_the_model(
         params in any_numbers(),
         charges in prop::collection::vec((0_u64..3000, 0_u64..1200), 1..20),
     ) {

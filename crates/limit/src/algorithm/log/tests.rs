@@ -151,7 +151,7 @@ fn a_ring_that_cannot_grow_merges_the_two_oldest() {
 }
 
 #[test]
-fn a_refund_takes_the_oldest_that_still_counts() {
+fn a_refund_applies_to_the_oldest_live_entries() {
     let mut log = Log::new(usize::MAX);
     for (instant, units) in [(1, 5), (100, 3), (200, 2)] {
         log.charge(instant, units, 0);
@@ -167,7 +167,7 @@ fn a_refund_takes_the_oldest_that_still_counts() {
 }
 
 #[test]
-fn without_words_nothing_is_used() {
+fn an_empty_state_has_no_usage() {
     let window = window();
     let usage = LogUsage::at(&[], window, Nanos::ZERO, Nanos::new(5));
     assert_eq!((usage.used(), usage.wait_until_empty()), (0, Nanos::ZERO));
@@ -234,7 +234,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn any_calls_give_the_answers_of_a_plain_list(
+    fn arbitrary_calls_match_a_reference_list(
         calls in prop::collection::vec(call(), 1..150),
     ) {
         let (mut log, mut model) = (Log::new(usize::MAX), Model::default());

@@ -169,7 +169,7 @@ fn the_verdict_includes_the_charge() {
 }
 
 #[test]
-fn an_empty_counter_waits_for_nothing() {
+fn an_empty_counter_reports_no_wait() {
     let counter = Counter::new(rule(10, SECOND, 10, OldestSlice::Weighted));
     let verdict = counter.peek(77, 10);
     assert_eq!(verdict.outcome, Outcome::Allow);
@@ -402,7 +402,7 @@ proptest! {
 
     /// P9: exactly the costs that fit are admitted, even if the clock goes back.
     #[test]
-    fn verdicts_are_those_of_the_model(
+    fn verdicts_match_the_model(
         rule in any_small_rule(),
         arrivals in arrivals(Clock::AnyWay),
     ) {
@@ -519,7 +519,7 @@ proptest! {
 
     /// P9 and P5 for limits, windows and costs of any size: nothing is rounded the wrong way.
     #[test]
-    fn large_numbers_follow_the_model(
+    fn large_numbers_match_the_model(
         rule in wide_rule(),
         arrivals in prop::collection::vec((0_u64..2500, 0_u64..600), 1..12),
     ) {
@@ -553,7 +553,7 @@ proptest! {
     /// For any parameters, nothing overflows (debug builds check every operator) and `0 <= remaining <=
     /// capacity`.
     #[test]
-    fn any_numbers_work(
+    fn arbitrary_parameters_do_not_overflow(
         rule in wide_rule(),
         asks in prop::collection::vec(
             (

@@ -79,7 +79,7 @@ fn an_inline_limit_has_counters_of_its_own() {
 }
 
 #[test]
-fn a_wrong_spec_names_its_field() {
+fn an_invalid_spec_names_its_field() {
     let too_many: Vec<String> = (0..17).map(|number| format!("a{number}")).collect();
     let too_many: Vec<&str> = too_many.iter().map(String::as_str).collect();
     for (field, spec) in [

@@ -195,7 +195,7 @@ fn the_longest_block_of_the_policy_gives_the_wait() {
 }
 
 #[test]
-fn the_rule_is_the_one_that_the_file_would_give_with_that_number() {
+fn an_overridden_rule_equals_the_rule_configured_with_that_number() {
     let window = MINUTE;
     let buckets = [None, Some(3)].into_iter().flat_map(|size| {
         let (burst, queue) = (size, size);
@@ -389,7 +389,7 @@ fn a_value_selects_the_form_that_it_has_in_an_http_request() {
 }
 
 #[test]
-fn a_sure_mistake_is_refused() {
+fn a_clearly_invalid_value_is_rejected() {
     let cut = format!("{}…", "x".repeat(64));
     for (name, value, cause) in [
         ("path", "/admin/*", "no wildcards"),
@@ -408,7 +408,7 @@ fn a_sure_mistake_is_refused() {
 }
 
 #[test]
-fn a_doubtful_block_gets_one_warning() {
+fn a_suspicious_block_gets_one_warning() {
     let mut fixture = Fixture::new(&routed(&["user", "api_key"]));
     for (name, value, cause) in [
         (

@@ -28,7 +28,7 @@ fn capacity(limit: &Limit, pairs: &[(&str, &str)]) -> Option<u64> {
 }
 
 #[test]
-fn one_client_is_one_counter_whatever_its_port() {
+fn a_client_has_one_counter_regardless_of_its_port() {
     let per_ip = limit(spec("per-ip", &["ip"]));
     let of = |address: &str| key_of(&per_ip, &attributes(&[("ip", address)]));
     assert_eq!(of("203.0.113.7:1234"), of("203.0.113.7:1235"));
@@ -51,7 +51,7 @@ fn one_client_is_one_counter_whatever_its_port() {
 
 /// `match` sees the full value and the key is its hash, so no path is too long to be limited.
 #[test]
-fn a_long_and_strange_value_of_a_proxied_request_is_counted() {
+fn a_long_unusual_value_in_a_proxied_request_is_counted() {
     let mut per_path = spec("per-path", &["path"]);
     per_path.matches = vec![("path".to_owned(), vec!["/admin/*".to_owned()])];
     let per_path = limit(per_path);

@@ -256,7 +256,7 @@ fn a_recreated_counter_has_a_higher_version() {
 /// A clock that reads years does not exhaust the 48 bits: versions still rise with each write and
 /// when a counter is recreated.
 #[test]
-fn versions_rise_whatever_the_clock_reads() {
+fn versions_increase_regardless_of_the_clock() {
     let years = Nanos::from_millis(11 * 365 * 24 * 3_600_000);
     let at = |millis| years.saturating_add(Nanos::from_millis(millis));
     for algorithm in every_algorithm(100, 60_000) {

@@ -182,7 +182,7 @@ fn a_growing_ring_evicts_expired_counters_first() {
 
 /// P7: a growing ring evicts no counter at its limit, and loses none of its own counts.
 #[test]
-fn two_long_logs_in_a_shard_lift_no_limit() {
+fn two_long_logs_in_a_shard_both_stay_enforced() {
     let mut shard = Shard::standalone(256 * 1024, Nanos::ZERO);
     let log = sliding_log(10_000, 3600);
     let (a, b) = (one(key_in_shard(0, 1), log), one(key_in_shard(0, 2), log));

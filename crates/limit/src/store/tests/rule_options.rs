@@ -237,7 +237,7 @@ fn after_a_downgrade_the_wait_is_one_window_and_exact() {
 }
 
 #[test]
-fn a_visit_to_a_larger_tier_regains_nothing() {
+fn a_temporary_upgrade_regains_no_capacity() {
     for (free, pro) in tiers(60, 6000).into_iter().zip(tiers(6000, 6000)) {
         let store = store(16 * MEBIBYTE);
         store.decide(NOW, &ask(key(1), free, 60), Mode::Consume);
@@ -295,7 +295,7 @@ fn an_adjustment_under_an_old_rule_changes_neither_capacity_nor_rate() {
 
 /// Lowering a policy's limit lowers all its tiers, and so the most that the bucket can hold.
 #[test]
-fn a_lowered_ceiling_clamps() {
+fn a_lowered_ceiling_clamps_the_level() {
     for (old, new) in tiers(6000, 6000).into_iter().zip(tiers(60, 60)) {
         let store = store(16 * MEBIBYTE);
         store.decide(NOW, &ask(key(1), old, 6000), Mode::Consume);

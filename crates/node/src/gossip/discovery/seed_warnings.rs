@@ -214,7 +214,7 @@ mod tests {
     use super::list;
 
     #[test]
-    fn a_long_list_is_cut() {
+    fn a_long_list_is_truncated() {
         let all = (1..7_u16).map(|number| format!("n{number}"));
         assert_eq!(list(all), "n1, n2, n3, n4 and 2 more");
         assert_eq!(list(std::iter::empty::<u8>()), "");

@@ -124,7 +124,7 @@ fn a_change_of_address_is_applied_although_the_command_queue_is_full() {
 }
 
 #[test]
-fn without_its_seeds_a_node_waits_then_goes_on_alone_and_joins_later() {
+fn a_node_with_unreachable_seeds_waits_then_starts_alone_and_joins_later() {
     simulate(async |cluster| {
         let address = host(1);
         let n2 = cluster.start("n2", host(2), &[address]);
@@ -142,7 +142,7 @@ fn without_its_seeds_a_node_waits_then_goes_on_alone_and_joins_later() {
 }
 
 #[test]
-fn a_killed_member_is_gone_soon_and_comes_back_when_it_is_started_again() {
+fn a_killed_member_is_removed_promptly_and_rejoins_after_a_restart() {
     simulate(async |cluster| {
         let [n1, n2, n3] = three(cluster).await;
         let dead = n2.kill();
@@ -155,7 +155,7 @@ fn a_killed_member_is_gone_soon_and_comes_back_when_it_is_started_again() {
 }
 
 #[test]
-fn a_member_that_is_restarted_at_once_is_noticed_at_once() {
+fn an_immediate_restart_is_detected_promptly() {
     simulate(async |cluster| {
         let [n1, n2, n3] = three(cluster).await;
         let generation = n2.view().identity.generation;
@@ -286,7 +286,7 @@ fn a_leaving_member_is_removed_without_suspicion() {
 }
 
 #[test]
-fn a_member_that_the_data_plane_hears_keeps_its_slots() {
+fn a_member_that_responds_on_the_data_plane_keeps_its_slots() {
     simulate(async |cluster| {
         let [n1, n2, n3] = three(cluster).await;
         for other in [&n1, &n2] {

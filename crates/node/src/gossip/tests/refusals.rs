@@ -70,7 +70,7 @@ async fn end_of(connection: &quinn::Connection) -> quinn::ConnectionError {
 }
 
 #[test]
-fn a_node_of_another_authority() {
+fn a_node_with_another_ca_is_refused() {
     simulate(async |cluster| {
         let foreign = TestCluster::new(&cluster.network);
         let [n1, n2] = two(cluster).await;
@@ -87,7 +87,7 @@ fn a_node_of_another_authority() {
 }
 
 #[test]
-fn a_client_on_the_protocol_of_peers() {
+fn a_client_is_refused_on_the_peer_protocol() {
     simulate(async |cluster| {
         let [n1, n2] = two(cluster).await;
         let before = [snapshot(&n1), snapshot(&n2)];
@@ -106,7 +106,7 @@ fn a_client_on_the_protocol_of_peers() {
 }
 
 #[test]
-fn a_node_of_another_cluster() {
+fn a_node_of_another_cluster_is_refused() {
     simulate(async |cluster| {
         let [n1, n2] = two(cluster).await;
         let before = [snapshot(&n1), snapshot(&n2)];
@@ -121,7 +121,7 @@ fn a_node_of_another_cluster() {
 }
 
 #[test]
-fn a_packet_whose_sender_is_not_the_node_of_the_certificate() {
+fn a_packet_with_a_forged_sender_is_rejected() {
     simulate(async |cluster| {
         let [n1, n2] = two(cluster).await;
         let before = [snapshot(&n1), snapshot(&n2)];
@@ -154,7 +154,7 @@ fn a_packet_whose_sender_is_not_the_node_of_the_certificate() {
 }
 
 #[test]
-fn a_node_with_another_hash_key() {
+fn a_node_with_another_hash_key_is_refused() {
     simulate(async |cluster| {
         let [n1, n2] = two(cluster).await;
         let before = [snapshot(&n1), snapshot(&n2)];
@@ -178,7 +178,7 @@ fn a_node_with_another_hash_key() {
 }
 
 #[test]
-fn another_process_with_the_name_of_a_member() {
+fn a_duplicate_node_id_is_refused_by_the_original() {
     simulate(async |cluster| {
         let [n1, n2] = two(cluster).await;
         let before = [snapshot(&n1), snapshot(&n2)];
@@ -199,7 +199,7 @@ fn another_process_with_the_name_of_a_member() {
 }
 
 #[test]
-fn another_process_with_the_name_of_a_member_at_another_seed() {
+fn a_duplicate_node_id_stays_out_when_it_dials_another_seed() {
     simulate(async |cluster| {
         let [n1, n2] = two(cluster).await;
         let before = [snapshot(&n1), snapshot(&n2)];

@@ -56,7 +56,7 @@ fn used_in(done: &ActionResult) -> u64 {
 }
 
 #[tokio::test]
-async fn refund_and_settle_work_at_any_node_and_once() {
+async fn refund_and_settle_apply_once_through_any_node() {
     let cluster = Cluster::start(3, vec![user(100)]).await;
     let [entry, owner, other] = &*cluster.nodes else {
         panic!("three nodes")
@@ -151,7 +151,7 @@ async fn a_charge_of_another_boot_is_refunded() {
 }
 
 #[tokio::test]
-async fn reports_ban_and_a_reset_lifts_the_ban_everywhere() {
+async fn reported_failures_start_a_ban_and_a_reset_lifts_it_everywhere() {
     let log_ins = LimitSpec {
         count: Counted::Failures,
         ban: Some(BanSpec {

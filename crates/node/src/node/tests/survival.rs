@@ -90,7 +90,7 @@ async fn a_leaving_node_reports_its_fallback_counts() {
 }
 
 #[tokio::test]
-async fn switches_hold_on_every_node_within_a_second() {
+async fn switches_apply_on_every_node_within_a_second() {
     let cluster = Cluster::start(3, vec![limit("user", 1, Fallback::Deny)]).await;
     let user = cluster.owned_by(1, "user", 0);
     assert!(cluster.check(0, &[("user", &user)]).await.is_allowed());

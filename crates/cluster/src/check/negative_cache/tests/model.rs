@@ -238,7 +238,7 @@ proptest! {
     /// INV-DENIAL-SOUND: under any delays and losses, the owner would refuse whatever the cache
     /// refuses, and each key has at most one probe in flight.
     #[test]
-    fn the_owner_would_refuse_it_too(rule in 0_usize..8, steps in prop::collection::vec(step(), 1..300)) {
+    fn the_owner_would_refuse_every_cached_refusal(rule in 0_usize..8, steps in prop::collection::vec(step(), 1..300)) {
         let mut world = World::new();
         for step in steps {
             world.run_until(world.now + step.elapsed);

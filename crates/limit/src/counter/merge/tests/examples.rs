@@ -14,7 +14,7 @@ use crate::{
 };
 
 #[test]
-fn a_refund_by_another_reaches_a_third_whatever_the_clocks() {
+fn a_remote_refund_reaches_a_third_node_at_any_clock_offset() {
     for rule in [sliding(OldestSlice::Full), log()] {
         for [second, third] in [[0, 1], [1, 0], [3, 7], [5, 5], [7, 2], [8, 9]] {
             let [second, third] = [second, third].map(|part| part * SLICE / 10 + SLICE);

@@ -156,7 +156,7 @@ proptest! {
 
     /// P7 and `INV-BUDGET` with every kind of cell.
     #[test]
-    fn any_kinds_keep_the_budget_and_the_order(steps in steps(2000)) {
+    fn mixed_cell_kinds_respect_the_budget_and_the_eviction_order(steps in steps(2000)) {
         run(steps)?;
     }
 

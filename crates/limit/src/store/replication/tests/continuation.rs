@@ -375,7 +375,7 @@ fn a_full_store_that_is_cut_off_continues_nothing() {
 
 /// The first charge of a received counter needs room for its total, which may evict the received series.
 #[test]
-fn an_evicted_series_is_not_sent_on_as_the_stores_own() {
+fn an_evicted_series_is_not_exported_as_the_local_series() {
     let (old, limit) = (store_of(2), per_minute(100));
     let mut shard = Shard::standalone(16 * 1024, Nanos::ZERO);
     let own = WriterId::new(shard.writer_ids.as_holder(key_in_shard(0, 0)));
