@@ -7,14 +7,15 @@
 
 mod detour;
 mod forget_member;
-mod heartbeat;
 mod inspection;
 mod leave;
 mod maintenance;
 mod monitor;
 mod operator_facade;
+mod pause_tracker;
 mod report;
 mod router;
+mod schedule;
 mod settled_cluster;
 mod start;
 #[cfg(test)]

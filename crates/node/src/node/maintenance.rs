@@ -13,8 +13,9 @@ use tracing::warn;
 
 use super::{
     Node,
-    heartbeat::{IDLE_FULL_RUN_INTERVAL, PauseTracker, Schedule, WakeWindow, sleep},
     monitor::Monitor,
+    pause_tracker::PauseTracker,
+    schedule::{IDLE_FULL_RUN_INTERVAL, Schedule, WakeWindow, sleep},
     settled_cluster::ClusterStateTracker,
 };
 use crate::{clock::Clock as _, telemetry::memory_warnings::CLEAR_BELOW_PERCENT};

@@ -1,105 +1,13 @@
-//! The heartbeat by which a node notices that it was paused, and what it does when it stalls repeatedly.
+//! Records the pauses of this process, and decides when repeated ones degrade its responses.
 //!
 //! Each run of the maintenance task is a heartbeat, and a *pause* or *stall* shows as a heartbeat that comes late. A
 //! pause that ends before the next heartbeat is due goes unnoticed: up to 0.5 s when idle, or 0.1 s under light load.
-//!
-//! A *full run* also checks the links to the peers. The task sleeps for at least 5 ms, until the first of these times:
-//!
-//! | Wakeup | Condition |
-//! | --- | --- |
-//! | At once | An event, such as a changed counter, wakes the task, or the last run left work over |
-//! | When a change is due for replication | Always |
-//! | After 50 ms | In the last 300 ms, a counter changed or counts sent to an owner were unacknowledged |
-//! | 100 ms after the last full run | The node is not idle |
-//! | 500 ms after the last full run | The node is idle: no event woke that run, and no link is in trouble |
 
-use tokio::time::{sleep_until, timeout_at};
-use tollgate_cluster::PING_INTERVAL;
 use tollgate_limit::Nanos;
 use tracing::{debug, warn};
 
 use super::Node;
-use crate::{clock::Clock as _, owner::LocalNode, telemetry::LogThrottle};
-
-const MIN_SLEEP: Nanos = Nanos::from_millis(5);
-const FULL_RUN_INTERVAL: Nanos = PING_INTERVAL;
-pub(super) const IDLE_FULL_RUN_INTERVAL: Nanos = Nanos::from_millis(500);
-/// After a counter has changed, the task runs at least every [`BUSY_INTERVAL`] for this long.
-const BUSY_FOR: Nanos = Nanos::from_millis(300);
-const BUSY_INTERVAL: Nanos = Nanos::from_millis(50);
-
-/// Computes the wakeups in the table at the top of this file.
-#[derive(Debug, Default)]
-pub(super) struct Schedule {
-    /// When the timer of the last sleep was to fire; `None` in the first run.
-    pub(super) planned_wakeup: Option<Nanos>,
-    pub(super) last_full_run: Nanos,
-    busy_until: Nanos,
-}
-
-/// The task sleeps until `deadline`. An event wakes it sooner, but not before `not_before`.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct WakeWindow {
-    not_before: Nanos,
-    deadline: Nanos,
-}
-
-impl Schedule {
-    pub(super) const fn mark_busy(&mut self, now: Nanos) {
-        self.busy_until = now.saturating_add(BUSY_FOR);
-    }
-
-    pub(super) fn lateness(&self, now: Nanos) -> Nanos {
-        now.saturating_sub(self.planned_wakeup.unwrap_or(now))
-    }
-
-    pub(super) fn was_woken_by_timer(&self, now: Nanos) -> bool {
-        self.planned_wakeup.is_some_and(|planned| now >= planned)
-    }
-
-    pub(super) fn is_full_run_due(&self, now: Nanos) -> bool {
-        now >= self.last_full_run.saturating_add(FULL_RUN_INTERVAL)
-    }
-
-    pub(super) fn next_window(
-        &self,
-        now: Nanos,
-        next_send: Option<Nanos>,
-        is_idle: bool,
-    ) -> WakeWindow {
-        let full_run_interval = match is_idle {
-            true => IDLE_FULL_RUN_INTERVAL,
-            false => FULL_RUN_INTERVAL,
-        };
-        let mut deadline = self.last_full_run.saturating_add(full_run_interval);
-        if let Some(next_send) = next_send {
-            deadline = deadline.min(next_send);
-        }
-        if now < self.busy_until {
-            deadline = deadline.min(now.saturating_add(BUSY_INTERVAL));
-        }
-        let not_before = now.saturating_add(MIN_SLEEP);
-        WakeWindow {
-            not_before,
-            deadline: deadline.max(not_before),
-        }
-    }
-}
-
-/// Sleeps as `window` says, and returns the time for which it set its last timer.
-///
-/// The pause detector is told of each timer, or it would take the sleep for a pause of the process.
-pub(super) async fn sleep(local: &LocalNode, window: WakeWindow) -> Nanos {
-    let clock = &local.clock;
-    local.pause.expect_sleep_until(window.deadline);
-    drop(timeout_at(clock.instant(window.deadline), local.activity.woken()).await);
-    if clock.now() >= window.not_before {
-        return window.deadline;
-    }
-    local.pause.expect_sleep_until(window.not_before);
-    sleep_until(clock.instant(window.not_before)).await;
-    window.not_before
-}
+use crate::telemetry::LogThrottle;
 
 /// A node that is paused again within this time is starved of CPU, and stays degraded for as long.
 const STARVATION_WINDOW: Nanos = Nanos::from_millis(500);
