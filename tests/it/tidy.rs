@@ -1,4 +1,4 @@
-//! Rules that lints cannot check: module headers and the dependencies between crates.
+//! Rules that lints cannot check: file names, module headers and the dependencies between crates.
 
 use std::{
     collections::BTreeSet,
@@ -44,6 +44,21 @@ fn every_module_has_a_header() {
         }
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[test]
+fn no_file_name_lists_topics() {
+    let mut faults = sources();
+    faults.retain(|path| {
+        let name = path.strip_prefix(ROOT).unwrap().to_string_lossy();
+        ["_and_", "_or_", "_when_"]
+            .iter()
+            .any(|word| name.contains(word))
+    });
+    assert!(
+        faults.is_empty(),
+        "name each file after its type or its one subject: {faults:#?}"
+    );
 }
 
 /// What a crate of ours may know of the others.
