@@ -1,9 +1,8 @@
 //! [`Node`], the facade through which the front ends use a running node.
 //!
-//! The submodules start it (`start`), run its background tasks (`router`, `maintenance`,
-//! `monitor`, `voters`, `settled_cluster`,
-//! `detour`), report its state (`report`) and that of all members (`inspection`), change the operator
-//! state (`operator_facade`) and stop it (`leave`).
+//! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `monitor`, `voters`,
+//! `settled_cluster`, `detour`), report its state (`report`) and that of all members (`inspection`), change the
+//! operator state (`operator_facade`) and stop it (`leave`).
 
 mod detour;
 mod forget_member;

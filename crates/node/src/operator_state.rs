@@ -1,9 +1,9 @@
 //! Holds this node's copy of the operator state, and publishes its changes to checks.
 //!
 //! The replicated map is the truth. Each change to it is *published*, under the map's lock, to what checks read: the
-//! index of overrides and the switch board. `override_edits` changes the map's overrides,
-//! `saver` saves the map, and `pull` replicates it: a node *announces* a hash of its map,
-//! and a peer with another hash pulls the entries that it lacks.
+//! index of overrides and the switch board. `override_edits` changes the map's overrides, `saver` saves the map, and
+//! `pull` replicates it: a node *announces* a hash of its map, and a peer with another hash pulls the entries that it
+//! lacks.
 //!
 //! Invariant: the map's lock and the index's lock are held only for a bounded number of entries, because the threads
 //! that serve checks take both.
