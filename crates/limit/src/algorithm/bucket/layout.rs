@@ -6,7 +6,7 @@
 //! | 2, 3 | The [`Tier`] at the last write: the limit (drain rate) and the capacity | Checks |
 //! | 4 | The [charge sum](super::charge_sum): a running sum of all charges | Refunds, to measure later charges |
 //! | 5 to 7 | This node's [`Progress`]: what it has charged and refunded | Merges, to tell new charges from old |
-//! | 8 to 17 | The [history](history): the units charged in each recent time slice | Refunds, to avoid erasing later charges |
+//! | 8 to 17 | The [`history`]: the units charged in each recent time slice | Refunds, to avoid erasing later charges |
 //!
 //! The level is in [`Parts`], which are fractions of a unit. A unit has as many parts as the window has nanoseconds. A
 //! bucket that does not exist has no words, and missing words read as zero.
