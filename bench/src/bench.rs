@@ -12,12 +12,12 @@ use tollgate_bench::load::{Answers, HttpLoad, QuicLoad, Volume, one_answer, whol
 
 use crate::{
     arguments::{BenchOptions, Scope},
-    children::Server,
+    baseline::{self, Listening},
     cluster::{self, Cluster, POLICY, UNCOPIED},
-    processor::Cores,
+    cpu::Cores,
     report::{self, Findings},
     rounds::{self, Contestant, Load, Subject},
-    yardstick::{self, Listening},
+    server::Server,
 };
 
 const HTTP_CONNECTIONS: u16 = 32;
@@ -217,8 +217,8 @@ fn contestants(
     let bodies: anyhow::Result<Vec<Vec<u8>>> = bodies.collect();
     let echo = QuicLoad {
         address: listening.address,
-        server_name: yardstick::quic::SERVER_NAME.to_owned(),
-        config: yardstick::quic::client_config(&listening.certificate)?,
+        server_name: baseline::quic::SERVER_NAME.to_owned(),
+        config: baseline::quic::client_config(&listening.certificate)?,
         bodies: bodies?.into(),
         connections: QUIC_CONNECTIONS,
         in_flight: QUIC_IN_FLIGHT,

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use tollgate_bench::load::{http_request, whole_answer};
 use tollgate_client::{Check, Credentials, Pairs, Subject, Trust};
 
-use crate::{children::Server, processor::Cores};
+use crate::{cpu::Cores, server::Server};
 
 /// The policy that is checked. It has one limit, and no load reaches it.
 pub(crate) const POLICY: &str = "bench";

@@ -15,8 +15,8 @@ use serde::Deserialize;
 
 use crate::{
     arguments::BenchOptions,
-    children::Server,
-    processor::{Cores, cpu_seconds},
+    cpu::{Cores, cpu_seconds},
+    server::Server,
 };
 
 /// A limit that the load never reaches, so that every call is counted.

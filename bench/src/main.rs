@@ -5,14 +5,14 @@
 //! Must not link the program that it measures: it starts it, as anyone would.
 
 mod arguments;
+mod baseline;
 mod bench;
-mod children;
 mod cluster;
+mod cpu;
 mod grpc;
-mod processor;
 mod report;
 mod rounds;
-mod yardstick;
+mod server;
 
 use std::process::ExitCode;
 
@@ -26,8 +26,8 @@ fn main() -> ExitCode {
         None => bench::run(&arguments.bench),
         Some(Role::Grpc) => grpc::run(&arguments.bench),
         Some(Role::BaselineGrpc) => grpc::baseline::run(),
-        Some(Role::YardstickHttp(options)) => yardstick::http::run(&options),
-        Some(Role::YardstickQuic(options)) => yardstick::quic::run(options),
+        Some(Role::YardstickHttp(options)) => baseline::http::run(&options),
+        Some(Role::YardstickQuic(options)) => baseline::quic::run(options),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

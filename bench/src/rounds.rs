@@ -5,7 +5,7 @@ use tollgate_bench::load::{
     HttpLoad, LatencySummary, LoadError, QuicLoad, Report, Volume, run_http, run_quic,
 };
 
-use crate::{arguments::BenchOptions, processor::cpu_seconds};
+use crate::{arguments::BenchOptions, cpu::cpu_seconds};
 
 /// The most requests of a smoke run for each that is in flight.
 const REQUESTS_PER_PLACE: u64 = 200;

@@ -10,26 +10,27 @@
 )]
 
 mod address_families;
+mod adjustments;
 mod attributes;
 mod backtest;
 mod broken_frames;
 mod broken_input;
-mod calls;
 mod certificates;
 mod client;
 mod command_line;
 mod configuration;
-mod death;
 mod dev;
 mod disk;
 mod envoy;
 mod events;
 mod exact;
+mod failover;
 mod fleet;
 mod harness;
 mod hostile;
 mod import_cycles;
 mod inspection;
+mod key_flood;
 mod links;
 mod listeners;
 mod log;
@@ -40,7 +41,6 @@ mod persistence;
 mod policy_file;
 mod policy_folder;
 mod policy_forms;
-mod pressure;
 mod programs;
 mod readme;
 mod reload;

@@ -2,8 +2,8 @@
 
 mod fingerprint;
 mod forms;
-mod meaning;
 mod random;
+mod semantics;
 mod warnings;
 
 use std::path::Path;

@@ -2,19 +2,19 @@
 
 #![allow(clippy::print_stdout, reason = "the figures of a run")]
 
-mod all_but_one;
-mod first_answers;
-mod held;
 mod hot_key;
-mod in_turn;
 mod join;
 mod kill;
-mod last_one;
+mod last_node;
+mod mass_leave;
+mod rapid_restarts;
 mod rolling_restart;
 mod soak;
 mod stalls;
+mod startup;
 mod switch;
 mod upgrade;
+mod waiting_checks;
 
 use std::{cell::RefCell, time::Duration};
 

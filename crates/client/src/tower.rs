@@ -38,10 +38,10 @@
 
 mod clock;
 mod config;
-mod families;
 mod gate;
+mod header_families;
 mod question;
-mod rates;
+mod rate_headers;
 mod refusal;
 mod service;
 mod shed;
@@ -59,7 +59,7 @@ pub use tollgate_limit::{AttributeError, Repeated};
 pub use self::{
     clock::WallClock,
     config::{LayerConfig, LayerError},
-    families::HeaderFamilies,
+    header_families::HeaderFamilies,
     question::{Description, DescriptionError, Question},
     service::TollgateService,
     shed::{

@@ -18,6 +18,7 @@
 mod cluster;
 mod compose;
 mod engine;
+mod faults;
 mod load;
 mod node;
 mod record;
@@ -26,6 +27,5 @@ mod scenarios;
 mod sidecars;
 mod stall;
 mod stop;
-mod strike;
+mod timeouts;
 mod wait;
-mod watch;

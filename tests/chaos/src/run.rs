@@ -18,8 +18,8 @@ use crate::{
     engine::{Engine, say},
     load::{Asked, CLIENTS, Load, address},
     record,
+    timeouts::Watch,
     wait::{found, until},
-    watch::Watch,
 };
 
 /// Units an hour for each client.

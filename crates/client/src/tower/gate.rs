@@ -8,7 +8,7 @@ use tokio::time;
 
 use super::{
     config::LayerConfig,
-    rates::RateHeaders,
+    rate_headers::RateHeaders,
     refusal,
     statistics::{Counters, Statistics},
 };

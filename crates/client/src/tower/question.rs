@@ -3,8 +3,8 @@
 //! Invariant: a check's values and cost are in the node's bounds whatever the request holds, because
 //! a request whose check the node calls faulty passes: see [`fit`].
 
+mod bounds;
 mod description;
-mod fit;
 #[cfg(test)]
 mod tests;
 
@@ -41,7 +41,7 @@ impl Question {
             Source::Described(description) => description.check(request),
             Source::Asked(ask) => ask(request),
         };
-        fit::fit(&mut check);
+        bounds::fit(&mut check);
         check
     }
 }

@@ -3,7 +3,7 @@
 use http::StatusCode;
 use tollgate_limit::{CheckId, DecidedBy, Nanos, Outcome, Reason, Verdict, Window};
 
-use super::{super::rates::RateHeaders, headline, respond};
+use super::{super::rate_headers::RateHeaders, headline, respond};
 use crate::{
     Algorithm, Answer, LimitAnswer,
     tower::{HeaderFamilies, WallClock},

@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::processor::Cores;
+use crate::cpu::Cores;
 
 /// How long a server may take until it prints its line; a cluster has to find itself first.
 const START_DEADLINE: Duration = Duration::from_secs(30);

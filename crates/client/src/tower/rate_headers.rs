@@ -10,7 +10,7 @@ use tollgate_limit::{Nanos, Outcome, Reason};
 
 use super::{
     WallClock,
-    families::HeaderFamilies,
+    header_families::HeaderFamilies,
     refusal::{self, Refusal},
 };
 use crate::{Algorithm, Answer, LimitAnswer};
