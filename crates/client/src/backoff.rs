@@ -1,20 +1,19 @@
-//! When to try again: a pure state machine. Time and randomness come in as values.
+//! Decides when to retry a check. The caller supplies the time and the randomness.
 //!
-//! A refusal that waiting cures is waited for as long as it says; an error without an answer by
-//! exponential backoff with full jitter. Invariants: attempts and total time are bounded, and a wait
-//! that would end after the total time is never begun.
+//! A refusal is retried after its retry time, and an error with exponential backoff and full jitter. A wait
+//! that would exceed the total time is never started.
 
 use std::time::Duration;
 
 #[cfg(test)]
 mod tests;
 
-/// How often and how long to try.
+/// The bounds on retrying a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryPolicy {
-    /// The most attempts, the first included.
+    /// The maximum number of attempts, including the first.
     pub max_attempts: u32,
-    /// The most time from the first attempt to the start of the last.
+    /// The maximum time from the first attempt to the start of the last.
     pub max_total: Duration,
     /// The longest wait after the first error; it doubles with each further one.
     pub first_wait: Duration,
@@ -34,28 +33,28 @@ impl Default for RetryPolicy {
     }
 }
 
-/// What an attempt came to, if not to its end.
+/// Why an attempt needs a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Setback {
-    /// Refused; the same will be admitted after this time.
+    /// The check was refused, but can be admitted later.
     Refused {
-        /// What the answer says.
+        /// The retry time in the node's response.
         retry_after: Duration,
     },
-    /// No answer.
+    /// The check failed with a transient error.
     Failed,
 }
 
-/// What to do.
+/// Whether and when to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Try again after this time.
+    /// Retry after this delay.
     Wait(Duration),
-    /// Stop.
+    /// Stop retrying.
     GiveUp,
 }
 
-/// The attempts at one check.
+/// The retry state of one check.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     policy: RetryPolicy,
@@ -64,7 +63,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Before the first attempt.
+    /// Creates the state for a check that has not been attempted yet.
     #[must_use]
     pub const fn new(policy: RetryPolicy) -> Self {
         Self {
@@ -74,8 +73,8 @@ impl Backoff {
         }
     }
 
-    /// What to do after an attempt that ended `elapsed` after the first began. `random` is uniform
-    /// over all values.
+    /// Records an unsuccessful attempt and decides whether to retry. `elapsed` is the time since the first
+    /// attempt began, and `random` is a uniformly distributed value for the jitter.
     pub fn after(&mut self, setback: Setback, elapsed: Duration, random: u64) -> Next {
         self.attempts = self.attempts.saturating_add(1);
         if self.attempts >= self.policy.max_attempts {
@@ -83,7 +82,7 @@ impl Backoff {
         }
         let wait = match setback {
             Setback::Failed => self.steps.next(random),
-            // Never before its time; a little after it, so that not all come back at once.
+            // Jitter only lengthens the wait, because an earlier retry would be refused.
             Setback::Refused { retry_after } => {
                 retry_after.saturating_add(jitter(self.policy.first_wait, random))
             }
@@ -95,7 +94,7 @@ impl Backoff {
     }
 }
 
-/// Exponential waits with full jitter: each uniform from zero to a bound that doubles.
+/// Exponential backoff with full jitter: each wait is uniform between zero and a bound that doubles.
 #[derive(Clone, Debug)]
 pub(crate) struct Steps {
     first: Duration,
@@ -123,7 +122,7 @@ impl Steps {
     }
 }
 
-/// A part of `span`: uniform over it if `random` is uniform over all values.
+/// Scales `span` by `random / 2^64`.
 fn jitter(span: Duration, random: u64) -> Duration {
     let nanos = u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
     let part = (u128::from(nanos) * u128::from(random)) >> 64;

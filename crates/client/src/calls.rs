@@ -1,9 +1,7 @@
-//! The calls in flight: a ring by request id, which is also the order of their deadlines.
+//! The calls in flight, in a ring buffer indexed by request id.
 //!
-//! Pure. All calls of a client have the same time, so the oldest id is due first: one structure
-//! routes replies without hashing and tells the one timer when to wake. Invariants: ids grow by one
-//! and are never used again; an id is answered at most once; at most `max` calls are in flight and
-//! the ring spans at most [`SPAN_PER_CALL`] times as many ids.
+//! All calls have the same timeout, so the oldest id expires first. The ring therefore both routes responses
+//! and gives the next deadline. Ids are consecutive and never reused, and each completes at most once.
 
 use std::collections::VecDeque;
 
@@ -12,33 +10,26 @@ use tokio::time::Instant;
 #[cfg(test)]
 mod tests;
 
-/// Ids that the ring may span for each call that may be in flight: one slow reply must not stop
-/// those behind it.
+/// The ring spans up to this many times `max` ids, so that one slow response does not block later calls.
 const SPAN_PER_CALL: usize = 16;
 
-/// A call in flight.
 #[derive(Debug)]
 pub(crate) struct Call<R> {
-    /// When it was sent.
     pub(crate) sent: Instant,
-    /// When it is over.
     pub(crate) due: Instant,
-    /// Who waits.
     pub(crate) reply: R,
 }
 
-/// What a reply belongs to.
+/// The result of looking up a response's id.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Taken<R> {
-    /// To a call, which is no longer in flight.
     Call(R),
-    /// To a call that is over.
+    /// The call has already completed or timed out.
     Late,
-    /// To nothing that was ever asked.
+    /// The id was never issued.
     Unknown,
 }
 
-/// The ring.
 #[derive(Debug)]
 pub(crate) struct Calls<R> {
     first: u64,
@@ -48,7 +39,6 @@ pub(crate) struct Calls<R> {
 }
 
 impl<R> Calls<R> {
-    /// None in flight, at most `max` at once.
     pub(crate) const fn new(max: usize) -> Self {
         Self {
             first: 1,
@@ -65,13 +55,12 @@ impl<R> Calls<R> {
         room.then(|| self.first.saturating_add(as_id(span)))
     }
 
-    /// Adds the call that [`next_id`](Self::next_id) named; due no earlier than those before it.
+    /// Adds a call under [`next_id`](Self::next_id). Its deadline must not precede those of earlier calls.
     pub(crate) fn push(&mut self, call: Call<R>) {
         self.ring.push_back(Some(call));
         self.live = self.live.saturating_add(1);
     }
 
-    /// The call that a reply is for.
     pub(crate) fn take(&mut self, id: u64) -> Taken<R> {
         let Some(place) = id.checked_sub(self.first) else {
             return if id == 0 { Taken::Unknown } else { Taken::Late };
@@ -88,12 +77,10 @@ impl<R> Calls<R> {
         Taken::Call(call.reply)
     }
 
-    /// When the oldest call in flight is due.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.ring.front()?.as_ref().map(|call| call.due)
     }
 
-    /// The oldest call in flight, if it is due.
     pub(crate) fn pop_due(&mut self, now: Instant) -> Option<Call<R>> {
         if self.next_due()? > now {
             return None;
@@ -101,7 +88,7 @@ impl<R> Calls<R> {
         self.pop()
     }
 
-    /// The oldest call in flight.
+    /// Removes the oldest call.
     pub(crate) fn pop(&mut self) -> Option<Call<R>> {
         let call = self.ring.pop_front()??;
         self.first = self.first.saturating_add(1);
@@ -110,7 +97,7 @@ impl<R> Calls<R> {
         Some(call)
     }
 
-    /// Keeps the front of the ring a call in flight.
+    /// Drops completed calls from the front of the ring.
     fn trim(&mut self) {
         while let Some(None) = self.ring.front() {
             self.ring.pop_front();

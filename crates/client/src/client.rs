@@ -1,4 +1,4 @@
-//! The client: what callers hold.
+//! The client handle and its calls.
 
 mod permit;
 
@@ -28,18 +28,17 @@ use crate::{
     shared::{Receiver, Shared},
 };
 
-/// The server name where the cluster's is no DNS name.
+/// Used if the cluster's name is not a valid DNS name.
 const DEFAULT_SERVER_NAME: &str = "tollgate";
 /// How long the release of a dropped permit is retried, and the bounds of the backoff.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_RELEASE_WAIT: Duration = Duration::from_millis(20);
 const LONGEST_RELEASE_WAIT: Duration = Duration::from_secs(1);
 
-/// A client of one cluster. Cheap to clone; all clones share the connection, which ends with the
-/// last of them.
+/// A client of one cluster. Clones are cheap and share one connection, which closes when the last is dropped.
 ///
-/// Every call except the checks needs a certificate with the adjust right, and every call ends by
-/// the client's deadline.
+/// Checks need no special right. Every other call needs a certificate with the adjust right. Each request
+/// completes or fails within the client's deadline.
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -48,7 +47,7 @@ pub struct Client {
     _link: Arc<Link>,
 }
 
-/// The task that keeps the connection.
+/// Aborts the connection task when dropped.
 #[derive(Debug)]
 struct Link(AbortHandle);
 
@@ -63,7 +62,7 @@ impl Client {
     /// [connected](Self::connected).
     ///
     /// # Errors
-    /// [`ConfigError`]: nothing was started.
+    /// [`ConfigError`] if the configuration is invalid, or no runtime or socket is available.
     pub fn start(config: ClientConfig) -> Result<Self, ConfigError> {
         config.validate()?;
         let runtime = Handle::try_current().map_err(|_error| ConfigError::NoRuntime)?;
@@ -85,10 +84,10 @@ impl Client {
         })
     }
 
-    /// Waits until the client is connected, at most `within`.
+    /// Waits up to `within` for a connection.
     ///
     /// # Errors
-    /// [`CheckError::Disconnected`] says why it is not; it goes on dialling.
+    /// [`CheckError::Disconnected`] with the cause, on a timeout. The client keeps trying to connect.
     pub async fn connected(&self, within: Duration) -> Result<(), CheckError> {
         let waited = time::timeout(within, self.shared.connected()).await;
         match (waited, self.shared.cause()) {
@@ -97,12 +96,13 @@ impl Client {
         }
     }
 
-    /// Asks whether a request may pass. Ends by the client's deadline at the latest, and at once while
-    /// there is no connection: a caller that serves requests then has its answer, which is that
-    /// there is none. A dropped future takes nothing back: the node may count the check.
+    /// Checks a request against its limits. Completes within the client's deadline, and fails immediately
+    /// while the client is disconnected. Dropping the future does not cancel the check: the node may still
+    /// count it.
     ///
     /// # Errors
-    /// [`CheckError`] says whether anything may have been counted.
+    /// [`CheckError`] if there is no decision. The variant says whether the check may have been counted. A
+    /// refusal is not an error.
     pub async fn check(&self, check: &Check<'_>) -> Result<Answer, CheckError> {
         let receiver = self.shared.send(&Request::Check(check))?;
         let Response::Answer(answer) = pending::response(&self.shared, receiver).await? else {
@@ -111,13 +111,12 @@ impl Client {
         Ok(answer)
     }
 
-    /// Asks until the request may pass, the policy is exhausted, or asking again is of no use. A
-    /// refusal is waited for as long as it says, an error by exponential backoff with full jitter.
-    /// A check that got no answer in time may have been counted, and is counted again when it is
-    /// repeated: the error is towards refusing.
+    /// Retries a check until it is admitted, `policy` is exhausted, or retrying cannot help. A refusal is
+    /// retried after its retry time, and a transient error with exponential backoff and full jitter. A check
+    /// that timed out may already have been counted, so retrying can count it twice.
     ///
     /// # Errors
-    /// The last attempt's [`CheckError`]; a last refusal is an answer.
+    /// The [`CheckError`] of the last attempt. If that attempt was refused, the refusal is returned as `Ok`.
     pub async fn check_with_retry(
         &self,
         check: &Check<'_>,
@@ -138,10 +137,10 @@ impl Client {
         }
     }
 
-    /// As [`Self::check`], and returns the receipt for a later refund or report.
+    /// Like [`Self::check`], but also returns a receipt for a later refund or report.
     ///
     /// # Errors
-    /// [`CallError`]. A refusal is a decision.
+    /// [`CallError`] if there is no decision. A refusal is not an error.
     pub async fn check_with_receipt(&self, check: &Check<'_>) -> Result<Decision, CallError> {
         let receiver = self.shared.send(&Request::CheckWithReceipt(check))?;
         self.receipted(receiver).await.map(Decision::new)
@@ -150,7 +149,7 @@ impl Client {
     /// Charges an estimate, which stays charged unless it is [settled](Self::settle) or refunded.
     ///
     /// # Errors
-    /// [`CallError`]. A refusal is a decision.
+    /// [`CallError`] if there is no decision. A refusal is not an error.
     pub async fn reserve(&self, check: &Check<'_>) -> Result<Decision, CallError> {
         let receiver = self.shared.send(&Request::Reserve(check))?;
         self.receipted(receiver).await.map(Decision::new)
@@ -290,7 +289,7 @@ pub(crate) fn unexpected_response() -> CheckError {
     })
 }
 
-/// What another attempt could cure; `None` if none could, or none needs to.
+/// Returns `None` if the check was admitted or a retry cannot help.
 fn setback_of(end: &Result<Answer, CheckError>) -> Option<Setback> {
     match end {
         Ok(answer) => {

@@ -1,8 +1,7 @@
-//! The clock: the one file that reads it. Tokio's, so that tests may pause it.
+//! The client's only source of monotonic time. It uses tokio's clock, which tests can pause.
 
 use tokio::time::Instant;
 
-/// This moment.
 #[expect(
     clippy::disallowed_methods,
     reason = "the client's one reading of the clock"

@@ -1,4 +1,4 @@
-//! What a client needs to know, its defaults and its bounds.
+//! The client's settings, with their defaults and bounds.
 
 mod tls;
 
@@ -8,38 +8,36 @@ use thiserror::Error;
 
 use crate::credentials::{Credentials, Trust};
 
-/// The most servers of a client.
 const MAX_SERVERS: usize = 256;
-/// The largest [`ClientConfig::max_in_flight`].
 const MAX_IN_FLIGHT: usize = 1 << 20;
 /// The shortest and the longest [`ClientConfig::deadline`].
 const DEADLINES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(60));
 
-/// How a client reaches its cluster.
+/// The settings of a client.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
     /// The cluster's name, as in the nodes' certificates.
     pub cluster: String,
-    /// The nodes' QUIC addresses, 1 to 256. One is connected at a time, the next in the list when
-    /// it is lost.
+    /// The nodes' QUIC addresses, 1 to 256. The client connects to one at a time, and moves to the next when
+    /// the connection is lost.
     pub servers: Vec<SocketAddr>,
-    /// The authorities that a node's certificate must end in.
+    /// The CAs that a node's certificate must chain to.
     pub trust: Trust,
-    /// Who the client is; needed unless the nodes let clients in without certificates.
+    /// The client's certificate and key. Required unless the nodes accept clients without certificates.
     pub credentials: Option<Credentials>,
-    /// The name that is sent to the server; the cluster's unless told otherwise. It is not what the
-    /// certificate is verified by: that is the authority and the role in it.
+    /// The TLS server name (SNI); defaults to the cluster's name. It does not affect verification, which uses
+    /// the CA and the role in the node's certificate.
     pub server_name: Option<String>,
-    /// The time that a check has for its answer: 1 ms to 60 s, default 100 ms.
+    /// The timeout of each call: 1 ms to 60 s, default 100 ms.
     pub deadline: Duration,
-    /// The most checks in flight, 1 to 1 048 576, default 65 536. More fail at once.
+    /// The maximum number of calls in flight: 1 to 1,048,576, default 65,536. Further calls fail immediately.
     pub max_in_flight: usize,
-    /// Seeds the jitter of waits; from the system unless given.
+    /// The seed of the backoff jitter. By default it comes from the operating system.
     pub seed: Option<u64>,
 }
 
 impl ClientConfig {
-    /// The defaults, without a certificate of the client's own.
+    /// Creates the default configuration, without a client certificate.
     #[must_use]
     pub fn new(cluster: &str, servers: Vec<SocketAddr>, trust: Trust) -> Self {
         Self {
@@ -54,11 +52,10 @@ impl ClientConfig {
         }
     }
 
-    /// What quinn needs to dial a node, for callers that speak frames themselves, such as load
-    /// generators.
+    /// Builds the quinn configuration, for callers that write frames themselves, such as load generators.
     ///
     /// # Errors
-    /// [`ConfigError::Tls`] if certificates or key cannot be used.
+    /// [`ConfigError::Tls`] if a certificate or the key is unusable.
     pub fn quic(&self) -> Result<quinn::ClientConfig, ConfigError> {
         tls::quic_config(self)
     }
@@ -78,31 +75,31 @@ impl ClientConfig {
     }
 }
 
-/// A client that cannot start. The caller's fault unless it says otherwise.
+/// Why a client could not start.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// No server, or too many.
+    /// The list of servers is empty or too long.
     #[error("servers: expected 1 to {MAX_SERVERS} addresses")]
     Servers,
     /// The deadline is out of range.
     #[error("deadline: must be between 1 ms and 60 s")]
     Deadline,
-    /// The bound on checks in flight is out of range.
+    /// `max_in_flight` is out of range.
     #[error("max_in_flight: must be between 1 and {MAX_IN_FLIGHT}")]
     InFlight,
-    /// The server name is no DNS name.
+    /// The server name is not a valid DNS name.
     #[error("server_name: {name:?} is not a DNS name")]
     ServerName {
-        /// The name.
+        /// The rejected name.
         name: String,
     },
     /// A certificate or key cannot be used.
     #[error("certificates: {0}")]
     Tls(#[from] rustls::Error),
-    /// It was started outside a tokio runtime.
+    /// The client was started outside a tokio runtime.
     #[error("a client must be started inside a tokio runtime")]
     NoRuntime,
-    /// No UDP socket, or no randomness. The system's fault.
+    /// The operating system could not provide a UDP socket or a random seed.
     #[error("cannot start: {0}")]
     System(#[from] std::io::Error),
 }

@@ -1,41 +1,41 @@
-//! Whom the client trusts and who it is: certificates and keys, from PEM or as they are.
+//! The trusted CAs, and the client's certificate and key.
 
 use std::fmt;
 
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use thiserror::Error;
 
-/// The authorities that a node's certificate must end in.
+/// The CAs that a node's certificate must chain to.
 #[derive(Clone, Debug)]
 pub struct Trust {
-    /// Their certificates.
+    /// The CA certificates.
     pub authorities: Vec<CertificateDer<'static>>,
 }
 
 impl Trust {
-    /// The certificates in a PEM file; what else is in it is passed over.
+    /// Reads the certificates in a PEM file, and ignores its other sections.
     ///
     /// # Errors
-    /// [`PemError`] if it has none or one of them is broken.
+    /// [`PemError`] if the file has no certificate, or an invalid one.
     pub fn from_pem(pem: &[u8]) -> Result<Self, PemError> {
         let authorities = certificates(pem)?;
         Ok(Self { authorities })
     }
 }
 
-/// Who the client is: its certificate, role client, and the key of it.
+/// A certificate with the client role, and its private key.
 pub struct Credentials {
-    /// The certificate, and those between it and the authority.
+    /// The client's certificate, followed by any intermediates.
     pub chain: Vec<CertificateDer<'static>>,
     /// The private key.
     pub key: PrivateKeyDer<'static>,
 }
 
 impl Credentials {
-    /// Certificate chain and key from PEM; both may be the same file.
+    /// Reads a certificate chain and a key from PEM. Both may come from the same file.
     ///
     /// # Errors
-    /// [`PemError`] if either is missing or broken.
+    /// [`PemError`] if either is missing or invalid.
     pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, PemError> {
         Ok(Self {
             chain: certificates(chain)?,
@@ -66,13 +66,13 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
         .ok_or(PemError::NoCertificate)
 }
 
-/// A PEM file without what is needed. The operator's fault.
+/// Why a PEM file could not be used.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum PemError {
-    /// No certificate, or a broken one.
+    /// A certificate is missing or invalid.
     #[error("missing or invalid PEM certificate")]
     NoCertificate,
-    /// No private key, or a broken one.
+    /// The private key is missing or invalid.
     #[error("missing or invalid PEM private key")]
     NoKey,
 }

@@ -8,43 +8,43 @@ use tollgate_wire::{
     client::{Fault, FaultKind, Rejection},
 };
 
-/// A check without an answer. Where it may have been counted, the error is towards refusing.
+/// Why a check got no decision. Each variant says whether the check may have been counted.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum CheckError {
-    /// There is no connection, so nothing was sent or counted. The client dials by itself.
+    /// There is no connection, so nothing was sent or counted. The client reconnects automatically.
     #[error("not connected to a node: {cause}")]
     Disconnected {
-        /// Why not, for people.
+        /// A human-readable cause.
         cause: Arc<str>,
     },
-    /// The connection was lost before the answer came; it may have been counted.
+    /// The connection was lost before the response arrived. The check may have been counted.
     #[error("the connection was lost: {cause}")]
     ConnectionLost {
-        /// Why, for people.
+        /// A human-readable cause.
         cause: Arc<str>,
     },
-    /// No answer came in time; it may have been counted.
+    /// No response arrived within the deadline. The check may have been counted.
     #[error("the check timed out after {} ms", deadline.as_millis())]
     DeadlineExceeded {
-        /// The time that it had.
+        /// The deadline that was exceeded.
         deadline: Duration,
     },
     /// The client's bound on checks in flight, or on unsent bytes, is reached. Nothing was sent.
     #[error("too many checks in flight, at most {max}")]
     TooManyInFlight {
-        /// The bound on checks in flight.
+        /// The configured `max_in_flight`.
         max: usize,
     },
-    /// The check cannot be written: the caller's fault, nothing was sent.
+    /// The check could not be encoded. Nothing was sent.
     #[error("the check cannot be sent: {0}")]
     Unsendable(CodecError),
-    /// The node says what is wrong; nothing was counted.
+    /// The node responded with an error. Nothing was counted.
     #[error("the node rejected the check: {0}")]
     Fault(Fault),
 }
 
 impl CheckError {
-    /// Whether the same check may get an answer later.
+    /// Whether retrying the same check may succeed.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
         match self {

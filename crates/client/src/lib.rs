@@ -1,10 +1,8 @@
 //! The Rust client of Tollgate, over QUIC.
 //!
-//! A [`Client`] keeps one connection to one node of a cluster and any number of checks in flight on
-//! it. Checks that are asked at the same time leave in one write; a lone one waits for nobody. When
-//! the connection is lost the client dials the next node by itself. Must not know how a node decides:
-//! it depends on what is said (`tollgate-wire`) and on quinn. Invariants: every check ends by its
-//! deadline; every queue is bounded; one timer serves all checks in flight.
+//! A [`Client`] multiplexes checks over one connection to one node of a cluster, and connects to the next
+//! node if that connection is lost. Concurrent checks are batched into one write, but no check is delayed to
+//! fill a batch. Every check completes within its deadline, and every queue is bounded.
 //!
 //! ```no_run
 //! # use tollgate_client::{Check, Client, ClientConfig, Trust};
@@ -16,7 +14,7 @@
 //! let check = Check::policy("default").attribute("ip", "203.0.113.7");
 //! match client.check(&check).await {
 //!     Ok(answer) if !answer.is_allowed() => { /* refuse */ }
-//!     Ok(_) | Err(_) => { /* serve: no answer is no reason to refuse */ }
+//!     Ok(_) | Err(_) => { /* serve: fail open on an error */ }
 //! }
 //! # Ok(())
 //! # }

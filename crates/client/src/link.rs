@@ -1,9 +1,7 @@
-//! The link to the cluster: dials one node after the other and keeps what it reaches.
+//! The connection task: dials the nodes in turn, then reads, writes and times out calls.
 //!
-//! One task with all that needs waiting: the reader, the writer, the one timer, and the wait before
-//! the next dial. It ends when it is dropped. A node ends connections that are old and says so before: then the next
-//! one is there before the last one goes. Invariant: whatever ends a connection, all its calls are told; no dial that
-//! failed is followed by another without a jittered wait.
+//! A node asks the client to reconnect before it closes an old connection, so the two connections overlap.
+//! When a connection is lost, all its calls fail. Every failed dial is followed by a jittered wait.
 
 mod reader;
 mod writer;
@@ -29,7 +27,6 @@ use crate::{
     shared::{Expiry, Shared},
 };
 
-/// The most time that one dial may take.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The bounds of the wait before the next dial.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
@@ -40,10 +37,9 @@ const CLOSE_DONE: VarInt = VarInt::from_u32(0);
 const CLOSE_MALFORMED: VarInt = VarInt::from_u32(1);
 const CLOSE_SILENT: VarInt = VarInt::from_u32(2);
 
-/// What dialling takes.
 #[derive(Debug)]
 pub(crate) struct Dialler {
-    /// One socket for each family of address among the servers.
+    /// A socket is bound only for the address families that the servers use.
     v4: Option<Endpoint>,
     v6: Option<Endpoint>,
     config: quinn::ClientConfig,
@@ -100,11 +96,10 @@ impl Dialler {
         })
     }
 
-    /// Waits until the node asks for another connection, since this one is old, and dials it. Until there is one the
-    /// old one serves.
+    /// Waits until the node asks the client to reconnect, then dials. The old connection serves calls meanwhile.
     async fn next_after(&mut self, last: &Connection, random: &mut StdRng) -> Connection {
         if last.accept_uni().await.is_err() {
-            // It is over: whoever reads it notices.
+            // The connection is closed, which the reader reports.
             return std::future::pending().await;
         }
         let mut steps = Steps::new(FIRST_WAIT, LONGEST_WAIT);
@@ -135,7 +130,7 @@ impl Dialler {
     }
 }
 
-/// Keeps a connection for as long as it is polled.
+/// Connects and reconnects until the future is dropped.
 pub(crate) async fn run(shared: Arc<Shared>, mut dialler: Dialler, mut random: StdRng) {
     let ended = DownWhenDropped(shared);
     let shared = &ended.0;
@@ -145,7 +140,7 @@ pub(crate) async fn run(shared: Arc<Shared>, mut dialler: Dialler, mut random: S
             Ok(connection) => {
                 let proved = Arc::<AtomicBool>::default();
                 let lost = serve(connection, (shared, &proved), &mut dialler, &mut random).await;
-                // Dialling begins anew with short waits.
+                // Reset the backoff only if a node responded on this connection.
                 if proved.load(Ordering::Relaxed) {
                     steps.reset();
                 }
@@ -161,14 +156,14 @@ pub(crate) async fn run(shared: Arc<Shared>, mut dialler: Dialler, mut random: S
     }
 }
 
-/// Reads, writes and times out on one connection after the other, until one is over before the next is there.
+/// Serves calls on a connection and its replacements, until one is lost.
 async fn serve(
     mut connection: Connection,
     (shared, proved): (&Arc<Shared>, &Arc<AtomicBool>),
     dialler: &mut Dialler,
     random: &mut StdRng,
 ) -> Lost {
-    // Aborted when it is dropped.
+    // Dropping the set aborts the tasks that drain replaced connections.
     let mut ending = JoinSet::new();
     loop {
         let streams = match connection.open_bi().await {
@@ -231,14 +226,14 @@ async fn talk(
     }
 }
 
-/// Hears what was asked on a connection that was replaced, then closes it.
+/// Reads the outstanding responses of a replaced connection, then closes it.
 async fn end(connection: Connection, talk: impl Future<Output = Lost>, deadline: Duration) {
-    // Lost or not: the calls have their deadlines.
+    // Calls that get no response time out by themselves.
     drop(time::timeout(deadline, talk).await);
     connection.close(CLOSE_DONE, b"replaced");
 }
 
-/// The one timer of all calls in flight; ends when the node has said nothing for too long.
+/// Times out the calls in flight. Returns when the node has been silent for too long.
 async fn expire(shared: &Shared) -> Lost {
     loop {
         match shared.expire(clock::now()) {
@@ -254,7 +249,7 @@ async fn expire(shared: &Shared) -> Lost {
     }
 }
 
-/// Tells all calls when the task ends, however it ends.
+/// Fails all calls when the task ends, even if it is aborted.
 #[derive(Debug)]
 struct DownWhenDropped(Arc<Shared>);
 
@@ -264,7 +259,7 @@ impl Drop for DownWhenDropped {
     }
 }
 
-/// An error and what it comes from, in one line.
+/// Formats an error and its sources on one line.
 fn describe(error: &dyn std::error::Error) -> Arc<str> {
     let mut text = error.to_string();
     let mut source = error.source();

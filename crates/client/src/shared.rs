@@ -1,9 +1,8 @@
-//! What callers and the link share: the unsent bytes, the calls in flight, and whether there is a
-//! connection.
+//! The state that callers share with the connection task: the send buffer and the calls in flight.
 //!
-//! A caller writes its frame straight into the unsent bytes under one short lock; the link takes them
-//! all at once. Knows nothing of sockets. Invariants: nothing is unsent or in flight without a
-//! connection; every call that was let in ends by a reply, by its deadline or with the connection.
+//! A caller encodes its frame into the buffer under a short lock, and the task takes the whole buffer.
+//! Nothing is queued while the client is disconnected. Every queued call ends with a response, a timeout or
+//! the loss of the connection.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -27,28 +26,23 @@ use crate::{
 #[cfg(test)]
 mod tests;
 
-/// The most unsent bytes that a further check may be added to.
+/// New calls fail while the send buffer holds this many bytes.
 const MAX_UNSENT: usize = 1 << 20;
-/// Deadlines in a row, each of its own stretch of time, after which a node that said nothing at all
-/// is given up.
+/// The connection is closed after this many consecutive, non-overlapping timeouts without any response.
 const MAX_SILENCES: u32 = 3;
 
-/// Where a call's end is told.
 type Reply = oneshot::Sender<Result<Response, CheckError>>;
-/// Where the caller waits for it.
 pub(crate) type Receiver = oneshot::Receiver<Result<Response, CheckError>>;
 
-/// The shared part of a client.
 #[derive(Debug)]
 pub(crate) struct Shared {
     deadline: Duration,
     max_in_flight: usize,
     state: Mutex<State>,
-    /// There is something to write.
+    /// Wakes the writer.
     unsent: Notify,
-    /// A call is in flight and the timer sleeps without end.
+    /// Wakes the idle timer.
     due: Notify,
-    /// There is a connection, or there is none any more.
     turned: Notify,
 }
 
@@ -64,35 +58,35 @@ struct State {
     silence: Silence,
 }
 
-/// What the one timer does.
+/// The state of the timer that all calls share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Timer {
-    /// It sleeps until a deadline.
+    /// Sleeping until a deadline.
     Set,
-    /// It sleeps until it is told of a call.
+    /// Sleeping until a call is queued.
     Idle,
 }
 
-/// How long the node has said nothing.
+/// Counts the timeouts since the node's last response.
 #[derive(Clone, Copy, Debug)]
 struct Silence {
     count: u32,
-    /// A call that was sent before is of a stretch that was counted.
+    /// When the last timeout was counted.
     counted: Option<Instant>,
 }
 
-/// What the timer is to do.
+/// The timer's next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expiry {
-    /// Look again then.
+    /// Sleep until this deadline.
     At(Instant),
     /// Nothing is in flight.
     Idle,
-    /// The node says nothing at all: give it up.
+    /// The node is unresponsive, so the connection must be closed.
     Silent,
 }
 
-/// A reply to what was never asked. The node's fault: the connection cannot be used on.
+/// The node responded with an id that was never issued, which makes the connection unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NeverAsked;
 
@@ -116,7 +110,6 @@ impl Shared {
         }
     }
 
-    /// The time that a call has.
     pub(crate) const fn deadline(&self) -> Duration {
         self.deadline
     }
@@ -162,7 +155,7 @@ impl Shared {
         Ok(receiver)
     }
 
-    /// Waits for unsent bytes and takes them all; `spare`, emptied, takes their place.
+    /// Waits until the send buffer has data, then swaps it with the emptied `spare`.
     pub(crate) async fn take_unsent(&self, spare: &mut Vec<u8>) {
         spare.clear();
         loop {
@@ -174,7 +167,7 @@ impl Shared {
         }
     }
 
-    /// Ends the call that a reply is for.
+    /// Delivers a response to its call.
     pub(crate) fn complete(
         &self,
         id: u64,
@@ -206,7 +199,7 @@ impl Shared {
         }
     }
 
-    /// Ends the calls that are due.
+    /// Fails the calls whose deadline has passed.
     pub(crate) fn expire(&self, now: Instant) -> Expiry {
         let deadline = self.deadline;
         let mut state = self.state.lock();
@@ -231,7 +224,7 @@ impl Shared {
         self.due.notified().await;
     }
 
-    /// There is a connection.
+    /// Marks the client as connected.
     pub(crate) fn up(&self, version: u8) {
         let mut state = self.state.lock();
         state.down = None;
@@ -241,7 +234,7 @@ impl Shared {
         self.turned.notify_waiters();
     }
 
-    /// There is none any more, or still none: ends all calls in flight.
+    /// Marks the client as disconnected, and fails all calls in flight.
     pub(crate) fn down(&self, cause: &Arc<str>) {
         let mut state = self.state.lock();
         state.down = Some(Arc::clone(cause));
@@ -281,7 +274,7 @@ impl Silence {
         }
     }
 
-    /// Counts a call that was never answered, unless its time overlaps one that was counted.
+    /// Counts a timeout, unless the call overlapped the last one that was counted.
     fn count(&mut self, sent: Instant, now: Instant) {
         if self.counted.is_none_or(|counted| counted <= sent) {
             self.count = self.count.saturating_add(1);
@@ -290,7 +283,7 @@ impl Silence {
     }
 }
 
-/// Ends a call. A caller that does not wait any more is no error.
+/// Completes a call, whose caller may have stopped waiting.
 fn tell(reply: Reply, end: Result<Response, CheckError>) {
     drop(reply.send(end));
 }

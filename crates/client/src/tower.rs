@@ -1,15 +1,14 @@
 //! Tower layers: rate limiting through a node, and local load shedding with [`ShedLayer`].
 //!
-//! [`TollgateLayer`] wraps any service of `http` requests. An admitted request goes on, and its
-//! response tells the limits in its headers. A refused one is answered here with 429, or 503 where
-//! nobody could decide, and the service never sees it. Must not know of a server or of a body: what
-//! is asked comes from the request's head by a [`Question`], the refusal's body is made from bytes.
+//! [`TollgateLayer`] wraps any service of `http` requests, and builds a check from each request's head with a
+//! [`Question`]. An admitted request reaches the service, and its response gets rate limit headers. A refused
+//! request does not: the layer responds with 429, or with 503 if the limit refused because no node could
+//! decide.
 //!
-//! Invariants: a request waits at most [`LayerConfig::deadline`] for the node; without an answer it
-//! passes; each request whose question ended is counted once; nothing in a request's head opens its
-//! limits: values are made to fit, and where the node still finds an attribute wrong, such as a cost that
-//! is no number or one that a limit requires and that is absent, the request is answered with 400. Other
-//! faults are the service's own and pass. No request is held back for the delay of an answer.
+//! The layer fails open: a request passes if the node does not respond within [`LayerConfig::deadline`], or
+//! if the check is misconfigured. A sender cannot use this to bypass a limit. Oversized values are shortened,
+//! and a request gets 400 if the node rejects one of its attributes, such as a non-numeric cost or a missing
+//! required attribute. The layer does not apply a leaky bucket's delay.
 //!
 //! ```no_run
 //! # use std::net::SocketAddr;
@@ -30,7 +29,7 @@
 //! let config = LayerConfig { question: described.into(), ..LayerConfig::default() };
 //! let layer = TollgateLayer::new(client, config)?;
 //! let router = Router::new().route("/", get(|| async { "served" })).layer(layer.clone());
-//! let statistics = layer.statistics(); // allowed, refused, passed without an answer
+//! let statistics = layer.statistics(); // allowed, refused, passed without a decision
 //! # drop(statistics);
 //! # Ok(router)
 //! # }
@@ -70,22 +69,22 @@ pub use self::{
 };
 use crate::Client;
 
-/// Puts a [`TollgateService`] before a service. Cheap to clone; all clones, and all services that
-/// they made, share one client and one set of [`Statistics`].
+/// Wraps a service in a [`TollgateService`]. Clones are cheap. All clones and their services share one client
+/// and one set of [`Statistics`].
 #[derive(Clone, Debug)]
 pub struct TollgateLayer(Arc<Gate>);
 
 impl TollgateLayer {
-    /// A layer that asks by this client. It need not be connected: until it is, requests pass.
+    /// Creates a layer that sends its checks through `client`. Requests pass until the client is connected.
     ///
     /// # Errors
-    /// [`LayerError`] names the setting that is out of range. The caller's fault.
+    /// [`LayerError`] names the setting that is out of range.
     pub fn new(client: Client, config: LayerConfig) -> Result<Self, LayerError> {
         config.validate()?;
         Ok(Self(Arc::new(Gate::new(client, config))))
     }
 
-    /// How the requests so far ended.
+    /// Returns the number of requests so far, by outcome.
     #[must_use]
     pub fn statistics(&self) -> Statistics {
         self.0.statistics()

@@ -1,4 +1,4 @@
-//! The state machine of retries, without a clock.
+//! Tests of the retry state machine.
 
 use std::time::Duration;
 

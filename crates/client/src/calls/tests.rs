@@ -1,4 +1,4 @@
-//! The ring of calls, against a plain list.
+//! Compares the ring of calls with a plain list.
 
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ fn one_slow_reply_stops_only_a_whole_span() {
 }
 
 proptest! {
-    /// Ask, reply and time at random: each call ends once, the due ones first and none too early.
+    /// With random sends, responses and timeouts, each call ends once, and none times out early or out of order.
     #[test]
     fn every_call_ends_once(steps in prop::collection::vec((0_u8..3, 0_u64..12), 1..300)) {
         let start = clock::now();

@@ -1,8 +1,7 @@
-//! TLS 1.3 by ring towards nodes: the chain must end in the given authority and the certificate
-//! must be a node's of this cluster.
+//! The client's TLS 1.3 and QUIC transport settings.
 //!
-//! Invariant: the server's name decides nothing. A node proves by its certificate what it is, so any
-//! node of the cluster may be dialled by any address.
+//! The server's certificate must chain to a trusted CA and identify a node of this cluster. The server name
+//! is not verified, so any node can be dialled at any address.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,21 +12,19 @@ use tollgate_wire::version::CLIENT;
 
 use super::{ClientConfig, ConfigError};
 
-/// Nothing heard for so long: the connection is over.
 const IDLE_TIMEOUT_MS: u32 = 3_000;
-/// A sign of life each time nothing was said for so long.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// The round trip that is assumed before one is measured: nodes are near.
+/// Lower than quinn's default, because nodes are usually nearby.
 const INITIAL_ROUND_TRIP: Duration = Duration::from_millis(20);
-/// Bytes of a stream that a node may send before they are read.
+/// The flow control window of a stream, in bytes.
 const STREAM_WINDOW: u32 = 256 << 10;
-/// Bytes of a connection that either side may have on the way.
+/// The send and receive windows of a connection, in bytes.
 const CONNECTION_WINDOW: u32 = 2 << 20;
 
-/// What quinn needs to dial a node.
+/// Builds the quinn configuration for dialling a node.
 ///
 /// # Errors
-/// [`ConfigError::Tls`] if certificates or key cannot be used.
+/// [`ConfigError::Tls`] if a certificate or the key is unusable.
 pub(super) fn quic_config(config: &ClientConfig) -> Result<quinn::ClientConfig, ConfigError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = NodeVerifier::new(Arc::new(roots(config)?), &config.cluster);
@@ -69,7 +66,7 @@ fn transport() -> TransportConfig {
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .send_window(u64::from(CONNECTION_WINDOW))
-        // A node sends no datagram, and opens no stream but the one by which it asks for another connection.
+        // A node sends no datagrams, and opens a stream only to ask the client to reconnect.
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .max_concurrent_uni_streams(VarInt::from_u32(1))
         .datagram_receive_buffer_size(None);

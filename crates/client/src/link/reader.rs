@@ -1,4 +1,4 @@
-//! Reads replies and gives each to its call.
+//! Reads responses and routes each to its call.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,10 +12,9 @@ use tollgate_wire::{
 use super::Lost;
 use crate::shared::Shared;
 
-/// The size of the buffer: the longest frame fits.
 const BUFFER: usize = MAX_CLIENT_FRAME;
 
-/// Reads until the connection is over. A reply proves the node.
+/// Reads until the connection is lost. Sets `responded` at the first response.
 pub(super) async fn read(
     mut stream: RecvStream,
     protocol: Protocol,
@@ -45,7 +44,7 @@ pub(super) async fn read(
     }
 }
 
-/// Gives every whole frame to its call; the bytes that were used.
+/// Routes every complete frame to its call, and returns the number of bytes consumed.
 fn route(mut bytes: &[u8], protocol: Protocol, shared: &Shared) -> Result<usize, Lost> {
     let mut used = 0_usize;
     loop {
@@ -67,7 +66,7 @@ fn give(frame: &Frame<'_>, protocol: Protocol, shared: &Shared) -> Result<(), Lo
     }
     let reply =
         read_response(frame.body).map_err(|_error| Lost::by_nonsense("a malformed response"))?;
-    // What is wrong with the stream itself is told without a request.
+    // Request id 0 carries an error of the whole stream.
     if let (0, Err(fault)) = (frame.id, &reply) {
         return Err(Lost::by_nonsense(&format!("a fault: {fault}")));
     }

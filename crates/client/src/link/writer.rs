@@ -1,4 +1,4 @@
-//! Writes what is unsent, all that has gathered in one write.
+//! Writes queued requests in batches.
 
 use quinn::SendStream;
 
@@ -7,10 +7,10 @@ use tokio::sync::Notify;
 use super::Lost;
 use crate::shared::Shared;
 
-/// Bytes that a buffer keeps between writes; after a burst it gives back what is above.
+/// The buffer shrinks to this many bytes after a burst.
 const KEPT_CAPACITY: usize = 64 << 10;
 
-/// Writes until the connection is over; takes nothing more once it is told that another one takes its place.
+/// Writes until the connection is lost. Takes no more requests once `replaced` is notified.
 pub(super) async fn write(mut stream: SendStream, shared: &Shared, replaced: &Notify) -> Lost {
     let mut batch = Vec::new();
     loop {

@@ -1,4 +1,4 @@
-//! What callers and the link share, without a network and in virtual time.
+//! Tests of the shared state, in virtual time and without a network.
 
 use std::{sync::Arc, time::Duration};
 
@@ -49,7 +49,7 @@ async fn what_gathers_leaves_in_one_batch() {
     let mut batch = vec![9];
     shared.take_unsent(&mut batch).await;
     assert_eq!(ids(&batch), [1, 2, 3]);
-    // The next batch waits for the next call, and for no more than that.
+    // A single call is enough to wake the writer.
     let waiting = tokio::spawn({
         let shared = Arc::clone(&shared);
         async move {
@@ -83,7 +83,7 @@ async fn the_timer_wakes_for_the_oldest_call_alone() {
     let late = Err(CheckError::DeadlineExceeded { deadline });
     assert_eq!(one.try_recv(), Ok(late));
     assert!(two.try_recv().is_err());
-    // Its reply comes after all: it is late, not wrong.
+    // A late response is not a protocol error.
     assert_eq!(shared.complete(1, Err(fault())), Ok(()));
     assert_eq!(shared.complete(2, Err(fault())), Ok(()));
     assert_eq!(two.try_recv(), Ok(Err(CheckError::Fault(fault()))));
@@ -129,7 +129,7 @@ async fn calls_and_bytes_end_with_the_connection() {
     let _end = ask(&shared, "p").unwrap();
     let mut batch = Vec::new();
     shared.take_unsent(&mut batch).await;
-    // Ids go on: an old reply must not reach a new call.
+    // Ids are not reused, so an old response cannot reach a new call.
     assert_eq!(ids(&batch), [2]);
 }
 

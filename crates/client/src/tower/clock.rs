@@ -1,4 +1,4 @@
-//! Wall time, which `X-RateLimit-Reset` alone needs. The one file of the layer that reads it.
+//! The wall clock, which is needed only for `X-RateLimit-Reset`.
 
 use std::{
     fmt,
@@ -8,12 +8,12 @@ use std::{
 
 use tollgate_limit::Nanos;
 
-/// Where the layer takes wall time from; the system's unless told otherwise.
+/// The layer's source of wall time. The default is the system clock.
 #[derive(Clone)]
 pub struct WallClock(Arc<dyn Fn() -> SystemTime + Send + Sync>);
 
 impl WallClock {
-    /// A clock that is read once for each answer that tells it.
+    /// Creates a clock that calls `read` once for each `X-RateLimit-Reset` header.
     pub fn from_fn(read: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
         Self(Arc::new(read))
     }

@@ -1,4 +1,4 @@
-//! What a layer needs to know, its defaults and its bounds.
+//! The rate limit layer's settings, with their defaults and bounds.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use super::{HeaderFamilies, Question, WallClock};
 /// The shortest and the longest [`LayerConfig::deadline`].
 const DEADLINES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(60));
 
-/// What a layer asks, how long it waits, and what it tells.
+/// The settings of the rate limit layer.
 #[derive(Clone, Debug)]
 pub struct LayerConfig {
-    /// What is asked of a request; by default the policy `default` with method, path and host.
+    /// Builds each request's check. The default sends the method, path and host to the policy `default`.
     pub question: Question,
-    /// The longest time that a request waits for the node: 1 ms to 60 s, default 50 ms. The
-    /// client's own deadline holds as well, so the shorter one counts.
+    /// How long a request waits for the node: 1 ms to 60 s, default 50 ms. The client's deadline applies
+    /// instead if it is shorter.
     pub deadline: Duration,
-    /// Which rate limit headers responses get; by default all. `Retry-After` is none of them.
+    /// The rate limit headers to add to responses; all by default. This does not affect `Retry-After`.
     pub headers: HeaderFamilies,
-    /// Where the wall time of `X-RateLimit-Reset` comes from; the system's by default.
+    /// The clock for `X-RateLimit-Reset`; the system clock by default.
     pub wall_clock: WallClock,
 }
 
@@ -44,7 +44,7 @@ impl LayerConfig {
     }
 }
 
-/// A layer that cannot be made. The caller's fault.
+/// An invalid setting of the rate limit layer.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum LayerError {
     /// The deadline is out of range.

@@ -1,6 +1,4 @@
-//! Asks about one request and says what becomes of it.
-//!
-//! Knows neither the service nor its body. Invariants: ends within the deadline; counts once.
+//! Checks one request within the deadline, and decides whether it reaches the service.
 
 use bytes::Bytes;
 use http::{Response, request::Parts};
@@ -16,7 +14,7 @@ use crate::{
     Answer, CallError, Check, CheckError, Client, Fault, Nanos, client::unexpected_response,
 };
 
-/// What all services of a layer share.
+/// The state that all services of a layer share.
 #[derive(Debug)]
 pub(super) struct Gate {
     client: Client,
@@ -24,11 +22,10 @@ pub(super) struct Gate {
     counters: Counters,
 }
 
-/// What becomes of a request.
 pub(super) enum Passage {
-    /// It goes on, and its response gets these headers.
+    /// Call the service, and add these headers to its response.
     Pass(RateHeaders),
-    /// It is answered with this.
+    /// Send this response instead.
     Refuse(Response<Bytes>),
 }
 
@@ -45,7 +42,6 @@ impl Gate {
         self.counters.read()
     }
 
-    /// Asks, at most until the deadline.
     pub(super) async fn ask(&self, request: &Parts) -> Passage {
         let check = self.config.question.check(request);
         let asked = time::timeout(self.config.deadline, self.check(&check)).await;
@@ -60,7 +56,7 @@ impl Gate {
                 answer.limits.retain(|limit| !limit.shadow);
                 self.answered(&answer, &times)
             }
-            // What the request itself has wrong must not open its limits.
+            // Failing open here would let a sender bypass its limits with an invalid attribute.
             Err(CheckError::Fault(fault)) if is_of_request(&fault) => {
                 self.counters.faults.count();
                 Passage::Refuse(refusal::faulty(&fault))
@@ -111,7 +107,7 @@ impl Gate {
     }
 }
 
-/// Whether an attribute is wrong, or one is absent that a limit requires.
+/// Whether the fault is an invalid attribute, or a missing required one.
 fn is_of_request(fault: &Fault) -> bool {
     let field = fault.field.as_deref();
     field.is_some_and(|field| field.starts_with("attributes."))

@@ -1,6 +1,6 @@
 //! Which families of rate limit headers a response gets.
 
-/// A set of families; [`HeaderFamilies::default`] has both.
+/// A set of rate limit header families. [`HeaderFamilies::default`] contains both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct HeaderFamilies(u8);
 
@@ -12,7 +12,7 @@ impl HeaderFamilies {
     /// `RateLimit-Policy` and `RateLimit` of the IETF draft, revision 10.
     pub const DRAFT_10: Self = Self(2);
 
-    /// The families of both sets.
+    /// Returns the union of the two sets.
     #[must_use]
     pub const fn with(self, others: Self) -> Self {
         Self(self.0 | others.0)

@@ -1,7 +1,4 @@
-//! What is asked of a request: by a description of it, or by a closure.
-//!
-//! Invariant: a check's values and cost are in the node's bounds whatever the request holds, because
-//! a request whose check the node calls faulty passes: see [`fit`].
+//! Builds the check for an HTTP request, from a description or a closure.
 
 mod bounds;
 mod description;
@@ -15,10 +12,9 @@ use http::request::Parts;
 pub use self::description::{Description, DescriptionError};
 use crate::Check;
 
-/// A closure that asks.
 type Asking = dyn for<'a> Fn(&'a Parts) -> Check<'a> + Send + Sync;
 
-/// What is asked of a request. Cheap to clone.
+/// Builds the check for each request. Cheap to clone.
 #[derive(Clone)]
 pub struct Question(Source);
 
@@ -29,9 +25,10 @@ enum Source {
 }
 
 impl Question {
-    /// Asks what the closure says of a request's head. Values above 1024 bytes or with control
-    /// characters are replaced as [`Description`] says, and a cost above 2^53 by 2^53. More than 64
-    /// attributes, a name given twice or a policy that no node knows make faults, and faults pass.
+    /// Builds each check by calling a closure with the request's head. Values over 1024 bytes or with control
+    /// characters are shortened as in [`Description`], and the cost is capped at 2^53. A request passes
+    /// unchecked if the policy is unknown or there are more than 64 attributes, and gets 400 if an attribute
+    /// name is repeated.
     pub fn from_fn(ask: impl for<'a> Fn(&'a Parts) -> Check<'a> + Send + Sync + 'static) -> Self {
         Self(Source::Asked(Arc::new(ask)))
     }

@@ -1,7 +1,7 @@
-//! The rate limit headers of a response, the same as a node's own over HTTP.
+//! The rate limit headers of a response, which match those of the node's HTTP API.
 //!
-//! Times are whole seconds, rounded up, so that whoever waits that long has waited long enough.
-//! Invariant: an answer without limits makes no header.
+//! Times are rounded up to whole seconds, so that a caller never retries too early. No headers are added if
+//! no limit applies.
 
 use std::fmt::{self, Write as _};
 
@@ -17,7 +17,7 @@ use crate::{Algorithm, Answer, LimitAnswer};
 
 /// The largest integer of a structured field: 15 digits.
 const MAX_INTEGER: u64 = 999_999_999_999_999;
-/// The shortest window that is told; the draft knows whole seconds only.
+/// Shorter windows are omitted, because the draft supports only whole seconds.
 const MIN_WINDOW: Nanos = Nanos::from_millis(1000);
 
 const X_RATE_LIMIT: [HeaderName; 3] = [
@@ -30,7 +30,6 @@ const DRAFT_10: [HeaderName; 2] = [
     HeaderName::from_static("ratelimit"),
 ];
 
-/// The headers of an answer, by family.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct RateHeaders {
     x_rate_limit: Option<[HeaderValue; 3]>,
@@ -55,7 +54,7 @@ impl RateHeaders {
         headers
     }
 
-    /// Adds them, but of no family that is there already: mixed numbers would say nothing.
+    /// Adds the headers, but skips a family that the service has already set, so that their numbers do not mix.
     pub(super) fn put(self, headers: &mut HeaderMap) {
         put_family(headers, X_RATE_LIMIT, self.x_rate_limit);
         put_family(headers, DRAFT_10, self.draft_10);
@@ -100,7 +99,7 @@ fn x_rate_limit(headline: &LimitAnswer, clock: &WallClock) -> [HeaderValue; 3] {
     ]
 }
 
-/// One member for each limit in both; `None` if a name cannot stand in a header.
+/// Lists every limit in both headers. Returns `None` if a name is not valid in a header.
 fn draft_10(limits: &[LimitAnswer], refill_times: &[Nanos]) -> Option<[HeaderValue; 2]> {
     let (mut policy, mut rate) = (String::new(), String::new());
     for (index, limit) in limits.iter().enumerate() {
@@ -152,7 +151,7 @@ fn write_limit(
     Ok(())
 }
 
-/// Of a refusal the same as `Retry-After`; of a full quota nothing, since no more will come.
+/// Equals `Retry-After` for a refusal, and is `None` if the whole quota is available.
 fn seconds_until_more(limit: &LimitAnswer) -> Option<u64> {
     match Refusal::of(limit) {
         Some(refusal) => refusal.seconds(),
@@ -161,7 +160,7 @@ fn seconds_until_more(limit: &LimitAnswer) -> Option<u64> {
     }
 }
 
-/// The limit's name if it is what nodes call limits; another one must not reach a header.
+/// Returns the name only if it is a valid limit name, which makes it safe in a header.
 fn legal_name(limit: &LimitAnswer) -> Option<&str> {
     let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     limit.name.bytes().all(legal).then_some(&limit.name)

@@ -1,6 +1,4 @@
-//! What a refusal says: its status, and for how long to wait.
-//!
-//! Reads the reasons by what they need here, so that a new one is a refusal like any other.
+//! Builds the response to a refused request: its status and retry time.
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -13,14 +11,14 @@ mod problem;
 mod tests;
 
 pub(super) const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
-/// How long to wait where nobody could decide and nobody says; the contract's.
+/// The retry time of an undecided limit whose verdict has none.
 const UNDECIDED_WAIT: Nanos = Nanos::from_millis(1000);
 
 /// Why a limit refuses, and for how long.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Refusal {
     pub(super) reason: Reason,
-    /// `None` where waiting does not help.
+    /// `None` if waiting does not help.
     pub(super) wait: Option<Nanos>,
 }
 
@@ -35,7 +33,6 @@ impl Refusal {
         Some(Self { reason, wait })
     }
 
-    /// 503 where nobody could decide, else 429.
     pub(super) const fn status(&self) -> StatusCode {
         if matches!(self.reason, Reason::Undecided) {
             StatusCode::SERVICE_UNAVAILABLE
@@ -50,10 +47,10 @@ impl Refusal {
     }
 }
 
-/// The limit whose numbers stand for the whole answer; `None` if none applies.
+/// The limit that represents the response, or `None` if no limit applies.
 ///
-/// Of an allowed check the one with the least remaining, of several the one that is empty last. Of a
-/// refused one the refusing one with the longest wait; waiting for ever is the longest.
+/// For an admission, it is the limit with the least remaining, and then the latest reset. For a refusal, it
+/// is the refusing limit with the longest wait, where no retry time counts as the longest.
 pub(super) fn headline(answer: &Answer) -> Option<&LimitAnswer> {
     let limits = answer.limits.iter();
     let speaking = limits.filter(|limit| limit.verdict.is_allowed() == answer.allowed);
@@ -82,7 +79,7 @@ fn is_longer(one: &LimitAnswer, kept: &LimitAnswer) -> bool {
     }
 }
 
-/// The answer to a request of which an attribute is wrong.
+/// The response to a request with an invalid attribute.
 pub(super) fn faulty(fault: &Fault) -> Response<Bytes> {
     let mut response = Response::new(problem::write_faulty(fault));
     *response.status_mut() = StatusCode::BAD_REQUEST;
@@ -91,7 +88,7 @@ pub(super) fn faulty(fault: &Fault) -> Response<Bytes> {
     response
 }
 
-/// The answer to a refused request, without the rate limit headers.
+/// The response to a refused request, without the rate limit headers.
 pub(super) fn respond(answer: &Answer) -> Response<Bytes> {
     let headline = headline(answer).and_then(|limit| Some((limit, Refusal::of(limit)?)));
     let status = headline.map_or(StatusCode::TOO_MANY_REQUESTS, |(_, it)| it.status());

@@ -1,4 +1,4 @@
-//! The service that asks before the one inside it.
+//! The service that rate-limits an inner service.
 
 use std::{
     mem,
@@ -13,10 +13,10 @@ use tower_service::Service;
 
 use super::gate::{Gate, Passage};
 
-/// Asks before each request of the service inside it. Made by a [`TollgateLayer`](super::TollgateLayer).
+/// Checks each request before calling the inner service. Created by [`TollgateLayer`](super::TollgateLayer).
 ///
-/// It is ready when the inner service is. The body of a refusal is made from [`Bytes`], which the
-/// bodies of axum and of `http-body-util` can be.
+/// It is ready when the inner service is. The response body must be convertible from [`Bytes`], as those of
+/// axum and `http-body-util` are.
 #[derive(Clone, Debug)]
 pub struct TollgateService<S> {
     inner: S,
@@ -45,7 +45,7 @@ where
     }
 
     fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
-        // The instance that said it was ready is the one to call; its clone may not be.
+        // Call the instance that was polled, because its clone may not be ready.
         let clone = self.inner.clone();
         let mut ready = mem::replace(&mut self.inner, clone);
         let gate = Arc::clone(&self.gate);

@@ -1,22 +1,20 @@
-//! How requests ended, counted.
-//!
-//! Invariant: a request whose question ended is counted once, under one name. One whose caller went
-//! away before that is not counted.
+//! Counts the layer's requests by outcome.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How the requests of a layer ended so far. Each stands under one name.
+/// A layer's requests by outcome. Each is counted once, unless it is cancelled before its check completes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
-    /// The node admitted them.
+    /// Requests that the node admitted.
     pub allowed: u64,
-    /// The node refused them, so the layer answered.
+    /// Requests that the node refused.
     pub refused: u64,
-    /// They passed because no answer came: not connected, connection lost, too late, or too many
-    /// checks in flight.
+    /// Requests that passed without a decision, because the client was disconnected, timed out or had too
+    /// many checks in flight.
     pub passed_unanswered: u64,
-    /// They passed because the node called the check faulty, or because it could not be sent: the
-    /// question or the policies are wrong. A value above 0 that grows wants an operator.
+    /// Requests whose check was rejected by the node or could not be encoded. Those with an invalid attribute
+    /// got 400, and the others passed. If this count grows, review the layer's checks and the node's
+    /// policies.
     pub faults: u64,
 }
 

@@ -31,12 +31,10 @@ impl Authority {
         }
     }
 
-    /// What a client trusts.
     pub(crate) fn trust(&self) -> Trust {
         Trust::from_pem(self.pem.as_bytes()).unwrap()
     }
 
-    /// What a node trusts.
     pub(crate) fn roots(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone()).unwrap();

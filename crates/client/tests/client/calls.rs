@@ -1,4 +1,4 @@
-//! Calls in flight: each gets its own end.
+//! Each call in flight gets its own response or error.
 
 use std::time::Duration;
 

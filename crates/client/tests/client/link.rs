@@ -1,4 +1,4 @@
-//! The link: what ends a connection, and what comes after.
+//! Connection loss and reconnection.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
     node::{Behaviour, Node},
 };
 
-/// Asks until there is an answer.
+/// Retries until a check gets a response.
 async fn answered(client: &Client) {
     let asked = async {
         while client.check(&check(1)).await.is_err() {
@@ -62,7 +62,7 @@ async fn a_connection_that_the_node_wants_replaced_is_heard_to_its_end() {
         let client = client.clone();
         async move { client.check(&check(1)).await }
     });
-    // The old node answers nothing yet: who has an answer has it of the new one.
+    // The old node is not responding yet, so any response comes from the new one.
     let moved = async {
         let brief = Duration::from_millis(20);
         while timeout(brief, client.check(&check(2))).await.is_err() {}
@@ -84,7 +84,7 @@ async fn calls_in_flight_end_with_their_connection() {
         let client = client.clone();
         async move { client.check(&check(1)).await }
     });
-    // The node has the call once it has a stream; it ends both.
+    // The call reaches the node with its stream, and stopping the node ends both.
     tokio::task::yield_now().await;
     node.stop().await;
     let end = timeout(LONG / 2, call).await.expect("hangs").unwrap();
@@ -165,7 +165,7 @@ async fn a_malformed_reply_ends_the_connection_and_all_calls() {
             "unsupported protocol version",
             vec![9, 0, 0, 0, 9, 1, 0, 0, 0, 0, 0, 0, 0],
         ),
-        // A fault, well written: to what was never asked, and to the stream itself.
+        // Well-formed faults, for an unknown request id and for the whole stream.
         (
             "unknown request id",
             vec![13, 0, 0, 0, 1, 77, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0],

@@ -1,4 +1,4 @@
-//! The client against small nodes on loopback: real QUIC, real certificates.
+//! Tests of the client against mock nodes on loopback, with real QUIC and certificates.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -23,12 +23,11 @@ use tollgate_client::{Check, Client, ClientConfig, Pairs, Subject};
 
 use crate::{authority::Authority, node::Node};
 
-/// The cluster of all tests.
 const CLUSTER: &str = "test";
-/// A time that no test needs unless it fails.
+/// A timeout that only a failing test reaches.
 const LONG: Duration = Duration::from_secs(20);
 
-/// A check that its answer is told by: the node sends the cost back.
+/// The mock node echoes the cost, which identifies the response.
 fn check(cost: u64) -> Check<'static> {
     Check {
         subject: Subject::Policy {
@@ -40,7 +39,7 @@ fn check(cost: u64) -> Check<'static> {
     }
 }
 
-/// A client of these nodes that does not fail by its deadline.
+/// A configuration for these nodes, with a deadline that is never reached.
 fn config(authority: &Authority, nodes: &[&Node]) -> ClientConfig {
     let servers = nodes.iter().map(|node| node.address()).collect();
     let mut config = ClientConfig::new(CLUSTER, servers, authority.trust());

@@ -1,4 +1,4 @@
-//! A small node: accepts connections, reads checks, and answers as it is told to.
+//! A mock node with scripted responses.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -27,25 +27,24 @@ use tollgate_wire::{
 
 use crate::{LONG, authority::Authority};
 
-/// What a node does with a check of an id and a cost.
+/// How the node responds to a check.
 pub(crate) enum Behaviour {
-    /// Admits it; the cost is in the answer.
+    /// Admits it and echoes the cost.
     Admit,
-    /// Gathers so many, then admits them in another order.
+    /// Collects this many checks, then admits them out of order.
     Gather(usize),
-    /// Says nothing.
+    /// Never responds.
     Silence,
-    /// Refuses so many, to be retried after so long or never, then admits.
+    /// Refuses this many checks with this retry time, then admits.
     Refuse(AtomicUsize, Option<Nanos>),
-    /// Says what these limits said.
+    /// Responds with these decisions.
     Decide(Vec<LimitDecision>),
-    /// Says what is wrong.
     Fault(Fault),
     /// Sends these bytes for the first check.
     Raw(Vec<u8>),
     /// Ends the stream.
     Finish,
-    /// Asks for another connection, and admits when it is told to.
+    /// Asks the client to reconnect, and admits once notified.
     Replace(Arc<Notify>),
 }
 
@@ -63,12 +62,12 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// A node that lets clients in without certificates.
+    /// Starts a node that accepts clients without certificates.
     pub(crate) fn start(own: Credentials, behaviour: Behaviour) -> Self {
         Self::listen(Arc::new(NoClientAuth), own, behaviour, 0)
     }
 
-    /// A node that lets in only clients with certificates of the authority.
+    /// Starts a node that requires a client certificate from this CA.
     pub(crate) fn start_closed(authority: &Authority, behaviour: Behaviour) -> Self {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let roots = Arc::new(authority.roots());
@@ -119,7 +118,7 @@ impl Node {
         self.address
     }
 
-    /// How the next connection to end ended.
+    /// Waits for a connection to close, and returns the cause.
     pub(crate) async fn closed(&mut self) -> ConnectionError {
         self.closed.recv().await.unwrap()
     }
@@ -191,7 +190,7 @@ fn say(behaviour: &Behaviour, asked: Asked, gathered: &mut Vec<Asked>, out: &mut
         Behaviour::Gather(all) => {
             gathered.push(asked);
             if gathered.len() == *all {
-                // A fixed order that is neither that of asking nor its reverse.
+                // A deterministic shuffle.
                 gathered.sort_by_key(|asked| asked.id.wrapping_mul(0x9e37_79b9_7f4a_7c15));
                 for asked in gathered.drain(..) {
                     put(out, asked, Outcome::Allow, None);
@@ -250,7 +249,7 @@ fn put_limits(out: &mut Vec<u8>, asked: Asked, limits: Vec<LimitDecision>) {
     frame::put(out, asked.id, |body| put_decision(body, &decision)).unwrap();
 }
 
-/// What a limit of 100 said.
+/// A decision of a limit of 100.
 pub(crate) fn decided(name: &str, window: Nanos, verdict: Verdict) -> LimitDecision {
     let algorithm = AlgorithmSpec::SlidingWindow {
         window,

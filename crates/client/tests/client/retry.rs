@@ -1,4 +1,4 @@
-//! Asking again.
+//! Retries of refused and failed checks.
 
 use std::{sync::atomic::AtomicUsize, time::Duration};
 

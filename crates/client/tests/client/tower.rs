@@ -1,4 +1,4 @@
-//! The layer before small services: what passes, what is refused, and what is told.
+//! The rate limit layer's admissions, refusals and statistics.
 
 mod headers;
 mod inner;
@@ -30,7 +30,7 @@ use crate::{
     node::{Behaviour, Node},
 };
 
-/// A layer's settings that do not fail by its deadline, at a wall time a little after a second.
+/// Settings with a deadline that is never reached, and a wall clock just past a whole second.
 fn settings() -> LayerConfig {
     let time = SystemTime::UNIX_EPOCH + Duration::from_millis(1_800_000_000_250);
     LayerConfig {
@@ -40,7 +40,7 @@ fn settings() -> LayerConfig {
     }
 }
 
-/// A layer before a node of this behaviour, which lives as long as the test's runtime.
+/// A layer connected to a mock node, which lives as long as the test's runtime.
 async fn layer(behaviour: Behaviour, settings: LayerConfig) -> TollgateLayer {
     let authority = Authority::new();
     let node = Node::start(authority.node(), behaviour);
@@ -61,7 +61,6 @@ async fn call<S: Service<Request<Full<Bytes>>>>(service: &mut S) -> Result<S::Re
     timeout(LONG, called).await.expect("hangs")
 }
 
-/// The body as JSON.
 async fn json(response: Response<Full<Bytes>>) -> serde_json::Value {
     let body = response.into_body().collect().await.unwrap().to_bytes();
     serde_json::from_slice(&body).unwrap()
@@ -171,7 +170,7 @@ async fn a_node_that_never_was_is_not_waited_for() {
     passes_uncounted_by_the_node(&layer, 2).await;
 }
 
-/// The request passes without a header, and is counted as one that got no answer.
+/// Asserts that a request passes without headers and is counted in `passed_unanswered`.
 async fn passes_uncounted_by_the_node(layer: &TollgateLayer, so_far: u64) {
     let inner = Inner::default();
     let response = call(&mut layer.layer(inner.clone())).await.unwrap();

@@ -1,4 +1,4 @@
-//! Whom the client lets be a node, and whom a node lets be a client.
+//! Certificate verification by the client and by the node.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{
     node::{Behaviour, Node},
 };
 
-/// A client is not connected, and says why.
+/// Asserts that connecting failed with this cause.
 #[track_caller]
 fn refused(waited: Result<(), CheckError>, why: &str) {
     let error = waited.expect_err("connected").to_string();

@@ -1,7 +1,7 @@
-//! Brings what a request holds into the bounds of a check.
+//! Keeps a check's values and cost within the node's bounds.
 //!
-//! A node calls a check with an over-long value faulty, and a request whose check is faulty passes:
-//! whoever sends the request could so escape each limit. Invariant: different values stay different.
+//! The layer fails open on an invalid check, so an oversized value could otherwise bypass every limit.
+//! Distinct values stay distinct.
 
 use std::hash::Hasher as _;
 
@@ -10,12 +10,12 @@ use tollgate_limit::{MAX_UNITS, MAX_VALUE_LENGTH};
 
 use crate::{Check, Pairs, Subject};
 
-/// Bytes of a hash with its marks: `~`, 32 digits, `~`.
+/// The length of a hash and its delimiters: `~`, 32 digits, `~`.
 const HASH_LENGTH: usize = 34;
 /// Bytes that are kept at each end of a value.
 const KEPT: usize = (MAX_VALUE_LENGTH - HASH_LENGTH) / 2;
 
-/// Brings cost and values into their bounds; a check in them is left as it is.
+/// Caps the cost and shortens invalid values. A valid check is unchanged.
 pub(super) fn fit(check: &mut Check<'_>) {
     check.cost = check.cost.min(MAX_UNITS);
     match &mut check.subject {
@@ -45,7 +45,7 @@ fn fits(value: &str) -> bool {
     value.len() <= MAX_VALUE_LENGTH && !value.chars().any(char::is_control)
 }
 
-/// Beginning, hash and end of a value, without its control characters.
+/// Returns the value's prefix, hash and suffix, without control characters.
 fn shortened(value: &str) -> String {
     let hash = hash(value.as_bytes());
     let legal: String = value.chars().filter(|it| !it.is_control()).collect();
@@ -56,7 +56,7 @@ fn shortened(value: &str) -> String {
     format!("{head}~{hash:032x}~{tail}")
 }
 
-/// The same on every node and in every release; it keeps no secret.
+/// An unkeyed hash, which must be the same in every process and release.
 fn hash(bytes: &[u8]) -> u128 {
     let mut hasher = SipHasher13::new();
     hasher.write(bytes);

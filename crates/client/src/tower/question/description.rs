@@ -1,4 +1,4 @@
-//! A request as attributes: method, path, host, chosen headers, and where it came from.
+//! Derives attributes from a request's method, path, host, headers and peer address.
 
 use std::{borrow::Cow, fmt, net::IpAddr, sync::Arc};
 
@@ -13,19 +13,15 @@ use crate::{Check, Subject};
 
 /// Attributes besides those of headers: method, path, host, ip.
 const OWN_ATTRIBUTES: usize = 4;
-/// The most headers of a description.
 const MAX_HEADERS: usize = MAX_ATTRIBUTES - OWN_ATTRIBUTES;
-/// What stands before a header's name in the attribute's.
 const HEADER_PREFIX: &str = "header.";
 
-/// Where a request came from, as some extension of it says.
 type Peer = dyn Fn(&Extensions) -> Option<IpAddr> + Send + Sync;
-/// What a request costs.
 type Costing = dyn Fn(&Parts) -> u64 + Send + Sync;
 
 /// Describes requests by attributes, normalised as in forward-auth:
 ///
-/// | attribute | is |
+/// | Attribute | Value |
 /// | --- | --- |
 /// | `method` | the method in upper case |
 /// | `path` | the path without the query; percent-encoding, dot segments and repeated slashes are normalised |
@@ -35,9 +31,9 @@ type Costing = dyn Fn(&Parts) -> u64 + Send + Sync;
 /// | `query.<name>`, `cookie.<name>` | the first value of each chosen [parameter](Self::with_query) and [cookie](Self::with_cookies) |
 /// | `ip` | the [peer's](Self::with_peer) address |
 ///
-/// What a request does not have is absent. A value of more than 1024 bytes or with control
-/// characters is replaced by its beginning, a hash of the whole and its end, so that it still has a
-/// counter of its own, and patterns of a beginning or an end still match.
+/// An attribute is omitted if the request lacks it. A value over 1024 bytes or with control characters is
+/// replaced by its prefix, a hash of the whole value and its suffix. It therefore keeps its own counter, and
+/// prefix and suffix patterns still match.
 #[derive(Clone)]
 pub struct Description {
     policy: Cow<'static, str>,
@@ -48,7 +44,7 @@ pub struct Description {
 }
 
 impl Description {
-    /// For this policy: method, path and host, at a cost of 1.
+    /// Creates a description that sends the method, path and host to `policy`, with a cost of 1.
     pub fn new(policy: impl Into<Cow<'static, str>>) -> Self {
         Self {
             policy: policy.into(),
@@ -59,10 +55,10 @@ impl Description {
         }
     }
 
-    /// Tells these headers too, in all at most 60, with names of at most 121 bytes.
+    /// Sends these headers as `header.<name>`.
     ///
     /// # Errors
-    /// [`DescriptionError`]: the caller's fault.
+    /// [`DescriptionError`]: a name exceeds 121 bytes, or more than 60 headers, parameters and cookies are chosen.
     pub fn with_headers(
         mut self,
         names: impl IntoIterator<Item = HeaderName>,
@@ -131,7 +127,7 @@ impl Description {
         Ok(())
     }
 
-    /// Tells the address that the closure finds in a request's extensions, where the server put it.
+    /// Sends the peer's address as `ip`. The closure reads it from the request's extensions.
     #[must_use]
     pub fn with_peer(
         mut self,
@@ -141,8 +137,8 @@ impl Description {
         self
     }
 
-    /// Asks at the cost that the closure says: 0 to 2^53, and more than that is 2^53. A cost of 0
-    /// asks for 1 without consuming.
+    /// Computes each request's cost with the closure, capped at 2^53. A cost of 0 tests whether one unit
+    /// would be admitted, and consumes nothing.
     #[must_use]
     pub fn with_cost(mut self, cost: impl Fn(&Parts) -> u64 + Send + Sync + 'static) -> Self {
         self.cost = Some(Arc::new(cost));
@@ -205,16 +201,16 @@ impl fmt::Debug for Description {
     }
 }
 
-/// Headers that cannot be told. The caller's fault.
+/// Why the chosen headers cannot be sent as attributes.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum DescriptionError {
-    /// More than a check has room for.
+    /// More than 60 headers, parameters and cookies are chosen.
     #[error("headers: choose at most {MAX_HEADERS}")]
     TooManyHeaders,
     /// The attribute's name would be too long.
     #[error("headers: {name} must have at most {} bytes", MAX_NAME_LENGTH - HEADER_PREFIX.len())]
     HeaderTooLong {
-        /// The header.
+        /// The header's name.
         name: HeaderName,
     },
 }

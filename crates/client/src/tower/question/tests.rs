@@ -1,4 +1,4 @@
-//! What is asked of requests, ordinary and hostile.
+//! Tests of the checks built from ordinary and hostile requests.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -29,7 +29,7 @@ fn pairs(all: &[(&str, &str)]) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Of what `value` becomes as an attribute; the node's own rules must take it.
+/// Returns `value` as an attribute, and asserts that a node would accept it.
 fn fitted(value: &str) -> String {
     let value = value.to_owned();
     let question = Question::from_fn(move |_| Check {

@@ -1,6 +1,6 @@
-//! The body of a refusal: a problem of RFC 9457, with what each limit said.
+//! The body of a refusal: an RFC 9457 problem with each limit's result.
 //!
-//! It goes to whoever sent the request, so it says nothing of nodes.
+//! End users see it, so it does not mention nodes.
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -38,7 +38,7 @@ struct Member<'a> {
     reset_after_ms: u64,
 }
 
-/// The body; `headline` is the refusing limit that stands for all.
+/// `headline` is the refusing limit that represents the response.
 pub(super) fn write(
     answer: &Answer,
     headline: Option<(&LimitAnswer, Refusal)>,
@@ -67,11 +67,11 @@ pub(super) fn write(
         retry_after_ms: headline.and_then(|(_, refusal)| wait_ms(refusal)),
         limits: answer.limits.iter().map(Member::from).collect(),
     };
-    // Nothing here can fail to be written; if it did, the status alone would say enough.
+    // Serialising these types cannot fail.
     serde_json::to_vec(&problem).unwrap_or_default().into()
 }
 
-/// The body of a request of which an attribute is wrong.
+/// The body for a request with an invalid attribute.
 pub(super) fn write_faulty(fault: &Fault) -> Bytes {
     let problem = serde_json::json!({
         "type": "about:blank",

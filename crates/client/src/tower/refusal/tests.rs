@@ -1,4 +1,4 @@
-//! Answers that no right node sends today: they must do no harm.
+//! Responses that a correct node never sends are handled safely.
 
 use http::StatusCode;
 use tollgate_limit::{CheckId, DecidedBy, Nanos, Outcome, Reason, Verdict, Window};

@@ -1,4 +1,4 @@
-//! The headers and the body of answers, to the letter.
+//! The exact headers and bodies of responses.
 
 use http::{HeaderMap, Response, StatusCode};
 use http_body_util::Full;
@@ -35,13 +35,13 @@ fn refuses(reason: Reason, retry_after: Option<Nanos>) -> Verdict {
     }
 }
 
-/// The response where the limits said this.
+/// The layer's response to these decisions.
 async fn said(limits: Vec<LimitDecision>) -> Response<Full<bytes::Bytes>> {
     let layer = layer(Behaviour::Decide(limits), settings()).await;
     call(&mut layer.layer(Inner::default())).await.unwrap()
 }
 
-/// All headers but `content-type`, one a line, in alphabetical order.
+/// All headers but `content-type`, one per line, in alphabetical order.
 fn lines(headers: &HeaderMap) -> String {
     let mut all: Vec<_> = headers
         .iter()

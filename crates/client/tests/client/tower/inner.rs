@@ -1,4 +1,4 @@
-//! A service that counts its calls and knows whether it may be called.
+//! A mock service that counts its calls and tracks its readiness.
 
 use std::{
     future::{Ready, ready},
@@ -14,7 +14,7 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::Full;
 use tower_service::Service;
 
-/// The service. It answers 201, with the headers that it was given.
+/// Responds with 201 and the configured headers.
 #[derive(Debug, Default)]
 pub(super) struct Inner {
     calls: Arc<AtomicUsize>,
@@ -23,12 +23,11 @@ pub(super) struct Inner {
     ready: bool,
 }
 
-/// It was called before it was ready.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NotReady;
 
 impl Inner {
-    /// One that fails when it is called before it was ready.
+    /// A service that fails if it is called before it is ready.
     pub(super) fn strict() -> Self {
         Self {
             strict: true,
@@ -36,7 +35,6 @@ impl Inner {
         }
     }
 
-    /// One that sends a header of its own.
     pub(super) fn with_header(name: &'static str, value: &'static str) -> Self {
         let mut inner = Self::default();
         inner.headers.insert(name, value.parse().unwrap());
@@ -49,7 +47,7 @@ impl Inner {
     }
 }
 
-/// A clone is not ready because the original is.
+/// A clone does not inherit readiness.
 impl Clone for Inner {
     fn clone(&self) -> Self {
         Self {
