@@ -19,22 +19,22 @@ pub(crate) struct Arguments {
 /// How to measure.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct BenchOptions {
-    /// The `tollgate` program, unless it stands beside this one
+    /// Path of the `tollgate` binary; by default, the one next to this program
     #[arg(long)]
     pub(crate) program: Option<PathBuf>,
     /// What to measure
     #[arg(long, value_enum, default_value_t = Scope::All)]
     pub(crate) scope: Scope,
-    /// Rounds; each measures every server once, and medians are over rounds
+    /// Number of rounds; each measures every server once, and the report shows medians
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub(crate) rounds: u8,
     /// Seconds of load on each server in each round
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=60))]
     pub(crate) seconds: u8,
-    /// One short round: shows that everything works, measures nothing
+    /// Run one short round to verify the setup
     #[arg(long)]
     pub(crate) smoke: bool,
-    /// The report as JSON
+    /// Print the report as JSON
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -42,43 +42,42 @@ pub(crate) struct BenchOptions {
 /// What to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scope {
-    /// The program beside the yardsticks
+    /// Tollgate and the baseline servers
     All,
-    /// The yardsticks alone
+    /// Only the baseline servers
     Yardsticks,
 }
 
-/// What this process is, if not the bench.
+/// The subcommands. Without one, the program runs the main benchmark.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Role {
     /// Compare Envoy's rate limit service on one node with a bare tonic server
     Grpc,
     /// A bare tonic server that admits every request
     BaselineGrpc,
-    /// A bare hyper server that reads the body and gives a canned answer
+    /// A bare hyper server that reads the body and sends a fixed response
     YardstickHttp(YardstickHttpOptions),
     /// A bare quinn server that answers each frame with one of fixed length
     YardstickQuic(YardstickQuicOptions),
 }
 
-/// What the HTTP yardstick answers.
+/// The response of the HTTP baseline.
 #[derive(Debug, Args)]
 pub(crate) struct YardstickHttpOptions {
-    /// A file with the head and body of the answer
+    /// A file with the head and body of the response
     #[arg(long)]
     pub(crate) answer: PathBuf,
 }
 
-/// What the QUIC yardstick answers.
+/// The response of the QUIC baseline.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct YardstickQuicOptions {
-    /// Bytes of an answer's body
+    /// Size of the response body in bytes
     #[arg(long, value_parser = clap::value_parser!(u16))]
     pub(crate) answer_bytes: u16,
 }
 
 impl BenchOptions {
-    /// Rounds to do.
     pub(crate) fn rounds(&self) -> u8 {
         if self.smoke { 1 } else { self.rounds }
     }
@@ -92,7 +91,7 @@ impl BenchOptions {
         }
     }
 
-    /// Load before it that is not counted.
+    /// The unmeasured load that precedes each measurement.
     pub(crate) fn warm_up(&self) -> Volume {
         if self.smoke {
             Volume::Requests(500)

@@ -1,4 +1,4 @@
-//! What Tollgate is compared with: servers that move the same bytes and decide nothing.
+//! Baseline servers, which transfer the same bytes as Tollgate but decide nothing.
 
 pub(crate) mod http;
 pub(crate) mod quic;
@@ -10,10 +10,9 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// The line that a yardstick prints once it listens.
+/// The line that a baseline server prints once it listens.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Listening {
-    /// Where.
     pub(crate) address: SocketAddr,
     /// Its certificate in DER, if it has one.
     pub(crate) certificate: Vec<u8>,

@@ -1,4 +1,4 @@
-//! The bench itself: starts the servers, measures them in rounds, shows what it found.
+//! The main benchmark: starts the servers, measures them in rounds and prints the report.
 
 use std::{
     env, fs,
@@ -23,17 +23,16 @@ use crate::{
 const HTTP_CONNECTIONS: u16 = 32;
 const QUIC_CONNECTIONS: usize = 8;
 const QUIC_IN_FLIGHT: usize = 64;
-/// Keys that are checked in turn.
+/// The number of keys that a load cycles through.
 const KEYS: usize = 4096;
-/// The same where an owner has to be asked for.
+/// The number of keys for loads whose keys all have one owner.
 const KEYS_OF_ONE_NODE: usize = 512;
-/// Keys in turn, so many that each is copied to the standby nearly every time that it is charged.
+/// Enough keys that nearly every charge is replicated separately.
 const DISTINCT_KEYS: usize = 100_000;
-/// What the yardsticks answer when there is no program to take an answer from.
+/// The baselines' response when no Tollgate node runs to provide one.
 const SAMPLE_ANSWER: &[u8] = include_bytes!("sample_answer.http");
 const SAMPLE_QUIC_ANSWER_BYTES: usize = 90;
 
-/// Runs the bench.
 pub(crate) fn run(options: &BenchOptions) -> anyhow::Result<()> {
     let cores = Cores::divide()?;
     cores.enter_load()?;
@@ -69,7 +68,7 @@ async fn measure(
     rounds::run(&contestants, options, report::progress).await
 }
 
-/// The program to measure: as told, else the one beside this; none if only yardsticks are wanted.
+/// The binary to measure, or `None` if only the baselines are measured.
 fn program(options: &BenchOptions, beside: &Path) -> anyhow::Result<Option<PathBuf>> {
     if options.scope == Scope::Yardsticks {
         return Ok(None);
@@ -86,13 +85,13 @@ fn program(options: &BenchOptions, beside: &Path) -> anyhow::Result<Option<PathB
     Ok(Some(beside.to_owned()))
 }
 
-/// One node alone, and two nodes with keys of each.
+/// A single node, and a cluster of two with keys for each owner.
 struct Clusters {
     one: Cluster,
     two: Cluster,
     local_keys: Vec<String>,
     remote_keys: Vec<String>,
-    /// Many keys of the asked node, of the policy that is copied and of the one that is not.
+    /// Keys that the entry node owns, for the replicated and the unreplicated policy.
     copied_keys: Vec<String>,
     uncopied_keys: Vec<String>,
 }
@@ -123,7 +122,6 @@ impl Clusters {
         })
     }
 
-    /// A check on one of the clusters over QUIC.
     fn quic_load(cluster: &Cluster, policy: &str, keys: &[String]) -> anyhow::Result<QuicLoad> {
         let bodies = keys.iter().map(|key| cluster::quic_check(policy, key));
         let bodies: anyhow::Result<Vec<Vec<u8>>> = bodies.collect();
@@ -140,7 +138,7 @@ impl Clusters {
     }
 }
 
-/// The two yardsticks, which answer as many bytes as the program does.
+/// The two baseline servers, whose responses are as long as Tollgate's.
 struct Yardsticks {
     http: (Server, Listening),
     quic: (Server, Listening),
@@ -190,7 +188,7 @@ fn start_yardstick(
     Ok((server, listening))
 }
 
-/// Everything that is measured, yardstick and program in turn.
+/// All benchmark cases, alternating between a baseline and Tollgate.
 fn contestants(
     yardsticks: &Yardsticks,
     clusters: Option<&Clusters>,
@@ -274,7 +272,7 @@ const fn contestant(subject: Subject, processes: Vec<u32>, load: Load) -> Contes
     }
 }
 
-/// The same load twice: as it is, and with one frame at a time.
+/// Two cases for one load: pipelined, and one frame at a time.
 fn loaded_and_lone(
     (loaded, lone): (Subject, Subject),
     processes: &[u32],

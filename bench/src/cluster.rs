@@ -1,4 +1,4 @@
-//! A cluster of real node processes, started by `tollgate dev`, and which of its nodes owns a key.
+//! Starts a cluster with `tollgate dev`, and finds the keys that each node owns.
 
 use std::{
     ffi::OsString,
@@ -16,7 +16,7 @@ use crate::{cpu::Cores, server::Server};
 
 /// The policy that is checked. It has one limit, and no load reaches it.
 pub(crate) const POLICY: &str = "bench";
-/// The same with a window so short that its counts are copied to no standby.
+/// A policy whose window is too short to be replicated.
 pub(crate) const UNCOPIED: &str = "uncopied";
 const POLICIES: &str = r#"[[limit]]
 policy = "bench"
@@ -35,21 +35,19 @@ window = "1s"
 
 /// The name of clusters that `tollgate dev` starts.
 const CLUSTER_NAME: &str = "dev";
-/// The most keys that are looked at to find enough of one owner, for each wanted.
+/// Bounds the search for keys with a given owner.
 const MAX_TRIES_PER_KEY: usize = 100;
-/// Keys that are looked at in one request.
 const KEYS_PER_REQUEST: usize = 1000;
 
-/// A running cluster; ended when dropped.
+/// A running cluster, which stops when dropped.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     _server: Server,
     directory: PathBuf,
-    /// Its nodes; the first one is asked.
+    /// The first is the entry node.
     pub(crate) nodes: Vec<Node>,
 }
 
-/// A running node.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Node {
     pub(crate) id: String,
@@ -66,7 +64,6 @@ struct Started {
 }
 
 impl Cluster {
-    /// Starts so many nodes.
     pub(crate) fn start(
         cores: &Cores,
         program: &Path,
@@ -100,12 +97,11 @@ impl Cluster {
         })
     }
 
-    /// The processes of its nodes.
+    /// The process ids of the nodes.
     pub(crate) fn processes(&self) -> Vec<u32> {
         self.nodes.iter().map(|node| node.pid).collect()
     }
 
-    /// What quinn needs to dial its nodes as a client.
     pub(crate) fn quic_config(&self) -> anyhow::Result<quinn::ClientConfig> {
         let read = |name: &str| {
             let path = self.directory.join(name);
@@ -120,7 +116,7 @@ impl Cluster {
         Ok(config.quic()?)
     }
 
-    /// So many keys whose counter in a policy a node owns: it says so itself when it is asked for them.
+    /// Finds keys that a node owns, from the deciding node named in each response.
     pub(crate) async fn keys_of(
         &self,
         owner: &Node,
@@ -150,7 +146,6 @@ impl Cluster {
 }
 
 impl Node {
-    /// Where its HTTP interface listens.
     pub(crate) fn http(&self) -> anyhow::Result<SocketAddr> {
         let address = self.http.strip_prefix("http://").unwrap_or(&self.http);
         address
@@ -159,7 +154,7 @@ impl Node {
     }
 }
 
-/// The part of an answer to `POST /v1/checks` that is needed.
+/// The relevant part of a response to `POST /v1/checks`.
 #[derive(Debug, Deserialize)]
 struct Said {
     results: Vec<SaidOfOne>,
@@ -175,7 +170,6 @@ struct SaidByLimit {
     node: String,
 }
 
-/// Some key, by its number.
 pub(crate) fn key(number: usize) -> String {
     format!("k{number:06}")
 }

@@ -1,4 +1,4 @@
-//! The machine: which core runs what, and how much processor time a process has used. Linux only.
+//! CPU affinity and the CPU time of processes. Linux only.
 
 use std::{fs, io};
 
@@ -12,7 +12,7 @@ use rustix::{
 const USER_TICKS: usize = 11;
 const SYSTEM_TICKS: usize = 12;
 
-/// Who runs where.
+/// The cores assigned to the servers and to the load generator.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cores {
     all: CpuSet,
@@ -57,8 +57,7 @@ fn single(core: usize) -> CpuSet {
     set
 }
 
-/// Processor time that the processes have used until now, user and system, in seconds; in steps of a
-/// clock tick (10 ms as a rule) for each process.
+/// The total user and system CPU time of the processes. The resolution is one clock tick, usually 10 ms.
 pub(crate) fn cpu_seconds(processes: &[u32]) -> anyhow::Result<f64> {
     let mut ticks = 0;
     for process in processes {

@@ -1,5 +1,3 @@
-//! The load generators of the bench, which `tollgate bench` shares: over HTTP/1.1 and over QUIC.
-//!
-//! Must not know how servers are started or compared; the bench program does that.
+//! HTTP/1.1 and QUIC load generators, used by the benchmarks and by `tollgate bench`.
 
 pub mod load;

@@ -1,10 +1,9 @@
-//! Closed-loop load: a fixed number of requests in flight, the next one sent when one is answered.
+//! Closed-loop load: a fixed number of requests are in flight, and each response triggers the next request.
 //!
-//! Built to cost the machine little, so that it measures the server and not itself: requests are
-//! encoded beforehand, one clock reading serves all answers of one read.
+//! To keep the generator cheap, requests are encoded in advance, and the clock is read once per socket read.
 //!
-//! Closed-loop latencies are those of a server that is never asked more than it can answer; they say
-//! nothing of a queue that grows. A load over HTTP may have a rate instead: then a request counts from when it was due.
+//! A closed loop never overloads the server, so its latencies hide queueing. An HTTP load can have a fixed
+//! rate instead, and then measures each request from its scheduled time.
 
 mod clock;
 mod http;
@@ -28,40 +27,40 @@ pub use self::{
 /// When a load ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Volume {
-    /// After about so many requests: none is sent once so many were sent.
+    /// After this many requests have been sent.
     Requests(u64),
-    /// After so long.
+    /// After this duration.
     For(Duration),
 }
 
-/// A load that could not be carried out. What was answered before is lost.
+/// Why a load failed. Its results so far are discarded.
 #[derive(Debug, Error)]
 pub enum LoadError {
-    /// The TCP connection failed. The server's fault, or the network's.
+    /// The TCP connection failed.
     #[error("the connection failed")]
     Transport(#[from] io::Error),
-    /// The server ended a connection. Its fault.
+    /// The server closed a connection.
     #[error("the server ended the connection before its answer")]
     Ended,
-    /// What came is no HTTP answer. The server's fault.
+    /// The response is not valid HTTP.
     #[error("the answer is not HTTP")]
     NotHttp(#[from] httparse::Error),
-    /// An HTTP answer without `Content-Length`. The server is none that this load is for.
+    /// The response has no `Content-Length`, which the generator requires.
     #[error("the answer does not say how long it is")]
     NoLength,
-    /// An HTTP answer above [`MAX_HTTP_ANSWER`].
+    /// The response exceeds [`MAX_HTTP_ANSWER`].
     #[error("the answer is too long")]
     TooLong,
-    /// A status other than that of a decision. The request's fault, or the server's.
+    /// The response's status is not that of a decision.
     #[error("the server answered with status {status}")]
     Status {
-        /// The status.
+        /// The HTTP status code.
         status: u16,
     },
-    /// The QUIC connection could not be started. The caller's fault.
+    /// The QUIC address or configuration is invalid.
     #[error("the QUIC connection cannot be started")]
     Connect(#[from] quinn::ConnectError),
-    /// The QUIC connection failed. The server's fault, or the network's.
+    /// The QUIC connection failed.
     #[error("the QUIC connection failed")]
     Connection(#[from] quinn::ConnectionError),
     /// The QUIC stream could not be written.
@@ -70,16 +69,16 @@ pub enum LoadError {
     /// The QUIC stream could not be read.
     #[error("the QUIC stream cannot be read")]
     Read(#[from] quinn::ReadError),
-    /// What came is no frame. The server's fault.
+    /// The server sent an invalid frame.
     #[error("the answer is not a frame")]
     Frame(#[from] FrameError),
-    /// The frame is no answer. The server's fault.
+    /// The frame does not contain a valid response.
     #[error("the frame is not an answer")]
     Codec(#[from] CodecError),
-    /// The server said that it cannot answer.
+    /// The server responded with a fault.
     #[error("the server answered: {0}")]
     Fault(String),
-    /// An answer to what was not asked, or was answered before. The server's fault.
+    /// The response's request id is unknown, or already had a response.
     #[error("an answer to request {id}, which is not in flight")]
     NotAsked {
         /// The request id.

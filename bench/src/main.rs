@@ -1,8 +1,8 @@
-//! The whole-program bench: Tollgate beside yardsticks, on the same machine in the same run.
+//! Benchmarks the `tollgate` binary against baseline servers, on one machine in one run.
 //!
-//! Figures that mean something elsewhere are ratios, of the server's CPU time for a request to that of a
-//! bare server which reads and writes as many bytes. Servers run on one core, load on another.
-//! Must not link the program that it measures: it starts it, as anyone would.
+//! The portable figures are ratios: Tollgate's CPU time per request over that of a bare server that transfers
+//! as many bytes. Servers run on one core and the load on another. Tollgate runs as a child process and is
+//! not linked.
 
 mod arguments;
 mod baseline;

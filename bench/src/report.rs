@@ -1,4 +1,4 @@
-//! Ratios of what was measured, and how all of it is shown.
+//! Prints the measurements and their ratios.
 
 mod ratio;
 
@@ -12,7 +12,6 @@ use serde::Serialize;
 use self::ratio::Ratio;
 use crate::rounds::{Measurement, Subject};
 
-/// All that a bench found.
 #[derive(Debug, Serialize)]
 pub(crate) struct Findings {
     /// Whether server and load had a core each.
@@ -31,14 +30,13 @@ impl Findings {
         }
     }
 
-    /// As one line of JSON.
     pub(crate) fn print_json(&self) -> anyhow::Result<()> {
         let mut stdout = stdout();
         serde_json::to_writer(&mut stdout, self)?;
         Ok(writeln!(stdout)?)
     }
 
-    /// As a table: medians over rounds.
+    /// Prints the medians over all rounds.
     pub(crate) fn print_table(&self) -> anyhow::Result<()> {
         let mut table = String::new();
         if !self.cores_apart {
@@ -118,17 +116,15 @@ impl Subject {
     }
 }
 
-/// Says on standard error what is being measured.
 pub(crate) fn progress(round: u8, rounds: u8, subject: Subject) {
     say(&format!("round {round} of {rounds}: {}", subject.name()));
 }
 
-/// Says on standard error what went wrong.
 pub(crate) fn complain(error: &anyhow::Error) {
     say(&format!("tollgate-bench: {error:#}"));
 }
 
-/// Says something on standard error. When that is closed, nobody wants to know.
+/// Prints to standard error, and ignores write errors.
 pub(crate) fn say(line: &str) {
     drop(writeln!(stderr(), "{line}"));
 }

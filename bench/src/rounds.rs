@@ -1,4 +1,4 @@
-//! Measures servers in interleaved rounds, so that what else the machine does falls on all of them.
+//! Measures servers in interleaved rounds, so that background noise affects them equally.
 
 use serde::Serialize;
 use tollgate_bench::load::{
@@ -7,7 +7,7 @@ use tollgate_bench::load::{
 
 use crate::{arguments::BenchOptions, cpu::cpu_seconds};
 
-/// The most requests of a smoke run for each that is in flight.
+/// A smoke run sends at most this many requests for each one in flight.
 const REQUESTS_PER_PLACE: u64 = 200;
 
 /// What is measured.
@@ -22,13 +22,13 @@ pub(crate) enum Subject {
     YardstickQuic,
     /// Checks over QUIC on one node.
     CheckQuic,
-    /// Checks over QUIC on two nodes, of keys that the asked node owns.
+    /// Checks over QUIC on two nodes, of keys that the entry node owns.
     LocalOfTwo,
     /// Checks over QUIC on two nodes, of keys that the other node owns.
     ForwardedOfTwo,
-    /// Checks of many keys of the asked node, whose counts it copies to the other. Its time alone counts.
+    /// Checks of many keys that the entry node owns and replicates. Only its CPU time is measured.
     Copied,
-    /// The same with windows so short that nothing is copied.
+    /// The same with windows that are too short to be replicated.
     Uncopied,
     /// The bare quinn echo, one frame at a time.
     LoneYardstick,
@@ -42,19 +42,18 @@ pub(crate) enum Subject {
 #[derive(Debug)]
 pub(crate) struct Contestant {
     pub(crate) subject: Subject,
-    /// Whose processor time counts.
+    /// The processes whose CPU time is measured.
     pub(crate) processes: Vec<u32>,
     pub(crate) load: Load,
 }
 
-/// A load.
 #[derive(Clone, Debug)]
 pub(crate) enum Load {
     Http(HttpLoad),
     Quic(QuicLoad),
 }
 
-/// What one contestant did in one round.
+/// The result of one case in one round.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Measurement {
     pub(crate) subject: Subject,
@@ -64,14 +63,13 @@ pub(crate) struct Measurement {
     pub(crate) refused: u64,
     pub(crate) degraded: u64,
     pub(crate) per_second: f64,
-    /// Processor time that the servers used under this load, in seconds.
+    /// CPU time that the servers used under this load, in seconds.
     pub(crate) cpu_s: f64,
-    /// The same for a million requests.
     pub(crate) cpu_s_per_million: f64,
     pub(crate) latency: LatencySummary,
 }
 
-/// Measures each contestant once in each round. Calls `progress` first, with the round and the number of rounds.
+/// Measures each case once in each round. Calls `progress` first, with the round and the number of rounds.
 pub(crate) async fn run(
     contestants: &[Contestant],
     options: &BenchOptions,
@@ -103,7 +101,7 @@ impl Load {
         }
     }
 
-    /// Requests that show that it works: fewer when they go one by one.
+    /// The number of requests in a smoke run, which depends on the concurrency.
     fn enough(&self) -> u64 {
         let in_flight = match self {
             Self::Http(load) => usize::from(load.connections),

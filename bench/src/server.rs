@@ -1,5 +1,4 @@
-//! Servers as child processes: started on the servers' core, told by one line of JSON where they
-//! listen, and ended with the bench.
+//! Runs a server as a child process on the servers' core. It prints its address as one line of JSON.
 
 use std::{
     ffi::OsString,
@@ -16,13 +15,12 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cpu::Cores;
 
-/// How long a server may take until it prints its line; a cluster has to find itself first.
+/// Includes the time that a cluster needs to form.
 const START_DEADLINE: Duration = Duration::from_secs(30);
-/// How long a server may take to end once it is told to.
 const STOP_DEADLINE: Duration = Duration::from_secs(15);
 const STOP_POLL: Duration = Duration::from_millis(20);
 
-/// A running server process; told to end when dropped.
+/// A server process, which is stopped when dropped.
 #[derive(Debug)]
 pub(crate) struct Server {
     child: Child,
@@ -48,19 +46,18 @@ impl Server {
         Ok((server, line))
     }
 
-    /// The process.
+    /// The process id.
     pub(crate) fn process(&self) -> u32 {
         self.child.id()
     }
 
-    /// Reads standard output on a thread of its own, which goes on reading so that the server never
-    /// waits for us.
+    /// A thread keeps draining standard output, so that the server never blocks on it.
     fn first_line(&mut self) -> anyhow::Result<String> {
         let stdout = self.child.stdout.take().context("no standard output")?;
         let (sender, receiver) = mpsc::sync_channel(1);
         thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                // Only the first line is awaited; the others find nobody.
+                // Later lines are discarded.
                 drop(sender.try_send(line));
             }
         });
@@ -71,7 +68,7 @@ impl Server {
         }
     }
 
-    /// Asks it to end, and ends it if it does not.
+    /// Signals the server to stop, and kills it after the deadline.
     fn stop(&mut self) -> std::io::Result<()> {
         if self.child.try_wait()?.is_some() {
             return Ok(());

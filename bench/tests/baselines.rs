@@ -1,4 +1,4 @@
-//! The load generators against the yardsticks, through the bench program.
+//! Runs the load generators against the baseline servers, through the benchmark binary.
 #![allow(
     clippy::expect_used,
     clippy::unwrap_used,

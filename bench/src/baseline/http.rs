@@ -1,4 +1,4 @@
-//! A bare hyper server: reads the body, gives a canned answer. One thread, as it is fastest.
+//! A bare hyper server that reads the body and sends a fixed response. It uses one thread, which is fastest.
 
 use std::{convert::Infallible, fs, net::Ipv4Addr};
 
@@ -15,7 +15,6 @@ use crate::arguments::YardstickHttpOptions;
 
 const MAX_HEADERS: usize = 64;
 
-/// The answer that is always given.
 #[derive(Clone, Debug, PartialEq)]
 struct Canned {
     status: StatusCode,
@@ -23,7 +22,7 @@ struct Canned {
     body: Bytes,
 }
 
-/// Serves until it is ended.
+/// Serves until the process is stopped.
 pub(crate) fn run(options: &YardstickHttpOptions) -> anyhow::Result<()> {
     let answer = fs::read(&options.answer).context("reading the answer")?;
     let canned = Canned::parse(&answer)?;
@@ -32,7 +31,7 @@ pub(crate) fn run(options: &YardstickHttpOptions) -> anyhow::Result<()> {
 }
 
 impl Canned {
-    /// Takes the head and body of an answer apart. What hyper adds itself is left out.
+    /// Parses a raw response, without the headers that hyper adds itself.
     fn parse(answer: &[u8]) -> anyhow::Result<Self> {
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut response = httparse::Response::new(&mut headers);
@@ -67,7 +66,7 @@ async fn serve(canned: Canned) -> anyhow::Result<()> {
         stream.set_nodelay(true)?;
         let canned = canned.clone();
         let service = service_fn(move |request| answer(request, canned.clone()));
-        // A connection that fails ends; the load notices.
+        // The load generator reports failed connections.
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }

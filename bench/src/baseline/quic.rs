@@ -28,7 +28,7 @@ pub(crate) const SERVER_NAME: &str = "yardstick.test";
 
 const READ_BYTES: usize = 64 << 10;
 
-/// Serves until it is ended.
+/// Serves until the process is stopped.
 pub(crate) fn run(options: YardstickQuicOptions) -> anyhow::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(serve(options.answer_bytes.into()))
@@ -44,7 +44,7 @@ async fn serve(answer_bytes: usize) -> anyhow::Result<()> {
     }
     .announce()?;
     while let Some(incoming) = endpoint.accept().await {
-        // A connection that fails ends; the load notices.
+        // The load generator reports failed connections.
         tokio::spawn(serve_connection(incoming, answer_bytes));
     }
     Ok(())
@@ -69,7 +69,7 @@ async fn serve_connection(incoming: Incoming, answer_bytes: usize) -> anyhow::Re
     Ok(send.finish()?)
 }
 
-/// What quinn needs to dial a yardstick with that certificate.
+/// A client configuration that trusts the baseline's certificate.
 pub(crate) fn client_config(certificate: &[u8]) -> anyhow::Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from(certificate.to_vec()))?;

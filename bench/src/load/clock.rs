@@ -1,4 +1,4 @@
-//! The load's clock: the only file here that asks what time it is.
+//! The load generator's only source of time.
 
 use std::time::Instant;
 

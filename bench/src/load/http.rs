@@ -1,7 +1,6 @@
 //! Load over HTTP/1.1: keep-alive connections with one request in flight each.
 //!
-//! Speaks to servers that say `Content-Length`, which all of ours do. A client library would cost more
-//! than the server that it measures.
+//! Responses must have a `Content-Length`. A client library would use more CPU than the server under test.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -18,7 +17,7 @@ use super::{
     tally::{Inspected, Tally},
 };
 
-/// The most bytes of an answer, head and body.
+/// The maximum size of a response in bytes, including its head.
 pub const MAX_HTTP_ANSWER: usize = 1 << 20;
 
 const MAX_HEADERS: usize = 64;
@@ -29,19 +28,19 @@ const TOO_MANY_REQUESTS: u16 = 429;
 /// A load over HTTP.
 #[derive(Clone, Debug)]
 pub struct HttpLoad {
-    /// The server.
+    /// The server's address.
     pub address: SocketAddr,
     /// Whole requests ([`http_request`]), sent in turn; at least one.
     pub requests: Arc<[Bytes]>,
     /// Connections, each with one request in flight.
     pub connections: u16,
-    /// Requests a second on all of them, which are then no more than these; `None` for as many as are answered.
+    /// The maximum request rate over all connections, or `None` for no limit.
     pub per_second: Option<u32>,
-    /// When it ends.
+    /// When the load ends.
     pub volume: Volume,
 }
 
-/// The bytes of a request; with a body it is JSON.
+/// Encodes a request. A body is sent as JSON.
 #[must_use]
 pub fn http_request(method: &str, target: &str, body: &str) -> Bytes {
     let mut request = format!("{method} {target} HTTP/1.1\r\nhost: 127.0.0.1\r\n");
@@ -57,7 +56,7 @@ pub fn http_request(method: &str, target: &str, body: &str) -> Bytes {
 /// Runs a load to its end.
 ///
 /// # Errors
-/// [`LoadError`]: the first connection that fails ends it; so does an answer that is no decision.
+/// [`LoadError`] at the first failed connection, or the first response that is not a decision.
 pub async fn run_http(load: HttpLoad) -> Result<Report, LoadError> {
     run_http_over(load, |stream| std::future::ready(Ok(stream))).await
 }
@@ -98,10 +97,10 @@ where
     Ok(tally.report())
 }
 
-/// One request on a connection of its own: the whole answer, its body apart from its head.
+/// Sends one request on a new connection, and returns the response's head and body.
 ///
 /// # Errors
-/// [`LoadError`].
+/// [`LoadError`] if the connection fails or the response is invalid.
 pub async fn whole_answer(
     address: SocketAddr,
     request: &[u8],
@@ -152,7 +151,7 @@ async fn drive(
     Ok(())
 }
 
-/// Where an answer lies in the buffer, and what it says.
+/// A parsed response and its position in the buffer.
 struct HttpAnswer {
     head: usize,
     body: usize,
@@ -160,7 +159,7 @@ struct HttpAnswer {
     degraded: bool,
 }
 
-/// Reads one answer into the buffer, which holds nothing else then.
+/// Replaces the buffer's contents with the next response.
 async fn read_answer(
     stream: &mut (impl AsyncRead + Unpin),
     buffer: &mut Vec<u8>,
@@ -186,7 +185,7 @@ async fn read_answer(
     }
 }
 
-/// The answer that starts the buffer; `None` if its head is not all there yet.
+/// Parses the response at the start of the buffer. Returns `None` if its head is incomplete.
 fn parse(buffer: &[u8]) -> Result<Option<HttpAnswer>, LoadError> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut response = httparse::Response::new(&mut headers);

@@ -5,51 +5,50 @@ use std::{fmt, time::Duration};
 use hdrhistogram::{CreationError, Histogram};
 use serde::Serialize;
 
-/// Latencies are kept in units of this many nanoseconds.
 const NANOS_PER_UNIT: u64 = 100;
-/// Longer ones count as this: a minute.
+/// One minute. Longer latencies are clamped to it.
 const MAX_UNITS: u64 = 600_000_000;
 const SIGNIFICANT_DIGITS: u8 = 2;
 
-/// Latencies of many requests.
+/// A histogram of request latencies.
 #[derive(Clone)]
 pub struct Latencies {
     histogram: Histogram<u64>,
 }
 
-/// What is told of them, in microseconds.
+/// Latency percentiles, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct LatencySummary {
-    /// Half are no longer.
+    /// The median.
     pub p50_us: f64,
-    /// 90 % are no longer.
+    /// The 90th percentile.
     pub p90_us: f64,
-    /// 99 % are no longer.
+    /// The 99th percentile.
     pub p99_us: f64,
-    /// 99.9 % are no longer.
+    /// The 99.9th percentile.
     pub p99_9_us: f64,
-    /// None is longer.
+    /// The maximum.
     pub max_us: f64,
 }
 
 impl Latencies {
-    /// None yet.
+    /// Creates an empty histogram.
     ///
     /// # Errors
-    /// Never with the constants above.
+    /// Never fails, because the histogram's bounds are valid constants.
     pub fn new() -> Result<Self, CreationError> {
         let histogram = Histogram::new_with_bounds(1, MAX_UNITS, SIGNIFICANT_DIGITS)?;
         Ok(Self { histogram })
     }
 
-    /// Adds the latency of one request; above a minute it counts as a minute.
+    /// Records one latency, clamped to a minute.
     pub fn record(&mut self, latency: Duration) {
         let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         self.histogram
             .saturating_record((nanos / NANOS_PER_UNIT).max(1));
     }
 
-    /// How many there are.
+    /// The number of recorded latencies.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.histogram.len()

@@ -1,4 +1,4 @@
-//! When the next request of a connection is due, where a load has a rate.
+//! Schedules the requests of a fixed-rate load.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,8 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Of the connection of that number, from 0, of so many that send `per_second` requests together. They take turns.
+    /// Creates the schedule of connection `number`, counted from 0. The connections take turns, and together
+    /// send `per_second` requests a second.
     pub(super) fn new(per_second: u32, (number, connections): (u32, u32)) -> Self {
         let turn = Duration::from_secs(1) / per_second.max(1);
         Self {
@@ -21,8 +22,8 @@ impl Pace {
         }
     }
 
-    /// Waits until the next request is due. Returns since when it counts: from its own time on if the connection was
-    /// busy with the one before, so that what waits behind a slow answer is seen.
+    /// Waits until the next request is due, and returns the start of its latency. If the connection was still
+    /// busy, that is the scheduled time, which avoids coordinated omission.
     pub(super) async fn next(&mut self) -> Instant {
         let due = self.due;
         self.due += self.interval;

@@ -18,46 +18,44 @@ use super::{
     tally::{Inspected, Tally},
 };
 
-/// Bytes asked of a stream in one read.
 const READ_BYTES: usize = 64 << 10;
 
-/// The most bytes of an answer to raw bytes.
 const MAX_RAW_ANSWER: usize = 1 << 20;
 
 /// A load over QUIC.
 #[derive(Clone, Debug)]
 pub struct QuicLoad {
-    /// The server.
+    /// The server's address.
     pub address: SocketAddr,
-    /// The name that its certificate is checked for.
+    /// The TLS server name.
     pub server_name: String,
-    /// TLS and transport.
+    /// The TLS and transport settings.
     pub config: quinn::ClientConfig,
     /// Bodies of frames, sent in turn; at least one.
     pub bodies: Arc<[Vec<u8>]>,
-    /// Connections.
+    /// The number of connections.
     pub connections: usize,
-    /// Frames in flight on each.
+    /// The number of frames in flight on each connection.
     pub in_flight: usize,
-    /// What the answers are.
+    /// The kind of response to expect.
     pub answers: Answers,
-    /// When it ends.
+    /// When the load ends.
     pub volume: Volume,
 }
 
-/// What answers are.
+/// The kind of response that a server sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answers {
-    /// Answers to checks; one of each read is decoded.
+    /// Responses to checks. One per read is decoded.
     Decisions,
-    /// Frames that mean nothing.
+    /// Opaque frames, which are not decoded.
     Echoes,
 }
 
 /// Runs a load to its end.
 ///
 /// # Errors
-/// [`LoadError`]: the first connection that fails ends it; so does a fault from the server.
+/// [`LoadError`] at the first failed connection, or the first fault from the server.
 pub async fn run_quic(load: QuicLoad) -> Result<Report, LoadError> {
     let endpoint = Endpoint::client(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
     let mut connected = Vec::with_capacity(load.connections);
@@ -90,10 +88,10 @@ pub async fn run_quic(load: QuicLoad) -> Result<Report, LoadError> {
     Ok(tally.report())
 }
 
-/// One frame on a connection of its own: the body of its answer.
+/// Sends one frame on a new connection, and returns the body of the response.
 ///
 /// # Errors
-/// [`LoadError`].
+/// [`LoadError`] if the connection fails or the response is invalid.
 pub async fn one_answer(
     address: SocketAddr,
     server_name: &str,
@@ -115,8 +113,8 @@ pub async fn one_answer(
     }
 }
 
-/// Any bytes at all on a stream of their own, and all that came back until its end: no frame has to be
-/// whole. Empty too if the server closed the connection instead.
+/// Sends arbitrary bytes on a new stream, and returns everything received until the stream ends. The result
+/// is empty if the server closes the connection instead.
 ///
 /// # Errors
 /// [`LoadError`] if the server cannot be reached.
@@ -149,7 +147,7 @@ async fn drive(
     loop {
         pipeline.fill(&mut unsent, &tally, now);
         if pipeline.is_idle() {
-            // All is answered; the endpoint's end ends the stream too.
+            // Every request has its response. Dropping the endpoint closes the stream.
             return Ok(());
         }
         write(&mut send, &mut unsent).await?;
@@ -177,13 +175,13 @@ async fn read(receive: &mut RecvStream, unread: &mut Vec<u8>) -> Result<(), Load
 
 /// The requests of one connection.
 ///
-/// A request's id says its place among those in flight (id modulo their number) and is used once.
+/// Request ids are unique. An id modulo the pipeline's depth is the request's index.
 struct Pipeline {
     bodies: Arc<[Vec<u8>]>,
     next_body: usize,
-    /// Counts up by the number of places.
+    /// Increases in steps of the pipeline's depth.
     next_id: u64,
-    /// By place: id, and when it was sent.
+    /// The id and send time of each request in flight.
     sent_at: Vec<Option<(u64, Instant)>>,
     free: Vec<usize>,
     answers: Answers,
@@ -194,7 +192,7 @@ impl Pipeline {
         self.free.len() == self.sent_at.len()
     }
 
-    /// Appends a frame for each free place, as far as the volume goes.
+    /// Appends frames until the pipeline is full or the volume is reached.
     fn fill(&mut self, out: &mut Vec<u8>, tally: &Tally, now: Instant) {
         let places = u64::try_from(self.sent_at.len()).unwrap_or(u64::MAX);
         let wanted = u64::try_from(self.free.len()).unwrap_or(u64::MAX);
@@ -211,7 +209,7 @@ impl Pipeline {
         }
     }
 
-    /// Settles the requests that whole frames in `unread` answer: how many bytes those are.
+    /// Records the complete responses in `unread`, and returns the number of bytes consumed.
     fn settle(&mut self, unread: &[u8], tally: &Tally, now: Instant) -> Result<usize, LoadError> {
         let mut consumed = 0;
         let mut inspected = None;

@@ -1,4 +1,4 @@
-//! What a load counts while it runs, shared by its connections.
+//! The counters that a load's connections share.
 
 use std::{
     sync::Arc,
@@ -9,25 +9,25 @@ use parking_lot::Mutex;
 
 use super::{Latencies, Volume, clock};
 
-/// What a load found.
+/// The results of a load.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Requests answered.
+    /// Requests that got a response.
     pub answered: u64,
-    /// Answers that were looked at: all over HTTP, one of each read over QUIC.
+    /// Responses that were decoded: all over HTTP, and one per read over QUIC.
     pub inspected: u64,
-    /// Inspected answers that refused.
+    /// Decoded responses that were refusals.
     pub refused: u64,
-    /// Inspected answers that were degraded.
+    /// Decoded responses that were degraded.
     pub degraded: u64,
-    /// From the first request to the last answer.
+    /// The time from the first request to the last response.
     pub elapsed: Duration,
-    /// From sending a request to reading its answer.
+    /// The times from sending a request to reading its response.
     pub latencies: Latencies,
 }
 
 impl Report {
-    /// Answers per second.
+    /// Responses per second.
     #[must_use]
     #[expect(clippy::cast_precision_loss, reason = "far below 2^52 answers")]
     pub fn per_second(&self) -> f64 {
@@ -35,14 +35,14 @@ impl Report {
     }
 }
 
-/// What an inspected answer said.
+/// The flags of a decoded response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Inspected {
     pub(super) refused: bool,
     pub(super) degraded: bool,
 }
 
-/// The running count of one load. Clones count together.
+/// The counters of one load, shared by its clones.
 #[derive(Clone)]
 pub(super) struct Tally {
     volume: Volume,
@@ -56,7 +56,6 @@ struct Inner {
 }
 
 impl Tally {
-    /// Starts now.
     pub(super) fn start(volume: Volume, latencies: Latencies) -> Self {
         let report = Report {
             answered: 0,
@@ -85,7 +84,7 @@ impl Tally {
         taken
     }
 
-    /// Counts the answers that came in one read, and what one of them said.
+    /// Counts the responses of one read, and the flags of the decoded one.
     pub(super) fn record(
         &self,
         now: Instant,

@@ -1,4 +1,4 @@
-//! Ratios: what one subject costs against another in the same round; the median over rounds counts.
+//! The cost of one subject relative to another in the same round, as a median over rounds.
 
 use std::fmt;
 
@@ -6,33 +6,32 @@ use serde::Serialize;
 
 use crate::rounds::{Measurement, Subject};
 
-/// Less processor time than this is not told apart from none: ten clock ticks.
+/// Ten clock ticks. Shorter CPU times are too coarse to compare.
 const MIN_CPU_S: f64 = 0.1;
 
-/// A ratio of two subjects.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Ratio {
     of: Subject,
     to: Subject,
     figure: Figure,
-    /// The most that it should be.
+    /// The target.
     at_most: Option<f64>,
-    /// The median over rounds; absent if the rounds were too short to tell.
+    /// The median over rounds; absent if the rounds were too short to measure.
     median: Option<f64>,
     by_round: Vec<f64>,
 }
 
-/// What of two subjects is compared.
+/// The quantity that is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Figure {
-    /// The servers' processor time for a request.
+    /// The servers' CPU time per request.
     Cpu,
     /// The median latency.
     Latency,
 }
 
-/// What is compared, and the most that it should be.
+/// The compared subjects, with the target for each ratio.
 const COMPARISONS: [(Subject, Subject, Figure, Option<f64>); 9] = [
     (
         Subject::CheckHttp,
@@ -58,7 +57,7 @@ const COMPARISONS: [(Subject, Subject, Figure, Option<f64>); 9] = [
         Figure::Cpu,
         Some(2.0),
     ),
-    // What copying costs a node whose keys are all distinct.
+    // The cost of replication when all keys are distinct.
     (Subject::Copied, Subject::Uncopied, Figure::Cpu, Some(2.0)),
     (
         Subject::YardstickQuic,
@@ -121,7 +120,7 @@ fn by_round(measurements: &[Measurement], of: Subject, to: Subject, figure: Figu
     ratios.collect()
 }
 
-/// The median; of an even number the upper one of the middle two, of none 0.
+/// The upper median, or 0 if there are no figures.
 pub(super) fn median(figures: impl Iterator<Item = f64>) -> f64 {
     let mut figures: Vec<f64> = figures.collect();
     figures.sort_by(f64::total_cmp);
