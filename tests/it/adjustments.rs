@@ -1,5 +1,4 @@
-//! The calls that act on a check after it was answered, over three real processes: each for a key of
-//! another node, and at a third.
+//! Adjustments on three real nodes, each sent through a node that does not own the key.
 
 use std::time::Duration;
 
@@ -64,7 +63,7 @@ fn post(node: &mut Node, path: &str, body: &Value) -> Answered {
     node.post(path, body.to_string()).unwrap()
 }
 
-/// A value of the key attribute that another node owns than the first.
+/// A key value that the first node does not own.
 fn owned_elsewhere(node: &mut Node, (policy, limit, attribute): (&str, &str, &str)) -> String {
     let found = (0..200)
         .map(|number| format!("{attribute}-{number}"))
@@ -104,7 +103,7 @@ fn a_charge_is_refunded_once_and_at_any_node() {
     assert_eq!(used(&mut first, PER_KEY, &key), 30);
     let made_up = post(&mut first, "/v1/refund", &json!({ "id": "bm90IGFuIGlk" }));
     assert_eq!(made_up.status, 404, "{}", made_up.text);
-    // Without an id: the oldest first, at most down to nothing.
+    // A refund without an id removes the oldest counts first, down to zero.
     let refund = post(&mut first, "/v1/refund", &check);
     assert_eq!(refund.status, 200, "{}", refund.text);
     assert_eq!(used(&mut third, PER_KEY, &key), 0);
@@ -132,7 +131,7 @@ fn a_reservation_is_settled_once() {
     let again = post(&mut first, "/v1/settle", &settle);
     assert_eq!(again.status, 409, "{}", again.text);
     assert_eq!(used(&mut first, TOKENS, &key), 300);
-    // More than was reserved, and more than there is: a debt.
+    // Settling above the remaining quota leaves a debt.
     let more = post(&mut first, "/v1/reserve", &reserve(100));
     let settle = json!({ "id": more.body["id"], "attributes": { "tokens": 1500 } });
     let settled = post(&mut first, "/v1/settle", &settle);
@@ -147,7 +146,7 @@ fn a_reservation_is_settled_once() {
     let refused = post(&mut second, "/v1/reserve", &reserve(1));
     assert_eq!(refused.status, 429, "{}", refused.text);
     assert_eq!(refused.body["denied_by"], json!(["tokens"]));
-    // A refusal consumes nothing: what another owner was charged goes back within a round trip (P4).
+    // A refusal consumes nothing: the charge on another owner is rolled back within a round trip (P4).
     until("the request goes back", SOON, || {
         (used(&mut first, REQUESTS, &key) == 2).then_some(())
     });
@@ -221,12 +220,12 @@ fn reported_failures_ban_everywhere_until_a_reset() {
     let deleted = deleted.unwrap();
     assert!(deleted.status.is_success(), "{}", deleted.text);
     for node in &mut nodes {
-        // What a node remembers of a refusal is over within a second.
+        // A cached refusal expires within a second.
         let answer = until("the reset is in force", SOON, || {
             let answer = post(node, "/v1/check", &check);
             answer.is_allowed().then_some(answer)
         });
-        // A success gives back what the check charged.
+        // Reporting a success refunds the charge.
         let report = json!({ "id": answer.body["id"], "outcome": "success" });
         assert_eq!(post(node, "/v1/report", &report).status, 200);
         let again = post(node, "/v1/report", &report);

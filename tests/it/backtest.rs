@@ -1,4 +1,4 @@
-//! `tollgate backtest` over the real program: what it prints, what it writes, how it exits.
+//! The output, reports and exit codes of `tollgate backtest`.
 
 mod billing_periods;
 mod formats;

@@ -1,5 +1,4 @@
-//! P8, over the QUIC port of the real program: broken frames get an error frame or a closed stream,
-//! and whole ones on other streams are answered as ever.
+//! P8 on the QUIC port: a malformed frame gets a fault or closes its stream, and other streams are unaffected.
 
 use std::{fs, net::SocketAddr, time::Duration};
 
@@ -20,10 +19,9 @@ limit = 1000
 window = "1h"
 "#;
 
-/// How long an answer may take.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What a frame is answered with.
+/// The response to a frame.
 #[derive(Debug, PartialEq)]
 enum Got {
     Allowed,
@@ -42,12 +40,12 @@ fn broken_frames_are_told_and_harm_nothing() {
     let fault = |kind| vec![(5, Got::Fault(kind))];
 
     assert_eq!(port.ask(&whole), [(5, Got::Allowed)]);
-    // No frame can be found behind these.
+    // These break the framing, so no later frame can be read.
     let too_long = [&u32::MAX.to_le_bytes()[..], &[1], &5_u64.to_le_bytes()].concat();
     assert_eq!(port.ask(&too_long), fault(FaultKind::TooLarge));
     let too_short = [&3_u32.to_le_bytes()[..], &[1], &5_u64.to_le_bytes()].concat();
     assert_eq!(port.ask(&too_short), fault(FaultKind::Malformed));
-    // The frame behind these is answered.
+    // The frame after each of these still gets a response.
     let mut strange = whole.clone();
     strange[4] = 99;
     let answers = port.ask(&[strange, frame(6, &body(&check("192.0.2.1", 1)))].concat());
@@ -77,7 +75,7 @@ fn broken_frames_are_told_and_harm_nothing() {
     assert_eq!(cluster.end(), Some(0));
 }
 
-/// The QUIC port of the first node, for a client with a right certificate.
+/// The QUIC port of the first node, for a client with a valid certificate.
 struct Port {
     address: SocketAddr,
     config: ClientConfig,

@@ -1,4 +1,4 @@
-//! P8, over the real program: any input, however broken, gets a clear error and never a panic.
+//! P8 on a real node: malformed input gets a clear error and never causes a panic.
 
 use std::{
     io::{Read as _, Write as _},
@@ -19,7 +19,7 @@ limit = 1000
 window = "1h"
 "#;
 
-/// A body, the status that it must get, and a word that the answer must have: the field.
+/// A body, its expected status, and the field that the response must name.
 const BODIES: [(&str, u16, &str); 16] = [
     ("", 400, "body"),
     ("not JSON", 400, "body"),
@@ -96,7 +96,7 @@ fn broken_input_is_told_and_harms_nothing() {
 
 fn sizes_methods_and_types(node: &mut Node) {
     let large = format!(r#"{{"attributes": {{"ip": "{}"}}}}"#, "a".repeat(2 << 20));
-    // The node may refuse before it has read all of it: then the connection breaks.
+    // The node may reject the body before reading all of it, which breaks the connection.
     if let Ok(answer) = node.call(json_call(large.as_bytes())) {
         assert_eq!(answer.status, 413, "{}", answer.text);
     }
@@ -115,7 +115,7 @@ fn json_call(body: &[u8]) -> Call<'_> {
     }
 }
 
-/// What no client library would send: to the HTTP port, and to the QUIC port.
+/// Sends malformed bytes to the HTTP and QUIC ports.
 fn raw_bytes(cluster: &Dev) {
     let http = cluster.nodes[0].http.strip_prefix("http://").unwrap();
     let typed = "POST /v1/check HTTP/1.1\r\nhost: a\r\ncontent-type: text/plain\r\n\
@@ -141,16 +141,16 @@ fn exchange(address: &str, bytes: &[u8]) -> String {
     stream
         .set_read_timeout(Some(Duration::from_secs(30)))
         .unwrap();
-    // The node may have closed the connection already; what it said before that is still read.
+    // The node may already have responded and closed the connection.
     drop(stream.write_all(bytes));
     drop(stream.shutdown(std::net::Shutdown::Write));
     let mut answer = Vec::new();
-    // A reset after the answer is an end, too.
+    // A reset after the response is acceptable.
     drop(stream.read_to_end(&mut answer));
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-/// Bytes that look random and are the same in each run.
+/// Deterministic pseudorandom bytes.
 pub(crate) fn random_bytes(length: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut byte = || {

@@ -1,4 +1,4 @@
-//! Certificates that change while nodes run: taken without a restart, or told why not.
+//! Running nodes reload changed certificates, or report why they cannot.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::harness::{
     Dev, DevOptions, Load, PATIENT, Signal, is_node, now, run, send_signal, text, until,
 };
 
-/// How long what is not promised in seconds may take on a busy machine.
+/// The timeout for waits that have no guaranteed bound.
 const PATIENCE: Duration = Duration::from_secs(60);
 const RELOADS: &str = "tollgate_certificates_reloads_total";
 const FAILURES: &str = "tollgate_certificates_reload_failures_total";
@@ -37,7 +37,7 @@ fn start(nodes: u16) -> Dev {
     })
 }
 
-/// Issues certificates for all nodes, over those that they have.
+/// Replaces the certificates of all nodes.
 fn issue(cluster: &Dev, authority: &Path) {
     for number in 1..=cluster.nodes.len() {
         let issued = run(&[
@@ -55,7 +55,7 @@ fn issue(cluster: &Dev, authority: &Path) {
     }
 }
 
-/// Waits until all nodes have taken what is new; then until none uses a connection that was made before.
+/// Waits until all nodes have reloaded, and have replaced their earlier connections.
 fn until_taken(cluster: &Dev, reloads: u64) {
     let numbers = 0..cluster.nodes.len();
     for number in numbers.clone() {
@@ -69,7 +69,7 @@ fn until_taken(cluster: &Dev, reloads: u64) {
         for peer in numbers.clone().filter(|peer| *peer != number) {
             let name = format!("tollgate_peer_connects_total{{peer=\"n{}\"}}", peer + 1);
             let before = node.metric(&name);
-            // One may have been on its way with what was in force before.
+            // A handshake with the old certificate may have been in progress.
             until("connections are replaced", PATIENCE, || {
                 (node.metric(&name) >= before + 2).then_some(())
             });
@@ -77,7 +77,6 @@ fn until_taken(cluster: &Dev, reloads: u64) {
     }
 }
 
-/// Ends a node and starts it again; it reads its files anew.
 fn restart(cluster: &mut Dev, number: usize) {
     cluster.stop(number);
     cluster.restart(number);
@@ -92,7 +91,7 @@ fn restart(cluster: &mut Dev, number: usize) {
 #[ignore = "long tier"]
 fn an_authority_is_replaced_under_load_and_no_check_notices() {
     let mut cluster = start(3);
-    // The first keeps its connections for hours: it is asked for others by those that do not.
+    // The first node keeps its connections for hours, but its peers ask it to reconnect.
     for number in [1, 2] {
         let config = cluster.nodes[number].config.clone();
         let before = fs::read_to_string(&config).unwrap();
@@ -136,12 +135,12 @@ fn an_authority_is_replaced_under_load_and_no_check_notices() {
             assert!(!log.contains(bad), "{log}");
         }
     }
-    // Who starts now knows the new authority alone, and takes in nobody who proves itself by the old one.
+    // A node that starts now trusts only the new CA, and rejects certificates from the old one.
     restart(&mut cluster, 1);
 }
 
-/// A certificate that was issued to a node that many days and an hour ago, for so many days: no whole number of days is left
-/// of it, which a test that runs within one second would see as a day more.
+/// A node certificate with this age and lifetime in days. It is backdated by another hour, so that the
+/// remaining days do not depend on how fast the test runs.
 fn issued(authority: &Authority, node: &str, (ago, days): (u64, u64)) -> Pem {
     let then = TokioClock::system_unix_seconds() - ago * DAY - 60 * 60;
     let validity = Validity::new(then, Duration::from_secs(days * DAY));
@@ -149,7 +148,7 @@ fn issued(authority: &Authority, node: &str, (ago, days): (u64, u64)) -> Pem {
     authority.issue_node(&node, validity).unwrap()
 }
 
-/// Puts a certificate and its key in the place of the first node's, each in one step.
+/// Replaces the first node's certificate and key, each atomically.
 fn put(cluster: &Dev, pem: &Pem) {
     for (name, text) in [("n1.key", &pem.key), ("n1.pem", &pem.certificate)] {
         let beside = cluster.folder.join("beside");
@@ -158,7 +157,7 @@ fn put(cluster: &Dev, pem: &Pem) {
     }
 }
 
-/// Waits until the first node says that of the newest certificates; it goes on with the first ones.
+/// Waits until the first node reports this reload error. It keeps its original certificate.
 fn until_refused(cluster: &Dev, words: &str) {
     let mut node = cluster.node(0);
     until(words, PATIENCE, || {
@@ -195,7 +194,7 @@ fn wrong_certificates_change_nothing_and_are_told() {
     let mut cut = issued(&authority, "n1", (0, 366));
     cut.certificate.truncate(cut.certificate.len() / 2);
     for (pem, words) in [
-        // The first: a later one may be seen with the key of the one before it.
+        // This case comes first, because a later certificate may be read with the previous key.
         (mixed, "does not match its certificate"),
         (cut, "PEM data is truncated"),
         (issued(&authority, "n1", (10, 9)), "has expired"),
@@ -213,7 +212,7 @@ fn wrong_certificates_change_nothing_and_are_told() {
     assert!(status().contains(told), "{}", status());
     assert!(!status().contains("expires"), "{}", status());
 
-    // One that is good for less than a week more.
+    // A certificate that expires within a week.
     put(&cluster, &issued(&authority, "n1", (359, 366)));
     let mut node = cluster.node(0);
     until("it is in force", PATIENCE, || {
@@ -280,7 +279,7 @@ fn a_hangup_makes_a_node_look_at_its_files_and_never_ends_it() {
         send_signal(pid, Signal::Hangup);
         until("it looks", PATIENCE, || (looks() == number).then_some(()));
     };
-    // The look that the signal before asked for may still read.
+    // The reload from the previous signal may still be reading.
     let replace = |text: &str| {
         let whole = cluster.folder.join("policies.new");
         fs::write(&whole, text).unwrap();

@@ -4,7 +4,7 @@ use std::{fs, io};
 
 use crate::harness::{run, text, tollgate};
 
-/// An address where nobody listens.
+/// An address with no listener.
 const NOBODY: &str = "http://127.0.0.1:9";
 
 fn code(arguments: &[&str]) -> Option<i32> {
@@ -117,7 +117,7 @@ fn a_container_that_makes_certificates_may_start_again() {
     assert_eq!(read("authority.key"), authority);
     assert_ne!(read("n2.key"), node);
     assert_eq!(code(&[&names[..], &["--out", &path]].concat()), Some(2));
-    // What is there in part is no cluster's, and is not touched.
+    // An incomplete set of files is rejected and left unchanged.
     fs::remove_file(folder.path().join("hash.key")).unwrap();
     assert_eq!(code(&init), Some(2));
 }
@@ -186,7 +186,7 @@ fn a_reader_that_has_had_enough_hears_no_complaint() {
     assert_eq!(output.status.code(), Some(3));
 }
 
-/// What `policies check` says of each limit of a file, for such a request.
+/// The output of `policies check` for a request with these attributes.
 fn policies_check(file: &str, attributes: &[&str]) -> String {
     let output = run(&[&["policies", "check", file], attributes].concat());
     assert!(output.status.success(), "{}", text(&output.stderr));

@@ -1,4 +1,4 @@
-//! Mistakes in files are told with file, line, field and the right form, and the samples are valid.
+//! Configuration errors name the file, line, field and valid form, and the sample files are valid.
 
 use std::{
     fs,
@@ -78,7 +78,7 @@ fn the_limits_of_the_documentation_are_valid() {
     }
 }
 
-/// The policy file that all examples of a page make together.
+/// Joins all examples of a page into one policy file.
 fn limits_shown_in(page: &str) -> PolicyFile {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
     let page = fs::read_to_string(&path).unwrap();

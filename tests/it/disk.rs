@@ -1,4 +1,4 @@
-//! P3 of the disk: a node serves while what it writes is held up.
+//! P3: a node keeps serving while its disk writes are blocked.
 
 use std::{process::Command, time::Duration};
 

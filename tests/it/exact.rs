@@ -75,7 +75,7 @@ fn replayed(nodes: u16) {
 fn log(generated: PathBuf) -> PathBuf {
     let mut lines = String::new();
     for number in 0_u64..10_000 {
-        // Numbers that are small far more often than large.
+        // Skewed towards small numbers.
         let random = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
         let client = (random * random) >> 37;
         let (high, low) = (client / 250, client % 250);
@@ -87,7 +87,7 @@ fn log(generated: PathBuf) -> PathBuf {
     generated
 }
 
-/// Lines of a log, and how many of them 20 for each client admits.
+/// The number of lines in a log, and how many a limit of 20 per client admits.
 fn expected(log: &Path) -> (u64, u64) {
     let text = fs::read_to_string(log).unwrap();
     let mut clients: HashMap<&str, u64> = HashMap::new();

@@ -1,4 +1,4 @@
-//! P3, over real processes: a node that dies or stands still is never the cause of an outage.
+//! P3 with real processes: a crashed or paused node causes no outage.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ window = "1h"
 const MOST_WITHIN: Duration = Duration::from_millis(50 + 50);
 /// No check takes longer.
 const ALL_WITHIN: Duration = Duration::from_secs(1);
-/// Within which a second passes without a degraded answer, on a machine that may be busy.
+/// The timeout for a whole second to pass without a degraded response.
 const CALM: Duration = Duration::from_secs(30);
 /// Each key gets one check a second.
 const KEYS: u64 = 200;
@@ -68,7 +68,7 @@ fn a_suspended_node_costs_no_check_and_counts_nothing_late() {
     let load = Load::start(&cluster, [0, 1].repeat(4), KEYS, 1);
     send_signal(cluster.nodes[2].pid, Signal::Stop);
     let stopped = now();
-    // Asked all along: what waits at n3 must not be counted when it wakes.
+    // The checks that queue at n3 during its pause must not be counted when it resumes.
     let mut first = cluster.node(0);
     let mut asked = 0;
     until("five seconds have passed", Duration::from_secs(20), || {
@@ -96,7 +96,7 @@ fn a_suspended_node_costs_no_check_and_counts_nothing_late() {
     assert!(resumed.elapsed() < Duration::from_secs(10));
     load.until_not_degraded(CALM);
     all_were_answered(&load.finish());
-    // What was admitted without n3 is counted once it is back, once; and what it had read when it was stopped.
+    // After n3 returns, each failover admission counts once, as may a check that n3 had read before the pause.
     let counted = used(&cluster, &held);
     assert!(
         (before + asked..=before + asked + 1).contains(&counted),
@@ -115,7 +115,7 @@ fn key_of(cluster: &Dev, owner: &str) -> String {
     found.unwrap()
 }
 
-/// What a client has used, as the owner of its key tells.
+/// A client's usage, according to its key's owner.
 fn used(cluster: &Dev, ip: &str) -> u64 {
     let mut node = cluster.node(0);
     let path = format!("/v1/keys?limit=per-ip&attr.ip={ip}");

@@ -67,7 +67,6 @@ pub(crate) fn assert_exit(folder: &Path, arguments: &str, code: i32, words: &str
     printed
 }
 
-/// What a program printed.
 pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -1,5 +1,4 @@
-//! P8 and P3 under attack: whoever sends rubbish, says nothing, says it slowly or never listens takes nothing away
-//! from others, and is let go.
+//! P3 and P8: clients that send garbage, idle, trickle bytes or never read are dropped, and do not affect others.
 
 #![allow(clippy::print_stdout, reason = "the figures of a run")]
 
@@ -25,29 +24,29 @@ use crate::harness::{Dev, DevOptions, Node, now, resident_bytes, until};
 
 const POLICIES: &str =
     "[[limit]]\nname = \"per-ip\"\nkey = [\"ip\"]\nlimit = 100\nwindow = \"1h\"\n";
-/// Connections that never say anything.
+/// Connections that send nothing.
 const SILENT: usize = 1_000;
 /// Connections that send one byte of a head at a time.
 const SLOW: usize = 50;
-/// Connections that ask and never read.
+/// Connections that send requests and never read.
 const DEAF: usize = 20;
-/// Datagrams of rubbish that are sent each [`BEAT`]: a thousand a second.
+/// Garbage datagrams per [`BEAT`], which makes a thousand a second.
 const RUBBISH: u64 = 10;
 const BEAT: Duration = Duration::from_millis(10);
-/// What others ask meanwhile, in so many rounds.
+/// The checks that well-behaved clients send meanwhile.
 const CHECKS: usize = 1_000;
 const ROUNDS: usize = 9;
-/// How many times as long others may wait under attack.
+/// The factor by which the attack may increase their latency.
 const MOST_SLOWED: u32 = 3;
-/// Connections that ask for batches over HTTP/2, and never read.
+/// Connections that send batches over HTTP/2, and never read.
 const DEAF_HTTP2: usize = 6;
-/// The batches of each: far more than there is room for.
+/// Batches per connection, far more than its budget holds.
 const BATCHES: usize = 120;
-/// How long nothing is decided when all batches are held up.
+/// All batches count as blocked once nothing has been decided for this long.
 const CALM: Duration = Duration::from_secs(1);
-/// What all of that may take of a node's memory.
+/// The maximum memory that the attack may cost a node.
 const MEMORY: u64 = 96 << 20;
-/// Slow ones have ten seconds for a head.
+/// The header timeout is ten seconds.
 const LET_GO: Duration = Duration::from_secs(30);
 
 #[test]
@@ -149,10 +148,10 @@ fn authority(url: &str) -> SocketAddr {
     url.strip_prefix("http://").unwrap().parse().unwrap()
 }
 
-/// What 99 of a hundred checks took at most, of some rounds.
+/// The 99th percentile latency over several rounds.
 #[derive(Clone, Copy, Debug)]
 struct P99 {
-    /// An attack slows every round; another process on the same machine just some.
+    /// An attack slows every round, whereas background load slows only some.
     best: Duration,
     median: Duration,
 }
@@ -181,7 +180,7 @@ fn p99_of_round(node: &mut Node) -> Duration {
     took[CHECKS * 99 / 100]
 }
 
-/// Datagrams that are nothing, and some that begin as the first of a connection does.
+/// Sends random datagrams, some of which start like a QUIC Initial packet.
 fn send_rubbish(to: SocketAddr, is_over: &AtomicBool) -> u64 {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut random = 0x9e37_79b9_7f4a_7c15_u64;
@@ -217,7 +216,7 @@ fn pause_until(due: std::time::Instant) {
     thread::sleep(due.saturating_duration_since(now()));
 }
 
-/// Asks for far more than the buffers between the two hold.
+/// Requests far more data than the socket buffers hold.
 fn ask_and_never_read(to: SocketAddr) -> TcpStream {
     let mut stream = TcpStream::connect(to).unwrap();
     stream.set_nonblocking(true).unwrap();
@@ -230,7 +229,7 @@ fn ask_and_never_read(to: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Lets no answer through: its window is 0.
+/// The flow control window is 0, so no response body arrives.
 async fn ask_batches_and_never_read(to: SocketAddr) -> http2::SendRequest<Full<Bytes>> {
     let stream = tokio::net::TcpStream::connect(to).await.unwrap();
     let mut client = http2::Builder::new(TokioExecutor::new());
@@ -243,7 +242,7 @@ async fn ask_batches_and_never_read(to: SocketAddr) -> http2::SendRequest<Full<B
         let request = Request::post(format!("http://{to}/v1/checks"));
         let request = request.body(Full::from(body.clone())).unwrap();
         let answer = sender.send_request(request);
-        // Who drops an answer has read it.
+        // Dropping a response would free its memory on the node.
         tokio::spawn(async {
             let _answer = answer.await;
             std::future::pending::<()>().await;
@@ -259,7 +258,7 @@ fn say_slowly(to: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Says one byte more; whether the other end still listens.
+/// Sends one more byte, and returns whether the connection is still open.
 fn is_served(stream: &mut TcpStream) -> bool {
     let mut answer = [0; 1024];
     let is_open = match stream.read(&mut answer) {

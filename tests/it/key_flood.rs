@@ -10,9 +10,9 @@ const KEYS: u32 = 1_000_000;
 const BATCH: u32 = 1000;
 /// The counters' memory, in MiB.
 const MEMORY_MB: u64 = 16;
-/// What a process may take beside its counters while it is flooded: buffers, allocator.
+/// The memory allowed for buffers and the allocator, in addition to the counters.
 const SLACK_MB: u64 = 48;
-/// The client whose limit is held.
+/// The client whose limit must stay exhausted.
 const HELD: &str = "192.0.2.1";
 
 #[test]
@@ -28,7 +28,7 @@ fn a_flood_of_keys_does_not_reset_a_limit_of_twenty() {
     assert!(flood.dropped("live") > 0, "the flood was none");
 }
 
-/// With a limit of one all keys are at their limit, and the one that recovers first goes: the held one.
+/// With a limit of one, every key is exhausted. The first to recover is evicted, and that is the held key.
 #[test]
 #[ignore = "long tier"]
 fn what_has_to_go_of_a_flood_of_keys_at_their_limit_is_counted() {
@@ -50,7 +50,7 @@ fn what_has_to_go_of_a_flood_of_keys_at_their_limit_is_counted() {
     );
 }
 
-/// What a flood came to.
+/// The result of a flood.
 struct Flood {
     /// How often the held key was admitted again.
     readmitted: u64,
@@ -66,7 +66,7 @@ impl Flood {
     }
 }
 
-/// Floods a node that has one key at its limit all along.
+/// Floods a node while one key stays at its limit.
 fn flooded(limit: u64) -> Flood {
     let cluster = Dev::start(&DevOptions {
         nodes: 1,
@@ -114,7 +114,7 @@ fn flood(node: &mut Node, first: u32) {
     assert_eq!(answer.status, 200, "{}", answer.text);
 }
 
-/// The whole number of one series, named to the space before it.
+/// The integer value of the series with this name and labels.
 fn metric(metrics: &str, series: &str) -> u64 {
     let value = metrics.lines().find_map(|line| line.strip_prefix(series));
     let value = value.unwrap_or_else(|| panic!("no {series} in\n{metrics}"));

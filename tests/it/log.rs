@@ -1,4 +1,4 @@
-//! P3 of the log: whoever reads it may stand still or be gone, and takes nothing from a node.
+//! P3: a stalled or closed log reader does not affect a node.
 
 use std::{
     io::{self, Write as _},
@@ -44,7 +44,7 @@ fn a_log_that_nobody_reads_takes_nothing_from_a_node() {
     assert_eq!(cluster.stop(0), Some(0));
 }
 
-/// A pipe that takes nothing as long as its reader is there.
+/// A full pipe, which blocks writes while its reader is open.
 fn full_pipe() -> (io::PipeReader, io::PipeWriter) {
     let (reader, writer) = io::pipe().unwrap();
     let mut filling = writer.try_clone().unwrap();

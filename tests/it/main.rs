@@ -1,4 +1,4 @@
-//! What needs the whole program: real processes, real sockets, and the files of the repository.
+//! Integration tests with real processes, real sockets and the repository's files.
 //!
 //! One binary, so that the program is linked once. Every wait is for a condition, with a deadline.
 

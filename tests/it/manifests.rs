@@ -1,7 +1,6 @@
-//! The manifests in `deploy/kubernetes` fit the schemas of Kubernetes, name what is there, and give the program
-//! files and commands that it takes.
+//! The manifests in `deploy/kubernetes` match the Kubernetes schemas, and their references, files and commands work.
 //!
-//! Needs no tool and no network. That they are what the Helm chart makes is checked by `deploy/check`.
+//! These tests need no tools or network. `deploy/check` compares the manifests with the Helm chart's output.
 
 pub(crate) mod pod;
 
@@ -14,7 +13,7 @@ use tollgate_limit::NodeId;
 use self::pod::Pod;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
-/// Both shapes. `podmonitor.yaml` is of the Prometheus operator, whose schema is not here.
+/// `podmonitor.yaml` is omitted, because the Prometheus operator's schema is not available here.
 const SHAPES: [&str; 2] = ["daemonset", "sidecar"];
 
 /// All objects of a file.
@@ -26,7 +25,7 @@ fn objects(shape: &str) -> Vec<Value> {
     objects
 }
 
-/// What is wrong with an object by the schema of its kind.
+/// Validates an object against the schema of its kind.
 fn faults(schemas: &Value, object: &Value) -> Vec<String> {
     let is_its = |schema: &Value| {
         ["apiVersion", "kind"].iter().all(|field| {
@@ -117,7 +116,7 @@ fn the_files_in_the_manifests_are_valid() {
         let folder = pod.mount("tollgate");
         pod::issue_by_hand(folder.path(), "pod-1");
         let file = folder.path().join("etc/tollgate/node/node.toml");
-        // In a pod, TOLLGATE_QUIC_ADVERTISE says it.
+        // In a pod, TOLLGATE_QUIC_ADVERTISE sets it.
         let text = fs::read_to_string(&file).unwrap();
         let advertised = text + "quic.advertise = \"10.0.0.1:7601\"\n";
         fs::write(&file, advertised).unwrap();

@@ -1,4 +1,4 @@
-//! A check is decided by the owner of its key, whatever node was asked, and any node tells its count.
+//! A key's owner decides its checks, whichever node receives them, and every node reports the same count.
 
 use crate::harness::{Answered, Dev, DevOptions, Node, PATIENT};
 

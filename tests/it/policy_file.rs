@@ -1,4 +1,4 @@
-//! `policies.toml`, field by field: what is right is taken, what is wrong is told in one exact line.
+//! Each field of `policies.toml`: a valid value is accepted, and an invalid one gets an exact one-line error.
 
 mod fingerprint;
 mod forms;
@@ -23,7 +23,7 @@ fn taken(policies: &str) -> PolicyFile {
     parse(policies).unwrap_or_else(|error| panic!("refused:\n{policies}\n{error}"))
 }
 
-/// The first line of what a mistaken file is told.
+/// The first line of the error for an invalid file.
 fn told(policies: &str) -> String {
     match parse(policies) {
         Ok(_) => panic!("taken for right:\n{policies}"),
@@ -31,7 +31,7 @@ fn told(policies: &str) -> String {
     }
 }
 
-/// One field: lines that are right after [`HEAD`], lines that are wrong, and what is said of these.
+/// One field: valid and invalid lines to follow [`HEAD`], and the expected error.
 struct Example {
     right: &'static str,
     wrong: &'static str,

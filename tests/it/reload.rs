@@ -1,4 +1,4 @@
-//! Policies that change while nodes run: in force without a restart, or told why not.
+//! Running nodes reload changed policies, or report why they cannot.
 
 use std::{
     fs,
@@ -14,9 +14,9 @@ use crate::harness::{
     Dev, DevOptions, Node, PATIENT, Signal, is_node, run, send_signal, text, until,
 };
 
-/// A change is in force on its node within this.
+/// The time within which a change takes effect.
 const IN_FORCE: Duration = Duration::from_secs(2);
-/// How long what is not promised in seconds may take on a busy machine.
+/// The timeout for waits that have no guaranteed bound.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const CLIENT: &str = "203.0.113.7";
@@ -42,7 +42,7 @@ pub(crate) fn policies(cluster: &Dev) -> PathBuf {
     folder(cluster).join("policies.toml")
 }
 
-/// What a peek says of the client's limit.
+/// Peeks at the client's limit.
 fn peek(node: &mut Node) -> Value {
     let body = json!({ "attributes": { "ip": CLIENT }, "peek": true });
     let answer = node.post("/v1/check", body.to_string()).unwrap();
@@ -86,7 +86,7 @@ fn a_file_changed_in_place_is_in_force_and_counts_go_on() {
         assert!(node.check(CLIENT).unwrap().is_allowed());
     }
     assert!(!node.check(CLIENT).unwrap().is_allowed());
-    // The limit's numbers go on, too.
+    // The limit's metrics carry over too.
     let labels = "policy=\"default\",limit=\"per-ip\",outcome=\"allowed\",decided_by=\"owner\"";
     let name = format!("tollgate_limit_checks_total{{{labels}}}");
     assert!(node.metric(&name) >= 7);
@@ -120,7 +120,7 @@ fn a_file_replaced_by_a_rename_is_in_force_with_its_headers() {
     assert_eq!(peek(&mut node)["remaining"], 7);
 }
 
-/// Puts a folder with that file where `..data` points, in one step, as the kubelet does.
+/// Atomically points `..data` at a new directory with this file, as the kubelet does.
 fn publish(folder: &Path, version: &str, policies: &str) {
     let real = folder.join(version);
     fs::create_dir(&real).unwrap();
@@ -199,7 +199,7 @@ fn a_bad_file_leaves_the_last_good_one_in_force_and_is_told() {
     assert_eq!(node.metric(failures), 6);
     assert_eq!(node.metric("tollgate_policies_reloads_total"), 1);
     assert!(cluster_body(&mut node)["policies_error"].is_null());
-    // Back to what is in force before it was looked at: nothing is to be done, and no error stays.
+    // Restoring the active content clears the error.
     fs::write(policies(&cluster), "[[limit]]\n").unwrap();
     rejected_then_restored(&cluster, &mut node);
 }
@@ -247,7 +247,7 @@ fn nodes_whose_policies_differ_are_seen_on_the_others() {
     until_told(&mut first, |own, other| own == other);
 }
 
-/// Waits until a node sees its own fingerprint and the other node's so.
+/// Waits until a node's view of both policy fingerprints is as expected.
 fn until_told(node: &mut Node, is_so: impl Fn(&Value, &Value) -> bool) {
     until("the fingerprint of n2 is told", PATIENCE, || {
         let seen = cluster_body(node);

@@ -23,7 +23,7 @@ use crate::harness::{Dev, DevOptions, until};
 /// How long a cluster may take to agree after a change.
 const AGREE: Duration = Duration::from_secs(30);
 
-/// So many nodes with one limit for each client.
+/// Starts a cluster with one limit per client.
 fn cluster(nodes: u16, limit: u64, window: &str) -> Dev {
     Dev::start(&DevOptions {
         nodes,
@@ -38,7 +38,7 @@ fn per_ip(limit: u64, window: &str) -> String {
     )
 }
 
-/// What the nodes said, told if a wait for them was in vain.
+/// The nodes' last views, which are printed if a wait times out.
 #[derive(Default)]
 struct LastSeen(RefCell<String>);
 
@@ -50,7 +50,7 @@ impl Drop for LastSeen {
     }
 }
 
-/// Waits until these nodes go by one placement of just themselves, with no slot on its way.
+/// Waits until these nodes agree that they are the only members and no handoff is running.
 pub(crate) fn until_settled(cluster: &Dev, numbers: &[usize]) {
     let mut nodes: Vec<_> = numbers.iter().map(|number| cluster.node(*number)).collect();
     let last = LastSeen::default();
@@ -70,14 +70,14 @@ pub(crate) fn until_settled(cluster: &Dev, numbers: &[usize]) {
     });
 }
 
-/// The node that owns a client's key, as the node of that number tells.
+/// The owner of a client's key, according to one node.
 fn owner_of(cluster: &Dev, asked: usize, ip: &str) -> Option<String> {
     let path = format!("/v1/keys?limit=per-ip&attr.ip={ip}");
     let answer = cluster.node(asked).get(&path).ok()?;
     Some(answer.body["owner"].as_str()?.to_owned())
 }
 
-/// What a client has used, as its owner tells.
+/// A client's usage, according to its key's owner.
 fn used(cluster: &Dev, asked: usize, ip: &str) -> u64 {
     let path = format!("/v1/keys?limit=per-ip&attr.ip={ip}");
     let mut node = cluster.node(asked);

@@ -61,7 +61,7 @@ fn no_file_name_lists_topics() {
     );
 }
 
-/// What a crate of ours may know of the others.
+/// The workspace crates that each crate may depend on.
 const EDGES: [(&str, &[&str]); 13] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),

@@ -8,7 +8,7 @@ use crate::harness::{Dev, DevOptions, Node, PATIENT, run, text};
 
 const POLICIES: &str =
     "[[limit]]\nname = \"per-ip\"\nkey = [\"ip\"]\nlimit = 5\nwindow = \"1h\"\nhard = true\n";
-/// A client that would like to be more than text.
+/// A key that contains HTML.
 const HOSTILE: &str = "<b id=x>";
 const DASHBOARD: &str = include_str!("../../deploy/grafana/tollgate.json");
 
@@ -72,7 +72,7 @@ fn top_shows_it(cluster: &Dev) {
     assert!(!shown.contains("excluded from the totals"), "{shown}");
 }
 
-/// Every metric that the dashboard asks for is one that a node has.
+/// Asserts that a node exports every metric that the dashboard queries.
 fn dashboard_knows_its_metrics(node: &mut Node) {
     let exposed = node.get("/metrics").unwrap().text;
     let mut kinds = exposed

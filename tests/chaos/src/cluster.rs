@@ -1,7 +1,7 @@
-//! Five nodes in containers, each with an address of its own on a network of theirs.
+//! Five nodes in containers, each with a fixed address on a private network.
 //!
-//! Clients come over a second network, through ports of this machine: a node that is cut off from the others is
-//! still asked. The files are those of `docker/config`, with limits of an hour, so that lost counts show.
+//! Clients use published ports on a second network, so they can reach a partitioned node. The configuration
+//! is that of `docker/config`, with hourly limits so that lost counts show.
 
 use std::{
     fs,
@@ -19,21 +19,20 @@ use crate::{
     wait::found,
 };
 
-/// How many nodes.
 pub(crate) const NODES: usize = 5;
-/// How long a cluster may take to start: machines that test are busy.
+/// The startup timeout, which allows for a busy host.
 const START: Duration = Duration::from_secs(60);
-/// Networks that are tried, 172.31.N.0/24: some may be taken.
+/// The values of N to try for 172.31.N.0/24, since some subnets may be in use.
 const SUBNETS: std::ops::Range<u8> = 78..96;
-/// What all nodes are called by.
+/// The DNS name that all nodes share.
 const NAME: &str = "tollgate";
 
-/// A running cluster. What is dropped first is removed first.
+/// A running cluster. Its resources are removed in field order.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     pub(crate) token: String,
-    /// The first three numbers of the nodes' addresses.
+    /// The first three octets of the nodes' addresses.
     subnet: String,
     own: Owned,
     _front: Owned,
@@ -42,11 +41,10 @@ pub(crate) struct Cluster {
     _engine: Engine,
 }
 
-/// One node, by its container.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) name: String,
-    /// Of its HTTP interface on this machine.
+    /// The published HTTP port.
     pub(crate) port: u16,
     /// On the nodes' network.
     pub(crate) address: Ipv4Addr,
@@ -59,26 +57,26 @@ impl Node {
         docker(&["inspect", "--format", "{{.State.Pid}}", &self.container.id])
     }
 
-    /// Adds a rule of nftables to the node's network, for packets that come in or go out.
+    /// Adds an nftables rule for the node's incoming or outgoing packets.
     pub(crate) fn filter(&self, hook: &str, rule: &str) {
         let chain = format!("add chain ip chaos {hook} {{ type filter hook {hook} priority 0; }}");
         let rule = format!("add rule ip chaos {hook} {rule}");
         self.in_network(&["nft", &format!("add table ip chaos; {chain}; {rule}")]);
     }
 
-    /// Takes all of these rules away.
+    /// Removes all filter rules.
     pub(crate) fn unfilter(&self) {
         self.in_network(&["nft", "delete table ip chaos"]);
     }
 
-    /// The name of its link to the other nodes.
+    /// The name of the interface to the other nodes.
     pub(crate) fn link(&self) -> String {
         let address = self.address.to_string();
         let told = self.in_network(&["ip", "-oneline", "address", "show", "to", &address]);
         told.split_whitespace().nth(1).unwrap().to_owned()
     }
 
-    /// Runs a program in the node's network.
+    /// Runs a program in the node's network namespace.
     pub(crate) fn in_network(&self, program: &[&str]) -> String {
         let process = self.process();
         run(Command::new("nsenter")
@@ -88,7 +86,7 @@ impl Node {
 }
 
 impl Cluster {
-    /// Starts five nodes with so many units an hour for each client, and waits until they are one cluster.
+    /// Starts five nodes with an hourly `limit` per client, and waits until they form a cluster.
     pub(crate) fn start(engine: Engine, limit: u64) -> Self {
         let folder = tempfile::tempdir().unwrap();
         // The nodes run as a user of their own.
@@ -109,7 +107,7 @@ impl Cluster {
 
         let secret = secret();
         let (subnet, own) = own_network();
-        // After that one: Docker gives it addresses that are free, and may give it all that begin with 172.31.
+        // Created second, because Docker might otherwise assign it all of 172.31.0.0/16.
         let front = Owned::network(&[&format!("{}-front", unique())]).unwrap();
         let mut cluster = Self {
             nodes: Vec::new(),
@@ -197,7 +195,7 @@ impl Cluster {
         }
     }
 
-    /// Takes a node off the nodes' network. Its clients reach it still.
+    /// Disconnects a node from its peers. Its clients can still reach it.
     pub(crate) fn disconnect(&self, number: usize) {
         docker(&[
             "network",
@@ -207,7 +205,7 @@ impl Cluster {
         ]);
     }
 
-    /// Puts it back, with the address that it had.
+    /// Reconnects a node at its previous address.
     pub(crate) fn connect(&self, number: usize) {
         let node = &self.nodes[number];
         let address = node.address.to_string();
@@ -223,12 +221,11 @@ impl Cluster {
         ]);
     }
 
-    /// A connection to a node.
     pub(crate) fn asker(&self, number: usize) -> Asker {
         Asker::new(self.nodes[number].port, &self.token)
     }
 
-    /// What the nodes of these numbers see, if that is one placement of just themselves, with nothing on its way.
+    /// The view of these nodes, if they agree that they are the only members and no handoff is running.
     pub(crate) fn settled(&self, numbers: &[usize]) -> Option<Seen> {
         let mut one: Option<Seen> = None;
         for number in numbers {
@@ -243,7 +240,7 @@ impl Cluster {
         one
     }
 
-    /// The last warnings of all nodes, for whoever looks why a test failed.
+    /// The latest warnings of all nodes, for failure messages.
     pub(crate) fn warnings(&self) -> String {
         let mut told = String::new();
         for node in &self.nodes {
@@ -278,7 +275,7 @@ fn secret() -> Owned {
     volume
 }
 
-/// The nodes' network, and the first three numbers of its addresses.
+/// The nodes' network, and the first three octets of its addresses.
 fn own_network() -> (String, Owned) {
     let name = format!("{}-nodes", unique());
     let mut tried = SUBNETS.filter_map(|third| {
@@ -289,18 +286,17 @@ fn own_network() -> (String, Owned) {
     tried.next().expect("a network of Docker that is free")
 }
 
-/// A port of this machine that nobody has.
 fn free_port() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().port()
 }
 
-/// A name that no other run takes.
+/// A name that is unique to this run.
 fn unique() -> String {
     format!("tollgate-chaos-{}", std::process::id())
 }
 
-/// Waits until a node answers at all; says whether it does in time.
+/// Whether the node responds before a timeout.
 pub(crate) fn is_alive(asker: &mut Asker) -> bool {
     found(START, || asker.get("/livez")).is_some()
 }

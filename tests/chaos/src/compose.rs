@@ -11,9 +11,9 @@ use crate::{
     wait::until,
 };
 
-/// The largest image, in bytes.
+/// The maximum image size, in bytes.
 const MAX_SIZE: u64 = 25 << 20;
-/// Within which all services of a file are up.
+/// The timeout for starting all services of a file.
 pub(crate) const UP: Duration = Duration::from_secs(90);
 
 /// The services of a compose file, until this is dropped.
@@ -25,7 +25,6 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    /// Starts them.
     pub(crate) fn up(file: &'static str, images: &[&str]) -> Self {
         let engine = Engine::acquire();
         build(images);
@@ -54,7 +53,7 @@ impl Services {
         let mut command = Command::new(self.program[0]);
         let file = format!("{ROOT}/docker/{}", self.file);
         command.args(&self.program[1..]).args(["--file", &file]);
-        // Beside the services that somebody may have started from the same file.
+        // Avoids a clash with services that a user has started from the same file.
         command
             .args(["--project-name", "tollgate-chaos"])
             .args(arguments);

@@ -1,6 +1,6 @@
-//! Docker Engine, by its command line, and the image that is tested.
+//! Drives Docker through its command line, and builds the image under test.
 //!
-//! Whatever is started here is known by its id and removed by it.
+//! Every resource that a test creates is removed by its id.
 
 use std::{
     io::Write as _,
@@ -9,12 +9,10 @@ use std::{
     sync::{Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
-/// The root of the project.
 pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-/// What the image is called here.
 pub(crate) const IMAGE: &str = concat!("tollgate:", env!("CARGO_PKG_VERSION"));
 
-/// The right to use the engine: one cluster runs at a time, so that none takes the other's CPU.
+/// A lock on Docker. One cluster runs at a time, so that tests do not compete for CPU.
 #[derive(Debug)]
 pub(crate) struct Engine {
     _turn: MutexGuard<'static, ()>,
@@ -32,10 +30,10 @@ impl Engine {
     }
 }
 
-/// Makes the image, and with `--demo` that of the demonstration service.
+/// Builds the image, and with `--demo` also the demo service's.
 pub(crate) fn build(arguments: &[&str]) {
     let mut build = Command::new(Path::new(ROOT).join("docker/build"));
-    // What Cargo tells a test of its package would have libraries built anew.
+    // The variables that Cargo sets for a test would trigger a rebuild of dependencies.
     for (name, _value) in std::env::vars_os() {
         let is_own = name.to_string_lossy().starts_with("CARGO_");
         if is_own && name != "CARGO_HOME" && name != "CARGO_TARGET_DIR" {
@@ -45,12 +43,12 @@ pub(crate) fn build(arguments: &[&str]) {
     run(build.args(arguments));
 }
 
-/// Prints a line, past the capture of output.
+/// Prints a line, bypassing the test runner's output capture.
 pub(crate) fn say(line: &str) {
     writeln!(std::io::stderr(), "{line}").unwrap();
 }
 
-/// Runs `docker` and tells what it printed.
+/// Runs `docker` and returns its output.
 ///
 /// # Panics
 /// If it fails.
@@ -58,7 +56,7 @@ pub(crate) fn docker(arguments: &[&str]) -> String {
     run(Command::new("docker").args(arguments))
 }
 
-/// Runs a program and tells what it printed.
+/// Runs a program and returns its output.
 ///
 /// # Panics
 /// If it fails.
@@ -70,16 +68,15 @@ pub(crate) fn run(command: &mut Command) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// Something of the engine that is removed when it is dropped.
+/// A Docker resource that is removed when dropped.
 #[derive(Debug)]
 pub(crate) struct Owned {
-    /// What Docker calls it.
     pub(crate) id: String,
     remove: &'static [&'static str],
 }
 
 impl Owned {
-    /// A container that `docker create` or `docker run -d` is told of.
+    /// Creates a container with `docker create` or `docker run -d`.
     pub(crate) fn container(arguments: &[&str]) -> Self {
         let remove = &["rm", "--force", "--volumes"];
         Self::new(arguments, remove)
@@ -103,7 +100,6 @@ impl Owned {
         })
     }
 
-    /// A new volume.
     pub(crate) fn volume() -> Self {
         Self::new(&["volume", "create"], &["volume", "rm", "--force"])
     }

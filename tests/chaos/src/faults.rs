@@ -1,4 +1,4 @@
-//! What is done to nodes, and how it is written down.
+//! Injects faults into a cluster, and records them for the checker.
 
 use std::{process::Command, time::Duration};
 
@@ -13,10 +13,10 @@ use crate::{
     wait::until,
 };
 
-/// Within which a node is ready that was started, or has left that was told to.
+/// The timeout for a node to become ready, or to leave.
 const SOON: Duration = Duration::from_secs(30);
 
-/// A class of packets for which 150 bytes take 40 ms, and five wait at most, beside one that is as fast as ever.
+/// Two traffic classes: one unrestricted, and one in which 150 bytes take 40 ms and at most five packets queue.
 pub(crate) const SLOW_WAY: [&str; 4] = [
     "tc qdisc add dev LINK root handle 1: htb default 10",
     "tc class add dev LINK parent 1: classid 1:10 htb rate 10gbit",
@@ -29,7 +29,7 @@ impl Run {
         NodeId::new(&self.cluster.nodes[node].name).unwrap()
     }
 
-    /// Kills nodes at once, as SIGKILL does.
+    /// Kills the nodes with SIGKILL.
     pub(crate) fn kill(&mut self, nodes: &[usize]) {
         let processes = nodes.iter().map(|node| self.cluster.nodes[*node].process());
         let processes: Vec<_> = processes.collect();
@@ -46,7 +46,7 @@ impl Run {
         }
     }
 
-    /// Notes that a node comes or goes as planned.
+    /// Records a planned join or leave.
     fn changed(&mut self, node: usize) {
         self.changes.push(MemberChange {
             node: Some(self.name(node)),
@@ -61,7 +61,7 @@ impl Run {
         BootId(boots.find(|boot| boot.node == *name).unwrap().id)
     }
 
-    /// A node is not there any more, and its clients do not ask it.
+    /// Records that a node is down, and stops its load.
     pub(crate) fn is_gone(&mut self, node: usize, since: Nanos) {
         self.load.close(node, true);
         self.alive.retain(|other| *other != node);
@@ -72,7 +72,7 @@ impl Run {
         });
     }
 
-    /// Tells a node to leave, as an orderly restart does: its clients have turned to others before.
+    /// Drains a node's clients, then stops it gracefully.
     pub(crate) fn stop(&mut self, node: usize) {
         self.load.close(node, true);
         until("nothing is under way", SOON, || {
@@ -87,7 +87,7 @@ impl Run {
         self.is_gone(node, self.now());
     }
 
-    /// Tells all nodes to leave at once. The checker takes that for crashes, so the scenario checks the counts itself.
+    /// Stops all nodes at once. The checker treats that as crashes, so the scenario checks the counts itself.
     pub(crate) fn stop_all(&mut self) {
         let all = self.alive.clone();
         let mut stop = vec!["stop", "--time=15"];
@@ -114,10 +114,10 @@ impl Run {
         }
     }
 
-    /// Starts nodes that are not there, and waits until they are ready.
+    /// Starts stopped nodes, and waits until they are ready.
     pub(crate) fn start_nodes(&mut self, nodes: &[usize]) {
         for node in nodes {
-            // What Docker takes for running still it does not start.
+            // Docker does not start a container that it still considers running.
             let container = &self.cluster.nodes[*node].container.id;
             until("Docker knows of its end", SOON, || {
                 let running = docker(&["inspect", "--format", "{{.State.Running}}", container]);
@@ -156,8 +156,7 @@ impl Run {
         nodes.iter().for_each(|node| self.is_back(*node));
     }
 
-    /// Puts another container in the place of one that is not there: the same node, with an address that ends in
-    /// another number.
+    /// Replaces a stopped node's container. The node keeps its id, and `address` is its new last octet.
     pub(crate) fn replace(&mut self, node: usize, address: usize, more: &[&str]) {
         let old = self.cluster.nodes.remove(node);
         let (name, port) = (old.name.clone(), old.port);
@@ -168,7 +167,7 @@ impl Run {
         self.cluster.nodes.insert(node, new);
     }
 
-    /// Makes a node hear none of the others for so long; what it sends reaches them.
+    /// Drops a node's incoming peer traffic for `span`. Its outgoing traffic still arrives.
     pub(crate) fn deafen(&mut self, node: usize, span: Duration) {
         let since = self.now();
         let here = &self.cluster.nodes[node];
@@ -184,7 +183,7 @@ impl Run {
         }
     }
 
-    /// Loses so many of a hundred packets between all nodes for so long.
+    /// Drops `percent` of the packets between all nodes for `span`.
     pub(crate) fn lose(&mut self, percent: u8, span: Duration) {
         let since = self.now();
         let rule = format!(
@@ -200,7 +199,7 @@ impl Run {
         self.cut_all(since);
     }
 
-    /// Notes that any packet between nodes may have been missed since then.
+    /// Records that any packet between nodes may have been lost since `since`.
     fn cut_all(&mut self, since: Nanos) {
         let until = self.now();
         for from in 0..self.cluster.nodes.len() {
@@ -210,8 +209,7 @@ impl Run {
         }
     }
 
-    /// Sends a fifth of all packets between nodes by a slow way for so long: late by up to 200 ms, and overtaken by the
-    /// others.
+    /// Delays a fifth of the packets between nodes by up to 200 ms, which reorders them.
     pub(crate) fn delay(&mut self, span: Duration) {
         let since = self.now();
         let rule = format!(
@@ -238,7 +236,7 @@ impl Run {
         self.cut_all(since);
     }
 
-    /// Sends every packet between nodes twice for so long. That is no fault that a cluster may show.
+    /// Duplicates every packet between nodes. This must have no visible effect, so no fault is recorded.
     pub(crate) fn double(&self, span: Duration) {
         for from in &self.cluster.nodes {
             for to in self.cluster.nodes.iter().filter(|to| to.name != from.name) {
@@ -263,7 +261,7 @@ impl Run {
         self.load.close(node, false);
     }
 
-    /// Lets so much time pass.
+    /// Waits for `span`.
     pub(crate) fn last(&self, span: Duration) {
         let over = self.load.time() + span;
         until("the fault has lasted", span + SOON, || {
@@ -271,7 +269,6 @@ impl Run {
         });
     }
 
-    /// Makes a node stand still for so long.
     pub(crate) fn pause(&mut self, node: usize, span: Duration) {
         let since = self.now();
         docker(&["pause", &self.cluster.nodes[node].container.id]);
@@ -287,7 +284,7 @@ impl Run {
         });
     }
 
-    /// Cuts a node off from all others for so long; its clients reach it.
+    /// Partitions a node from its peers for `span`. Its clients can still reach it.
     pub(crate) fn disconnect(&mut self, node: usize, span: Duration) {
         let since = self.now();
         self.cluster.disconnect(node);
@@ -297,7 +294,7 @@ impl Run {
         self.cut_off(node, since, until);
     }
 
-    /// Notes that nothing passed between a node and the others.
+    /// Records a partition between a node and all others.
     fn cut_off(&mut self, node: usize, since: Nanos, until: Nanos) {
         for other in (0..self.cluster.nodes.len()).filter(|other| *other != node) {
             self.cut(node, other, since, until);
@@ -305,7 +302,7 @@ impl Run {
         }
     }
 
-    /// Notes that what one node sent did not reach another.
+    /// Records a one-way link failure.
     fn cut(&mut self, from: usize, to: usize, since: Nanos, until: Nanos) {
         let (from, to) = (self.name(from), self.name(to));
         self.faults.push(Fault::Cut {

@@ -1,11 +1,10 @@
 //! Faults on real clusters of containers: `cargo test -p tollgate-chaos -- --ignored`.
 //!
-//! Black box: nodes are started, hit and asked from outside, through ports of this machine alone. What clients
-//! heard is written down and judged by the checker of the simulator. Needs Docker Engine and root; without them
-//! the tests fail. Must not know how nodes work, nor touch what it did not start.
+//! These are black-box tests: they start nodes, inject faults and send checks from outside, on this machine
+//! only. The simulator's checker judges the recorded responses. The tests fail without Docker Engine and
+//! root.
 //!
-//! Invariants: one cluster at a time; all that was started is removed by its id, also when a test fails; what is
-//! waited for is a condition with a deadline.
+//! One cluster runs at a time, and its resources are removed even if the test fails.
 
 #![cfg(test)]
 #![allow(

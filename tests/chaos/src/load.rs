@@ -1,8 +1,8 @@
-//! Clients that ask all nodes at a steady pace, and what they heard.
+//! Sends checks to all nodes at a steady rate, and records the responses.
 //!
-//! Each lane keeps to one node: what a node that is hit does to its own clients is to be seen. A node that is known
-//! to be down is not asked, as by any client that looks at its port. Bounded: [`LANES`] checks in flight for each
-//! node, about [`RATE`] a second in all, until the load is ended.
+//! Each lane is a connection to one node, so the record shows how a fault affects that node's clients. A node
+//! that is known to be down gets no checks. Each node has at most [`LANES`] checks in flight, and the total
+//! is about [`RATE`] a second.
 
 use std::{
     sync::{
@@ -24,11 +24,11 @@ use crate::{
     wait::now,
 };
 
-/// Connections to each node: some may wait while others go on.
+/// Connections to each node, so that one slow check does not block the others.
 const LANES: u32 = 8;
 /// Checks a second, all nodes together.
 const RATE: u32 = 300;
-/// How many clients ask, each with a limit of its own.
+/// The number of clients, each with its own key.
 pub(crate) const CLIENTS: u32 = 30;
 
 /// One check that was sent.
@@ -43,19 +43,18 @@ pub(crate) struct Asked {
     pub(crate) heard: Heard,
 }
 
-/// What came back.
 #[derive(Clone, Debug)]
 pub(crate) enum Heard {
-    /// What the limit said.
+    /// The limit's result.
     Limit(Value),
-    /// Another answer than a decision.
+    /// A response that is not a decision.
     Wrong(String),
-    /// No answer.
+    /// No response.
     Nothing,
 }
 
 impl Asked {
-    /// A word of the limit's answer.
+    /// A string field of the limit's result.
     pub(crate) fn word(&self, name: &str) -> Option<&str> {
         match &self.heard {
             Heard::Limit(limit) => limit[name].as_str(),
@@ -63,7 +62,7 @@ impl Asked {
         }
     }
 
-    /// Whether the limit's answer says so.
+    /// A boolean field of the limit's result.
     pub(crate) fn is(&self, name: &str) -> bool {
         matches!(&self.heard, Heard::Limit(limit) if limit[name] == true)
     }
@@ -73,7 +72,6 @@ impl Asked {
     }
 }
 
-/// Checks that are asked until the load is ended.
 #[derive(Debug)]
 pub(crate) struct Load {
     shared: Arc<Shared>,
@@ -92,7 +90,6 @@ struct Shared {
 }
 
 impl Load {
-    /// Begins to ask all nodes of a cluster.
     pub(crate) fn start(cluster: &Cluster) -> Self {
         let shared = Arc::new(Shared {
             begun: now(),
@@ -117,7 +114,6 @@ impl Load {
         }
     }
 
-    /// When it began.
     pub(crate) fn begun(&self) -> Instant {
         self.shared.begun
     }
@@ -127,27 +123,27 @@ impl Load {
         self.shared.begun.elapsed()
     }
 
-    /// Asks a node no more, or again.
+    /// Stops or resumes the checks to a node.
     pub(crate) fn close(&self, node: usize, is_closed: bool) {
         self.shared.is_closed[node].store(is_closed, Ordering::SeqCst);
     }
 
-    /// Whether nothing is under way to a node.
+    /// Whether the node has no check in flight.
     pub(crate) fn is_idle(&self, node: usize) -> bool {
         self.shared.under_way[node].load(Ordering::SeqCst) == 0
     }
 
-    /// Looks at what was asked so far.
+    /// Calls the closure with the checks so far.
     pub(crate) fn look<T>(&self, look: impl FnOnce(&[Asked]) -> T) -> T {
         look(&self.shared.asked.lock().unwrap())
     }
 
-    /// The longest that this machine let the load stand still.
+    /// The longest scheduling stall during the load.
     pub(crate) fn stall(&self) -> Duration {
         self.shared.stall.longest()
     }
 
-    /// Ends the load. What was asked stays to be looked at.
+    /// Stops the load, and keeps its records.
     pub(crate) fn end(&mut self) {
         self.shared.is_over.store(true, Ordering::SeqCst);
         if let Some(thread) = self.thread.take() {

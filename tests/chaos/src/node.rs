@@ -1,4 +1,4 @@
-//! One node's HTTP interface, called from a plain thread.
+//! A blocking client for one node's HTTP API.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 use tollgate::http_client::{Call, CallError, Connection};
 
-/// How long an answer is waited for: a node may stand still.
+/// A paused node never responds.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// A connection to a node.
@@ -24,7 +24,7 @@ pub(crate) struct Seen {
     pub(crate) placement: String,
     /// The boot of each active member.
     pub(crate) active: BTreeMap<String, u64>,
-    /// Whether slots are on their way.
+    /// Whether a handoff is running.
     pub(crate) is_moving: bool,
 }
 
@@ -33,7 +33,7 @@ impl Asker {
         Self::at(url(port), token)
     }
 
-    /// The same for a node or a service at any address.
+    /// A client for a node or service at any URL.
     pub(crate) fn at(url: String, token: &str) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -46,7 +46,7 @@ impl Asker {
         }
     }
 
-    /// What a call that reads comes to; `None` unless it is answered with 200.
+    /// The body of a GET response, or `None` unless its status is 200.
     pub(crate) fn text(&mut self, path: &str) -> Option<String> {
         let call = Call::read(path).with_token(Some(&self.token));
         let connection = &mut self.connection;
@@ -61,19 +61,18 @@ impl Asker {
         answer.status.is_success().then(text)
     }
 
-    /// The status of what a call came to, whatever it is.
     pub(crate) fn status(&mut self, call: Call<'_>) -> Result<u16, CallError> {
         let answer = self.runtime.block_on(self.connection.call(call))?;
         Ok(answer.status.as_u16())
     }
 
-    /// The same as JSON; null if it is none.
+    /// The body of a 200 response as JSON; null if it is not valid JSON.
     pub(crate) fn get(&mut self, path: &str) -> Option<Value> {
         let text = self.text(path)?;
         Some(serde_json::from_str(&text).unwrap_or(Value::Null))
     }
 
-    /// The cluster as the node sees it; `None` if it does not say.
+    /// The cluster as the node sees it; `None` if it does not respond.
     pub(crate) fn cluster(&mut self) -> Option<Seen> {
         let told = self.get("/v1/cluster")?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -93,7 +92,6 @@ impl Asker {
     }
 }
 
-/// The address of a port of this machine.
 pub(crate) fn url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }

@@ -1,7 +1,7 @@
-//! What clients heard, as the checker reads it.
+//! Converts the recorded responses to a history for the checker.
 //!
-//! From outside an instant is an interval: `decided` is left out, and the checker takes the cluster's side. Who
-//! decided for a key as its owner, and when, is known by its answers alone.
+//! A client cannot see the instant of a decision, so `decided` is omitted and the checker assumes the most
+//! favourable one. Ownership is inferred from the responses.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,22 +21,21 @@ use crate::{
 
 /// The nodes' own deadline of a check.
 const DEADLINE: Nanos = Nanos::from_millis(50);
-/// What the way through the ports of this machine takes.
+/// The allowance for the latency of Docker's published ports.
 const WAY: Duration = Duration::from_millis(50);
-/// How long after a fault copies may be incomplete: as in the simulator.
+/// How long after a fault replicas may be incomplete: as in the simulator.
 const RECOVERY: Nanos = Nanos::from_millis(8_000);
-/// Within which owners know all that was counted without them.
+/// The time within which failover counts reach their owners.
 const SETTLED: Duration = Duration::from_secs(10);
-/// Who decides no more for so long is the owner no more.
+/// A node that decides nothing for this long no longer counts as the owner.
 const SILENCE: Nanos = Nanos::from_millis(1_000);
 
-/// By how much an answer may be late for want of CPU: the load, the port's proxy, the node that is asked and the owner
-/// have a part in it, and each may stand still for as long as the load did.
+/// The latency that a lack of CPU may add. The load, Docker's proxy, the entry node and the owner may each
+/// stall for as long as the load did.
 pub(crate) fn slack(load: &Load) -> Duration {
     WAY + load.stall() * 4
 }
 
-/// All of a run, for the checker.
 pub(crate) fn history(run: &Run, ends: Vec<End>) -> History {
     let mut history = History::new(Terms {
         deadline: DEADLINE,
@@ -59,7 +58,6 @@ pub(crate) fn history(run: &Run, ends: Vec<End>) -> History {
     history
 }
 
-/// What each client is held to.
 fn rule() -> Rule {
     Rule::new(Algorithm::SlidingWindow(SlidingWindow {
         limit: LIMIT,
@@ -69,7 +67,7 @@ fn rule() -> Rule {
     }))
 }
 
-/// Whether it was sent to a node that was not there.
+/// Whether the check was sent to a node that was down.
 fn reached_nobody(run: &Run, asked: &Asked) -> bool {
     let is_then = |it: &&crate::run::Absence| {
         it.node == asked.entry && it.since < asked.at && asked.at <= it.until
@@ -77,7 +75,7 @@ fn reached_nobody(run: &Run, asked: &Asked) -> bool {
     matches!(asked.heard, Heard::Nothing) && run.absences.iter().any(|it| is_then(&it))
 }
 
-/// Whether the node that was asked did not run then, or died over it.
+/// Whether the entry node was not running, or crashed during the check.
 pub(crate) fn is_excused(run: &Run, asked: &Asked) -> bool {
     let (from, to) = (Nanos::from(asked.at), Nanos::from(asked.at + asked.took));
     let name = &run.cluster.nodes[asked.entry].name;
@@ -134,7 +132,7 @@ fn decided_by(asked: &Asked) -> DecidedBy {
     found.unwrap_or(DecidedBy::Owner)
 }
 
-/// From when to when each node surely decided for each key as its owner.
+/// The intervals in which each node is known to have owned each key.
 fn holds(answers: &[Answer]) -> Vec<Held> {
     let owned = answers
         .iter()
@@ -163,11 +161,11 @@ fn holds(answers: &[Answer]) -> Vec<Held> {
     holds
 }
 
-/// What the nodes count at the end, and where they do not tell the same.
+/// The final counts, and any disagreements between the nodes.
 pub(crate) fn ends(cluster: &Cluster, nodes: &[usize]) -> (Vec<End>, Vec<String>) {
     let (mut ends, mut trouble) = (Vec::new(), Vec::new());
     let mut askers: Vec<_> = nodes.iter().map(|node| cluster.asker(*node)).collect();
-    // What was admitted without the owner is told to it a moment later.
+    // Failover counts reach the owner asynchronously.
     let owes = |asker: &mut Asker| {
         let metrics = asker.text("/metrics");
         metrics.is_none_or(|text| {
@@ -204,7 +202,7 @@ pub(crate) fn ends(cluster: &Cluster, nodes: &[usize]) -> (Vec<End>, Vec<String>
     (ends, trouble)
 }
 
-/// The checks of a client that were not just decided by the owner, for whoever looks why a count is wrong.
+/// A client's checks that were not ordinary owner decisions, for failure messages.
 pub(crate) fn odd(asked: &[Asked], client: u32) -> Vec<String> {
     let its = asked.iter().filter(|it| it.client == client);
     let odd = its.filter(|it| !matches!(it.word("decided_by"), Some("owner" | "cached")));
@@ -226,7 +224,7 @@ pub(crate) fn odd(asked: &[Asked], client: u32) -> Vec<String> {
     .collect()
 }
 
-/// Answers that are no decision.
+/// Responses that are not decisions.
 pub(crate) fn wrong(asked: &[Asked]) -> Vec<String> {
     let wrong = asked.iter().filter_map(|it| match &it.heard {
         Heard::Wrong(text) => Some(format!("check {}: {text}", it.number)),

@@ -1,8 +1,7 @@
-//! One scenario: a cluster under load is hit, heals, and is judged.
+//! Runs one scenario: injects a fault into a cluster under load, waits for recovery and checks the history.
 //!
-//! The fault comes when a good part of each limit is used, and the load goes on until all are used up: counts that
-//! were lost show as admissions above the limit. Judged are the history, by the simulator's checker, and the time
-//! until all nodes are one cluster again and answer from all counts.
+//! The fault starts when each limit is partly used, and the load continues until all are exhausted, so lost
+//! counts show as over-admission. The recovery time is checked too.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -24,18 +23,18 @@ use crate::{
 
 /// Units an hour for each client.
 pub(crate) const LIMIT: u64 = 200;
-/// What of it is used when the fault comes.
+/// The units used when the fault starts.
 const USED: u64 = LIMIT * 2 / 5;
-/// Within which a cluster heals.
+/// The maximum recovery time.
 const HEAL: Duration = Duration::from_secs(15);
-/// For how long nothing may be degraded for it to be healed.
+/// A cluster has recovered once no response has been degraded for this long.
 const CALM: Duration = Duration::from_secs(1);
-/// Of what is broken so many are told.
+/// The maximum number of violations to print.
 const TOLD: usize = 20;
-/// How long is waited for anything that the load brings about.
+/// The timeout for conditions that depend on the load.
 const LONG: Duration = Duration::from_secs(120);
 
-/// A cluster under load, and what was done to it.
+/// A cluster under load, and the faults injected so far.
 #[derive(Debug)]
 pub(crate) struct Run {
     pub(crate) cluster: Cluster,
@@ -51,7 +50,6 @@ pub(crate) struct Run {
     pub(crate) orphans: Vec<u32>,
 }
 
-/// One start of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct Boot {
     pub(crate) node: String,
@@ -59,7 +57,7 @@ pub(crate) struct Boot {
     pub(crate) since: Nanos,
 }
 
-/// A time in which a node was not there: what was sent then reached nobody.
+/// An interval in which a node was down.
 #[derive(Clone, Debug)]
 pub(crate) struct Absence {
     pub(crate) node: usize,
@@ -67,7 +65,7 @@ pub(crate) struct Absence {
     pub(crate) until: Duration,
 }
 
-/// Runs a scenario, prints its row of the table and fails if a promise is broken.
+/// Runs a scenario, prints its row of the table and fails if a guarantee is violated.
 pub(crate) fn scenario(name: &str, strike: impl FnOnce(&mut Run)) {
     let (run, trouble) = play(name, strike);
     for client in (0..CLIENTS).filter(|client| is_about(&trouble, *client)) {
@@ -79,7 +77,7 @@ pub(crate) fn scenario(name: &str, strike: impl FnOnce(&mut Run)) {
     assert!(told.is_empty(), "{told}\n{}", run.cluster.warnings());
 }
 
-/// The same, but returns what is broken.
+/// Runs a scenario and returns its violations.
 pub(crate) fn play(name: &str, strike: impl FnOnce(&mut Run)) -> (Run, Vec<String>) {
     let mut run = Run::start(Engine::acquire());
     run.until_used();
@@ -90,7 +88,7 @@ pub(crate) fn play(name: &str, strike: impl FnOnce(&mut Run)) -> (Run, Vec<Strin
     (run, trouble)
 }
 
-/// Whether anything of this is about a client's limit.
+/// Whether any violation concerns this client's key.
 pub(crate) fn is_about(trouble: &[String], client: u32) -> bool {
     let key = format!(" {}:", address(client));
     trouble.iter().any(|it| it.contains(&key))
@@ -155,8 +153,8 @@ impl Run {
         });
     }
 
-    /// How long it takes from now on until the nodes are one cluster and nothing is degraded any more; `None` if
-    /// that does not come.
+    /// Waits until the nodes form one cluster and no response is degraded. Returns the time taken, or `None`
+    /// on a timeout.
     fn heal(&self) -> Option<Duration> {
         let begun = self.load.time();
         let mut settled = None;
@@ -213,7 +211,7 @@ impl Run {
             self.load
                 .look(|asked| asked.iter().filter(|it| is(it)).count())
         };
-        // Who was asked while it did not run answers when it runs again.
+        // A paused node responds to its queued checks when it resumes.
         let slowest = self.load.look(|asked| {
             let fair = asked.iter().filter(|it| !record::is_excused(self, it));
             fair.map(|it| it.took).max().unwrap_or_default()
@@ -245,8 +243,8 @@ impl Run {
     }
 }
 
-/// What a history breaks. Late answers between nodes, which the checker knows as cuts, excuse two things alone: a check
-/// that timed out may be counted twice, towards refusing, so that less fits than was admitted.
+/// The violations in a history. Peer timeouts, which the checker sees as cut links, excuse only a check that
+/// was counted twice and the refusals that follow from it.
 fn broken(history: &History, late: &[Fault]) -> Vec<Violation> {
     let mut told = history.clone();
     told.faults.extend_from_slice(late);
@@ -262,7 +260,7 @@ fn broken(history: &History, late: &[Fault]) -> Vec<Violation> {
     broken
 }
 
-/// Prints a row of the table, and its head before the first.
+/// Prints a row of the table, and the header before the first.
 fn row(cells: &[String; 8]) {
     static HEAD: OnceLock<()> = OnceLock::new();
     let print = |cells: [&str; 8]| {

@@ -1,4 +1,4 @@
-//! What is done to a cluster, one test for each.
+//! One test for each kind of fault.
 
 use std::{
     fs,
@@ -20,7 +20,7 @@ use crate::{
     wait::until,
 };
 
-/// How long a fault lasts that ends.
+/// The duration of a temporary fault.
 const FAULT: Duration = Duration::from_secs(5);
 
 #[test]
@@ -103,7 +103,7 @@ fn all_are_restarted_ten_times() {
         for node in (0..10).flat_map(|_round| 0..NODES) {
             run.stop(node);
             run.start_nodes(&[node]);
-            // None of those that are gone is a member still.
+            // No stopped node is still a member.
             until("one placement", 4 * FAULT, || {
                 run.cluster.settled(&run.alive)
             });
@@ -159,14 +159,14 @@ fn a_disk_is_full() {
         run.replace(4, 15, &["--volume", &volume]);
         run.start_nodes(&[4]);
         disk.fill();
-        // It comes back under a new identity, which it cannot write down.
+        // The node rejoins under a new identity, which it cannot save.
         run.pause(4, FAULT);
         run.kill(&[4]);
         run.start_nodes(&[4]);
     });
 }
 
-/// The judge is judged: what was counted is taken away behind its back.
+/// Tests the checker itself, by removing counts without recording a fault.
 #[test]
 #[ignore = "needs Docker"]
 fn lost_counts_are_found() {
@@ -208,7 +208,6 @@ impl Disk {
         self.0.path().join("data")
     }
 
-    /// Leaves no room.
     fn fill(&self) {
         let filled = fs::write(self.0.path().join("rubbish"), vec![0; 17 << 20]);
         assert!(filled.is_err(), "there is room still");

@@ -1,4 +1,4 @@
-//! `docker/compose.sidecar.yml`: three copies of a service, each with its own node, that share one limit.
+//! `docker/compose.sidecar.yml`: three replicas of a service, each with its own node, that share one limit.
 
 use std::{
     net::TcpStream,
@@ -19,22 +19,22 @@ use crate::{
     wait::{found, now, until},
 };
 
-/// Where the copies of the service are.
+/// The ports of the service's replicas.
 const PORTS: [u16; 3] = [8081, 8082, 8083];
-/// Requests a minute that all copies together serve.
+/// Requests a minute that all replicas together serve.
 const LIMIT: usize = 10;
 /// The limit's window.
 const MINUTE: Duration = Duration::from_secs(60);
-/// So much earlier than a minute after a request some of it may have left the window.
+/// A request may start to leave the window this much before a minute has passed.
 const SLICE: Duration = Duration::from_secs(6);
-/// A killed owner may take so many with it that its standby does not know: `max(1, limit / 32)`, and one on its way.
+/// The unreplicated admissions that a killed owner may lose: `max(1, limit / 32)`, plus one in flight.
 const LOST: usize = 2;
 /// Between two requests of one client.
 const PACE: Duration = Duration::from_millis(20);
-/// For how long a pair is not there.
+/// How long a replica and its node stay down.
 const GONE: Duration = Duration::from_secs(5);
 
-/// What became of one request.
+/// The result of one request.
 #[derive(Clone, Copy, Debug)]
 struct Answered {
     at: Duration,
@@ -72,7 +72,7 @@ fn three_copies_of_a_service_share_one_limit_whatever_is_killed_or_restarted() {
         let port = &PORTS[number - 1];
         until("the pair is back", UP, || is_open(port).then_some(()));
     }
-    // The first requests have left the window then: those that were killed and restarted admit as many again.
+    // Once the first requests have left the window, the restarted nodes admit the limit again.
     until("the limit is served once more", UP + MINUTE, || {
         (served(&answered.lock().unwrap()) >= LIMIT).then_some(())
     });
@@ -87,7 +87,7 @@ fn is_open(port: &u16) -> bool {
     TcpStream::connect(("127.0.0.1", *port)).is_ok()
 }
 
-/// One client: it turns to another copy when its own does not answer.
+/// Runs one client, which fails over to another replica if its own does not respond.
 fn ask(first: usize, is_over: &AtomicBool, answered: &Mutex<Vec<Answered>>) {
     let begun = now();
     let mut copies = PORTS.map(|port| Asker::at(url(port), ""));
@@ -144,7 +144,7 @@ fn judge(answered: &[Answered]) {
         p99(true),
         p99(false)
     ));
-    // The minute before is full; each that ends since has room for as many again, and begins to have it a slice earlier.
+    // The previous minute is full. Each further minute admits the limit again, up to one slice early.
     let minutes = usize::try_from((length + SLICE).as_secs() / 60).unwrap();
     assert!(served <= LIMIT * minutes + LOST, "{served} in {length:?}");
 }

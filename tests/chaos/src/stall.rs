@@ -1,7 +1,7 @@
-//! For how long this machine lets programs stand still.
+//! Measures the host's scheduling stalls.
 //!
-//! A host may take each CPU away on its own, for a tenth of a second and more. So one thread sleeps on each, and looks how
-//! late it wakes.
+//! A hypervisor can stall each CPU separately, for 100 ms or more. One thread therefore sleeps on each CPU
+//! and measures how late it wakes.
 
 use std::{
     sync::{
@@ -16,10 +16,10 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::wait::now;
 
-/// How often is looked.
+/// The sampling interval.
 pub(crate) const BEAT: Duration = Duration::from_millis(5);
 
-/// The longest standstill so far.
+/// The longest stall so far.
 #[derive(Debug, Default)]
 pub(crate) struct Stall {
     micros: AtomicU64,
@@ -27,7 +27,6 @@ pub(crate) struct Stall {
 }
 
 impl Stall {
-    /// Begins to look on all CPUs.
     pub(crate) fn start() -> Arc<Self> {
         let stall = Arc::<Self>::default();
         let all = sched_getaffinity(None).unwrap();
@@ -50,19 +49,17 @@ impl Stall {
         }
     }
 
-    /// Something that was to last for [`BEAT`] lasted so long.
+    /// Records the actual duration of a sleep of [`BEAT`].
     pub(crate) fn note(&self, lasted: Duration) {
         let late = lasted.saturating_sub(BEAT).as_micros();
         self.micros
             .fetch_max(u64::try_from(late).unwrap(), Ordering::Relaxed);
     }
 
-    /// How long it was.
     pub(crate) fn longest(&self) -> Duration {
         Duration::from_micros(self.micros.load(Ordering::Relaxed))
     }
 
-    /// Looks no more.
     pub(crate) fn end(&self) {
         self.is_over.store(true, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! `docker stop` of a node that is asked just then: it exits with 0, and no client sees an error.
+//! `docker stop` of a node under load: it exits with 0, and no client sees an error.
 
 use std::{
     sync::{
@@ -20,7 +20,7 @@ use crate::{
 };
 
 const CLIENTS: usize = 16;
-/// Checks that are asked before the node is stopped, and behind that.
+/// The number of checks before the stop, and again after it.
 const ENOUGH: u64 = 2_000;
 /// Units an hour: all are admitted.
 const LIMIT: u64 = 1_000_000;
@@ -30,7 +30,7 @@ const LIMIT: u64 = 1_000_000;
 fn a_node_that_is_stopped_under_load_answers_all_that_it_took() {
     let engine = Engine::acquire();
     let cluster = Cluster::start(engine, LIMIT);
-    // By their own addresses: a published port is open though nobody listens behind it.
+    // Use the containers' addresses, because a published port accepts connections even if the node is down.
     let addresses = cluster.nodes.iter().map(|node| node.address);
     let urls: Vec<_> = addresses
         .map(|address| format!("http://{address}:7600"))
@@ -72,7 +72,7 @@ fn a_node_that_is_stopped_under_load_answers_all_that_it_took() {
     assert!(errors.is_empty(), "{errors:#?}");
 }
 
-/// One client, which turns to the next node when its own takes no connection any more. What went wrong.
+/// Runs one client, which moves to the next node if its own refuses connections. Returns its errors.
 fn ask(client: usize, urls: &[String], is_over: &AtomicBool, asked: &AtomicU64) -> Vec<String> {
     let mut nodes: Vec<_> = urls.iter().map(|url| Asker::at(url.clone(), "")).collect();
     let number = client % nodes.len();

@@ -1,8 +1,7 @@
-//! Checks that nodes did not answer each other in time, as their metrics tell.
+//! Records timeouts between nodes, from their metrics.
 //!
-//! On a busy machine a node may get its CPU too late for another's check, which then is decided elsewhere: the check
-//! may be counted twice, towards refusing. The checker is told of these moments so that it can tell this from counts
-//! that nobody asked for.
+//! On a busy host, an owner may respond too late, so the check fails over and may be counted twice. The
+//! checker needs these intervals to distinguish that from wrong counts.
 
 use std::{
     collections::BTreeMap,
@@ -19,12 +18,11 @@ use tollgate_sim::history::Fault;
 
 use crate::{cluster::Cluster, node::Asker, wait::found};
 
-/// How much earlier a check may have been asked than its timeout was seen.
+/// The longest time from sending a check to seeing its timeout in the metrics.
 const BEFORE: Duration = Duration::from_millis(200);
-/// What the metric's lines begin with.
 const TIMEOUTS: &str = "tollgate_peer_timeouts_total{peer=\"";
 
-/// Looks at the nodes of a cluster until it is ended.
+/// Polls the metrics of all nodes.
 #[derive(Debug)]
 pub(crate) struct Watch {
     is_over: Arc<AtomicBool>,
@@ -32,7 +30,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Begins to look; instants are told since `begun`.
+    /// Starts polling. Times are relative to `begun`.
     pub(crate) fn start(cluster: &Cluster, begun: Instant) -> Self {
         let nodes = cluster.nodes.iter().enumerate();
         let nodes = nodes.map(|(number, node)| (node.name.clone(), cluster.asker(number)));
@@ -63,14 +61,14 @@ impl Watch {
         Self { is_over, thread }
     }
 
-    /// When answers of one node to another were late.
+    /// Stops polling, and returns the intervals with timeouts.
     pub(crate) fn end(self) -> Vec<Fault> {
         self.is_over.store(true, Ordering::SeqCst);
         self.thread.join().unwrap()
     }
 }
 
-/// Tells of each peer of a node that has let more checks time out than `before`.
+/// Reports each peer whose timeout count has changed since `before`.
 fn look(
     (name, asker): (&str, &mut Asker),
     before: &mut BTreeMap<(String, String), u64>,

@@ -5,16 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often a condition is looked at.
 const GLANCE: Duration = Duration::from_millis(50);
 
-/// What time it is.
 #[expect(clippy::disallowed_methods, reason = "real clusters live in real time")]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-/// Waits until `look` finds something, and tells it; `None` after `within`.
+/// Polls `look` until it returns a value, or returns `None` after `within`.
 #[expect(
     clippy::disallowed_methods,
     reason = "between two looks at a condition"
@@ -32,7 +30,7 @@ pub(crate) fn found<T>(within: Duration, mut look: impl FnMut() -> Option<T>) ->
     }
 }
 
-/// The same, where it must be found.
+/// Polls `look` until it returns a value.
 ///
 /// # Panics
 /// After `within`, naming what was waited for.

@@ -1,4 +1,4 @@
-//! What is counted and what is answered, through `/json`.
+//! Counts and responses, through `/json`.
 
 use http::Method;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! `tollgate dev`, started and ended.
+//! Starts and stops a `tollgate dev` cluster.
 
 use std::{
     fs,
@@ -20,18 +20,16 @@ use super::{
     wait::until,
 };
 
-/// How long a cluster may take to start: machines that test are busy.
+/// Allows for a busy host.
 const START_DEADLINE: Duration = Duration::from_secs(120);
-/// How long a cluster may take to end: each node has ten seconds.
+/// Each node has ten seconds to stop.
 const END_DEADLINE: Duration = Duration::from_secs(20);
 
-/// How long a node may take to end.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How long a line may take into the log.
+/// The timeout for a line to appear in the log.
 const LOG_DEADLINE: Duration = Duration::from_secs(60);
 
-/// How a cluster is started.
 #[derive(Debug)]
 pub(crate) struct DevOptions<'a> {
     pub(crate) nodes: u16,
@@ -40,7 +38,7 @@ pub(crate) struct DevOptions<'a> {
     pub(crate) more: &'a [&'a str],
 }
 
-/// Deadlines so long that no check of a busy machine misses them.
+/// Deadlines that no check misses, even on a busy host.
 pub(crate) const PATIENT: [&str; 4] = ["--check-deadline", "5s", "--forward-timeout", "4s"];
 
 /// A running development cluster.
@@ -57,7 +55,7 @@ pub(crate) struct Dev {
     _machine: Machine,
 }
 
-/// Who has the machine: a test that measures how nodes get on with each other cannot share it.
+/// Timing-sensitive tests take the write lock, so that no other cluster runs beside theirs.
 static MACHINE: RwLock<()> = RwLock::new(());
 
 #[derive(Debug)]
@@ -67,7 +65,7 @@ enum Machine {
     Alone(RwLockWriteGuard<'static, ()>),
 }
 
-/// A node, as `dev` tells of it; its name is `n1`, `n2` and so on.
+/// A node as `dev` reports it. Nodes are named `n1`, `n2` and so on.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct DevNode {
     pub(crate) pid: u32,
@@ -94,7 +92,7 @@ impl Dev {
         Self::start_on(Machine::Shared(machine), tollgate(), options)
     }
 
-    /// The same when no other test has a cluster; none starts one until this one has ended.
+    /// Starts a cluster once no other is running, and blocks others until it ends.
     pub(crate) fn start_alone(options: &DevOptions<'_>) -> Self {
         let machine = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
         Self::start_on(Machine::Alone(machine), tollgate(), options)
@@ -145,7 +143,7 @@ impl Dev {
         self.child.id()
     }
 
-    /// A connection to the node of that number, from 0.
+    /// Connects to a node. Numbers start at 0.
     pub(crate) fn node(&self, number: usize) -> Node {
         Node::new(&self.nodes[number].http)
     }
@@ -156,12 +154,11 @@ impl Dev {
         urls.join(",")
     }
 
-    /// What the node of that number, from 0, has logged.
     pub(crate) fn log(&self, number: usize) -> String {
         fs::read_to_string(self.nodes[number].config.with_extension("log")).unwrap()
     }
 
-    /// Waits until the log of the node of that number has so many lines with these words; what it has then.
+    /// Waits until enough lines of a node's log contain these words, and returns the log.
     pub(crate) fn until_logged(&self, number: usize, words: &str, times: usize) -> String {
         until(words, LOG_DEADLINE, || {
             let log = self.log(number);
@@ -169,14 +166,14 @@ impl Dev {
         })
     }
 
-    /// Starts a node again that has ended; its log goes on.
+    /// Restarts a stopped node, and appends to its log.
     pub(crate) fn restart(&mut self, number: usize) {
         let path = self.nodes[number].config.with_extension("log");
         let log = fs::OpenOptions::new().append(true).open(path).unwrap();
         self.restart_to(number, log);
     }
 
-    /// The same with another log.
+    /// Restarts a stopped node with another log destination.
     pub(crate) fn restart_to(&mut self, number: usize, log: impl Into<Stdio>) {
         let node = &mut self.nodes[number];
         let child = Command::new(&self.program)
@@ -190,7 +187,7 @@ impl Dev {
         self.restarted.push(child);
     }
 
-    /// Ends a node as a supervisor does. Tells the exit code of one that was started again.
+    /// Stops a node gracefully. Returns its exit code if the test had restarted it.
     pub(crate) fn stop(&mut self, number: usize) -> Option<i32> {
         let node = &self.nodes[number];
         send_signal(node.pid, Signal::Terminate);
@@ -203,7 +200,7 @@ impl Dev {
         }
     }
 
-    /// Waits until the node of that number sees the cluster so.
+    /// Waits until a node's view of the cluster meets a condition.
     pub(crate) fn until_seen(
         &self,
         number: usize,
@@ -217,17 +214,17 @@ impl Dev {
         });
     }
 
-    /// Ends the cluster as Ctrl-C does, and tells the exit code.
+    /// Stops the cluster as Ctrl-C does, and returns the exit code.
     pub(crate) fn end(mut self) -> Option<i32> {
         send_signal(self.child.id(), Signal::Terminate);
         let status = until("dev ends", END_DEADLINE, || self.child.try_wait().unwrap());
-        // Whoever ends it looks at what it has left.
+        // Skip the cleanup, so that the caller can inspect what is left.
         self.folder = PathBuf::new();
         status.code()
     }
 }
 
-/// The most lines of each node's log that a test that fails shows.
+/// The number of log lines per node that a failing test prints.
 const LINES: usize = 20;
 
 impl Dev {
@@ -268,7 +265,7 @@ impl Drop for Dev {
     }
 }
 
-/// Whether the process still is that node: process ids are used again. One that ends has its ports to the last.
+/// Whether the process id, which may be reused, still belongs to the node. An exiting node still holds its ports.
 pub(crate) fn is_node(node: &DevNode) -> bool {
     let process = Path::new("/proc").join(node.pid.to_string());
     let Ok(line) = fs::read(process.join("cmdline")) else {
@@ -281,7 +278,7 @@ pub(crate) fn is_node(node: &DevNode) -> bool {
     String::from_utf8_lossy(&line).contains(&config)
 }
 
-/// Whether all threads of a process are over, which may be there until its parent looks.
+/// Whether all threads of a process have exited. It may remain as a zombie.
 fn has_ended(process: &Path) -> bool {
     let threads = fs::read_dir(process.join("task")).map_or(0, Iterator::count);
     let stat = fs::read_to_string(process.join("stat")).unwrap_or_default();
@@ -289,7 +286,7 @@ fn has_ended(process: &Path) -> bool {
     threads == 0 || (threads == 1 && state.starts_with('Z')) || stat.is_empty()
 }
 
-/// The first line of a child's output, read on a thread of its own so that the wait has an end.
+/// The first line of a child's output, read on a thread of its own so that the wait can time out.
 fn first_line(child: &mut Child) -> String {
     let out = child.stdout.take().unwrap();
     let (send, lines) = mpsc::channel();

@@ -1,4 +1,4 @@
-//! One node's HTTP interface, called from a plain thread.
+//! A blocking client for one node's HTTP API.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ pub(crate) struct Node {
     connection: Connection,
 }
 
-/// What a call came to.
+/// An HTTP response.
 #[derive(Debug)]
 pub(crate) struct Answered {
     pub(crate) status: StatusCode,
@@ -45,7 +45,6 @@ impl ClusterSeen {
 }
 
 impl Answered {
-    /// Whether the check was admitted.
     pub(crate) fn is_allowed(&self) -> bool {
         self.body["allowed"]
             .as_bool()
@@ -57,7 +56,7 @@ impl Answered {
         &self.body["limits"][0]
     }
 
-    /// Whether any limit of the answer was decided without all counts.
+    /// Whether any limit of the response is degraded.
     pub(crate) fn is_degraded(&self) -> bool {
         let limits = self.body["limits"].as_array();
         limits.is_some_and(|limits| limits.iter().any(|limit| limit["degraded"] == true))
@@ -75,7 +74,6 @@ impl Node {
         }
     }
 
-    /// Makes one call.
     pub(crate) fn call(&mut self, call: Call<'_>) -> Result<Answered, CallError> {
         let start: Instant = now();
         let Answer {
@@ -96,7 +94,7 @@ impl Node {
         self.call(Call::read(path))
     }
 
-    /// The number of a metric without labels, or with those that the name ends in.
+    /// The value of a metric. `name` includes its labels, if any.
     pub(crate) fn metric(&mut self, name: &str) -> u64 {
         let text = self.get("/metrics").unwrap().text;
         let mut values = text.lines().filter_map(|line| line.strip_prefix(name));
@@ -117,13 +115,13 @@ impl Node {
         })
     }
 
-    /// Asks one check of the policy `default` for one client.
+    /// Sends one check of the policy `default` for one client.
     pub(crate) fn check(&mut self, ip: &str) -> Result<Answered, CallError> {
         let body = json!({ "attributes": { "ip": ip } });
         self.post("/v1/check", body.to_string())
     }
 
-    /// The cluster as the node sees it; `None` if it does not say.
+    /// The cluster as the node sees it; `None` if it does not respond.
     pub(crate) fn cluster(&mut self) -> Option<ClusterSeen> {
         let answer = self.get("/v1/cluster").ok()?;
         let members = answer.body["members"].as_array()?;

@@ -1,8 +1,7 @@
-//! Signals to processes, and what they use.
+//! Sends signals to processes, and reads their memory use.
 
 use std::{fs, process::Command};
 
-/// A signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Signal {
     Kill,
@@ -13,12 +12,11 @@ pub(crate) enum Signal {
     User1,
 }
 
-/// Sends a signal to one process.
 pub(crate) fn send_signal(process_id: u32, signal: Signal) {
     assert!(try_signal(process_id, signal), "{signal:?} to {process_id}");
 }
 
-/// The same, to one that may have ended by now. Returns whether it was there.
+/// Signals a process that may have exited. Returns whether it existed.
 pub(crate) fn try_signal(process_id: u32, signal: Signal) -> bool {
     let name = match signal {
         Signal::Kill => "-KILL",
@@ -33,12 +31,11 @@ pub(crate) fn try_signal(process_id: u32, signal: Signal) -> bool {
     kill.status().unwrap().success()
 }
 
-/// The resident memory of a process; `None` where the system does not tell.
+/// The resident memory of a process; `None` if the system does not report it.
 pub(crate) fn resident_bytes(process_id: u32) -> Option<u64> {
     status_bytes(process_id, "VmRSS:")
 }
 
-/// The most resident memory that a process has had.
 pub(crate) fn peak_resident_bytes(process_id: u32) -> Option<u64> {
     status_bytes(process_id, "VmHWM:")
 }

@@ -5,10 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often a condition is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What time it is.
 #[expect(
     clippy::disallowed_methods,
     reason = "tests of real processes measure real time"
@@ -17,7 +15,7 @@ pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-/// Waits until `look` finds something, and tells it.
+/// Polls `look` until it returns a value.
 ///
 /// # Panics
 /// After `within`, naming what was waited for.

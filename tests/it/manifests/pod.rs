@@ -1,5 +1,4 @@
-//! A pod of the manifests, on this machine: its volumes as folders below a temporary one, its commands as
-//! processes.
+//! Runs a pod of the manifests locally, with temporary directories as volumes and processes as containers.
 
 use std::{
     fs,
@@ -173,7 +172,7 @@ impl Pod {
     }
 }
 
-/// Puts free ports in the place of those that are free in any pod; tells that of HTTP.
+/// Replaces the pod's fixed ports with free ones, and returns the HTTP port.
 fn free_port(node_file: &Path) -> u16 {
     let http = TcpListener::bind("127.0.0.1:0")
         .unwrap()
@@ -215,12 +214,12 @@ pub(super) fn issue_by_hand(root: &Path, node: &str) {
     fs::rename(out.join(format!("{node}.key")), out.join("tls.key")).unwrap();
 }
 
-/// A path of the pod, below a folder.
+/// Maps a path in the pod to one under `root`.
 fn below(root: &Path, path: &str) -> PathBuf {
     root.join(path.trim_start_matches('/'))
 }
 
-/// A text whose paths lead below a folder.
+/// Rewrites the pod's paths in a text to lie under `root`.
 fn moved(root: &Path, text: &str) -> String {
     let root = root.display();
     PLACES.iter().fold(text.to_owned(), |text, place| {

@@ -1,10 +1,10 @@
-//! Whatever a file says, it is taken or told what is wrong with it.
+//! Any policy file is either accepted or rejected with an error.
 
 use proptest::prelude::*;
 
 use super::parse;
 
-/// Values that some field takes, and some that none does.
+/// Values that are valid for some field, and some that never are.
 const VALUES: [&str; 32] = [
     "0",
     "1",

@@ -1,4 +1,4 @@
-//! What is written is what a check meets.
+//! A policy file's settings reach the rules that checks use.
 
 use tollgate::config::PolicyFile;
 use tollgate_api::{Family, HeaderFamilies};
@@ -26,7 +26,7 @@ fn limit(file: &PolicyFile) -> &Limit {
     &policy(file).limits()[0]
 }
 
-/// The rule that such attributes meet.
+/// The rule that applies to these attributes.
 fn rule(lines: &str, pairs: &[(&str, &str)]) -> Option<Rule> {
     limit(&taken(&format!("{HEAD}{lines}\n"))).rule_of(&attributes(pairs))
 }

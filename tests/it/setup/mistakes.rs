@@ -1,4 +1,4 @@
-//! `status` names the cause and the cure of each mistake, and no node admits unmarked beyond a limit.
+//! `status` names the cause and the fix of each mistake, and no node admits unmarked beyond a limit.
 
 use std::process::Command;
 

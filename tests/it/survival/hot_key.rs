@@ -1,4 +1,4 @@
-//! A key that is flooded at a node that does not own it costs its owner, and the other keys, next to nothing.
+//! Flooding a key through another node barely affects its owner or other keys.
 
 use std::{
     collections::BTreeMap,
@@ -16,24 +16,23 @@ use super::{cluster, owner_of};
 use crate::harness::{Dev, Load, Node, now, until};
 
 const LIMIT: u64 = 100;
-/// How often the hot key is asked, each second.
+/// Checks of the hot key per second.
 const FLOOD: u32 = 9_000;
-/// How long.
 const SECONDS: u32 = 6;
 /// Checks a second of other keys.
 const OTHERS: u64 = 100;
-/// Forwards of the hot key that are a few: one for each second that its denial is known, the hundred that were
-/// admitted, and what was under way when the first denial came.
+/// The bound on forwarded checks: the hundred admissions, those in flight at the first refusal, and one for
+/// each second in the negative cache.
 const FEW: u64 = LIMIT + 300;
 
-/// What a node counts under a name and labels.
+/// The value of the series with this name and labels.
 fn metric(node: &mut Node, line: &str) -> u64 {
     let text = node.get("/metrics").unwrap().text;
     let value = text.lines().find_map(|one| one.strip_prefix(line));
     value.map_or(0, |value| value.trim().parse().unwrap())
 }
 
-/// A client of the node of that number over QUIC.
+/// Connects a QUIC client to a node.
 async fn client(cluster: &Dev, number: usize) -> Client {
     let read = |name: &str| std::fs::read(cluster.folder.join(name)).unwrap();
     let trust = Trust::from_pem(&read("authority.pem")).unwrap();
@@ -41,19 +40,19 @@ async fn client(cluster: &Dev, number: usize) -> Client {
     let mut config = ClientConfig::new("dev", vec![address], trust);
     let credentials = Credentials::from_pem(&read("client.pem"), &read("client.key"));
     config.credentials = Some(credentials.unwrap());
-    // Where the whole machine stands still for a moment, what was under way runs out of a usual deadline.
+    // A brief stall of the host would exceed the default deadline.
     config.deadline = Duration::from_secs(2);
     let client = Client::start(config).unwrap();
     client.connected(Duration::from_secs(5)).await.unwrap();
     client
 }
 
-/// What the flood came to.
+/// The result of the flood.
 #[derive(Debug, Default)]
 struct Flood {
     asked: AtomicU64,
     admitted: AtomicU64,
-    /// Why there was no answer, and how often.
+    /// The number of failed checks, by error.
     failed: Mutex<BTreeMap<String, u64>>,
     is_over: AtomicBool,
 }
@@ -132,7 +131,7 @@ fn a_flooded_key_is_refused_where_it_is_asked() {
     let took = started.elapsed();
     let totals = load.finish();
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    // Of the other keys some were the owner's, too.
+    // The owner also owns some of the other keys.
     let others_there = totals
         .keys
         .keys()

@@ -10,8 +10,7 @@ const LIMIT: u64 = 40;
 /// Checks a second.
 const RATE: u64 = 400;
 const CLIENTS: u64 = 240;
-/// The deadline of a check: no check waits longer. Of all to the millisecond that is tested in virtual time (`in_time`
-/// and `survival` of the simulator): here a node may get a processor late that other tests are using.
+/// The check deadline. The simulator tests it to the millisecond; here, other tests compete for the CPU.
 const DEADLINE: Duration = Duration::from_millis(50);
 /// No check takes longer, however busy the machine is.
 const ALL_WITHIN: Duration = Duration::from_secs(1);
@@ -52,7 +51,7 @@ fn a_node_that_joins_under_load_takes_keys_with_their_counts() {
         .count();
     let degraded = sent.iter().filter(|one| one.is_degraded()).count();
     let slowest = totals.quantile(1000);
-    // As far as the machine ran the nodes.
+    // Excludes the host's scheduling stalls.
     let mut took: Vec<_> = sent.iter().map(|one| stalls.took_without(one)).collect();
     took.sort_unstable();
     let in_time = took.partition_point(|took| *took <= DEADLINE);
@@ -69,7 +68,7 @@ fn a_node_that_joins_under_load_takes_keys_with_their_counts() {
     assert!((20..=64).contains(&moved), "{moved} of {CLIENTS} moved");
     totals.assert_all_decided();
     for (client, tally) in &totals.keys {
-        // Where a busy machine made a node answer without the owner, its share of P2.
+        // On a busy host some checks fail over, which P2 allows for.
         assert!(
             tally.admitted <= LIMIT + tally.without_owner,
             "{client}: {tally:?}"

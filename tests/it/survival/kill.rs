@@ -6,11 +6,11 @@ use super::{cluster, owner_of, used};
 use crate::harness::{Load, Sent, Signal, now, send_signal};
 
 const LIMIT: u64 = 1000;
-/// What is used when the owner is killed.
+/// The units used when the owner is killed.
 const USED: u64 = 900;
-/// Units that may be unsent: a thirty-second of the limit.
+/// The units that may be unreplicated.
 const UNSENT: u64 = LIMIT / 32;
-/// How long a charge waits at most until it is sent.
+/// The maximum replication delay.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Checks a second.
 const RATE: u64 = 150;

@@ -1,4 +1,4 @@
-//! P6: the node that is left when the other goes is the owner of all, and never alone by mistake.
+//! P6: when one of two nodes leaves, the other stays ready and keeps every count.
 
 use std::time::Duration;
 

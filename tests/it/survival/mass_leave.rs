@@ -1,4 +1,4 @@
-//! P6 where all nodes but one leave in the same moment, under load on the one that stays.
+//! P6: all nodes but one leave at once, while the remaining node is under load.
 
 use std::time::Duration;
 

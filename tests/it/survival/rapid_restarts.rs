@@ -1,4 +1,4 @@
-//! P6 where nobody waits: two nodes restarted in turn, each as soon as the other says that it is ready.
+//! P6: two nodes restart alternately, each as soon as the other is ready.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ const RATE: u64 = 400;
 const CLIENTS: u64 = 20;
 /// Restarts of each node.
 const ROUNDS: usize = 2;
-/// A node leaves within this.
+/// The timeout for a node to leave.
 const LEAVE: Duration = Duration::from_secs(12);
 
 #[test]
@@ -37,7 +37,7 @@ fn two_nodes_restarted_in_turn_without_a_pause_keep_all_counts() {
     }
 }
 
-/// Ends a node, starts it again, and waits just until it says that it is ready.
+/// Restarts a node, and returns as soon as it reports ready.
 fn restart(cluster: &mut Dev, number: usize) {
     let node = cluster.nodes[number].clone();
     let start = now();

@@ -12,9 +12,9 @@ const NODES: usize = 5;
 const LIMIT: u64 = 200;
 /// Checks a second.
 const RATE: u64 = 500;
-/// Clients with more demand than their limit; others ask once in a while.
+/// Clients that exceed their limit. The others send only occasional checks.
 const BUSY: u64 = 20;
-/// A node leaves within this.
+/// The timeout for a node to leave.
 const LEAVE: Duration = Duration::from_secs(12);
 
 #[test]
@@ -74,7 +74,7 @@ fn a_rolling_restart_of_all_nodes_keeps_all_counts() {
     assert!(share < 0.01, "{degraded} of {} are degraded", sent.len());
 }
 
-/// Tells how many answers were degraded, when and by whom.
+/// Prints the number, times and nodes of the degraded responses.
 fn tell(sent: &[Sent], events: &[(Instant, &str)]) {
     for pair in events.windows(2) {
         let [(from, what), (until, _)] = pair else {

@@ -1,8 +1,8 @@
-//! Nothing leaks: under steady load, with a node killed each minute, memory and open files of the others stay as
-//! they are, and no count or permit is left when all have ended.
+//! Nothing leaks under steady load while one node is killed every minute. The other nodes' memory and open files stay
+//! level, and no count or permit remains at the end.
 //!
-//! A minute in each run of the tests; `SOAK_MINUTES=10 SOAK_RATE=10000 cargo test --test it soak -- --nocapture` is a
-//! long one with half of what two cores answer, clients and all.
+//! The default run takes a minute. `SOAK_MINUTES=10 SOAK_RATE=10000 cargo test --test it soak -- --nocapture`
+//! runs longer, at half the capacity of two cores.
 
 use std::{
     collections::VecDeque,
@@ -24,12 +24,12 @@ use crate::harness::{
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Checks a second, unless `SOAK_RATE` says another number.
+/// Checks a second, unless `SOAK_RATE` is set.
 const RATE: u32 = 1_000;
-/// Who asks in turn: their windows pass, and so do their counters.
+/// The load cycles through this many clients, so their counters keep expiring.
 const CLIENTS: u32 = 20_000;
 const WINDOW: &str = "5s";
-/// Permits beside: so many for each key, until they are released or so old.
+/// A concurrency limit that runs alongside the rate limit.
 const PERMITS: &str = r#"
 [[limit]]
 policy = "jobs"
@@ -42,18 +42,18 @@ ttl = "5s"
 const JOBS: usize = 500;
 /// Permits that one client holds at once.
 const HELD: usize = 50;
-/// One of so many is never released: its time ends it.
+/// One in this many permits is left to expire.
 const FORGOTTEN: usize = 4;
-/// Of each minute: when a node is killed, and when it is started again.
+/// When, within each minute, the node is killed and restarted.
 const KILLED: Duration = Duration::from_secs(8);
 const BACK: Duration = Duration::from_secs(14);
-/// The last third of the time may take so many percent more than the middle one, and pages of a start.
+/// The percentage by which memory may grow from the middle third of the run to the last, beyond a fixed allowance.
 const MORE: u64 = 5;
 const PAGES: u64 = 1 << 20;
-/// Files that may be open for a moment: a connection that is replaced, a file that is watched.
+/// The allowance for briefly open files, such as a replaced connection or a watched file.
 const FILES: usize = 8;
 
-/// What one node uses.
+/// One node's resource use.
 #[derive(Clone, Copy, Debug)]
 struct Use {
     bytes: u64,
@@ -69,7 +69,7 @@ fn memory_and_open_files_stay_as_they_are() {
         policies: &(per_ip(1_000, WINDOW) + PERMITS),
         more: &[],
     });
-    // The third node is the one that is killed: clients turn to the others.
+    // Clients avoid the third node, which is the one that is killed.
     let urls = [0, 1].map(|node: usize| cluster.nodes[node].http.clone());
     let loads = urls
         .each_ref()
@@ -87,7 +87,7 @@ fn memory_and_open_files_stay_as_they_are() {
     }
     for load in loads {
         let output = load.wait_with_output().unwrap();
-        // It ends at the first answer that is no decision, and at a connection that is closed.
+        // The load fails on a closed connection, or on a response that is not a decision.
         assert!(output.status.success(), "{output:?}");
         let found: Value = serde_json::from_slice(&output.stdout).unwrap();
         println!("soak: {found}");
@@ -153,7 +153,7 @@ fn start_bench(url: &str, rate: u32, minutes: u32) -> Child {
     bench.stdout(Stdio::piped()).spawn().unwrap()
 }
 
-/// A client that takes permits and gives most of them back.
+/// A client that acquires permits and releases most of them.
 struct Jobs {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<usize>,
@@ -185,14 +185,14 @@ impl Jobs {
         Self { stop, thread }
     }
 
-    /// Returns how many it took.
+    /// Returns the number of permits acquired.
     fn end(self) -> usize {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap()
     }
 }
 
-/// Keeps the pace of the jobs: a hundred a second.
+/// Paces the jobs at a hundred a second.
 #[expect(
     clippy::disallowed_methods,
     reason = "the pace of a load is no wait for a condition"
@@ -210,7 +210,7 @@ fn setting(name: &str, otherwise: u32) -> u32 {
     told.map_or(otherwise, |told| told.parse().unwrap())
 }
 
-/// Notes what the first two nodes use, a few times a second, until a time since the start.
+/// Samples the resource use of the first two nodes a few times a second.
 fn watch(
     cluster: &Dev,
     (begun, end): (std::time::Instant, Duration),

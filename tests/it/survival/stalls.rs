@@ -1,7 +1,6 @@
-//! Notices when the machine itself is late: its processors are taken by others, or stand still.
+//! Detects the host's scheduling stalls, so that tests can subtract them from latencies.
 //!
-//! What a check takes is the nodes' affair only as far as the machine runs them. Threads that sleep for a
-//! millisecond again and again tell when it did not.
+//! Threads repeatedly sleep for a millisecond, and record when they wake late.
 
 use std::{
     sync::{
@@ -14,20 +13,19 @@ use std::{
 
 use crate::harness::{Sent, now};
 
-/// Threads that look: enough that each processor has one mostly.
+/// Enough threads that each CPU usually has one.
 const WATCHERS: usize = 6;
 const BEAT: Duration = Duration::from_millis(1);
-/// A thread that woke so much too late was not run.
+/// Waking this late counts as a stall.
 const LATE: Duration = Duration::from_micros(500);
 
-/// Watches until it is ended.
 #[derive(Debug)]
 pub(super) struct StallWatch {
     stop: Arc<AtomicBool>,
     watchers: Vec<JoinHandle<Vec<Stall>>>,
 }
 
-/// A time in which a thread was due and not run.
+/// An interval in which a runnable thread did not run.
 type Stall = (Instant, Instant);
 
 impl StallWatch {
@@ -43,7 +41,7 @@ impl StallWatch {
         }
     }
 
-    /// Ends the watch and tells of all times in which the machine was late, in their order and apart.
+    /// Stops watching, and returns the stalls as sorted, disjoint intervals.
     pub(super) fn end(mut self) -> Stalls {
         self.stop.store(true, Ordering::Relaxed);
         let each = self.watchers.drain(..).flat_map(|one| one.join().unwrap());
@@ -83,12 +81,11 @@ fn watch(stop: &AtomicBool) -> Vec<Stall> {
     stalls
 }
 
-/// When the machine was late.
 #[derive(Debug)]
 pub(super) struct Stalls(Vec<Stall>);
 
 impl Stalls {
-    /// What a check took but for the time in which the machine was late.
+    /// A check's latency, excluding stalls.
     pub(super) fn took_without(&self, sent: &Sent) -> Duration {
         let (from, to) = (sent.at, sent.at + sent.took);
         let first = self.0.partition_point(|(_, until)| *until <= from);
@@ -97,7 +94,6 @@ impl Stalls {
         sent.took.saturating_sub(late.sum())
     }
 
-    /// All of it together.
     pub(super) fn sum(&self) -> Duration {
         self.0.iter().map(|(since, until)| *until - *since).sum()
     }

@@ -1,4 +1,4 @@
-//! P2: a node that has just started asks the owners of keys, and lets nobody use a limit again.
+//! P2: a newly started node forwards checks to their owners, so an exhausted limit stays exhausted.
 
 use std::time::Duration;
 

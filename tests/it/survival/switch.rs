@@ -1,4 +1,4 @@
-//! Switches hold everywhere within a second, and for nodes that join later.
+//! Switches reach every node within a second, and also nodes that join later.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::{cluster, until_settled};
 use crate::harness::{Dev, Node, Signal, is_node, now, send_signal, until};
 
 const CLIENT: &str = "192.0.2.9";
-/// In force everywhere within this.
+/// The time within which a switch reaches every node.
 const WITHIN: Duration = Duration::from_secs(1);
 
 fn throw(node: &mut Node, name: &str, on: bool) {
@@ -24,7 +24,7 @@ fn throw(node: &mut Node, name: &str, on: bool) {
     assert_eq!(answer.status, 200, "{}", answer.text);
 }
 
-/// Waits until each node answers so.
+/// Waits until every node's response meets a condition.
 fn until_all(cluster: &Dev, numbers: std::ops::Range<usize>, admits: bool, by: &str) {
     let thrown = now();
     for number in numbers {
@@ -62,7 +62,7 @@ fn a_kill_switch_at_one_node_holds_at_all_and_at_those_that_join() {
     until_all(&cluster, 4..5, true, "switch");
     let seen = cluster.node(4).get("/v1/cluster").unwrap();
     assert_eq!(seen.body["switches"]["kill"], true, "{}", seen.text);
-    // Off again, at the one that joined.
+    // Turn it off through the new node.
     throw(&mut cluster.node(4), "kill", false);
     let thrown = now();
     for number in 0..5 {

@@ -1,4 +1,4 @@
-//! P3 at a stop: who is held back by `?wait=true` is answered, also by a node that nobody takes the keys of.
+//! P3 at shutdown: a check delayed by `?wait=true` gets its response, even if the node cannot hand off its keys.
 
 use std::{fs, thread, time::Duration};
 
@@ -16,7 +16,7 @@ algorithm = "leaky-bucket"
 limit = 60
 window = "1h"
 "#;
-/// A node leaves within this.
+/// The timeout for a node to leave.
 const LEAVE: Duration = Duration::from_secs(12);
 
 #[test]
@@ -54,7 +54,7 @@ fn who_is_held_back_is_answered_by_a_node_that_cannot_hand_over() {
     assert!(!log.contains("leaving has taken too long"), "{log}");
 }
 
-/// Starts the first node again, so that it holds answers back for as long as it may.
+/// Restarts the first node with a maximum wait of one minute.
 fn hold_for_a_minute(cluster: &mut Dev) {
     let node = cluster.nodes[0].clone();
     let text = fs::read_to_string(&node.config).unwrap();

@@ -1,7 +1,6 @@
-//! A headless Chromium that is told what to do through two pipes, by its `DevTools` protocol.
+//! Drives headless Chromium through the `DevTools` protocol, over two pipes.
 //!
-//! Messages are JSON, each ended by a zero byte. Knows nothing of the page. Invariant: each wait has an end, and no
-//! browser outlives its test.
+//! Messages are NUL-terminated JSON. Every wait has a timeout, and no browser outlives its test.
 
 use std::{
     fs::{self, File},
@@ -19,10 +18,10 @@ use tempfile::TempDir;
 
 use crate::harness::until;
 
-/// A browser on a busy machine takes its time.
+/// Allows for a busy host.
 pub(super) const SOON: Duration = Duration::from_secs(90);
 
-/// A browser with its profile in that folder, to be told more.
+/// The base command for a browser with its profile in this directory.
 fn command(program: &Path, profile: &Path) -> Command {
     let mut command = Command::new(program);
     command
@@ -35,7 +34,6 @@ fn command(program: &Path, profile: &Path) -> Command {
     command
 }
 
-/// A page that is open.
 #[derive(Debug)]
 pub(crate) struct Page {
     browser: Child,
@@ -58,7 +56,7 @@ impl Page {
         let made = Command::new("mkfifo").args(&pipes).status().unwrap();
         assert!(made.success());
         let told = command(program, &folder.path().join("profile"));
-        // The browser reads from its third file and writes to its fourth.
+        // The browser reads from file descriptor 3 and writes to 4.
         let browser = Command::new("sh")
             .args(["-c", r#"exec "$@" 3<"$ORDERS" 4>"$ANSWERS""#, "sh"])
             .arg(told.get_program())
@@ -102,7 +100,7 @@ impl Page {
         page
     }
 
-    /// What an expression comes to in the page; `None` if it fails there.
+    /// Evaluates an expression in the page; `None` if it throws.
     pub(crate) fn say(&mut self, expression: &str) -> Option<Value> {
         let said = json!({ "expression": expression, "returnByValue": true });
         let said = self.order("Runtime.evaluate", &said);
@@ -110,7 +108,7 @@ impl Page {
         (!failed).then(|| said["result"]["value"].clone())
     }
 
-    /// Waits until an expression is true in the page, which may not have begun yet.
+    /// Waits until an expression is true in the page, which may not have loaded yet.
     pub(crate) fn until(&mut self, what: &str, expression: &str) {
         until(what, SOON, || {
             (self.say(expression) == Some(json!(true))).then_some(())
