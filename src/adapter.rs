@@ -194,7 +194,7 @@ impl NodeAdapter {
         }
     }
 
-    /// Uses a certificate that this node issued. This is no reload, so a rejected file stays reported.
+    /// Uses a certificate that this node issued. This is not a reload, so a rejected file stays reported.
     pub(crate) fn renew_credentials(&self, credentials: &Credentials) {
         if self.activate(credentials) {
             info!("renewed this node's certificate");

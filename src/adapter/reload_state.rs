@@ -24,13 +24,11 @@ pub(crate) struct Reloads {
 }
 
 impl Reloads {
-    /// Records a successful reload.
     pub(crate) fn record_success(&self) {
         self.rejection.store(None);
         self.successes.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records a failed reload.
     pub(crate) fn record_failure(&self, error: &impl ToString) {
         let text = error.to_string();
         let line = text.lines().next().unwrap_or_default();

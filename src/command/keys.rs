@@ -194,7 +194,7 @@ fn list<'a>(usage: &'a Value, name: &str) -> &'a [Value] {
     usage[name].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Whether a limit of `GET /v1/usage` has something to tell about the customer, or may have.
+/// Whether a limit of `GET /v1/usage` has, or may have, usage to show for the customer.
 fn is_in_use(limit: &Value) -> bool {
     let counter = &limit["counter"];
     let is_own = limit["attributes"]

@@ -136,7 +136,7 @@ impl EnvoySource {
 
     fn parse(&self, texts: &EnvoyTexts) -> Result<EnvoyFolder, ConfigError> {
         let folder = EnvoyFolder::parse(texts, &self.settings)?;
-        // Skipping a file that is in force would lift its limits.
+        // Skipping a file that is active would lift its limits.
         let is_in_force =
             |file: &&SkippedFile| self.loaded.iter().any(|path| path.starts_with(&file.path));
         if let Some(file) = folder.skipped.iter().find(is_in_force) {

@@ -56,7 +56,7 @@ pub(super) struct Addresses {
     /// The ages of the samples with that address, and of the others.
     pub(super) top_ages_ms: Vec<u64>,
     pub(super) other_ages_ms: Vec<u64>,
-    /// A value that is no address.
+    /// A value that is not an address.
     pub(super) invalid: Option<String>,
 }
 

@@ -8,7 +8,6 @@ use http::StatusCode;
 
 use crate::token::Role;
 
-/// An endpoint of the HTTP API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     Check,
@@ -262,7 +261,6 @@ const STATUSES: [u16; 15] = [
 pub(crate) struct RequestTally([[AtomicU64; STATUSES.len()]; Endpoint::ALL.len()]);
 
 impl RequestTally {
-    /// Counts one response.
     pub(crate) fn count(&self, endpoint: Endpoint, status: StatusCode) {
         let status = status.as_u16();
         let last = STATUSES.len() - 1;

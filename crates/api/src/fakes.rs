@@ -176,7 +176,6 @@ impl FakeChecker {
         }
     }
 
-    /// Adds a limit to a policy.
     pub(crate) fn and(mut self, policy: &str, spec: LimitSpec) -> Self {
         let limit = Limit::new(policy, spec, &self.hash_key).unwrap();
         let policies = Arc::get_mut(&mut self.policies).unwrap();

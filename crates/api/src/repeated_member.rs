@@ -1,4 +1,4 @@
-//! Finds a member that a JSON object has twice. A parsed `serde_json::Value` silently keeps the last.
+//! Finds a duplicate member of a JSON object. A parsed `serde_json::Value` silently keeps the last.
 
 use std::{collections::HashSet, fmt};
 

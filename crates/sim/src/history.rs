@@ -24,8 +24,8 @@ pub struct History {
     pub rollbacks: Vec<Rollback>,
     /// The injected faults.
     pub faults: Vec<Fault>,
-    /// When a link was slowed. That is no fault, but a standby, which waits half as long for the owner
-    /// as an entry node does, may time out.
+    /// When a link was slowed. This is not a fault, but a standby, which waits half as long for the owner as
+    /// an entry node does, may time out.
     pub slowdowns: Vec<RangeInclusive<Nanos>>,
     /// Planned joins and leaves, including the start of the cluster if the run covers it.
     pub changes: Vec<MemberChange>,
@@ -171,7 +171,7 @@ pub enum Amended {
     Failure,
 }
 
-/// An entry node has begun to roll back a charge of which its client knows nothing.
+/// A rollback that an entry node started, of a charge that its client never saw.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollback {
     /// The counter.

@@ -1,4 +1,4 @@
-//! Receipts: the id of a check, which records everything needed to refund or settle it later.
+//! Encodes, seals and verifies receipts.
 //!
 //! A receipt is unpadded URL-safe Base64 of a version, the charges, and a *seal*: a MAC under the
 //! cluster's hash key. Nodes therefore store nothing per check, any node can process any receipt, and

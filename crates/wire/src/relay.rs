@@ -49,7 +49,7 @@ impl<'a> Relayed<'a> {
     /// Reads the body of a frame.
     ///
     /// # Errors
-    /// [`CodecError`]: the peer's fault.
+    /// [`CodecError`] if the packet is malformed.
     pub fn read(mut body: &'a [u8]) -> Result<Self, CodecError> {
         let (hop, hears_directly) = codec::take(&mut body)?;
         Ok(Self {

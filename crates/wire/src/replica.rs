@@ -102,7 +102,7 @@ pub fn put_order(body: &mut Vec<u8>, order: &Order) -> Result<(), CodecError> {
 /// Reads an order.
 ///
 /// # Errors
-/// [`CodecError`]: the follower's fault.
+/// [`CodecError`] if the order is malformed.
 pub fn read_order(mut body: &[u8]) -> Result<Order, CodecError> {
     let body = &mut body;
     let order = match codec::take(body)? {
@@ -156,7 +156,7 @@ pub fn put_delivery(body: &mut Vec<u8>, delivery: &Delivery) -> Result<(), Codec
 /// Reads a delivery.
 ///
 /// # Errors
-/// [`CodecError`]: the source's fault.
+/// [`CodecError`] if the delivery is malformed.
 pub fn read_delivery(mut body: &[u8]) -> Result<Delivery, CodecError> {
     let body = &mut body;
     let delivery = match codec::take(body)? {
@@ -182,7 +182,7 @@ pub fn put_exclusive(body: &mut Vec<u8>, slots: &SlotSet) -> Result<(), CodecErr
 /// Reads what [`put_exclusive`] wrote.
 ///
 /// # Errors
-/// [`CodecError`]: the source's fault.
+/// [`CodecError`] if the message is malformed.
 pub fn read_exclusive(body: &[u8]) -> Result<SlotSet, CodecError> {
     let body = body.strip_prefix(&[EXCLUSIVE_VARIANT]);
     let body = &mut body.ok_or(CodecError::Malformed)?;

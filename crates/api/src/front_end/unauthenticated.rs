@@ -115,7 +115,7 @@ impl Authentication {
         self.is_complete.load(Ordering::Acquire)
     }
 
-    /// Completes once the time to authenticate has passed in vain, and otherwise never.
+    /// Completes if the connection does not authenticate in time.
     pub(crate) async fn timed_out(&self) {
         if !self.is_complete() {
             sleep(TIMEOUT).await;

@@ -14,7 +14,6 @@ use crate::operator::Operator;
 /// The value of `old` or `new` if the node could not read it.
 pub(super) const UNKNOWN: &str = "unknown";
 
-/// One change.
 #[derive(Debug)]
 pub(super) struct Change {
     pub(super) action: Action,

@@ -13,7 +13,6 @@ use crate::operator::{
     policies::PoliciesBody, usage::UsageBody, warnings::ClusterWarningsBody,
 };
 
-/// The description of one endpoint.
 pub(super) struct Endpoint {
     pub(super) methods: &'static [NamedMethod],
     pub(super) path: &'static str,
@@ -44,7 +43,6 @@ const ANY: &[NamedMethod] = &[
     (HttpMethod::Trace, "trace"),
 ];
 
-/// The media type of plain text.
 pub(super) const PLAIN: &str = "text/plain";
 const HTML: &str = "text/html";
 

@@ -81,7 +81,7 @@ pub struct ConnectivityView {
     pub missing: Vec<NodeId>,
     /// Whether the node is not a member because its seeds refuse it or its id is in use.
     pub is_refused: bool,
-    /// Other problems, each as one sentence with its cause and cure.
+    /// Other problems, each as one sentence with its cause and fix.
     pub problems: Vec<String>,
     /// The release of each member that has announced it, this node included.
     pub versions: BTreeMap<NodeId, String>,

@@ -454,7 +454,7 @@ impl<'a> UsageBody<'a> {
         body
     }
 
-    /// Leaves of each block in all policies only that it refuses the customer, and until when.
+    /// Redacts each block of all policies, except that it refuses the customer and until when.
     pub(crate) fn redact_shared_blocks(&mut self) {
         self.blocks
             .iter_mut()

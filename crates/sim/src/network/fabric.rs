@@ -26,7 +26,6 @@ const MAX_INBOX: usize = 1 << 13;
 /// Returns true for the datagrams that the scenario drops.
 type Predicate = Box<dyn FnMut(Datagram<'_>) -> bool + Send>;
 
-/// The network's state.
 pub(super) struct Fabric {
     pub(super) links: Links,
     pub(super) predicate: Option<Predicate>,

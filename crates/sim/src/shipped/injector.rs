@@ -29,7 +29,7 @@ use crate::{
 const MIN_NODES: usize = 2;
 /// How long a rolling restart waits for the cluster to settle before it restarts the next node.
 const ROLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a series of rollouts looks whether a restart is over. Each look reads every shard of every store.
+/// How often a series of rollouts polls for the end of a restart. Each poll reads every shard of every store.
 const ROLLOUT_POLL: Duration = Duration::from_millis(100);
 /// The longest one-way delay at which replies still beat the forward timeout. A slower link is recorded as cut.
 const SHORT_DELAY: Duration = Duration::from_millis(8);
@@ -270,7 +270,7 @@ impl Injector {
         self.record_change(seat);
     }
 
-    /// Restarts each node in turn. After each start, it waits `poll` between its looks at the cluster, if that is not zero.
+    /// Restarts each node in turn, and waits for the cluster to settle. A non-zero `poll` sets the polling interval.
     async fn roll(&self, poll: Duration) {
         for seat in self.rig.entries() {
             if !self.is_possible(StepKind::Restart(seat)) {

@@ -55,7 +55,6 @@ pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> Decision {
     checked.unwrap().decision().await
 }
 
-/// The result of an action.
 pub(crate) type ActionResult = Result<Vec<AmendedLimit>, ActionError>;
 
 pub(crate) async fn act(node: &Arc<Node>, receipt: &Receipt, action: Action) -> ActionResult {
@@ -127,7 +126,6 @@ impl Cluster {
         self.read(reader, limit, value).await.unwrap().used
     }
 
-    /// Resets a counter.
     pub(crate) async fn reset(
         &self,
         node: usize,

@@ -23,7 +23,6 @@ pub(crate) const LIMIT_UNITS: u64 = 1000;
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(5);
 
-/// Nodes that know each other.
 pub(crate) struct Cluster {
     pub(crate) rig: Rig,
     pub(crate) nodes: Vec<Arc<Node>>,

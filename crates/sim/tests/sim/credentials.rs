@@ -18,7 +18,6 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 /// The name in every certificate.
 pub(crate) const SERVER_NAME: &str = "node.test";
 
-/// A CA.
 pub(crate) struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }

@@ -20,7 +20,7 @@ const LONG: Nanos = Nanos::from_millis(3_000 * 86_400_000);
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Long enough for changes to be replicated and saved, and for a sweep of the whole store.
 const REST: Duration = Duration::from_secs(12);
-/// After this long, a cluster takes a lost node for stopped.
+/// After this long, a cluster presumes that a lost node has stopped.
 const HOUR: Duration = Duration::from_secs(3_600);
 const IN_FLIGHT: usize = 200;
 
@@ -230,7 +230,8 @@ fn a_clean_stop_leaves_each_counter_on_disk_once() {
     assert!(sizes[0].disk > 0 && sizes.iter().all(is_small), "{sizes:?}");
 }
 
-/// Both sides charge every key before and after the hour at which the majority takes the third node for stopped.
+/// Both sides charge every key before and after the hour at which the majority presumes that the third node
+/// has stopped.
 #[test]
 #[ignore = "long tier"]
 fn a_partition_of_over_an_hour_keeps_the_counts_of_both_sides_and_is_reported() {

@@ -27,17 +27,17 @@ impl fmt::Display for Fault {
 /// The kind of a [`Fault`]. Only append variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FaultKind {
-    /// The request cannot be decoded. The client's fault.
+    /// The request cannot be decoded.
     Malformed,
     /// The node does not support the frame's version or request type: it is older than the client.
     UnsupportedVersion,
-    /// A field is out of its bounds or missing. The client's fault.
+    /// A field is missing or out of range.
     BadRequest,
-    /// No such policy is configured. The client's fault, or the operator's.
+    /// No such policy is configured.
     UnknownPolicy,
-    /// Inline limits are switched off on the node. The operator's choice.
+    /// Inline limits are disabled on the node.
     InlineOff,
-    /// The request exceeds the size limit. The client's fault.
+    /// The request exceeds the size limit.
     TooLarge,
     /// The node cannot serve the request now. Retry, or use another node.
     Unavailable,

@@ -118,7 +118,7 @@ pub fn put_check(body: &mut Vec<u8>, check: &Check<'_>) -> Result<(), CodecError
 /// Reads a check without validating its values.
 ///
 /// # Errors
-/// [`CodecError`]: the client's fault.
+/// [`CodecError`] if the client sent a malformed check.
 #[inline]
 pub fn read_check(body: &[u8]) -> Result<Check<'_>, CodecError> {
     let Request::Check(check) = read_request(body)? else {

@@ -202,7 +202,7 @@ pub fn read_response(mut body: &[u8]) -> Result<Result<Response, Fault>, CodecEr
 /// Reads the response to a plain check: a decision or a fault.
 ///
 /// # Errors
-/// [`CodecError`]: the node's fault.
+/// [`CodecError`] if the node sent a malformed response.
 pub fn read_answer(body: &[u8]) -> Result<Result<Answer, Fault>, CodecError> {
     match read_response(body)? {
         Ok(Response::Answer(answer)) => Ok(Ok(answer)),

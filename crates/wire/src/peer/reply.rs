@@ -224,7 +224,7 @@ fn raw_verdicts(count: u8, said: Option<&Decider>) -> Result<RawReply<'_>, Codec
 /// Takes a reply off a body, which must end there unless it has verdicts.
 ///
 /// # Errors
-/// [`CodecError`]: the peer's fault.
+/// [`CodecError`] if the reply is malformed.
 #[inline]
 pub fn read_reply(body: &mut &[u8]) -> Result<Reply, CodecError> {
     let reply = match codec::take(body)? {
@@ -256,7 +256,7 @@ pub fn read_reply(body: &mut &[u8]) -> Result<Reply, CodecError> {
 /// Takes the next verdict off a body, which must be empty after the last.
 ///
 /// # Errors
-/// [`CodecError`]: the peer's fault.
+/// [`CodecError`] if the verdict is malformed.
 #[inline]
 pub fn read_verdict(body: &mut &[u8]) -> Result<Verdict, CodecError> {
     codec::take::<RawVerdict>(body).map(Verdict::from)

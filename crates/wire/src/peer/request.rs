@@ -285,7 +285,7 @@ const fn raw_check(head: &CheckHead) -> RawRequest<'static> {
 /// Takes a request off a body, which must end there unless it is a check.
 ///
 /// # Errors
-/// [`CodecError`]: the peer's fault.
+/// [`CodecError`] if the request is malformed.
 #[inline]
 pub fn read_request(body: &mut &[u8]) -> Result<Request, CodecError> {
     let request = match codec::take(body)? {
@@ -351,7 +351,7 @@ fn check_head(
 /// Takes the next ask of a check off its body, which must be empty after the last.
 ///
 /// # Errors
-/// [`CodecError`]: the peer's fault.
+/// [`CodecError`] if the ask is malformed.
 #[inline]
 pub fn read_ask(body: &mut &[u8]) -> Result<PeerAsk, CodecError> {
     codec::take(body)

@@ -253,7 +253,7 @@ async fn a_limit_in_shadow_is_in_no_header() {
             assert_eq!(response.status, 200);
         }
     }
-    // Where no other limit applies there is no rate header at all.
+    // If no other limit applies, there are no rate limit headers.
     let checker = FakeChecker::new().and("shadowed", shadow());
     let tester = Tester::with(HttpConfig::default(), checker);
     let response = tester.check("{\"policy\":\"shadowed\",\"attributes\":{\"api_key\":1}}");

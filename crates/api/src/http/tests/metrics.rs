@@ -14,8 +14,8 @@ use crate::fakes::REFUSED;
 /// Samples by name and labels.
 type Samples = BTreeMap<(String, BTreeMap<String, String>), f64>;
 
-/// Reads OpenMetrics text and checks its form: HELP and TYPE once and before the samples of a metric,
-/// samples of one metric in one place, names and suffixes right, no sample twice, EOF last.
+/// Parses OpenMetrics text and validates it: HELP and TYPE appear once before a metric's samples, samples are
+/// contiguous and unique, names and suffixes are valid, and EOF comes last.
 fn parse(text: &str) -> Samples {
     let body = text.strip_suffix("# EOF\n").expect("it ends in EOF");
     let (mut samples, mut helped, mut typed) = (Samples::new(), BTreeSet::new(), BTreeMap::new());

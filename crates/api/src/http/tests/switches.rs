@@ -18,7 +18,7 @@ async fn each_switch_is_set_separately_and_both_are_reported() {
     for (path, on, both) in [
         ("/v1/switches/kill", true, (true, false)),
         ("/v1/switches/shadow", true, (true, true)),
-        // Setting it again does no harm.
+        // Setting a switch is idempotent.
         ("/v1/switches/shadow", true, (true, true)),
         ("/v1/switches/kill", false, (false, true)),
         ("/v1/switches/shadow", false, (false, false)),
