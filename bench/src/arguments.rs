@@ -45,7 +45,8 @@ pub(crate) enum Scope {
     /// Tollgate and the baseline servers
     All,
     /// Only the baseline servers
-    Yardsticks,
+    #[value(name = "yardsticks")]
+    Baselines,
 }
 
 /// The subcommands. Without one, the program runs the main benchmark.
@@ -56,14 +57,16 @@ pub(crate) enum Role {
     /// A bare tonic server that admits every request
     BaselineGrpc,
     /// A bare hyper server that reads the body and sends a fixed response
-    YardstickHttp(YardstickHttpOptions),
+    #[command(name = "yardstick-http")]
+    BaselineHttp(BaselineHttpOptions),
     /// A bare quinn server that answers each frame with one of fixed length
-    YardstickQuic(YardstickQuicOptions),
+    #[command(name = "yardstick-quic")]
+    BaselineQuic(BaselineQuicOptions),
 }
 
 /// The response of the HTTP baseline.
 #[derive(Debug, Args)]
-pub(crate) struct YardstickHttpOptions {
+pub(crate) struct BaselineHttpOptions {
     /// A file with the head and body of the response
     #[arg(long)]
     pub(crate) answer: PathBuf,
@@ -71,7 +74,7 @@ pub(crate) struct YardstickHttpOptions {
 
 /// The response of the QUIC baseline.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct YardstickQuicOptions {
+pub(crate) struct BaselineQuicOptions {
     /// Size of the response body in bytes
     #[arg(long, value_parser = clap::value_parser!(u16))]
     pub(crate) answer_bytes: u16,

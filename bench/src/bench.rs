@@ -13,10 +13,10 @@ use tollgate_bench::load::{Answers, HttpLoad, QuicLoad, Volume, one_answer, whol
 use crate::{
     arguments::{BenchOptions, Scope},
     baseline::{self, Listening},
-    cluster::{self, Cluster, POLICY, UNCOPIED},
+    cluster::{self, Cluster, POLICY, UNREPLICATED},
     cpu::Cores,
     report::{self, Findings},
-    rounds::{self, Contestant, Load, Subject},
+    rounds::{self, Case, Load, Subject},
     server::Server,
 };
 
@@ -63,14 +63,14 @@ async fn measure(
         }
         None => None,
     };
-    let yardsticks = Yardsticks::start(cores, scratch.path(), clusters.as_ref()).await?;
-    let contestants = contestants(&yardsticks, clusters.as_ref())?;
-    rounds::run(&contestants, options, report::progress).await
+    let baselines = Baselines::start(cores, scratch.path(), clusters.as_ref()).await?;
+    let cases = cases(&baselines, clusters.as_ref())?;
+    rounds::run(&cases, options, report::progress).await
 }
 
 /// The binary to measure, or `None` if only the baselines are measured.
 fn program(options: &BenchOptions, beside: &Path) -> anyhow::Result<Option<PathBuf>> {
-    if options.scope == Scope::Yardsticks {
+    if options.scope == Scope::Baselines {
         return Ok(None);
     }
     if let Some(program) = &options.program {
@@ -111,7 +111,7 @@ impl Clusters {
         let local_keys = two.keys_of(entry, POLICY, KEYS_OF_ONE_NODE).await?;
         let remote_keys = two.keys_of(other, POLICY, KEYS_OF_ONE_NODE).await?;
         let copied_keys = two.keys_of(entry, POLICY, distinct).await?;
-        let uncopied_keys = two.keys_of(entry, UNCOPIED, distinct).await?;
+        let uncopied_keys = two.keys_of(entry, UNREPLICATED, distinct).await?;
         Ok(Self {
             one,
             two,
@@ -139,12 +139,12 @@ impl Clusters {
 }
 
 /// The two baseline servers, whose responses are as long as Tollgate's.
-struct Yardsticks {
+struct Baselines {
     http: (Server, Listening),
     quic: (Server, Listening),
 }
 
-impl Yardsticks {
+impl Baselines {
     async fn start(
         cores: &Cores,
         scratch: &Path,
@@ -164,8 +164,8 @@ impl Yardsticks {
         let path = scratch.join("answer.http");
         fs::write(&path, answer)?;
         Ok(Self {
-            http: start_yardstick(cores, "yardstick-http", "--answer", path.as_os_str())?,
-            quic: start_yardstick(
+            http: start_baseline(cores, "yardstick-http", "--answer", path.as_os_str())?,
+            quic: start_baseline(
                 cores,
                 "yardstick-quic",
                 "--answer-bytes",
@@ -175,7 +175,7 @@ impl Yardsticks {
     }
 }
 
-fn start_yardstick(
+fn start_baseline(
     cores: &Cores,
     role: &str,
     option: &str,
@@ -189,12 +189,9 @@ fn start_yardstick(
 }
 
 /// All benchmark cases, alternating between a baseline and Tollgate.
-fn contestants(
-    yardsticks: &Yardsticks,
-    clusters: Option<&Clusters>,
-) -> anyhow::Result<Vec<Contestant>> {
+fn cases(baselines: &Baselines, clusters: Option<&Clusters>) -> anyhow::Result<Vec<Case>> {
     let keys: Vec<String> = (0..KEYS).map(cluster::key).collect();
-    let (server, listening) = &yardsticks.http;
+    let (server, listening) = &baselines.http;
     let http = HttpLoad {
         address: listening.address,
         requests: keys.iter().map(|key| cluster::http_check(key)).collect(),
@@ -203,14 +200,14 @@ fn contestants(
         volume: Volume::Requests(0),
     };
     let load = Load::Http(http.clone());
-    let bare = contestant(Subject::YardstickHttp, vec![server.process()], load);
-    let mut contestants = vec![bare];
+    let bare = case(Subject::BaselineHttp, vec![server.process()], load);
+    let mut cases = vec![bare];
     if let Some(Clusters { one, .. }) = clusters {
         let address = one.nodes.first().context("no nodes")?.http()?;
         let load = Load::Http(HttpLoad { address, ..http });
-        contestants.push(contestant(Subject::CheckHttp, one.processes(), load));
+        cases.push(case(Subject::CheckHttp, one.processes(), load));
     }
-    let (server, listening) = &yardsticks.quic;
+    let (server, listening) = &baselines.quic;
     let bodies = keys.iter().map(|key| cluster::quic_check(POLICY, key));
     let bodies: anyhow::Result<Vec<Vec<u8>>> = bodies.collect();
     let echo = QuicLoad {
@@ -224,9 +221,9 @@ fn contestants(
         volume: Volume::Requests(0),
     };
     let echo_process = vec![server.process()];
-    let yardstick = (Subject::YardstickQuic, Subject::LoneYardstick);
-    let [echo, lone_echo] = loaded_and_lone(yardstick, &echo_process, echo);
-    contestants.push(echo);
+    let echo_subjects = (Subject::BaselineQuic, Subject::LoneBaseline);
+    let [echo, lone_echo] = loaded_and_lone(echo_subjects, &echo_process, echo);
+    cases.push(echo);
     let mut lone = vec![lone_echo];
     if let Some(Clusters {
         one,
@@ -238,7 +235,7 @@ fn contestants(
     }) = clusters
     {
         let load = Load::Quic(Clusters::quic_load(one, POLICY, &keys)?);
-        contestants.push(contestant(Subject::CheckQuic, one.processes(), load));
+        cases.push(case(Subject::CheckQuic, one.processes(), load));
         for (subjects, keys) in [
             ((Subject::LocalOfTwo, Subject::LoneLocal), local_keys),
             (
@@ -248,24 +245,24 @@ fn contestants(
         ] {
             let load = Clusters::quic_load(two, POLICY, keys)?;
             let [loaded, alone] = loaded_and_lone(subjects, &two.processes(), load);
-            contestants.push(loaded);
+            cases.push(loaded);
             lone.push(alone);
         }
         let asked = two.nodes.first().context("no nodes")?.pid;
         for (subject, policy, keys) in [
             (Subject::Copied, POLICY, copied_keys),
-            (Subject::Uncopied, UNCOPIED, uncopied_keys),
+            (Subject::Uncopied, UNREPLICATED, uncopied_keys),
         ] {
             let load = Load::Quic(Clusters::quic_load(two, policy, keys)?);
-            contestants.push(contestant(subject, vec![asked], load));
+            cases.push(case(subject, vec![asked], load));
         }
     }
-    contestants.extend(lone);
-    Ok(contestants)
+    cases.extend(lone);
+    Ok(cases)
 }
 
-const fn contestant(subject: Subject, processes: Vec<u32>, load: Load) -> Contestant {
-    Contestant {
+const fn case(subject: Subject, processes: Vec<u32>, load: Load) -> Case {
+    Case {
         subject,
         processes,
         load,
@@ -277,15 +274,15 @@ fn loaded_and_lone(
     (loaded, lone): (Subject, Subject),
     processes: &[u32],
     load: QuicLoad,
-) -> [Contestant; 2] {
+) -> [Case; 2] {
     let one_at_a_time = QuicLoad {
         connections: 1,
         in_flight: 1,
         ..load.clone()
     };
     [
-        contestant(loaded, processes.to_vec(), Load::Quic(load)),
-        contestant(lone, processes.to_vec(), Load::Quic(one_at_a_time)),
+        case(loaded, processes.to_vec(), Load::Quic(load)),
+        case(lone, processes.to_vec(), Load::Quic(one_at_a_time)),
     ]
 }
 

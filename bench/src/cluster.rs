@@ -17,7 +17,7 @@ use crate::{cpu::Cores, server::Server};
 /// The policy that is checked. It has one limit, and no load reaches it.
 pub(crate) const POLICY: &str = "bench";
 /// A policy whose window is too short to be replicated.
-pub(crate) const UNCOPIED: &str = "uncopied";
+pub(crate) const UNREPLICATED: &str = "uncopied";
 const POLICIES: &str = r#"[[limit]]
 policy = "bench"
 name = "per-key"
@@ -132,10 +132,11 @@ impl Cluster {
             let body = format!(r#"{{"checks":[{}]}}"#, checks.join(","));
             let request = http_request("POST", "/v1/checks", &body);
             let (head, body) = whole_answer(entry, &request).await?;
-            let said: Said = serde_json::from_slice(&body)
+            let response: BatchResponse = serde_json::from_slice(&body)
                 .with_context(|| String::from_utf8_lossy(&head).into_owned())?;
-            let owned = names.into_iter().zip(&said.results);
-            let owned = owned.filter(|(_, said)| said.limits.iter().all(|it| it.node == owner.id));
+            let owned = names.into_iter().zip(&response.results);
+            let owned =
+                owned.filter(|(_, response)| response.limits.iter().all(|it| it.node == owner.id));
             keys.extend(owned.map(|(key, _)| key).take(wanted - keys.len()));
             if keys.len() == wanted {
                 return Ok(keys);
@@ -156,17 +157,17 @@ impl Node {
 
 /// The relevant part of a response to `POST /v1/checks`.
 #[derive(Debug, Deserialize)]
-struct Said {
-    results: Vec<SaidOfOne>,
+struct BatchResponse {
+    results: Vec<CheckResult>,
 }
 
 #[derive(Debug, Deserialize)]
-struct SaidOfOne {
-    limits: Vec<SaidByLimit>,
+struct CheckResult {
+    limits: Vec<LimitResult>,
 }
 
 #[derive(Debug, Deserialize)]
-struct SaidByLimit {
+struct LimitResult {
     node: String,
 }
 

@@ -26,13 +26,13 @@ fn main() -> ExitCode {
         None => bench::run(&arguments.bench),
         Some(Role::Grpc) => grpc::run(&arguments.bench),
         Some(Role::BaselineGrpc) => grpc::baseline::run(),
-        Some(Role::YardstickHttp(options)) => baseline::http::run(&options),
-        Some(Role::YardstickQuic(options)) => baseline::quic::run(options),
+        Some(Role::BaselineHttp(options)) => baseline::http::run(&options),
+        Some(Role::BaselineQuic(options)) => baseline::quic::run(options),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            report::complain(&error);
+            report::print_error(&error);
             ExitCode::FAILURE
         }
     }

@@ -101,15 +101,15 @@ impl Findings {
 impl Subject {
     pub(crate) const fn name(self) -> &'static str {
         match self {
-            Self::YardstickHttp => "bare hyper",
+            Self::BaselineHttp => "bare hyper",
             Self::CheckHttp => "HTTP check",
-            Self::YardstickQuic => "bare quinn echo",
+            Self::BaselineQuic => "bare quinn echo",
             Self::CheckQuic => "QUIC check",
             Self::LocalOfTwo => "local, of 2 nodes",
             Self::ForwardedOfTwo => "forwarded",
             Self::Copied => "with a standby",
             Self::Uncopied => "without",
-            Self::LoneYardstick => "lone echo",
+            Self::LoneBaseline => "lone echo",
             Self::LoneLocal => "lone local",
             Self::LoneForwarded => "lone forwarded",
         }
@@ -117,14 +117,14 @@ impl Subject {
 }
 
 pub(crate) fn progress(round: u8, rounds: u8, subject: Subject) {
-    say(&format!("round {round} of {rounds}: {}", subject.name()));
+    print_note(&format!("round {round} of {rounds}: {}", subject.name()));
 }
 
-pub(crate) fn complain(error: &anyhow::Error) {
-    say(&format!("tollgate-bench: {error:#}"));
+pub(crate) fn print_error(error: &anyhow::Error) {
+    print_note(&format!("tollgate-bench: {error:#}"));
 }
 
 /// Prints to standard error, and ignores write errors.
-pub(crate) fn say(line: &str) {
+pub(crate) fn print_note(line: &str) {
     drop(writeln!(stderr(), "{line}"));
 }

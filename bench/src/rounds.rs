@@ -15,11 +15,13 @@ const REQUESTS_PER_PLACE: u64 = 200;
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Subject {
     /// The bare hyper server.
-    YardstickHttp,
+    #[serde(rename = "yardstick-http")]
+    BaselineHttp,
     /// Checks over HTTP on one node.
     CheckHttp,
     /// The bare quinn echo.
-    YardstickQuic,
+    #[serde(rename = "yardstick-quic")]
+    BaselineQuic,
     /// Checks over QUIC on one node.
     CheckQuic,
     /// Checks over QUIC on two nodes, of keys that the entry node owns.
@@ -31,7 +33,8 @@ pub(crate) enum Subject {
     /// The same with windows that are too short to be replicated.
     Uncopied,
     /// The bare quinn echo, one frame at a time.
-    LoneYardstick,
+    #[serde(rename = "lone-yardstick")]
+    LoneBaseline,
     /// As `LocalOfTwo`, one check at a time.
     LoneLocal,
     /// As `ForwardedOfTwo`, one check at a time.
@@ -40,7 +43,7 @@ pub(crate) enum Subject {
 
 /// One server under one load.
 #[derive(Debug)]
-pub(crate) struct Contestant {
+pub(crate) struct Case {
     pub(crate) subject: Subject,
     /// The processes whose CPU time is measured.
     pub(crate) processes: Vec<u32>,
@@ -71,19 +74,19 @@ pub(crate) struct Measurement {
 
 /// Measures each case once in each round. Calls `progress` first, with the round and the number of rounds.
 pub(crate) async fn run(
-    contestants: &[Contestant],
+    cases: &[Case],
     options: &BenchOptions,
     progress: impl Fn(u8, u8, Subject),
 ) -> anyhow::Result<Vec<Measurement>> {
     let mut measurements = Vec::new();
     for round in 1..=options.rounds() {
-        for contestant in contestants {
-            progress(round, options.rounds(), contestant.subject);
-            contestant.load.run(options.warm_up()).await?;
-            let before = cpu_seconds(&contestant.processes)?;
-            let report = contestant.load.run(options.volume()).await?;
-            let cpu_s = cpu_seconds(&contestant.processes)? - before;
-            measurements.push(Measurement::new(contestant.subject, round, cpu_s, &report));
+        for case in cases {
+            progress(round, options.rounds(), case.subject);
+            case.load.run(options.warm_up()).await?;
+            let before = cpu_seconds(&case.processes)?;
+            let report = case.load.run(options.volume()).await?;
+            let cpu_s = cpu_seconds(&case.processes)? - before;
+            measurements.push(Measurement::new(case.subject, round, cpu_s, &report));
         }
     }
     Ok(measurements)

@@ -93,7 +93,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         if let Err(error) = self.stop() {
             let process = self.child.id();
-            crate::report::complain(&anyhow::anyhow!("ending process {process}: {error}"));
+            crate::report::print_error(&anyhow::anyhow!("ending process {process}: {error}"));
         }
     }
 }

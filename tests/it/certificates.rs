@@ -56,7 +56,7 @@ fn issue(cluster: &Dev, authority: &Path) {
 }
 
 /// Waits until all nodes have reloaded, and have replaced their earlier connections.
-fn until_taken(cluster: &Dev, reloads: u64) {
+fn until_reloaded(cluster: &Dev, reloads: u64) {
     let numbers = 0..cluster.nodes.len();
     for number in numbers.clone() {
         let mut node = cluster.node(number);
@@ -118,11 +118,11 @@ fn an_authority_is_replaced_under_load_and_no_check_notices() {
     let [old, new] =
         [&known, &other.path().join("authority.pem")].map(|it| fs::read_to_string(it).unwrap());
     fs::write(&known, old + &new).unwrap();
-    until_taken(&cluster, 1);
+    until_reloaded(&cluster, 1);
     issue(&cluster, other.path());
-    until_taken(&cluster, 2);
+    until_reloaded(&cluster, 2);
     fs::write(&known, new).unwrap();
-    until_taken(&cluster, 3);
+    until_reloaded(&cluster, 3);
 
     let totals = load.finish();
     let wrong = totals
@@ -167,11 +167,11 @@ fn until_refused(cluster: &Dev, words: &str) {
     });
     assert_eq!((node.metric(RELOADS), node.metric(REJECTED)), (0, 1));
     let log = cluster.until_logged(0, words, 1);
-    let told: Vec<_> = log.lines().filter(|line| line.contains(words)).collect();
-    assert_eq!(told.len(), 1, "{log}");
+    let reported: Vec<_> = log.lines().filter(|line| line.contains(words)).collect();
+    assert_eq!(reported.len(), 1, "{log}");
     let file = cluster.folder.join("n1.").display().to_string();
     for part in ["the last good ones stay in force", &file] {
-        assert!(told[0].contains(part), "{log}");
+        assert!(reported[0].contains(part), "{log}");
     }
 }
 
@@ -208,8 +208,8 @@ fn wrong_certificates_change_nothing_and_are_told() {
         until_refused(&cluster, words);
     }
     let status = || text(&run(&["status", "--to", &cluster.nodes[0].http]).stdout);
-    let told = "the newest certificates of n1 are not in force: ";
-    assert!(status().contains(told), "{}", status());
+    let reported = "the newest certificates of n1 are not in force: ";
+    assert!(status().contains(reported), "{}", status());
     assert!(!status().contains("expires"), "{}", status());
 
     // A certificate that expires within a week.
@@ -219,8 +219,8 @@ fn wrong_certificates_change_nothing_and_are_told() {
         (node.metric(REJECTED) == 0).then_some(())
     });
     assert!(node.metric(FAILURES) >= 4);
-    let told = "the certificate of n1 expires in 6 days";
-    assert!(status().contains(told), "{}", status());
+    let reported = "the certificate of n1 expires in 6 days";
+    assert!(status().contains(reported), "{}", status());
     cluster.until_logged(0, "this node's certificate expires soon", 1);
 }
 

@@ -5,7 +5,7 @@ use std::{fs, io};
 use crate::harness::{run, text, tollgate};
 
 /// An address with no listener.
-const NOBODY: &str = "http://127.0.0.1:9";
+const UNREACHABLE: &str = "http://127.0.0.1:9";
 
 fn code(arguments: &[&str]) -> Option<i32> {
     run(arguments).status.code()
@@ -33,9 +33,9 @@ fn wrong_arguments_exit_with_two() {
 
 #[test]
 fn a_node_that_cannot_be_reached_is_told_by_the_exit_code() {
-    assert_eq!(code(&["check", "--to", NOBODY, "ip=1"]), Some(2));
-    assert_eq!(code(&["health", "--to", NOBODY]), Some(1));
-    assert_eq!(code(&["status", "--to", NOBODY]), Some(3));
+    assert_eq!(code(&["check", "--to", UNREACHABLE, "ip=1"]), Some(2));
+    assert_eq!(code(&["health", "--to", UNREACHABLE]), Some(1));
+    assert_eq!(code(&["status", "--to", UNREACHABLE]), Some(3));
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_replay_without_a_node_counts_errors() {
         "--log",
         &log.display().to_string(),
         "--to",
-        NOBODY,
+        UNREACHABLE,
     ]);
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     let counts = ["sent", "admitted", "errors", "unreadable"].map(|name| &report[name]);
@@ -130,12 +130,12 @@ fn certs_leave_no_half_set_of_files() {
         let path = folder.path().display().to_string();
         let output = run(&["certs", "init", "--cluster", "demo", "--out", &path]);
         assert_eq!(output.status.code(), Some(2), "{there}");
-        let told = text(&output.stderr);
+        let message = text(&output.stderr);
         assert!(
-            told.contains(&format!(
+            message.contains(&format!(
                 "{there}: already exists; refusing to overwrite it"
             )),
-            "{told}"
+            "{message}"
         );
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "{there}");
     }
@@ -157,7 +157,7 @@ fn a_certificate_that_is_never_valid_is_refused() {
 
 #[test]
 fn an_attribute_that_stands_twice_is_refused_before_anyone_is_asked() {
-    let output = run(&["check", "--to", NOBODY, "ip=1", "ip=2"]);
+    let output = run(&["check", "--to", UNREACHABLE, "ip=1", "ip=2"]);
     assert_eq!(output.status.code(), Some(2));
     assert!(text(&output.stderr).contains("duplicate attribute \"ip\""));
 }
@@ -169,8 +169,8 @@ fn policies_check_says_that_there_is_no_limit() {
     fs::write(&file, "# later\n").unwrap();
     let output = run(&["policies", "check", &file.display().to_string(), "ip=1"]);
     assert_eq!(output.status.code(), Some(0));
-    let told = text(&output.stdout);
-    assert!(told.contains("nothing is limited"), "{told}");
+    let message = text(&output.stdout);
+    assert!(message.contains("nothing is limited"), "{message}");
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn policies_check_says_how_each_limit_meets_a_request() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("policies.toml").display().to_string();
     fs::write(&file, POLICIES).unwrap();
-    let told = policies_check(
+    let message = policies_check(
         &file,
         &["plan=free", "ip=2001:db8::7", "tokens=30", "user=u"],
     );
@@ -214,9 +214,12 @@ fn policies_check_says_how_each_limit_meets_a_request() {
         "api/staff: passed by: plan=free does not match",
         "api/partners: passed by: partner is absent, so it does not match",
     ] {
-        assert!(told.contains(&format!("{line}\n")), "no {line}:\n{told}");
+        assert!(
+            message.contains(&format!("{line}\n")),
+            "no {line}:\n{message}"
+        );
     }
-    let told = policies_check(
+    let message = policies_check(
         &file,
         &["plan=pro", "priority=1", "tokens=0", "ip=192.0.2.1:80"],
     );
@@ -226,9 +229,12 @@ fn policies_check_says_how_each_limit_meets_a_request() {
         "api/bad-logins: refuses the check as faulty: limit `bad-logins` requires attribute `user`",
         "api/open: passed by: key attribute user is absent",
     ] {
-        assert!(told.contains(&format!("{line}\n")), "no {line}:\n{told}");
+        assert!(
+            message.contains(&format!("{line}\n")),
+            "no {line}:\n{message}"
+        );
     }
-    let told = policies_check(
+    let message = policies_check(
         &file,
         &["plan=other", "priority=1", "ip=192.0.2.1:80", "tokens=x"],
     );
@@ -238,19 +244,25 @@ fn policies_check_says_how_each_limit_meets_a_request() {
         "api/tokens: refuses the check as faulty: limit `tokens` takes its cost from attribute `tokens`, \
          which is not a whole number from 0 to 2^53",
     ] {
-        assert!(told.contains(&format!("{line}\n")), "no {line}:\n{told}");
+        assert!(
+            message.contains(&format!("{line}\n")),
+            "no {line}:\n{message}"
+        );
     }
-    let told = policies_check(&file, &["plan=staff", "user=u"]);
+    let message = policies_check(&file, &["plan=staff", "user=u"]);
     for line in [
         "api/staff: applies: unlimited, exempt from every limit of this policy",
         "api/bad-logins: passed by: staff exempts this request",
     ] {
-        assert!(told.contains(&format!("{line}\n")), "no {line}:\n{told}");
+        assert!(
+            message.contains(&format!("{line}\n")),
+            "no {line}:\n{message}"
+        );
     }
-    let told = policies_check(&file, &["plan=free"]);
+    let message = policies_check(&file, &["plan=free"]);
     assert!(
-        told.contains("api/tokens: passed by: tokens, its cost, is absent\n"),
-        "{told}"
+        message.contains("api/tokens: passed by: tokens, its cost, is absent\n"),
+        "{message}"
     );
 }
 

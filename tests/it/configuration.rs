@@ -19,17 +19,17 @@ const SAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster-config");
 fn a_mistake_shows_its_line_and_place() {
     let policies = "[[limit]]\nname = \"a\"\nlimit = 5\nwindow = \"7 parsecs\"\n";
     let parsed = PolicyFile::parse(Path::new("p.toml"), policies, &HashKey::new([0; 16]));
-    let told = parsed.map(|_file| ()).unwrap_err().to_string();
-    let lines: Vec<_> = told.lines().collect();
+    let message = parsed.map(|_file| ()).unwrap_err().to_string();
+    let lines: Vec<_> = message.lines().collect();
     let [first, excerpt, place] = lines[..] else {
-        panic!("{told}");
+        panic!("{message}");
     };
-    assert!(first.starts_with("p.toml:4:10: window: "), "{told}");
+    assert!(first.starts_with("p.toml:4:10: window: "), "{message}");
     assert_eq!(excerpt, " 4 | window = \"7 parsecs\"");
     assert_eq!(place, "   |          ^^^^^^^^^^^");
     let parsed = PolicyFile::parse(Path::new("p.toml"), "[[limit]\n", &HashKey::new([0; 16]));
-    let told = parsed.map(|_file| ()).unwrap_err().to_string();
-    assert!(told.starts_with("p.toml:1:9: "), "{told}");
+    let message = parsed.map(|_file| ()).unwrap_err().to_string();
+    assert!(message.starts_with("p.toml:1:9: "), "{message}");
 }
 
 /// A folder with a valid node.
@@ -162,13 +162,13 @@ fn the_environment_goes_before_the_file() {
     assert_eq!(node.node_id.unwrap().as_str(), "other");
     assert_eq!(node.log.level, "debug");
     assert_eq!(node.quic.advertise.to_string(), "10.0.0.1:7601");
-    for (told, advertised) in [
+    for (message, advertised) in [
         ("10.0.0.9", "10.0.0.9:7601"),
         ("10.0.0.9:77", "10.0.0.9:77"),
         ("fd00::9", "[fd00::9]:7601"),
     ] {
         let environment = Environment {
-            quic_advertise: Some(told.parse().unwrap()),
+            quic_advertise: Some(message.parse().unwrap()),
             ..Environment::default()
         };
         let node = NodeFile::load(&folder.path().join("node.toml"), &environment).unwrap();
@@ -273,11 +273,11 @@ fn a_node_does_not_start_with_a_certificate_that_has_expired() {
     fs::write(folder.path().join("n1.key"), pem.key).unwrap();
     let file = folder.path().join("node.toml").display().to_string();
     let output = run(&["node", "--config", &file]);
-    let told = text(&output.stderr);
-    assert_eq!(output.status.code(), Some(2), "{told}");
+    let message = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{message}");
     assert!(
-        told.contains("n1.pem: the node's certificate has expired"),
-        "{told}"
+        message.contains("n1.pem: the node's certificate has expired"),
+        "{message}"
     );
 }
 
@@ -288,11 +288,11 @@ fn a_word_that_is_no_level_does_not_silence_the_log() {
         .env("TOLLGATE_LOG", "loud")
         .output()
         .unwrap();
-    let told = text(&output.stderr);
+    let message = text(&output.stderr);
     assert_eq!(output.status.code(), Some(2));
     assert!(
-        told.contains("TOLLGATE_LOG: \"loud\" is not a log level; expected \"off\""),
-        "{told}"
+        message.contains("TOLLGATE_LOG: \"loud\" is not a log level; expected \"off\""),
+        "{message}"
     );
 }
 

@@ -56,11 +56,14 @@ fn it_leaves_limits_that_were_changed_to_who_changed_them() {
 #[test]
 fn a_node_that_refuses_its_file_is_quoted_whole() {
     let output = run(&["dev", "--base-port", "0", "--json", "--max-memory-mb", "0"]);
-    let told = text(&output.stderr);
-    assert_eq!(output.status.code(), Some(2), "{told}");
-    assert!(told.contains("max_memory_mb: 0 is out of range"), "{told}");
-    assert!(told.contains("| max_memory_mb = 0\n"), "{told}");
-    let (_, folder) = told.trim_end().rsplit_once("files are in ").unwrap();
+    let message = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{message}");
+    assert!(
+        message.contains("max_memory_mb: 0 is out of range"),
+        "{message}"
+    );
+    assert!(message.contains("| max_memory_mb = 0\n"), "{message}");
+    let (_, folder) = message.trim_end().rsplit_once("files are in ").unwrap();
     std::fs::remove_dir_all(folder).unwrap();
 }
 

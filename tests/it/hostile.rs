@@ -29,17 +29,17 @@ const SILENT: usize = 1_000;
 /// Connections that send one byte of a head at a time.
 const SLOW: usize = 50;
 /// Connections that send requests and never read.
-const DEAF: usize = 20;
+const NOT_READING: usize = 20;
 /// Garbage datagrams per [`BEAT`], which makes a thousand a second.
-const RUBBISH: u64 = 10;
+const GARBAGE: u64 = 10;
 const BEAT: Duration = Duration::from_millis(10);
 /// The checks that well-behaved clients send meanwhile.
 const CHECKS: usize = 1_000;
 const ROUNDS: usize = 9;
 /// The factor by which the attack may increase their latency.
-const MOST_SLOWED: u32 = 3;
+const MAX_SLOWDOWN: u32 = 3;
 /// Connections that send batches over HTTP/2, and never read.
-const DEAF_HTTP2: usize = 6;
+const NOT_READING_HTTP2: usize = 6;
 /// Batches per connection, far more than its budget holds.
 const BATCHES: usize = 120;
 /// All batches count as blocked once nothing has been decided for this long.
@@ -47,7 +47,7 @@ const CALM: Duration = Duration::from_secs(1);
 /// The maximum memory that the attack may cost a node.
 const MEMORY: u64 = 96 << 20;
 /// The header timeout is ten seconds.
-const LET_GO: Duration = Duration::from_secs(30);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 #[ignore = "long tier"]
@@ -67,23 +67,23 @@ fn an_attack_takes_nothing_away_from_others() {
     let is_over = Arc::new(AtomicBool::new(false));
     let flood = {
         let is_over = Arc::clone(&is_over);
-        thread::spawn(move || send_rubbish(quic, &is_over))
+        thread::spawn(move || send_garbage(quic, &is_over))
     };
     let silent: Vec<_> = (0..SILENT)
         .map(|_| TcpStream::connect(http).unwrap())
         .collect();
-    let deaf: Vec<_> = (0..DEAF).map(|_| ask_and_never_read(http)).collect();
-    let mut slow: Vec<_> = (0..SLOW).map(|_| say_slowly(http)).collect();
+    let deaf: Vec<_> = (0..NOT_READING).map(|_| ask_and_never_read(http)).collect();
+    let mut slow: Vec<_> = (0..SLOW).map(|_| send_slowly(http)).collect();
     let attacked = p99(&mut node);
     println!("p99 of others: {calm:?} before, {attacked:?} under attack");
-    until("the slow ones are let go", LET_GO, || {
+    until("the slow ones are let go", CLOSE_TIMEOUT, || {
         slow.retain_mut(is_served);
         slow.is_empty().then_some(())
     });
     let behind = p99(&mut node);
     println!("p99 of others: {behind:?} behind that");
     for slowed in [attacked, behind] {
-        let most = calm.median * MOST_SLOWED;
+        let most = calm.median * MAX_SLOWDOWN;
         assert!(slowed.best <= most, "{slowed:?}, {calm:?} before");
     }
     if let (Some(before), Some(after)) = (memory, resident_bytes(pid)) {
@@ -117,11 +117,11 @@ fn batches_whose_answers_nobody_reads_are_held_up() {
     let mut node = cluster.node(0);
     let memory = resident_bytes(pid);
     let runtime = Runtime::new().unwrap();
-    let deaf: Vec<_> = (0..DEAF_HTTP2)
+    let deaf: Vec<_> = (0..NOT_READING_HTTP2)
         .map(|_| runtime.block_on(ask_batches_and_never_read(http)))
         .collect();
     let (mut decided, mut since) = (String::new(), now());
-    until("no more batches are decided", LET_GO, || {
+    until("no more batches are decided", CLOSE_TIMEOUT, || {
         let metrics = node.get("/metrics").unwrap().text;
         let lines = metrics
             .lines()
@@ -181,13 +181,13 @@ fn p99_of_round(node: &mut Node) -> Duration {
 }
 
 /// Sends random datagrams, some of which start like a QUIC Initial packet.
-fn send_rubbish(to: SocketAddr, is_over: &AtomicBool) -> u64 {
+fn send_garbage(to: SocketAddr, is_over: &AtomicBool) -> u64 {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut random = 0x9e37_79b9_7f4a_7c15_u64;
     let mut due = now();
     let mut sent = 0;
     while !is_over.load(Ordering::Relaxed) {
-        for _ in 0..RUBBISH {
+        for _ in 0..GARBAGE {
             let mut datagram = Vec::new();
             while datagram.len() < 1_200 {
                 random ^= random << 13;
@@ -251,7 +251,7 @@ async fn ask_batches_and_never_read(to: SocketAddr) -> http2::SendRequest<Full<B
     sender
 }
 
-fn say_slowly(to: SocketAddr) -> TcpStream {
+fn send_slowly(to: SocketAddr) -> TcpStream {
     let mut stream = TcpStream::connect(to).unwrap();
     stream.write_all(b"POST /v1/check HTTP/1.1\r\nX: ").unwrap();
     stream.set_nonblocking(true).unwrap();

@@ -15,7 +15,7 @@ use crate::harness::{
 };
 
 /// The time within which a change takes effect.
-const IN_FORCE: Duration = Duration::from_secs(2);
+const RELOAD_BOUND: Duration = Duration::from_secs(2);
 /// The timeout for waits that have no guaranteed bound.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -65,7 +65,7 @@ fn a_changed_file_is_active_within_two_seconds() {
     let cluster = start(1);
     let mut node = cluster.node(0);
     fs::write(policies(&cluster), per_ip(7)).unwrap();
-    until("the new limit is active", IN_FORCE, || {
+    until("the new limit is active", RELOAD_BOUND, || {
         (peek(&mut node)["limit"] == 7).then_some(())
     });
 }
@@ -95,9 +95,12 @@ fn a_file_changed_in_place_is_in_force_and_counts_go_on() {
     assert_ne!(before["policies"], after["policies"]);
     let words = "new policies are in force";
     let log = cluster.until_logged(0, words, 1);
-    let told = log.lines().find(|line| line.contains(words)).unwrap();
+    let reported = log.lines().find(|line| line.contains(words)).unwrap();
     for seen in [&before, &after] {
-        assert!(told.contains(seen["policies"].as_str().unwrap()), "{told}");
+        assert!(
+            reported.contains(seen["policies"].as_str().unwrap()),
+            "{reported}"
+        );
     }
     fs::write(policies(&cluster), per_ip(3)).unwrap();
     until_limit_is(&mut node, 3);
@@ -177,9 +180,9 @@ fn a_bad_file_leaves_the_last_good_one_in_force_and_is_told() {
     );
     let status = run(&["status", "--to", &cluster.nodes[0].http]);
     let status = text(&status.stdout);
-    let told = "the newest policies of n1 are not in force: ";
+    let reported = "the newest policies of n1 are not in force: ";
     assert!(
-        status.contains(told) && status.contains("policies.toml:2:8"),
+        status.contains(reported) && status.contains("policies.toml:2:8"),
         "{status}"
     );
     fs::write(policies(&cluster), per_ip(5).replace("1h", "1 hour")).unwrap();
@@ -233,28 +236,28 @@ fn nodes_whose_policies_differ_are_seen_on_the_others() {
     cluster.restart(1);
     cluster.until_seen(0, "n2 is back", PATIENCE, |seen| seen.active().len() == 2);
     let mut first = cluster.node(0);
-    until_told(&mut first, |own, other| own == other);
+    until_fingerprints(&mut first, |own, other| own == other);
     let status = || text(&run(&["status", "--to", &cluster.nodes[0].http]).stdout);
     assert!(!status().contains("the policies differ"), "{}", status());
     fs::write(&own, per_ip(50)).unwrap();
-    until_told(&mut first, |own, other| own != other);
+    until_fingerprints(&mut first, |own, other| own != other);
     assert!(
         status().contains("the policies differ: n2 does not have those of n1"),
         "{}",
         status()
     );
     fs::write(policies(&cluster), per_ip(50)).unwrap();
-    until_told(&mut first, |own, other| own == other);
+    until_fingerprints(&mut first, |own, other| own == other);
 }
 
 /// Waits until a node's view of both policy fingerprints is as expected.
-fn until_told(node: &mut Node, is_so: impl Fn(&Value, &Value) -> bool) {
+fn until_fingerprints(node: &mut Node, is_so: impl Fn(&Value, &Value) -> bool) {
     until("the fingerprint of n2 is told", PATIENCE, || {
         let seen = cluster_body(node);
         let members = seen["members"].as_array().unwrap();
         let other = members.iter().find(|member| member["id"] == "n2")?;
-        let told = &other["policies"];
-        (!told.is_null() && is_so(&seen["policies"], told)).then_some(())
+        let reported = &other["policies"];
+        (!reported.is_null() && is_so(&seen["policies"], reported)).then_some(())
     });
 }
 

@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use tokio::{net::TcpListener, runtime::Builder};
 
 use super::Listening;
-use crate::arguments::YardstickHttpOptions;
+use crate::arguments::BaselineHttpOptions;
 
 const MAX_HEADERS: usize = 64;
 
@@ -23,7 +23,7 @@ struct Canned {
 }
 
 /// Serves until the process is stopped.
-pub(crate) fn run(options: &YardstickHttpOptions) -> anyhow::Result<()> {
+pub(crate) fn run(options: &BaselineHttpOptions) -> anyhow::Result<()> {
     let answer = fs::read(&options.answer).context("reading the answer")?;
     let canned = Canned::parse(&answer)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;

@@ -21,7 +21,7 @@ use tollgate_wire::{
 };
 
 use super::Listening;
-use crate::arguments::YardstickQuicOptions;
+use crate::arguments::BaselineQuicOptions;
 
 /// The name in the server's certificate.
 pub(crate) const SERVER_NAME: &str = "yardstick.test";
@@ -29,7 +29,7 @@ pub(crate) const SERVER_NAME: &str = "yardstick.test";
 const READ_BYTES: usize = 64 << 10;
 
 /// Serves until the process is stopped.
-pub(crate) fn run(options: YardstickQuicOptions) -> anyhow::Result<()> {
+pub(crate) fn run(options: BaselineQuicOptions) -> anyhow::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(serve(options.answer_bytes.into()))
 }

@@ -35,13 +35,13 @@ pub(crate) enum Figure {
 const COMPARISONS: [(Subject, Subject, Figure, Option<f64>); 9] = [
     (
         Subject::CheckHttp,
-        Subject::YardstickHttp,
+        Subject::BaselineHttp,
         Figure::Cpu,
         Some(1.2),
     ),
     (
         Subject::CheckQuic,
-        Subject::YardstickQuic,
+        Subject::BaselineQuic,
         Figure::Cpu,
         Some(4.0),
     ),
@@ -60,14 +60,14 @@ const COMPARISONS: [(Subject, Subject, Figure, Option<f64>); 9] = [
     // The cost of replication when all keys are distinct.
     (Subject::Copied, Subject::Uncopied, Figure::Cpu, Some(2.0)),
     (
-        Subject::YardstickQuic,
-        Subject::YardstickHttp,
+        Subject::BaselineQuic,
+        Subject::BaselineHttp,
         Figure::Cpu,
         None,
     ),
     (
         Subject::LoneLocal,
-        Subject::LoneYardstick,
+        Subject::LoneBaseline,
         Figure::Latency,
         None,
     ),
@@ -80,7 +80,7 @@ const COMPARISONS: [(Subject, Subject, Figure, Option<f64>); 9] = [
     // The client's round trip to the entry node, and the entry node's to the owner.
     (
         Subject::LoneForwarded,
-        Subject::LoneYardstick,
+        Subject::LoneBaseline,
         Figure::Latency,
         None,
     ),
@@ -175,13 +175,13 @@ mod tests {
 
     #[test]
     fn a_ratio_is_of_one_round_and_the_median_counts() {
-        let (check, yardstick) = (Subject::CheckHttp, Subject::YardstickHttp);
+        let (check, baseline) = (Subject::CheckHttp, Subject::BaselineHttp);
         let measurements = [
-            measurement(yardstick, 1, 10.0),
+            measurement(baseline, 1, 10.0),
             measurement(check, 1, 11.0),
-            measurement(yardstick, 2, 100.0),
+            measurement(baseline, 2, 100.0),
             measurement(check, 2, 300.0),
-            measurement(yardstick, 3, 1.0),
+            measurement(baseline, 3, 1.0),
             measurement(check, 3, 1.5),
         ];
         let ratios = all(&measurements);
@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn too_little_processor_time_is_no_ratio() {
         let measurements = [
-            measurement(Subject::YardstickHttp, 1, 0.01),
+            measurement(Subject::BaselineHttp, 1, 0.01),
             measurement(Subject::CheckHttp, 1, 0.02),
         ];
         assert_eq!(all(&measurements)[0].median, None);

@@ -74,8 +74,8 @@ impl Client {
         };
         let shared = Arc::new(Shared::new(config.deadline, config.max_in_flight));
         let dialler = Dialler::new(quic, config.servers, name)?;
-        let of_link = random.fork();
-        let task = runtime.spawn(link::run(Arc::clone(&shared), dialler, of_link));
+        let link_random = random.fork();
+        let task = runtime.spawn(link::run(Arc::clone(&shared), dialler, link_random));
         Ok(Self {
             shared,
             random: Arc::new(Mutex::new(random)),

@@ -56,14 +56,14 @@ struct Lost {
 }
 
 impl Lost {
-    fn by_network(error: &dyn std::error::Error) -> Self {
+    fn network_error(error: &dyn std::error::Error) -> Self {
         Self {
             code: CLOSE_DONE,
             cause: describe(error),
         }
     }
 
-    fn by_nonsense(what: &str) -> Self {
+    fn protocol_error(what: &str) -> Self {
         Self {
             code: CLOSE_MALFORMED,
             cause: format!("the node sent {what}").into(),
@@ -138,10 +138,10 @@ pub(crate) async fn run(shared: Arc<Shared>, mut dialler: Dialler, mut random: S
     loop {
         match dialler.dial().await {
             Ok(connection) => {
-                let proved = Arc::<AtomicBool>::default();
-                let lost = serve(connection, (shared, &proved), &mut dialler, &mut random).await;
+                let responded = Arc::<AtomicBool>::default();
+                let lost = serve(connection, (shared, &responded), &mut dialler, &mut random).await;
                 // Reset the backoff only if a node responded on this connection.
-                if proved.load(Ordering::Relaxed) {
+                if responded.load(Ordering::Relaxed) {
                     steps.reset();
                 }
                 tracing::info!(cause = %lost.cause, "connection to a node lost");
@@ -159,7 +159,7 @@ pub(crate) async fn run(shared: Arc<Shared>, mut dialler: Dialler, mut random: S
 /// Serves calls on a connection and its replacements, until one is lost.
 async fn serve(
     mut connection: Connection,
-    (shared, proved): (&Arc<Shared>, &Arc<AtomicBool>),
+    (shared, responded): (&Arc<Shared>, &Arc<AtomicBool>),
     dialler: &mut Dialler,
     random: &mut StdRng,
 ) -> Lost {
@@ -168,26 +168,26 @@ async fn serve(
     loop {
         let streams = match connection.open_bi().await {
             Ok(streams) => streams,
-            Err(error) => return Lost::by_network(&error),
+            Err(error) => return Lost::network_error(&error),
         };
         let Some(protocol) = negotiated(&connection) else {
-            return Lost::by_nonsense("no supported protocol version");
+            return Lost::protocol_error("no supported protocol version");
         };
         let version = protocol.newest();
         tracing::debug!(node = %connection.remote_address(), version, "connected to a node");
         shared.up(version);
         let replaced = Arc::<Notify>::default();
-        let (shared_too, proved) = (Arc::clone(shared), Arc::clone(proved));
-        let mut talk = Box::pin(talk(
+        let (shared_too, responded) = (Arc::clone(shared), Arc::clone(responded));
+        let mut exchange = Box::pin(exchange(
             streams,
             protocol,
             shared_too,
-            proved,
+            responded,
             Arc::clone(&replaced),
         ));
         let next = tokio::select! {
             biased;
-            lost = &mut talk => Err(lost),
+            lost = &mut exchange => Err(lost),
             lost = expire(shared) => Err(lost),
             next = dialler.next_after(&connection, random) => Ok(next),
         };
@@ -196,7 +196,7 @@ async fn serve(
                 replaced.notify_one();
                 let last = std::mem::replace(&mut connection, next);
                 while ending.try_join_next().is_some() {}
-                ending.spawn(end(last, talk, shared.deadline()));
+                ending.spawn(end(last, exchange, shared.deadline()));
             }
             Err(lost) => {
                 connection.close(lost.code, lost.cause.as_bytes());
@@ -212,24 +212,24 @@ fn negotiated(connection: &Connection) -> Option<Protocol> {
     CLIENT.negotiated(&data.downcast::<HandshakeData>().ok()?.protocol?)
 }
 
-async fn talk(
+async fn exchange(
     (send, receive): (SendStream, RecvStream),
     protocol: Protocol,
     shared: Arc<Shared>,
-    proved: Arc<AtomicBool>,
+    responded: Arc<AtomicBool>,
     replaced: Arc<Notify>,
 ) -> Lost {
     tokio::select! {
         biased;
-        lost = reader::read(receive, protocol, &shared, &proved) => lost,
+        lost = reader::read(receive, protocol, &shared, &responded) => lost,
         lost = writer::write(send, &shared, &replaced) => lost,
     }
 }
 
 /// Reads the outstanding responses of a replaced connection, then closes it.
-async fn end(connection: Connection, talk: impl Future<Output = Lost>, deadline: Duration) {
+async fn end(connection: Connection, exchange: impl Future<Output = Lost>, deadline: Duration) {
     // Calls that get no response time out by themselves.
-    drop(time::timeout(deadline, talk).await);
+    drop(time::timeout(deadline, exchange).await);
     connection.close(CLOSE_DONE, b"replaced");
 }
 

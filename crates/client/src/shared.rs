@@ -43,7 +43,7 @@ pub(crate) struct Shared {
     unsent: Notify,
     /// Wakes the idle timer.
     due: Notify,
-    turned: Notify,
+    connection_changed: Notify,
 }
 
 #[derive(Debug)]
@@ -88,7 +88,7 @@ pub(crate) enum Expiry {
 
 /// The node responded with an id that was never issued, which makes the connection unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NeverAsked;
+pub(crate) struct UnknownId;
 
 impl Shared {
     pub(crate) fn new(deadline: Duration, max_in_flight: usize) -> Self {
@@ -106,7 +106,7 @@ impl Shared {
             state: Mutex::new(state),
             unsent: Notify::new(),
             due: Notify::new(),
-            turned: Notify::new(),
+            connection_changed: Notify::new(),
         }
     }
 
@@ -172,7 +172,7 @@ impl Shared {
         &self,
         id: u64,
         reply: Result<Response, Fault>,
-    ) -> Result<(), NeverAsked> {
+    ) -> Result<(), UnknownId> {
         let mut state = self.state.lock();
         state.silence = Silence::none();
         let taken = state.calls.take(id);
@@ -181,7 +181,7 @@ impl Shared {
         let unread = match taken {
             Taken::Call(call) => call.send(result).err(),
             Taken::Late => Some(result),
-            Taken::Unknown => return Err(NeverAsked),
+            Taken::Unknown => return Err(UnknownId),
         };
         if let Some(Ok(response)) = unread {
             self.discard(&response);
@@ -205,7 +205,7 @@ impl Shared {
         let mut state = self.state.lock();
         while let Some(call) = state.calls.pop_due(now) {
             state.silence.count(call.sent, now);
-            tell(call.reply, Err(CheckError::DeadlineExceeded { deadline }));
+            finish_call(call.reply, Err(CheckError::DeadlineExceeded { deadline }));
         }
         if state.silence.count >= MAX_SILENCES {
             return Expiry::Silent;
@@ -231,7 +231,7 @@ impl Shared {
         state.version = version;
         state.silence = Silence::none();
         drop(state);
-        self.turned.notify_waiters();
+        self.connection_changed.notify_waiters();
     }
 
     /// Marks the client as disconnected, and fails all calls in flight.
@@ -241,10 +241,10 @@ impl Shared {
         state.unsent.clear();
         while let Some(call) = state.calls.pop() {
             let cause = Arc::clone(cause);
-            tell(call.reply, Err(CheckError::ConnectionLost { cause }));
+            finish_call(call.reply, Err(CheckError::ConnectionLost { cause }));
         }
         drop(state);
-        self.turned.notify_waiters();
+        self.connection_changed.notify_waiters();
     }
 
     /// Why there is no connection; `None` while there is one.
@@ -255,13 +255,13 @@ impl Shared {
     /// Waits until there is a connection.
     pub(crate) async fn connected(&self) {
         loop {
-            let turned = self.turned.notified();
-            tokio::pin!(turned);
-            turned.as_mut().enable();
+            let connection_changed = self.connection_changed.notified();
+            tokio::pin!(connection_changed);
+            connection_changed.as_mut().enable();
             if self.cause().is_none() {
                 return;
             }
-            turned.await;
+            connection_changed.await;
         }
     }
 }
@@ -284,6 +284,6 @@ impl Silence {
 }
 
 /// Completes a call, whose caller may have stopped waiting.
-fn tell(reply: Reply, end: Result<Response, CheckError>) {
+fn finish_call(reply: Reply, end: Result<Response, CheckError>) {
     drop(reply.send(end));
 }

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::{
     engine::{Engine, IMAGE, Owned, ROOT, docker, run},
-    node::{Asker, Seen},
+    node::{NodeClient, Seen},
     wait::found,
 };
 
@@ -72,8 +72,8 @@ impl Node {
     /// The name of the interface to the other nodes.
     pub(crate) fn link(&self) -> String {
         let address = self.address.to_string();
-        let told = self.in_network(&["ip", "-oneline", "address", "show", "to", &address]);
-        told.split_whitespace().nth(1).unwrap().to_owned()
+        let text = self.in_network(&["ip", "-oneline", "address", "show", "to", &address]);
+        text.split_whitespace().nth(1).unwrap().to_owned()
     }
 
     /// Runs a program in the node's network namespace.
@@ -221,15 +221,15 @@ impl Cluster {
         ]);
     }
 
-    pub(crate) fn asker(&self, number: usize) -> Asker {
-        Asker::new(self.nodes[number].port, &self.token)
+    pub(crate) fn node_client(&self, number: usize) -> NodeClient {
+        NodeClient::new(self.nodes[number].port, &self.token)
     }
 
     /// The view of these nodes, if they agree that they are the only members and no handoff is running.
     pub(crate) fn settled(&self, numbers: &[usize]) -> Option<Seen> {
         let mut one: Option<Seen> = None;
         for number in numbers {
-            let seen = self.asker(*number).cluster()?;
+            let seen = self.node_client(*number).cluster()?;
             let names = numbers.iter().map(|it| &self.nodes[*it].name);
             let is_so = seen.active.keys().eq(names) && !seen.is_moving;
             if !is_so || one.as_ref().is_some_and(|one| *one != seen) {
@@ -242,7 +242,7 @@ impl Cluster {
 
     /// The latest warnings of all nodes, for failure messages.
     pub(crate) fn warnings(&self) -> String {
-        let mut told = String::new();
+        let mut text = String::new();
         for node in &self.nodes {
             let log = Command::new("docker")
                 .args(["logs", "--timestamps", &node.container.id])
@@ -251,10 +251,10 @@ impl Cluster {
             let lines = log.lines().filter(|line| !line.contains(" INFO "));
             let lines: Vec<_> = lines.collect();
             for line in &lines[lines.len().saturating_sub(40)..] {
-                told.push_str(&format!("{}: {line}\n", node.name));
+                text.push_str(&format!("{}: {line}\n", node.name));
             }
         }
-        told
+        text
     }
 }
 
@@ -297,6 +297,6 @@ fn unique() -> String {
 }
 
 /// Whether the node responds before a timeout.
-pub(crate) fn is_alive(asker: &mut Asker) -> bool {
-    found(START, || asker.get("/livez")).is_some()
+pub(crate) fn is_alive(node_client: &mut NodeClient) -> bool {
+    found(START, || node_client.get("/livez")).is_some()
 }

@@ -6,8 +6,8 @@ use std::{
 };
 
 use crate::{
-    engine::{Engine, IMAGE, ROOT, build, docker, run, say},
-    node::{Asker, url},
+    engine::{Engine, IMAGE, ROOT, build, docker, print_line, run},
+    node::{NodeClient, url},
     wait::until,
 };
 
@@ -30,11 +30,11 @@ impl Services {
         build(images);
         let programs: [&[&str]; 2] = [&["docker-compose"], &["docker", "compose"]];
         let works = |program: &&&[&str]| {
-            let told = Command::new(program[0])
+            let result = Command::new(program[0])
                 .args(&program[1..])
                 .arg("version")
                 .output();
-            told.is_ok_and(|told| told.status.success())
+            result.is_ok_and(|result| result.status.success())
         };
         let program = programs
             .iter()
@@ -68,9 +68,9 @@ impl Services {
 impl Drop for Services {
     fn drop(&mut self) {
         let down = ["down", "--volumes", "--timeout=15"];
-        let told: std::io::Result<Output> = self.command(&down).output();
-        if !told.is_ok_and(|told| told.status.success()) {
-            say(&format!("left behind: the services of {}", self.file));
+        let result: std::io::Result<Output> = self.command(&down).output();
+        if !result.is_ok_and(|result| result.status.success()) {
+            print_line(&format!("left behind: the services of {}", self.file));
         }
     }
 }
@@ -81,7 +81,7 @@ fn the_image_is_small_and_runs_as_nobody() {
     let _engine = Engine::acquire();
     let field = |field: &str| docker(&["inspect", "--format", field, IMAGE]);
     let size: u64 = field("{{.Size}}").parse().unwrap();
-    say(&format!("image: {} KiB", size >> 10));
+    print_line(&format!("image: {} KiB", size >> 10));
     assert!(size < MAX_SIZE, "{size} bytes");
     assert_eq!(field("{{.Config.User}}"), "65532:65532");
     assert_eq!(
@@ -96,8 +96,8 @@ fn the_image_is_small_and_runs_as_nobody() {
         "--network=none",
         IMAGE,
     ];
-    let told = docker(&[&strict[..], &["--version"]].concat());
-    assert_eq!(told, format!("tollgate {}", env!("CARGO_PKG_VERSION")));
+    let result = docker(&[&strict[..], &["--version"]].concat());
+    assert_eq!(result, format!("tollgate {}", env!("CARGO_PKG_VERSION")));
 }
 
 #[test]
@@ -112,17 +112,17 @@ fn five_nodes_find_each_other_by_one_name() {
         "status",
         "--token-file=/etc/tollgate/token",
     ];
-    let told = until("five nodes are active", UP, || {
-        let told = services.command(&status).output().unwrap();
-        let told = String::from_utf8_lossy(&told.stdout).into_owned();
-        (told.matches(" active ").count() == 5).then_some(told)
+    let result = until("five nodes are active", UP, || {
+        let result = services.command(&status).output().unwrap();
+        let result = String::from_utf8_lossy(&result.stdout).into_owned();
+        (result.matches(" active ").count() == 5).then_some(result)
     });
-    say(&told);
+    print_line(&result);
     for port in 7611..=7615 {
-        let mut node = Asker::new(port, "");
+        let mut node = NodeClient::new(port, "");
         assert!(node.get("/readyz").is_some(), "{} is not ready", url(port));
     }
     // A second `up` keeps the secret and the nodes.
     services.compose(&["up", "--detach"]);
-    assert!(Asker::new(7611, "").get("/readyz").is_some());
+    assert!(NodeClient::new(7611, "").get("/readyz").is_some());
 }

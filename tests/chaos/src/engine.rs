@@ -44,7 +44,7 @@ pub(crate) fn build(arguments: &[&str]) {
 }
 
 /// Prints a line, bypassing the test runner's output capture.
-pub(crate) fn say(line: &str) {
+pub(crate) fn print_line(line: &str) {
     writeln!(std::io::stderr(), "{line}").unwrap();
 }
 
@@ -63,8 +63,8 @@ pub(crate) fn docker(arguments: &[&str]) -> String {
 pub(crate) fn run(command: &mut Command) -> String {
     let output = command.output();
     let output = output.unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {told}");
+    let result = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {result}");
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
@@ -85,17 +85,17 @@ impl Owned {
     /// A new network; `None` if its addresses are taken.
     pub(crate) fn network(arguments: &[&str]) -> Option<Self> {
         let mut create = Command::new("docker");
-        let told = create
+        let result = create
             .args(["network", "create"])
             .args(arguments)
             .output()
             .unwrap();
-        if !told.status.success() {
-            say(String::from_utf8_lossy(&told.stderr).trim());
+        if !result.status.success() {
+            print_line(String::from_utf8_lossy(&result.stderr).trim());
             return None;
         }
         Some(Self {
-            id: String::from_utf8_lossy(&told.stdout).trim().to_owned(),
+            id: String::from_utf8_lossy(&result.stdout).trim().to_owned(),
             remove: &["network", "rm"],
         })
     }
@@ -118,8 +118,8 @@ impl Drop for Owned {
             .args(self.remove)
             .arg(&self.id)
             .output();
-        if !removed.is_ok_and(|told| told.status.success()) {
-            say(&format!("left behind: {:?} {}", self.remove, self.id));
+        if !removed.is_ok_and(|result| result.status.success()) {
+            print_line(&format!("left behind: {:?} {}", self.remove, self.id));
         }
     }
 }

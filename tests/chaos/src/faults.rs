@@ -17,7 +17,7 @@ use crate::{
 const SOON: Duration = Duration::from_secs(30);
 
 /// Two traffic classes: one unrestricted, and one in which 150 bytes take 40 ms and at most five packets queue.
-pub(crate) const SLOW_WAY: [&str; 4] = [
+pub(crate) const SLOW_CLASSES: [&str; 4] = [
     "tc qdisc add dev LINK root handle 1: htb default 10",
     "tc class add dev LINK parent 1: classid 1:10 htb rate 10gbit",
     "tc class add dev LINK parent 1: classid 1:20 htb rate 30kbit burst 1540",
@@ -133,18 +133,18 @@ impl Run {
         );
         docker(&start);
         for node in nodes {
-            let mut asker = self.cluster.asker(*node);
+            let mut node_client = self.cluster.node_client(*node);
             let container = &self.cluster.nodes[*node].container.id;
             let log = format!("docker logs --tail 20 {container} 2>&1");
             assert!(
-                is_alive(&mut asker),
+                is_alive(&mut node_client),
                 "a node does not answer: {}\n{}",
                 docker(&["inspect", "--format", "{{json .State}}", container]),
                 run(Command::new("sh").args(["-c", &log]))
             );
             let name = self.cluster.nodes[*node].name.clone();
             let id = until("the node is active", SOON, || {
-                asker.cluster()?.active.get(&name).copied()
+                node_client.cluster()?.active.get(&name).copied()
             });
             self.boots.push(Boot {
                 node: name,
@@ -168,7 +168,7 @@ impl Run {
     }
 
     /// Drops a node's incoming peer traffic for `span`. Its outgoing traffic still arrives.
-    pub(crate) fn deafen(&mut self, node: usize, span: Duration) {
+    pub(crate) fn drop_inbound(&mut self, node: usize, span: Duration) {
         let since = self.now();
         let here = &self.cluster.nodes[node];
         here.filter(
@@ -218,7 +218,7 @@ impl Run {
         );
         for node in &self.cluster.nodes {
             let link = node.link();
-            for step in SLOW_WAY {
+            for step in SLOW_CLASSES {
                 let step = step.replace("LINK", &link);
                 node.in_network(&step.split(' ').collect::<Vec<_>>());
             }
@@ -227,9 +227,12 @@ impl Run {
         self.last(span);
         for node in &self.cluster.nodes {
             let link = node.link();
-            let told = node.in_network(&["tc", "-s", "class", "show", "dev", &link]);
-            let slow = told.split("class htb 1:20").nth(1).unwrap();
-            assert!(!slow.contains("overlimits 0 "), "nothing was late: {told}");
+            let statistics = node.in_network(&["tc", "-s", "class", "show", "dev", &link]);
+            let slow = statistics.split("class htb 1:20").nth(1).unwrap();
+            assert!(
+                !slow.contains("overlimits 0 "),
+                "nothing was late: {statistics}"
+            );
             node.unfilter();
             node.in_network(&["tc", "qdisc", "del", "dev", &link, "root"]);
         }

@@ -33,18 +33,18 @@ pub(crate) const CLIENTS: u32 = 30;
 
 /// One check that was sent.
 #[derive(Clone, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct SentCheck {
     pub(crate) number: u64,
     pub(crate) client: u32,
     pub(crate) entry: usize,
     /// Since the load began.
     pub(crate) at: Duration,
     pub(crate) took: Duration,
-    pub(crate) heard: Heard,
+    pub(crate) reply: Reply,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Heard {
+pub(crate) enum Reply {
     /// The limit's result.
     Limit(Value),
     /// A response that is not a decision.
@@ -53,22 +53,22 @@ pub(crate) enum Heard {
     Nothing,
 }
 
-impl Asked {
+impl SentCheck {
     /// A string field of the limit's result.
     pub(crate) fn word(&self, name: &str) -> Option<&str> {
-        match &self.heard {
-            Heard::Limit(limit) => limit[name].as_str(),
-            Heard::Wrong(_) | Heard::Nothing => None,
+        match &self.reply {
+            Reply::Limit(limit) => limit[name].as_str(),
+            Reply::Wrong(_) | Reply::Nothing => None,
         }
     }
 
     /// A boolean field of the limit's result.
     pub(crate) fn is(&self, name: &str) -> bool {
-        matches!(&self.heard, Heard::Limit(limit) if limit[name] == true)
+        matches!(&self.reply, Reply::Limit(limit) if limit[name] == true)
     }
 
     pub(crate) fn is_refused(&self) -> bool {
-        matches!(&self.heard, Heard::Limit(limit) if limit["allowed"] == false)
+        matches!(&self.reply, Reply::Limit(limit) if limit["allowed"] == false)
     }
 }
 
@@ -85,7 +85,7 @@ struct Shared {
     is_closed: [AtomicBool; NODES],
     under_way: [AtomicU32; NODES],
     next: AtomicU64,
-    asked: Mutex<Vec<Asked>>,
+    asked: Mutex<Vec<SentCheck>>,
     stall: Arc<Stall>,
 }
 
@@ -134,7 +134,7 @@ impl Load {
     }
 
     /// Calls the closure with the checks so far.
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&[Asked]) -> T) -> T {
+    pub(crate) fn look<T>(&self, look: impl FnOnce(&[SentCheck]) -> T) -> T {
         look(&self.shared.asked.lock().unwrap())
     }
 
@@ -200,21 +200,21 @@ async fn ask_one(shared: &Shared, entry: usize, port: u16, pace: Duration) {
                 .call(Call::post("/v1/check", body.to_string().into()))
                 .await;
             let took = shared.begun.elapsed() - at;
-            let heard = match answer {
-                Ok(answer) => heard(&answer.body),
-                Err(CallError::Broken { .. } | CallError::Timeout { .. }) => Some(Heard::Nothing),
+            let reply = match answer {
+                Ok(answer) => reply(&answer.body),
+                Err(CallError::Broken { .. } | CallError::Timeout { .. }) => Some(Reply::Nothing),
                 // Nothing was sent.
                 Err(CallError::Connect { .. }) => None,
             };
-            if let Some(heard) = heard {
+            if let Some(reply) = reply {
                 let mut asked = shared.asked.lock().unwrap();
-                asked.push(Asked {
+                asked.push(SentCheck {
                     number,
                     client,
                     entry,
                     at,
                     took,
-                    heard,
+                    reply,
                 });
             }
         }
@@ -222,15 +222,15 @@ async fn ask_one(shared: &Shared, entry: usize, port: u16, pace: Duration) {
     }
 }
 
-fn heard(body: &[u8]) -> Option<Heard> {
+fn reply(body: &[u8]) -> Option<Reply> {
     let answer: Value = serde_json::from_slice(body).unwrap_or(Value::Null);
     Some(match answer["limits"].get(0) {
         Some(limit) => {
             let mut limit = limit.clone();
             limit["reason"] = answer["reason"].clone();
-            Heard::Limit(limit)
+            Reply::Limit(limit)
         }
-        None => Heard::Wrong(String::from_utf8_lossy(body).into_owned()),
+        None => Reply::Wrong(String::from_utf8_lossy(body).into_owned()),
     })
 }
 

@@ -11,7 +11,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// A connection to a node.
 #[derive(Debug)]
-pub(crate) struct Asker {
+pub(crate) struct NodeClient {
     url: String,
     runtime: Runtime,
     connection: Connection,
@@ -28,7 +28,7 @@ pub(crate) struct Seen {
     pub(crate) is_moving: bool,
 }
 
-impl Asker {
+impl NodeClient {
     pub(crate) fn new(port: u16, token: &str) -> Self {
         Self::at(url(port), token)
     }

@@ -13,8 +13,8 @@ use tollgate_wire::identity::BootId;
 
 use crate::{
     cluster::Cluster,
-    load::{Asked, CLIENTS, Heard, Load, address},
-    node::Asker,
+    load::{CLIENTS, Load, Reply, SentCheck, address},
+    node::NodeClient,
     run::{LIMIT, Run},
     wait::found,
 };
@@ -22,7 +22,7 @@ use crate::{
 /// The nodes' own deadline of a check.
 const DEADLINE: Nanos = Nanos::from_millis(50);
 /// The allowance for the latency of Docker's published ports.
-const WAY: Duration = Duration::from_millis(50);
+const PROXY_LATENCY: Duration = Duration::from_millis(50);
 /// How long after a fault replicas may be incomplete: as in the simulator.
 const RECOVERY: Nanos = Nanos::from_millis(8_000);
 /// The time within which failover counts reach their owners.
@@ -33,7 +33,7 @@ const SILENCE: Nanos = Nanos::from_millis(1_000);
 /// The latency that a lack of CPU may add. The load, Docker's proxy, the entry node and the owner may each
 /// stall for as long as the load did.
 pub(crate) fn slack(load: &Load) -> Duration {
-    WAY + load.stall() * 4
+    PROXY_LATENCY + load.stall() * 4
 }
 
 pub(crate) fn history(run: &Run, ends: Vec<End>) -> History {
@@ -48,7 +48,7 @@ pub(crate) fn history(run: &Run, ends: Vec<End>) -> History {
         .map(|client| (address(client), rule()))
         .collect();
     history.answers = run.load.look(|asked| {
-        let there = asked.iter().filter(|it| !reached_nobody(run, it));
+        let there = asked.iter().filter(|it| !was_sent_to_down_node(run, it));
         there.map(|it| answer(run, it)).collect()
     });
     history.holds = holds(&history.answers);
@@ -68,18 +68,18 @@ fn rule() -> Rule {
 }
 
 /// Whether the check was sent to a node that was down.
-fn reached_nobody(run: &Run, asked: &Asked) -> bool {
+fn was_sent_to_down_node(run: &Run, asked: &SentCheck) -> bool {
     let is_then = |it: &&crate::run::Absence| {
         it.node == asked.entry && it.since < asked.at && asked.at <= it.until
     };
-    matches!(asked.heard, Heard::Nothing) && run.absences.iter().any(|it| is_then(&it))
+    matches!(asked.reply, Reply::Nothing) && run.absences.iter().any(|it| is_then(&it))
 }
 
 /// Whether the entry node was not running, or crashed during the check.
-pub(crate) fn is_excused(run: &Run, asked: &Asked) -> bool {
+pub(crate) fn is_excused(run: &Run, asked: &SentCheck) -> bool {
     let (from, to) = (Nanos::from(asked.at), Nanos::from(asked.at + asked.took));
     let name = &run.cluster.nodes[asked.entry].name;
-    reached_nobody(run, asked)
+    was_sent_to_down_node(run, asked)
         || run.faults.iter().any(|fault| match fault {
             Fault::Crash { node, .. } | Fault::Pause { node, .. } => {
                 node.as_str() == name && fault.since() <= to && from <= fault.until()
@@ -88,20 +88,20 @@ pub(crate) fn is_excused(run: &Run, asked: &Asked) -> bool {
         })
 }
 
-fn answer(run: &Run, asked: &Asked) -> Answer {
+fn answer(run: &Run, asked: &SentCheck) -> Answer {
     let entry = NodeId::new(&run.cluster.nodes[asked.entry].name).unwrap();
     let node = asked.word("node").and_then(NodeId::new);
     let node = node.unwrap_or_else(|| entry.clone());
     let end = Nanos::from(asked.at + asked.took);
     let mut boots = run.boots.iter().rev();
     let boot = boots.find(|boot| boot.node == node.as_str() && boot.since <= end);
-    let said = match &asked.heard {
-        Heard::Limit(limit) if limit["allowed"] == true => Said::Admitted,
-        Heard::Limit(_) => {
+    let said = match &asked.reply {
+        Reply::Limit(limit) if limit["allowed"] == true => Said::Admitted,
+        Reply::Limit(_) => {
             let is_it = |reason: &Reason| asked.word("reason") == Some(reason.as_str());
             Said::Refused(Reason::ALL.into_iter().find(is_it).unwrap())
         }
-        Heard::Wrong(_) | Heard::Nothing => Said::Nothing,
+        Reply::Wrong(_) | Reply::Nothing => Said::Nothing,
     };
     Answer {
         check: asked.number,
@@ -119,7 +119,7 @@ fn answer(run: &Run, asked: &Asked) -> Answer {
     }
 }
 
-fn decided_by(asked: &Asked) -> DecidedBy {
+fn decided_by(asked: &SentCheck) -> DecidedBy {
     let all = [
         DecidedBy::Owner,
         DecidedBy::Standby,
@@ -164,10 +164,13 @@ fn holds(answers: &[Answer]) -> Vec<Held> {
 /// The final counts, and any disagreements between the nodes.
 pub(crate) fn ends(cluster: &Cluster, nodes: &[usize]) -> (Vec<End>, Vec<String>) {
     let (mut ends, mut trouble) = (Vec::new(), Vec::new());
-    let mut askers: Vec<_> = nodes.iter().map(|node| cluster.asker(*node)).collect();
+    let mut askers: Vec<_> = nodes
+        .iter()
+        .map(|node| cluster.node_client(*node))
+        .collect();
     // Failover counts reach the owner asynchronously.
-    let owes = |asker: &mut Asker| {
-        let metrics = asker.text("/metrics");
+    let owes = |node_client: &mut NodeClient| {
+        let metrics = node_client.text("/metrics");
         metrics.is_none_or(|text| {
             !text
                 .lines()
@@ -187,7 +190,7 @@ pub(crate) fn ends(cluster: &Cluster, nodes: &[usize]) -> (Vec<End>, Vec<String>
         let agreed = found(Duration::from_secs(5), || {
             let used = askers
                 .iter_mut()
-                .map(|asker| asker.get(&path)?["used"].as_u64());
+                .map(|node_client| node_client.get(&path)?["used"].as_u64());
             told = used.collect();
             let first = told.first().copied().flatten()?;
             told.iter()
@@ -203,32 +206,34 @@ pub(crate) fn ends(cluster: &Cluster, nodes: &[usize]) -> (Vec<End>, Vec<String>
 }
 
 /// A client's checks that were not ordinary owner decisions, for failure messages.
-pub(crate) fn odd(asked: &[Asked], client: u32) -> Vec<String> {
+pub(crate) fn unusual_checks(asked: &[SentCheck], client: u32) -> Vec<String> {
     let its = asked.iter().filter(|it| it.client == client);
-    let odd = its.filter(|it| !matches!(it.word("decided_by"), Some("owner" | "cached")));
-    let tell = |it: &Asked| match &it.heard {
-        Heard::Limit(limit) => format!(
+    let unusual_checks =
+        its.filter(|it| !matches!(it.word("decided_by"), Some("owner" | "cached")));
+    let tell = |it: &SentCheck| match &it.reply {
+        Reply::Limit(limit) => format!(
             "allowed {}, used {}, by {} {}, degraded {}",
             limit["allowed"], limit["used"], limit["decided_by"], limit["node"], limit["degraded"],
         ),
-        Heard::Wrong(_) | Heard::Nothing => "no answer".to_owned(),
+        Reply::Wrong(_) | Reply::Nothing => "no answer".to_owned(),
     };
-    odd.map(|it| {
-        let (at, entry) = (it.at, it.entry + 1);
-        format!(
-            "    at {at:?} for {:?} by way of n{entry}: {}",
-            it.took,
-            tell(it)
-        )
-    })
-    .collect()
+    unusual_checks
+        .map(|it| {
+            let (at, entry) = (it.at, it.entry + 1);
+            format!(
+                "    at {at:?} for {:?} by way of n{entry}: {}",
+                it.took,
+                tell(it)
+            )
+        })
+        .collect()
 }
 
 /// Responses that are not decisions.
-pub(crate) fn wrong(asked: &[Asked]) -> Vec<String> {
-    let wrong = asked.iter().filter_map(|it| match &it.heard {
-        Heard::Wrong(text) => Some(format!("check {}: {text}", it.number)),
-        Heard::Limit(_) | Heard::Nothing => None,
+pub(crate) fn wrong(asked: &[SentCheck]) -> Vec<String> {
+    let wrong = asked.iter().filter_map(|it| match &it.reply {
+        Reply::Wrong(text) => Some(format!("check {}: {text}", it.number)),
+        Reply::Limit(_) | Reply::Nothing => None,
     });
     wrong.take(5).collect()
 }

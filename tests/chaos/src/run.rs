@@ -14,10 +14,10 @@ use tollgate_sim::{
 
 use crate::{
     cluster::{Cluster, NODES},
-    engine::{Engine, say},
-    load::{Asked, CLIENTS, Load, address},
+    engine::{Engine, print_line},
+    load::{CLIENTS, Load, SentCheck, address},
     record,
-    timeouts::Watch,
+    timeouts::TimeoutWatch,
     wait::{found, until},
 };
 
@@ -30,7 +30,7 @@ const HEAL: Duration = Duration::from_secs(15);
 /// A cluster has recovered once no response has been degraded for this long.
 const CALM: Duration = Duration::from_secs(1);
 /// The maximum number of violations to print.
-const TOLD: usize = 20;
+const MAX_REPORTED: usize = 20;
 /// The timeout for conditions that depend on the load.
 const LONG: Duration = Duration::from_secs(120);
 
@@ -39,7 +39,7 @@ const LONG: Duration = Duration::from_secs(120);
 pub(crate) struct Run {
     pub(crate) cluster: Cluster,
     pub(crate) load: Load,
-    watch: Option<Watch>,
+    watch: Option<TimeoutWatch>,
     /// Nodes that are to be members at the end.
     pub(crate) alive: Vec<usize>,
     pub(crate) faults: Vec<Fault>,
@@ -66,22 +66,26 @@ pub(crate) struct Absence {
 }
 
 /// Runs a scenario, prints its row of the table and fails if a guarantee is violated.
-pub(crate) fn scenario(name: &str, strike: impl FnOnce(&mut Run)) {
-    let (run, trouble) = play(name, strike);
+pub(crate) fn scenario(name: &str, inject: impl FnOnce(&mut Run)) {
+    let (run, trouble) = play(name, inject);
     for client in (0..CLIENTS).filter(|client| is_about(&trouble, *client)) {
-        let odd = run.load.look(|asked| record::odd(asked, client));
-        say(&format!("{}:\n{}", address(client), odd.join("\n")));
+        let unusual_checks = run.load.look(|asked| record::unusual_checks(asked, client));
+        print_line(&format!(
+            "{}:\n{}",
+            address(client),
+            unusual_checks.join("\n")
+        ));
     }
-    let told = trouble.iter().take(TOLD).map(String::as_str);
+    let told = trouble.iter().take(MAX_REPORTED).map(String::as_str);
     let told = told.collect::<Vec<_>>().join("\n");
     assert!(told.is_empty(), "{told}\n{}", run.cluster.warnings());
 }
 
 /// Runs a scenario and returns its violations.
-pub(crate) fn play(name: &str, strike: impl FnOnce(&mut Run)) -> (Run, Vec<String>) {
+pub(crate) fn play(name: &str, inject: impl FnOnce(&mut Run)) -> (Run, Vec<String>) {
     let mut run = Run::start(Engine::acquire());
     run.until_used();
-    strike(&mut run);
+    inject(&mut run);
     let healed = run.heal();
     run.until_used_up();
     let trouble = run.judge(name, healed);
@@ -106,7 +110,7 @@ impl Run {
         });
         let load = Load::start(&cluster);
         Self {
-            watch: Some(Watch::start(&cluster, load.begun())),
+            watch: Some(TimeoutWatch::start(&cluster, load.begun())),
             load,
             boots: boots.collect(),
             cluster,
@@ -125,12 +129,14 @@ impl Run {
 
     /// The clients whose key has both its owner and its standby among these nodes.
     pub(crate) fn clients_only_on(&self, nodes: &[usize]) -> Vec<u32> {
-        let mut asker = self.cluster.asker(self.alive[0]);
+        let mut node_client = self.cluster.node_client(self.alive[0]);
         let names = || nodes.iter().map(|node| &self.cluster.nodes[*node].name);
         let is_only_there = |client: &u32| {
             let path = format!("/v1/keys?limit=per-ip&attr.ip={}", address(*client));
             let key = until("the owner responds", LONG, || {
-                asker.get(&path).filter(|key| key["owner"].is_string())
+                node_client
+                    .get(&path)
+                    .filter(|key| key["owner"].is_string())
             });
             ["owner", "standby"]
                 .iter()
@@ -191,7 +197,7 @@ impl Run {
         self.load.end();
         let (ends, mut trouble) = record::ends(&self.cluster, &self.alive);
         let history = record::history(self, ends);
-        let late = self.watch.take().map(Watch::end).unwrap_or_default();
+        let late = self.watch.take().map(TimeoutWatch::end).unwrap_or_default();
         trouble.extend(broken(&history, &late).iter().map(ToString::to_string));
         trouble.extend(self.load.look(record::wrong));
         if healed.is_none_or(|healed| healed > HEAL) {
@@ -207,7 +213,7 @@ impl Run {
                 trouble.push(format!("key {key}: lost its count and is not degraded"));
             }
         }
-        let counts = |is: &dyn Fn(&Asked) -> bool| {
+        let counts = |is: &dyn Fn(&SentCheck) -> bool| {
             self.load
                 .look(|asked| asked.iter().filter(|it| is(it)).count())
         };
@@ -237,7 +243,7 @@ impl Run {
             },
         ]);
         if let Some(worst) = worst(&history) {
-            say(&format!("    {worst}"));
+            print_line(&format!("    {worst}"));
         }
         trouble
     }
@@ -274,7 +280,7 @@ fn row(cells: &[String; 8]) {
             slack,
             kept,
         ] = cells;
-        say(&format!(
+        print_line(&format!(
             "{name:<44} {checks:>7} {admitted:>16} {degraded:>9} {slowest:>8} {healed:>8} {slack:>7}  {kept}"
         ));
     };

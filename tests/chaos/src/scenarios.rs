@@ -14,7 +14,7 @@ use tollgate::http_client::Call;
 
 use crate::{
     cluster::NODES,
-    engine::say,
+    engine::print_line,
     load::{CLIENTS, address},
     run::{LIMIT, is_about, play, scenario},
     wait::until,
@@ -56,7 +56,7 @@ fn one_is_cut_off() {
 #[ignore = "needs Docker"]
 fn one_hears_no_other() {
     scenario("one hears no other for 5 s, and is heard", |run| {
-        run.deafen(0, FAULT);
+        run.drop_inbound(0, FAULT);
     });
 }
 
@@ -171,12 +171,12 @@ fn a_disk_is_full() {
 #[ignore = "needs Docker"]
 fn lost_counts_are_found() {
     let (_run, trouble) = play("all counts are lost: to be found BROKEN", |run| {
-        let mut asker = run.cluster.asker(0);
+        let mut node_client = run.cluster.node_client(0);
         for client in 0..CLIENTS {
             let path = format!("/v1/keys?limit=per-ip&attr.ip={}", address(client));
             let mut call = Call::read(&path).with_token(Some(&run.cluster.token));
             call.method = Method::DELETE;
-            assert_eq!(asker.status(call).unwrap(), 204);
+            assert_eq!(node_client.status(call).unwrap(), 204);
         }
         run.kill(&[4]);
     });
@@ -218,7 +218,7 @@ impl Drop for Disk {
     fn drop(&mut self) {
         let unmounted = run_quietly(Command::new("umount").arg(self.0.path()));
         if !unmounted {
-            say(&format!(
+            print_line(&format!(
                 "left behind: the disk at {}",
                 self.0.path().display()
             ));

@@ -14,8 +14,8 @@ use tollgate::http_client::Call;
 
 use crate::{
     compose::{Services, UP},
-    engine::say,
-    node::{Asker, url},
+    engine::print_line,
+    node::{NodeClient, url},
     wait::{found, now, until},
 };
 
@@ -50,7 +50,7 @@ fn three_copies_of_a_service_share_one_limit_whatever_is_killed_or_restarted() {
     until("the services listen", UP, || {
         PORTS.iter().all(is_open).then_some(())
     });
-    let mut copies = PORTS.map(|port| Asker::new(port, ""));
+    let mut copies = PORTS.map(|port| NodeClient::new(port, ""));
     let first = (0..21).filter(|number| copies[number % 3].get("/").is_some());
     assert_eq!(first.count(), LIMIT);
 
@@ -90,7 +90,7 @@ fn is_open(port: &u16) -> bool {
 /// Runs one client, which fails over to another replica if its own does not respond.
 fn ask(first: usize, is_over: &AtomicBool, answered: &Mutex<Vec<Answered>>) {
     let begun = now();
-    let mut copies = PORTS.map(|port| Asker::at(url(port), ""));
+    let mut copies = PORTS.map(|port| NodeClient::at(url(port), ""));
     copies.rotate_left(first);
     for number in 0_u64.. {
         if is_over.load(Ordering::Relaxed) {
@@ -138,7 +138,7 @@ fn judge(answered: &[Answered]) {
         took[took.len() * 99 / 100]
     };
     let served = served(answered);
-    say(&format!(
+    print_line(&format!(
         "sidecars: {} requests in {length:.0?}, {served} served; p99 {:.1?} with a check, {:.1?} without",
         answered.len(),
         p99(true),

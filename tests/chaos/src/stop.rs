@@ -14,8 +14,8 @@ use tollgate::http_client::{Call, CallError};
 use crate::{
     cluster::{Cluster, NODES},
     compose::UP,
-    engine::{Engine, docker, say},
-    node::Asker,
+    engine::{Engine, docker, print_line},
+    node::NodeClient,
     wait::until,
 };
 
@@ -65,7 +65,7 @@ fn a_node_that_is_stopped_under_load_answers_all_that_it_took() {
         .flat_map(|client| client.join().unwrap())
         .collect();
     let asked = asked.load(Ordering::Relaxed);
-    say(&format!(
+    print_line(&format!(
         "three of {NODES} stopped under load: {asked} checks, {} errors",
         errors.len()
     ));
@@ -74,7 +74,10 @@ fn a_node_that_is_stopped_under_load_answers_all_that_it_took() {
 
 /// Runs one client, which moves to the next node if its own refuses connections. Returns its errors.
 fn ask(client: usize, urls: &[String], is_over: &AtomicBool, asked: &AtomicU64) -> Vec<String> {
-    let mut nodes: Vec<_> = urls.iter().map(|url| Asker::at(url.clone(), "")).collect();
+    let mut nodes: Vec<_> = urls
+        .iter()
+        .map(|url| NodeClient::at(url.clone(), ""))
+        .collect();
     let number = client % nodes.len();
     nodes.rotate_left(number);
     let body = json!({"attributes": {"ip": format!("192.0.2.{client}")}}).to_string();

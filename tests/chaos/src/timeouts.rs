@@ -16,7 +16,7 @@ use std::{
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_sim::history::Fault;
 
-use crate::{cluster::Cluster, node::Asker, wait::found};
+use crate::{cluster::Cluster, node::NodeClient, wait::found};
 
 /// The longest time from sending a check to seeing its timeout in the metrics.
 const BEFORE: Duration = Duration::from_millis(200);
@@ -24,16 +24,16 @@ const TIMEOUTS: &str = "tollgate_peer_timeouts_total{peer=\"";
 
 /// Polls the metrics of all nodes.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub(crate) struct TimeoutWatch {
     is_over: Arc<AtomicBool>,
     thread: JoinHandle<Vec<Fault>>,
 }
 
-impl Watch {
+impl TimeoutWatch {
     /// Starts polling. Times are relative to `begun`.
     pub(crate) fn start(cluster: &Cluster, begun: Instant) -> Self {
         let nodes = cluster.nodes.iter().enumerate();
-        let nodes = nodes.map(|(number, node)| (node.name.clone(), cluster.asker(number)));
+        let nodes = nodes.map(|(number, node)| (node.name.clone(), cluster.node_client(number)));
         let mut nodes: Vec<_> = nodes.collect();
         let is_over = Arc::new(AtomicBool::new(false));
         let until_over = Arc::clone(&is_over);
@@ -43,8 +43,8 @@ impl Watch {
             found(Duration::MAX, || {
                 let from = since.saturating_sub(BEFORE).into();
                 since = begun.elapsed();
-                for (name, asker) in &mut nodes {
-                    look((name, asker), &mut before, |from_node, to_node| {
+                for (name, node_client) in &mut nodes {
+                    look((name, node_client), &mut before, |from_node, to_node| {
                         let (from_node, to_node) = (NodeId::new(from_node), NodeId::new(to_node));
                         late.push(Fault::Cut {
                             from: from_node.unwrap(),
@@ -70,11 +70,11 @@ impl Watch {
 
 /// Reports each peer whose timeout count has changed since `before`.
 fn look(
-    (name, asker): (&str, &mut Asker),
+    (name, node_client): (&str, &mut NodeClient),
     before: &mut BTreeMap<(String, String), u64>,
     mut late: impl FnMut(&str, &str),
 ) {
-    let metrics = asker.text("/metrics").unwrap_or_default();
+    let metrics = node_client.text("/metrics").unwrap_or_default();
     for line in metrics
         .lines()
         .filter_map(|line| line.strip_prefix(TIMEOUTS))

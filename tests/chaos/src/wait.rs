@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-const GLANCE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[expect(clippy::disallowed_methods, reason = "real clusters live in real time")]
 pub(crate) fn now() -> Instant {
@@ -26,7 +26,7 @@ pub(crate) fn found<T>(within: Duration, mut look: impl FnMut() -> Option<T>) ->
         if start.elapsed() >= within {
             return None;
         }
-        thread::sleep(GLANCE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::fs;
 
-use super::taken;
+use super::accepted;
 
 /// Each file has the settings that a release added. The value is `policies` in that release's `/v1/cluster`.
 const RELEASED: [(&str, &str); 3] = [
@@ -23,7 +23,7 @@ fn policies_of(release: &str) -> String {
 #[test]
 fn the_fingerprint_never_changes_between_releases() {
     for (release, expected) in RELEASED {
-        let fingerprint = taken(&policies_of(release)).policies.fingerprint();
+        let fingerprint = accepted(&policies_of(release)).policies.fingerprint();
         assert_eq!(format!("{fingerprint:016x}"), expected, "{release}");
     }
 }

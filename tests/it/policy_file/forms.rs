@@ -2,7 +2,7 @@
 
 use tollgate_limit::{AppliedLimit, Attributes, CallKind, Cost};
 
-use super::{HEAD, taken, told};
+use super::{HEAD, accepted, error_line};
 
 const MINUTE: &str = "limit = 5\nwindow = '1m'";
 const BUCKET: &str = "algorithm = 'token-bucket'\nwindow = '1m'";
@@ -118,7 +118,7 @@ fn a_setting_that_needs_exact_counts_excludes_a_tolerance() {
         let field = line.split(' ').next().unwrap();
         let expected = format!("tolerance: cannot be combined with {field}");
         assert_error(MINUTE, &format!("{line}\ntolerance = 0.05"), &expected);
-        taken(&format!("{HEAD}{MINUTE}\n{line}\ntolerance = 0\n"));
+        accepted(&format!("{HEAD}{MINUTE}\n{line}\ntolerance = 0\n"));
     }
     assert_error(
         "limit = 5\nalgorithm = 'concurrency'\nttl = '1m'",
@@ -128,12 +128,12 @@ fn a_setting_that_needs_exact_counts_excludes_a_tolerance() {
 }
 
 fn assert_error(base: &str, line: &str, expected: &str) {
-    let error = told(&format!("{HEAD}{base}\n{line}\n"));
+    let error = error_line(&format!("{HEAD}{base}\n{line}\n"));
     assert!(error.contains(expected), "{line}: {error}");
 }
 
 fn warnings(base: &str, lines: &str) -> Vec<String> {
-    let file = taken(&format!("{HEAD}{base}\n{lines}\n"));
+    let file = accepted(&format!("{HEAD}{base}\n{lines}\n"));
     file.settings
         .warnings()
         .iter()
@@ -283,7 +283,7 @@ fn applied(lines: &str, check: &str) -> Option<AppliedLimit> {
     for (name, value) in check.split(' ').filter_map(|it| it.split_once('=')) {
         attributes.insert(name, value).unwrap();
     }
-    let file = taken(&format!("{HEAD}{lines}\n"));
+    let file = accepted(&format!("{HEAD}{lines}\n"));
     let policy = file.policies.policy("default").unwrap();
     policy
         .select(&attributes, Cost::new(7).unwrap(), CallKind::Check)
@@ -326,7 +326,7 @@ fn a_stated_limit_of_unlimited_gets_the_line_that_allows_it() {
     ] {
         let mut attributes = Attributes::new();
         attributes.insert("q", value).unwrap();
-        let file = taken(&format!("{HEAD}{BUCKET}\n{lines}\n"));
+        let file = accepted(&format!("{HEAD}{BUCKET}\n{lines}\n"));
         let policy = file.policies.policy("default").unwrap();
         let selected = policy.select(&attributes, Cost::ONE, CallKind::Check);
         let error = selected.unwrap_err().to_string();

@@ -8,7 +8,7 @@ use tollgate_limit::{
     Rule, SlidingLog, SlidingWindow, TokenBucket, Window, Zone,
 };
 
-use super::{HEAD, taken};
+use super::{HEAD, accepted};
 
 fn attributes<'a>(pairs: &[(&'a str, &'a str)]) -> Attributes<'a> {
     let mut attributes = Attributes::new();
@@ -28,7 +28,7 @@ fn limit(file: &PolicyFile) -> &Limit {
 
 /// The rule that applies to these attributes.
 fn rule(lines: &str, pairs: &[(&str, &str)]) -> Option<Rule> {
-    limit(&taken(&format!("{HEAD}{lines}\n"))).rule_of(&attributes(pairs))
+    limit(&accepted(&format!("{HEAD}{lines}\n"))).rule_of(&attributes(pairs))
 }
 
 fn minutes(minutes: u64) -> Window {
@@ -126,7 +126,7 @@ fn tiers_have_their_numbers_and_share_a_counter() {
     assert_eq!(capacity("internal"), None);
     assert_eq!(capacity("other"), Some(30));
     assert_eq!(rule(lines, &[]).map(|rule| rule.capacity()), Some(30));
-    let file = taken(&format!("{HEAD}{lines}\n"));
+    let file = accepted(&format!("{HEAD}{lines}\n"));
     let key = |plan| {
         let attributes = attributes(&[("plan", plan), ("user", "u")]);
         limit(&file).key_of(&attributes).unwrap().unwrap()
@@ -136,7 +136,7 @@ fn tiers_have_their_numbers_and_share_a_counter() {
 
 #[test]
 fn terms_reach_the_rule() {
-    let file = taken(&format!(
+    let file = accepted(&format!(
         "{HEAD}limit = 10\nwindow = \"1m\"\nshadow = true\ncount = \"failures\"\nkey = [\"ip\"]\n\
          ipv6_prefix = 48\nfallback = \"local\"\nshare = \"fair\"\ncost = \"tokens\"\n\
          ban = {{ for = \"1h\", escalate = 1.5, max = \"12h\" }}\n\
@@ -184,7 +184,7 @@ fn a_ban_that_says_no_more_stays_as_long_and_ends_within_a_day() {
 
 #[test]
 fn values_to_match_are_the_texts_that_checks_bring() {
-    let file = taken(&format!(
+    let file = accepted(&format!(
         "{HEAD}limit = 5\nwindow = \"1m\"\n\
          match = {{ n = [1, -2, 1.0e3, 0.5], beta = true, path = \"/v1/*\" }}\n"
     ));
@@ -206,7 +206,7 @@ fn what_is_exempt_meets_nothing_wherever_the_exemption_stands() {
         format!("{HEAD}{strict}{exempting}"),
         format!("{exempting}{HEAD}{strict}"),
     ] {
-        let file = taken(&text);
+        let file = accepted(&text);
         let select = |pairs: &[(&str, &str)]| {
             policy(&file).select(&attributes(pairs), Cost::ONE, CallKind::Check)
         };
@@ -218,7 +218,7 @@ fn what_is_exempt_meets_nothing_wherever_the_exemption_stands() {
 
 #[test]
 fn a_policy_has_its_settings_and_others_the_default() {
-    let file = taken(&format!(
+    let file = accepted(&format!(
         "{HEAD}limit = 5\nwindow = \"1m\"\n[[policy]]\nname = \"default\"\n\
          headers = [\"draft-10\"]\ndeny_status = 403\n"
     ));
@@ -233,19 +233,19 @@ fn a_policy_has_its_settings_and_others_the_default() {
 #[test]
 fn the_digest_is_of_bytes_and_the_fingerprint_of_what_decides() {
     let written = format!("{HEAD}limit = 5\nwindow = \"60s\"\n");
-    let (one, same) = (taken(&written), taken(&written));
-    let other = taken(&format!("# A comment.\n{HEAD}window = \"1m\"\nlimit = 5\n"));
+    let (one, same) = (accepted(&written), accepted(&written));
+    let other = accepted(&format!("# A comment.\n{HEAD}window = \"1m\"\nlimit = 5\n"));
     assert_eq!(one.digest, same.digest);
     assert_ne!(one.digest, other.digest);
     assert_eq!(one.policies.fingerprint(), other.policies.fingerprint());
-    let raised = taken(&format!("{HEAD}limit = 6\nwindow = \"60s\"\n"));
+    let raised = accepted(&format!("{HEAD}limit = 6\nwindow = \"60s\"\n"));
     assert_ne!(one.policies.fingerprint(), raised.policies.fingerprint());
 }
 
 #[test]
 fn the_minority_falls_back_only_on_request() {
     let files = ["", "minority = \"decide\"", "minority = \"fallback\""]
-        .map(|line| taken(&format!("{HEAD}limit = 10\nwindow = \"1m\"\n{line}")));
+        .map(|line| accepted(&format!("{HEAD}limit = 10\nwindow = \"1m\"\n{line}")));
     let falls_back = files
         .each_ref()
         .map(|file| limit(file).falls_back_in_minority());

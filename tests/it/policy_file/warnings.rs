@@ -1,6 +1,6 @@
 //! Limits that load but cannot work get a warning with their position and the right form.
 
-use super::{HEAD, taken, told};
+use super::{HEAD, accepted, error_line};
 use crate::harness::{run, text};
 
 fn file(lines: &str) -> String {
@@ -74,7 +74,7 @@ fn a_limit_that_cannot_match_gets_one_warning() {
         ),
         ("[[policy]]\nname = 'default'\ndeny_status = 503", 7, "4xx"),
     ] {
-        let file = taken(&file(lines));
+        let file = accepted(&file(lines));
         let [warning] = file.settings.warnings() else {
             panic!("{lines}: {:?}", file.settings)
         };
@@ -104,7 +104,7 @@ fn working_limits_get_no_warning() {
         &raised("shadow = true", "window = '1m'"),
         &file("key = ['header.User-Agent', 'query.K', 'cookie.Id', 'user.id']"),
     ] {
-        assert_eq!(taken(policies).settings.warnings(), []);
+        assert_eq!(accepted(policies).settings.warnings(), []);
     }
 }
 
@@ -125,7 +125,7 @@ fn invalid_conditions_and_settings_name_the_right_form() {
         ("[attributes]\nclient_ip_header = 'a b'", "x-real-ip"),
         ("[attributes]\nrepeated = 'all'", "`first`"),
     ] {
-        let error = told(&file(lines));
+        let error = error_line(&file(lines));
         assert!(error.contains(advice), "{error}");
     }
 }

@@ -57,14 +57,14 @@ struct Flood {
     is_over: AtomicBool,
 }
 
-async fn flood(cluster: &Dev, number: usize, ip: &str, told: &Arc<Flood>) {
+async fn flood(cluster: &Dev, number: usize, ip: &str, tally: &Arc<Flood>) {
     let client = Arc::new(client(cluster, number).await);
     let mut ticks = tokio::time::interval(Duration::from_millis(1));
     let mut checks = tokio::task::JoinSet::new();
     for _ in 0..SECONDS * 1_000 {
         ticks.tick().await;
         for _ in 0..FLOOD / 1_000 {
-            let (client, told, ip) = (Arc::clone(&client), Arc::clone(told), ip.to_owned());
+            let (client, tally, ip) = (Arc::clone(&client), Arc::clone(tally), ip.to_owned());
             checks.spawn(async move {
                 let check = Check {
                     subject: Subject::Policy {
@@ -74,14 +74,14 @@ async fn flood(cluster: &Dev, number: usize, ip: &str, told: &Arc<Flood>) {
                     cost: 1,
                     peek: false,
                 };
-                told.asked.fetch_add(1, Ordering::Relaxed);
+                tally.asked.fetch_add(1, Ordering::Relaxed);
                 match client.check(&check).await {
                     Ok(answer) if answer.is_allowed() => {
-                        told.admitted.fetch_add(1, Ordering::Relaxed);
+                        tally.admitted.fetch_add(1, Ordering::Relaxed);
                     }
                     Ok(_refused) => {}
                     Err(error) => {
-                        let mut failed = told.failed.lock().unwrap();
+                        let mut failed = tally.failed.lock().unwrap();
                         *failed.entry(error.to_string()).or_default() += 1;
                     }
                 }
@@ -113,7 +113,7 @@ fn a_flooded_key_is_refused_where_it_is_asked() {
     let load = Load::with_failover(&cluster, [entry], OTHERS, move |number| {
         format!("11.{}.{}.1", number / 250 % 250, number % 250)
     });
-    let told = Arc::new(Flood::default());
+    let tally = Arc::new(Flood::default());
     let started = now();
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -121,11 +121,11 @@ fn a_flooded_key_is_refused_where_it_is_asked() {
                 .enable_all()
                 .build()
                 .unwrap();
-            runtime.block_on(flood(&cluster, entry, ip, &told));
-            told.is_over.store(true, Ordering::Relaxed);
+            runtime.block_on(flood(&cluster, entry, ip, &tally));
+            tally.is_over.store(true, Ordering::Relaxed);
         });
         until("the flood is over", Duration::from_secs(120), || {
-            told.is_over.load(Ordering::Relaxed).then_some(())
+            tally.is_over.load(Ordering::Relaxed).then_some(())
         });
     });
     let took = started.elapsed();
@@ -140,19 +140,19 @@ fn a_flooded_key_is_refused_where_it_is_asked() {
     let forwards = metric(&mut at_owner, decided) - before;
     let forwards = forwards.saturating_sub(u64::try_from(others_there).unwrap());
     let known = metric(&mut cluster.node(entry), cached);
-    let failed = told.failed.lock().unwrap();
+    let failed = tally.failed.lock().unwrap();
     println!(
         "hot key: {} asked in {took:?}, {} admitted, without an answer {failed:?}, {forwards} forwarded, \
          {known} refused where they were asked ({} in a thousand); p99 of other keys {:?}, {:?} without it",
-        count(&told.asked),
-        count(&told.admitted),
-        known * 1_000 / count(&told.asked),
+        count(&tally.asked),
+        count(&tally.admitted),
+        known * 1_000 / count(&tally.asked),
         totals.quantile(990),
         quiet.quantile(990),
     );
-    assert_eq!(count(&told.admitted), LIMIT);
+    assert_eq!(count(&tally.admitted), LIMIT);
     assert!(failed.is_empty(), "{failed:?}");
     assert!(forwards <= FEW, "{forwards} forwarded");
-    assert!(known + FEW >= count(&told.asked), "{known}");
+    assert!(known + FEW >= count(&tally.asked), "{known}");
     totals.assert_all_decided();
 }

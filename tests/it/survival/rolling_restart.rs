@@ -61,7 +61,7 @@ fn a_rolling_restart_of_all_nodes_keeps_all_counts() {
         totals.quantile(990),
         totals.quantile(1000),
     );
-    tell(sent, &events);
+    print_degraded(sent, &events);
     totals.assert_all_decided();
     for (client, tally) in &totals.keys {
         let most = LIMIT + tally.without_owner;
@@ -75,7 +75,7 @@ fn a_rolling_restart_of_all_nodes_keeps_all_counts() {
 }
 
 /// Prints the number, times and nodes of the degraded responses.
-fn tell(sent: &[Sent], events: &[(Instant, &str)]) {
+fn print_degraded(sent: &[Sent], events: &[(Instant, &str)]) {
     for pair in events.windows(2) {
         let [(from, what), (until, _)] = pair else {
             continue;

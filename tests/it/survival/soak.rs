@@ -206,8 +206,8 @@ fn pause() {
     reason = "a test has no other configuration"
 )]
 fn setting(name: &str, otherwise: u32) -> u32 {
-    let told = std::env::var(name).ok();
-    told.map_or(otherwise, |told| told.parse().unwrap())
+    let value = std::env::var(name).ok();
+    value.map_or(otherwise, |value| value.parse().unwrap())
 }
 
 /// Samples the resource use of the first two nodes a few times a second.

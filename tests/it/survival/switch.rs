@@ -12,7 +12,7 @@ const CLIENT: &str = "192.0.2.9";
 /// The time within which a switch reaches every node.
 const WITHIN: Duration = Duration::from_secs(1);
 
-fn throw(node: &mut Node, name: &str, on: bool) {
+fn set_switch(node: &mut Node, name: &str, on: bool) {
     let path = format!("/v1/switches/{name}");
     let answer = node.call(Call {
         method: Method::PUT,
@@ -26,7 +26,7 @@ fn throw(node: &mut Node, name: &str, on: bool) {
 
 /// Waits until every node's response meets a condition.
 fn until_all(cluster: &Dev, numbers: std::ops::Range<usize>, admits: bool, by: &str) {
-    let thrown = now();
+    let set_at = now();
     for number in numbers {
         let mut node = cluster.node(number);
         until("the switch is in force", WITHIN * 10, || {
@@ -35,8 +35,8 @@ fn until_all(cluster: &Dev, numbers: std::ops::Range<usize>, admits: bool, by: &
             is_so.then_some(())
         });
     }
-    println!("switch: in force everywhere after {:?}", thrown.elapsed());
-    assert!(thrown.elapsed() < WITHIN, "{:?}", thrown.elapsed());
+    println!("switch: in force everywhere after {:?}", set_at.elapsed());
+    assert!(set_at.elapsed() < WITHIN, "{:?}", set_at.elapsed());
 }
 
 #[test]
@@ -46,11 +46,11 @@ fn a_kill_switch_at_one_node_holds_at_all_and_at_those_that_join() {
     let mut first = cluster.node(0);
     assert!(first.check(CLIENT).unwrap().is_allowed());
     assert!(!first.check(CLIENT).unwrap().is_allowed());
-    throw(&mut first, "kill", true);
+    set_switch(&mut first, "kill", true);
     until_all(&cluster, 0..5, true, "switch");
     for number in 0..5 {
-        let told = "the switches of the cluster were set kill=true shadow=false";
-        cluster.until_logged(number, told, 1);
+        let message = "the switches of the cluster were set kill=true shadow=false";
+        cluster.until_logged(number, message, 1);
     }
     let fifth = cluster.nodes[4].clone();
     send_signal(fifth.pid, Signal::Kill);
@@ -63,8 +63,8 @@ fn a_kill_switch_at_one_node_holds_at_all_and_at_those_that_join() {
     let seen = cluster.node(4).get("/v1/cluster").unwrap();
     assert_eq!(seen.body["switches"]["kill"], true, "{}", seen.text);
     // Turn it off through the new node.
-    throw(&mut cluster.node(4), "kill", false);
-    let thrown = now();
+    set_switch(&mut cluster.node(4), "kill", false);
+    let set_at = now();
     for number in 0..5 {
         let mut node = cluster.node(number);
         until("the limit holds again", WITHIN * 10, || {
@@ -72,7 +72,7 @@ fn a_kill_switch_at_one_node_holds_at_all_and_at_those_that_join() {
             (!answer.is_allowed()).then_some(())
         });
     }
-    assert!(thrown.elapsed() < WITHIN, "{:?}", thrown.elapsed());
+    assert!(set_at.elapsed() < WITHIN, "{:?}", set_at.elapsed());
 }
 
 #[test]
@@ -82,14 +82,14 @@ fn a_shadow_switch_admits_what_it_would_refuse() {
     let mut first = cluster.node(0);
     assert!(first.check(CLIENT).unwrap().is_allowed());
     assert!(!first.check(CLIENT).unwrap().is_allowed());
-    throw(&mut cluster.node(2), "shadow", true);
+    set_switch(&mut cluster.node(2), "shadow", true);
     let mut second = cluster.node(1);
     until("limits are shadow", WITHIN, || {
         let answer = second.check(CLIENT).ok()?;
         let is_shadow = answer.limit()["shadow"] == true && answer.limit()["allowed"] == false;
         (answer.is_allowed() && is_shadow).then_some(())
     });
-    throw(&mut second, "shadow", false);
+    set_switch(&mut second, "shadow", false);
     until("limits hold again", WITHIN, || {
         (!first.check(CLIENT).ok()?.is_allowed()).then_some(())
     });

@@ -20,7 +20,7 @@ pub(super) async fn write(mut stream: SendStream, shared: &Shared, replaced: &No
             () = shared.take_unsent(&mut batch) => {}
         }
         if let Err(error) = stream.write_all(&batch).await {
-            return Lost::by_network(&error);
+            return Lost::network_error(&error);
         }
         batch.clear();
         batch.shrink_to(KEPT_CAPACITY);

@@ -9,7 +9,7 @@ use tollgate_wire::{
     frame,
 };
 
-use super::{Expiry, MAX_SILENCES, MAX_UNSENT, NeverAsked, Receiver, Shared};
+use super::{Expiry, MAX_SILENCES, MAX_UNSENT, Receiver, Shared, UnknownId};
 use crate::{clock, error::CheckError, pending};
 
 const DEADLINE: Duration = Duration::from_millis(100);
@@ -87,7 +87,7 @@ async fn the_timer_wakes_for_the_oldest_call_alone() {
     assert_eq!(shared.complete(1, Err(fault())), Ok(()));
     assert_eq!(shared.complete(2, Err(fault())), Ok(()));
     assert_eq!(two.try_recv(), Ok(Err(CheckError::Fault(fault()))));
-    assert_eq!(shared.complete(3, Err(fault())), Err(NeverAsked));
+    assert_eq!(shared.complete(3, Err(fault())), Err(UnknownId));
 }
 
 #[tokio::test(start_paused = true)]

@@ -22,7 +22,7 @@ pub(super) struct Gate {
     counters: Counters,
 }
 
-pub(super) enum Passage {
+pub(super) enum Admission {
     /// Call the service, and add these headers to its response.
     Pass(RateHeaders),
     /// Send this response instead.
@@ -42,7 +42,7 @@ impl Gate {
         self.counters.read()
     }
 
-    pub(super) async fn ask(&self, request: &Parts) -> Passage {
+    pub(super) async fn ask(&self, request: &Parts) -> Admission {
         let check = self.config.question.check(request);
         let asked = time::timeout(self.config.deadline, self.check(&check)).await;
         let deadline = self.config.deadline;
@@ -57,13 +57,13 @@ impl Gate {
                 self.answered(&answer, &times)
             }
             // Failing open here would let a sender bypass its limits with an invalid attribute.
-            Err(CheckError::Fault(fault)) if is_of_request(&fault) => {
+            Err(CheckError::Fault(fault)) if is_attribute_fault(&fault) => {
                 self.counters.faults.count();
-                Passage::Refuse(refusal::faulty(&fault))
+                Admission::Refuse(refusal::faulty(&fault))
             }
             Err(error) => {
                 self.unanswered(&error);
-                Passage::Pass(RateHeaders::default())
+                Admission::Pass(RateHeaders::default())
             }
         }
     }
@@ -78,7 +78,7 @@ impl Gate {
         }
     }
 
-    fn answered(&self, answer: &Answer, refill_times: &[Nanos]) -> Passage {
+    fn answered(&self, answer: &Answer, refill_times: &[Nanos]) -> Admission {
         let rates = RateHeaders::new(
             answer,
             refill_times,
@@ -87,12 +87,12 @@ impl Gate {
         );
         if answer.is_allowed() {
             self.counters.allowed.count();
-            return Passage::Pass(rates);
+            return Admission::Pass(rates);
         }
         self.counters.refused.count();
         let mut response = refusal::respond(answer);
         rates.put(response.headers_mut());
-        Passage::Refuse(response)
+        Admission::Refuse(response)
     }
 
     fn unanswered(&self, error: &CheckError) {
@@ -108,7 +108,7 @@ impl Gate {
 }
 
 /// Whether the fault is an invalid attribute, or a missing required one.
-fn is_of_request(fault: &Fault) -> bool {
+fn is_attribute_fault(fault: &Fault) -> bool {
     let field = fault.field.as_deref();
     field.is_some_and(|field| field.starts_with("attributes."))
 }

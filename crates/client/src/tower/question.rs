@@ -12,7 +12,7 @@ use http::request::Parts;
 pub use self::description::{Description, DescriptionError};
 use crate::Check;
 
-type Asking = dyn for<'a> Fn(&'a Parts) -> Check<'a> + Send + Sync;
+type CheckFn = dyn for<'a> Fn(&'a Parts) -> Check<'a> + Send + Sync;
 
 /// Builds the check for each request. Cheap to clone.
 #[derive(Clone)]
@@ -21,7 +21,7 @@ pub struct Question(Source);
 #[derive(Clone)]
 enum Source {
     Described(Arc<Description>),
-    Asked(Arc<Asking>),
+    Closure(Arc<CheckFn>),
 }
 
 impl Question {
@@ -30,13 +30,13 @@ impl Question {
     /// unchecked if the policy is unknown or there are more than 64 attributes, and gets 400 if an attribute
     /// name is repeated.
     pub fn from_fn(ask: impl for<'a> Fn(&'a Parts) -> Check<'a> + Send + Sync + 'static) -> Self {
-        Self(Source::Asked(Arc::new(ask)))
+        Self(Source::Closure(Arc::new(ask)))
     }
 
     pub(super) fn check<'a>(&'a self, request: &'a Parts) -> Check<'a> {
         let mut check = match &self.0 {
             Source::Described(description) => description.check(request),
-            Source::Asked(ask) => ask(request),
+            Source::Closure(ask) => ask(request),
         };
         bounds::fit(&mut check);
         check
@@ -59,7 +59,7 @@ impl fmt::Debug for Question {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Source::Described(description) => description.fmt(f),
-            Source::Asked(_) => f.debug_struct("Question").finish_non_exhaustive(),
+            Source::Closure(_) => f.debug_struct("Question").finish_non_exhaustive(),
         }
     }
 }

@@ -28,8 +28,8 @@ impl Refusal {
         let Outcome::Refuse(reason) = limit.verdict.outcome else {
             return None;
         };
-        let unsaid = matches!(reason, Reason::Undecided).then_some(UNDECIDED_WAIT);
-        let wait = limit.verdict.retry_after.or(unsaid);
+        let default_wait = matches!(reason, Reason::Undecided).then_some(UNDECIDED_WAIT);
+        let wait = limit.verdict.retry_after.or(default_wait);
         Some(Self { reason, wait })
     }
 
@@ -53,8 +53,8 @@ impl Refusal {
 /// is the refusing limit with the longest wait, where no retry time counts as the longest.
 pub(super) fn headline(answer: &Answer) -> Option<&LimitAnswer> {
     let limits = answer.limits.iter();
-    let speaking = limits.filter(|limit| limit.verdict.is_allowed() == answer.allowed);
-    speaking.reduce(|kept, one| {
+    let candidates = limits.filter(|limit| limit.verdict.is_allowed() == answer.allowed);
+    candidates.reduce(|kept, one| {
         let before = if answer.allowed {
             is_tighter(one, kept)
         } else {

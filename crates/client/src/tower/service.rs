@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::{Request, Response};
 use tower_service::Service;
 
-use super::gate::{Gate, Passage};
+use super::gate::{Admission, Gate};
 
 /// Checks each request before calling the inner service. Created by [`TollgateLayer`](super::TollgateLayer).
 ///
@@ -52,8 +52,8 @@ where
         Box::pin(async move {
             let (parts, body) = request.into_parts();
             let rates = match gate.ask(&parts).await {
-                Passage::Pass(rates) => rates,
-                Passage::Refuse(response) => return Ok(response.map(ResBody::from)),
+                Admission::Pass(rates) => rates,
+                Admission::Refuse(response) => return Ok(response.map(ResBody::from)),
             };
             let mut response = ready.call(Request::from_parts(parts, body)).await?;
             rates.put(response.headers_mut());

@@ -50,8 +50,8 @@ async fn the_next_node_takes_over() {
 #[tokio::test]
 async fn a_connection_that_the_node_wants_replaced_is_heard_to_its_end() {
     let authority = Authority::new();
-    let told = Arc::<Notify>::default();
-    let mut old = Node::start(authority.node(), Behaviour::Replace(Arc::clone(&told)));
+    let resume = Arc::<Notify>::default();
+    let mut old = Node::start(authority.node(), Behaviour::Replace(Arc::clone(&resume)));
     let new = Node::start(authority.node(), Behaviour::Admit);
     let client = connected(ClientConfig {
         deadline: LONG / 4,
@@ -68,7 +68,7 @@ async fn a_connection_that_the_node_wants_replaced_is_heard_to_its_end() {
         while timeout(brief, client.check(&check(2))).await.is_err() {}
     };
     timeout(LONG, moved).await.expect("no other connection");
-    told.notify_one();
+    resume.notify_one();
     let answer = timeout(LONG, first).await.expect("hangs").unwrap().unwrap();
     assert_eq!(answer.limits[0].verdict.used, 1);
     assert_closed(timeout(LONG, old.closed()).await.unwrap(), 0);

@@ -50,7 +50,7 @@ pub(crate) enum Behaviour {
 
 /// A check as the node saw it.
 #[derive(Clone, Copy)]
-struct Asked {
+struct Received {
     id: u64,
     cost: u64,
 }
@@ -105,8 +105,8 @@ impl Node {
         let crypto = quinn::crypto::rustls::QuicServerConfig::try_from(tls).unwrap();
         let config = ServerConfig::with_crypto(Arc::new(crypto));
         let endpoint = Endpoint::server(config, (Ipv4Addr::LOCALHOST, port).into()).unwrap();
-        let (told, closed) = mpsc::unbounded_channel();
-        tokio::spawn(accept(endpoint.clone(), Arc::new(behaviour), told));
+        let (signal, closed) = mpsc::unbounded_channel();
+        tokio::spawn(accept(endpoint.clone(), Arc::new(behaviour), signal));
         Self {
             address: endpoint.local_addr().unwrap(),
             endpoint,
@@ -169,12 +169,12 @@ async fn answer(
         let mut out = Vec::new();
         while let Some((frame, length)) = frame::split(&buffer, MAX_CLIENT_FRAME).unwrap() {
             let (id, cost) = (frame.id, read_check(frame.body).unwrap().cost);
-            say(&behaviour, Asked { id, cost }, &mut gathered, &mut out);
+            respond(&behaviour, Received { id, cost }, &mut gathered, &mut out);
             buffer.drain(..length);
         }
-        if let Behaviour::Replace(told) = &*behaviour {
+        if let Behaviour::Replace(signal) = &*behaviour {
             drop(connection.open_uni().await.unwrap().finish());
-            told.notified().await;
+            signal.notified().await;
         }
         if matches!(*behaviour, Behaviour::Finish) {
             drop(send.finish());
@@ -184,16 +184,21 @@ async fn answer(
     }
 }
 
-fn say(behaviour: &Behaviour, asked: Asked, gathered: &mut Vec<Asked>, out: &mut Vec<u8>) {
+fn respond(
+    behaviour: &Behaviour,
+    received: Received,
+    gathered: &mut Vec<Received>,
+    out: &mut Vec<u8>,
+) {
     match behaviour {
-        Behaviour::Admit | Behaviour::Replace(_) => put(out, asked, Outcome::Allow, None),
+        Behaviour::Admit | Behaviour::Replace(_) => put(out, received, Outcome::Allow, None),
         Behaviour::Gather(all) => {
-            gathered.push(asked);
+            gathered.push(received);
             if gathered.len() == *all {
                 // A deterministic shuffle.
-                gathered.sort_by_key(|asked| asked.id.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-                for asked in gathered.drain(..) {
-                    put(out, asked, Outcome::Allow, None);
+                gathered.sort_by_key(|received| received.id.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+                for received in gathered.drain(..) {
+                    put(out, received, Outcome::Allow, None);
                 }
             }
         }
@@ -203,19 +208,19 @@ fn say(behaviour: &Behaviour, asked: Asked, gathered: &mut Vec<Asked>, out: &mut
             match refuse {
                 Ok(_) => put(
                     out,
-                    asked,
+                    received,
                     Outcome::Refuse(Reason::LimitExceeded),
                     *retry_after,
                 ),
-                Err(_) => put(out, asked, Outcome::Allow, None),
+                Err(_) => put(out, received, Outcome::Allow, None),
             }
         }
-        Behaviour::Decide(limits) => put_limits(out, asked, limits.clone()),
+        Behaviour::Decide(limits) => put_limits(out, received, limits.clone()),
         Behaviour::Fault(fault) => {
-            frame::put(out, asked.id, |body| put_fault(body, fault)).unwrap();
+            frame::put(out, received.id, |body| put_fault(body, fault)).unwrap();
         }
         Behaviour::Raw(bytes) => {
-            if asked.id == 1 {
+            if received.id == 1 {
                 out.extend_from_slice(bytes);
             }
         }
@@ -223,10 +228,10 @@ fn say(behaviour: &Behaviour, asked: Asked, gathered: &mut Vec<Asked>, out: &mut
     }
 }
 
-fn put(out: &mut Vec<u8>, asked: Asked, outcome: Outcome, retry_after: Option<Nanos>) {
+fn put(out: &mut Vec<u8>, received: Received, outcome: Outcome, retry_after: Option<Nanos>) {
     let verdict = Verdict {
         outcome,
-        used: asked.cost,
+        used: received.cost,
         remaining: 0,
         retry_after,
         more_after: Nanos::ZERO,
@@ -235,18 +240,18 @@ fn put(out: &mut Vec<u8>, asked: Asked, outcome: Outcome, retry_after: Option<Na
         charged_slice: 0,
     };
     let limit = decided("per-ip", Nanos::from_millis(60_000), verdict);
-    put_limits(out, asked, vec![limit]);
+    put_limits(out, received, vec![limit]);
 }
 
-fn put_limits(out: &mut Vec<u8>, asked: Asked, limits: Vec<LimitDecision>) {
+fn put_limits(out: &mut Vec<u8>, received: Received, limits: Vec<LimitDecision>) {
     let decision = Decision {
         id: CheckId {
             boot: 1,
-            number: asked.id,
+            number: received.id,
         },
         limits,
     };
-    frame::put(out, asked.id, |body| put_decision(body, &decision)).unwrap();
+    frame::put(out, received.id, |body| put_decision(body, &decision)).unwrap();
 }
 
 /// A decision of a limit of 100.

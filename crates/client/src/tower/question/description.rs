@@ -17,7 +17,7 @@ const MAX_HEADERS: usize = MAX_ATTRIBUTES - OWN_ATTRIBUTES;
 const HEADER_PREFIX: &str = "header.";
 
 type Peer = dyn Fn(&Extensions) -> Option<IpAddr> + Send + Sync;
-type Costing = dyn Fn(&Parts) -> u64 + Send + Sync;
+type CostFn = dyn Fn(&Parts) -> u64 + Send + Sync;
 
 /// Describes requests by attributes, normalised as in forward-auth:
 ///
@@ -40,7 +40,7 @@ pub struct Description {
     chosen: Vec<String>,
     rules: AttributeRules,
     peer: Option<Arc<Peer>>,
-    cost: Option<Arc<Costing>>,
+    cost: Option<Arc<CostFn>>,
 }
 
 impl Description {

@@ -14,7 +14,7 @@ fn head(request: http::request::Builder) -> Parts {
 }
 
 /// Policy and attributes of a check, as text.
-fn told(check: &Check<'_>) -> (String, Vec<(String, String)>) {
+fn contents(check: &Check<'_>) -> (String, Vec<(String, String)>) {
     let Subject::Policy { name, attributes } = &check.subject else {
         panic!("not of a policy: {check:?}");
     };
@@ -41,7 +41,7 @@ fn fitted(value: &str) -> String {
         peek: false,
     });
     let parts = head(Request::get("/"));
-    let (_, mut all) = told(&question.check(&parts));
+    let (_, mut all) = contents(&question.check(&parts));
     let (name, value) = all.remove(0);
     let taken = Attributes::new().insert(name, value.clone());
     assert_eq!(taken, Ok(()), "{value:?}");
@@ -59,17 +59,17 @@ fn a_default_question_tells_method_path_and_host() {
         ("path", "/v1/a%20b"),
         ("host", "shop.example"),
     ]);
-    assert_eq!(told(&check), ("default".to_owned(), expected));
+    assert_eq!(contents(&check), ("default".to_owned(), expected));
 }
 
 #[test]
 fn the_target_names_the_host_before_the_header_does() {
     let question = Question::default();
     let parts = head(Request::get("http://A.example:80/x").header("host", "b.example"));
-    let (_, all) = told(&question.check(&parts));
+    let (_, all) = contents(&question.check(&parts));
     assert!(all.contains(&("host".to_owned(), "a.example".to_owned())));
     let parts = head(Request::get("/x"));
-    let (_, all) = told(&question.check(&parts));
+    let (_, all) = contents(&question.check(&parts));
     assert_eq!(all, pairs(&[("method", "GET"), ("path", "/x")]));
 }
 
@@ -98,7 +98,7 @@ fn a_description_tells_what_was_chosen() {
         ("path", "/"),
         ("header.x-api-key", "k1"),
     ]);
-    assert_eq!(told(&check), ("api".to_owned(), expected));
+    assert_eq!(contents(&check), ("api".to_owned(), expected));
     let parts = head(Request::post("/"));
     assert_eq!(question.check(&parts).cost, MAX_UNITS);
 }
@@ -123,9 +123,9 @@ fn requests_are_normalised_as_in_forward_auth() {
         ("query.k", "1"),
         ("cookie.id", "7"),
     ]);
-    assert_eq!(told(&description.check(&parts)).1, expected);
+    assert_eq!(contents(&description.check(&parts)).1, expected);
     assert_eq!(
-        told(&description.with_raw_path().check(&parts)).1[1].1,
+        contents(&description.with_raw_path().check(&parts)).1[1].1,
         "/x/..//%61%2fb"
     );
 }
@@ -153,7 +153,7 @@ fn with_repeated_selects_the_value_of_a_header_parameter_and_cookie() {
             ("query.k", value),
             ("cookie.id", value),
         ]);
-        assert_eq!(told(&description.check(&parts)).1, expected);
+        assert_eq!(contents(&description.check(&parts)).1, expected);
     }
 }
 
@@ -197,7 +197,7 @@ fn bytes_that_are_no_text_are_told_apart() {
     let question = Question::from(Description::default().with_headers(chosen).unwrap());
     let [one, two] = [b"\xff", b"\xfe"].map(|bytes| {
         let value = HeaderValue::from_bytes(bytes).unwrap();
-        told(&question.check(&head(Request::get("/").header("x", value)))).1
+        contents(&question.check(&head(Request::get("/").header("x", value)))).1
     });
     assert_ne!(one, two);
 }

@@ -36,7 +36,7 @@ fn refuses(reason: Reason, retry_after: Option<Nanos>) -> Verdict {
 }
 
 /// The layer's response to these decisions.
-async fn said(limits: Vec<LimitDecision>) -> Response<Full<bytes::Bytes>> {
+async fn response_to(limits: Vec<LimitDecision>) -> Response<Full<bytes::Bytes>> {
     let layer = layer(Behaviour::Decide(limits), settings()).await;
     call(&mut layer.layer(Inner::default())).await.unwrap()
 }
@@ -62,7 +62,7 @@ async fn admitted_by_two_limits() {
         decided("per-ip", MINUTE, admits(Nanos::from_millis(1_001))),
         decided("burst", Nanos::from_millis(999), tighter),
     ];
-    let response = said(limits).await;
+    let response = response_to(limits).await;
     assert_eq!(response.status(), StatusCode::CREATED);
     // The reset is at 1 800 000 000.25 + 0.9 s, rounded up.
     let expected = "ratelimit: \"per-ip\";r=50;t=2, \"burst\";r=3\n\
@@ -74,7 +74,7 @@ async fn admitted_by_two_limits() {
 #[tokio::test]
 async fn a_wait_below_a_second_is_a_second() {
     let verdict = refuses(Reason::LimitExceeded, Some(Nanos::new(1)));
-    let response = said(vec![decided("per-ip", MINUTE, verdict)]).await;
+    let response = response_to(vec![decided("per-ip", MINUTE, verdict)]).await;
     assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
     let expected = "ratelimit: \"per-ip\";r=0;t=1\n\
         ratelimit-policy: \"per-ip\";q=100;w=60\nretry-after: 1\n\
@@ -98,7 +98,7 @@ async fn a_refusal_that_waiting_cannot_cure_names_no_wait() {
         ),
         decided("size", MINUTE, refuses(Reason::CostExceedsLimit, None)),
     ];
-    let response = said(limits).await;
+    let response = response_to(limits).await;
     assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
     let expected = "ratelimit: \"per-ip\";r=0;t=60, \"size\";r=0\n\
         ratelimit-policy: \"per-ip\";q=100;w=60, \"size\";q=100;w=60\n\
@@ -122,7 +122,7 @@ async fn the_longest_wait_is_the_one_told() {
         let verdict = refuses(Reason::LimitExceeded, Some(Nanos::from_millis(millis)));
         decided(&format!("in-{millis}"), MINUTE, verdict)
     }));
-    let response = said(limits).await;
+    let response = response_to(limits).await;
     assert_eq!(response.headers()["retry-after"], "5");
     assert_eq!(response.headers()["x-ratelimit-remaining"], "0");
     assert_eq!(json(response).await["retry_after_ms"], 5_000);
@@ -131,7 +131,7 @@ async fn the_longest_wait_is_the_one_told() {
 #[tokio::test]
 async fn where_nobody_could_decide_the_service_is_unavailable() {
     let verdict = refuses(Reason::Undecided, None);
-    let response = said(vec![decided("per-ip", MINUTE, verdict)]).await;
+    let response = response_to(vec![decided("per-ip", MINUTE, verdict)]).await;
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(response.headers()["retry-after"], "1");
     assert_eq!(response.headers()["ratelimit"], "\"per-ip\";r=0;t=1");
@@ -147,7 +147,7 @@ async fn where_nobody_could_decide_the_service_is_unavailable() {
 
 #[tokio::test]
 async fn without_a_limit_there_is_no_header() {
-    let response = said(Vec::new()).await;
+    let response = response_to(Vec::new()).await;
     assert_eq!(response.status(), StatusCode::CREATED);
     assert_eq!(lines(response.headers()), "");
 }
@@ -156,7 +156,7 @@ async fn without_a_limit_there_is_no_header() {
 async fn a_limit_in_shadow_is_not_told() {
     let mut shadow = decided("trial", MINUTE, refuses(Reason::LimitExceeded, None));
     shadow.rule.enforcement = Enforcement::Shadow;
-    let response = said(vec![shadow]).await;
+    let response = response_to(vec![shadow]).await;
     assert_eq!(response.status(), StatusCode::CREATED);
     assert_eq!(lines(response.headers()), "");
 }
@@ -195,9 +195,9 @@ async fn only_chosen_families_are_sent() {
         };
         let layer = layer(Behaviour::Decide(limits), settings).await;
         let response = call(&mut layer.layer(Inner::default())).await.unwrap();
-        let mut told = names(response.headers());
-        told.retain(|name| name != "retry-after");
-        assert_eq!(told, expected);
+        let mut sent = names(response.headers());
+        sent.retain(|name| name != "retry-after");
+        assert_eq!(sent, expected);
         assert_eq!(
             response.headers()["retry-after"],
             "60",
