@@ -296,7 +296,7 @@ mod tests {
     use crate::arguments::Arguments;
 
     #[test]
-    fn only_who_asks_for_yardsticks_alone_gets_them() {
+    fn a_missing_binary_is_an_error_unless_only_baselines_are_measured() {
         let options = |arguments: &[&str]| {
             let all = ["tollgate-bench"].iter().chain(arguments);
             Arguments::try_parse_from(all).unwrap().bench

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_are_found_behind_any_name() {
+    fn ticks_are_parsed_after_any_process_name() {
         let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 100 0 0 0 120 34 5 6 20 0 4 0 100";
         assert_eq!(ticks_of(stat).unwrap(), 154);
         assert!(ticks_of("7 (a) S 1").is_err());

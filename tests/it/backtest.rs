@@ -98,7 +98,7 @@ fn a_real_log_is_tested_against_two_policies_in_one_pass() {
 }
 
 #[test]
-fn the_exit_code_tells_of_a_limit_that_refuses_too_much() {
+fn the_exit_code_reports_a_limit_that_refuses_too_much() {
     let files = Files::new("", TWO_POLICIES);
     let run = |share: &str, more: &[&str]| {
         let arguments = [&["--max-refused-share", share], more].concat();
@@ -155,7 +155,7 @@ fn tokens_are_counted_by_their_sum() {
 }
 
 #[test]
-fn broken_lines_are_told_and_too_many_of_them_are_an_error() {
+fn malformed_lines_are_reported_and_too_many_are_an_error() {
     let good = "192.0.2.1 - - [17/May/2015:10:05:03 +0000] \"GET / HTTP/1.1\" 200 1\n";
     let broken = "not a line of a log\n";
     let files = Files::new(&format!("{good}{broken}{good}{broken}"), TWO_POLICIES);
@@ -212,7 +212,7 @@ fn wrong_files_and_names_exit_with_two() {
 }
 
 #[test]
-fn the_page_is_whole_and_escapes_what_a_log_says() {
+fn the_html_report_is_complete_and_escapes_log_text() {
     let evil = "/<script>alert('1')</script>&\"";
     let line = format!(
         "{{\"time\": 5, \"user\": {}}}\n",

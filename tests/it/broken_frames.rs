@@ -29,7 +29,7 @@ enum Got {
 }
 
 #[test]
-fn broken_frames_are_told_and_harm_nothing() {
+fn malformed_frames_get_errors_and_affect_no_other_stream() {
     let cluster = Dev::start(&DevOptions {
         nodes: 1,
         policies: POLICY,

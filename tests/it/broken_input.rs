@@ -72,7 +72,7 @@ const BODIES: [(&str, u16, &str); 16] = [
 ];
 
 #[test]
-fn broken_input_is_told_and_harms_nothing() {
+fn malformed_input_gets_a_clear_error() {
     let cluster = Dev::start(&DevOptions {
         nodes: 1,
         policies: PER_IP,

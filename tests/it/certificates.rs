@@ -89,7 +89,7 @@ fn restart(cluster: &mut Dev, number: usize) {
 
 #[test]
 #[ignore = "long tier"]
-fn an_authority_is_replaced_under_load_and_no_check_notices() {
+fn ca_rotation_under_load_fails_no_check() {
     let mut cluster = start(3);
     // The first node keeps its connections for hours, but its peers ask it to reconnect.
     for number in [1, 2] {
@@ -176,7 +176,7 @@ fn until_refused(cluster: &Dev, words: &str) {
 }
 
 #[test]
-fn wrong_certificates_change_nothing_and_are_told() {
+fn invalid_certificates_are_reported_and_not_applied() {
     let cluster = start(1);
     let read = |name: &str| fs::read_to_string(cluster.folder.join(name)).unwrap();
     let authority = Authority::from_pem(&Pem {
@@ -252,7 +252,7 @@ pub(crate) fn expire_first_node(cluster: &mut Dev) {
 /// A node is refused only after it has connected.
 #[test]
 #[ignore = "long tier"]
-fn who_is_refused_waits_longer_each_time() {
+fn a_rejected_node_backs_off() {
     let mut cluster = start(3);
     expire_first_node(&mut cluster);
     let mut node = cluster.node(0);
@@ -269,7 +269,7 @@ fn who_is_refused_waits_longer_each_time() {
 }
 
 #[test]
-fn a_hangup_makes_a_node_look_at_its_files_and_never_ends_it() {
+fn sighup_reloads_files_and_does_not_stop_the_node() {
     let cluster = start(1);
     let mut node = cluster.node(0);
     let pid = cluster.nodes[0].pid;

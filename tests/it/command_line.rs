@@ -32,7 +32,7 @@ fn wrong_arguments_exit_with_two() {
 }
 
 #[test]
-fn a_node_that_cannot_be_reached_is_told_by_the_exit_code() {
+fn the_exit_code_reports_an_unreachable_node() {
     assert_eq!(code(&["check", "--to", UNREACHABLE, "ip=1"]), Some(2));
     assert_eq!(code(&["health", "--to", UNREACHABLE]), Some(1));
     assert_eq!(code(&["status", "--to", UNREACHABLE]), Some(3));
@@ -96,7 +96,7 @@ fn certificates_are_made_once_and_keys_are_private() {
 }
 
 #[test]
-fn a_container_that_makes_certificates_may_start_again() {
+fn certificate_creation_can_be_repeated_in_a_container() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().display().to_string();
     let init = [
@@ -123,7 +123,7 @@ fn a_container_that_makes_certificates_may_start_again() {
 }
 
 #[test]
-fn certs_leave_no_half_set_of_files() {
+fn certs_writes_all_files_or_none() {
     for there in ["authority.pem", "authority.key", "hash.key", "cluster.toml"] {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join(there), "mine").unwrap();
@@ -156,7 +156,7 @@ fn a_certificate_that_is_never_valid_is_refused() {
 }
 
 #[test]
-fn an_attribute_that_stands_twice_is_refused_before_anyone_is_asked() {
+fn a_duplicate_attribute_is_rejected_before_sending() {
     let output = run(&["check", "--to", UNREACHABLE, "ip=1", "ip=2"]);
     assert_eq!(output.status.code(), Some(2));
     assert!(text(&output.stderr).contains("duplicate attribute \"ip\""));
@@ -174,7 +174,7 @@ fn policies_check_says_that_there_is_no_limit() {
 }
 
 #[test]
-fn a_reader_that_has_had_enough_hears_no_complaint() {
+fn a_closed_output_pipe_prints_no_error() {
     let (reader, writer) = io::pipe().unwrap();
     drop(reader);
     let output = tollgate()
@@ -194,7 +194,7 @@ fn policies_check(file: &str, attributes: &[&str]) -> String {
 }
 
 #[test]
-fn policies_check_says_how_each_limit_meets_a_request() {
+fn policies_check_explains_how_each_limit_applies() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("policies.toml").display().to_string();
     fs::write(&file, POLICIES).unwrap();

@@ -16,7 +16,7 @@ use crate::harness::{run, text, tollgate};
 const SAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster-config");
 
 #[test]
-fn a_mistake_shows_its_line_and_place() {
+fn an_error_shows_its_line_and_column() {
     let policies = "[[limit]]\nname = \"a\"\nlimit = 5\nwindow = \"7 parsecs\"\n";
     let parsed = PolicyFile::parse(Path::new("p.toml"), policies, &HashKey::new([0; 16]));
     let message = parsed.map(|_file| ()).unwrap_err().to_string();
@@ -93,7 +93,7 @@ fn limits_shown_in(page: &str) -> PolicyFile {
 }
 
 #[test]
-fn proxies_are_trusted_on_this_machine_alone_unless_told_otherwise() {
+fn only_loopback_proxies_are_trusted_by_default() {
     let folder = node_folder();
     let file = folder.path().join("node.toml");
     let load = || NodeFile::load(&file, &Environment::default()).unwrap().http;
@@ -125,7 +125,7 @@ fn proxies_are_trusted_on_this_machine_alone_unless_told_otherwise() {
 }
 
 #[test]
-fn one_file_does_for_nodes_with_certificates_of_their_own() {
+fn nodes_with_their_own_certificates_can_share_one_file() {
     let folder = node_folder();
     let file = folder.path().join("node.toml");
     let own = fs::read_to_string(&file).unwrap();
@@ -151,7 +151,7 @@ fn one_file_does_for_nodes_with_certificates_of_their_own() {
 }
 
 #[test]
-fn the_environment_goes_before_the_file() {
+fn the_environment_overrides_the_file() {
     let folder = node_folder();
     let environment = Environment {
         node_id: NodeId::new("other"),
@@ -177,7 +177,7 @@ fn the_environment_goes_before_the_file() {
 }
 
 #[test]
-fn a_mistake_in_node_toml_names_line_field_and_right_form() {
+fn an_error_in_node_toml_names_the_line_field_and_valid_form() {
     let folder = node_folder();
     let file = folder.path().join("node.toml");
     let right = fs::read_to_string(&file).unwrap();
@@ -282,7 +282,7 @@ fn a_node_does_not_start_with_a_certificate_that_has_expired() {
 }
 
 #[test]
-fn a_word_that_is_no_level_does_not_silence_the_log() {
+fn an_unknown_log_level_does_not_silence_the_log() {
     let output = tollgate()
         .args(["node", "--config", "/nonexistent/node.toml"])
         .env("TOLLGATE_LOG", "loud")
@@ -297,7 +297,7 @@ fn a_word_that_is_no_level_does_not_silence_the_log() {
 }
 
 #[test]
-fn a_file_that_is_not_there_is_named() {
+fn a_missing_file_is_named() {
     let error = NodeFile::load(
         &PathBuf::from("/nonexistent/node.toml"),
         &Environment::default(),

@@ -17,7 +17,7 @@ fn cluster() -> Dev {
 }
 
 #[test]
-fn it_ends_its_nodes_and_removes_its_files() {
+fn stopping_ends_the_nodes_and_removes_their_files() {
     let cluster = cluster();
     let (nodes, folder) = (cluster.nodes.clone(), cluster.folder.clone());
     assert_eq!(cluster.end(), Some(0));
@@ -26,7 +26,7 @@ fn it_ends_its_nodes_and_removes_its_files() {
 }
 
 #[test]
-fn it_leaves_the_files_to_a_node_that_was_started_by_hand() {
+fn files_are_kept_for_a_manually_started_node() {
     let mut cluster = cluster();
     let folder = cluster.folder.clone();
     let process_id = cluster.nodes[1].pid;
@@ -43,7 +43,7 @@ fn it_leaves_the_files_to_a_node_that_was_started_by_hand() {
 }
 
 #[test]
-fn it_leaves_limits_that_were_changed_to_who_changed_them() {
+fn edited_policies_are_kept() {
     let cluster = cluster();
     let policies = cluster.folder.join("policies.toml");
     let changed = PER_IP.replace("limit = 2", "limit = 3");
@@ -54,7 +54,7 @@ fn it_leaves_limits_that_were_changed_to_who_changed_them() {
 }
 
 #[test]
-fn a_node_that_refuses_its_file_is_quoted_whole() {
+fn a_configuration_error_of_a_node_is_quoted_in_full() {
     let output = run(&["dev", "--base-port", "0", "--json", "--max-memory-mb", "0"]);
     let message = text(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{message}");
@@ -68,7 +68,7 @@ fn a_node_that_refuses_its_file_is_quoted_whole() {
 }
 
 #[test]
-fn its_nodes_leave_when_it_is_killed() {
+fn nodes_leave_when_dev_is_killed() {
     let cluster = cluster();
     send_signal(cluster.process_id(), Signal::Kill);
     until("the nodes leave", LEAVE, || {
@@ -97,7 +97,7 @@ fn an_owner_counts_what_it_decides_for_its_peer() {
 }
 
 #[test]
-fn a_node_that_is_told_to_end_leaves_and_the_commands_see_it() {
+fn a_stopped_node_leaves_and_the_commands_show_it() {
     let cluster = cluster();
     let url = cluster.nodes[0].http.as_str();
     let code = |arguments: &[&str]| run(arguments).status.code();

@@ -8,7 +8,7 @@ const POLICIES: &str = "[[limit]]\nname = \"per-ip\"\nkey = [\"ip\"]\nlimit = 1\
 const SETTLED: Duration = Duration::from_secs(30);
 
 #[test]
-fn a_disk_that_hangs_holds_up_no_check() {
+fn a_stalled_disk_delays_no_check() {
     let mut cluster = Dev::start(&DevOptions {
         nodes: 2,
         policies: POLICIES,

@@ -101,7 +101,7 @@ fn expected(log: &Path) -> (u64, u64) {
 }
 
 #[test]
-fn one_key_asked_everywhere_at_once_admits_its_limit() {
+fn concurrent_checks_through_all_nodes_admit_exactly_the_limit() {
     let cluster = Dev::start(&DevOptions {
         nodes: 3,
         policies: &PER_IP.replace("limit = 20", "limit = 1000"),

@@ -30,7 +30,7 @@ fn cluster() -> Dev {
 
 #[test]
 #[ignore = "long tier"]
-fn a_killed_node_costs_no_check_and_comes_back() {
+fn a_killed_node_fails_no_check_and_rejoins() {
     let mut cluster = cluster();
     let load = Load::start(&cluster, [0, 2].repeat(4), KEYS, 1);
     load.until("n2 decides checks", |it| {
@@ -61,7 +61,7 @@ fn a_killed_node_costs_no_check_and_comes_back() {
 
 #[test]
 #[ignore = "long tier"]
-fn a_suspended_node_costs_no_check_and_counts_nothing_late() {
+fn a_paused_node_fails_no_check_and_counts_nothing_late() {
     let cluster = cluster();
     let held = key_of(&cluster, "n3");
     let before = used(&cluster, &held);

@@ -51,7 +51,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 #[ignore = "long tier"]
-fn an_attack_takes_nothing_away_from_others() {
+fn abusive_clients_do_not_affect_others() {
     let cluster = Dev::start_alone(&DevOptions {
         nodes: 2,
         policies: POLICIES,
@@ -106,7 +106,7 @@ fn an_attack_takes_nothing_away_from_others() {
 /// Over HTTP/2 many answers could wait on one connection.
 #[test]
 #[ignore = "long tier"]
-fn batches_whose_answers_nobody_reads_are_held_up() {
+fn unread_batch_responses_cause_backpressure() {
     let cluster = Dev::start(&DevOptions {
         nodes: 1,
         policies: POLICIES,

@@ -31,7 +31,7 @@ fn a_flood_of_keys_does_not_reset_a_limit_of_twenty() {
 /// With a limit of one, every key is exhausted. The first to recover is evicted, and that is the held key.
 #[test]
 #[ignore = "long tier"]
-fn what_has_to_go_of_a_flood_of_keys_at_their_limit_is_counted() {
+fn evictions_of_exhausted_keys_are_counted() {
     let flood = flooded(1);
     assert!(flood.dropped("at_limit") > 0);
     assert!(

@@ -15,7 +15,7 @@ const SETTLED: Duration = Duration::from_secs(30);
 const KEYS: usize = 20;
 
 #[test]
-fn a_log_that_nobody_reads_takes_nothing_from_a_node() {
+fn a_stalled_log_reader_does_not_block_a_node() {
     let mut cluster = Dev::start(&DevOptions {
         nodes: 3,
         policies: POLICIES,

@@ -89,7 +89,7 @@ fn services_policies_and_budgets_select_the_pods() {
 }
 
 #[test]
-fn nodes_run_without_rights_and_without_a_shell() {
+fn nodes_run_without_privileges_or_a_shell() {
     for shape in SHAPES {
         let pod = Pod::of(&objects(shape));
         for container in pod.containers() {

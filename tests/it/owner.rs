@@ -11,7 +11,7 @@ window = "1h"
 "#;
 
 #[test]
-fn the_owner_decides_and_every_node_tells_its_count() {
+fn the_owner_decides_and_every_node_reports_its_count() {
     let cluster = Dev::start(&DevOptions {
         nodes: 3,
         policies: PER_IP,

@@ -372,7 +372,7 @@ const EXAMPLES: &[Example] = &[
 ];
 
 #[test]
-fn each_field_is_taken_when_right_and_told_in_one_line_when_wrong() {
+fn each_field_is_accepted_or_gets_a_one_line_error() {
     let mut faults = Vec::new();
     for example in EXAMPLES {
         accepted(&format!("{HEAD}{}\n", example.right));

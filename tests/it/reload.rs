@@ -71,7 +71,7 @@ fn a_changed_file_is_active_within_two_seconds() {
 }
 
 #[test]
-fn a_file_changed_in_place_is_in_force_and_counts_go_on() {
+fn an_edit_in_place_is_applied_and_keeps_counts() {
     let cluster = start(1);
     let mut node = cluster.node(0);
     let before = cluster_body(&mut node);
@@ -108,7 +108,7 @@ fn a_file_changed_in_place_is_in_force_and_counts_go_on() {
 }
 
 #[test]
-fn a_file_replaced_by_a_rename_is_in_force_with_its_headers() {
+fn a_file_replaced_by_a_rename_is_applied_with_its_headers() {
     let cluster = start(1);
     let mut node = cluster.node(0);
     let headers = node.check(CLIENT).unwrap().headers;
@@ -134,7 +134,7 @@ fn publish(folder: &Path, version: &str, policies: &str) {
 }
 
 #[test]
-fn a_link_swapped_above_the_file_is_seen() {
+fn a_swapped_parent_symlink_is_detected() {
     let cluster = start(1);
     let mut node = cluster.node(0);
     let folder = folder(&cluster);
@@ -150,7 +150,7 @@ fn a_link_swapped_above_the_file_is_seen() {
 }
 
 #[test]
-fn a_bad_file_leaves_the_last_good_one_in_force_and_is_told() {
+fn an_invalid_file_is_reported_and_the_last_valid_one_stays_active() {
     let cluster = start(1);
     let mut node = cluster.node(0);
     let before = cluster_body(&mut node);
@@ -221,7 +221,7 @@ fn rejected_then_restored(cluster: &Dev, node: &mut Node) {
 }
 
 #[test]
-fn nodes_whose_policies_differ_are_seen_on_the_others() {
+fn differing_policies_are_visible_on_other_nodes() {
     let mut cluster = start(2);
     // The second node gets a file of its own, which is read when it starts.
     let config = cluster.nodes[1].config.clone();

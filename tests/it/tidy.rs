@@ -89,7 +89,7 @@ fn dependencies(folder: &str, sections: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn crates_know_only_those_below_them() {
+fn crates_depend_only_on_lower_layers() {
     for (folder, allowed) in EDGES {
         let ours = dependencies(folder, &["dependencies"]);
         let ours = ours
@@ -101,7 +101,7 @@ fn crates_know_only_those_below_them() {
 }
 
 #[test]
-fn only_wire_names_bincode_and_few_name_quinn() {
+fn only_permitted_crates_depend_on_bincode_and_quinn() {
     let folders = EDGES.map(|(folder, _)| folder).into_iter().chain(["."]);
     for folder in folders {
         let all = dependencies(folder, &["dependencies", "dev-dependencies"]);
@@ -129,7 +129,7 @@ fn bincode_stays_at_the_last_release_that_works() {
 }
 
 #[test]
-fn the_pure_crates_have_no_runtime_below_them() {
+fn the_pure_crates_depend_on_no_async_runtime() {
     for package in ["tollgate-limit", "tollgate-wire", "tollgate-cluster"] {
         let output = Command::new(env!("CARGO"))
             .args([

@@ -145,7 +145,7 @@ fn a_limit_that_only_skips_is_named_with_a_similar_attribute() {
 }
 
 #[test]
-fn a_proxy_s_address_and_an_ip_that_is_no_address_are_named() {
+fn a_proxy_address_and_an_invalid_ip_cause_warnings() {
     let dev = start();
     let from = |count, ip: &str| {
         send(

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_taken_apart() {
+    fn a_raw_response_is_parsed() {
         let answer =
             b"HTTP/1.1 429 No\r\ndate: now\r\nx-a: 1\r\nx-a: 2\r\ncontent-length: 2\r\n\r\nhi";
         let canned = Canned::parse(answer).unwrap();

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_parsed_once_its_head_is_there() {
+    fn a_response_is_parsed_once_its_head_is_complete() {
         let answer = b"HTTP/1.1 429 Too Many\r\nTollgate-Degraded: fallback\r\nContent-Length: 5\r\n\r\nhello";
         let head = answer.len() - 5;
         for partial in 0..head {
@@ -231,13 +231,13 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_a_length_is_an_error() {
+    fn a_response_without_a_length_is_an_error() {
         let answer = parse(b"HTTP/1.1 200 OK\r\nserver: x\r\n\r\n");
         assert!(matches!(answer, Err(LoadError::NoLength)));
     }
 
     #[test]
-    fn a_request_says_how_long_its_body_is() {
+    fn a_request_has_a_content_length() {
         let request = http_request("POST", "/v1/check", "{}");
         assert!(request.ends_with(b"content-length: 2\r\n\r\n{}"));
         assert!(http_request("GET", "/", "").ends_with(b"host: 127.0.0.1\r\n\r\n"));

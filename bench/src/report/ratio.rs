@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_is_of_one_round_and_the_median_counts() {
+    fn a_ratio_is_the_median_of_per_round_ratios() {
         let (check, baseline) = (Subject::CheckHttp, Subject::BaselineHttp);
         let measurements = [
             measurement(baseline, 1, 10.0),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn too_little_processor_time_is_no_ratio() {
+    fn too_little_cpu_time_gives_no_ratio() {
         let measurements = [
             measurement(Subject::BaselineHttp, 1, 0.01),
             measurement(Subject::CheckHttp, 1, 0.02),

@@ -102,7 +102,7 @@ fn the_image_is_small_and_runs_as_nobody() {
 
 #[test]
 #[ignore = "needs Docker"]
-fn five_nodes_find_each_other_by_one_name() {
+fn five_nodes_discover_each_other_by_dns() {
     let services = Services::up("compose.yml", &[]);
     let status = [
         "exec",

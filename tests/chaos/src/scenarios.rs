@@ -40,13 +40,13 @@ fn two_of_five_are_killed() {
 
 #[test]
 #[ignore = "needs Docker"]
-fn one_stands_still() {
+fn one_node_is_paused() {
     scenario("one stands still for 5 s", |run| run.pause(2, FAULT));
 }
 
 #[test]
 #[ignore = "needs Docker"]
-fn one_is_cut_off() {
+fn one_node_is_partitioned() {
     scenario("one is cut off from the others for 5 s", |run| {
         run.disconnect(3, FAULT);
     });
@@ -54,7 +54,7 @@ fn one_is_cut_off() {
 
 #[test]
 #[ignore = "needs Docker"]
-fn one_hears_no_other() {
+fn one_node_loses_inbound_traffic() {
     scenario("one hears no other for 5 s, and is heard", |run| {
         run.drop_inbound(0, FAULT);
     });
@@ -70,13 +70,13 @@ fn packets_are_lost() {
 
 #[test]
 #[ignore = "needs Docker"]
-fn packets_come_twice() {
+fn packets_are_duplicated() {
     scenario("all packets come twice for 5 s", |run| run.double(FAULT));
 }
 
 #[test]
 #[ignore = "needs Docker"]
-fn packets_are_late_and_overtake_each_other() {
+fn packets_are_delayed_and_reordered() {
     scenario("a fifth of all packets is late for 5 s", |run| {
         run.delay(FAULT);
     });
@@ -141,7 +141,7 @@ fn all_are_restarted_at_once() {
 
 #[test]
 #[ignore = "needs Docker"]
-fn one_comes_back_with_another_address() {
+fn one_node_returns_with_another_address() {
     scenario("one dies and comes back elsewhere", |run| {
         run.kill(&[2]);
         run.replace(2, 99, &[]);
@@ -169,7 +169,7 @@ fn a_disk_is_full() {
 /// Tests the checker itself, by removing counts without recording a fault.
 #[test]
 #[ignore = "needs Docker"]
-fn lost_counts_are_found() {
+fn the_checker_detects_lost_counts() {
     let (_run, trouble) = play("all counts are lost: to be found BROKEN", |run| {
         let mut node_client = run.cluster.node_client(0);
         for client in 0..CLIENTS {

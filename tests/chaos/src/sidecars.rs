@@ -45,7 +45,7 @@ struct Answered {
 
 #[test]
 #[ignore = "needs Docker"]
-fn three_copies_of_a_service_share_one_limit_whatever_is_killed_or_restarted() {
+fn three_replicas_share_one_limit_through_kills_and_restarts() {
     let services = Services::up("compose.sidecar.yml", &["--demo"]);
     until("the services listen", UP, || {
         PORTS.iter().all(is_open).then_some(())

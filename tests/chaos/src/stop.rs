@@ -27,7 +27,7 @@ const LIMIT: u64 = 1_000_000;
 
 #[test]
 #[ignore = "needs Docker"]
-fn a_node_that_is_stopped_under_load_answers_all_that_it_took() {
+fn a_node_stopped_under_load_completes_accepted_requests() {
     let engine = Engine::acquire();
     let cluster = Cluster::start(engine, LIMIT);
     // Use the containers' addresses, because a published port accepts connections even if the node is down.

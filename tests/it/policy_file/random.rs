@@ -90,17 +90,17 @@ const SAMPLE: &str = include_str!("../../../cluster-config/policies.toml");
 
 proptest! {
     #[test]
-    fn no_table_is_a_trap(tables in prop::collection::vec(table(), 0..4)) {
+    fn arbitrary_tables_never_panic(tables in prop::collection::vec(table(), 0..4)) {
         drop(parse(&tables.concat()));
     }
 
     #[test]
-    fn no_text_is_a_trap(text in ".*") {
+    fn arbitrary_text_never_panics(text in ".*") {
         drop(parse(&text));
     }
 
     #[test]
-    fn no_slip_of_the_pen_is_a_trap(
+    fn typos_never_panic(
         at in any::<prop::sample::Index>(),
         length in 0_usize..20,
         written in prop_oneof![Just(String::new()), ".{1,4}", "[\\[\\]{}=\",.0-9\n]{1,4}"],

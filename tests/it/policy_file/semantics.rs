@@ -175,7 +175,7 @@ fn terms_reach_the_rule() {
 }
 
 #[test]
-fn a_ban_that_says_no_more_stays_as_long_and_ends_within_a_day() {
+fn a_default_ban_does_not_escalate_and_is_capped_at_a_day() {
     let lines = "limit = 5\nwindow = \"1m\"\ncount = \"failures\"\nban = { for = \"1h\" }";
     let ban = rule(lines, &[]).unwrap().ban.unwrap();
     assert_eq!(ban.escalation, 1000);
@@ -183,7 +183,7 @@ fn a_ban_that_says_no_more_stays_as_long_and_ends_within_a_day() {
 }
 
 #[test]
-fn values_to_match_are_the_texts_that_checks_bring() {
+fn match_values_are_compared_as_attribute_text() {
     let file = accepted(&format!(
         "{HEAD}limit = 5\nwindow = \"1m\"\n\
          match = {{ n = [1, -2, 1.0e3, 0.5], beta = true, path = \"/v1/*\" }}\n"
@@ -199,7 +199,7 @@ fn values_to_match_are_the_texts_that_checks_bring() {
 }
 
 #[test]
-fn what_is_exempt_meets_nothing_wherever_the_exemption_stands() {
+fn an_exemption_applies_regardless_of_its_position() {
     let strict = "limit = 0\nwindow = \"1m\"\nkey = [\"user\"]\nrequired = true\n";
     let exempting = "[[limit]]\nname = \"staff\"\nmatch = { plan = \"staff\" }\nunlimited = true\n";
     for text in [
@@ -231,7 +231,7 @@ fn a_policy_has_its_settings_and_others_the_default() {
 }
 
 #[test]
-fn the_digest_is_of_bytes_and_the_fingerprint_of_what_decides() {
+fn the_digest_covers_bytes_and_the_fingerprint_covers_rules() {
     let written = format!("{HEAD}limit = 5\nwindow = \"60s\"\n");
     let (one, same) = (accepted(&written), accepted(&written));
     let other = accepted(&format!("# A comment.\n{HEAD}window = \"1m\"\nlimit = 5\n"));

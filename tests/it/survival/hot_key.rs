@@ -94,7 +94,7 @@ async fn flood(cluster: &Dev, number: usize, ip: &str, tally: &Arc<Flood>) {
 
 #[test]
 #[ignore = "long tier"]
-fn a_flooded_key_is_refused_where_it_is_asked() {
+fn a_flooded_key_is_refused_at_the_entry_node() {
     let cluster = cluster(3, LIMIT, "1m");
     let ip = "192.0.2.44";
     let owner = owner_of(&cluster, 0, ip).unwrap();

@@ -17,21 +17,21 @@ const RATE: u64 = 150;
 
 #[test]
 #[ignore = "long tier"]
-fn a_killed_owner_takes_no_more_with_it_than_it_had_not_replicated() {
+fn a_killed_owner_loses_only_unreplicated_counts() {
     kill_owner_of(5, 0, Survivors::Majority);
 }
 
 /// The only other node is entry, standby and next owner.
 #[test]
 #[ignore = "long tier"]
-fn nor_does_one_of_two() {
+fn killing_one_of_two_nodes_loses_only_unreplicated_counts() {
     kill_owner_of(2, 1, Survivors::Majority);
 }
 
 /// The lowest id wins a tie, so `n2` marks its responses but keeps the count.
 #[test]
 #[ignore = "long tier"]
-fn nor_does_the_first_of_two() {
+fn killing_the_lowest_id_of_two_loses_only_unreplicated_counts() {
     kill_owner_of(2, 0, Survivors::Minority);
 }
 

@@ -14,7 +14,7 @@ const LEAVE: Duration = Duration::from_secs(15);
 
 #[test]
 #[ignore = "long tier"]
-fn the_one_that_stays_has_all_counts_when_all_others_leave_at_once() {
+fn the_remaining_node_keeps_all_counts_when_the_others_leave_at_once() {
     let cluster = cluster(u16::try_from(NODES).unwrap(), LIMIT, "1h");
     let stays = NODES - 1;
     let load = Load::with_failover(&cluster, [stays], RATE, |number| {

@@ -62,7 +62,7 @@ struct Use {
 
 #[test]
 #[ignore = "long tier"]
-fn memory_and_open_files_stay_as_they_are() {
+fn memory_and_open_files_do_not_grow() {
     let (minutes, rate) = (setting("SOAK_MINUTES", 1), setting("SOAK_RATE", RATE));
     let mut cluster = Dev::start(&DevOptions {
         nodes: 3,

@@ -12,7 +12,7 @@ const START: Duration = Duration::from_secs(10);
 
 #[test]
 #[ignore = "long tier"]
-fn a_node_that_has_just_started_refuses_what_is_used_up() {
+fn a_newly_started_node_refuses_exhausted_keys() {
     let mut cluster = Dev::start_alone(&DevOptions {
         nodes: 3,
         policies: &per_ip(LIMIT, "1h"),

@@ -41,7 +41,7 @@ fn until_all(cluster: &Dev, numbers: std::ops::Range<usize>, admits: bool, by: &
 
 #[test]
 #[ignore = "long tier"]
-fn a_kill_switch_at_one_node_holds_at_all_and_at_those_that_join() {
+fn the_kill_switch_reaches_all_nodes_including_new_ones() {
     let mut cluster = cluster(5, 1, "1h");
     let mut first = cluster.node(0);
     assert!(first.check(CLIENT).unwrap().is_allowed());

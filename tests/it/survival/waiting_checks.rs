@@ -21,7 +21,7 @@ const LEAVE: Duration = Duration::from_secs(12);
 
 #[test]
 #[ignore = "long tier"]
-fn who_is_held_back_is_answered_by_a_node_that_cannot_hand_over() {
+fn a_waiting_check_gets_its_response_even_if_handoff_fails() {
     let mut cluster = Dev::start(&DevOptions {
         nodes: 2,
         policies: EVEN,

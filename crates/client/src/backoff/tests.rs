@@ -18,7 +18,7 @@ const POLICY: RetryPolicy = RetryPolicy {
 };
 
 #[test]
-fn errors_double_the_bound_up_to_the_longest() {
+fn the_backoff_doubles_up_to_its_maximum() {
     let mut backoff = Backoff::new(POLICY);
     for bound in [10, 20, 40, 50, 50] {
         let Next::Wait(wait) = backoff.after(Setback::Failed, ms(0), u64::MAX) else {
@@ -38,7 +38,7 @@ fn jitter_covers_the_whole_span() {
 }
 
 #[test]
-fn a_refusal_is_waited_for_and_spread() {
+fn a_refusal_waits_for_its_retry_time_plus_jitter() {
     let retry_after = ms(1234);
     let mut backoff = Backoff::new(POLICY);
     let refused = Setback::Refused { retry_after };
@@ -65,7 +65,7 @@ fn attempts_are_bounded() {
 }
 
 #[test]
-fn a_wait_beyond_the_total_is_not_begun() {
+fn no_wait_exceeds_the_total_time() {
     let refused = |retry_after| Setback::Refused { retry_after };
     let mut backoff = Backoff::new(POLICY);
     assert_eq!(
@@ -83,7 +83,7 @@ fn a_wait_beyond_the_total_is_not_begun() {
 }
 
 #[test]
-fn a_reset_starts_again() {
+fn a_reset_restores_the_first_bound() {
     let mut steps = Steps::new(ms(8), ms(800));
     for _ in 0..5 {
         steps.next(0);
@@ -95,7 +95,7 @@ fn a_reset_starts_again() {
 
 proptest! {
     #[test]
-    fn whatever_comes_it_ends_in_time(
+    fn any_sequence_of_failures_ends_in_time(
         policy in (0_u32..20, 0_u64..5_000, 0_u64..100, 0_u64..1_000),
         setbacks in prop::collection::vec((any::<Option<u32>>(), any::<u64>(), 0_u64..50), 40),
     ) {

@@ -48,7 +48,7 @@ fn calls_in_flight_are_bounded() {
 }
 
 #[test]
-fn one_slow_reply_stops_only_a_whole_span() {
+fn a_slow_reply_blocks_calls_only_when_the_ring_is_full() {
     let start = clock::now();
     let mut calls = Calls::new(4);
     calls.push(call(start, 0));

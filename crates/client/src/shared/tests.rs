@@ -43,7 +43,7 @@ fn ids(bytes: &[u8]) -> Vec<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_gathers_leaves_in_one_batch() {
+async fn queued_requests_are_sent_in_one_batch() {
     let shared = up(8);
     let ends: Vec<_> = (0..3).map(|_| ask(&shared, "p").unwrap()).collect();
     let mut batch = vec![9];
@@ -67,7 +67,7 @@ async fn what_gathers_leaves_in_one_batch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_timer_wakes_for_the_oldest_call_alone() {
+async fn the_timer_follows_the_oldest_call() {
     let shared = up(8);
     let start = clock::now();
     assert_eq!(shared.expire(start), Expiry::Idle);
@@ -91,7 +91,7 @@ async fn the_timer_wakes_for_the_oldest_call_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_calls_of_one_moment_are_one_silence() {
+async fn simultaneous_timeouts_count_once() {
     let shared = up(64);
     for silences in 1..=MAX_SILENCES {
         let ends: Vec<_> = (0..20).map(|_| ask(&shared, "p").unwrap()).collect();
@@ -103,7 +103,7 @@ async fn many_calls_of_one_moment_are_one_silence() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn any_reply_ends_the_silence() {
+async fn any_reply_resets_the_timeout_count() {
     let shared = up(64);
     for call in 1..=2 * u64::from(MAX_SILENCES) {
         let _end = ask(&shared, "p").unwrap();
@@ -114,7 +114,7 @@ async fn any_reply_ends_the_silence() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_and_bytes_end_with_the_connection() {
+async fn a_lost_connection_fails_calls_and_clears_the_buffer() {
     let shared = up(8);
     let mut end = ask(&shared, "p").unwrap();
     let cause: Arc<str> = "cut".into();

@@ -32,7 +32,7 @@ async fn a_thousand_calls_get_their_own_answers() {
 }
 
 #[tokio::test]
-async fn a_lone_call_waits_for_nobody() {
+async fn a_single_call_is_sent_immediately() {
     let authority = Authority::new();
     let node = Node::start(authority.node(), Behaviour::Admit);
     let client = connected(config(&authority, &[&node])).await;
@@ -67,7 +67,7 @@ async fn a_call_without_an_answer_ends_at_its_deadline() {
 }
 
 #[tokio::test]
-async fn a_fault_is_an_error_of_its_call_alone() {
+async fn a_fault_fails_only_its_own_call() {
     let authority = Authority::new();
     let fault = Fault {
         kind: FaultKind::UnknownPolicy,
@@ -105,7 +105,7 @@ async fn more_calls_than_the_bound_fail_at_once() {
 }
 
 #[tokio::test]
-async fn a_check_that_cannot_be_written_harms_no_other() {
+async fn an_unencodable_check_does_not_affect_others() {
     let authority = Authority::new();
     let node = Node::start(authority.node(), Behaviour::Admit);
     let client = connected(config(&authority, &[&node])).await;

@@ -24,7 +24,7 @@ async fn answered(client: &Client) {
 }
 
 #[tokio::test]
-async fn a_restarted_node_is_found_again() {
+async fn the_client_reconnects_to_a_restarted_node() {
     let authority = Authority::new();
     let mut node = Node::start(authority.node(), Behaviour::Admit);
     let client = connected(config(&authority, &[&node])).await;
@@ -48,7 +48,7 @@ async fn the_next_node_takes_over() {
 }
 
 #[tokio::test]
-async fn a_connection_that_the_node_wants_replaced_is_heard_to_its_end() {
+async fn a_replaced_connection_is_drained() {
     let authority = Authority::new();
     let resume = Arc::<Notify>::default();
     let mut old = Node::start(authority.node(), Behaviour::Replace(Arc::clone(&resume)));
@@ -97,7 +97,7 @@ async fn calls_in_flight_end_with_their_connection() {
 }
 
 #[tokio::test]
-async fn without_a_connection_calls_fail_at_once_and_say_so() {
+async fn calls_fail_immediately_while_disconnected() {
     let authority = Authority::new();
     let node = Node::start(authority.node(), Behaviour::Admit);
     let config = config(&authority, &[&node]);
@@ -113,7 +113,7 @@ async fn without_a_connection_calls_fail_at_once_and_say_so() {
 }
 
 #[tokio::test]
-async fn a_node_that_says_nothing_is_left() {
+async fn an_unresponsive_node_is_disconnected() {
     let authority = Authority::new();
     let mut mute = Node::start(authority.node(), Behaviour::Silence);
     let other = Node::start(authority.node(), Behaviour::Admit);

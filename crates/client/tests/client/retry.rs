@@ -22,7 +22,7 @@ const POLICY: RetryPolicy = RetryPolicy {
 };
 
 #[tokio::test]
-async fn a_refusal_is_waited_for() {
+async fn a_refusal_is_retried_after_its_retry_time() {
     let authority = Authority::new();
     let wait = Some(Nanos::from_millis(30));
     let node = Node::start(
@@ -38,7 +38,7 @@ async fn a_refusal_is_waited_for() {
 }
 
 #[tokio::test]
-async fn a_last_refusal_is_the_answer() {
+async fn the_last_refusal_is_returned() {
     let authority = Authority::new();
     let wait = Some(Nanos::from_millis(1));
     let node = Node::start(
@@ -52,7 +52,7 @@ async fn a_last_refusal_is_the_answer() {
 }
 
 #[tokio::test]
-async fn what_waiting_does_not_cure_is_asked_once() {
+async fn a_permanent_refusal_is_not_retried() {
     let authority = Authority::new();
     let node = Node::start(
         authority.node(),
@@ -64,7 +64,7 @@ async fn what_waiting_does_not_cure_is_asked_once() {
 }
 
 #[tokio::test]
-async fn a_fault_of_the_caller_is_not_repeated() {
+async fn an_invalid_check_is_not_retried() {
     let authority = Authority::new();
     let fault = Fault {
         kind: FaultKind::BadRequest,
@@ -84,7 +84,7 @@ async fn a_fault_of_the_caller_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn a_client_that_is_not_yet_connected_gets_its_answer_by_asking_again() {
+async fn a_check_is_retried_until_the_client_connects() {
     let authority = Authority::new();
     let node = Node::start(authority.node(), Behaviour::Admit);
     let client = Client::start(config(&authority, &[&node])).unwrap();

@@ -135,7 +135,7 @@ async fn a_refused_request_never_reaches_the_service() {
 
 /// The client alone would wait for longer than the test does.
 #[tokio::test]
-async fn a_silent_node_is_waited_for_until_the_deadline() {
+async fn a_silent_node_fails_open_at_the_deadline() {
     let authority = Authority::new();
     let node = Node::start(authority.node(), Behaviour::Silence);
     let client = connected(ClientConfig {
@@ -148,7 +148,7 @@ async fn a_silent_node_is_waited_for_until_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_dead_node_is_not_waited_for() {
+async fn a_stopped_node_fails_open_immediately() {
     let authority = Authority::new();
     let node = Node::start(authority.node(), Behaviour::Admit);
     let client = connected(config(&authority, &[&node])).await;
@@ -158,7 +158,7 @@ async fn a_dead_node_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn a_node_that_never_was_is_not_waited_for() {
+async fn a_client_that_never_connected_fails_open_immediately() {
     let authority = Authority::new();
     let node = Node::start(authority.node(), Behaviour::Admit);
     let client = Client::start(ClientConfig {
@@ -210,7 +210,7 @@ async fn faults_pass_and_are_counted() {
 }
 
 #[tokio::test]
-async fn a_request_with_a_wrong_attribute_does_not_escape() {
+async fn an_invalid_attribute_does_not_bypass_the_limit() {
     let fault = Fault {
         kind: FaultKind::BadRequest,
         field: Some("attributes.header.x-cost".to_owned()),
@@ -244,7 +244,7 @@ async fn the_service_that_was_ready_is_the_one_called() {
 }
 
 #[tokio::test]
-async fn an_error_of_the_service_is_its_own() {
+async fn an_inner_service_error_is_propagated() {
     let layer = layer(Behaviour::Admit, settings()).await;
     let mut service = layer.layer(Inner::strict());
     let end = timeout(LONG, service.call(request())).await.expect("hangs");
@@ -253,7 +253,7 @@ async fn an_error_of_the_service_is_its_own() {
 }
 
 #[tokio::test]
-async fn a_router_of_axum_takes_the_layer() {
+async fn the_layer_works_with_an_axum_router() {
     let refuse = Behaviour::Refuse(AtomicUsize::new(1), None);
     let layer = layer(refuse, settings()).await;
     let mut router = axum::Router::<()>::new()

@@ -24,7 +24,7 @@ async fn dial(authority: &Authority, own: Credentials) -> Result<(), CheckError>
 }
 
 #[tokio::test]
-async fn a_node_of_another_authority_is_refused() {
+async fn a_node_from_another_ca_is_rejected() {
     let ours = Authority::new();
     let theirs = Authority::new();
     refused(dial(&ours, theirs.node()).await, "invalid peer certificate");
@@ -55,7 +55,7 @@ async fn a_certificate_of_another_role_is_refused() {
 }
 
 #[tokio::test]
-async fn a_client_proves_itself_by_its_certificate() {
+async fn a_client_authenticates_with_its_certificate() {
     let authority = Authority::new();
     let mut node = Node::start_closed(&authority, Behaviour::Admit);
     let mut with = config(&authority, &[&node]);
@@ -76,7 +76,7 @@ async fn a_client_proves_itself_by_its_certificate() {
 }
 
 #[tokio::test]
-async fn a_name_in_no_certificate_is_only_a_name() {
+async fn the_server_name_is_not_verified() {
     let authority = Authority::new();
     let node = Node::start(authority.node(), Behaviour::Admit);
     let client = connected(ClientConfig {
@@ -88,7 +88,7 @@ async fn a_name_in_no_certificate_is_only_a_name() {
 }
 
 #[tokio::test]
-async fn a_faulty_configuration_does_not_start() {
+async fn an_invalid_configuration_is_rejected() {
     let authority = Authority::new();
     let node = Node::start(authority.node(), Behaviour::Admit);
     let with = |change: fn(&mut ClientConfig)| {
@@ -114,7 +114,7 @@ async fn a_faulty_configuration_does_not_start() {
 }
 
 #[test]
-fn outside_a_runtime_it_does_not_start() {
+fn starting_outside_a_runtime_fails() {
     let authority = Authority::new();
     let servers = vec!["127.0.0.1:1".parse().unwrap()];
     let error = Client::start(ClientConfig::new("test", servers, authority.trust()));

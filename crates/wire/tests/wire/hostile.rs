@@ -121,18 +121,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn random_bytes_do_no_harm(bytes in vec(any::<u8>(), 0..200)) {
+    fn random_bytes_decode_safely(bytes in vec(any::<u8>(), 0..200)) {
         assert_bounded(&bytes);
     }
 
     /// The first byte selects the message, so small values reach deeper into the decoders.
     #[test]
-    fn random_bodies_do_no_harm(message in 0_u8..10, rest in vec(any::<u8>(), 0..200)) {
+    fn random_bodies_decode_safely(message in 0_u8..10, rest in vec(any::<u8>(), 0..200)) {
         assert_bounded(&[&[message], &*rest].concat());
     }
 
     #[test]
-    fn changed_messages_do_no_harm(
+    fn mutated_messages_decode_safely(
         which: prop::sample::Index,
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
@@ -241,7 +241,7 @@ fn lengths_of_frames_are_bounded() {
 }
 
 #[test]
-fn a_frame_that_fails_leaves_nothing() {
+fn a_failed_frame_leaves_the_buffer_unchanged() {
     let mut out = vec![1, 2];
     let result = frame::put(&mut out, 1, |body| {
         body.push(3);
@@ -274,7 +274,7 @@ fn too_many_attributes_are_refused() {
 }
 
 #[test]
-fn a_check_above_the_frame_is_not_written() {
+fn a_check_larger_than_a_frame_is_not_written() {
     let mut check = policy_check();
     check.subject = Subject::Policy {
         name: "a".repeat(MAX_CLIENT_FRAME).into(),

@@ -22,7 +22,7 @@ fn bincode_is_locked() {
 }
 
 #[test]
-fn bincode_is_named_by_wire_alone() {
+fn only_wire_depends_on_bincode() {
     let mut crates = vec![workspace().to_path_buf(), workspace().join("bench")];
     let entries = fs::read_dir(workspace().join("crates")).unwrap();
     crates.extend(entries.map(|entry| entry.unwrap().path()));

@@ -64,7 +64,7 @@ fn the_lists_and_texts_of_a_status_are_bounded() {
 }
 
 #[test]
-fn an_interim_response_is_no_final_one() {
+fn an_interim_response_is_not_a_final_response() {
     let mut body = Vec::new();
     put_pending(&mut body);
     assert_eq!(hex(&body), "09");

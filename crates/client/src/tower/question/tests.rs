@@ -49,7 +49,7 @@ fn fitted(value: &str) -> String {
 }
 
 #[test]
-fn a_default_question_tells_method_path_and_host() {
+fn the_default_check_has_method_path_and_host() {
     let question = Question::default();
     let parts = head(Request::post("/v1/a%20b?q=secret").header("host", "Shop.Example.:8443"));
     let check = question.check(&parts);
@@ -63,7 +63,7 @@ fn a_default_question_tells_method_path_and_host() {
 }
 
 #[test]
-fn the_target_names_the_host_before_the_header_does() {
+fn the_target_host_overrides_the_host_header() {
     let question = Question::default();
     let parts = head(Request::get("http://A.example:80/x").header("host", "b.example"));
     let (_, all) = contents(&question.check(&parts));
@@ -74,7 +74,7 @@ fn the_target_names_the_host_before_the_header_does() {
 }
 
 #[test]
-fn a_description_tells_what_was_chosen() {
+fn a_description_sends_the_chosen_attributes() {
     let chosen = ["x-api-key", "X-Absent", "x-api-key"].map(|it| it.parse::<HeaderName>().unwrap());
     let question = Question::from(
         Description::new("api")
@@ -158,7 +158,7 @@ fn with_repeated_selects_the_value_of_a_header_parameter_and_cookie() {
 }
 
 #[test]
-fn headers_that_a_check_has_no_room_for_are_refused() {
+fn headers_beyond_the_bounds_of_a_check_are_rejected() {
     let names =
         |count: usize| (0..count).map(|it| HeaderName::try_from(format!("x-{it}")).unwrap());
     assert!(Description::default().with_headers(names(60)).is_ok());
@@ -172,7 +172,7 @@ fn headers_that_a_check_has_no_room_for_are_refused() {
 }
 
 #[test]
-fn a_long_value_keeps_its_ends_and_its_difference() {
+fn long_values_keep_their_ends_and_stay_distinct() {
     let exact = "é".repeat(MAX_VALUE_LENGTH / 2);
     assert_eq!(fitted(&exact), exact);
     let one = format!("/api/{}1{}.php", "x".repeat(1000), "é".repeat(1000));
@@ -183,7 +183,7 @@ fn a_long_value_keeps_its_ends_and_its_difference() {
 }
 
 #[test]
-fn control_characters_are_told_apart_without_being_told() {
+fn control_characters_are_removed_and_values_stay_distinct() {
     let all = ["ab", "a\tb", "a\u{85}b", "a\t\tb"].map(fitted);
     assert_eq!(all[0], "ab");
     for (place, one) in all.iter().enumerate() {
@@ -192,7 +192,7 @@ fn control_characters_are_told_apart_without_being_told() {
 }
 
 #[test]
-fn bytes_that_are_no_text_are_told_apart() {
+fn non_utf8_values_stay_distinct() {
     let chosen = [HeaderName::from_static("x")];
     let question = Question::from(Description::default().with_headers(chosen).unwrap());
     let [one, two] = [b"\xff", b"\xfe"].map(|bytes| {
@@ -204,12 +204,12 @@ fn bytes_that_are_no_text_are_told_apart() {
 
 proptest! {
     #[test]
-    fn whatever_a_request_holds_fits(value in "(\\PC|\\p{Cc}){0,2000}") {
+    fn any_value_becomes_a_valid_attribute(value in "(\\PC|\\p{Cc}){0,2000}") {
         fitted(&value);
     }
 
     #[test]
-    fn a_legal_value_stays(value in "\\PC{0,200}") {
+    fn a_valid_value_is_unchanged(value in "\\PC{0,200}") {
         prop_assert_eq!(fitted(&value), value);
     }
 }

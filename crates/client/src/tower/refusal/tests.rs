@@ -44,7 +44,7 @@ fn answer(allowed: bool, limits: Vec<LimitAnswer>) -> Answer {
 const REFUSE: Outcome = Outcome::Refuse(Reason::LimitExceeded);
 
 #[test]
-fn a_limit_that_only_would_refuse_is_no_headline() {
+fn an_unenforced_refusal_is_not_the_headline() {
     let mut real = limit("real", Outcome::Allow);
     real.verdict.remaining = 9;
     let mut would = limit("would", REFUSE);
@@ -55,7 +55,7 @@ fn a_limit_that_only_would_refuse_is_no_headline() {
 }
 
 #[test]
-fn a_refusal_that_no_limit_explains_is_a_refusal() {
+fn a_refusal_without_a_refusing_limit_still_refuses() {
     let response = respond(&answer(false, vec![limit("per-ip", Outcome::Allow)]));
     assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
     assert!(!response.headers().contains_key("retry-after"));
@@ -65,7 +65,7 @@ fn a_refusal_that_no_limit_explains_is_a_refusal() {
 }
 
 #[test]
-fn a_name_that_cannot_stand_in_a_header_stays_out() {
+fn an_invalid_limit_name_reaches_no_header() {
     for hostile in ["a\r\nset-cookie: b", "a\";r=9, \"b"] {
         let answer = answer(false, vec![limit("per-ip", REFUSE), limit(hostile, REFUSE)]);
         let headers = RateHeaders::new(
@@ -81,7 +81,7 @@ fn a_name_that_cannot_stand_in_a_header_stays_out() {
 }
 
 #[test]
-fn the_largest_numbers_are_told_in_bounds() {
+fn the_largest_numbers_are_clamped() {
     let mut headers = http::HeaderMap::new();
     let answer = answer(false, vec![limit("per-ip", REFUSE)]);
     let families = HeaderFamilies::default();

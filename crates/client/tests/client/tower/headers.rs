@@ -72,7 +72,7 @@ async fn admitted_by_two_limits() {
 }
 
 #[tokio::test]
-async fn a_wait_below_a_second_is_a_second() {
+async fn a_wait_is_rounded_up_to_a_second() {
     let verdict = refuses(Reason::LimitExceeded, Some(Nanos::new(1)));
     let response = response_to(vec![decided("per-ip", MINUTE, verdict)]).await;
     assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
@@ -89,7 +89,7 @@ async fn a_wait_below_a_second_is_a_second() {
 }
 
 #[tokio::test]
-async fn a_refusal_that_waiting_cannot_cure_names_no_wait() {
+async fn a_permanent_refusal_has_no_retry_after() {
     let limits = vec![
         decided(
             "per-ip",
@@ -116,7 +116,7 @@ async fn a_refusal_that_waiting_cannot_cure_names_no_wait() {
 }
 
 #[tokio::test]
-async fn the_longest_wait_is_the_one_told() {
+async fn the_longest_wait_is_reported() {
     let mut limits = vec![decided("admits", MINUTE, admits(Nanos::ZERO))];
     limits.extend([1_000, 5_000, 3_000].map(|millis| {
         let verdict = refuses(Reason::LimitExceeded, Some(Nanos::from_millis(millis)));
@@ -129,7 +129,7 @@ async fn the_longest_wait_is_the_one_told() {
 }
 
 #[tokio::test]
-async fn where_nobody_could_decide_the_service_is_unavailable() {
+async fn an_undecided_check_gets_503() {
     let verdict = refuses(Reason::Undecided, None);
     let response = response_to(vec![decided("per-ip", MINUTE, verdict)]).await;
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
@@ -153,7 +153,7 @@ async fn without_a_limit_there_is_no_header() {
 }
 
 #[tokio::test]
-async fn a_limit_in_shadow_is_not_told() {
+async fn a_shadow_limit_is_not_reported() {
     let mut shadow = decided("trial", MINUTE, refuses(Reason::LimitExceeded, None));
     shadow.rule.enforcement = Enforcement::Shadow;
     let response = response_to(vec![shadow]).await;
@@ -207,7 +207,7 @@ async fn only_chosen_families_are_sent() {
 }
 
 #[tokio::test]
-async fn a_family_that_the_service_sends_is_its_own() {
+async fn headers_of_the_inner_service_are_kept() {
     let limits = vec![decided("per-ip", MINUTE, admits(Nanos::ZERO))];
     let layer = layer(Behaviour::Decide(limits), settings()).await;
     let mut service = layer.layer(Inner::with_header("x-ratelimit-remaining", "9"));

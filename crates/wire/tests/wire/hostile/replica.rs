@@ -57,7 +57,7 @@ fn of_words(count: usize, word: u64) -> Series {
 }
 
 #[test]
-fn a_prefix_is_refused_and_so_is_what_follows_the_end() {
+fn truncated_and_padded_messages_are_rejected() {
     let orders = orders().into_iter().map(|order| {
         let mut body = Vec::new();
         put_order(&mut body, &order).unwrap();
@@ -205,7 +205,7 @@ fn a_closed_batch_fits_into_a_frame() {
 
 /// A full batch of the smallest series, and the same count without the bytes.
 #[test]
-fn batches_take_memory_for_their_bytes_alone() {
+fn batch_memory_is_bounded_by_the_input_size() {
     let smallest = format!("00 {HEAD} 00").repeat(MAX_BATCH - 1);
     let bytes = unhex(&format!("00 fb0010 00 02 {HEAD} 00 {smallest}"));
     let memory = measure(|| assert!(read_delivery(&bytes).is_ok()));
