@@ -69,8 +69,8 @@ fn backtest(log: &Path, policies: &Path, more: &[&str]) -> Output {
 }
 
 fn json(output: &Output) -> Value {
-    let told = text(&output.stderr);
-    serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {told}"))
+    let printed = text(&output.stderr);
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {printed}"))
 }
 
 #[test]
@@ -106,10 +106,10 @@ fn the_exit_code_reports_a_limit_that_refuses_too_much() {
     };
     let output = run("0.01", &[]);
     assert_eq!(output.status.code(), Some(1));
-    let told = text(&output.stdout);
+    let printed = text(&output.stdout);
     assert!(
-        told.ends_with("--max-refused-share: ten/per-ip.\n"),
-        "{told}"
+        printed.ends_with("--max-refused-share: ten/per-ip.\n"),
+        "{printed}"
     );
     assert_eq!(run("0.01", &["--policy", "many"]).status.code(), Some(0));
     assert_eq!(run("1", &[]).status.code(), Some(0));
@@ -147,10 +147,10 @@ fn tokens_are_counted_by_their_sum() {
     assert_eq!(numbers, [311, 191, 499_931, 280_736]);
     let wrong = backtest(TOKENS.as_ref(), &files.policies, &["--cost", "Tokens"]);
     assert_eq!(wrong.status.code(), Some(2));
-    let told = text(&wrong.stderr);
+    let printed = text(&wrong.stderr);
     assert!(
-        told.contains("has no column `Tokens`; its columns are TIMESTAMP"),
-        "{told}"
+        printed.contains("has no column `Tokens`; its columns are TIMESTAMP"),
+        "{printed}"
     );
 }
 
@@ -160,15 +160,15 @@ fn malformed_lines_are_reported_and_too_many_are_an_error() {
     let broken = "not a line of a log\n";
     let files = Files::new(&format!("{good}{broken}{good}{broken}"), TWO_POLICIES);
     let output = files.backtest(&[]);
-    let told = text(&output.stdout);
+    let printed = text(&output.stdout);
     assert_eq!(
         output.status.code(),
         Some(0),
         "half of them is not more than half"
     );
     assert!(
-        told.contains("unreadable lines: 2\n  line 2: not a common"),
-        "{told}"
+        printed.contains("unreadable lines: 2\n  line 2: not a common"),
+        "{printed}"
     );
     let report = json(&files.backtest(&["--json"]));
     assert_eq!(report["log"]["requests"], 2);
@@ -176,10 +176,10 @@ fn malformed_lines_are_reported_and_too_many_are_an_error() {
     fs::write(&files.log, format!("{good}{broken}{broken}")).unwrap();
     let output = files.backtest(&[]);
     assert_eq!(output.status.code(), Some(2));
-    let told = text(&output.stderr);
+    let printed = text(&output.stderr);
     assert!(
-        told.contains("2 of 3 lines cannot be read as access-log:\n  line 2: "),
-        "{told}"
+        printed.contains("2 of 3 lines cannot be read as access-log:\n  line 2: "),
+        "{printed}"
     );
     assert!(output.stdout.is_empty(), "a report of half a log misleads");
 }
@@ -197,15 +197,15 @@ fn wrong_files_and_names_exit_with_two() {
     assert_eq!(code("a.log", "none").0, Some(2));
     fs::write(files.folder.path().join("empty"), "").unwrap();
     assert_eq!(code("empty", "policies.toml").0, Some(2));
-    let (exit, told) = code("a.log", "empty");
+    let (exit, printed) = code("a.log", "empty");
     assert_eq!(exit, Some(2));
-    assert!(told.contains("there is no [[limit]]"), "{told}");
+    assert!(printed.contains("there is no [[limit]]"), "{printed}");
     let output = files.backtest(&["--policy", "few"]);
     assert_eq!(output.status.code(), Some(2));
-    let told = text(&output.stderr);
+    let printed = text(&output.stderr);
     assert!(
-        told.contains("unknown policy \"few\"; the file defines: many, ten"),
-        "{told}"
+        printed.contains("unknown policy \"few\"; the file defines: many, ten"),
+        "{printed}"
     );
     let output = files.backtest(&["--html", "/nonexistent/a.html"]);
     assert_eq!(output.status.code(), Some(2));

@@ -162,13 +162,13 @@ fn the_environment_overrides_the_file() {
     assert_eq!(node.node_id.unwrap().as_str(), "other");
     assert_eq!(node.log.level, "debug");
     assert_eq!(node.quic.advertise.to_string(), "10.0.0.1:7601");
-    for (message, advertised) in [
+    for (setting, advertised) in [
         ("10.0.0.9", "10.0.0.9:7601"),
         ("10.0.0.9:77", "10.0.0.9:77"),
         ("fd00::9", "[fd00::9]:7601"),
     ] {
         let environment = Environment {
-            quic_advertise: Some(message.parse().unwrap()),
+            quic_advertise: Some(setting.parse().unwrap()),
             ..Environment::default()
         };
         let node = NodeFile::load(&folder.path().join("node.toml"), &environment).unwrap();

@@ -158,7 +158,7 @@ fn an_invalid_file_is_reported_and_the_last_valid_one_stays_active() {
     assert_eq!(node.metric("tollgate_policies_rejected"), 0);
     let failures = "tollgate_policies_reload_failures_total";
     let rejected = |node: &mut Node, count: u64, word: &str| {
-        until("the error is told", PATIENCE, || {
+        until("the error is reported", PATIENCE, || {
             (node.metric(failures) == count).then_some(())
         });
         let seen = cluster_body(node);
@@ -208,7 +208,7 @@ fn an_invalid_file_is_reported_and_the_last_valid_one_stays_active() {
 }
 
 fn rejected_then_restored(cluster: &Dev, node: &mut Node) {
-    until("the error is told", PATIENCE, || {
+    until("the error is reported", PATIENCE, || {
         cluster_body(node)["policies_error"]
             .is_string()
             .then_some(())
@@ -252,7 +252,7 @@ fn differing_policies_are_visible_on_other_nodes() {
 
 /// Waits until a node's view of both policy fingerprints is as expected.
 fn until_fingerprints(node: &mut Node, is_so: impl Fn(&Value, &Value) -> bool) {
-    until("the fingerprint of n2 is told", PATIENCE, || {
+    until("the fingerprint of n2 is reported", PATIENCE, || {
         let seen = cluster_body(node);
         let members = seen["members"].as_array().unwrap();
         let other = members.iter().find(|member| member["id"] == "n2")?;

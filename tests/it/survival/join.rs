@@ -24,7 +24,7 @@ fn a_node_that_joins_under_load_takes_keys_with_their_counts() {
         let clients = (0..CLIENTS).map(client);
         clients
             .map(|ip| {
-                until("the owner is told", Duration::from_secs(10), || {
+                until("the owner is reported", Duration::from_secs(10), || {
                     owner_of(cluster, 0, &ip)
                 })
             })
