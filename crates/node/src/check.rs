@@ -46,10 +46,7 @@ use tollgate_wire::identity::BootId;
 
 pub use self::deadline::TimeoutAdvice;
 pub(crate) use self::{
-    credit::Credit,
-    forward::Forwarder,
-    own_counters::empty_verdict,
-    pipeline::Pipeline,
+    credit::Credit, forward::Forwarder, own_counters::empty_verdict, pipeline::Pipeline,
     selection::Intent,
 };
 use self::{

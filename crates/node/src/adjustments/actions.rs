@@ -33,7 +33,9 @@ use super::{
         ChargeHolder, adjust_fallback_counter, is_charge_still_at_standby, release_at_standby,
     },
     claims::{Claims, UnclaimedAction},
-    counter_update::{CorrectionObserver, CounterUpdate, Updates, updates_for, updates_without_receipt},
+    counter_update::{
+        CorrectionObserver, CounterUpdate, Updates, updates_for, updates_without_receipt,
+    },
 };
 use crate::{
     adjustment_backlog::BacklogRoom,

@@ -2,6 +2,7 @@
 //!
 //! - What traffic has the member received?
 //! - What does it contribute to the cluster's warnings?
+//! - What are its recent events?
 //! - Which counters do these aliases stand for? A member that has reported a credential's mask remembers its counter.
 //!
 //! Each query uses a stream of its own, so a large response never delays a check's frames. A member that does not
