@@ -14,12 +14,12 @@ mod status;
 mod webhook;
 mod writer;
 
-use std::sync::atomic::AtomicBool;
+use std::{borrow::Cow, sync::atomic::AtomicBool};
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
-use tollgate_limit::{Attributes, Decision, KeyHash, Limit, LimitDecision, Nanos};
+use tollgate_limit::{Attributes, CheckOptions, Decision, KeyHash, Limit, LimitDecision, Nanos};
 use tollgate_node::{Clock as _, CorrectionObserver, TokioClock};
 
 pub(crate) use self::writer::{Sinks, Writer};
@@ -80,7 +80,13 @@ impl Events {
 
     /// Records a check that was not a peek.
     #[inline]
-    pub(crate) fn observe(&self, now: Nanos, attributes: &Attributes<'_>, decision: &Decision) {
+    pub(crate) fn observe(
+        &self,
+        now: Nanos,
+        attributes: &Attributes<'_>,
+        decision: &Decision,
+        options: CheckOptions,
+    ) {
         let is_admitted = decision.is_allowed();
         // If only other limits refused, this one's charge was rolled back, and its verdict is out of date.
         for one in decision
@@ -93,7 +99,13 @@ impl Events {
                 self.add_usage(Record::Checks, one.key, Counts::of(one), label);
             }
             if one.rule.ban.is_some() || !one.limit.notify_at().is_empty() {
-                self.notify(now, attributes, one);
+                let mut one = Cow::Borrowed(one);
+                // An estimate that is settled for less would cause a false notice, and suppress the true one.
+                if options.is_reservation {
+                    one.to_mut().verdict.used =
+                        one.verdict.used.saturating_sub(one.charged.units());
+                }
+                self.notify(now, attributes, &one);
             }
         }
     }

@@ -50,14 +50,14 @@ impl NodeAdapter {
         }
         match checked {
             Checked::Now(ref decision) => {
-                events.observe(now, attributes, decision);
+                events.observe(now, attributes, decision, options);
                 checked
             }
             Checked::Later(decision) if self.is_watched(name) => {
                 let (events, attributes) = (Arc::clone(events), attributes.to_static());
                 Checked::Later(Box::pin(async move {
                     let decision = decision.await;
-                    events.observe(now, &attributes, &decision);
+                    events.observe(now, &attributes, &decision, options);
                     decision
                 }))
             }

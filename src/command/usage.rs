@@ -24,6 +24,7 @@ pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
         let located = |cause| Failure::Usage(printable(&format!("{}: {cause}", file.display())));
         ledger.read(file).map_err(located)?;
     }
+    ledger.require_events().map_err(Failure::Usage)?;
     let is_large = |row: &Row<'_>| arguments.over.is_none_or(|it| row.sum.units > it.into());
     let mut rows = Vec::from_iter(ledger.rows().filter(is_large));
     rows.sort_by_key(|it| {
@@ -42,6 +43,10 @@ pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
         false => write_table(&mut out, &rows)?,
     }
     out.flush()?;
+    if !ledger.nodes.is_empty() {
+        let nodes = Vec::from_iter(ledger.nodes.iter().map(|it| printable(it))).join(", ");
+        output::note(format_args!("usage from these nodes: {nodes}"));
+    }
     for warning in ledger.warnings() {
         output::note(format_args!("warning: {}", printable(&warning)));
     }

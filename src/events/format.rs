@@ -94,6 +94,13 @@ pub(super) fn label(limit: &Limit, attributes: &Attributes<'_>) -> String {
     label + "}"
 }
 
+/// Whether different keys can have this value in their [`label`].
+pub(crate) fn may_be_shortened(value: &str) -> bool {
+    value.ends_with('…')
+        || value.starts_with("***")
+        || value.len() + size_of::<char>() > MAX_VALUE_BYTES
+}
+
 /// The `data` of an event about one key.
 pub(super) fn key_data(label: &str, key: KeyHash, members: impl Display) -> impl Display {
     fmt::from_fn(move |f| write!(f, r#"{{{label},"hash":"{}",{members}}}"#, hex(key)))

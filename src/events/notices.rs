@@ -78,7 +78,9 @@ impl Reported {
             return;
         }
         let (threshold, used, size) = (share.as_f64(), one.verdict.used, one.rule.capacity());
-        let mut members = format!(r#""threshold":{threshold},"used":{used},"size":{size}"#);
+        let shadow = !one.rule.is_enforced();
+        let mut members =
+            format!(r#""threshold":{threshold},"used":{used},"size":{size},"shadow":{shadow}"#);
         members.extend(end.map(|it| format!(r#","period_end":"{}""#, time(it))));
         let period = end.unwrap_or(expiry - expiry % window_ms);
         let (kind, id) = (

@@ -96,18 +96,18 @@ fn summary(RecentEvent { kind, data, .. }: &RecentEvent) -> String {
     } else {
         pairs.join(", ")
     };
+    let shadow = if data["shadow"] == true {
+        ", in shadow mode"
+    } else {
+        ""
+    };
     if kind == Kind::Threshold.name() {
         let percent = (data["threshold"].as_f64().unwrap_or_default() * 1e6).round() / 1e4;
         format!(
-            "{key} reached {percent} % of {limit}: {} of {}",
+            "{key} reached {percent} % of {limit}: {} of {}{shadow}",
             data["used"], data["size"]
         )
     } else if kind == Kind::Ban.name() {
-        let shadow = if data["shadow"] == true {
-            ", in shadow mode"
-        } else {
-            ""
-        };
         format!("{limit} banned {key} until {}{shadow}", field("until"))
     } else if kind == Kind::Audit.name() {
         let target = field(if data["target"].is_null() {

@@ -210,7 +210,7 @@ fn invalid_settings_stop_the_start() {
     for (settings, code, message) in [
         ("webhook = 'http://127.0.0.1:1'", 2, "set both"),
         (
-            "webhook = 'localhost:1'\nwebhook_secret_file = 'short'",
+            "webhook = 'localhost:1/c2hvcnQ'\nwebhook_secret_file = 'short'",
             2,
             "starts with https://",
         ),

@@ -3,7 +3,7 @@
 //! Invariant: a line that could hold usage is summed, rejected or named in a warning.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     io::BufRead as _,
     path::Path,
 };
@@ -16,8 +16,12 @@ use tollgate_logs::access_log::open_text;
 
 use crate::{
     arguments::{Period, UsageArguments},
-    events::format::{Kind, VERSION},
+    events::format::{Kind, VERSION, may_be_shortened},
 };
+
+const EXPECTED: &str = "expected one event in JSON on each line";
+/// The most keys that a warning names.
+const MAX_NAMED: usize = 10;
 
 #[derive(Debug)]
 pub(super) struct Ledger<'a> {
@@ -26,7 +30,9 @@ pub(super) struct Ledger<'a> {
     seen: HashSet<KeyHash>,
     /// Each key and its sums by period, by the key's hash.
     accounts: HashMap<String, (Key, BTreeMap<String, Sum>)>,
-    uncounted: u128,
+    /// The nodes whose usage was read.
+    pub(super) nodes: BTreeSet<String>,
+    has_events: bool,
     /// A warning for each file with lines that were skipped.
     skipped: Vec<String>,
 }
@@ -39,7 +45,7 @@ pub(super) struct Row<'a> {
     pub(super) sum: Sum,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     /// `None` if the files have only corrections of this key.
     pub(super) policy: Option<String>,
@@ -51,6 +57,7 @@ pub(super) struct Key {
 pub(super) struct Sum {
     pub(super) units: i128,
     pub(super) refused: i128,
+    uncounted: u128,
 }
 
 #[derive(Deserialize)]
@@ -59,6 +66,7 @@ struct Event<'a> {
     kind: String,
     id: String,
     source: String,
+    node: Option<String>,
     time: String,
     formatversion: u64,
     #[serde(borrow)]
@@ -84,19 +92,21 @@ impl<'a> Ledger<'a> {
             arguments,
             seen: HashSet::new(),
             accounts: HashMap::new(),
-            uncounted: 0,
+            nodes: BTreeSet::new(),
+            has_events: false,
             skipped: Vec::new(),
         }
     }
 
     /// Adds a file. It may also have log lines, as a container's output does, and lines that a crash has cut off.
     pub(super) fn read(&mut self, file: &Path) -> Result<(), String> {
-        const EXPECTED: &str = "expected one event in JSON on each line";
         let text =
             open_text(file).map_err(|it| it.to_string().replace("--log", "tollgate usage"))?;
-        let (mut has_events, mut skipped, mut first_skipped) = (false, 0_u64, None);
+        let (mut skipped, mut first_skipped) = (0_u64, None);
         for (number, bytes) in (1_u64..).zip(text.split(b'\n')) {
-            let bytes = bytes.map_err(|error| format!("line {number}: {error}"))?;
+            let mut bytes = bytes.map_err(|error| format!("line {number}: {error}"))?;
+            // After a power loss, a file can end in zeros.
+            while bytes.pop_if(|it| *it == 0).is_some() {}
             let line = bytes
                 .strip_prefix("\u{feff}".as_bytes())
                 .unwrap_or(&bytes)
@@ -105,7 +115,7 @@ impl<'a> Ledger<'a> {
                 continue;
             }
             let Err(error) = self.add_line(line) else {
-                has_events = true;
+                self.has_events = true;
                 continue;
             };
             if String::from_utf8_lossy(line).contains(Kind::Usage.name()) {
@@ -116,21 +126,26 @@ impl<'a> Ledger<'a> {
                         "line {number}: invalid usage event: {cause:.200}; {EXPECTED}"
                     ));
                 }
-                has_events = true;
+                self.has_events = true;
             }
             skipped += 1;
             first_skipped.get_or_insert(number);
         }
         if let Some(first) = first_skipped {
-            if !has_events {
-                return Err(format!("the file has no events; {EXPECTED}"));
-            }
             self.skipped.push(format!(
                 "{}: skipped lines that are cut off or are not events: {skipped}, starting with line {first}",
                 file.display()
             ));
         }
         Ok(())
+    }
+
+    /// Fails if the files have only other lines. One such file among others is normal: the output of an idle node.
+    pub(super) fn require_events(&self) -> Result<(), String> {
+        match self.has_events || self.skipped.is_empty() {
+            true => Ok(()),
+            false => Err(format!("no file has events; {EXPECTED}")),
+        }
     }
 
     /// Adds an event, or a webhook's batch.
@@ -177,19 +192,32 @@ impl<'a> Ledger<'a> {
         let sum = sums.entry(period).or_default();
         sum.units += i128::from(record.units);
         sum.refused += i128::from(record.refused);
-        self.uncounted += u128::from(record.uncounted);
+        sum.uncounted += u128::from(record.uncounted);
+        self.nodes.extend(event.node.clone());
         Ok(())
     }
 
+    /// An edited window gives a key a second hash. Its row sums both, and shows the lower one.
     pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
-        self.accounts.iter().flat_map(|(hash, (key, sums))| {
-            sums.iter().map(move |(period, &sum)| Row {
-                period,
-                hash,
-                key,
-                sum,
-            })
-        })
+        let mut rows = HashMap::new();
+        for (hash, (key, sums)) in &self.accounts {
+            let is_ambiguous =
+                key.policy.is_none() || key.attributes.values().any(|it| may_be_shortened(it));
+            for (period, sum) in sums {
+                let identity = (period, key, is_ambiguous.then_some(hash));
+                let row = rows.entry(identity).or_insert_with(|| Row {
+                    period,
+                    hash,
+                    key,
+                    sum: Sum::default(),
+                });
+                row.hash = row.hash.min(hash);
+                row.sum.units += sum.units;
+                row.sum.refused += sum.refused;
+                row.sum.uncounted += sum.uncounted;
+            }
+        }
+        rows.into_values()
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
@@ -204,10 +232,18 @@ impl<'a> Ledger<'a> {
                  `meter` has the name of a metered one"
             ));
         }
-        if let count @ 1.. = self.uncounted {
+        let uncounted = Vec::from_iter(self.rows().filter(|it| it.sum.uncounted > 0));
+        if let count @ 1.. = uncounted.iter().map(|it| it.sum.uncounted).sum::<u128>() {
+            let names = uncounted.iter().flat_map(|it| &it.key.attributes);
+            let names = BTreeSet::from_iter(names.map(|(name, value)| format!(", {name}={value}")));
+            let names = String::from_iter(names.into_iter().take(MAX_NAMED)).replacen(
+                ',',
+                ", such as for",
+                1,
+            );
             warnings.push(format!(
                 "admitted checks whose units are missing: {count}; the kill switch, shadow mode, an `unlimited` \
-                 override or a fallback let them pass uncounted"
+                 override or a fallback let them pass uncounted{names}"
             ));
         }
         warnings

@@ -76,7 +76,7 @@ impl RawEvents {
                 "-" => EventFile::Stdout,
                 _ => EventFile::Path(source.resolve(path)),
             }),
-            webhook: self.webhook(source)?,
+            webhook: self.webhook(source).map_err(hide_value)?,
             max_disk_bytes: megabytes << 20,
             usage_interval_ms: millis,
         })
@@ -99,6 +99,18 @@ impl RawEvents {
         let keys = read_keys(&source.resolve(secret.get_ref()))?;
         Ok(Some(WebhookSettings { url, keys }))
     }
+}
+
+/// A webhook's URL often holds a secret.
+fn hide_value(mut error: ConfigError) -> ConfigError {
+    if let ConfigError::Mistake(mistake) = &mut error {
+        let name = mistake
+            .excerpt
+            .chars()
+            .take(mistake.column.saturating_sub(1));
+        (mistake.excerpt, mistake.width) = (name.chain("***".chars()).collect(), 3);
+    }
+    error
 }
 
 fn read_keys(file: &Path) -> Result<Vec<hmac::Key>, ConfigError> {

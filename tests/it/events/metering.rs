@@ -35,7 +35,11 @@ fn reported(dev: &Dev) -> (Sums, String) {
         let sum = sums.entry(cells[6].to_owned()).or_default();
         *sum = [0, 1].map(|at| sum[at] + cells[3 + at].parse::<i64>().unwrap());
     }
-    (sums, text(&output.stderr))
+    let notes = text(&output.stderr);
+    let warnings = notes
+        .lines()
+        .filter(|it| !it.starts_with("usage from these nodes"));
+    (sums, warnings.collect())
 }
 
 /// The prompt and completion tokens of each request: columns 2 and 3 of the CSV file `TOLLGATE_TRACE`, or else random.

@@ -33,7 +33,8 @@ fn fixture() -> String {
 #[test]
 fn format_1_is_read_however_it_was_saved() {
     let expected = "period   limit          key            units  refused\n\
-                    2026-12  default/quota  customer=acme     12        4\n";
+                    2026-12  default/quota  customer=acme     12        4\n\
+                    usage from these nodes: n1\n";
     let clean = fixture();
     let windows = format!("\u{feff}{}", clean.replace('\n', "\r\n\r\n"));
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
@@ -81,7 +82,8 @@ fn rows_follow_the_period_the_zone_and_the_size() {
     let file = [
         record("01-30T11", "x", None, -3),
         record("01-30T10", "x", Some("a"), 10),
-        record("01-31T23", "x", Some("a"), 5),
+        // The limit's window has been edited.
+        record("01-31T23", "z", Some("a"), 5),
         record("01-31T10", "y", Some("b"), 20),
     ]
     .concat();
@@ -94,12 +96,25 @@ fn rows_follow_the_period_the_zone_and_the_size() {
         ),
         (
             "--time-zone Europe/Berlin",
-            "2026-01,p,l,20,0,y,b\n2026-01,p,l,7,0,x,a\n2026-02,p,l,5,0,x,a\n",
+            "2026-01,p,l,20,0,y,b\n2026-01,p,l,7,0,x,a\n2026-02,p,l,5,0,z,a\n",
         ),
     ] {
         let expected = format!("period,policy,limit,units,refused,hash,customer\n{rows}");
         assert_eq!(usage(&file, &format!("--csv {flags}"), 0), expected);
     }
+}
+
+#[test]
+fn the_output_of_an_idle_node_is_skipped() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("idle"), "INFO ready\n").unwrap();
+    fs::write(
+        folder.path().join("busy"),
+        fixture() + "{\"type\":\"tollgate.usage\0\0",
+    )
+    .unwrap();
+    let printed = assert_exit(folder.path(), "usage idle busy", 0, "customer=acme");
+    assert!(printed.contains("idle: skipped") && printed.contains("busy: skipped"));
 }
 
 #[test]
@@ -137,7 +152,7 @@ fn usage_that_cannot_be_summed_is_named() {
             0,
             "corrections but no checks: 1;",
         ),
-        ("a,b\n1,2\n".to_owned(), 2, "file: the file has no events"),
+        ("a,b\n1,2\n".to_owned(), 2, "no file has events"),
         (
             format!("{good}n1 | {good}"),
             2,

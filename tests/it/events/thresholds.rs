@@ -66,6 +66,12 @@ fn a_charge_that_is_not_kept_reaches_no_threshold() {
             .unwrap()
             .is_allowed()
     );
+    let estimate = json!({"attributes": {"customer": "estimate"}, "cost": 9});
+    assert!(
+        node.post("/v1/reserve", estimate.to_string())
+            .unwrap()
+            .is_allowed()
+    );
     charge(&mut node, ["kept"], 8);
     dev.stop(0);
     let events = written(&dev, "threshold");
@@ -75,6 +81,7 @@ fn a_charge_that_is_not_kept_reaches_no_threshold() {
             .map(|it| &it["data"]["attributes"]["customer"]),
     );
     assert_eq!(keys, ["kept"]);
+    assert_eq!(events[0]["data"]["shadow"], false);
 }
 
 #[test]
