@@ -234,7 +234,14 @@ impl Actions {
             ChargeHolder::Owner | ChargeHolder::Standby => envelope,
             // This returns early if the owner needs nothing.
             ChargeHolder::Fallback => {
-                adjust_fallback_counter(self.checker.fallback_counters(), now, envelope)?
+                let for_owner =
+                    adjust_fallback_counter(self.checker.fallback_counters(), now, envelope);
+                // The check's own charge may have been reported already, so a further one needs another report.
+                if adjustment.change == Change::Charge {
+                    let slot = envelope.slot();
+                    adjuster.local.unreported.record_fallback_charge(slot);
+                }
+                for_owner?
             }
             // A permit has the same number on every node, so the standby and the owner can release it independently.
             ChargeHolder::Permit { granted_by } => {

@@ -25,7 +25,7 @@ use tollgate_limit::{
     Receipt, SpecError, Subject,
 };
 use tollgate_wire::identity::BootId;
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::{
     Adjuster,
@@ -45,6 +45,9 @@ const CLOCK_SKEW: Nanos = Nanos::from_millis(60_000);
 /// The interval between attempts to claim a receipt. An attempt that timed out may still have marked the receipt as
 /// used, and the interval leaves time for the link to undo that mark when the owner's late reply arrives.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A retry that finds the receipt used may have found the mark of its own earlier attempt, because a handoff or a
+/// restore can delay the rollback. It gives up only after this many such results in a row.
+const MAX_FOUND_USED: u32 = 8;
 const ID: &str = "id";
 
 /// The result of a claim that was not refused.
@@ -184,6 +187,7 @@ impl UnclaimedAction {
     /// Applies the action as soon as the receipt can be claimed. Gives up if the receipt expires or turns out to be
     /// used, or if the node stops.
     async fn retry(self, actions: Weak<Actions>) {
+        let mut found_used = 0;
         loop {
             tokio::time::sleep(CLAIM_RETRY_INTERVAL).await;
             let Some(actions) = actions.upgrade() else {
@@ -208,9 +212,10 @@ impl UnclaimedAction {
                     drop(applied.await);
                     return;
                 }
-                Ok(Claim::Undecided) => {}
+                Ok(Claim::Undecided) => found_used = 0,
+                Err(ActionError::Used) if found_used < MAX_FOUND_USED => found_used += 1,
                 Err(ActionError::Used) => {
-                    debug!("a pending receipt was used on another node");
+                    warn!(check = %self.receipt.id, "dropped a pending action: its receipt is marked as used");
                     return;
                 }
                 // The other errors mean that the claim's own request is malformed, which cannot happen.

@@ -3,7 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_limit::{Action, ActionError};
+use tollgate_limit::{Action, ActionError, DecidedBy};
+use tollgate_node::Timeouts;
+use tollgate_sim::{
+    LinkConditions, Simulation,
+    rig::{Rig, Seat, Settings},
+};
 
 use crate::{
     adjustments::{ENTRY, OTHER, OWNER, run},
@@ -127,4 +132,82 @@ fn a_permit_granted_by_a_standby_is_free_after_its_release() {
             assert_eq!(cluster.used(OTHER, "job", &job).await, 0, "round {round}");
         }
     });
+}
+
+#[test]
+fn a_late_settlement_of_a_fallback_charge_reaches_the_owner() {
+    let users = limit("user", 1_000, window(HOUR));
+    run(63, &[users], async |simulation, cluster| {
+        let (entry, network) = (&cluster.nodes[ENTRY], simulation.network());
+        for peer in [OWNER, OTHER] {
+            network.block_both(cluster.address(ENTRY), cluster.address(peer));
+        }
+        let mut users = (0..).map(|from| cluster.value_at(OWNER, "user", from * 50));
+        let (user, decision) = loop {
+            let user = users.next().unwrap();
+            let decision = ask(entry, &[("user", &user)], 1).await;
+            if decision.limits[0].decided_by == DecidedBy::Fallback {
+                break (user, decision);
+            }
+        };
+        network.heal_all();
+        sleep(2 * DELIVERY).await;
+        act(entry, &receipt(entry, &decision), settling(10))
+            .await
+            .unwrap();
+        sleep(2 * DELIVERY).await;
+        assert_eq!(cluster.used(OTHER, "user", &user).await, 10);
+    });
+}
+
+/// Claims are degraded and rolled back while a node restores, and a handoff at that time delays the rollback.
+#[test]
+#[ignore = "long tier"]
+fn every_settlement_is_applied_through_a_rolling_restart_with_disks() {
+    let lost = Vec::from_iter((0..8).map(|seed| {
+        let finished = Simulation::run(seed, async |simulation| lost_settlements(simulation).await);
+        finished.unwrap().output
+    }));
+    assert_eq!(lost, [0; 8]);
+}
+
+async fn lost_settlements(simulation: &Simulation) -> u64 {
+    let settings = Settings {
+        limits: vec![limit("user", 1_000_000, window(HOUR))],
+        timeouts: Timeouts {
+            check_deadline: Duration::from_secs(1),
+            ..Timeouts::adaptive()
+        },
+        spans: None,
+    };
+    let rig = Rig::new(simulation, settings).unwrap();
+    rig.enable_persistence();
+    rig.network().set_conditions(LinkConditions {
+        jitter: Duration::from_millis(10 << (simulation.seed() % 4)),
+        ..LinkConditions::default()
+    });
+    rig.start_all(3).unwrap();
+    rig.settle(10 * DELIVERY).await.unwrap();
+    let mut requests = JoinSet::new();
+    for seat in [1, 2, 3].map(Seat) {
+        rig.leave(seat).await;
+        let entries = rig.nodes();
+        rig.disk(seat).set_read_time(Duration::from_secs(3));
+        rig.start(seat).unwrap();
+        for number in 0..800 {
+            if number == 200 {
+                rig.start(Seat(seat.0 + 3)).unwrap();
+            }
+            let node = Arc::clone(&entries[number % 2].1);
+            requests.spawn(async move {
+                let reserved = receipt(&node, &ask(&node, &[("user", "a")], 1).await);
+                1 + u64::from(act(&node, &reserved, settling(2)).await.is_ok())
+            });
+            sleep(Duration::from_millis(2)).await;
+        }
+        rig.settle(10 * DELIVERY).await.unwrap();
+        sleep(2 * DELIVERY).await;
+    }
+    let accepted: u64 = requests.join_all().await.into_iter().sum();
+    accepted.abs_diff(rig.read(Seat(1), "user", "a").await.unwrap().used)
 }
