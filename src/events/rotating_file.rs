@@ -37,7 +37,8 @@ impl RotatingFile {
         }
         // A full disk must not keep a node from starting. Each append then reports it.
         let opened = file.open_active().map(drop);
-        let opened = opened.and(file.scan());
+        let scanned = file.scan();
+        let opened = opened.and(scanned);
         match opened {
             Err(error)
                 if !matches!(

@@ -147,11 +147,7 @@ fn run_scenario(
     }
 }
 
-async fn scenario(
-    simulation: &Simulation,
-    plan: &Plan,
-    specs: Vec<LoadSpec>,
-) -> Result<Observations, RigError> {
+fn start_nodes(simulation: &Simulation, plan: &Plan) -> Result<Rig, RigError> {
     let settings = Settings {
         limits: load::limits(simulation.seed_of_part(0)),
         timeouts: Timeouts::adaptive(),
@@ -162,6 +158,15 @@ async fn scenario(
         rig.set_tolerance(limit, load::TOLERANCE);
     }
     rig.start_all(plan.nodes)?;
+    Ok(rig)
+}
+
+async fn scenario(
+    simulation: &Simulation,
+    plan: &Plan,
+    specs: Vec<LoadSpec>,
+) -> Result<Observations, RigError> {
+    let rig = start_nodes(simulation, plan)?;
     rig.settle(FORM_TIMEOUT).await?;
 
     let counters = load::counters(&specs);

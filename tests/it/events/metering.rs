@@ -189,12 +189,8 @@ fn each_action_corrects_once_and_uncounted_checks_are_named() {
         ),
         ("switch kill on", "free"),
     ] {
-        assert_exit(
-            &dev.folder,
-            &format!("{command} --to {}", dev.urls()),
-            0,
-            "",
-        );
+        let command = format!("{command} --to {}", dev.urls());
+        assert_exit(&dev.folder, &command, 0, "");
         charge(&mut node, [customer], 1);
     }
     dev.stop(0);
@@ -208,10 +204,8 @@ fn each_action_corrects_once_and_uncounted_checks_are_named() {
         ("vip", 0),
         ("free", 0),
     ];
-    assert_eq!(
-        sums,
-        units.map(|(name, it)| (name.to_owned(), [it, 0])).into()
-    );
+    let expected = units.map(|(name, it)| (name.to_owned(), [it, 0]));
+    assert_eq!(sums, expected.into());
     assert!(
         warnings.contains("whose units are missing: 2;"),
         "{warnings}"

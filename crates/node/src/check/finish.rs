@@ -56,7 +56,7 @@ impl Finisher {
                 Rollback::Owner(charge) => self.roll_back_in_store(now, age, charge),
                 Rollback::Fallback(charge) => self.roll_back_on_fallback(now, age, charge),
                 Rollback::Peer(_, charge) if is_on_credit(charge) => {
-                    self.credit.accounts.release(charge.key, charge.cost)
+                    self.credit.accounts.release(charge.key, charge.cost);
                 }
                 Rollback::Peer(peer, charge) => self.roll_back_at_peer(now, age, charge, peer),
             }

@@ -54,6 +54,7 @@ pub(super) type Asks = SmallVec<[Ask; 2]>;
 
 /// The parameters that all limits of a check share.
 #[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct CheckParams {
     pub(super) id: CheckId,
     /// When the check arrived, or resumed after waiting.

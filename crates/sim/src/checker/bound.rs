@@ -103,7 +103,7 @@ fn visit_windows(key: &KeyHistory<'_>, visit: &mut dyn FnMut(&Window<'_>, u64)) 
         Algorithm::SlidingLog(rule) => sliding(key, rule.window.span(), rule.limit, visit),
         Algorithm::FixedWindow(rule) => match rule.alignment {
             Alignment::Epoch(window) => {
-                fixed(key, window.span(), rule.limit + key.tolerance, visit)
+                fixed(key, window.span(), rule.limit + key.tolerance, visit);
             }
             // Calendar windows are not checked.
             Alignment::Calendar(..) => {}
