@@ -99,7 +99,8 @@ fn the_deciding_role_determines_where_the_charge_is() {
         (DecidedBy::Owner, Some(ChargedAt::Owner)),
         (DecidedBy::Standby, Some(ChargedAt::Standby)),
         (DecidedBy::Fallback, Some(ChargedAt::Local)),
-        (DecidedBy::Cached, None),
+        // An admission on credit.
+        (DecidedBy::Cached, Some(ChargedAt::Owner)),
         (DecidedBy::Switch, None),
     ] {
         let mut decision = charged(&[rule()]);
