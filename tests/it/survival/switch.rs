@@ -35,7 +35,7 @@ fn until_all(cluster: &Dev, numbers: std::ops::Range<usize>, admits: bool, by: &
             is_so.then_some(())
         });
     }
-    println!("switch: in force everywhere after {:?}", set_at.elapsed());
+    println!("switch: applied everywhere after {:?}", set_at.elapsed());
     assert!(set_at.elapsed() < WITHIN, "{:?}", set_at.elapsed());
 }
 
