@@ -115,7 +115,7 @@ class Client {
     if (!decision.id) return false;
     const response = await this.#transport.post(`/v1/${name}`, JSON.stringify(fields), { isAdjustment: true });
     if (response?.status === 200 && Array.isArray(response.json?.limits)) return true;
-    if (response && response.status !== 404) throw toRequestError(response);
+    if (response && response.status !== 404 && response.status !== 503) throw toRequestError(response);
     this.#logger.warn(`tollgate: ${name} failed: ${response ? toRequestError(response).detail : 'no node responded'}`);
     return false;
   }

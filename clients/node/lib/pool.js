@@ -10,6 +10,8 @@ const MAX_IDLE_CONNECTIONS = 64;
 // The node closes a connection after 75 seconds without a request.
 const MAX_IDLE_MS = 60_000;
 const PROBE_INTERVAL_MS = 100;
+// A larger body needs room in the node's request budget.
+const SMALL_BODY_BYTES = 4 << 10;
 
 class Pool {
   /** While this is true, calls skip the node and a background probe waits for it to be ready. */
@@ -40,7 +42,10 @@ class Pool {
     const connection = this.#takeIdle(now) ?? new Connection(this.#address);
     connection.usedAt = now;
     this.#calls.send(connection, request, budget, connectMs, (error, response) => {
+      // A node whose request budget is exhausted closes the connection unannounced.
+      const isClosing = response?.status === 503 && Buffer.byteLength(request) > SMALL_BODY_BYTES;
       if (error instanceof TransportError) this.markDown(error.message);
+      else if (isClosing) connection.close();
       else this.#putIdle(connection);
       done(error, response);
     });
@@ -118,4 +123,4 @@ function parseUrl(text, secureContext) {
   return { address: { host, port: Number(url.port || 443), servername, secureContext }, host: url.host };
 }
 
-module.exports = { Pool };
+module.exports = { Pool, SMALL_BODY_BYTES };

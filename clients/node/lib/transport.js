@@ -5,7 +5,7 @@ const { performance } = require('node:perf_hooks');
 
 const { TransportError } = require('./connection');
 const { RequestError } = require('./errors');
-const { Pool } = require('./pool');
+const { Pool, SMALL_BODY_BYTES } = require('./pool');
 const { parseBody } = require('./response');
 
 const MAX_BODY_BYTES = 1 << 20;
@@ -113,8 +113,11 @@ class Transport {
 
   #receive(call, pool, { status, head, body }) {
     const json = parseBody(body);
-    if (status >= 500 && typeof json?.allowed !== 'boolean') {
-      // A healthy node responds with 503 to an adjustment when its queue for another node is full.
+    // A healthy node declines an adjustment that it cannot deliver, and a body that exceeds its request budget.
+    // End users choose the size of a request, so that must not fail open.
+    const isDeclined =
+      status === 503 && typeof json?.detail === 'string' && (call.isAdjustment || call.length > SMALL_BODY_BYTES);
+    if (status >= 500 && typeof json?.allowed !== 'boolean' && !isDeclined) {
       if (!call.isAdjustment) pool.markDown(`status ${status}`);
       this.#giveUp(call);
     } else {

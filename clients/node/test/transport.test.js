@@ -181,7 +181,18 @@ test('an adjustment that fails returns false and leaves the node up', async (t) 
   const client = newClient(t, mock.url);
   const decision = await client.check();
   assert.deepEqual([await client.refund(decision), await client.refund(decision)], [false, false]);
-  assert.equal(client.warnings.at(-1), 'tollgate: refund failed: expired');
+  assert.deepEqual(client.warnings, Array(2).fill('tollgate: refund failed: expired'));
+  assert.equal(await outcome(client), 'allowed');
+});
+
+test('an exhausted request budget does not fail open', async (t) => {
+  const mock = await startMock(t, (socket, { body }) => {
+    if (body.policy) socket.write(jsonResponse(503, { detail: 'too many large requests' }));
+    else if (socket === mock.sockets[0]) socket.destroy();
+    else admit(socket);
+  });
+  const client = newClient(t, mock.url);
+  await assert.rejects(client.check({}, { policy: 'a'.repeat(5000) }), { name: 'RequestError', status: 503 });
   assert.equal(await outcome(client), 'allowed');
 });
 

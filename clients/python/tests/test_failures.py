@@ -26,8 +26,13 @@ def mock_node(behaviour):
                 head = b"".join(iter(self.rfile.readline, b"\r\n"))
                 if line.startswith(b"POST"):
                     received.append(self.rfile.read(int(re.search(rb"content-length: (\d+)", head)[1])))
-                    self.wfile.write(behaviour.get("send", "").encode())
-                    if behaviour.get("close"):
+                    # The test may change the behaviour as soon as it has the response.
+                    current = dict(behaviour)
+                    self.wfile.write(current.get("send", "").encode())
+                    if current.get("drop_next"):
+                        self.rfile.readline()
+                        return
+                    if current.get("close"):
                         return
 
     if not behaviour.get("listen", True):
@@ -65,6 +70,36 @@ def test_shared_case(case, new_client, caplog):
         wait_until(lambda: sum(len(received) for _, received in mocks) >= sum(case["received"]))
         assert [len(received) for _, received in mocks] == case["received"]
         assert ("is unavailable" in caplog.text) == any(it.startswith("failed") for it in case["outcomes"])
+
+
+def unavailable(detail):
+    body = f'{{"detail":"{detail}"}}'
+    return f"HTTP/1.1 503 Service Unavailable\r\ncontent-length: {len(body)}\r\n\r\n{body}"
+
+
+def test_an_exhausted_request_budget_does_not_fail_open(new_client):
+    behaviour = {"send": unavailable("too many large requests"), "drop_next": True}
+    with mock_node(behaviour) as (url, _):
+        client = new_client(url)
+        with pytest.raises(RequestError, match="503: too many large requests"):
+            client.check(dict.fromkeys("abcde", "x" * 1000))
+        behaviour.update(CASES["mocks"]["refuse"])
+        assert outcome(client) == "refused"
+
+
+@pytest.mark.parametrize(
+    ("failure", "cause"),
+    [({"send": unavailable("a counter is missing")}, "a counter is missing"), ({"send": "", "close": True}, "be lost")],
+    ids=["503", "outage"],
+)
+def test_every_failed_adjustment_is_logged(failure, cause, new_client, caplog):
+    behaviour = dict(CASES["mocks"]["admit"])
+    with mock_node(behaviour) as (url, _):
+        client = new_client(url)
+        decision = client.check()
+        behaviour.update(failure)
+        assert [client.refund(decision) for _ in range(3)] == [False] * 3
+        assert caplog.text.count("/v1/refund") == caplog.text.count(cause) == 3
 
 
 def test_a_node_that_ignores_max_wait(new_client):

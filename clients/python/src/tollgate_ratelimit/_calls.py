@@ -14,11 +14,11 @@ from json.encoder import encode_basestring as _quote
 from typing import Any
 from uuid import UUID
 
-from ._connection import Operation, pause
+from ._connection import Operation, Response, pause
 from ._decision import Decision, failed_closed, failed_open, request_too_large
 from ._errors import RequestError
 from ._tls import TlsFiles
-from ._transport import Transport, logger
+from ._transport import SMALL_BODY_BYTES, Transport, logger
 
 Attributes = Mapping[str, str | int | float | Decimal | bool | UUID | IPv4Address | IPv6Address | None]
 InlineLimit = Mapping[str, Any]
@@ -88,14 +88,14 @@ class Calls:
     def adjust(self, path: bytes, request: bytes) -> Operation[bool]:
         """Returns whether a node accepted the adjustment."""
         result = yield from self.transport.post(path, request)
-        if result is None or result[1][0] >= 500:
-            self.transport.warn_unavailable(f"so a call of {path.decode()} may be lost")
+        if result is None or (result[1][0] >= 500 and not _is_declined(result[1])):
+            logger.warning("Tollgate is unavailable, so a call of %s may be lost", path.decode())
             return False
         node, (status, _, body) = result
         if status == 200 and "limits" in _json_object(body):
             return True
         error = _rejection(node.url, status, body)
-        if status != 404:
+        if status not in (404, 503):
             raise error
         logger.warning("Tollgate did not apply a call of %s: %s", path.decode(), error)
         return False
@@ -115,7 +115,8 @@ class Calls:
                 return Decision(True, status, head, body)
             if isinstance(allowed := _json_object(body).get("allowed"), bool):
                 return Decision(allowed, status, head, body)
-            if status < 500:
+            # End users choose the size of a request, so an exhausted request budget must not fail open.
+            if status < 500 or (len(request) > SMALL_BODY_BYTES and _is_declined(result[1])):
                 raise _rejection(node.url, status, body)
             self.transport.mark_down(node, f"status {status}")
         self.transport.warn_unavailable(self.outage_behaviour)
@@ -215,6 +216,12 @@ def _json_object(body: bytes) -> dict[str, Any]:
     except ValueError:
         return {}
     return parsed if isinstance(parsed, dict) else {}
+
+
+def _is_declined(response: Response) -> bool:
+    """Whether this is a node's own 503, which changes nothing, and not a proxy's."""
+    status, _, body = response
+    return status == 503 and "detail" in _json_object(body)
 
 
 def _rejection(url: str, status: int, body: bytes) -> RequestError:

@@ -31,6 +31,8 @@ logger = logging.getLogger("tollgate_ratelimit")
 MAX_IDLE_CONNECTIONS = 64
 PROBE_INTERVAL_SECONDS = 0.1
 WARNING_INTERVAL_SECONDS = 1
+SMALL_BODY_BYTES = 4 << 10
+"""A larger body needs room in the node's request budget."""
 
 
 class InvalidUrl(ValueError):
@@ -189,7 +191,11 @@ class Transport:
             except OSError as error:
                 self.mark_down(node, error)
                 return None
-            node.idle.append(connection)
+            if response[0] == 503 and len(body) > SMALL_BODY_BYTES:
+                # A node whose request budget is exhausted closes the connection unannounced.
+                connection.close()
+            else:
+                node.idle.append(connection)
             return node, response
         return None
 
