@@ -111,12 +111,12 @@ type Usage struct {
 // returns [ErrUnavailable] or [ErrUnknownID] if the caller is not at fault. In a handler, pass these three a context
 // from [context.WithoutCancel], so that an end user cannot prevent them by disconnecting.
 func (c *Client) Settle(ctx context.Context, decision *Decision, actual Usage) error {
-	return c.adjust(ctx, "settle", decision, adjustment{ID: decision.ID, Usage: actual})
+	return c.adjust(ctx, "settle", decision, adjustment{Usage: actual})
 }
 
 // Refund returns a decision's charge. It fails as [Client.Settle] does.
 func (c *Client) Refund(ctx context.Context, decision *Decision) error {
-	return c.adjust(ctx, "refund", decision, adjustment{ID: decision.ID})
+	return c.adjust(ctx, "refund", decision, adjustment{})
 }
 
 // Report gives the outcome of a request to the limits that count failures. It fails as [Client.Settle] does.
@@ -125,7 +125,7 @@ func (c *Client) Report(ctx context.Context, decision *Decision, success bool) e
 	if success {
 		outcome = "success"
 	}
-	return c.adjust(ctx, "report", decision, adjustment{ID: decision.ID, Outcome: outcome})
+	return c.adjust(ctx, "report", decision, adjustment{Outcome: outcome})
 }
 
 func (c *Client) admit(ctx context.Context, call call, request Request) (*Decision, error) {
@@ -173,9 +173,14 @@ type adjustment struct {
 }
 
 func (c *Client) adjust(ctx context.Context, name string, decision *Decision, body adjustment) error {
+	// FromContext returns nil for a request that the middleware skipped.
+	if decision == nil {
+		return &RequestError{Detail: name + " needs a decision"}
+	}
 	if decision.Unavailable {
 		return ErrUnavailable
 	}
+	body.ID = decision.ID
 	response, err := c.transport.post(ctx, call{path: "/v1/" + name, body: body, isAdjustment: true})
 	switch {
 	case err != nil:

@@ -162,6 +162,14 @@ func TestAFullAdjustmentQueueLeavesTheNodeUp(t *testing.T) {
 	equal(t, "outages", client.logged("node is down"), 0)
 }
 
+func TestAdjustingANilDecisionIsAnError(t *testing.T) {
+	client := connect(t, deadURL(t))
+	skipped, _ := tollgate.FromContext(ctx)
+	wantRequestError(t, client.Report(ctx, skipped, true), 0, "report needs a decision")
+	wantRequestError(t, client.Refund(ctx, skipped), 0, "refund needs a decision")
+	wantRequestError(t, client.Settle(ctx, skipped, tollgate.Usage{}), 0, "settle needs a decision")
+}
+
 func TestEveryUnavailableCallIsLogged(t *testing.T) {
 	t.Parallel()
 	client := connect(t, deadURL(t))
