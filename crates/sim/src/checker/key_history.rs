@@ -12,6 +12,8 @@ use crate::history::{Amend, Amended, Answer, Copied, Fault, Held, History, Said}
 
 /// Within this time of a fault, all but one of the nodes that decide a key mark their responses degraded.
 const DETECTION: Nanos = Nanos::from_millis(2_000);
+/// A node stops waiting for the owner this long before the deadline, and responds that the adjustment is pending.
+const RESPONSE_RESERVE: Nanos = Nanos::from_millis(2);
 
 /// One key of a history.
 #[derive(Debug)]
@@ -146,17 +148,29 @@ impl<'a> KeyHistory<'a> {
         sum.saturating_add(rollbacks)
     }
 
-    /// Whether an owner may have applied an adjustment and lost the acknowledgement, so that the next owner repeated
-    /// it.
+    /// Whether an owner may have applied an adjustment and lost the acknowledgement, so that the entry node sent it
+    /// again under a new number. It does so to the next owner, or to the same one after declaring it down.
     pub(super) fn may_be_applied_twice(&self, amend: &Amend) -> bool {
         let in_time = amend.asked.saturating_add(self.history.terms.deadline);
-        let loses = |fault: &Fault| {
+        let loses = |fault: &&Fault| {
             fault.loses_messages() && fault.since() <= in_time && amend.asked <= fault.until()
         };
+        let mut faults = self.history.faults.iter().filter(loses);
         let until = amend.answered.unwrap_or(Nanos::MAX);
-        until > in_time
-            && self.history.faults.iter().any(loses)
-            && self.owners_within(amend.asked, until) > 1
+        if until > in_time {
+            return faults.next().is_some() && self.owners_within(amend.asked, until) > 1;
+        }
+        let has_timed_out = until >= in_time.saturating_sub(RESPONSE_RESERVE);
+        has_timed_out && faults.any(|it| self.isolates_owner(it, amend.asked))
+    }
+
+    /// Whether a fault drops what the key's owner at an instant sends, for so long that it may be declared down.
+    fn isolates_owner(&self, fault: &Fault, at: Nanos) -> bool {
+        let Fault::Cut { from, .. } = fault else {
+            return false;
+        };
+        let is_owner = |it: &&Held| it.node == *from && it.since <= at && at <= it.until;
+        fault.until().saturating_sub(fault.since()) >= DETECTION && self.holds.iter().any(is_owner)
     }
 
     /// The number of boots that owned the key at some time between two instants.

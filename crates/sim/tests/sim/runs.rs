@@ -120,7 +120,7 @@ fn an_expired_refund_frees_nothing_at_the_next_owner() {
 #[test]
 #[ignore = "long tier"]
 fn fault_plans_that_exposed_a_bug_keep_every_guarantee() {
-    for seed in [43, 57, 97, 99, 261] {
+    for seed in [43, 57, 97, 99, 233, 261, 873] {
         assert_passes(shipped::run(seed));
     }
 }

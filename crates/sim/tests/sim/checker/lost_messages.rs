@@ -90,6 +90,25 @@ fn two_owners_may_apply_a_refund_if_its_acknowledgement_was_lost() {
         .violates(too_many);
 }
 
+#[test]
+fn a_pending_refund_may_be_repeated_only_if_its_owner_was_isolated() {
+    let history = |answered, later| {
+        let refund = Amended::Refund {
+            units: 2,
+            of: Some(0),
+        };
+        let history = Builder::of(log(5, 60_000)).admit(1_000, 5);
+        let history = history.held(1, 0, 90_000);
+        history.amend(refund, 2_000, answered).admit(9_000, later)
+    };
+    history(2_048, 4).cut(1, 2, 1_990, 5_000).passes();
+    history(2_048, 5).cut(1, 2, 1_990, 5_000).violates(too_many);
+    // The owner acknowledged it; the cut was short; the cut was elsewhere.
+    history(2_040, 4).cut(1, 2, 1_990, 5_000).violates(too_many);
+    history(2_048, 4).cut(1, 2, 1_990, 3_000).violates(too_many);
+    history(2_048, 4).cut(3, 2, 1_990, 5_000).violates(too_many);
+}
+
 /// Another limit refused the check, and the rollback reached an owner that never had the charge.
 #[test]
 fn a_rollback_at_another_owner_may_remove_another_charge() {
