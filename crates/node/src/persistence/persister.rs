@@ -70,6 +70,8 @@ struct RestartState {
     departures: DepartureTracker,
     /// When the membership last changed; `None` once a roster describes it.
     unsaved_change_at: Option<Nanos>,
+    /// The view with the most active members since the last roster.
+    largest_unsaved_view: Option<Arc<View>>,
 }
 
 #[derive(Debug, Default)]
@@ -152,6 +154,10 @@ impl Persister {
                 restart.departures.handle_view_change(now, &previous, view);
             }
             restart.unsaved_change_at = Some(now);
+            let size = |view: &View| view.placement.members().len();
+            if size(view) >= restart.largest_unsaved_view.as_deref().map_or(1, size) {
+                restart.largest_unsaved_view = Some(Arc::clone(view));
+            }
             self.statuses().retain_peers(|it| view.peer(it).is_some());
         }
         let departures = &mut restart.departures;
@@ -205,6 +211,7 @@ impl Persister {
         }
         self.save_roster(now, view, writer_state);
         restart.unsaved_change_at = None;
+        restart.largest_unsaved_view = None;
         // The cluster now counts on from the restored values. A member that returns much later must not bring back
         // what it saved before the restart, so announce departures.
         if let Stage::Recovering(recovery) = &restart.stage
@@ -216,14 +223,24 @@ impl Persister {
     }
 
     /// Called when this node leaves. If it has handed off all its counters, saves which members hold them now.
+    ///
+    /// If all members stop just after the cluster has grown, saves the larger list, so that the next start waits for the
+    /// new members' counters.
     pub(crate) fn save_roster_after_handoff(&self, view: &View) {
         let mut writer_state = self.writer_state.lock();
-        let may_replace = may_replace_roster(&self.restart.lock(), &writer_state);
-        if may_replace
-            && !view.placement.members().is_empty()
-            && self.local.handoff.is_drained_for(view)
+        let restart = self.restart.lock();
+        let holders = if view.placement.members().is_empty() {
+            let saved = writer_state.roster.as_ref();
+            let saved = saved.map_or(0, |it| it.manifest.members.len());
+            let largest = restart.largest_unsaved_view.as_deref();
+            largest.filter(|it| it.placement.members().len() > saved)
+        } else {
+            self.local.handoff.is_drained_for(view).then_some(view)
+        };
+        if let Some(holders) = holders
+            && may_replace_roster(&restart, &writer_state)
         {
-            self.save_roster(self.local.clock.now(), view, &mut writer_state);
+            self.save_roster(self.local.clock.now(), holders, &mut writer_state);
         }
     }
 

@@ -53,6 +53,25 @@ fn a_staggered_start_loses_none_even_if_the_first_node_stops_again() {
 }
 
 #[test]
+fn a_cluster_that_stops_just_after_it_has_grown_loses_none() {
+    // The first node has saved a shorter member list, and the third none.
+    for first in [1, 3] {
+        run(1, async |cluster| {
+            cluster.start([2, 3]).await;
+            let reservations = Reservations::new(&cluster.0);
+            reservations.reserve(&cluster.entry(), 0..2).await;
+            cluster.0.leave_all().await;
+            let node = cluster.0.start(Seat(first)).unwrap();
+            seconds(8).await;
+            assert!(cluster.ask("hour", 0, 1).await.is_degraded());
+            reservations.adjust_all(&node).await;
+            cluster.start((1..=3).filter(|it| *it != first)).await;
+            cluster.assert_kept(&reservations).await;
+        });
+    }
+}
+
+#[test]
 fn a_slow_restore_delays_them() {
     for nodes in [1, 3] {
         run(nodes, async |cluster| {
