@@ -26,6 +26,7 @@ name = "per-ip"
 key = ["ip"]
 limit = 100
 window = "1h"
+cost = 5
 "#;
 const SECRET: &str = "sk_live_0123456789abcdef";
 const INLINE: &str = r#"{"name": "login", "limit": 5, "window": "1h"}"#;
@@ -55,6 +56,7 @@ fn one_node_answers_for_a_customer_and_for_all_members() {
     for line in [
         "default/hourly: for each api_key, 2 per hour",
         "  tier plan=pro: 8",
+        "default/per-ip: for each ip, 100 units (5 for each check) per hour",
         "  condition: path = /search",
     ] {
         assert!(

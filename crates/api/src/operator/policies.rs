@@ -102,7 +102,12 @@ impl RuleBody {
     pub(crate) fn new(limit: &Limit, rule: &Rule) -> Self {
         let unit = match (limit.counted(), limit.cost_source()) {
             (Counted::Failures, _) => "failures ".to_owned(),
-            (Counted::Requests, CostSource::Attribute(name)) => format!("{name} "),
+            (Counted::Requests, CostSource::Attribute(name)) => {
+                match limit.cost_attributes().next() {
+                    Some(_) => format!("{name} "),
+                    None => format!("units ({name} for each check) "),
+                }
+            }
             (Counted::Requests, CostSource::Request) => String::new(),
         };
         let ban = rule.ban.map(|it| duration::render(it.length));
