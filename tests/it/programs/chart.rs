@@ -92,6 +92,29 @@ fn settings_add_to_every_table_and_replace_the_charts_lines() {
 
 #[test]
 #[ignore = "needs helm"]
+fn the_pod_neither_overrides_settings_nor_outgrows_its_data_volume() {
+    let named = |settings: &str, list: &str, name: &str| {
+        let objects = render(&json!({"settings": settings})).unwrap();
+        let daemons = objects.iter().find(|it| it["kind"] == "DaemonSet").unwrap();
+        let list = daemons["spec"]["template"]["spec"].pointer(list).unwrap();
+        let mut items = list.as_array().unwrap().iter();
+        items.find(|it| it["name"] == name).cloned()
+    };
+    for (setting, variable) in [
+        ("dns_ttl = '2m'", "TOLLGATE_DNS_TTL"),
+        ("zone = 'a'", "TOLLGATE_ZONE"),
+    ] {
+        assert_eq!(named(setting, "/containers/0/env", variable), None);
+    }
+    let data = |settings| named(settings, "/volumes", "tollgate-data").unwrap()["emptyDir"].take();
+    assert_eq!(data(""), json!({"sizeLimit": "1Mi"}));
+    assert_eq!(data("events.webhook = 'http://hook'"), json!({}));
+    assert_eq!(data("[persistence]"), json!({}));
+    assert_rejected(&json!({"settings": "[log]\nformat = 'text'"}), "with dots");
+}
+
+#[test]
+#[ignore = "needs helm"]
 fn the_zone_and_the_dns_ttl_are_environment_variables() {
     let variable = |values: Value, name: &str| {
         let objects = render(&values).unwrap();

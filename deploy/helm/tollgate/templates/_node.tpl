@@ -101,11 +101,15 @@ env:
         fieldPath: status.podIP
   {{- /* These are not in node.toml, because older releases reject unknown keys and must still start from the ConfigMap. */}}
   {{- /* `helm upgrade --reuse-values` from an older chart leaves both values unset. */}}
-  {{- with ternary .Values.dnsTtl "30s" (kindIs "string" .Values.dnsTtl) }}
+  {{- /* A variable would override the same key in `settings`. */}}
+  {{- $settings := .Values.settings | default "" }}
+  {{- $dnsTtl := ternary .Values.dnsTtl "30s" (kindIs "string" .Values.dnsTtl) }}
+  {{- with ternary "" $dnsTtl (regexMatch `(?m)^\s*dns_ttl\s*=` $settings) }}
   # How old the cluster DNS's list of peers can be.
   - name: TOLLGATE_DNS_TTL
     value: {{ quote . }}
   {{- end }}
+  {{- if not (regexMatch `(?m)^\s*zone\s*=` $settings) }}
   # A key's standby is in another zone than its owner.
   - name: TOLLGATE_ZONE
     {{- if (.Values.zone).name }}
@@ -115,6 +119,7 @@ env:
       fieldRef:
         fieldPath: {{ with (.Values.zone).label }}metadata.labels['{{ . }}']{{ else }}spec.nodeName{{ end }}
     {{- end }}
+  {{- end }}
 ports:
   - name: tollgate-http
     containerPort: 7600
@@ -256,8 +261,13 @@ volumeMounts:
 {{- end }}
 {{- if ne .Values.mode "statefulset" }}
 - name: tollgate-data
+  {{- /* Kubernetes evicts a pod that exceeds sizeLimit. The node caps its events and saved counters itself. */}}
+  {{- if regexMatch `(?m)^\s*\[?\s*(events|persistence)\b` (.Values.settings | default "") }}
+  emptyDir: {}
+  {{- else }}
   emptyDir:
     sizeLimit: 1Mi
+  {{- end }}
 {{- end }}
 {{- range $name, $source := include "tollgate.protocolVolumes" . | fromYaml }}
 - name: tollgate-{{ $name }}

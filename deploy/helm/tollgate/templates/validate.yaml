@@ -38,6 +38,9 @@
   {{- fail "redis.clientCertificates requires redis.tlsSecret" }}
 {{- end }}
 {{- $settings := .Values.settings | default "" }}
+{{- with regexFind `(?m)^\s*\[\s*(http|quic|log)\s*\]` $settings }}
+  {{- fail (printf "settings cannot have the header %s; write its keys with dots, as in log.format" (trim .)) }}
+{{- end }}
 {{- if regexMatch `(?m)^\s*http\.authority\s*=` $settings }}
   {{- fail "http.authority would fail the kubelet's probes, which have no client certificate; use tokens instead" }}
 {{- end }}
