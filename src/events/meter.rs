@@ -16,7 +16,7 @@ const HIGH_BYTES: usize = 24 << 20;
 /// Above this, the usage of further keys is dropped. It includes the entries that are being written.
 const MAX_BYTES: usize = 64 << 20;
 /// An entry's share of a table that has just grown.
-const ENTRY_BYTES: usize = (size_of::<Entry>() + 1) * 16 / 7;
+const ENTRY_BYTES: usize = (size_of::<Sum>() + 1) * 16 / 7 + size_of::<(KeyHash, Box<str>)>() * 2;
 
 #[derive(Debug)]
 pub(super) struct Meter {
@@ -27,7 +27,22 @@ pub(super) struct Meter {
 /// One table for each kind of [`Record`]. The alignment keeps two locks out of one cache line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Shard(Mutex<[HashTable<Entry>; 2]>);
+struct Shard(Mutex<[Table; 2]>);
+
+/// Cache misses dominate the cost of metering, so the labels, which checks never read, are stored separately.
+#[derive(Debug, Default)]
+struct Table {
+    sums: HashTable<Sum>,
+    labels: Vec<(KeyHash, Box<str>)>,
+}
+
+/// The alignment keeps a sum within one cache line.
+#[derive(Debug)]
+#[repr(align(32))]
+struct Sum {
+    key: KeyHash,
+    counts: Counts,
+}
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Record {
@@ -79,7 +94,7 @@ impl Meter {
         label: impl FnOnce() -> String,
     ) -> Fill {
         let table = &mut self.shards[shard_of(key)].0.lock()[record as usize];
-        let Some(Entry { counts: sum, .. }) = table.find_mut(key.low(), |it| it.key == key) else {
+        let Some(sum) = table.counts_mut(key) else {
             let label = label().as_str().into();
             return self.insert(table, Entry { key, counts, label });
         };
@@ -90,12 +105,12 @@ impl Meter {
     }
 
     #[cold]
-    fn insert(&self, table: &mut HashTable<Entry>, entry: Entry) -> Fill {
+    fn insert(&self, table: &mut Table, entry: Entry) -> Fill {
         if self.bytes.load(Ordering::Relaxed) + entry.bytes() > MAX_BYTES {
             return Fill::Overflowed;
         }
         self.bytes.fetch_add(entry.bytes(), Ordering::Relaxed);
-        table.insert_unique(entry.key.low(), entry, |it| it.key.low());
+        table.insert(entry);
         if self.is_high() {
             Fill::High
         } else {
@@ -115,10 +130,32 @@ impl Meter {
             .flat_map(|it| mem::take(&mut *it.0.lock()));
         Vec::from_iter(tables)
             .into_iter()
-            .flatten()
+            .flat_map(Table::into_entries)
             .inspect(|entry| {
                 self.bytes.fetch_sub(entry.bytes(), Ordering::Relaxed);
             })
+    }
+}
+
+impl Table {
+    #[inline]
+    fn counts_mut(&mut self, key: KeyHash) -> Option<&mut Counts> {
+        let sum = self.sums.find_mut(key.low(), |it| it.key == key)?;
+        Some(&mut sum.counts)
+    }
+
+    fn insert(&mut self, Entry { key, counts, label }: Entry) {
+        self.sums
+            .insert_unique(key.low(), Sum { key, counts }, |it| it.key.low());
+        self.labels.push((key, label));
+    }
+
+    fn into_entries(mut self) -> impl Iterator<Item = Entry> {
+        let labels = mem::take(&mut self.labels);
+        labels.into_iter().filter_map(move |(key, label)| {
+            let counts = *self.counts_mut(key)?;
+            Some(Entry { key, counts, label })
+        })
     }
 }
 
