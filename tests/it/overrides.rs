@@ -382,13 +382,20 @@ mod upgrade {
         let mut dev = start_with(2, "[[limit]]\nname = 'all'\nlimit = 3\nwindow = '1h'\n");
         command(&dev, "switch kill on");
         let current = std::mem::replace(&mut dev.program, previous.into());
+        let upgraded_config = fs::read_to_string(&dev.nodes[0].config).unwrap();
         for node in 0..2 {
             dev.stop(node);
+            // 0.1.0 rejects the tables that later releases added.
+            let path = &dev.nodes[node].config;
+            let mut config: toml::Table = fs::read_to_string(path).unwrap().parse().unwrap();
+            config.retain(|name, _| !["grpc", "redis", "persistence"].contains(&name));
+            fs::write(path, config.to_string()).unwrap();
         }
         (0..2).for_each(|node| dev.restart(node));
         dev.until_seen(1, "both are active", PATIENCE, |it| it.active().len() == 2);
         dev.program = current;
         dev.stop(0);
+        fs::write(&dev.nodes[0].config, upgraded_config).unwrap();
         dev.restart(0);
         dev.until_logged(0, "turned a saved switch off", 1);
         for node in 0..2 {
