@@ -48,7 +48,7 @@ test('the limit holds while the local node is killed, restarted and paused', asy
   await until(() => returns() === 1);
   assert.deepEqual(await requests(3), ['200 1', '200 0', '429 0']);
 
-  process.kill(local.pid, 'SIGSTOP');
+  await cluster.pause(local);
   assert.deepEqual(await requests(4), ['200 uncounted', '429 0', '429 0', '429 0']);
   process.kill(local.pid, 'SIGCONT');
   await until(() => returns() === 2);
@@ -66,7 +66,7 @@ test('with every node paused and then killed, requests pass, and one per node wa
     assert.deepEqual([status, body], [200, 'unavailable']);
   };
 
-  for (const node of cluster.nodes) process.kill(node.pid, 'SIGSTOP');
+  await Promise.all(cluster.nodes.map(cluster.pause));
   for (let request = 0; request < 3; request++) await assertPasses();
   assert.equal(client.warnings.filter((line) => line.endsWith('the request timed out')).length, 3);
   // From now on, a call ends before the event loop turns, so it waits for nothing.

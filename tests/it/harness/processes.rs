@@ -1,6 +1,8 @@
 //! Sends signals to processes, and reads their memory use.
 
-use std::{fs, process::Command};
+use std::{fs, process::Command, time::Duration};
+
+use super::until;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Signal {
@@ -12,8 +14,24 @@ pub(crate) enum Signal {
     User1,
 }
 
+/// After `Stop`, waits until every thread has stopped. Until then, the process can still answer.
 pub(crate) fn send_signal(process_id: u32, signal: Signal) {
     assert!(try_signal(process_id, signal), "{signal:?} to {process_id}");
+    if signal == Signal::Stop {
+        until("the process has stopped", Duration::from_secs(60), || {
+            (!has_running_thread(process_id)).then_some(())
+        });
+    }
+}
+
+/// False if the system does not report threads.
+fn has_running_thread(process_id: u32) -> bool {
+    let Ok(threads) = fs::read_dir(format!("/proc/{process_id}/task")) else {
+        return false;
+    };
+    threads
+        .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("status")).ok())
+        .any(|status| !status.contains("\nState:\tT"))
 }
 
 /// Signals a process that may have exited. Returns whether it existed.

@@ -41,6 +41,11 @@ async function startCluster(policies, size = 3) {
     folder,
     urls: nodes.map((node) => node.http),
     kill,
+    /** Resolves when every thread of the node has stopped. Until then, it can still answer. */
+    async pause(node) {
+      process.kill(node.pid, 'SIGSTOP');
+      await until(() => isStopped(node.pid));
+    },
     /** Starts a killed node again, and waits until it is ready. */
     async restart(node) {
       node.pid = spawn(binary, ['node', '--config', node.config], { stdio: 'ignore' }).pid;
@@ -77,6 +82,16 @@ function isRunning(pid) {
   } catch {
     return false;
   }
+}
+
+function isStopped(pid) {
+  return fs.readdirSync(`/proc/${pid}/task`).every((thread) => {
+    try {
+      return fs.readFileSync(`/proc/${pid}/task/${thread}/status`, 'utf8').includes('\nState:\tT');
+    } catch {
+      return false; // The thread has just exited.
+    }
+  });
 }
 
 module.exports = { PATIENT, firstLine, startCluster, until };
