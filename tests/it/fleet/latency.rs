@@ -32,7 +32,8 @@ fn a_70_ms_round_trip_is_exact_with_the_deadline_that_status_names() {
         lines.find(|line| line.starts_with("warning: check_deadline_ms = 50 "))
     });
     println!("{warning}");
-    let needed: u64 = warning.rsplit(' ').next().unwrap().parse().unwrap();
+    let (_, advice) = warning.split_once("set it to at least ").unwrap();
+    let needed: u64 = advice.split(' ').next().unwrap().parse().unwrap();
     restart_all(&mut cluster, |_, config| {
         format!("check_deadline_ms = {needed}\n{config}")
     });
