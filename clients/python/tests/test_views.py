@@ -65,7 +65,7 @@ def test_an_inline_limit_counts_by_attributes_or_address(servers, kind):
         assert servers[kind].outcomes(f"/{kind}/once", 2, **headers) == [(200, 0), (429, 0)]
     _, headers, body = servers[kind].get(f"/{kind}/once")
     assert [int(it) > 0 for it in headers.get_all("retry-after")] == [True]
-    assert json.loads(body)["detail" if kind in ("fastapi", "throttle") else "message"].startswith("Too many requests")
+    assert json.loads(body)["detail" if kind == "throttle" else "message"].startswith("Too many requests")
 
 
 @every_limiter

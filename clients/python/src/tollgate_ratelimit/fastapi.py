@@ -1,12 +1,18 @@
 """A FastAPI dependency, which limits single routes or routers."""
 
 from collections.abc import AsyncIterator, Callable
-from inspect import Parameter, Signature, signature
+from copy import copy
+from functools import partial
+from inspect import Parameter, Signature, isawaitable, iscoroutinefunction, signature
 from typing import Annotated, Any
 
 from fastapi import Depends, HTTPException, Response, WebSocketException, params
+from fastapi.exception_handlers import http_exception_handler
+from starlette.concurrency import run_in_threadpool
+from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException as StarletteHTTPException
 from starlette.requests import HTTPConnection
+from starlette.responses import JSONResponse
 
 from ._calls import DEFAULT_URL
 from ._decision import Decision
@@ -21,13 +27,16 @@ async def _add_headers_to_errors(connection: HTTPConnection) -> AsyncIterator[No
     try:
         yield
     except StarletteHTTPException as error:
-        own = {name.lower() for name in error.headers or ()}
+        # A subclass need not call the constructor that sets `headers`.
+        headers = getattr(error, "headers", None) or {}
+        own = {name.lower() for name in headers}
         added = {name: value for name, value in Decisions.of(connection.scope).headers.items() if name not in own}
-        if not added:
+        # A copy would lack the values in slots.
+        if not added or any(vars(kind).get("__slots__") for kind in type(error).__mro__):
             raise
         # An application may raise one instance for many requests. `copy` would call its constructor wrongly.
         clone = type(error).__new__(type(error), *error.args)
-        vars(clone).update(vars(error), headers={**added, **(error.headers or {})})
+        vars(clone).update(vars(error), headers={**added, **headers})
         raise clone.with_traceback(error.__traceback__) from error.__cause__
 
 
@@ -52,7 +61,8 @@ class RateLimit:
         request: HTTPConnection,
         response: Response,
         _values: Annotated[Any, Depends(_add_headers_to_errors)] = None,
-    ) -> Decision | None:
+    ) -> Decision | Any:
+        """Returns None only if `skip` applies."""
         scope, decisions = request.scope, Decisions.of(request.scope)
         decision = await self._checker.check_async(describe_scope(scope), request, decisions, _values)
         request.state.tollgate = decisions.latest
@@ -63,6 +73,7 @@ class RateLimit:
             self._checker.warn_once("a dependency cannot send the result of on_refusal; raise an exception instead")
         if scope["type"] == "websocket" and "websocket.http.response" not in (scope.get("extensions") or ()):
             raise WebSocketException(1013)
+        _add_default_handler(scope.get("starlette.exception_handlers"))
         raise Refusal(decision)
 
 
@@ -78,6 +89,37 @@ async def refusal_response(_: HTTPConnection, error: Any) -> Response:
     """An exception handler for `Refusal` that responds as the middleware does."""
     headers, body = refusal(error.decision)
     return Response(body, error.decision.status, headers)
+
+
+def _add_default_handler(tables: object) -> None:
+    """A dependency cannot return a response, and Starlette has no public way to add a handler to a running application.
+
+    If its private table changes, a refusal has the same status and headers, with FastAPI's body.
+    """
+    match tables:
+        case (dict() as handlers, _) if Refusal not in handlers:
+            inherited = next((handlers[kind] for kind in Refusal.__mro__ if kind in handlers), http_exception_handler)
+            handlers[Refusal] = partial(_respond, inherited)
+
+
+async def _respond(inherited: Callable[..., Any], connection: HTTPConnection, error: Refusal) -> Any:
+    """An application's own handler for `HTTPException` makes the response, and cannot lose `Retry-After`."""
+    if inherited is http_exception_handler:
+        body = {"error": error.decision.error, "message": error.decision.message, "detail": error.detail}
+        return JSONResponse(body, error.status_code, error.headers)
+    handle = partial(inherited, connection, error)
+    response = handle() if iscoroutinefunction(inherited) else await run_in_threadpool(handle)
+    if isawaitable(response):
+        response = await response
+    if not isinstance(response, Response):
+        return response
+    # A handler may return one instance for many requests.
+    clone = copy(response)
+    headers = MutableHeaders(raw=list(response.raw_headers))
+    for name, value in error.decision.headers.items():
+        headers.setdefault(name, value)
+    clone.raw_headers = headers.raw
+    return clone
 
 
 def _collector(dependencies: dict[str, Any]) -> Callable[..., Any]:
