@@ -6,9 +6,17 @@ from contextlib import contextmanager
 
 import pytest
 from cluster import CASES, PACKAGE, PATIENCE, dev_cluster
+from relay import relay_to
 from tls_proxy import make_certificates
 
-from tollgate_ratelimit import AsyncClient, Client
+from tollgate_ratelimit import AsyncClient, Client, _tally
+
+
+@pytest.fixture(autouse=True)
+def flush_warnings():
+    """Keeps a test's last warnings out of the next test's log."""
+    yield
+    _tally.flush_all()
 
 
 @pytest.fixture(scope="session")
@@ -24,6 +32,12 @@ def certificates(tmp_path_factory):
     folder = tmp_path_factory.mktemp("certificates")
     make_certificates(folder)
     return folder
+
+
+@pytest.fixture
+def relay(cluster):
+    with relay_to(cluster.ports[0]) as relay:
+        yield relay
 
 
 @pytest.fixture

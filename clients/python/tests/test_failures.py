@@ -14,10 +14,13 @@ from cluster import CASES, ONCE_PER_USER, binary, dev_cluster, free_port, is_lis
 
 from tollgate_ratelimit import AsyncClient, Client, RateLimited, RequestError
 
+TIMEOUTS = {"hang": 0.5, "drop": 0.5, "truncate": 0.5, "bad_gateway": 0.5, "ready_but_slow": 1, "joining_and_slow": 1}
+"""For the mocks that make a client wait."""
+
 
 @contextmanager
 def mock_node(behaviour):
-    """Yields the mock's URL and the checks that it has read."""
+    """Yields the mock's URL and the head of each check that it has read."""
     received = []
 
     class Handler(socketserver.StreamRequestHandler):
@@ -25,15 +28,19 @@ def mock_node(behaviour):
             while line := self.rfile.readline():
                 head = b"".join(iter(self.rfile.readline, b"\r\n"))
                 if line.startswith(b"POST"):
-                    received.append(self.rfile.read(int(re.search(rb"content-length: (\d+)", head)[1])))
+                    self.rfile.read(int(re.search(rb"content-length: (\d+)", head)[1]))
+                    received.append(head)
                     # The test may change the behaviour as soon as it has the response.
                     current = dict(behaviour)
+                    time.sleep(current.get("delay_ms", 0) / 1000)
                     self.wfile.write(current.get("send", "").encode())
                     if current.get("drop_next"):
                         self.rfile.readline()
                         return
                     if current.get("close"):
                         return
+                elif "ready" in behaviour:
+                    self.wfile.write(b"HTTP/1.1 %d Probed\r\ncontent-length: 0\r\n\r\n" % behaviour["ready"])
 
     if not behaviour.get("listen", True):
         with socket.socket() as closed:
@@ -57,6 +64,8 @@ def outcome(client):
     if decision.unavailable:
         assert decision.degraded and decision.reason == "unavailable"
         return "failed_open" if decision.allowed else "failed_closed"
+    if decision.reason == "overloaded":
+        return "overloaded"
     return "allowed" if decision.allowed else "refused"
 
 
@@ -64,11 +73,13 @@ def outcome(client):
 def test_shared_case(case, new_client, caplog):
     with ExitStack() as stack:
         mocks = [stack.enter_context(mock_node(CASES["mocks"][name])) for name in case["nodes"]]
-        timeout = 0.5 if "hang" in case["nodes"] else 30
+        timeout = min(TIMEOUTS.get(name, 30) for name in case["nodes"])
         client = new_client([url for url, _ in mocks], timeout, fail_closed=case.get("fail_closed", False))
         assert [outcome(client) for _ in case["outcomes"]] == case["outcomes"]
         wait_until(lambda: sum(len(received) for _, received in mocks) >= sum(case["received"]))
         assert [len(received) for _, received in mocks] == case["received"]
+        reports = [sum(map(int, re.findall(rb"tollgate-unchecked: (\d+)", b"".join(heads)))) for _, heads in mocks]
+        assert reports == case.get("unchecked", reports)
         assert ("is unavailable" in caplog.text) == any(it.startswith("failed") for it in case["outcomes"])
 
 

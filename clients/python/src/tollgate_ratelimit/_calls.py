@@ -7,18 +7,22 @@ import json
 import math
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from decimal import Decimal
 from ipaddress import IPv4Address, IPv6Address
 from json.encoder import encode_basestring as _quote
+from time import monotonic
 from typing import Any
 from uuid import UUID
 
 from ._connection import Operation, Response, pause
-from ._decision import Decision, failed_closed, failed_open, request_too_large
+from ._decision import Decision, failed_closed, failed_open, overloaded, request_too_large
 from ._errors import RequestError
+from ._node import Node, Overloaded
+from ._tally import logger
 from ._tls import TlsFiles
-from ._transport import SMALL_BODY_BYTES, Transport, logger
+from ._transport import SMALL_BODY_BYTES, Lost, Transport
 
 Attributes = Mapping[str, str | int | float | Decimal | bool | UUID | IPv4Address | IPv6Address | None]
 InlineLimit = Mapping[str, Any]
@@ -29,6 +33,11 @@ MAX_BODY_BYTES = 1 << 20
 MAX_VALUE_BYTES = 1024
 _KEPT_CHARACTERS = 119
 """At each end of a shortened value. With four bytes for each, they and the hash fit in `MAX_VALUE_BYTES`."""
+_BACKOFF_SECONDS = (0, 0.02, 0.04, 0.08, 0.16)
+"""The pause before each attempt of an adjustment at one node."""
+_CONFIRMED = b"confirmed"
+"""Among the requests that may have used an ID: one whose success the program has seen."""
+_PEEK = ',"peek":true}'
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -50,7 +59,7 @@ class Calls:
 
     def decide(self, path: bytes, body: bytes, max_wait: float | None = None) -> Operation[Decision]:
         if max_wait is None:
-            return self._decide_once(path, body)
+            return self.decide_once(path, body)
         if not 0 <= max_wait < math.inf:
             raise ValueError(f"max_wait must be a number of seconds, not {max_wait!r}")
         return self._wait_for_turn(path, body, max_wait)
@@ -66,33 +75,45 @@ class Calls:
         body = _encode(fields)
         if len(body) > MAX_BODY_BYTES:
             return request_too_large()
-        return (yield from _after_delay((yield from self._decide_once(b"/v1/check-request", body, 0, headers))))
+        return (yield from _after_delay((yield from self.decide_once(b"/v1/check-request", body, 0, headers))))
 
     def settle(self, decision: Decision, attributes: Attributes | None, cost: int | None) -> Operation[bool]:
         if attributes is None and cost is None:
             raise ValueError("settle needs the actual cost, in `attributes` or `cost`")
         fields = {"attributes": attributes and present(attributes), "cost": cost}
-        return self._adjust_by_id(b"/v1/settle", decision.id, present(fields))
+        return self._adjust_by_id(b"/v1/settle", decision, present(fields))
 
     def refund(self, decision: Decision) -> Operation[bool]:
-        return self._adjust_by_id(b"/v1/refund", decision.id, {})
+        return self._adjust_by_id(b"/v1/refund", decision, {})
 
     def report(self, decision: Decision, success: bool) -> Operation[bool]:
-        return self._adjust_by_id(b"/v1/report", decision.id, {"outcome": "success" if success else "failure"})
+        return self._adjust_by_id(b"/v1/report", decision, {"outcome": "success" if success else "failure"})
 
     def release(self, decision: Decision) -> Operation[bool]:
         if decision.permit_id is None:
             return False
         return (yield from self.adjust(b"/v1/release", _encode({"permit_id": decision.permit_id})))
 
-    def adjust(self, path: bytes, request: bytes) -> Operation[bool]:
-        """Returns whether a node accepted the adjustment."""
-        result = yield from self.transport.post(path, request)
-        if result is None or (result[1][0] >= 500 and not _is_declined(result[1])):
+    def adjust(self, path: bytes, request: bytes, uses: set[bytes] | None = None) -> Operation[bool]:
+        """Returns whether a node accepted the adjustment. `uses` holds the requests that may have used its ID.
+
+        Repeating is safe: the cluster accepts an ID once, and the adjustments without one are idempotent.
+        """
+        uses = set() if uses is None else uses
+        result = None
+        with suppress(Overloaded):
+            for node in self.transport.nodes:
+                result = (yield from self._repeat_at(node, path, request, uses)) or result
+                if result and result[1][0] < 500:
+                    break
+        if result is None or (result[1][0] >= 500 and path + request in uses):
             logger.warning("Tollgate is unavailable, so a call of %s may be lost", path.decode())
             return False
         node, (status, _, body) = result
-        if status == 200 and "limits" in _json_object(body):
+        is_own_repeat = status == 409 and uses == {path + request}
+        if is_own_repeat or _json_object(body).get("limits"):
+            uses.add(_CONFIRMED)
+        if is_own_repeat or (status == 200 and "limits" in _json_object(body)):
             return True
         error = _rejection(node.url, status, body)
         if status not in (404, 503):
@@ -100,31 +121,82 @@ class Calls:
         logger.warning("Tollgate did not apply a call of %s: %s", path.decode(), error)
         return False
 
-    def _adjust_by_id(self, path: bytes, receipt: str | None, fields: dict[str, Any]) -> Operation[bool]:
-        if receipt is None:
-            return False
-        return (yield from self.adjust(path, _encode({"id": receipt, **fields})))
-
-    def _decide_once(
-        self, path: bytes, request: bytes, extra_time: float = 0, headers: bytes = b""
+    def decide_once(
+        self, path: bytes, request: bytes, hold: float = 0, headers: bytes = b"", is_recorded: bool = True
     ) -> Operation[Decision]:
-        if result := (yield from self.transport.post(path, request, extra_time, headers)):
-            node, (status, head, body) = result
-            # Inside a JSON string the quotes would be escaped, and each limit has an `allowed` only in a decision.
-            if status == 200 and body.startswith(b'{"id":"') and b'"allowed":true' in body:
-                return Decision(True, status, head, body)
-            if isinstance(allowed := _json_object(body).get("allowed"), bool):
-                return Decision(allowed, status, head, body)
-            # End users choose the size of a request, so an exhausted request budget must not fail open.
-            if status < 500 or (len(request) > SMALL_BODY_BYTES and _is_declined(result[1])):
-                raise _rejection(node.url, status, body)
-            self.transport.mark_down(node, f"status {status}")
-        self.transport.warn_unavailable(self.outage_behaviour)
-        return failed_closed() if self._fail_closed else failed_open()
+        """Without `is_recorded`, the caller chooses what to pass to `record_undecided`."""
+        try:
+            try:
+                result = yield from self.transport.post(path, request, hold, headers)
+            except Lost as lost:
+                result = None
+                if isinstance(lost.cause, Overloaded):
+                    raise lost.cause from None
+                if not isinstance(lost.cause, TimeoutError):
+                    yield from lost.node.confirm_down(lost.cause)
+            if result:
+                node, (status, head, body) = result
+                # Inside a JSON string the quotes would be escaped, and each limit has an `allowed` only in a decision.
+                if status == 200 and body.startswith(b'{"id":"') and b'"allowed":true' in body:
+                    return Decision(True, status, head, body)
+                if isinstance(allowed := _json_object(body).get("allowed"), bool):
+                    return Decision(allowed, status, head, body)
+                # End users choose the size of a request, so an exhausted request budget must not fail open.
+                if status < 500 or (len(request) > SMALL_BODY_BYTES and _is_declined(result[1])):
+                    raise _rejection(node.url, status, body)
+                yield from node.confirm_down(f"status {status}")
+            decision = failed_closed() if self._fail_closed else failed_open()
+        except Overloaded:
+            decision = overloaded()
+        if is_recorded:
+            self.record_undecided(decision, decision.allowed and not request.endswith(_PEEK.encode()))
+        return decision
+
+    def record_undecided(self, decision: Decision, is_admitted: bool) -> None:
+        """Counts an unavailable or overloaded check for the log, and an admitted one for the cluster."""
+        tally = self.transport.tally
+        if is_admitted:
+            tally.add_unchecked(1)
+        if decision.unavailable:
+            tally.warn(f"Tollgate is unavailable, {self.outage_behaviour}")
+        else:
+            tally.warn("Tollgate's client is overloaded, refusing checks")
+
+    def _adjust_by_id(self, path: bytes, decision: Decision, fields: dict[str, Any]) -> Operation[bool]:
+        if decision.id is None:
+            return False
+        uses = decision._adjustments = getattr(decision, "_adjustments", set())
+        return (yield from self.adjust(path, _encode({"id": decision.id, **fields}), uses))
+
+    def _repeat_at(
+        self, node: Node, path: bytes, request: bytes, uses: set[bytes]
+    ) -> Operation[tuple[Node, Response] | None]:
+        """Repeats an adjustment within the timeout. Returns the node's last own response."""
+        end = math.inf
+        declined = None
+        for backoff in _BACKOFF_SECONDS:
+            if monotonic() + backoff > end:
+                break
+            yield from pause(backoff)
+            try:
+                result = yield from self.transport.post(path, request, only=node)
+                if result is None or result[1][0] < 500:
+                    return result or declined
+                if _is_declined(result[1]):
+                    declined = result
+                else:
+                    uses.add(path + request)
+            except Lost as lost:
+                uses.add(path + request)
+                if isinstance(lost.cause, TimeoutError | Overloaded):
+                    break
+            # The time starts at the first failure, so that the queue cannot use it up.
+            end = min(end, monotonic() + self._timeout)
+        return declined
 
     def _wait_for_turn(self, path: bytes, request: bytes, max_wait: float) -> Operation[Decision]:
         query = b"?max_wait_ms=%d" % round(max_wait * 1000)
-        decision = yield from self._decide_once(path + query, request, max_wait)
+        decision = yield from self.decide_once(path + query, request, max_wait)
         # An older node ignores the parameter, and returns a leaky bucket's delay.
         if decision.allowed and decision.delay > max_wait:
             raise RequestError("the node ignored max_wait, which needs version 0.3.0", decision.status)
@@ -145,7 +217,7 @@ def check_body(
         text += f',"policy":{_quote(policy)}'
     if cost != 1:
         text += f',"cost":{_to_json(cost)}'
-    return (text + (',"peek":true}' if peek else "}")).encode("utf-8", "replace")
+    return (text + (_PEEK if peek else "}")).encode("utf-8", "replace")
 
 
 def present(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -15,10 +15,10 @@ from ._tls import Path, TlsFiles
 class Client:
     """A blocking client. Create one and share it: it is safe with threads and across `fork`.
 
-    `urls` are `http://HOST:PORT`, `https://HOST:PORT` or `unix:///PATH`, in order of preference. If no node responds
-    within `timeout` seconds, a check is admitted, or refused with `fail_closed`. A call that a node rejects raises
-    `RequestError`, and so does a wrong certificate. `ca_file` replaces the system's CAs, and `cert_file` and
-    `key_file` hold a client certificate.
+    `urls` are `http://HOST:PORT`, `https://HOST:PORT` or `unix:///PATH`, in order of preference. If every node is dead,
+    or silent for `timeout` seconds, a check is admitted, or refused with `fail_closed`. A check that cannot reach a
+    live node is refused as `overloaded`. A call that a node rejects raises `RequestError`, and so does a wrong
+    certificate. `ca_file` replaces the system's CAs, and `cert_file` and `key_file` hold a client certificate.
     """
 
     def __init__(

@@ -20,12 +20,15 @@ from collections.abc import Callable, Generator
 from time import monotonic
 from typing import Any, TypeVar
 
+from ._descriptors import open_socket, refill_spares
 from ._errors import RequestError
 
 T = TypeVar("T")
 Wait = tuple["Connection | None", int, float]
 """Resume when the connection has this poll event, or else at this monotonic time. Resuming earlier is harmless."""
 Operation = Generator[Wait, None, T]
+Steps = Generator[int, None, T]
+"""Work on one connection, which yields the poll events that it waits for. Its caller decides when to give up."""
 Address = tuple[int, Any]
 """An address family and a socket address."""
 Response = tuple[int, bytes, bytes]
@@ -33,21 +36,33 @@ Response = tuple[int, bytes, bytes]
 
 READABLE: int = getattr(select, "POLLIN", 1)
 WRITABLE: int = getattr(select, "POLLOUT", 4)
+TURN: Wait = (None, -1, 0)
+"""Resume when the operation may use a connection. The turn lasts until it pauses or ends."""
+PAUSE, POLL = 0, -2
+"""In place of an event: a sleep that ends the operation's turn, and one that does not."""
+POLL_SECONDS = 0.01
 MAX_RESPONSE_BYTES = 1 << 20
 MAX_IDLE_SECONDS = 60
 """A node closes an idle connection after 75 seconds, which must not race with a request."""
 _CONNECTING = {errno.EINPROGRESS, errno.EALREADY} | {
     getattr(errno, name) for name in ("WSAEWOULDBLOCK", "WSAEINVAL") if hasattr(errno, name)
 }
+_SHORTAGES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EAGAIN, errno.EADDRINUSE}
+
+
+class Shortage(OSError):
+    """This host lacks a descriptor, a port or memory, or a unix socket's queue is full."""
 
 
 class Connection:
     """Carries one call at a time."""
 
-    __slots__ = ("_poller", "_reusable_until", "socket")
+    __slots__ = ("_poller", "_reusable_until", "sent_at", "socket")
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
+        self.sent_at = 0.0
+        """When the node was last sent something to respond to."""
         # Windows and eventlet have no `poll`. Elsewhere `select` fails for descriptors from 1024.
         self._poller = select.poll() if hasattr(select, "poll") else None
         if self._poller:
@@ -59,6 +74,7 @@ class Connection:
 
     def close(self) -> None:
         self.socket.close()
+        refill_spares()
 
     def is_reusable(self, now: float) -> bool:
         """An idle connection that is readable has been closed by the node."""
@@ -75,38 +91,71 @@ class Connection:
             poller.register(self.socket, event)
         return bool(poller.poll(seconds * 1000))
 
-    def handshake(self, deadline: float) -> Operation[None]:
+    def open(self, target: Any) -> Steps[None]:
+        """Connects, or closes the socket."""
+        sock = self.socket
+        try:
+            sock.setblocking(False)
+            if sock.family in (socket.AF_INET, socket.AF_INET6):
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            code = sock.connect_ex(target)
+            self.sent_at = monotonic()
+            while code in _CONNECTING:
+                yield WRITABLE
+                code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) or sock.connect_ex(target)
+            if code not in (0, errno.EISCONN):
+                raise OSError(code, os.strerror(code))
+            yield from self.handshake()
+        except BaseException:
+            self.close()
+            raise
+
+    def within(self, seconds: float, steps: Steps[T]) -> Operation[T]:
+        """Gives the node this long to respond to each message."""
+        deadline = Deadline(seconds)
+        try:
+            while True:
+                now = monotonic()
+                event = next(steps)
+                if deadline.has_passed(self.sent_at, now):
+                    raise TimeoutError("timed out")
+                yield self, event, deadline.end
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+        finally:
+            steps.close()
+
+    def handshake(self) -> Steps[None]:
         """Prepares a connected socket for its first request."""
         yield from ()
 
-    def exchange(self, request: bytes, deadline: float) -> Operation[Response]:
+    def exchange(self, request: bytes) -> Steps[Response]:
         """Sends a request and reads its response. Closes the connection unless it can carry another."""
         self._reusable_until = 0.0
         try:
-            received = yield from self._transfer(request, deadline)
+            received = yield from self._transfer(request)
             while not (response := self._parse(received)):
-                received += yield from self._transfer(b"", deadline)
+                received += yield from self._transfer(b"")
             return response
         finally:
             if not self._reusable_until:
-                self.socket.close()
+                self.close()
 
-    def _transfer(self, data: bytes, deadline: float) -> Operation[bytes]:
+    def _transfer(self, data: bytes) -> Steps[bytes]:
         """Sends all of `data`, and returns the next bytes that arrive."""
         sock = self.socket
         while data:
             try:
                 data = data[sock.send(data) :]
+                self.sent_at = monotonic()
             except BlockingIOError:
-                _check_deadline(deadline)
-                yield self, WRITABLE, deadline
+                yield WRITABLE
         while True:
-            yield self, READABLE, deadline
-            # Read before looking at the clock: a stalled process must not mistake a response for a timeout.
+            yield READABLE
             try:
                 chunk = sock.recv(65536)
             except BlockingIOError:
-                _check_deadline(deadline)
                 continue
             if not chunk:
                 raise ConnectionResetError("the connection closed before the response was complete")
@@ -134,61 +183,79 @@ class Connection:
         return status, head, body if length else b""
 
 
+class Deadline:
+    """A time limit that a stall of this process cannot use up."""
+
+    def __init__(self, seconds: float) -> None:
+        self.end = 0.0
+        self._seconds = seconds
+        self._is_extended = False
+
+    def has_passed(self, start: float, now: float) -> bool:
+        """`now` must be from before the last look at the socket, so that a response in time has been seen."""
+        self.end = max(self.end, start + self._seconds)
+        grace = self._seconds / 4
+        if now > self.end + grace and not self._is_extended:
+            # Whatever stalled this process may have stalled a node on the same host.
+            self.end = monotonic() + grace
+            self._is_extended = True
+        return now >= self.end
+
+
 def connect(
-    addresses: list[Address], wrap: Callable[[socket.socket], Connection], deadline: float
+    addresses: list[Address], wrap: Callable[[socket.socket], Connection], seconds: float, is_probe: bool = False
 ) -> Operation[Connection]:
-    """Connects to the first address that accepts. Each gets an equal share of the remaining time."""
-    failure = OSError("the host name does not resolve")
-    for index, address in enumerate(addresses):
-        now = monotonic()
+    """Connects to the first address that accepts. Raises the failure that says least about the node."""
+    failures: list[OSError] = []
+    for index, (family, target) in enumerate(addresses):
+        share = seconds / (len(addresses) - index)
         try:
-            return (yield from _connect(address, wrap, now + (deadline - now) / (len(addresses) - index)))
+            connection = wrap(open_socket(family, is_probe))
+            yield from connection.within(share, connection.open(target))
+            return connection
+        except TimeoutError as error:
+            seconds -= share
+            failures.append(error)
         except OSError as error:
-            failure = error
-    raise failure
+            failures.append(Shortage(*error.args) if _is_shortage(error, (family, target)) else error)
+    raise max(
+        failures,
+        key=lambda failure: (isinstance(failure, Shortage), isinstance(failure, TimeoutError), is_broken(failure)),
+        default=OSError("the host name does not resolve"),
+    )
 
 
-def _connect(address: Address, wrap: Callable[[socket.socket], Connection], deadline: float) -> Operation[Connection]:
+def is_broken(error: OSError) -> bool:
+    """Whether a connection was accepted and then closed, which a busy server does too."""
+    return isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
+
+
+def _is_shortage(error: OSError, address: Address) -> bool:
+    if error.errno != errno.EADDRNOTAVAIL:
+        return error.errno in _SHORTAGES
+    # The host lacks either a free port or a source address, as without IPv6. UDP needs only the address.
     family, target = address
-    allowance = deadline - monotonic()
-    sock = socket.socket(family, socket.SOCK_STREAM)
-    connection = wrap(sock)
     try:
-        sock.setblocking(False)
-        if family in (socket.AF_INET, socket.AF_INET6):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        code = sock.connect_ex(target)
-        while code in _CONNECTING:
-            yield connection, WRITABLE, deadline
-            code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) or sock.connect_ex(target)
-            if code in _CONNECTING:
-                _check_deadline(deadline)
-        if code not in (0, errno.EISCONN):
-            raise OSError(code, os.strerror(code))
-        # A blocked event loop may have used up the deadline, which says nothing about the node.
-        yield from connection.handshake(max(deadline, monotonic() + allowance / 2))
-    except BaseException:
-        connection.close()
-        raise
-    return connection
-
-
-def _check_deadline(deadline: float) -> None:
-    if monotonic() >= deadline:
-        raise TimeoutError("timed out")
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.connect(target)
+    except OSError as udp_error:
+        return udp_error.errno in _SHORTAGES
+    return True
 
 
 def pause(seconds: float) -> Operation[None]:
     until = monotonic() + seconds
     while monotonic() < until:
-        yield None, 0, until
+        yield None, PAUSE, until
 
 
 def run(operation: Operation[T]) -> T:
     """Runs an operation to its end, blocking the calling thread."""
     try:
         while True:
-            connection, event, until = next(operation)
+            if (wait := next(operation)) is TURN:
+                continue
+            connection, event, until = wait
             seconds = max(until - monotonic(), 0)
             if connection is None:
                 time.sleep(seconds)

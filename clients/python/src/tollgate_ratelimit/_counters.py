@@ -57,11 +57,15 @@ class Counters:
     def hit(self, strategy: Strategy, key: str, cost: int) -> Operation[Usage]:
         """A cost of 0 charges nothing, and tests whether a cost of 1 fits."""
         decision = yield from self._decide(strategy, key, cost)
-        if decision.unavailable:
-            if self._raise_unavailable:
+        if decision.unavailable or _is_overloaded(decision):
+            usage = self._memory.hit(strategy, key, cost) if self._memory and decision.unavailable else None
+            if cost:
+                self._calls.record_undecided(decision, (usage or decision).allowed)
+            if usage:
+                return usage
+            # An overload is a refusal. A framework may swallow an exception, or start counting from zero.
+            if self._raise_unavailable and decision.unavailable:
                 raise Unavailable("no Tollgate node responded")
-            if self._memory:
-                return self._memory.hit(strategy, key, cost)
         if decision.allowed:
             return Usage(True, _used(decision), decision.reset_after or 0)
         if strategy == "fixed" and cost > 1:
@@ -94,11 +98,12 @@ class Counters:
 
     def _decide(self, strategy: Strategy, key: str, cost: int) -> Operation[Decision]:
         is_fresh = time.monotonic() >= self._generation_expiry
-        if is_fresh:
-            yield from self._read_generation()
+        if is_fresh and _is_overloaded(reading := (yield from self._read_generation())):
+            # The counters of an old generation would admit an exhausted key.
+            return reading
         generation = self._generation
         decision = yield from self._check(strategy, key, cost)
-        if not (decision.allowed or decision.unavailable or is_fresh):
+        if not (decision.allowed or decision.unavailable or is_fresh or _is_overloaded(decision)):
             # Another process may have just reset the storage. The refusal charged nothing.
             yield from self._read_generation()
             if self._generation != generation:
@@ -114,17 +119,19 @@ class Counters:
             refusal = yield from self._check("fixed", key, refusal.remaining)
 
     def _check(self, strategy: Strategy, key: str, cost: int) -> Operation[Decision]:
-        return self._calls.decide(b"/v1/check", check_body(self._key(key), None, _inline_limit(strategy, key), cost))
+        body = check_body(self._key(key), None, _inline_limit(strategy, key), cost)
+        return self._calls.decide_once(b"/v1/check", body, is_recorded=False)
 
     def _read_generation(self, advance: bool = False) -> Operation[Decision]:
         body = check_body({"prefix": self._prefix}, None, _GENERATION, 1, peek=not advance)
-        decision = yield from self._calls.decide(b"/v1/check", body)
+        decision = yield from self._calls.decide_once(b"/v1/check", body, is_recorded=False)
         # A fallback counts from zero, and following it would abandon every count.
         if decision.limits and decision.limits[0]["decided_by"] in ("owner", "standby"):
             self._generation = _used(decision)
         elif advance:
             raise Unavailable("the storage may not have been reset: the node that counts resets did not respond")
-        self._generation_expiry = time.monotonic() + _GENERATION_CACHE_SECONDS
+        if not (decision.unavailable or _is_overloaded(decision)):
+            self._generation_expiry = time.monotonic() + _GENERATION_CACHE_SECONDS
         return decision
 
     def _key(self, key: str) -> dict[str, Any]:
@@ -184,6 +191,10 @@ def _inline_limit(strategy: Strategy, key: str) -> dict[str, Any]:
     elif strategy == "moving":
         limit.update({"algorithm": "sliding-log"} if amount <= _MAX_SLIDING_LOG else {"hard": True, "slices": 60})
     return limit
+
+
+def _is_overloaded(decision: Decision) -> bool:
+    return decision.status == 503 and decision.reason == "overloaded"
 
 
 def _used(decision: Decision) -> int:

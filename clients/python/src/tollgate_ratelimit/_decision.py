@@ -31,7 +31,10 @@ class LimitState(TypedDict):
 class Decision:
     """Whether a request may proceed, and why. A decision is true if it is allowed."""
 
-    __slots__ = ("_body", "_head", "_parsed", "allowed", "status", "unavailable")
+    __slots__ = ("_adjustments", "_body", "_head", "_parsed", "allowed", "status", "unavailable")
+
+    _adjustments: set[bytes]
+    """The requests that may have used the ID. Unset until the first adjustment."""
 
     def __init__(self, allowed: bool, status: int, head: bytes, body: bytes, unavailable: bool = False) -> None:
         self.allowed = allowed
@@ -52,7 +55,7 @@ class Decision:
 
     @property
     def reason(self) -> str | None:
-        """Why the check was refused, such as `limit_exceeded`, or `unavailable` if no node responded."""
+        """Why the check was refused, such as `limit_exceeded` or `overloaded`; `unavailable` if no node responded."""
         return self._fields().get("reason")
 
     @property
@@ -150,6 +153,14 @@ def failed_closed() -> Decision:
         b'"message":"The rate limiter is unavailable, retry in 1 second"}'
     )
     return Decision(False, 503, b"\r\nretry-after: 1", body, unavailable=True)
+
+
+def overloaded() -> Decision:
+    body = (
+        b'{"reason":"overloaded","retry_after_ms":1000,"error":"overloaded",'
+        b'"message":"The service is overloaded, retry in 1 second"}'
+    )
+    return Decision(False, 503, b"\r\nretry-after: 1", body)
 
 
 def request_too_large() -> Decision:

@@ -9,8 +9,9 @@ from collections.abc import Callable, Coroutine
 from time import monotonic
 from typing import Any
 
-from ._connection import READABLE, Connection, Operation, T
-from ._transport import MAX_IDLE_CONNECTIONS, logger
+from ._connection import PAUSE, READABLE, TURN, Connection, Operation, T
+from ._node import MAX_IDLE_CONNECTIONS
+from ._tally import logger
 
 Job = Callable[[], Coroutine[Any, Any, None]]
 
@@ -30,26 +31,27 @@ class Driver:
     async def run(self, operation: Operation[T], is_limited: bool = True) -> T:
         """Limited operations take turns at 64 connections, so that a burst cannot use up the process's files."""
         runtime = self._runtime()
-        if is_limited:
-            await runtime.slots.acquire()
+        has_turn = False
         try:
             while True:
-                connection, event, until = next(operation)
+                connection, event, until = wait = next(operation)
                 if connection is not None:
                     await runtime.wait(connection, event, max(until - monotonic(), 0))
-                    continue
-                # A pause is an operation's last step, and needs no connection.
-                if is_limited:
-                    runtime.slots.release()
-                    is_limited = False
-                await runtime.library.sleep(max(until - monotonic(), 0))
+                elif wait is not TURN:
+                    if has_turn and event == PAUSE:
+                        runtime.slots.release()
+                        has_turn = False
+                    await runtime.library.sleep(max(until - monotonic(), 0))
+                elif is_limited and not has_turn:
+                    await runtime.slots.acquire()
+                    has_turn = True
         except StopIteration as stop:
             result: T = stop.value
             return result
         finally:
             # After a cancellation this closes the connection, so no other call reads its response.
             operation.close()
-            if is_limited:
+            if has_turn:
                 runtime.slots.release()
 
     async def run_shielded(

@@ -18,7 +18,7 @@ from ._decision import Decision
 from ._driver import Driver
 from ._errors import RequestError
 from ._proxies import TrustedProxies
-from ._transport import logger
+from ._tally import logger
 
 ClientOrUrls = Client | AsyncClient | str | Sequence[str]
 Store = MutableMapping[str, Any]

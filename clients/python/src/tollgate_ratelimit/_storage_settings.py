@@ -15,7 +15,8 @@ from urllib.parse import unquote
 from limits.errors import ConfigurationError
 
 from ._calls import DEFAULT_URL, parse_flag
-from ._transport import InvalidUrl, logger
+from ._node import InvalidUrl
+from ._tally import logger
 
 C = TypeVar("C")
 

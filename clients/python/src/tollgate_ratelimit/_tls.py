@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ._connection import Connection, Operation, T
+from ._connection import Connection, Steps, T
 from ._errors import RequestError
 
 Path = str | os.PathLike[str]
@@ -62,26 +62,26 @@ class TlsConnection(Connection):
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
 
-    def handshake(self, deadline: float) -> Operation[None]:
+    def handshake(self) -> Steps[None]:
         """The handshake's last message may remain to be sent with the first request."""
-        return self._complete(self._tls.do_handshake, deadline)
+        return self._complete(self._tls.do_handshake)
 
-    def _transfer(self, data: bytes, deadline: float) -> Operation[bytes]:
+    def _transfer(self, data: bytes) -> Steps[bytes]:
         while data:
             data = data[self._tls.write(data) :]
-        if chunk := (yield from self._complete(lambda: self._tls.read(65536), deadline)):
+        if chunk := (yield from self._complete(lambda: self._tls.read(65536))):
             return chunk
         raise ConnectionResetError("the connection closed before the response was complete")
 
-    def _complete(self, step: Callable[[], T], deadline: float) -> Operation[T]:
+    def _complete(self, step: Callable[[], T]) -> Steps[T]:
         while True:
             try:
                 return step()
             except ssl.SSLWantReadError:
                 pass
-            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
-                raise
+            except (ssl.SSLZeroReturnError, ssl.SSLEOFError) as error:
+                raise ConnectionResetError("the server ended the TLS session") from error
             except ssl.SSLError as error:
                 advice = "check the URL, ca_file, cert_file and the server's certificate"
                 raise RequestError(f"TLS with {self._url} failed: {error}; {advice}") from error
-            self._incoming.write((yield from super()._transfer(self._outgoing.read(), deadline)))
+            self._incoming.write((yield from super()._transfer(self._outgoing.read())))

@@ -10,7 +10,7 @@ from ._calls import DEFAULT_URL
 from ._decision import Decision
 from ._describe import describe_scope
 from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, refusal
-from ._transport import logger
+from ._tally import logger
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

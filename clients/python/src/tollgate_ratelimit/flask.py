@@ -13,7 +13,7 @@ from flask import Flask, Response, after_this_request, current_app, request, req
 from ._calls import DEFAULT_URL
 from ._describe import describe_environ
 from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, refusal
-from ._transport import logger
+from ._tally import logger
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

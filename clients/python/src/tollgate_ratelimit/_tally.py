@@ -1,0 +1,79 @@
+"""Exact counts of the checks that got no decision, for the log and for the cluster."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import threading
+import time
+import weakref
+from collections import Counter
+from contextlib import suppress
+from time import monotonic
+
+logger = logging.getLogger("tollgate_ratelimit")
+
+WARNING_INTERVAL_SECONDS = 1
+MAX_UNCHECKED_PER_CALL = 1_000_000_000
+
+_tallies: weakref.WeakSet[Tally] = weakref.WeakSet()
+
+
+class Tally:
+    """One client's counts in one process."""
+
+    def __init__(self) -> None:
+        self.unchecked = 0
+        """The checks that were admitted without a decision, and that no node has been told of."""
+        self._unlogged: Counter[str] = Counter()
+        self._next_warning = 0.0
+        self._lock = threading.Lock()
+        self._process = os.getpid()
+        _tallies.add(self)
+
+    def add_unchecked(self, count: int) -> None:
+        with self._lock:
+            self.unchecked += count
+
+    def take_unchecked(self) -> int:
+        with self._lock:
+            count = min(self.unchecked, MAX_UNCHECKED_PER_CALL)
+            self.unchecked -= count
+        return count
+
+    def warn(self, text: str) -> None:
+        """Logs a warning now, or with the number of its repeats when the interval ends."""
+        with self._lock:
+            is_first = not self._unlogged
+            self._unlogged[text] += 1
+            due = self._next_warning
+        if monotonic() >= due:
+            self._flush(due)
+        elif is_first:
+            # Without a thread, the count waits for the next warning or the end of the process.
+            with suppress(RuntimeError):
+                threading.Thread(target=self._flush_at, args=(due,), name="tollgate-log", daemon=True).start()
+
+    def flush(self) -> None:
+        if self._process == os.getpid():
+            self._flush(self._next_warning)
+
+    def _flush_at(self, due: float) -> None:
+        time.sleep(max(due - monotonic(), 0))
+        self._flush(due)
+
+    def _flush(self, due: float) -> None:
+        with self._lock:
+            if due != self._next_warning or not self._unlogged:
+                return
+            counts, self._unlogged = self._unlogged, Counter()
+            self._next_warning = monotonic() + WARNING_INTERVAL_SECONDS
+        for text, count in counts.items():
+            logger.warning("%s; calls since the last warning: %d", text, count)
+
+
+@atexit.register
+def flush_all() -> None:
+    for tally in list(_tallies):
+        tally.flush()
