@@ -20,7 +20,7 @@ from collections.abc import Callable, Generator
 from time import monotonic
 from typing import Any, TypeVar
 
-from ._descriptors import open_socket, refill_spares
+from ._descriptors import close_socket, open_socket
 from ._errors import RequestError
 
 T = TypeVar("T")
@@ -73,8 +73,7 @@ class Connection:
         self.socket.close()
 
     def close(self) -> None:
-        self.socket.close()
-        refill_spares()
+        close_socket(self.socket)
 
     def is_reusable(self, now: float) -> bool:
         """An idle connection that is readable has been closed by the node."""
