@@ -1,0 +1,167 @@
+"""The flood test's Python applications, with default settings. Each imports only its own framework."""
+
+import os
+import time
+
+NODE = os.environ["NODE"]
+OPTIONS = {"client": NODE, "policy": "api"}
+STORAGE = NODE.replace("http", "tollgate")
+STORAGE_LIMIT = "30/year"
+WORK_SECONDS = int(os.environ["WORK_MS"]) / 1000
+urlpatterns = []
+
+
+def handle(name):
+    if name == "flood":
+        os.write(1, b"\n")
+    return "ok"
+
+
+def work():
+    end = time.thread_time() + WORK_SECONDS
+    while time.thread_time() < end:
+        pass
+
+
+def busy_asgi(app):
+    async def call(scope, receive, send):
+        work()
+        await app(scope, receive, send)
+
+    return call
+
+
+def busy_wsgi(app):
+    def call(environ, start_response):
+        work()
+        return app(environ, start_response)
+
+    return call
+
+
+def fastapi_with(decorator=lambda view: view, dependencies=()):
+    from fastapi import Depends, FastAPI, Request
+
+    app = FastAPI(dependencies=[Depends(dependency) for dependency in dependencies])
+
+    @app.get("/{name}")
+    @decorator
+    async def view(request: Request, name: str):
+        return handle(name)
+
+    return app
+
+
+def asgi_app():
+    from tollgate_ratelimit.asgi import TollgateMiddleware
+
+    app = fastapi_with()
+    app.add_middleware(TollgateMiddleware, **OPTIONS)
+    return busy_asgi(app)
+
+
+def fastapi_view_app():
+    from tollgate_ratelimit.fastapi import RateLimit
+
+    return busy_asgi(fastapi_with(dependencies=[RateLimit(**OPTIONS)]))
+
+
+def slowapi_app():
+    import tollgate_ratelimit.limits  # noqa: F401
+    from slowapi import Limiter
+    from slowapi.util import get_remote_address
+
+    return busy_asgi(fastapi_with(Limiter(get_remote_address, storage_uri=STORAGE).limit(STORAGE_LIMIT)))
+
+
+def limits_aio_app():
+    import limits
+    import tollgate_ratelimit.limits  # noqa: F401
+    from fastapi import HTTPException, Request
+
+    limiter = limits.aio.strategies.FixedWindowRateLimiter(limits.storage.storage_from_string(f"async+{STORAGE}"))
+
+    async def hit(request: Request):
+        if not await limiter.hit(limits.parse(STORAGE_LIMIT), request.client.host):
+            raise HTTPException(429)
+
+    return busy_asgi(fastapi_with(dependencies=[hit]))
+
+
+def flask_with(view):
+    from flask import Flask
+
+    app = Flask(__name__)
+    app.get("/<name>")(view)
+    return app
+
+
+def wsgi_app():
+    from tollgate_ratelimit.wsgi import TollgateMiddleware
+
+    return busy_wsgi(TollgateMiddleware(flask_with(handle), **OPTIONS))
+
+
+def flask_view_app():
+    from tollgate_ratelimit.flask import RateLimit
+
+    return busy_wsgi(flask_with(RateLimit(**OPTIONS)(handle)))
+
+
+def flask_limiter_app():
+    import tollgate_ratelimit.limits  # noqa: F401
+    from flask_limiter import Limiter
+    from flask_limiter.util import get_remote_address
+
+    app = flask_with(handle)
+    Limiter(get_remote_address, app=app, storage_uri=STORAGE, default_limits=[STORAGE_LIMIT])
+    return busy_wsgi(app)
+
+
+def django_with(decorator=None):
+    """Without a decorator for the view, the middleware limits it."""
+    from django.conf import settings
+    from django.core.wsgi import get_wsgi_application
+    from django.http import HttpResponse
+    from django.urls import path
+
+    def view(request, name):
+        return HttpResponse(handle(name))
+
+    settings.configure(
+        ALLOWED_HOSTS=["*"],
+        MIDDLEWARE=[] if decorator else ["tollgate_ratelimit.django.TollgateMiddleware"],
+        REST_FRAMEWORK={"DEFAULT_AUTHENTICATION_CLASSES": [], "UNAUTHENTICATED_USER": None},
+        ROOT_URLCONF=__name__,
+        TOLLGATE=OPTIONS,
+    )
+    app = get_wsgi_application()
+    urlpatterns.append(path("<name>", decorator(view) if decorator else view))
+    return app
+
+
+def django_app():
+    return busy_wsgi(django_with())
+
+
+def django_asgi_app():
+    from django.core.asgi import get_asgi_application
+
+    django_with()
+    return busy_asgi(get_asgi_application())
+
+
+def django_view_app():
+    from tollgate_ratelimit.django import RateLimit
+
+    return busy_wsgi(django_with(lambda view: RateLimit(policy="api")(view)))
+
+
+def rest_framework_app():
+    def throttled(view):
+        from rest_framework.decorators import api_view, throttle_classes
+        from tollgate_ratelimit.rest_framework import throttle
+
+        return api_view()(throttle_classes([throttle(policy="api")])(view))
+
+    return busy_wsgi(django_with(throttled))

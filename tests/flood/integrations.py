@@ -1,0 +1,178 @@
+"""The documented integrations, and how each is started.
+
+Every site serves /other and /flood. The handler of /flood writes one byte to its standard output.
+"""
+
+import os
+import shutil
+import subprocess
+from collections.abc import Callable
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+
+import recipes
+import variants
+from cluster import process
+from load import Client, expect
+from nodes import TOKEN
+
+APPS = Path(__file__).parent / "apps"
+OUTAGES = ("kill", "kill-flood", "pause", "pause-flood")
+ALL = ("64", "256", "2000", "descriptors", *OUTAGES)
+
+
+@dataclass(frozen=True)
+class Conditions:
+    work_ms: int = 0
+    descriptors: int = 20000
+    nginx_events: str = recipes.NGINX_EVENTS
+
+
+@dataclass
+class Integration:
+    start: Callable
+    cases: tuple[str, ...]
+    hang_seconds: float
+    """The longest that a hung node may delay a request."""
+    has_tls: bool = False
+    headers: str = ""
+
+
+class Site:
+    """A running integration."""
+
+    def __init__(self, integration, conditions, folder, cleanup):
+        self.integration = integration
+        self.conditions = conditions
+        self.folder = folder
+        self.cleanup = cleanup
+        self.processes = []
+        self.port = self.reserve_port()
+
+    def reserve_port(self):
+        return self.cleanup.enter_context(recipes.reserved_port())
+
+    def client(self, path):
+        return Client(self.port, path, self.integration.headers)
+
+    def handled(self):
+        return (self.folder / "handled").stat().st_size
+
+    def spawn(self, command, output, descriptors, **environment):
+        with (self.folder / output).open("a") as stdout, (self.folder / "log").open("a") as stderr:
+            limited = ["prlimit", f"--nofile={descriptors}", *command]
+            environment = {**os.environ, "HOME": str(self.folder), **environment}
+            child = process(limited, cwd=self.folder, env=environment, stdout=stdout, stderr=stderr)
+            self.processes.append(self.cleanup.enter_context(child))
+
+    def assert_running(self):
+        for child in self.processes:
+            assert child.poll() is None, f"{child.args[2]} exited with {child.returncode}"
+
+
+@contextmanager
+def start_site(integration, conditions, node, folder):
+    folder.mkdir()
+    with ExitStack() as cleanup:
+        site = Site(integration, conditions, folder, cleanup)
+        integration.start(site, node)
+        client = site.client("/other")
+        expect("the site serves requests", lambda: site.assert_running() or client.send() == 200)
+        try:
+            yield site
+        finally:
+            site.assert_running()
+
+
+def start_proxy(recipe, site, node):
+    setup = recipe()
+    ports = {
+        8000: site.port,
+        8080: site.reserve_port(),
+        7699: site.reserve_port(),
+        7600: node.port,
+        7602: node.grpc_port,
+    }
+    values = {"TOKEN": TOKEN, recipes.NGINX_EVENTS: site.conditions.nginx_events}
+    # HAProxy does not start unless it has two descriptors for each connection.
+    if site.conditions.descriptors < Conditions.descriptors:
+        values |= {"maxconn 9000": "maxconn 450", "maxconn 4000": "maxconn 200"}
+    if node.tls:
+        shutil.copy(node.folder / "ca.pem", site.folder)
+    service = recipes.counting_service(setup.has_grpc_service)
+    site.spawn(service.write(site.folder, ports), "handled", Conditions.descriptors)
+    site.spawn(setup.write(site.folder, ports, values), "log", site.conditions.descriptors)
+
+
+def start_application(command, site, node):
+    site.spawn(
+        command(site),
+        "handled",
+        site.conditions.descriptors,
+        PORT=str(site.port),
+        WORK_MS=str(site.conditions.work_ms),
+        NODE=node.url,
+        NODE_QUIC=node.announcement["quic"],
+        NODE_DIR=str(node.folder),
+    )
+
+
+def uvicorn(factory):
+    options = f"-m uvicorn --factory --no-access-log python_apps:{factory}"
+    return lambda site: ["frameworks-python", *options.split(), f"--port={site.port}"]
+
+
+def gunicorn(factory):
+    # gunicorn's worker exits if it runs out of descriptors, so its default of 1,000 connections stays.
+    options = f"-m gunicorn --threads=32 python_apps:{factory}()"
+    return lambda site: ["frameworks-python", *options.split(), f"--bind=127.0.0.1:{site.port}"]
+
+
+@cache
+def build_go(folder):
+    subprocess.run(
+        ["go", "build", "-o", folder / "go-app", APPS / "app.go"], cwd=recipes.ROOT / "clients/go", check=True
+    )
+    return folder / "go-app"
+
+
+def proxy(recipe, cases=ALL, **options):
+    return Integration(partial(start_proxy, recipe), cases, hang_seconds=5, **options)
+
+
+def application(command, cases=(*ALL, "work")):
+    return Integration(partial(start_application, command), cases, hang_seconds=1)
+
+
+# A variant shares its handling of failures with another entry, so it runs only the cases in which it could differ.
+VARIANT = ("2000",)
+TLS_VARIANT = ("2000", "descriptors", "kill", "pause-flood")
+INTEGRATIONS = {
+    "nginx": proxy(recipes.nginx, (*ALL, "worker-connections")),
+    "caddy": proxy(recipes.caddy),
+    "traefik": proxy(recipes.traefik),
+    "haproxy": proxy(recipes.haproxy),
+    "envoy": proxy(recipes.envoy),
+    "envoy-ratelimit": proxy(recipes.envoy_ratelimit),
+    "nginx-429": proxy(variants.nginx_429, ("descriptors",)),
+    "istio": proxy(variants.istio, ("2000", "kill")),
+    **{f"{name}-web": proxy(recipe, VARIANT, headers=variants.WEB_HEADERS) for name, recipe in variants.WEB.items()},
+    **{f"{name}-grpc": proxy(recipe, VARIANT) for name, recipe in variants.GRPC.items()},
+    **{f"{name}-tls": proxy(recipe, TLS_VARIANT, has_tls=True) for name, recipe in variants.TLS.items()},
+    "asgi": application(uvicorn("asgi_app")),
+    "wsgi": application(gunicorn("wsgi_app")),
+    "django": application(gunicorn("django_app")),
+    "flask-limiter": application(gunicorn("flask_limiter_app")),
+    "fastapi-view": application(uvicorn("fastapi_view_app"), VARIANT),
+    "flask-view": application(gunicorn("flask_view_app"), VARIANT),
+    "django-asgi": application(uvicorn("django_asgi_app"), VARIANT),
+    "django-view": application(gunicorn("django_view_app"), VARIANT),
+    "rest-framework": application(gunicorn("rest_framework_app"), VARIANT),
+    "slowapi": application(uvicorn("slowapi_app"), ("descriptors",)),
+    "limits-aio": application(uvicorn("limits_aio_app"), ("work", "descriptors")),
+    "express": application(lambda _: ["node", APPS / "app.js"]),
+    "go": application(lambda site: [build_go(site.folder.parent)]),
+    "tower": application(lambda _: [os.environ["TOLLGATE_TOWER_APP"]]),
+}

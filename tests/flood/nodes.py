@@ -1,0 +1,116 @@
+"""The three nodes that all cases share."""
+
+import json
+import os
+import select
+import signal
+import ssl
+import subprocess
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
+
+from cluster import PATIENCE, binary, is_listening, process, wait_until
+from recipes import code_block, edit
+
+LIMIT = 30
+"""Requests for each client address, in a window that outlasts the test."""
+TOKEN = "a-token-for-the-flood-test-0123456789"
+
+
+class Node:
+    def __init__(self, announcement, folder, cleanup):
+        self.announcement = announcement
+        self.folder = folder
+        self.cleanup = cleanup
+        self.pid = announcement["pid"]
+        self.url = announcement["http"]
+        self.port = int(self.url.rpartition(":")[2])
+        self.grpc_port = int(announcement["grpc"].rpartition(":")[2])
+        self.tls = None
+        cleanup.callback(self.send_signal, signal.SIGKILL)
+
+    def get(self, path):
+        request = Request(self.url + path, headers={"Authorization": f"Bearer {TOKEN}"} if self.tls else {})
+        with build_opener(ProxyHandler({}), HTTPSHandler(context=self.tls)).open(request, timeout=PATIENCE) as response:
+            return response.read().decode()
+
+    def degraded_admissions(self):
+        return int(self.get("/metrics").split("\ntollgate_degraded_admissions_total ")[1].split()[0])
+
+    def is_settled(self):
+        try:
+            self.get("/readyz")
+            members = json.loads(self.get("/v1/cluster"))["members"]
+        except OSError:
+            return False
+        return sum(member["phase"] == "active" and not member["replication_lag_ms"] for member in members) == 3
+
+    def send_signal(self, number):
+        with suppress(ProcessLookupError):
+            os.kill(self.pid, number)
+
+    @contextmanager
+    def paused(self):
+        self.send_signal(signal.SIGSTOP)
+        try:
+            threads = Path(f"/proc/{self.pid}/task")
+            wait_until(lambda: all("\nState:\tT" in status.read_text() for status in threads.glob("*/status")))
+            yield
+        finally:
+            self.send_signal(signal.SIGCONT)
+
+    @contextmanager
+    def stopped(self, number=signal.SIGKILL):
+        with open(os.pidfd_open(self.pid)) as exit_event:
+            self.send_signal(number)
+            assert select.select([exit_event], [], [], PATIENCE)[0], "the node did not exit"
+        try:
+            yield
+        finally:
+            with (self.folder / "restarts.log").open("a") as log:
+                command = [binary(), "node", "--config", self.announcement["config"]]
+                self.pid = self.cleanup.enter_context(process(command, stdout=log, stderr=log)).pid
+            wait_until(lambda: is_listening(self.port))
+
+
+class Nodes:
+    def __init__(self, members):
+        self.members = members
+        self.plain = members[0]
+
+    def wait_until_settled(self):
+        wait_until(lambda: all(node.is_settled() for node in self.members))
+
+    def secured(self):
+        """The second node, which from its first use requires TLS and a token."""
+        node = self.members[1]
+        if not node.tls:
+            command = "openssl req -x509 -nodes -newkey rsa:2048 -out ca.pem -keyout tls.key -subj /CN=tollgate"
+            extensions = " -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:localhost"
+            subprocess.run((command + extensions).split(), cwd=node.folder, capture_output=True, check=True)
+            (node.folder / "token").write_text(TOKEN)
+            settings = "[http]\ncertificate = 'ca.pem'\nkey = 'tls.key'\ntoken_file = 'token'\nrequire_token = true"
+            config = Path(node.announcement["config"])
+            with node.stopped(signal.SIGTERM):
+                config.write_text(edit(config.read_text(), {"[http]": settings}))
+            node.url = f"https://localhost:{node.port}"
+            node.tls = ssl.create_default_context(cafile=node.folder / "ca.pem")
+        return node
+
+
+@contextmanager
+def start_nodes(folder, is_patient):
+    """Starts `tollgate dev` with the manual's limits, lowered to LIMIT."""
+    (folder / "policies.toml").write_text(edit(code_block("Common setup"), {"100": str(LIMIT), "1m": "1d"}))
+    (folder / "envoy").mkdir()
+    rules = edit(code_block("From envoyproxy/ratelimit", 1), {"1000": str(LIMIT), "minute": "year"})
+    (folder / "envoy/site.yaml").write_text(rules)
+    command = [binary(), "dev", "--base-port=0", "--json", "--policies=policies.toml", "--envoy-config=envoy"]
+    if is_patient:
+        command += ["--forward-timeout=20s", "--check-deadline=40s"]
+    with ExitStack() as cleanup, (folder / "dev.log").open("w") as log:
+        environment = {**os.environ, "TMPDIR": str(folder)}
+        dev = cleanup.enter_context(process(command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=log))
+        cluster = json.loads(dev.stdout.readline())
+        yield Nodes([Node(node, Path(cluster["dir"]), cleanup) for node in cluster["nodes"]])

@@ -1,0 +1,112 @@
+"""Turns the manual's proxy recipes into files and commands. They listen on loopback, and contact no other host."""
+
+import re
+import socket
+import textwrap
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGES = ("guide/proxies", "reference/proxy-recipes", "guide/migrate")
+NGINX_EVENTS = "worker_connections 8192;"
+
+
+def code_block(heading, index=0):
+    manual = "".join((ROOT / f"docs/{page}.md").read_text() for page in PAGES)
+    section = manual.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return section.split("```")[2 * index + 1].partition("\n")[2]
+
+
+def edit(text, replacements):
+    for old, new in replacements.items():
+        assert text.count(old) == 1, f"{old!r} occurs {text.count(old)} times"
+        text = text.replace(old, new)
+    return text
+
+
+@contextmanager
+def reserved_port():
+    """Binds a port without listening. A server can bind it too, but Linux assigns it to no one else."""
+    with socket.socket() as reservation:
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        yield reservation.getsockname()[1]
+
+
+@dataclass
+class Setup:
+    command: str
+    files: dict[str, str]
+    has_grpc_service: bool = False
+
+    def replace(self, old, new):
+        [name] = (name for name, text in self.files.items() if old in text)
+        self.files[name] = edit(self.files[name], {old: new})
+        return self
+
+    def insert_before(self, anchor, block):
+        """Inserts a block before the only line that starts with `anchor`, with that line's indentation."""
+        [indent] = re.findall(f"\n( *){re.escape(anchor)}", "".join(self.files.values()))
+        return self.replace(f"\n{indent}{anchor}", f"\n{textwrap.indent(block, indent)}\n{indent}{anchor}")
+
+    def write(self, folder, ports, values=None):
+        """Replaces the manual's ports, paths and placeholders. Returns the command, to be run in `folder`."""
+        for name, text in self.files.items():
+            text = re.sub(
+                rf"\b(0?)({'|'.join(map(str, ports))})\b", lambda port: f"{port[1]}{ports[int(port[2])]}", text
+            )
+            text = re.sub(r"/etc/\w+/", "./", text)
+            for placeholder, value in (values or {}).items():
+                text = text.replace(placeholder, value)
+            (folder / name).write_text(text)
+        return self.command.split()
+
+
+def nginx_with(site, name="nginx"):
+    paths = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    config = f"daemon off; master_process off; pid {name}.pid; error_log stderr; events {{ {NGINX_EVENTS} }}\n"
+    config += f"http {{ access_log off; {paths}\n{site} }}"
+    return Setup(f"nginx -p . -c {name}.conf -e stderr", {f"{name}.conf": config})
+
+
+def counting_service(is_http2):
+    site = f"""log_format empty '';
+        server {{
+            listen 127.0.0.1:8080 backlog=4096 {"http2" if is_http2 else ""};
+            keepalive_requests 1000000;
+            location /flood {{ access_log /dev/stdout empty; return 200 ok; }}
+            location /other {{ return 200 ok; }}
+        }}"""
+    return nginx_with(site, "service")
+
+
+def nginx():
+    return nginx_with(edit(code_block("nginx"), {"listen 8000": "listen 127.0.0.1:8000"}))
+
+
+def caddy():
+    local = {"servers {": "admin off\nauto_https off\nservers {", "example.com {": "http://:8000 {\nbind 127.0.0.1"}
+    return Setup("caddy run --config Caddyfile", {"Caddyfile": edit(code_block("Caddy"), local)})
+
+
+def traefik():
+    static = edit(code_block("Traefik"), {":8000": "127.0.0.1:8000"})
+    static += "global: { checkNewVersion: false, sendAnonymousUsage: false }\nlog: { level: WARN }\n"
+    return Setup(
+        "traefik --configFile=traefik.yaml", {"traefik.yaml": static, "dynamic.yaml": code_block("Traefik", 1)}
+    )
+
+
+def haproxy():
+    config = edit(code_block("HAProxy"), {":8000": "127.0.0.1:8000"})
+    return Setup("haproxy -db -f haproxy.cfg", {"haproxy.cfg": config, "tollgate.lua": code_block("HAProxy", 1)})
+
+
+def envoy(heading="Envoy", index=0):
+    config = edit(code_block(heading, index), {"0.0.0.0": "127.0.0.1"})
+    return Setup("envoy --concurrency 2 --disable-hot-restart --log-level warn -c envoy.yaml", {"envoy.yaml": config})
+
+
+def envoy_ratelimit():
+    return envoy("From envoyproxy/ratelimit", 2)
