@@ -5,7 +5,7 @@ import type { IncomingMessage, ServerResponse } from 'node:http';
 export type Attributes = Record<string, string | number | bigint | boolean | null | undefined>;
 
 export interface ClientOptions {
-  /** The deadline of one call, over all nodes that it tries. Default: 500. */
+  /** How long a node may answer neither calls nor a probe before it counts as down. Default: 500. */
   timeoutMs?: number;
   /** Refuse instead of admitting when no node responds. Default: false. */
   failClosed?: boolean;
@@ -60,7 +60,7 @@ export interface CheckOptions extends ChargeOptions {
 export interface Decision {
   /** Whether to proceed. */
   readonly allowed: boolean;
-  /** Why the check was refused, such as `'limit_exceeded'`, or `'unavailable'` if no node responded. */
+  /** Why the check was refused, such as `'limit_exceeded'` or `'overloaded'`, or `'unavailable'` if no node responded. */
   readonly reason?: string;
   /** No node responded, so `allowed` comes from `failClosed`. */
   readonly unavailable: boolean;

@@ -1,11 +1,12 @@
 'use strict';
 // The client's calls. index.d.ts documents them.
 
-const { toDecision, toRequestError, waitOutDelay } = require('./decision');
+const { Adjuster } = require('./adjuster');
+const { toDecision, waitOutDelay } = require('./decision');
 const { RateLimited, RequestError } = require('./errors');
 const { secureContext } = require('./tls');
 const { Transport } = require('./transport');
-const { checkMilliseconds, checkOptions, fitValues, presentAttributes } = require('./validate');
+const { checkMilliseconds, checkOptions, fitValues, limitFields, presentAttributes } = require('./validate');
 
 const CHARGE_OPTIONS = ['policy', 'limit', 'cost', 'maxWaitMs'];
 const CHECK_OPTIONS = [...CHARGE_OPTIONS, 'peek'];
@@ -18,6 +19,7 @@ const warn = Symbol('warn');
 
 class Client {
   #transport;
+  #adjuster;
   #failClosed;
   #logger;
 
@@ -34,6 +36,7 @@ class Client {
     if (unused) throw new TypeError(`${unused} needs an https:// URL`);
     const settings = { timeoutMs, failClosed, token: parseToken(token), logger };
     this.#transport = new Transport(list, { ...settings, secureContext: usesTls ? secureContext(options) : undefined });
+    this.#adjuster = new Adjuster(this.#transport, settings);
     this.#failClosed = failClosed;
     this.#logger = logger;
   }
@@ -49,7 +52,8 @@ class Client {
     const { decision, block } = await this.#admit('/v1/reserve', attributes, rest);
     const settle = async (actual, options = {}) => {
       checkOptions(options, ['cost']);
-      const costs = typeof actual === 'number' ? { cost: actual } : { attributes: presentAttributes(actual), ...options };
+      const { cost } = options;
+      const costs = typeof actual === 'number' ? { cost: actual } : { attributes: presentAttributes(actual), cost };
       return this.#adjust('settle', decision, { id: decision.id, ...costs });
     };
     return block({ decision, settle, refund: () => this.refund(decision) });
@@ -91,11 +95,11 @@ class Client {
 
   #ask(path, attributes, options) {
     const body = checkBody(fitValues(presentAttributes(attributes)), options);
-    const { maxWaitMs } = options;
-    if (maxWaitMs === undefined) return this.#transport.post(path, body, {});
+    const { maxWaitMs, peek } = options;
+    if (maxWaitMs === undefined) return this.#transport.post(path, body, { peek });
     checkMilliseconds('maxWaitMs', maxWaitMs, 0);
     const waitMs = Math.ceil(maxWaitMs);
-    return this.#transport.post(`${path}?max_wait_ms=${waitMs}`, body, { waitMs });
+    return this.#transport.post(`${path}?max_wait_ms=${waitMs}`, body, { waitMs, peek });
   }
 
   /** The first half of `reserve` and `permit`, whose `rest` is `[block]` or `[options, block]`. */
@@ -113,17 +117,13 @@ class Client {
   async #adjust(name, decision, fields) {
     if (typeof decision.allowed !== 'boolean') throw new TypeError(`${name} needs a decision`);
     if (!decision.id) return false;
-    const response = await this.#transport.post(`/v1/${name}`, JSON.stringify(fields), { isAdjustment: true });
-    if (response?.status === 200 && Array.isArray(response.json?.limits)) return true;
-    if (response && response.status !== 404 && response.status !== 503) throw toRequestError(response);
-    this.#logger.warn(`tollgate: ${name} failed: ${response ? toRequestError(response).detail : 'no node responded'}`);
-    return false;
+    return this.#adjuster.adjust(name, fields);
   }
 }
 
 /** The JSON text of a check. The usual one is concatenated, because `JSON.stringify` is slow to start. */
 function checkBody(attributes, { policy, limit, cost, peek }) {
-  if (limit) return JSON.stringify({ policy, limit, key: attributes, cost, peek });
+  if (limit) return JSON.stringify({ policy, limit: limitFields(limit), key: attributes, cost, peek });
   if (cost !== undefined || peek !== undefined || (policy !== undefined && typeof policy !== 'string')) {
     return JSON.stringify({ policy, attributes, cost, peek });
   }

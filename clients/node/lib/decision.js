@@ -8,6 +8,22 @@ const { RequestError } = require('./errors');
 const { UsualBody, rateLimitHeaders } = require('./response');
 const { MAX_TIMER_MS } = require('./validate');
 
+const RETRY_IN_A_SECOND = '\r\nretry-after: 1\r\n';
+
+/** Stands in for the response to a call that got none although no node is known to be down. */
+const OVERLOADED = {
+  status: 503,
+  head: RETRY_IN_A_SECOND,
+  json: {
+    allowed: false,
+    reason: 'overloaded',
+    retry_after_ms: 1000,
+    limits: [],
+    error: 'overloaded',
+    message: 'The service is overloaded, retry in 1 second',
+  },
+};
+
 /** index.d.ts documents the fields. Most callers read neither `limits` nor `headers`, so those are built on first use. */
 class Decision {
   #json;
@@ -52,7 +68,7 @@ class Decision {
 function toDecision(response, failClosed) {
   if (!response) {
     const json = { allowed: !failClosed, reason: 'unavailable', retry_after_ms: failClosed ? 1000 : null, limits: [] };
-    return new Decision(json, failClosed ? '\r\nretry-after: 1\r\n' : '', true, true);
+    return new Decision(json, failClosed ? RETRY_IN_A_SECOND : '', true, true);
   }
   const { json, head } = response;
   if (json instanceof UsualBody) return new Decision(json, head, false, false);
@@ -95,4 +111,4 @@ function toLimitState(json) {
   };
 }
 
-module.exports = { toDecision, toRequestError, waitOutDelay };
+module.exports = { OVERLOADED, toDecision, toRequestError, waitOutDelay };

@@ -7,7 +7,7 @@ const { describe } = require('./describe');
 const { RequestError } = require('./errors');
 const { TrustedProxies } = require('./proxies');
 const { warningOf } = require('./response');
-const { checkOptions, presentAttributes } = require('./validate');
+const { checkOptions, limitFields, presentAttributes } = require('./validate');
 
 const FUNCTION_OPTIONS = ['attributes', 'skip', 'onRefusal', 'onDecision'];
 const MAX_WARNINGS = 64;
@@ -61,10 +61,12 @@ class Limiter {
     if (limit !== undefined && policy !== undefined) throw new TypeError('give either policy or limit, not both');
     if (limit !== undefined) checkPeriod(limit);
     if (typeof cost !== 'function') validCost(cost);
+    // Options are read by name, because they may be inherited, as the methods of a class are.
+    this.#options = { policy, limit, trustedProxies, cost: typeof cost === 'function' ? cost.bind(options) : cost };
     for (const name of FUNCTION_OPTIONS) {
       if (!['undefined', 'function'].includes(typeof options[name])) throw new TypeError(`${name} must be a function`);
+      this.#options[name] = options[name]?.bind(options);
     }
-    this.#options = { ...options };
     this.#proxies = new TrustedProxies(trustedProxies);
     this.#client = client instanceof Client ? client : new Client(client);
   }
@@ -108,7 +110,7 @@ class Limiter {
     }
     const description = {
       policy,
-      limit,
+      limit: limitFields(limit),
       peer,
       ...describe(request),
       trusted_proxies: trustedProxies,

@@ -1,143 +1,156 @@
 'use strict';
-// Sends a call to the first node that is up, and never repeats one that a node may have counted.
+// Queues calls, sends each to the first node that is up, and never repeats a check that a node may have counted.
 
 const { performance } = require('node:perf_hooks');
 
 const { TransportError } = require('./connection');
+const { OVERLOADED } = require('./decision');
 const { RequestError } = require('./errors');
-const { Pool, SMALL_BODY_BYTES } = require('./pool');
-const { parseBody } = require('./response');
+const { Pool } = require('./pool');
+const { keepSpares } = require('./shortage');
+const { Tally } = require('./tally');
 
 const MAX_BODY_BYTES = 1 << 20;
-// Without this bound, a burst of calls would open enough connections to overflow the node's listen queue or this
-// process's file limit. That looks like an outage, so the burst would pass unlimited.
+// Each active call needs a connection.
 const MAX_ACTIVE_CALLS = 256;
-// How long a call may be queued behind the active ones, as a multiple of the timeout.
-const MAX_QUEUE_TIMEOUTS = 4;
-const WARNING_INTERVAL_MS = 1000;
+const MAX_QUEUED_CALLS = 10_000;
+// How long a call may outlast its timeout while its node is alive.
+const MAX_OVERTIME_MS = 30_000;
+const MAX_UNCHECKED_PER_CALL = 1e9;
+
+const isUp = (pool) => !pool.health.down;
 
 class Transport {
-  #pools;
   #timeoutMs;
-  #logger;
+  #failClosed;
   #commonHeaders;
-  #unavailableAction;
+  #overloaded;
   #active = 0;
+  #queued = 0;
   // A linked list, because Array.prototype.shift takes linear time on long arrays.
   #firstQueued = null;
   #lastQueued = null;
-  #unreported = 0;
-  #warningTimer = null;
+  // Checks that were admitted without a decision, and that no node knows of yet.
+  #unchecked = 0;
 
   constructor(urls, { timeoutMs, token, logger, failClosed, secureContext }) {
-    this.#pools = urls.map((url) => new Pool(url, { timeoutMs, logger, secureContext }));
+    // If the network is gone, probing all nodes at once finds that out within one timeout.
+    const onSlowConnect = () => this.pools.forEach((pool) => pool.health.suspect());
+    this.pools = urls.map((url) => new Pool(url, { timeoutMs, logger, secureContext, onSlowConnect }));
     this.#timeoutMs = timeoutMs;
-    this.#logger = logger;
+    this.#failClosed = failClosed;
     this.#commonHeaders = `content-type: application/json\r\n${token ? `authorization: Bearer ${token}\r\n` : ''}`;
-    this.#unavailableAction = failClosed ? 'failing closed' : 'failing open';
+    const action = failClosed ? 'failing closed' : 'failing open';
+    this.unavailable = new Tally((calls) => logger.warn(`tollgate: no node responded to ${calls}; ${action}`));
+    this.#overloaded = new Tally((calls) => logger.warn(`tollgate: overloaded: refused ${calls}`));
+    keepSpares(urls.length + 1);
   }
 
   /**
-   * Posts the JSON text `body`. Resolves to the response with its parsed `json`, or to null if the call is unavailable.
-   * `waitMs` is how long the node may hold the response. `headers` holds further header lines.
+   * Posts the JSON text `body`. Resolves to the response with its parsed `json`, to `OVERLOADED`, or to null if the call
+   * is unavailable. `waitMs` is how long the node may hold the response. `headers` holds further header lines.
+   *
+   * An `adjustment` goes only to its `pool`, and resolves to null without a response; if it may have arrived, `onLost`
+   * is called. With `isFirst` it ends after the timeout even if the node is alive, so that it can be repeated.
    */
-  post(path, body, { waitMs = 0, isAdjustment = false, headers = '' }) {
+  post(path, body, { waitMs = 0, peek = false, adjustment = null, headers = '' }) {
     return new Promise((resolve, reject) => {
       const length = Buffer.byteLength(body);
-      // The node may reset the connection instead of reading such a body, which would look like an outage.
+      // The node may reset the connection instead of reading such a body.
       if (length > MAX_BODY_BYTES) throw new RequestError(413, 'the request is larger than 1 MiB');
-      const remainingMs = this.#timeoutMs + waitMs;
+      const expiresAt = performance.now() + this.#timeoutMs + waitMs + MAX_OVERTIME_MS;
       const call = {
-        path, headers, body, length, waitMs, remainingMs, isAdjustment, resolve, reject, queuedAt: 0, next: null,
+        path, headers, body, length, waitMs, peek, adjustment, expiresAt, resolve, reject, mayReconnect: true, next: null,
       };
       // A call that waits for its turn takes no slot, so that it cannot hold up other calls.
-      if (waitMs > 0) this.#attempt(call, 0);
-      else if (this.#active < MAX_ACTIVE_CALLS && !this.#firstQueued) this.#start(call);
-      else this.#enqueue(call);
+      if (waitMs > 0) this.#attempt(call);
+      else if ((this.#active < MAX_ACTIVE_CALLS && !this.#firstQueued) || !this.pools.some(isUp)) this.#start(call);
+      else if (this.#queued < MAX_QUEUED_CALLS) this.#enqueue(call);
+      else this.#refuse(call);
     });
   }
 
   close() {
-    for (const pool of this.#pools) pool.reset();
+    for (const pool of this.pools) {
+      pool.health.reset();
+      pool.closeIdle();
+    }
+    this.unavailable.flush();
+    this.#overloaded.flush();
   }
 
   #enqueue(call) {
-    call.queuedAt = performance.now();
     if (this.#firstQueued) this.#lastQueued.next = call;
     else this.#firstQueued = call;
     this.#lastQueued = call;
+    this.#queued += 1;
   }
 
   #start(call) {
-    if (this.#attempt(call, 0)) this.#active += 1;
+    if (this.#attempt(call)) this.#active += 1;
   }
 
-  /** Frees the slot of a finished call for the queued ones. */
+  /** Frees the slot of a finished call for the queued ones. They need no timer, because active calls expire first. */
   #release(call) {
     if (call.waitMs > 0) return;
     this.#active -= 1;
     while (this.#firstQueued && this.#active < MAX_ACTIVE_CALLS) {
       const queued = this.#firstQueued;
       this.#firstQueued = queued.next;
-      if (performance.now() - queued.queuedAt > MAX_QUEUE_TIMEOUTS * this.#timeoutMs) this.#giveUp(queued);
+      this.#queued -= 1;
+      queued.next = null;
+      if (performance.now() > queued.expiresAt && this.pools.some(isUp)) this.#refuse(queued);
       else this.#start(queued);
     }
   }
 
-  /** Sends the call to the first node from index `from` that is up. Gives up and returns false if there is none. */
-  #attempt(call, from) {
-    let index = -1;
-    let candidates = 0;
-    for (let at = this.#pools.length - 1; at >= from; at--) {
-      if (this.#pools[at].down) continue;
-      index = at;
-      candidates += 1;
-    }
-    if (candidates === 0 || call.remainingMs <= call.waitMs) {
-      this.#giveUp(call);
+  /** Sends the call to the first node that is up. Ends it and returns false if there is none. */
+  #attempt(call) {
+    const pool = call.adjustment?.pool ?? this.pools.find(isUp);
+    if (!pool || pool.health.down) {
+      if (this.pools.some(({ health }) => health.isStale)) this.#refuse(call);
+      else this.#giveUp(call);
       return false;
     }
-    const pool = this.#pools[index];
+    const unchecked = Math.min(this.#unchecked, MAX_UNCHECKED_PER_CALL);
+    this.#unchecked -= unchecked;
     const request =
       `POST ${call.path} HTTP/1.1\r\nhost: ${pool.host}\r\n${this.#commonHeaders}${call.headers}` +
-      `content-length: ${call.length}\r\n\r\n${call.body}`;
-    pool.send(request, call, (call.remainingMs - call.waitMs) / candidates, (error, response) => {
-      if (!error) this.#receive(call, pool, response);
+      `${unchecked ? `tollgate-unchecked: ${unchecked}\r\n` : ''}content-length: ${call.length}\r\n\r\n${call.body}`;
+    pool.send(call, request, (error, response) => {
+      if (error) this.#unchecked += unchecked;
+      if (!error) call.resolve(response);
       else if (!(error instanceof TransportError)) call.reject(new RequestError(undefined, `${pool.url}: ${error.message}`));
-      else if (error.sent) this.#giveUp(call);
-      else if (this.#attempt(call, index + 1)) return;
+      else if (this.#recover(call, pool, error)) return;
       this.#release(call);
     });
     return true;
   }
 
-  #receive(call, pool, { status, head, body }) {
-    const json = parseBody(body);
-    // A healthy node declines an adjustment that it cannot deliver, and a body that exceeds its request budget.
-    // End users choose the size of a request, so that must not fail open.
-    const isDeclined =
-      status === 503 && typeof json?.detail === 'string' && (call.isAdjustment || call.length > SMALL_BODY_BYTES);
-    if (status >= 500 && typeof json?.allowed !== 'boolean' && !isDeclined) {
-      if (!call.isAdjustment) pool.markDown(`status ${status}`);
-      this.#giveUp(call);
-    } else {
-      call.resolve({ url: pool.url, status, head, body, json });
+  /** Sends a failed call again and returns true, or ends it. */
+  #recover(call, pool, { sent, isDown, isShortage }) {
+    if (sent) call.adjustment?.onLost();
+    else if (pool.health.down) return this.#attempt(call);
+    else if (call.mayReconnect && !isShortage && performance.now() < call.expiresAt) {
+      // The node may have started between the call and the probe.
+      call.mayReconnect = false;
+      return this.#attempt(call);
     }
+    if (isDown) this.#giveUp(call);
+    else this.#refuse(call);
+    return false;
   }
 
   #giveUp(call) {
     call.resolve(null);
-    this.#unreported += 1;
-    if (!this.#warningTimer) this.#warn();
+    if (call.adjustment) return;
+    if (!call.peek && !this.#failClosed) this.#unchecked += 1;
+    this.unavailable.add();
   }
 
-  #warn() {
-    const count = this.#unreported;
-    this.#unreported = 0;
-    this.#warningTimer = count > 0 ? setTimeout(() => this.#warn(), WARNING_INTERVAL_MS).unref() : null;
-    if (count === 0) return;
-    const calls = count === 1 ? '1 call' : `${count} calls`;
-    this.#logger.warn(`tollgate: no node responded to ${calls}; ${this.#unavailableAction}`);
+  #refuse(call) {
+    call.resolve(call.adjustment ? null : OVERLOADED);
+    if (!call.adjustment) this.#overloaded.add();
   }
 }
 

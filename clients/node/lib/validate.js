@@ -8,6 +8,8 @@ const MAX_VALUE_BYTES = 1024;
 // At each end of a shortened value. With four bytes for each, they and the hash fit in `MAX_VALUE_BYTES`.
 const KEPT_CHARACTERS = 119;
 const PLAIN_VALUE = /^[ -~]{0,1024}$/;
+const LIMIT_FIELDS =
+  'name limit algorithm window slices hard calendar time_zone burst queue ttl shadow fallback share'.split(' ');
 
 /** Throws unless `options` is an object whose keys are all among `names`. */
 function checkOptions(options, names) {
@@ -22,6 +24,12 @@ function checkMilliseconds(name, value, min) {
   if (typeof value !== 'number' || !(value >= min && value <= MAX_TIMER_MS)) {
     throw new TypeError(`${name} must be a number from ${min} to ${MAX_TIMER_MS}`);
   }
+}
+
+/** Returns an inline limit with its inherited fields and getters, which `JSON.stringify` would drop. */
+function limitFields(limit) {
+  if (typeof limit !== 'object' || Object.getPrototypeOf(limit) === Object.prototype || limit.toJSON) return limit;
+  return { ...limit, ...Object.fromEntries(LIMIT_FIELDS.map((name) => [name, limit[name]])) };
 }
 
 /** Returns the attributes that are present, in a form that survives `JSON.stringify`. */
@@ -57,4 +65,4 @@ function fitValues(attributes) {
   return attributes;
 }
 
-module.exports = { MAX_TIMER_MS, checkMilliseconds, checkOptions, fitValues, presentAttributes };
+module.exports = { MAX_TIMER_MS, checkMilliseconds, checkOptions, fitValues, limitFields, presentAttributes };

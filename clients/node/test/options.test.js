@@ -167,3 +167,25 @@ test('invalid options fail when the middleware is created', () => {
   for (const cost of [-1, 0.5, NaN, '2', null]) assert.throws(() => rateLimit({ cost }), /cost must be/);
   assert.throws(() => rateLimit({ skip: true }), /skip must be a function/);
 });
+
+test('options and the fields of a limit may be inherited', async (t) => {
+  class Options {
+    #header = 'x-user';
+    client = newClient(t, cluster.urls);
+    get limit() {
+      return Object.create({ name: 'inherited', limit: 2, window: '1h' });
+    }
+    attributes(request) {
+      return { user: request.headers[this.#header] };
+    }
+    cost() {
+      return 2;
+    }
+  }
+  const { client, limit } = new Options();
+  const port = await listen(t, http.createServer(withRateLimit(hello, new Options())));
+  const requests = ['a', 'a', 'b'].map((user) => ({ headers: [['X-User', user]] }));
+  assert.deepEqual(await outcomes(port, requests), ['200 0', '429 0', '200 0']);
+  await client.reserve({ user: 'c' }, { limit }, ({ settle }) => settle({}, Object.create({ cost: 2 })));
+  assert.equal((await client.check({ user: 'c' }, { limit })).allowed, false);
+});

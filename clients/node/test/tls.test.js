@@ -109,10 +109,11 @@ test('an outage fails open, but a server that returns with a wrong certificate i
   const options = { caFile: file('ca.pem') };
   assert.ok((await newClient(t, (await deadUrl(t)).replace('http', 'https'), options).check()).unavailable);
   const wrong = tls.createServer(serverOptions('stranger'));
-  let connections = 0;
-  const server = net.createServer((socket) => (connections++ ? wrong.emit('connection', socket) : socket.destroy()));
+  let isBack = false;
+  const server = net.createServer((socket) => (isBack ? wrong.emit('connection', socket) : socket.destroy()));
   const client = newClient(t, `https://localhost:${await listen(t, server)}`, options);
   assert.ok((await client.check()).unavailable);
+  isBack = true;
   await until(() => client.check().then(() => false, ({ message }) => /TLS failed/.test(message)));
 });
 

@@ -21,8 +21,9 @@ const hang = () => {};
 
 async function outcome(client) {
   try {
-    const { allowed, unavailable } = await client.check({ user: 1 });
+    const { allowed, unavailable, reason } = await client.check({ user: 1 });
     if (unavailable) return allowed ? 'failed_open' : 'failed_closed';
+    if (reason === 'overloaded' && !allowed) return reason;
     return allowed ? 'allowed' : 'refused';
   } catch (error) {
     if (error instanceof RequestError) return 'error';
@@ -31,15 +32,17 @@ async function outcome(client) {
 }
 
 test('the shared failure cases', { concurrency: true }, async (suite) => {
-  const run = async (t, { nodes, fail_closed: failClosed, outcomes, received }) => {
-    const start = async ({ listen: listens = true, send = '', close }) =>
+  const run = async (t, { nodes, fail_closed: failClosed, outcomes, received, unchecked }) => {
+    const start = async ({ listen: listens = true, send = '', close, ready, delay_ms: delayMs }) =>
       listens
-        ? startMock(t, (socket) => socket[close ? 'end' : 'write'](send, 'latin1'))
+        ? startMock(t, (socket) => setTimeout(() => socket[close ? 'end' : 'write'](send, 'latin1'), delayMs), ready)
         : { url: await deadUrl(t), requests: [] };
     const mocks = await Promise.all(nodes.map((name) => start(cases.mocks[name])));
     const client = newClient(t, mocks.map((mock) => mock.url), { failClosed, timeoutMs: 500 });
     for (const expected of outcomes) assert.equal(await outcome(client), expected);
     assert.deepEqual(mocks.map((mock) => mock.requests.length), received);
+    const reported = mocks.map((mock) => mock.requests.reduce((sum, request) => sum + request.unchecked, 0));
+    if (unchecked) assert.deepEqual(reported, unchecked);
   };
   await Promise.all(cases.failures.map((each) => suite.test(each.name, (t) => run(t, each))));
 });
@@ -48,7 +51,7 @@ test('an outage is logged without flooding the log, and the node is used again o
   const mock = await startMock(t, (socket) => (mock.ready ? admit(socket) : socket.destroy()));
   const client = newClient(t, mock.url, { timeoutMs: 200 });
   for (let call = 0; call < 50; call++) assert.equal(await outcome(client), 'failed_open');
-  mock.ready = true;
+  mock.ready = 200;
   await until(() => client.warnings.length === 4);
   assert.match(client.warnings[0], /is down/);
   assert.deepEqual(client.warnings.slice(1).sort(), [
@@ -121,6 +124,7 @@ test('calls that are queued behind a hung node go to the next node', async (t) =
   const client = newClient(t, [hung.url, healthy.url]);
   const pending = Promise.all(Array.from({ length: 300 }, () => outcome(client)));
   await until(() => hung.requests.length === 256);
+  Object.assign(hung, { ready: 503 });
   for (const socket of hung.sockets) socket.destroy();
   assert.deepEqual(await pending, [...Array(256).fill('failed_open'), ...Array(44).fill('allowed')]);
   assert.equal(hung.requests.length, 256);
@@ -167,14 +171,16 @@ test("a block runs only after a leaky bucket's delay", async (t) => {
 
 test('another server on the port of a node that was down is an error', async (t) => {
   const server = http.createServer((request, response) => response.writeHead(404, { 'content-length': 0 }).end());
-  server.once('connection', (socket) => socket.destroy());
+  const drop = (socket) => socket.destroy();
+  server.on('connection', drop);
   const client = newClient(t, `http://127.0.0.1:${await listen(t, server)}`);
   assert.equal(await outcome(client), 'failed_open');
+  server.off('connection', drop);
   await until(async () => (await outcome(client)) === 'error');
 });
 
 test('an adjustment that fails returns false and leaves the node up', async (t) => {
-  const statuses = [503, 404];
+  const statuses = [...Array(5).fill(503), 404];
   const mock = await startMock(t, (socket, { target }) =>
     target === '/v1/check' ? admit(socket) : socket.write(jsonResponse(statuses.shift(), { detail: 'expired' })),
   );

@@ -21,21 +21,25 @@ async function listen(t, server, socketPath) {
 }
 
 /**
- * Starts a mock node that calls `respond(socket, { target, body })` for each POST request.
- * It responds to a probe only while `ready` is set.
+ * Starts a mock node that calls `respond(socket, { target, body, unchecked })` for each POST request.
+ * It responds to a probe only while `ready` holds a status.
  */
-async function startMock(t, respond) {
-  const mock = { requests: [], sockets: [], ready: false };
+async function startMock(t, respond, ready) {
+  const mock = { requests: [], sockets: [], ready };
   const server = net.createServer({ noDelay: true }, (socket) => {
     mock.sockets.push(socket);
     let text = '';
     socket.setEncoding('latin1').on('data', (chunk) => {
       text += chunk;
-      if (text.startsWith('GET /readyz') && mock.ready) socket.write(jsonResponse(200, 'ready'));
+      if (text.startsWith('GET /readyz') && mock.ready) {
+        text = '';
+        socket.write(jsonResponse(mock.ready, 'ready'));
+      }
       const [, target, length, body] = /^POST (\S+).*?content-length: (\d+)\r\n\r\n(.*)$/s.exec(text) ?? [];
       if (body?.length !== Number(length)) return;
+      const unchecked = Number(/\ntollgate-unchecked: (\d+)/.exec(text)?.[1] ?? 0);
       text = '';
-      mock.requests.push({ target, body: JSON.parse(Buffer.from(body, 'latin1')) });
+      mock.requests.push({ target, unchecked, body: JSON.parse(Buffer.from(body, 'latin1')) });
       respond(socket, mock.requests.at(-1));
     });
   });

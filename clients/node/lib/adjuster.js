@@ -1,0 +1,65 @@
+'use strict';
+// Delivers settlements, refunds, reports and releases. Repeating one is safe: a cluster accepts an ID once, through
+// whichever node, and a release is idempotent.
+
+const { performance } = require('node:perf_hooks');
+const { setTimeout: sleep } = require('node:timers/promises');
+
+const { toRequestError } = require('./decision');
+
+const BACKOFFS_MS = [20, 40, 80, 160];
+const MAX_UNCONFIRMED = 10_000;
+
+class Adjuster {
+  #transport;
+  #timeoutMs;
+  #logger;
+  // By ID, the adjustment that may have used it, because its response was lost.
+  #unconfirmed = new Map();
+
+  constructor(transport, { timeoutMs, logger }) {
+    this.#transport = transport;
+    this.#timeoutMs = timeoutMs;
+    this.#logger = logger;
+  }
+
+  /** Resolves to whether a node has accepted the adjustment. */
+  async adjust(name, fields) {
+    const { id } = fields;
+    const body = JSON.stringify(fields);
+    const response = await this.#deliver(`/v1/${name}`, body, () => id && this.#remember(id, name + body));
+    const isRepeat = response?.status === 409 && this.#unconfirmed.get(id) === name + body;
+    if (isRepeat || (response?.status === 200 && Array.isArray(response.json?.limits))) {
+      this.#unconfirmed.delete(id);
+      return true;
+    }
+    if (response && response.status !== 404 && response.status !== 503) throw toRequestError(response);
+    if (!response) this.#transport.unavailable.add();
+    this.#logger.warn(`tollgate: ${name} failed: ${response ? toRequestError(response).detail : 'no node responded'}`);
+    return false;
+  }
+
+  /** Resolves to the last response, if any. Each node has its own timeout, so a hung one leaves time for the next. */
+  async #deliver(path, body, onLost) {
+    let declined = null;
+    for (const pool of this.#transport.pools) {
+      const deadline = performance.now() + this.#timeoutMs;
+      for (let repeats = 0; !pool.health.down; repeats++) {
+        const response = await this.#transport.post(path, body, { adjustment: { pool, onLost, isFirst: repeats === 0 } });
+        if (response?.status === 503) declined = response;
+        else if (response) return response;
+        const backoffMs = BACKOFFS_MS[repeats];
+        if (pool.health.down || !backoffMs || (repeats > 0 && performance.now() + backoffMs > deadline)) break;
+        await sleep(backoffMs);
+      }
+    }
+    return declined;
+  }
+
+  #remember(id, adjustment) {
+    if (!this.#unconfirmed.has(id)) this.#unconfirmed.set(id, adjustment);
+    if (this.#unconfirmed.size > MAX_UNCONFIRMED) this.#unconfirmed.delete(this.#unconfirmed.keys().next().value);
+  }
+}
+
+module.exports = { Adjuster };

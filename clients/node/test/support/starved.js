@@ -1,0 +1,23 @@
+'use strict';
+// An application that takes every free descriptor, as a flooded server does. For each number that its parent sends,
+// it makes that many checks at once, and replies with their distinct reasons. Its first checks precede the shortage.
+
+const fs = require('node:fs');
+
+const { Client } = require('tollgate-ratelimit');
+
+const client = new Client(process.argv[2], { timeoutMs: 30_000, logger: { warn() {} } });
+
+function exhaust() {
+  try {
+    for (;;) fs.openSync('/dev/null');
+  } catch (error) {
+    if (error.code !== 'EMFILE') throw error;
+  }
+}
+
+process.on('message', async (length) => {
+  const decisions = await Promise.all(Array.from({ length }, () => client.check()));
+  exhaust();
+  process.send([...new Set(decisions.map(({ reason }) => reason))].join());
+});
