@@ -53,8 +53,8 @@ fn envoy_gets_its_answers_in_20_ms_while_the_owner_is_killed_restarted_and_pause
         &documented_limits().replace("remote_address", "path"),
         &[],
     );
-    let gateways =
-        [0, 1].map(|number| Gateway::start(Recipe::new(&cluster.nodes[number]).by_path()));
+    let gateways = [0, 1]
+        .map(|number| Gateway::start(Recipe::new(&cluster.nodes[number]).by_path().impatient()));
     let mut node = cluster.node(0);
     let owned = (0..1000)
         .map(|number| format!("/livez?{number}"))

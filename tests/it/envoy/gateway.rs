@@ -41,9 +41,15 @@ impl Recipe {
         Self(serde_saphyr::from_str(&text).unwrap())
     }
 
-    /// Raises the 20 ms timeout, so that Envoy never fails open on a busy machine.
+    /// Lengthens the health check, so that Envoy never fails open on a busy machine.
     pub(crate) fn patient(mut self) -> Self {
-        self.filter()["timeout"] = "20s".into();
+        self.cluster()["health_checks"][0]["timeout"] = "20s".into();
+        self
+    }
+
+    /// Restores Envoy's default timeout, after which it admits the request.
+    pub(crate) fn impatient(mut self) -> Self {
+        self.filter()["timeout"] = "0.02s".into();
         self
     }
 

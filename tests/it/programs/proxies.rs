@@ -249,7 +249,7 @@ fn fails_open(recipe: Recipe) {
     let proxy = site.proxy(0, Timeouts::Documented);
     let client = proxy.client(2);
     let impatient = Client {
-        timeout: Duration::from_secs(1),
+        timeout: Duration::from_secs(5),
         ..proxy.client(2)
     };
     let node = &site.cluster.nodes[0];

@@ -20,7 +20,7 @@ use crate::{
     programs::{page::browser::Page, program},
 };
 
-const ENVOY_ROUTES: &str = "route_config:";
+const ENVOY_ROUTES: &str = "stat_prefix: site";
 const ENVOY_CHECK: &str = "- name: envoy.filters.http.ext_authz";
 const NGINX_SERVICE: &str = "proxy_pass http://127.0.0.1:8080;\n    }\n\n";
 
@@ -86,8 +86,8 @@ fn with_cors(recipe: Recipe, origin: &str) -> Setup {
             .insert_before("add_header Retry-After", &block(2)),
         Recipe::Caddy => setup.insert_before("forward_auth", &block(3)),
         Recipe::Traefik => setup
-            .insert_before("fail-open:", &block(4))
-            .replace("[fail-open]", "[cors, fail-open]"),
+            .insert_before("retry:\n", &block(4))
+            .replace("[retry]", "[cors, retry]"),
         Recipe::Haproxy => setup.insert_before("server service", &block(5)),
         Recipe::Envoy => setup.insert_before(ENVOY_ROUTES, &block(6)),
     }

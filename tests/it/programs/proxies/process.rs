@@ -53,7 +53,7 @@ impl Proxy {
                 (7600, node),
                 (8080, service),
             ] {
-                for prefix in [":", "port_value: "] {
+                for prefix in [":", ":0", "port: ", "port_value: "] {
                     text = text.replace(
                         &format!("{prefix}{port}"),
                         &format!("{prefix}{}", actual.port()),
@@ -61,7 +61,7 @@ impl Proxy {
                 }
             }
             if timeouts == Timeouts::Long {
-                for timeout in [" 50ms", " 200ms", " 0.05s", " 0.2s"] {
+                for timeout in [" 1s", " 1.5s", " 2s", " 3400ms", " 3500ms", " 4s"] {
                     text = text.replace(timeout, " 20s");
                 }
             }

@@ -224,15 +224,12 @@ fn haproxy() -> Setup {
 }
 
 fn envoy() -> Setup {
-    let rules = "routes:
-                        - match: { path: /forbidden }
-                          direct_response: { status: 403 }
-                        - match: { path: /private, headers: [{ name: authorization, present_match: false }] }
-                          direct_response: { status: 401 }";
-    let config = edit(
-        code_block("Envoy", 0),
-        &[("0.0.0.0", "127.0.0.1"), ("routes:", rules)],
-    );
+    let rules = "- match: { path: /forbidden }
+  direct_response: { status: 403 }
+- match: { path: /private, headers: [{ name: authorization, present_match: false }] }
+  direct_response: { status: 401 }";
+    let site_route = "- match: { prefix: / }\n                          route:";
+    let config = edit(code_block("Envoy", 0), &[("0.0.0.0", "127.0.0.1")]);
     let arguments = "--concurrency 1 --disable-hot-restart --log-level warn -c envoy.yaml";
-    Setup::new("envoy", arguments, vec![("envoy.yaml", config)])
+    Setup::new("envoy", arguments, vec![("envoy.yaml", config)]).insert_before(site_route, rules)
 }
