@@ -5,14 +5,17 @@ package tollgate_test
 import (
 	"cmp"
 	"encoding/json"
+	"fmt"
 	"io"
 	"net/http"
 	"net/netip"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"tollgate"
 )
@@ -28,10 +31,10 @@ type caseTable struct {
 	}
 	Mocks    map[string]mock
 	Failures []struct {
-		Name            string
-		Nodes, Outcomes []string
-		FailClosed      bool `json:"fail_closed"`
-		Received        []int64
+		Name                string
+		Nodes, Outcomes     []string
+		FailClosed          bool `json:"fail_closed"`
+		Received, Unchecked []int64
 	}
 }
 
@@ -69,16 +72,21 @@ func TestSharedFailures(t *testing.T) {
 		t.Run(c.Name, func(t *testing.T) {
 			t.Parallel()
 			config := tollgate.Config{FailClosed: c.FailClosed}
-			if slices.Contains(c.Nodes, "hang") {
+			if slices.ContainsFunc(c.Nodes, func(name string) bool { return cases.Mocks[name].DelayMs > 0 }) ||
+				slices.Contains(c.Outcomes, "failed_open") {
 				config.Timeout = brief
 			}
 			received := make([]atomic.Int64, len(c.Nodes))
+			unchecked := make([]atomic.Int64, len(c.Nodes))
 			for i, name := range c.Nodes {
-				config.Nodes = append(config.Nodes, cases.Mocks[name].start(t, &received[i]))
+				config.Nodes = append(config.Nodes, cases.Mocks[name].start(t, &received[i], &unchecked[i]))
 			}
 			client := configure(t, config)
 			for _, want := range c.Outcomes {
 				equal(t, "outcome", client.outcome(hourly(1)), want)
+			}
+			for i, want := range c.Unchecked {
+				equal(t, "unchecked requests reported to "+c.Nodes[i], unchecked[i].Load(), want)
 			}
 			for i, want := range c.Received {
 				equal(t, "checks received by "+c.Nodes[i], received[i].Load(), want)
@@ -88,12 +96,14 @@ func TestSharedFailures(t *testing.T) {
 }
 
 type mock struct {
-	Listen *bool
-	Send   string
-	Close  bool
+	Listen  *bool
+	Send    string
+	Close   bool
+	Ready   int
+	DelayMs int `json:"delay_ms"`
 }
 
-func (m mock) start(t *testing.T, received *atomic.Int64) string {
+func (m mock) start(t *testing.T, received, unchecked *atomic.Int64) string {
 	if m.Listen != nil && !*m.Listen {
 		return deadURL(t)
 	}
@@ -105,10 +115,14 @@ func (m mock) start(t *testing.T, received *atomic.Int64) string {
 		for {
 			if r.Method == http.MethodPost {
 				received.Add(1)
+				unchecked.Add(must(strconv.ParseInt(cmp.Or(r.Header.Get("Tollgate-Unchecked"), "0"), 10, 64)))
+				time.Sleep(time.Duration(m.DelayMs) * time.Millisecond)
 				io.WriteString(conn, m.Send)
 				if m.Close {
 					return
 				}
+			} else if m.Ready != 0 {
+				fmt.Fprintf(conn, "HTTP/1.1 %d Status\r\ncontent-length: 0\r\n\r\n", m.Ready)
 			}
 			if r, err = http.ReadRequest(buffer.Reader); err != nil {
 				return

@@ -5,7 +5,7 @@
 //	limit := tollgate.Middleware(tollgate.Options{})
 //	log.Fatal(http.ListenAndServe("127.0.0.1:8000", limit(mux)))
 //
-// A [Client] limits anything else. It sends each call to the first node that is up, and never repeats a call that a
+// A [Client] limits anything else. It sends each call to the first node that is up, and never repeats a check that a
 // node may have counted. An outage is not an error: the [Decision] is then Unavailable, and admits the check unless
 // the client fails closed. An error never means that the caller may proceed.
 package tollgate
@@ -13,10 +13,8 @@ package tollgate
 import (
 	"context"
 	"crypto/tls"
-	"errors"
 	"fmt"
 	"log/slog"
-	"net/http"
 	"time"
 )
 
@@ -25,8 +23,8 @@ type Config struct {
 	// Nodes lists URLs in order of preference: http://HOST:PORT, https://HOST:PORT or unix:///PATH.
 	// The default is http://127.0.0.1:7600.
 	Nodes []string
-	// Timeout bounds one call, over all nodes that it tries. The default is 500 ms. Beyond 64 calls at once,
-	// a call is first queued, which only its context bounds.
+	// Timeout is how long a node may answer neither calls nor a probe before it counts as down. The default is 500 ms.
+	// While its node is alive, a call waits up to 30 seconds longer, unless its context ends.
 	Timeout time.Duration
 	// FailClosed refuses checks when no node responds, instead of admitting them.
 	FailClosed bool
@@ -42,6 +40,7 @@ type Config struct {
 // [New] and share it. A call whose context ends returns the context's error, and may have been counted.
 type Client struct {
 	transport  *transport
+	adjuster   *adjuster
 	failClosed bool
 }
 
@@ -51,7 +50,8 @@ func New(config Config) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("tollgate: %w", err)
 	}
-	return &Client{transport: transport, failClosed: config.FailClosed}, nil
+	adjuster := &adjuster{transport: transport, unconfirmed: map[string]string{}}
+	return &Client{transport: transport, adjuster: adjuster, failClosed: config.FailClosed}, nil
 }
 
 // Close stops the client's probes and closes its idle connections. Calls in progress finish, and later ones return
@@ -144,7 +144,7 @@ func (c *Client) ask(ctx context.Context, call call, request Request) (*Decision
 	if err != nil {
 		return nil, &RequestError{Detail: err.Error()}
 	}
-	call.body, call.maxWait = body, request.MaxWait
+	call.body, call.maxWait, call.isPeek = body, request.MaxWait, request.Peek
 	decision, err := c.decide(ctx, call)
 	if err == nil && request.MaxWait > 0 && !request.Peek && decision.Allowed && decision.Delay > 0 {
 		return nil, &RequestError{Status: decision.Status, Detail: "MaxWait needs nodes of 0.3.0 or later"}
@@ -155,7 +155,14 @@ func (c *Client) ask(ctx context.Context, call call, request Request) (*Decision
 func (c *Client) decide(ctx context.Context, call call) (*Decision, error) {
 	response, err := c.transport.post(ctx, call)
 	switch {
-	case errors.Is(err, ErrUnavailable):
+	case err == errOverloaded:
+		c.transport.log.overloaded.add()
+		return overloadedDecision(), nil
+	case err == ErrUnavailable:
+		c.transport.log.unavailable.add()
+		if !c.failClosed && !call.isPeek {
+			c.transport.unchecked.Add(1)
+		}
 		return unavailableDecision(c.failClosed), nil
 	case err != nil:
 		return nil, err
@@ -165,32 +172,18 @@ func (c *Client) decide(ctx context.Context, call call) (*Decision, error) {
 	return response.decision(), nil
 }
 
-type adjustment struct {
-	ID       string `json:"id,omitempty"`
-	PermitID string `json:"permit_id,omitempty"`
-	Outcome  string `json:"outcome,omitempty"`
-	Usage
-}
-
 func (c *Client) adjust(ctx context.Context, name string, decision *Decision, body adjustment) error {
 	// FromContext returns nil for a request that the middleware skipped.
 	if decision == nil {
 		return &RequestError{Detail: name + " needs a decision"}
 	}
-	if decision.Unavailable {
+	if decision.Unavailable || decision.Reason == "overloaded" {
 		return ErrUnavailable
 	}
 	body.ID = decision.ID
-	response, err := c.transport.post(ctx, call{path: "/v1/" + name, body: body, isAdjustment: true})
-	switch {
-	case err != nil:
-	case response.status == http.StatusOK && response.Limits != nil:
-		return nil
-	case response.status == http.StatusNotFound && response.Detail != "":
-		err = fmt.Errorf("%w: %s", ErrUnknownID, response.Detail)
-	default:
-		err = response.requestError()
+	err := c.adjuster.adjust(ctx, name, body)
+	if err != nil {
+		c.transport.log.get().WarnContext(ctx, "tollgate: adjustment failed", "call", name, "error", err)
 	}
-	c.transport.log.get().WarnContext(ctx, "tollgate: adjustment failed", "call", name, "error", err)
 	return err
 }

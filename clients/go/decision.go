@@ -9,7 +9,7 @@ import (
 // A Decision is the result of a check. Its numbers are those of the most restrictive limit.
 type Decision struct {
 	Allowed     bool
-	Reason      string // why it was refused, such as "limit_exceeded"; or "unavailable"
+	Reason      string // why it was refused, such as "limit_exceeded" or "overloaded"; or "unavailable"
 	Unavailable bool   // no node responded, so Allowed follows from the client's FailClosed
 	Degraded    bool   // Unavailable, or a limit's count may be incomplete
 
@@ -69,6 +69,14 @@ func unavailableDecision(failClosed bool) *Decision {
 	d.Retryable, d.RetryAfter = true, time.Second
 	d.Header.Set("Retry-After", "1")
 	return d
+}
+
+func overloadedDecision() *Decision {
+	return &Decision{
+		Reason: "overloaded", Retryable: true, RetryAfter: time.Second,
+		Status: http.StatusServiceUnavailable, Header: http.Header{"Retry-After": {"1"}},
+		refusal: refusal{"overloaded", "The service is overloaded, retry in 1 second"},
+	}
 }
 
 // wait waits out the delay.

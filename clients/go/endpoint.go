@@ -12,11 +12,9 @@ import (
 	"strconv"
 	"strings"
 	"sync/atomic"
-	"time"
 )
 
 var (
-	errConnect   = errors.New("cannot connect") // nothing was sent, so another node may take the call
 	errHandshake = errors.New("TLS failed")
 	errNotHTTP   = errors.New("the response is not HTTP")
 	errTooLarge  = errors.New("the response is larger than 1 MiB")
@@ -54,31 +52,29 @@ func parseEndpoint(text string, config *tls.Config) (endpoint, error) {
 	if u.Scheme == "https" {
 		e.tls = cmp.Or(config.Clone(), &tls.Config{})
 		e.tls.NextProtos = []string{"http/1.1"}
+		e.tls.ServerName = cmp.Or(e.tls.ServerName, u.Hostname())
 	}
 	return e, nil
 }
 
-type connectTimeoutKey struct{}
-
-// withConnectTimeout bounds the dials of a request. Package http passes a request's values to dial, but not its
-// deadline.
-func withConnectTimeout(ctx context.Context, timeout time.Duration) context.Context {
-	return context.WithValue(ctx, connectTimeoutKey{}, timeout)
+func (e endpoint) connect(ctx context.Context) (net.Conn, error) {
+	return new(net.Dialer).DialContext(ctx, e.network, e.address)
 }
 
-func (e endpoint) dial(ctx context.Context, _, _ string) (net.Conn, error) {
-	timeout, _ := ctx.Value(connectTimeoutKey{}).(time.Duration)
-	dialer := &net.Dialer{Timeout: timeout}
-	dial := dialer.DialContext
-	if e.tls != nil {
-		dial = (&tls.Dialer{NetDialer: dialer, Config: e.tls}).DialContext
+// handshake prepares a new connection for HTTP, or closes it.
+func (e endpoint) handshake(ctx context.Context, raw net.Conn) (net.Conn, error) {
+	if e.tls == nil {
+		return &httpConn{Conn: raw}, nil
 	}
-	conn, err := dial(ctx, e.network, e.address)
-	switch {
-	case err == nil:
+	conn := tls.Client(raw, e.tls)
+	err := conn.HandshakeContext(ctx)
+	if err == nil {
 		return &httpConn{Conn: conn}, nil
-	case errors.As(err, new(net.Error)), errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), ctx.Err() != nil:
-		return nil, fmt.Errorf("%w: %w", errConnect, err)
+	}
+	raw.Close()
+	isBroken := errors.As(err, new(net.Error)) || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+	if isBroken || errors.Is(err, errSilent) || ctx.Err() != nil {
+		return nil, err
 	}
 	return nil, fmt.Errorf("%w: %w", errHandshake, err)
 }

@@ -7,12 +7,15 @@ import (
 
 var (
 	// ErrUnavailable means that no node responded to an adjustment, or to the check before it.
-	// The adjustment may have been applied.
+	// The adjustment may have been applied, and is safe to repeat.
 	ErrUnavailable = errors.New("tollgate: no node responded")
 	// ErrUnknownID means that the decision to adjust has expired, or is unknown to the node. Nothing was changed.
 	ErrUnknownID = errors.New("tollgate: unknown decision")
 	// ErrClosed is returned by calls that start after [Client.Close].
 	ErrClosed = errors.New("tollgate: the client is closed")
+
+	// errOverloaded means that a call got no response although its node is not known to be down.
+	errOverloaded = errors.New("tollgate: overloaded")
 )
 
 // A RequestError reports a mistake in the program or its configuration, such as an unknown policy, a wrong token or

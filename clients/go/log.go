@@ -6,14 +6,19 @@ import (
 	"time"
 )
 
-// A clientLog is a client's logger. It warns of unavailable calls at most once a second, with their number.
+// A clientLog is a client's logger.
 type clientLog struct {
-	logger     *slog.Logger
-	failClosed bool
+	logger                  *slog.Logger
+	unavailable, overloaded tally
+}
 
-	mu         sync.Mutex
-	unreported int
-	quiet      *time.Timer // runs for a second after each warning
+func newClientLog(logger *slog.Logger, failClosed bool) *clientLog {
+	l := &clientLog{logger: logger}
+	l.unavailable.warn = func(calls int) {
+		l.get().Warn("tollgate: no node responded", "calls", calls, "fail_closed", failClosed)
+	}
+	l.overloaded.warn = func(calls int) { l.get().Warn("tollgate: overloaded", "refused", calls) }
+	return l
 }
 
 // get looks up the default logger each time, because a program may set it after it has created a client.
@@ -24,25 +29,34 @@ func (l *clientLog) get() *slog.Logger {
 	return l.logger
 }
 
-func (l *clientLog) countUnavailable() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.unreported++
-	if l.quiet == nil {
-		l.flushLocked()
+// A tally warns of calls at most once a second, with their number.
+type tally struct {
+	warn func(calls int)
+
+	mu         sync.Mutex
+	unreported int
+	quiet      *time.Timer // runs for a second after each warning
+}
+
+func (t *tally) add() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.unreported++
+	if t.quiet == nil {
+		t.flushLocked()
 	}
 }
 
-func (l *clientLog) flush() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.flushLocked()
+func (t *tally) flush() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.flushLocked()
 }
 
-func (l *clientLog) flushLocked() {
-	l.quiet = nil
-	if l.unreported > 0 {
-		l.get().Warn("tollgate: no node responded", "calls", l.unreported, "fail_closed", l.failClosed)
-		l.unreported, l.quiet = 0, time.AfterFunc(time.Second, l.flush)
+func (t *tally) flushLocked() {
+	t.quiet = nil
+	if t.unreported > 0 {
+		t.warn(t.unreported)
+		t.unreported, t.quiet = 0, time.AfterFunc(time.Second, t.flush)
 	}
 }

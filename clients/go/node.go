@@ -7,50 +7,94 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"net/http/httptrace"
 	"net/url"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
 )
 
 const (
-	probeInterval = 100 * time.Millisecond
-	idleTimeout   = 60 * time.Second // a node closes idle connections after 75 seconds
+	maxPollInterval = 25 * time.Millisecond
+	idleTimeout     = 60 * time.Second // a node closes idle connections after 75 seconds
 )
 
 var buffers = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
-// A node holds the connections to one Tollgate node, and probes it while it is down.
+// A node holds the connections to one Tollgate node.
 type node struct {
 	endpoint
-	pool    *http.Transport
-	header  http.Header
-	timeout time.Duration
-	log     *clientLog
-	down    atomic.Bool // written under mu
-
-	mu        sync.Mutex
-	stopProbe context.CancelFunc // nil unless a probe is running
-	closed    bool
+	pool   *http.Transport
+	conns  atomic.Int64 // in the pool, whether idle or not
+	header http.Header
+	tick   time.Duration
+	health health
 }
 
 func newNode(endpoint endpoint, header http.Header, timeout time.Duration, log *clientLog) *node {
+	n := &node{endpoint: endpoint, header: header, tick: timeout / ticksPerTimeout}
+	n.health.node, n.health.log = n, log
 	// Unlike http.DefaultClient, this follows no redirect and uses no proxy from the environment.
-	pool := &http.Transport{
-		DialContext:            endpoint.dial,
+	n.pool = &http.Transport{
+		DialContext:            n.dial,
 		DisableCompression:     true,
 		IdleConnTimeout:        idleTimeout,
 		MaxIdleConnsPerHost:    maxActiveCalls,
 		MaxResponseHeaderBytes: maxBodyBytes,
 	}
-	return &node{endpoint: endpoint, pool: pool, header: header, timeout: timeout, log: log}
+	return n
 }
 
-func (n *node) post(ctx context.Context, call call, body []byte) (*response, error) {
-	request := n.newRequest(ctx, http.MethodPost, call.path)
+func (n *node) pollInterval() time.Duration {
+	return min(max(n.tick, time.Millisecond), maxPollInterval)
+}
+
+// dial outlasts a local shortage while the pool has a connection, which package http passes on as soon as it is free.
+func (n *node) dial(ctx context.Context, _, _ string) (net.Conn, error) {
+	a := ctx.Value(attemptKey{}).(*attempt)
+	// The dial may outlive its attempt, to serve another, but not for long.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(a, func() { time.AfterFunc(ticksPerTimeout*n.tick, cancel) })()
+	raw, err := n.connect(ctx)
+	for isShortage(err) && n.conns.Load() > 0 && sleep(a, n.pollInterval()) == nil && !a.sent.Load() {
+		raw, err = n.connect(ctx)
+	}
+	if err != nil {
+		return nil, err
+	}
+	n.conns.Add(1)
+	return n.handshake(ctx, &countedConn{raw, sync.OnceFunc(func() { n.conns.Add(-1) })})
+}
+
+type countedConn struct {
+	net.Conn
+	uncount func()
+}
+
+func (c *countedConn) Close() error {
+	c.uncount()
+	return c.Conn.Close()
+}
+
+// ping gives the node a chance to answer on a pooled connection.
+func (n *node) ping(ctx context.Context) {
+	a := newAttempt(ctx)
+	defer a.cancel()
+	if response, err := n.roundTrip(a, n.newRequest(a, http.MethodGet, "/readyz")); err == nil && response.status < 500 {
+		n.health.hear()
+	}
+}
+
+// post fails for a 5xx status, unless a healthy node gives it.
+func (n *node) post(a *attempt, call *call, body []byte, unchecked int64) (*response, error) {
+	request := n.newRequest(a, http.MethodPost, call.path)
 	if call.header != nil {
 		request.Header = call.header
+	}
+	if unchecked > 0 {
+		request.Header = request.Header.Clone()
+		request.Header.Set("Tollgate-Unchecked", strconv.FormatInt(unchecked, 10))
 	}
 	if call.maxWait > 0 {
 		request.URL.RawQuery = fmt.Sprint("max_wait_ms=", call.maxWait.Milliseconds())
@@ -59,7 +103,18 @@ func (n *node) post(ctx context.Context, call call, body []byte) (*response, err
 	request.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
 	request.Body, _ = request.GetBody()
 	request.ContentLength = int64(len(body))
-	return n.roundTrip(request)
+	response, err := n.roundTrip(a, request)
+	if err != nil {
+		return nil, err
+	}
+	// A node declines an adjustment that it cannot deliver, and a body that exceeds its request budget.
+	isDeclined := response.status == http.StatusServiceUnavailable && response.Detail != "" &&
+		(call.isAdjustment() || len(body) > smallBodyBytes)
+	if response.status >= 500 && !response.isDecision() && !isDeclined {
+		return nil, fmt.Errorf("status %d", response.status)
+	}
+	n.health.hear()
+	return response, nil
 }
 
 func (n *node) newRequest(ctx context.Context, method, path string) *http.Request {
@@ -68,22 +123,17 @@ func (n *node) newRequest(ctx context.Context, method, path string) *http.Reques
 	return request.WithContext(ctx)
 }
 
-func (n *node) roundTrip(request *http.Request) (*response, error) {
-	var largeCallConn net.Conn
-	if request.ContentLength > smallBodyBytes {
-		trace := &httptrace.ClientTrace{GotConn: func(info httptrace.GotConnInfo) { largeCallConn = info.Conn }}
-		request = request.WithContext(httptrace.WithClientTrace(request.Context(), trace))
-	}
+func (n *node) roundTrip(a *attempt, request *http.Request) (*response, error) {
 	reply, err := n.pool.RoundTrip(request)
 	if err != nil {
 		return nil, err
 	}
 	defer reply.Body.Close()
-	// A node whose request budget is exhausted closes the connection unannounced, so the next call on it would fail
-	// open. Reading the body, which normally arrives with the headers, would hand the connection to that call.
-	isRejected := largeCallConn != nil && reply.StatusCode == http.StatusServiceUnavailable
+	// A node whose request budget is exhausted closes the connection unannounced, so the next call on it would be
+	// lost. Reading the body, which normally arrives with the headers, would hand the connection to that call.
+	isRejected := request.ContentLength > smallBodyBytes && reply.StatusCode == http.StatusServiceUnavailable
 	if isRejected {
-		largeCallConn.Close()
+		a.conn.Close()
 	}
 	buffer := buffers.Get().(*bytes.Buffer)
 	defer buffers.Put(buffer)
@@ -99,74 +149,4 @@ func (n *node) roundTrip(request *http.Request) (*response, error) {
 	}
 	text := buffer.String()
 	return &response{n.name, reply.StatusCode, reply.Header, text, parseBody(text)}, nil
-}
-
-// markDown keeps calls away from the node until a probe succeeds.
-func (n *node) markDown(cause error) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if !n.closed && !n.down.Swap(true) {
-		n.log.get().Warn("tollgate: node is down", "node", n.name, "error", cause)
-		n.pool.CloseIdleConnections()
-	}
-	n.startProbeLocked()
-}
-
-// suspect lets a probe decide, after a call that ended before the node had the whole timeout. Marking the node down
-// would let an end user lift limits by disconnecting. Doing nothing would keep impatient callers on a hung node.
-func (n *node) suspect() {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.startProbeLocked()
-}
-
-func (n *node) startProbeLocked() {
-	if n.closed || n.stopProbe != nil {
-		return
-	}
-	ctx, stop := context.WithCancel(context.Background())
-	n.stopProbe = stop
-	go func() {
-		defer stop()
-		for err := n.probe(ctx); err != nil; err = n.probe(ctx) {
-			n.markDown(err)
-			if sleep(ctx, probeInterval) != nil {
-				return
-			}
-		}
-		n.markUp()
-	}()
-}
-
-// probe succeeds for a misconfigured node too, so that calls report the mistake instead of failing open.
-func (n *node) probe(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(withConnectTimeout(ctx, n.timeout), n.timeout)
-	defer cancel()
-	response, err := n.roundTrip(n.newRequest(ctx, http.MethodGet, "/readyz"))
-	switch {
-	case isMisconfiguration(err):
-		return nil
-	case err == nil && response.status >= 500:
-		return fmt.Errorf("status %d", response.status)
-	}
-	return err
-}
-
-func (n *node) markUp() {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.stopProbe = nil
-	if n.down.Swap(false) && !n.closed {
-		n.log.get().Warn("tollgate: node is back", "node", n.name)
-	}
-}
-
-func (n *node) close() {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.closed = true
-	if n.stopProbe != nil {
-		n.stopProbe()
-	}
-	n.pool.CloseIdleConnections()
 }

@@ -161,6 +161,8 @@ func (c *testClient) outcome(request tollgate.Request) string {
 		return "failed_closed"
 	case d.Allowed:
 		return "allowed"
+	case d.Reason == "overloaded":
+		return d.Reason
 	}
 	return "refused"
 }

@@ -13,36 +13,48 @@ import (
 )
 
 const (
-	defaultNode    = "http://127.0.0.1:7600"
-	defaultTimeout = 500 * time.Millisecond
-	maxBodyBytes   = 1 << 20
-	smallBodyBytes = 4 << 10 // a larger body needs room in the node's request budget
-	// Without this bound, a burst would wait in the node beyond the timeout, or overflow its listen queue or the file
-	// limit. That looks like an outage, so the burst would pass unlimited.
-	maxActiveCalls = 64
+	defaultNode         = "http://127.0.0.1:7600"
+	defaultTimeout      = 500 * time.Millisecond
+	maxBodyBytes        = 1 << 20
+	smallBodyBytes      = 4 << 10 // a larger body needs room in the node's request budget
+	maxActiveCalls      = 64      // each needs a connection
+	maxQueuedCalls      = 10_000
+	maxOvertime         = 30 * time.Second // how long a call may outlast its timeout while its node is alive
+	maxUncheckedPerCall = 1_000_000_000
 )
 
-// A transport sends a call to the first node that is up, and never repeats one that a node may have counted.
+// A transport queues calls, sends each to the first node that is up, and never repeats one that may have been counted.
 type transport struct {
-	nodes   []*node
-	timeout time.Duration
-	header  http.Header
-	log     *clientLog
-	active  chan struct{}
-	closed  atomic.Bool
+	nodes     []*node
+	timeout   time.Duration
+	overtime  time.Duration
+	header    http.Header
+	log       *clientLog
+	active    chan struct{}
+	queued    atomic.Int64
+	unchecked atomic.Int64 // checks that were admitted without a decision, and that no node knows of yet
+	closed    atomic.Bool
 }
 
 type call struct {
-	path         string
-	body         any
-	header       http.Header   // replaces the usual headers if it is set
-	maxWait      time.Duration // how long the node may hold the response
-	isAdjustment bool
-	undo         func(*response) // if set, receives a response that arrives after the caller has left
+	path      string
+	body      any
+	header    http.Header   // replaces the usual headers if it is set
+	maxWait   time.Duration // how long the node may hold the response
+	expiresAt time.Time
+	isPeek    bool
+	undo      func(*response) // if set, receives a response that arrives after the caller has left
+
+	// For an adjustment:
+	only       *node  // the node to try
+	onLost     func() // called if the request may have arrived but got no response
+	isFirstTry bool   // end after the timeout even if the node is alive, because a repeat follows
 }
 
+func (c *call) isAdjustment() bool { return c.only != nil }
+
 // takesSlot is false for a call that waits for its turn, so that it cannot hold up other calls.
-func (c call) takesSlot() bool { return c.maxWait == 0 }
+func (c *call) takesSlot() bool { return c.maxWait == 0 }
 
 func newTransport(config Config) (*transport, error) {
 	config.Timeout = cmp.Or(config.Timeout, defaultTimeout)
@@ -57,10 +69,11 @@ func newTransport(config Config) (*transport, error) {
 		config.Nodes = []string{defaultNode}
 	}
 	t := &transport{
-		timeout: config.Timeout,
-		header:  header,
-		log:     &clientLog{logger: config.Logger, failClosed: config.FailClosed},
-		active:  make(chan struct{}, maxActiveCalls),
+		timeout:  config.Timeout,
+		overtime: maxOvertime,
+		header:   header,
+		log:      newClientLog(config.Logger, config.FailClosed),
+		active:   make(chan struct{}, maxActiveCalls),
 	}
 	usesTLS := false
 	for _, url := range config.Nodes {
@@ -74,6 +87,8 @@ func newTransport(config Config) (*transport, error) {
 	if config.TLSConfig != nil && !usesTLS {
 		return nil, errors.New("TLSConfig needs an https:// URL")
 	}
+	// A resolver takes two, and another goroutine may win the race for a released one.
+	spares.keep(len(t.nodes) + 3)
 	return t, nil
 }
 
@@ -93,12 +108,14 @@ func callHeader(token string) (http.Header, error) {
 func (t *transport) close() {
 	t.closed.Store(true)
 	for _, node := range t.nodes {
-		node.close()
+		node.health.close()
+		node.pool.CloseIdleConnections()
 	}
-	t.log.flush()
+	t.log.unavailable.flush()
+	t.log.overloaded.flush()
 }
 
-// post fails with ErrUnavailable, ErrClosed, a *RequestError or the error of ctx.
+// post fails with ErrUnavailable, errOverloaded, ErrClosed, a *RequestError or the error of ctx.
 func (t *transport) post(ctx context.Context, call call) (*response, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -110,34 +127,62 @@ func (t *transport) post(ctx context.Context, call call) (*response, error) {
 	if err != nil {
 		return nil, &RequestError{Detail: err.Error(), Err: err}
 	}
-	// The node may reset the connection instead of reading such a body, which would look like an outage.
+	// The node may reset the connection instead of reading such a body.
 	if len(body) > maxBodyBytes {
 		return nil, &RequestError{Status: http.StatusRequestEntityTooLarge, Detail: "the request is larger than 1 MiB"}
 	}
-	// The timeout starts after this queue, or else a burst would fail open while the node is healthy.
+	if _, err := t.choose(&call); err != nil {
+		return nil, err
+	}
+	call.expiresAt = time.Now().Add(t.timeout).Add(call.maxWait + t.overtime)
 	if call.takesSlot() {
-		select {
-		case t.active <- struct{}{}:
-		case <-ctx.Done():
-			return nil, ctx.Err()
-		}
-	}
-	send := t.send
-	if call.undo != nil {
-		send = t.sendDetached
-	}
-	response, err := send(ctx, call, body)
-	if err == ErrUnavailable {
-		if err := ctx.Err(); err != nil {
+		if err := t.awaitSlot(ctx, &call); err != nil {
 			return nil, err
 		}
-		t.log.countUnavailable()
 	}
-	return response, err
+	if call.undo != nil {
+		return t.sendDetached(ctx, &call, body)
+	}
+	return t.send(ctx, &call, body)
+}
+
+// choose returns the first node that is up.
+func (t *transport) choose(call *call) (*node, error) {
+	err := ErrUnavailable
+	for _, node := range t.nodes {
+		switch {
+		case call.isAdjustment() && node != call.only:
+		case !node.health.down.Load():
+			return node, nil
+		case node.health.stale.Load():
+			err = errOverloaded
+		}
+	}
+	return nil, err
+}
+
+// awaitSlot needs no timer, because the calls that are ahead expire first.
+func (t *transport) awaitSlot(ctx context.Context, call *call) error {
+	select {
+	case t.active <- struct{}{}:
+		return nil
+	default:
+	}
+	defer t.queued.Add(-1)
+	// A flood must not keep an admitted request from releasing its permit.
+	if t.queued.Add(1) > maxQueuedCalls && !call.isAdjustment() {
+		return errOverloaded
+	}
+	select {
+	case t.active <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 }
 
 // sendDetached returns when the caller leaves, but awaits the response for one more timeout, to undo the call.
-func (t *transport) sendDetached(caller context.Context, call call, body []byte) (*response, error) {
+func (t *transport) sendDetached(caller context.Context, call *call, body []byte) (*response, error) {
 	type result struct {
 		response *response
 		err      error
@@ -165,52 +210,69 @@ func (t *transport) sendDetached(caller context.Context, call call, body []byte)
 }
 
 // send tries the nodes, and then frees the call's slot.
-func (t *transport) send(caller context.Context, call call, body []byte) (*response, error) {
+func (t *transport) send(caller context.Context, call *call, body []byte) (*response, error) {
 	if call.takesSlot() {
 		defer func() { <-t.active }()
 	}
-	sendBy := time.Now().Add(t.timeout)
-	ctx, cancel := context.WithDeadline(caller, sendBy.Add(call.maxWait))
-	defer cancel()
-
-	for i, node := range t.nodes {
-		left := time.Until(sendBy)
-		if node.down.Load() || left <= 0 {
-			continue
+	for mayReconnect := true; ; {
+		node, err := t.choose(call)
+		if err != nil {
+			return nil, cmp.Or(caller.Err(), err)
 		}
-		share := left / time.Duration(1+countUp(t.nodes[i+1:]))
-		response, err := node.post(withConnectTimeout(ctx, share), call, body)
+		if time.Until(call.expiresAt) <= 0 {
+			return nil, errOverloaded
+		}
+		response, isSent, err := t.try(caller, call, node, body)
 		switch {
-		case err == nil && (response.status < 500 || response.isDecision()):
-			return response, nil
-		case err == nil && response.status == http.StatusServiceUnavailable && response.Detail != "" &&
-			len(body) > smallBodyBytes && !call.isAdjustment:
-			// The request budget is exhausted. End users choose the size of a request, so this must not fail open.
-			return nil, response.requestError()
 		case err == nil:
-			// A healthy node responds with 503 to an adjustment when its queue for another node is full.
-			if !call.isAdjustment {
-				node.markDown(fmt.Errorf("status %d", response.status))
-			}
+			return response, nil
 		case isMisconfiguration(err):
 			return nil, &RequestError{Detail: fmt.Sprintf("%s: %v", node.name, err), Err: err}
-		case caller.Err() != nil:
-			node.suspect()
-		default:
-			node.markDown(err)
+		case isSent && call.isAdjustment():
+			call.onLost()
+			if caller.Err() == nil {
+				return nil, ErrUnavailable
+			}
 		}
-		if !errors.Is(err, errConnect) || ctx.Err() != nil {
-			break
+		if caller.Err() != nil {
+			// Otherwise impatient callers would stay on a hung node.
+			node.health.suspect()
+			return nil, caller.Err()
+		}
+		select {
+		case <-caller.Done():
+			return nil, caller.Err()
+		case isDown := <-node.health.confirm():
+			switch {
+			case isDown && isSent:
+				return nil, ErrUnavailable
+			case !isDown && (isSent || !mayReconnect):
+				return nil, errOverloaded
+			}
+			// Nothing was sent. If the node is up, it may have started between the call and the probe.
+			mayReconnect = isDown
 		}
 	}
-	return nil, ErrUnavailable
 }
 
-func countUp(nodes []*node) (count int) {
-	for _, node := range nodes {
-		if !node.down.Load() {
-			count++
+// try makes one attempt, which also reports the unchecked requests.
+func (t *transport) try(ctx context.Context, call *call, node *node, body []byte) (_ *response, isSent bool, _ error) {
+	a := newAttempt(ctx)
+	defer a.cancel()
+	defer time.AfterFunc(silentTicks*node.tick, func() { a.watch(call, node, t.nodes) }).Stop()
+	unchecked := t.takeUnchecked()
+	response, err := node.post(a, call, body, unchecked)
+	if err != nil {
+		t.unchecked.Add(unchecked)
+	}
+	return response, a.sent.Load(), err
+}
+
+func (t *transport) takeUnchecked() int64 {
+	for {
+		all := t.unchecked.Load()
+		if taken := min(all, maxUncheckedPerCall); taken == 0 || t.unchecked.CompareAndSwap(all, all-taken) {
+			return taken
 		}
 	}
-	return count
 }

@@ -115,7 +115,7 @@ func TestACallOnAReusedConnectionIsNotRepeated(t *testing.T) {
 		io.WriteString(w, admitted)
 	})
 	client := connect(t, node, node)
-	equal(t, "outcomes", []string{client.outcome(hourly(1)), client.outcome(hourly(1))}, []string{"allowed", "failed_open"})
+	equal(t, "outcomes", []string{client.outcome(hourly(1)), client.outcome(hourly(1))}, []string{"allowed", "overloaded"})
 	equal(t, "checks received", received.Load(), 2)
 }
 

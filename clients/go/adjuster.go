@@ -1,0 +1,96 @@
+package tollgate
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"sync"
+	"time"
+)
+
+const (
+	firstBackoff   = 20 * time.Millisecond
+	maxRepeats     = 4 // at each node
+	maxUnconfirmed = 10_000
+)
+
+type adjustment struct {
+	ID       string `json:"id,omitempty"`
+	PermitID string `json:"permit_id,omitempty"`
+	Outcome  string `json:"outcome,omitempty"`
+	Usage
+}
+
+// An adjuster delivers settlements, refunds, reports and releases. Repeating one is safe: a cluster accepts an ID once,
+// through whichever node, and a release is idempotent.
+type adjuster struct {
+	transport *transport
+
+	mu          sync.Mutex
+	unconfirmed map[string]string // by ID, the adjustment that may have used it, because its response was lost
+}
+
+func (a *adjuster) adjust(ctx context.Context, name string, body adjustment) error {
+	onLost := func() { a.remember(body.ID, body.describe(name)) }
+	response, err := a.deliver(ctx, call{path: "/v1/" + name, body: body, onLost: onLost})
+	if err != nil {
+		return err
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	switch {
+	case response.status == http.StatusOK && response.Limits != nil,
+		response.status == http.StatusConflict && a.unconfirmed[body.ID] == body.describe(name):
+		delete(a.unconfirmed, body.ID)
+		return nil
+	case response.status == http.StatusNotFound && response.Detail != "":
+		return fmt.Errorf("%w: %s", ErrUnknownID, response.Detail)
+	}
+	return response.requestError()
+}
+
+// deliver gives each node its own timeout, so that a hung one leaves time for the next.
+func (a *adjuster) deliver(ctx context.Context, call call) (*response, error) {
+	for _, call.only = range a.transport.nodes {
+		deadline := time.Now().Add(a.transport.timeout)
+		for repeats := 0; ; repeats++ {
+			call.isFirstTry = repeats == 0
+			response, err := a.transport.post(ctx, call)
+			isDeclined := err == nil && response.status == http.StatusServiceUnavailable
+			if !isDeclined && err != ErrUnavailable && err != errOverloaded {
+				return response, err
+			}
+			backoff := firstBackoff << repeats
+			if call.only.health.down.Load() || repeats == maxRepeats || (repeats > 0 && time.Until(deadline) < backoff) {
+				break
+			}
+			if err := sleep(ctx, backoff); err != nil {
+				return nil, err
+			}
+		}
+	}
+	a.transport.log.unavailable.add()
+	return nil, ErrUnavailable
+}
+
+func (a *adjuster) remember(id, description string) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if id == "" || a.unconfirmed[id] != "" {
+		return
+	}
+	for other := range a.unconfirmed {
+		if len(a.unconfirmed) < maxUnconfirmed {
+			break
+		}
+		delete(a.unconfirmed, other)
+	}
+	a.unconfirmed[id] = description
+}
+
+// describe returns the same text for a repeat of an ID's adjustment, and for no other.
+func (a adjustment) describe(name string) string {
+	usage, _ := json.Marshal(a.Usage) // Numbers and strings cannot fail.
+	return name + a.Outcome + string(usage)
+}

@@ -1,0 +1,7 @@
+package tollgate
+
+// Queued returns the number of calls that wait for a slot.
+func (c *Client) Queued() int64 { return c.transport.queued.Load() }
+
+// RemoveOvertime spares a test 30 seconds.
+func (c *Client) RemoveOvertime() { c.transport.overtime = 0 }
