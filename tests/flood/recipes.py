@@ -9,13 +9,15 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = ("guide/proxies", "reference/proxy-recipes", "guide/migrate")
-NGINX_EVENTS = "worker_connections 8192;"
 
 
 def code_block(heading, index=0):
     manual = "".join((ROOT / f"docs/{page}.md").read_text() for page in PAGES)
     section = manual.split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return section.split("```")[2 * index + 1].partition("\n")[2]
+
+
+NGINX_EVENTS = code_block("nginx", 1)
 
 
 def edit(text, replacements):
