@@ -51,6 +51,7 @@ use crate::{
     },
     events::Events,
     telemetry::LogQueue,
+    warnings::UncheckedRequests,
 };
 
 /// A running node, with the state that the front ends need beside it.
@@ -71,6 +72,7 @@ pub(crate) struct NodeAdapter {
     leaving: AtomicBool,
     address_warning: Mutex<Option<String>>,
     warning_counts: Arc<WarningCounts>,
+    unchecked: Mutex<UncheckedRequests>,
     /// Unset without `[events]`.
     events: OnceLock<Arc<Events>>,
 }
@@ -98,6 +100,7 @@ impl NodeAdapter {
             leaving: AtomicBool::new(false),
             address_warning: Mutex::default(),
             warning_counts: Arc::default(),
+            unchecked: Mutex::default(),
             events: OnceLock::new(),
         }
     }

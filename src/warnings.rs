@@ -8,13 +8,17 @@ pub(crate) mod credit;
 mod health_report;
 #[cfg(test)]
 mod tests;
+mod unchecked;
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use tollgate_api::{ClusterWarning, ClusterWarnings, MemberPolicies, Switches};
 use tollgate_logs::format::printable;
 
-pub(crate) use self::health_report::{HealthReport, policy_fingerprints};
+pub(crate) use self::{
+    health_report::{HealthReport, policy_fingerprints},
+    unchecked::UncheckedRequests,
+};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -24,10 +28,11 @@ const EXPIRY_WARNING_MS: u64 = 30 * 24 * HOUR_MS;
 const MAX_NAMED: usize = 5;
 
 /// The kinds of warnings, most urgent first. They are metric labels, and so part of the public interface.
-pub(crate) const KINDS: [&str; 17] = [
+pub(crate) const KINDS: [&str; 18] = [
     "switch_on",
     "member_down",
     "member_unreachable",
+    unchecked::KIND,
     "limit_skipped",
     "probable_proxy",
     "invalid_ip",
@@ -63,6 +68,7 @@ impl Survey {
         let mut warnings = switch_warnings(self.switches);
         warnings.extend(self.down_members());
         warnings.extend(self.missing_reports());
+        warnings.extend(unchecked::sum(&self.reports));
         warnings.extend(callers::skipped_limits(&self.reports));
         warnings.extend(callers::addresses(&self.reports));
         warnings.extend(self.own_problems());
@@ -124,7 +130,8 @@ impl Survey {
         let stated = self
             .reports
             .iter()
-            .flat_map(|(id, report)| report.problems.iter().map(|problem| (problem, id.as_str())));
+            .flat_map(|(id, report)| report.problems.iter().map(|problem| (problem, id.as_str())))
+            .filter(|((kind, _), _)| kind != unchecked::KIND);
         group(stated).into_iter().map(|((kind, text), ids)| {
             let names = names(&ids);
             let message = match text.contains(MEMBERS) {

@@ -91,6 +91,7 @@ impl NodeAdapter {
         let mut report = HealthReport::observe(node);
         report.fingerprint = format!("{:016x}", cluster.policies);
         report.policies = policy_fingerprints(&node.policies(), &self.policies.settings());
+        self.unchecked.lock().add_to_report(node.now(), &mut report);
         // A leaving node outlives its connections, and would report their loss.
         if node.view().phase() == Phase::Leaving {
             return report;

@@ -51,6 +51,14 @@ impl Inspector for NodeAdapter {
         Box::pin(events::cluster_events(&self.node, policies))
     }
 
+    fn count_unchecked(&self, requests: u32) {
+        self.unchecked.lock().add(self.node.now(), requests.into());
+    }
+
+    fn unchecked_requests(&self) -> u64 {
+        self.unchecked.lock().total()
+    }
+
     fn event_metrics(&self) -> Option<EventMetrics> {
         Some(self.events.get()?.status.metrics())
     }

@@ -293,6 +293,7 @@ fn start_front_ends(
     let config = HttpConfig {
         trusted_proxies: file.http.trusted_proxies.clone(),
         max_wait: file.http.max_wait,
+        max_connections: HttpConfig::default().max_connections.min(descriptors),
         ..HttpConfig::default()
     };
     let mut options = HttpOptions::default();

@@ -32,6 +32,8 @@ pub(crate) struct HealthReport {
     pub(super) applied: Vec<u64>,
     /// The limits that have only skipped checks.
     pub(super) skipping: Vec<SkippingLimit>,
+    /// The unchecked requests that clients have recently reported.
+    pub(super) unchecked: u64,
     /// By policy.
     pub(super) addresses: BTreeMap<String, Addresses>,
 }

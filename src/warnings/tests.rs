@@ -1,8 +1,9 @@
 //! The reports are JSON as members send it, so these tests also pin its field names.
 
 use serde_json::{Value, from_value, json};
+use tollgate_limit::Nanos;
 
-use super::{Survey, policy_difference};
+use super::{HealthReport, Survey, UncheckedRequests, policy_difference};
 
 fn messages(reports: &[Value]) -> Vec<String> {
     let reports = (1..).zip(reports);
@@ -91,4 +92,19 @@ fn the_members_with_uncommon_policies_are_named() {
         named(&[("n1", "a"), ("n2", "b"), ("n3", "a")]).unwrap(),
         "n2"
     );
+}
+
+#[test]
+fn unchecked_requests_add_up_until_ten_minutes_pass_without_a_report() {
+    let mut unchecked = UncheckedRequests::default();
+    for (minute, reported, shown) in [(0, 5, 5), (9, 2, 7), (18, 0, 7), (19, 0, 0), (20, 1, 1)] {
+        let now = Nanos::from_millis(minute * 60_000);
+        if reported > 0 {
+            unchecked.add(now, reported);
+        }
+        let mut report = HealthReport::default();
+        unchecked.add_to_report(now, &mut report);
+        assert_eq!(json!(report)["unchecked"], shown, "minute {minute}");
+    }
+    assert_eq!(unchecked.total(), 8);
 }

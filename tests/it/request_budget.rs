@@ -21,7 +21,7 @@ use tollgate_api::MAX_BODY;
 use tollgate_wire::frame::MAX_CLIENT_FRAME;
 
 use crate::{
-    harness::{Dev, Node, peak_resident_bytes, quic, until},
+    harness::{Dev, Node, Signal, peak_resident_bytes, quic, send_signal, until},
     listeners::{TOKEN, cluster, restart_with},
 };
 
@@ -79,15 +79,19 @@ fn unfinished_client_frames_are_bounded() {
     assert_bounded(Protocol::Client);
 }
 
-/// Sends small checks for as long as the unfinished requests arrive, and then looks at the node's peak memory.
-#[expect(clippy::print_stdout, reason = "reports the measurements")]
-fn assert_bounded(protocol: Protocol) {
+fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
         ..limit
     };
     setrlimit(Resource::Nofile, raised).unwrap();
+}
+
+/// Sends small checks for as long as the unfinished requests arrive, and then looks at the node's peak memory.
+#[expect(clippy::print_stdout, reason = "reports the measurements")]
+fn assert_bounded(protocol: Protocol) {
+    raise_open_file_limit();
     let cluster = cluster(1);
     let runtime = Runtime::new().unwrap();
     let (mut checks, mut most_used, mut slowest) = (0, 0, Duration::ZERO);
@@ -273,8 +277,8 @@ fn send_frames(
     }
 }
 
-#[test]
-fn unauthenticated_connections_leave_descriptors_for_other_clients_and_for_reloads() {
+/// One node that may open 256 files.
+fn with_few_descriptors() -> Dev {
     let mut cluster = cluster(1);
     let script = format!(
         "#!/bin/sh\nulimit -n 256\nexec '{}' \"$@\"\n",
@@ -288,6 +292,55 @@ fn unauthenticated_connections_leave_descriptors_for_other_clients_and_for_reloa
         &mut cluster,
         "redis.token_file = 'token'\ngrpc.token_file = 'token'",
     );
+    cluster
+}
+
+/// The clients keep their connections open, as the pool of a proxy does.
+#[test]
+fn a_burst_of_more_connections_than_descriptors_is_queued_and_served() {
+    raise_open_file_limit();
+    let cluster = with_few_descriptors();
+    let address = cluster.nodes[0].http.trim_start_matches("http://");
+    let kernel_queue = fs::read_to_string("/proc/sys/net/core/somaxconn");
+    let kernel_queue = kernel_queue.map_or(128, |text| text.trim().parse().unwrap());
+    // Shorter than the idle timeout, which would free descriptors too.
+    let patience = Duration::from_secs(30);
+    let connect = |_| {
+        let mut stream = std::net::TcpStream::connect_timeout(&address.parse().unwrap(), patience)?;
+        stream.set_read_timeout(Some(patience))?;
+        stream.write_all(b"GET /none HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
+        Ok(stream)
+    };
+    send_signal(cluster.nodes[0].pid, Signal::Stop);
+    let streams: std::io::Result<Vec<_>> = (0..REQUESTS.min(kernel_queue)).map(connect).collect();
+    send_signal(cluster.nodes[0].pid, Signal::Continue);
+    let mut pool = streams.unwrap();
+    pool.retain_mut(|stream| {
+        let mut buffer = [0; 512];
+        let length = stream.read(&mut buffer).unwrap();
+        let response = String::from_utf8_lossy(&buffer[..length]);
+        assert!(response.starts_with("HTTP/1.1 404"), "{response}");
+        !response.contains("connection: close")
+    });
+    // Health checkers keep their connections, even beyond the share of the pools.
+    let mut checkers = Vec::new();
+    for _ in pool.len()..100 {
+        let mut checker = cluster.node(0);
+        assert!(
+            !checker
+                .get("/livez")
+                .unwrap()
+                .headers
+                .contains_key("connection")
+        );
+        checkers.push(checker);
+    }
+    assert!(cluster.node(0).check("a").unwrap().is_allowed());
+}
+
+#[test]
+fn unauthenticated_connections_leave_descriptors_for_other_clients_and_for_reloads() {
+    let cluster = with_few_descriptors();
     let node = &cluster.nodes[0];
     let connect = |address: &str| {
         let stream = std::net::TcpStream::connect(address).unwrap();

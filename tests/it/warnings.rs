@@ -1,5 +1,7 @@
 //! The cluster's warnings. Each cause arises on the first two of three nodes, and the third is asked.
 
+mod unchecked;
+
 use std::{fs, time::Duration};
 
 use serde_json::{Value, json};

@@ -8,6 +8,9 @@ use http::StatusCode;
 
 use crate::token::Role;
 
+/// The largest count in `Tollgate-Unchecked`.
+pub(crate) const MAX_UNCHECKED: u32 = 1_000_000_000;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     Check,
@@ -159,6 +162,20 @@ impl Endpoint {
                 Access::Unscoped(Role::Operator)
             }
         }
+    }
+
+    /// Whether health checks call this endpoint.
+    pub(crate) const fn is_probe(self) -> bool {
+        matches!(self, Self::Livez | Self::Readyz | Self::Healthcheck)
+    }
+
+    /// Whether this endpoint reads `Tollgate-Unchecked`. Forward-auth does not, because its headers come from end users.
+    pub(crate) fn takes_unchecked_count(self) -> bool {
+        self != Self::ForwardAuth
+            && matches!(
+                self.access(false),
+                Access::Scoped(Role::Check | Role::Service)
+            )
     }
 
     /// Whether a response of this endpoint reports a failure, as opposed to a decision.

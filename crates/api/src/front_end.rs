@@ -39,7 +39,7 @@ pub use crate::limiter::{Counting, DirectLimiter, Limiter};
 /// The pause after a failed accept, as when file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
 /// The most connections taken from the backlog at shutdown.
-const MAX_BACKLOG: usize = 1024;
+const MAX_BACKLOG: usize = 16_384;
 /// The most bytes that a closing connection discards in one turn.
 const DISCARD_BYTES: usize = 8 << 10;
 /// Delayed responses are released this long before the drain times out.

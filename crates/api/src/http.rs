@@ -16,6 +16,7 @@ mod scope;
 mod server;
 #[cfg(test)]
 pub(crate) mod tests;
+mod unchecked;
 mod wait;
 
 use std::{
@@ -153,6 +154,13 @@ impl<C: Checker, O: Operator> Http<C, O> {
         self.is_leaving.load(Ordering::Relaxed)
     }
 
+    /// Whether HTTP/1 connections must close after their response. Otherwise idle pools could hold every permit, and
+    /// further clients would take the node for hung. The last third exceeds the quarter that silent connections may hold.
+    fn is_crowded(&self) -> bool {
+        let max_connections = self.shared.config.max_connections;
+        self.connections.available_permits() < max_connections.min(Semaphore::MAX_PERMITS) / 3
+    }
+
     /// Sends every response that is waiting, and holds no more. `?wait=true` reports its remaining delay, and
     /// `?max_wait_ms` is refused.
     pub fn end_waits(&self) {
@@ -176,11 +184,14 @@ impl<C: Checker, O: Operator> Http<C, O> {
         let version = request.version();
         let reads_first =
             endpoint != Endpoint::ForwardAuth && request::is_read_before_pacing(request.body());
+        // A probe that waited behind a flood would make a busy node look down.
+        let waits_for_turn = !reads_first && !endpoint.is_probe();
+        let needs_routing = |name| name == header::ORIGIN || name == unchecked::HEADER;
         let require_token = self.shared.options.require_token;
         let dispatch = match (endpoint, request.method()) {
-            // `route` checks tokens, and the `Host` of a browser's request.
+            // `route` checks tokens and the `Host` of a browser's request, and counts unchecked requests.
             (Endpoint::Check, &Method::POST)
-                if !require_token && !request.headers().contains_key(header::ORIGIN) =>
+                if !require_token && !request.headers().keys().any(needs_routing) =>
             {
                 Dispatch::Check(IncomingBody::new(request))
             }
@@ -200,7 +211,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
         };
         async move {
             let _in_progress = self.shared.pacer.enter();
-            if !reads_first {
+            if waits_for_turn {
                 self.shared.pacer.turn().await;
             }
             let response = match dispatch {
@@ -234,6 +245,13 @@ impl<C: Checker, O: Operator> Http<C, O> {
             Ok(caller) => request.extensions_mut().insert(caller),
             Err(problem) => return problem.into_response(),
         };
+        if endpoint.takes_unchecked_count()
+            && request.method() == Method::POST
+            && let Some(count) = unchecked::count(request.headers())
+            && let Some(inspector) = self.shared.operator.inspector()
+        {
+            inspector.count_unchecked(count);
+        }
         let failed = || {
             let detail = "failed to build the response";
             Problem::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()

@@ -101,6 +101,7 @@ pub(crate) fn render(
             .inspector()
             .map(|it| it.remote_checks())
             .unwrap_or_default(),
+        unchecked_requests: operator.inspector().map_or(0, |it| it.unchecked_requests()),
         node: operator.metrics(),
         connectivity: operator.connectivity(),
         persistence: operator.persistence(),
@@ -124,6 +125,7 @@ pub(crate) fn render(
 struct Scrape {
     node: MetricsSnapshot,
     remote_checks: BTreeMap<(String, String), u64>,
+    unchecked_requests: u64,
     connectivity: ConnectivityView,
     persistence: Option<PersistenceView>,
     overrides: Option<OverrideMetrics>,
@@ -239,6 +241,9 @@ impl Scrape {
         for count in &self.counts.protocols {
             errors.value(&[("protocol", count.protocol)], count.errors)?;
         }
+        let help = "Requests that clients admitted without a check, as reported to this node";
+        Family::counter(encoder, "tollgate_unchecked_requests", help)?
+            .value(&[], self.unchecked_requests)?;
         let help = "Memory reserved for buffered requests, on all listeners";
         Family::gauge(encoder, "tollgate_request_budget_used_bytes", help)?
             .value(&[], self.budget.used_bytes() as u64)?;

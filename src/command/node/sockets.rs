@@ -21,8 +21,8 @@ use crate::{
     reload::TlsListeners,
 };
 
-/// The most connections that wait to be accepted.
-const LISTEN_BACKLOG: i32 = 1024;
+/// The most connections that wait to be accepted. Linux lowers it to `net.core.somaxconn`.
+const LISTEN_BACKLOG: i32 = 16_384;
 
 /// The sockets of every protocol. They are bound before the node joins, so a conflict disturbs no peer.
 pub(super) struct BoundSockets {

@@ -10,13 +10,13 @@ use tokio::{
 };
 
 use super::{
-    FrontEnd, Stage, close_in_stages,
+    FrontEnd, Stage, Unauthenticated, close_in_stages,
     listener::{ByteStream, Listener, Origin, Reach},
     serve,
 };
 use crate::{
     fakes::{FakeChecker, FakeOperator},
-    http::{Http, HttpConfig},
+    http::{Http, HttpConfig, HttpOptions},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -64,6 +64,26 @@ async fn http_runs_on_any_stream_and_trusts_by_origin() {
         serve(listener, Arc::new(http), sleep(SECOND)).await;
         assert_eq!(read_all(client).await.split(' ').nth(1), Some(status));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_evicted_http_connection_stays_open_if_its_request_follows_soon() {
+    let mut listener = InMemory(Vec::new());
+    let [_newest, mut oldest] = [Reach::Network; 2].map(|reach| listener.connect(reach));
+    let options = HttpOptions {
+        unauthenticated: Unauthenticated::new(1),
+        ..HttpOptions::default()
+    };
+    let checker = Arc::new(FakeChecker::new());
+    let operator = Arc::new(FakeOperator::new());
+    let http = Http::with_options(HttpConfig::default(), options, checker, operator);
+    tokio::spawn(serve(listener, Arc::new(http), sleep(5 * SECOND)));
+    for delay in [SECOND / 2, 2 * SECOND] {
+        sleep(delay).await;
+        let request = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n";
+        oldest.write_all(request).await.unwrap();
+    }
+    assert_eq!(read_all(oldest).await.matches("200 OK").count(), 2);
 }
 
 /// A protocol that writes each stage to its client and closes only when it must.

@@ -24,7 +24,7 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::graceful::GracefulConnection,
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 use tracing::debug;
 
 use self::{
@@ -35,7 +35,10 @@ use self::{
 };
 use super::{Http, request::MAX_DRAINED};
 use crate::{
-    front_end::{ByteStream, HTTP2_STREAM_WINDOW, Origin, Stage, close_in_stages, tls},
+    endpoint::Endpoint,
+    front_end::{
+        Authentication, ByteStream, HTTP2_STREAM_WINDOW, Origin, Stage, close_in_stages, tls,
+    },
     limiter::Checker,
     operator::Operator,
 };
@@ -51,6 +54,9 @@ const MAX_HEADERS: usize = 1024;
 /// request looks like a failure. A client that is idle for longer may still race with the close, as
 /// with any HTTP/1 server.
 const LAST_REQUEST_GRACE: Duration = Duration::from_millis(250);
+/// How long an evicted connection may still send its first request. In a burst, a proxy opens many connections before
+/// it writes to any, and it fails open if one is closed.
+const EVICTION_GRACE: Duration = Duration::from_secs(1);
 /// The response to plaintext on a TLS port.
 const TLS_REQUIRED: &str = concat!(
     "HTTP/1.1 400 Bad Request\r\nconnection: close\r\n",
@@ -72,7 +78,7 @@ pub(super) async fn serve<C: Checker, O: Operator>(
     let config = http.shared.options.tls.clone();
     let Some(config) = config.filter(|_| !origin.is_unix_socket) else {
         let serving = Box::pin(serve_requests(stream, http, origin, stages, activity));
-        first_request.unless_evicted(serving).await;
+        serve_unless_silent(serving, &first_request).await;
         return;
     };
     let serving = Box::pin(async {
@@ -82,7 +88,20 @@ pub(super) async fn serve<C: Checker, O: Operator>(
             Err(error) => debug!(%error, peer = ?origin.peer, "TLS handshake failed"),
         }
     });
-    first_request.unless_evicted(serving).await;
+    serve_unless_silent(serving, &first_request).await;
+}
+
+/// Runs `serving`, unless the connection is evicted and sends no request within [`EVICTION_GRACE`].
+async fn serve_unless_silent(
+    mut serving: impl Future<Output = ()> + Unpin,
+    first_request: &Authentication,
+) {
+    if first_request.unless_evicted(&mut serving).await.is_none()
+        && timeout(EVICTION_GRACE, &mut serving).await.is_err()
+        && first_request.is_complete()
+    {
+        serving.await;
+    }
 }
 
 async fn serve_requests<C: Checker, O: Operator>(
@@ -111,13 +130,16 @@ async fn serve_requests<C: Checker, O: Operator>(
     };
     match version {
         Ok(Version::Http1) => {
-            let service = service_fn(|request| {
+            let service = service_fn(|request: Request<Incoming>| {
                 let in_flight = activity.start_request();
                 let is_last = &is_last;
+                // A health checker keeps its connection, because a new one would wait behind the crowd.
+                let makes_room =
+                    http.is_crowded() && !Endpoint::of(request.uri().path()).is_probe();
                 // An `async` block would store the handler's future twice, and copy it once more.
                 http.handle(origin, request).map(move |mut response| {
                     drop(in_flight);
-                    if is_last() {
+                    if makes_room || is_last() {
                         let close = HeaderValue::from_static("close");
                         response.headers_mut().insert(header::CONNECTION, close);
                     }

@@ -75,6 +75,8 @@ pub(super) enum Parameter {
     MaxWait,
     /// The header that asks for a response without a body.
     Prefer,
+    /// The header that reports unchecked requests.
+    Unchecked,
     /// The policy in the path.
     PolicyInPath,
     /// The status of a refusal.

@@ -19,7 +19,7 @@ use super::{
     requests::Attribute,
     responses,
 };
-use crate::endpoint::{self, Access};
+use crate::endpoint::{self, Access, MAX_UNCHECKED};
 
 const JSON: &str = "application/json";
 const PROBLEM: &str = "application/problem+json";
@@ -32,13 +32,17 @@ pub(super) fn operation(endpoint: &Endpoint, method: &str) -> Operation {
     for parameter in endpoint.parameters {
         operation = operation.parameter(describe_parameter(*parameter));
     }
+    let route = endpoint::Endpoint::of(endpoint.path);
+    if route.takes_unchecked_count() {
+        operation = operation.parameter(describe_parameter(Parameter::Unchecked));
+    }
     if let Some(body) = &endpoint.body {
         let body = RequestBodyBuilder::new()
             .content(JSON, Content::new(Some(Ref::from_schema_name(body))))
             .required(Some(Required::True));
         operation = operation.request_body(Some(body.build()));
     }
-    let access = endpoint::Endpoint::of(endpoint.path).access(method == "get");
+    let access = route.access(method == "get");
     if let Some(role) = access.role() {
         let is_proxy = matches!(endpoint.response, ResponseKind::Proxy);
         let scheme = if is_proxy { PROXY_TOKEN } else { TOKEN };
@@ -109,6 +113,12 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
             query("max_wait_ms", millis.maximum(Some(3_600_000)))
         }
         Parameter::Prefer => text("Prefer").parameter_in(ParameterIn::Header),
+        Parameter::Unchecked => {
+            let count = typed(Type::Integer)
+                .minimum(Some(0))
+                .maximum(Some(MAX_UNCHECKED));
+            query("Tollgate-Unchecked", count).parameter_in(ParameterIn::Header)
+        }
         Parameter::PolicyInPath => in_path("policy"),
         Parameter::NodeInPath | Parameter::OverrideInPath => in_path("id"),
         Parameter::After => text("after"),
@@ -140,6 +150,9 @@ const fn description_of(parameter: Parameter) -> &'static str {
         }
         Parameter::Prefer => {
             "`return=minimal` omits the body of a decision, unless it has a `delay_ms` above zero."
+        }
+        Parameter::Unchecked => {
+            "How many requests the caller has admitted without a check since its last report."
         }
         Parameter::PolicyInPath => "The policy.",
         Parameter::NodeInPath => "The node's id.",

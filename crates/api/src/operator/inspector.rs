@@ -48,6 +48,16 @@ pub trait Inspector: Send + Sync {
         Box::pin(async { ClusterEvents::default() })
     }
 
+    /// Records that a client admitted this many requests without a check.
+    #[doc(hidden)]
+    fn count_unchecked(&self, _requests: u32) {}
+
+    /// The sum of those counts.
+    #[doc(hidden)]
+    fn unchecked_requests(&self) -> u64 {
+        0
+    }
+
     /// `None` if events are off.
     #[doc(hidden)]
     fn event_metrics(&self) -> Option<EventMetrics> {

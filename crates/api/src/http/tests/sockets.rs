@@ -340,6 +340,18 @@ async fn connections_are_bounded() {
     responses(&mut second, 1).await;
 }
 
+#[tokio::test]
+async fn probes_do_not_wait_behind_a_flood() {
+    use futures_util::FutureExt as _;
+
+    let tester = Tester::new();
+    let _flood = [(); 2000].map(|()| tester.http.shared.pacer.enter());
+    assert!(tester.check(BODY).now_or_never().is_none());
+    for path in ["/livez", "/readyz", "/healthcheck"] {
+        assert!(tester.get(path).now_or_never().is_some(), "{path}");
+    }
+}
+
 #[test]
 fn random_bytes_break_nothing() {
     let runtime = tokio::runtime::Builder::new_current_thread()

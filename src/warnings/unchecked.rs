@@ -1,0 +1,62 @@
+//! Counts the requests that clients admitted without a check, and warns of them.
+
+use tollgate_api::ClusterWarning;
+use tollgate_limit::Nanos;
+
+use super::{HealthReport, MEMBERS, MINUTE_MS, names, warning};
+
+pub(super) const KIND: &str = "unchecked_requests";
+/// How long the warning lasts after the last report.
+const DURATION: Nanos = Nanos::from_millis(10 * MINUTE_MS);
+
+/// The counts that clients have reported to this node.
+#[derive(Debug, Default)]
+pub(crate) struct UncheckedRequests {
+    total: u64,
+    /// The count since the warning began.
+    recent: u64,
+    warning_end: Nanos,
+}
+
+impl UncheckedRequests {
+    pub(crate) fn add(&mut self, now: Nanos, requests: u64) {
+        if now >= self.warning_end {
+            self.recent = 0;
+        }
+        self.recent = self.recent.saturating_add(requests);
+        self.total = self.total.saturating_add(requests);
+        self.warning_end = now.saturating_add(DURATION);
+    }
+
+    pub(crate) const fn total(&self) -> u64 {
+        self.total
+    }
+
+    pub(crate) fn add_to_report(&self, now: Nanos, report: &mut HealthReport) {
+        if now < self.warning_end {
+            report.unchecked = self.recent;
+            // Members of 0.4.0 ignore the count, and show this text instead.
+            report.add_problems(KIND, [message("requests", MEMBERS)]);
+        }
+    }
+}
+
+/// One warning with the sum of all members.
+pub(super) fn sum(reports: &[(String, HealthReport)]) -> Option<ClusterWarning> {
+    let counts = reports.iter().map(|(_, report)| report.unchecked);
+    let requests = match counts.fold(0, u64::saturating_add) {
+        0 => return None,
+        1 => "1 request".to_owned(),
+        count => format!("{count} requests"),
+    };
+    let reporting = reports.iter().filter(|(_, report)| report.unchecked > 0);
+    let ids: Vec<_> = reporting.map(|(id, _)| id.as_str()).collect();
+    Some(warning(KIND, &message(&requests, &names(&ids)), &ids))
+}
+
+fn message(requests: &str, members: &str) -> String {
+    format!(
+        "applications admitted {requests} unchecked while no node responded (reported to \
+         {members}); see their logs for the cause, and give them the URLs of several nodes"
+    )
+}
