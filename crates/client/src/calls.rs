@@ -48,6 +48,10 @@ impl<R> Calls<R> {
         }
     }
 
+    pub(crate) const fn len(&self) -> usize {
+        self.live
+    }
+
     /// The id of the next call, if there is room for it.
     pub(crate) fn next_id(&self) -> Option<u64> {
         let span = self.ring.len();
@@ -77,8 +81,12 @@ impl<R> Calls<R> {
         Taken::Call(call.reply)
     }
 
+    pub(crate) fn oldest(&self) -> Option<&Call<R>> {
+        self.ring.front()?.as_ref()
+    }
+
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        self.ring.front()?.as_ref().map(|call| call.due)
+        self.oldest().map(|call| call.due)
     }
 
     pub(crate) fn pop_due(&mut self, now: Instant) -> Option<Call<R>> {

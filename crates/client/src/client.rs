@@ -10,7 +10,7 @@ use rand::{
     rngs::{StdRng, SysRng},
 };
 use rustls_pki_types::DnsName;
-use tokio::{runtime::Handle, task::AbortHandle, time};
+use tokio::{runtime::Handle, time};
 use tollgate_limit::Ending;
 use tollgate_wire::client::{
     AdjustedLimit, Answer, Check, Fault, FaultKind, ReceiptedAnswer, Request, Response,
@@ -22,7 +22,7 @@ use crate::{
     clock,
     config::{ClientConfig, ConfigError},
     error::{CallError, CheckError},
-    link::{self, Dialler},
+    link::{Dialler, LinkThread},
     pending,
     receipt::{Decision, Receipt, Usage},
     shared::{Receiver, Shared},
@@ -44,25 +44,15 @@ pub struct Client {
     shared: Arc<Shared>,
     random: Arc<Mutex<StdRng>>,
     runtime: Handle,
-    _link: Arc<Link>,
-}
-
-/// Aborts the connection task when dropped.
-#[derive(Debug)]
-struct Link(AbortHandle);
-
-impl Drop for Link {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    _link: Arc<LinkThread>,
 }
 
 impl Client {
-    /// Starts a client on the current tokio runtime. Returns at once, before it is
+    /// Starts a client and its thread. Needs a tokio runtime. Returns at once, before it is
     /// [connected](Self::connected).
     ///
     /// # Errors
-    /// [`ConfigError`] if the configuration is invalid, or no runtime or socket is available.
+    /// [`ConfigError`] if the configuration is invalid, or no runtime, thread or socket is available.
     pub fn start(config: ClientConfig) -> Result<Self, ConfigError> {
         config.validate()?;
         let runtime = Handle::try_current().map_err(|_error| ConfigError::NoRuntime)?;
@@ -73,14 +63,13 @@ impl Client {
             None => StdRng::try_from_rng(&mut SysRng).map_err(std::io::Error::other)?,
         };
         let shared = Arc::new(Shared::new(config.deadline, config.max_in_flight));
-        let dialler = Dialler::new(quic, config.servers, name)?;
-        let link_random = random.fork();
-        let task = runtime.spawn(link::run(Arc::clone(&shared), dialler, link_random));
+        let bind = || Dialler::new(quic, config.servers, name);
+        let link = LinkThread::start(Arc::clone(&shared), random.fork(), bind)?;
         Ok(Self {
             shared,
             random: Arc::new(Mutex::new(random)),
             runtime,
-            _link: Arc::new(Link(task.abort_handle())),
+            _link: Arc::new(link),
         })
     }
 
@@ -232,6 +221,27 @@ impl Client {
     pub async fn release(&self, permit_id: &Receipt) -> Result<Vec<AdjustedLimit>, CallError> {
         let receiver = self.shared.send(&Request::Release(permit_id.as_str()))?;
         self.adjusted(receiver).await
+    }
+
+    /// Sends a request that waits while the node is alive, and sends it once more if its connection is lost.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn call_patiently(
+        &self,
+        request: &Request<'_, &Check<'_>>,
+        max_silence: Duration,
+    ) -> Result<Response, CheckError> {
+        let max_silence = max_silence.min(self.shared.deadline());
+        let call = || async {
+            let receiver = self.shared.send_with(request, Some(max_silence))?;
+            pending::response(&self.shared, receiver).await
+        };
+        match call().await {
+            Err(CheckError::Disconnected { .. } | CheckError::ConnectionLost { .. }) => {
+                self.shared.redialled(max_silence).await;
+                call().await
+            }
+            result => result,
+        }
     }
 
     /// Queues the release now, ahead of the caller's next request. The task keeps the connection

@@ -99,7 +99,7 @@ pub enum ConfigError {
     /// The client was started outside a tokio runtime.
     #[error("a client must be started inside a tokio runtime")]
     NoRuntime,
-    /// The operating system could not provide a UDP socket or a random seed.
+    /// The operating system could not provide a thread, a UDP socket or a random seed.
     #[error("cannot start: {0}")]
     System(#[from] std::io::Error),
 }

@@ -2,7 +2,8 @@
 //!
 //! A [`Client`] multiplexes checks over one connection to one node of a cluster, and connects to the next
 //! node if that connection is lost. Concurrent checks are batched into one write, but no check is delayed to
-//! fill a batch. Every check completes within its deadline, and every queue is bounded.
+//! fill a batch. Every check completes within its deadline, and every queue is bounded. The connection has its own
+//! thread, so a busy application cannot starve it.
 //!
 //! ```no_run
 //! # use tollgate_client::{Check, Client, ClientConfig, Trust};
@@ -45,6 +46,7 @@ mod config;
 mod credentials;
 mod error;
 mod link;
+mod liveness;
 mod pending;
 mod receipt;
 mod shared;

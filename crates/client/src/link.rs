@@ -4,11 +4,13 @@
 //! When a connection is lost, all its calls fail. Every failed dial is followed by a jittered wait.
 
 mod reader;
+mod thread;
 mod writer;
 
 use std::{
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -21,6 +23,7 @@ use rand::{Rng as _, rngs::StdRng};
 use tokio::{sync::Notify, task::JoinSet, time};
 use tollgate_wire::version::{CLIENT, Protocol};
 
+pub(crate) use self::thread::LinkThread;
 use crate::{
     backoff::Steps,
     clock,
@@ -131,7 +134,7 @@ impl Dialler {
 }
 
 /// Connects and reconnects until the future is dropped.
-pub(crate) async fn run(shared: Arc<Shared>, mut dialler: Dialler, mut random: StdRng) {
+async fn run(shared: Arc<Shared>, dialler: &mut Dialler, mut random: StdRng) {
     let ended = DownWhenDropped(shared);
     let shared = &ended.0;
     let mut steps = Steps::new(FIRST_WAIT, LONGEST_WAIT);
@@ -139,13 +142,15 @@ pub(crate) async fn run(shared: Arc<Shared>, mut dialler: Dialler, mut random: S
         match dialler.dial().await {
             Ok(connection) => {
                 let responded = Arc::<AtomicBool>::default();
-                let lost = serve(connection, (shared, &responded), &mut dialler, &mut random).await;
+                let lost = serve(connection, (shared, &responded), dialler, &mut random).await;
                 // Reset the backoff only if a node responded on this connection.
-                if responded.load(Ordering::Relaxed) {
+                let has_responded = responded.load(Ordering::Relaxed);
+                if has_responded {
                     steps.reset();
                 }
                 tracing::info!(cause = %lost.cause, "connection to a node lost");
-                shared.down(&lost.cause);
+                let has_candidate = lost.code != CLOSE_SILENT || dialler.servers.len() > 1;
+                shared.disconnect(&lost.cause, has_responded && has_candidate);
             }
             Err(cause) => {
                 tracing::debug!(%cause, "no connection to a node");
@@ -196,7 +201,7 @@ async fn serve(
                 replaced.notify_one();
                 let last = std::mem::replace(&mut connection, next);
                 while ending.try_join_next().is_some() {}
-                ending.spawn(end(last, exchange, shared.deadline()));
+                ending.spawn(end(last, exchange, Arc::clone(shared)));
             }
             Err(lost) => {
                 connection.close(lost.code, lost.cause.as_bytes());
@@ -227,9 +232,16 @@ async fn exchange(
 }
 
 /// Reads the outstanding responses of a replaced connection, then closes it.
-async fn end(connection: Connection, exchange: impl Future<Output = Lost>, deadline: Duration) {
-    // Calls that get no response time out by themselves.
-    drop(time::timeout(deadline, exchange).await);
+async fn end(connection: Connection, exchange: impl Future<Output = Lost>, shared: Arc<Shared>) {
+    let replaced = clock::now();
+    let mut exchange = pin!(exchange);
+    // Ordinary calls that get no response time out by themselves.
+    while time::timeout(shared.deadline(), &mut exchange)
+        .await
+        .is_err()
+        && shared.has_patient_call_from(replaced)
+    {}
+    shared.lose_patient_calls_from(replaced);
     connection.close(CLOSE_DONE, b"replaced");
 }
 
@@ -237,7 +249,7 @@ async fn end(connection: Connection, exchange: impl Future<Output = Lost>, deadl
 async fn expire(shared: &Shared) -> Lost {
     loop {
         match shared.expire(clock::now()) {
-            Expiry::At(due) => time::sleep_until(due).await,
+            Expiry::At(due) => drop(time::timeout_at(due, shared.called()).await),
             Expiry::Idle => shared.called().await,
             Expiry::Silent => {
                 return Lost {

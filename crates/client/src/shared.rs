@@ -17,12 +17,15 @@ use tollgate_wire::{
     version::CLIENT,
 };
 
+use self::patient::{PATIENT_ID, PatientCalls};
 use crate::{
     calls::{Call, Calls, Taken},
     clock,
     error::CheckError,
+    liveness::Health,
 };
 
+mod patient;
 #[cfg(test)]
 mod tests;
 
@@ -41,7 +44,7 @@ pub(crate) struct Shared {
     state: Mutex<State>,
     /// Wakes the writer.
     unsent: Notify,
-    /// Wakes the idle timer.
+    /// Wakes the timer.
     due: Notify,
     connection_changed: Notify,
 }
@@ -54,8 +57,23 @@ struct State {
     version: u8,
     unsent: Vec<u8>,
     calls: Calls<Reply>,
+    patient: PatientCalls,
+    /// Set from the loss of a working connection until the next dial ends.
+    redial: Option<Redial>,
     timer: Timer,
     silence: Silence,
+}
+
+/// A dial that patient calls wait for, because one lost connection does not show that the nodes are down.
+#[derive(Debug)]
+#[cfg_attr(
+    not(feature = "tower"),
+    expect(dead_code, reason = "only the layer waits")
+)]
+struct Redial {
+    since: Instant,
+    /// The calls that were lost or have begun to wait.
+    waiting: usize,
 }
 
 /// The state of the timer that all calls share.
@@ -97,6 +115,8 @@ impl Shared {
             version: CLIENT.oldest(),
             unsent: Vec::new(),
             calls: Calls::new(max_in_flight),
+            patient: PatientCalls::new(max_in_flight),
+            redial: None,
             timer: Timer::Set,
             silence: Silence::none(),
         };
@@ -116,6 +136,16 @@ impl Shared {
 
     /// Queues a request, if there is room and a connection that supports it.
     pub(crate) fn send(&self, request: &Request<'_, &Check<'_>>) -> Result<Receiver, CheckError> {
+        self.send_with(request, None)
+    }
+
+    /// As [`Self::send`]. With `max_silence`, the call is patient: it times out only if the node responds to nothing
+    /// for that long.
+    pub(crate) fn send_with(
+        &self,
+        request: &Request<'_, &Check<'_>>,
+        max_silence: Option<Duration>,
+    ) -> Result<Receiver, CheckError> {
         let (reply, receiver) = oneshot::channel();
         let max = self.max_in_flight;
         let mut guard = self.state.lock();
@@ -133,8 +163,16 @@ impl Shared {
             }));
         }
         let room = state.unsent.len() < MAX_UNSENT;
-        let id = state.calls.next_id().filter(|_| room);
-        let id = id.ok_or(CheckError::TooManyInFlight { max })?;
+        let id = match max_silence {
+            None => state.calls.next_id(),
+            Some(deadline) if state.patient.is_silent() => {
+                return Err(CheckError::DeadlineExceeded { deadline });
+            }
+            Some(_) => state.patient.next_id(),
+        };
+        let id = id
+            .filter(|_| room)
+            .ok_or(CheckError::TooManyInFlight { max })?;
         let first = state.unsent.is_empty();
         frame::put_versioned(&mut state.unsent, request.version(), id, |body| {
             put_request(body, request)
@@ -142,14 +180,18 @@ impl Shared {
         .map_err(CheckError::Unsendable)?;
         // Read under the lock, so that deadlines are in the order of ids.
         let sent = clock::now();
-        let due = sent.checked_add(self.deadline).unwrap_or(sent);
-        state.calls.push(Call { sent, due, reply });
-        let idle = mem::replace(&mut state.timer, Timer::Set) == Timer::Idle;
+        let wakes_timer = if let Some(timeout) = max_silence {
+            state.patient.push(sent, timeout, reply)
+        } else {
+            let due = sent.checked_add(self.deadline).unwrap_or(sent);
+            state.calls.push(Call { sent, due, reply });
+            mem::replace(&mut state.timer, Timer::Set) == Timer::Idle
+        };
         drop(guard);
         if first {
             self.unsent.notify_one();
         }
-        if idle {
+        if wakes_timer {
             self.due.notify_one();
         }
         Ok(receiver)
@@ -175,7 +217,8 @@ impl Shared {
     ) -> Result<(), UnknownId> {
         let mut state = self.state.lock();
         state.silence = Silence::none();
-        let taken = state.calls.take(id);
+        let patient = state.patient.handle_response(id);
+        let taken = patient.unwrap_or_else(|| state.calls.take(id));
         drop(state);
         let result = reply.map_err(CheckError::Fault);
         let unread = match taken {
@@ -210,16 +253,46 @@ impl Shared {
         if state.silence.count >= MAX_SILENCES {
             return Expiry::Silent;
         }
-        match state.calls.next_due() {
-            Some(due) => Expiry::At(due),
-            None => {
-                state.timer = Timer::Idle;
-                Expiry::Idle
+        match state.patient.handle_tick(now) {
+            None | Some(Health::Alive) => {}
+            Some(Health::Suspect) => self.probe(&mut state.unsent),
+            Some(Health::Down(silence)) if silence >= deadline * MAX_SILENCES => {
+                return Expiry::Silent;
             }
+            Some(Health::Down(silence)) => state.patient.time_out(silence),
+        }
+        let due = state.calls.next_due();
+        if due.is_none() {
+            state.timer = Timer::Idle;
+        }
+        let next = due.into_iter().chain(state.patient.next_tick()).min();
+        next.map_or(Expiry::Idle, Expiry::At)
+    }
+
+    /// Queues a request that a node of any release rejects at once, without asking a peer.
+    fn probe(&self, unsent: &mut Vec<u8>) {
+        let check = Check::policy("").peek();
+        let request = Request::Check(&check);
+        let put = |body: &mut Vec<u8>| put_request(body, &request);
+        if unsent.len() < MAX_UNSENT
+            && frame::put_versioned(unsent, request.version(), PATIENT_ID, put).is_ok()
+        {
+            self.unsent.notify_one();
         }
     }
 
-    /// Waits until there is a call in flight again.
+    /// Whether a patient call that was sent until `time` still waits.
+    pub(crate) fn has_patient_call_from(&self, time: Instant) -> bool {
+        self.state.lock().patient.has_call_from(time)
+    }
+
+    /// Fails the patient calls of a connection that was replaced at `time`.
+    pub(crate) fn lose_patient_calls_from(&self, time: Instant) {
+        let cause = "the connection was replaced".into();
+        self.state.lock().patient.lose_calls_from(time, &cause);
+    }
+
+    /// Waits until a new call needs the timer.
     pub(crate) async fn called(&self) {
         self.due.notified().await;
     }
@@ -228,6 +301,8 @@ impl Shared {
     pub(crate) fn up(&self, version: u8) {
         let mut state = self.state.lock();
         state.down = None;
+        state.redial = None;
+        state.patient.handle_response(PATIENT_ID);
         state.version = version;
         state.silence = Silence::none();
         drop(state);
@@ -236,7 +311,16 @@ impl Shared {
 
     /// Marks the client as disconnected, and fails all calls in flight.
     pub(crate) fn down(&self, cause: &Arc<str>) {
+        self.disconnect(cause, false);
+    }
+
+    /// As [`Self::down`]. If `expects_node`, patient calls may wait for the next dial.
+    pub(crate) fn disconnect(&self, cause: &Arc<str>, expects_node: bool) {
         let mut state = self.state.lock();
+        let since = clock::now();
+        let waiting = state.patient.len();
+        state.redial = expects_node.then_some(Redial { since, waiting });
+        state.patient.lose_calls_from(since, cause);
         state.down = Some(Arc::clone(cause));
         state.unsent.clear();
         while let Some(call) = state.calls.pop() {
@@ -250,6 +334,23 @@ impl Shared {
     /// Why there is no connection; `None` while there is one.
     pub(crate) fn cause(&self) -> Option<Arc<str>> {
         self.state.lock().down.clone()
+    }
+
+    /// Waits for the dial that follows a lost connection, for as long as a silent node would be given.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn redialled(&self, timeout: Duration) {
+        let mut is_new = true;
+        loop {
+            let connection_changed = self.connection_changed.notified();
+            let end = self.state.lock().redial.as_mut().map(|redial| {
+                redial.waiting += usize::from(mem::take(&mut is_new));
+                redial.since + crate::liveness::patience(timeout, redial.waiting)
+            });
+            let Some(end) = end.filter(|end| *end > clock::now()) else {
+                return;
+            };
+            drop(tokio::time::timeout_at(end, connection_changed).await);
+        }
     }
 
     /// Waits until there is a connection.

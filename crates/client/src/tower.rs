@@ -3,9 +3,9 @@
 //! [`TollgateLayer`] wraps any service of `http` requests, and builds a check from each request's head with a
 //! [`Question`]. An admitted request reaches the service, and its response gets rate limit headers. A refused
 //! request does not: the layer responds with 429, or with 503 if the limit refused because no node could
-//! decide.
+//! decide. It also responds with 503 if too many checks are waiting.
 //!
-//! The layer fails open: a request passes if the node does not respond within [`LayerConfig::deadline`], or
+//! The layer fails open: a request passes if the node responds to nothing for [`LayerConfig::deadline`], or
 //! if the check is misconfigured. A sender cannot use this to bypass a limit. Oversized values are shortened,
 //! and a request gets 400 if the node rejects one of its attributes, such as a non-numeric cost or a missing
 //! required attribute. The layer does not apply a leaky bucket's delay.
@@ -37,6 +37,7 @@
 
 mod clock;
 mod config;
+mod counted_warning;
 mod gate;
 mod header_families;
 mod question;

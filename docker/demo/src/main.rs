@@ -1,5 +1,5 @@
 //! A minimal service that wraps its router in the client's `tower` layer. It fails open if the
-//! node does not respond in time.
+//! node is down.
 //!
 //! `docker/compose.sidecar.yml` runs three replicas that share one limit.
 

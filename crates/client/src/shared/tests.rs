@@ -9,7 +9,9 @@ use tollgate_wire::{
     frame,
 };
 
-use super::{Expiry, MAX_SILENCES, MAX_UNSENT, Receiver, Shared, UnknownId};
+use super::{
+    Expiry, MAX_SILENCES, MAX_UNSENT, PATIENT_ID, Receiver, Shared, UnknownId, patient::MAX_WAIT,
+};
 use crate::{clock, error::CheckError, pending};
 
 const DEADLINE: Duration = Duration::from_millis(100);
@@ -202,4 +204,65 @@ async fn permits_that_no_caller_receives_are_released() {
         .await
         .unwrap();
     assert_eq!(sent, expected);
+}
+
+const MAX_SILENCE: Duration = Duration::from_millis(50);
+
+fn ask_patiently(shared: &Shared) -> Result<Receiver, CheckError> {
+    shared.send_with(&Request::Check(&Check::policy("p")), Some(MAX_SILENCE))
+}
+
+/// Runs the timer until the call ends or the connection must close, and returns how long that took.
+async fn wait_for(shared: &Shared, call: &Receiver, mut node: impl FnMut()) -> Duration {
+    let start = clock::now();
+    while let Expiry::At(tick) = shared.expire(clock::now())
+        && call.is_empty()
+    {
+        node();
+        time::sleep_until(tick).await;
+    }
+    clock::now() - start
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_patient_call_waits_while_probes_are_answered_and_ends_as_overload() {
+    let shared = up(8);
+    let call = ask_patiently(&shared).unwrap();
+    let answer_probes = || {
+        let sent = std::mem::take(&mut shared.state.lock().unsent);
+        if ids(&sent).contains(&PATIENT_ID) {
+            shared.complete(PATIENT_ID, Err(fault())).unwrap();
+        }
+    };
+    assert_eq!(wait_for(&shared, &call, answer_probes).await, MAX_WAIT);
+    assert_eq!(call.await, Ok(Err(CheckError::TooManyInFlight { max: 8 })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_node_gets_more_time_the_more_calls_wait() {
+    for (waiting, millis) in [(1, 50), (11, 100), (2000, 500)] {
+        let shared = up(2000);
+        let calls: Vec<_> = (0..waiting)
+            .map(|_| ask_patiently(&shared).unwrap())
+            .collect();
+        assert_eq!(
+            wait_for(&shared, &calls[0], || {}).await.as_millis(),
+            millis
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_of_this_process_is_not_silence_and_any_response_ends_an_outage() {
+    let shared = up(8);
+    let call = ask_patiently(&shared).unwrap();
+    time::advance(Duration::from_secs(2)).await;
+    assert!(wait_for(&shared, &call, || {}).await > MAX_SILENCE / 2);
+    let silent = CheckError::DeadlineExceeded {
+        deadline: MAX_SILENCE,
+    };
+    assert_eq!(ask_patiently(&shared).unwrap_err(), silent);
+    assert_eq!(call.await, Ok(Err(silent)));
+    shared.complete(PATIENT_ID, Err(fault())).unwrap();
+    assert!(ask_patiently(&shared).is_ok());
 }

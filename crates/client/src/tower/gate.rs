@@ -1,17 +1,18 @@
-//! Checks one request within the deadline, and decides whether it reaches the service.
+//! Checks one request, and decides whether it reaches the service.
 
 use bytes::Bytes;
 use http::{Response, request::Parts};
-use tokio::time;
+use tollgate_wire::client::{self as wire, Request};
 
 use super::{
     config::LayerConfig,
+    counted_warning::CountedWarning,
     rate_headers::RateHeaders,
     refusal,
     statistics::{Counters, Statistics},
 };
 use crate::{
-    Answer, CallError, Check, CheckError, Client, Fault, Nanos, client::unexpected_response,
+    Answer, Check, CheckError, Client, Fault, FaultKind, Nanos, client::unexpected_response,
 };
 
 /// The state that all services of a layer share.
@@ -20,6 +21,8 @@ pub(super) struct Gate {
     client: Client,
     config: LayerConfig,
     counters: Counters,
+    unchecked: CountedWarning,
+    overloaded: CountedWarning,
 }
 
 pub(super) enum Admission {
@@ -35,6 +38,8 @@ impl Gate {
             client,
             config,
             counters: Counters::default(),
+            unchecked: CountedWarning::new("requests were admitted unchecked"),
+            overloaded: CountedWarning::new("requests were refused as overloaded"),
         }
     }
 
@@ -44,9 +49,7 @@ impl Gate {
 
     pub(super) async fn ask(&self, request: &Parts) -> Admission {
         let check = self.config.question.check(request);
-        let asked = time::timeout(self.config.deadline, self.check(&check)).await;
-        let deadline = self.config.deadline;
-        match asked.unwrap_or(Err(CheckError::DeadlineExceeded { deadline })) {
+        match self.check(&check).await {
             Ok((mut answer, refill_times)) => {
                 // Shadow limits are visible to operators only.
                 let times = answer.limits.iter().zip(refill_times);
@@ -61,20 +64,25 @@ impl Gate {
                 self.counters.faults.count();
                 Admission::Refuse(refusal::faulty(&fault))
             }
-            Err(error) => {
-                self.unanswered(&error);
-                Admission::Pass(RateHeaders::default())
-            }
+            Err(error) => self.unanswered(error),
         }
     }
 
     /// The answer and the refill times of its limits, which a node of protocol version 1 does not send.
     async fn check(&self, check: &Check<'_>) -> Result<(Answer, Vec<Nanos>), CheckError> {
-        match self.client.check_with_receipt(check).await {
-            Ok(decision) => Ok((decision.answer, decision.refill_times)),
-            Err(CallError::Unsupported) => Ok((self.client.check(check).await?, Vec::new())),
-            Err(CallError::Rejected(_)) => Err(unexpected_response()),
-            Err(CallError::Failed(error)) => Err(error),
+        let deadline = self.config.deadline;
+        let request = Request::CheckWithReceipt(check);
+        let mut result = self.client.call_patiently(&request, deadline).await;
+        if matches!(&result, Err(CheckError::Fault(fault)) if fault.kind == FaultKind::UnsupportedVersion)
+        {
+            let request = Request::Check(check);
+            result = self.client.call_patiently(&request, deadline).await;
+        }
+        match result {
+            Ok(wire::Response::Receipted(response)) => Ok((response.answer, response.refill_times)),
+            Ok(wire::Response::Answer(answer)) => Ok((answer, Vec::new())),
+            Ok(_) => Err(unexpected_response()),
+            Err(error) => Err(error),
         }
     }
 
@@ -95,15 +103,25 @@ impl Gate {
         Admission::Refuse(response)
     }
 
-    fn unanswered(&self, error: &CheckError) {
-        tracing::debug!(%error, "a request passed without an answer");
+    fn unanswered(&self, error: CheckError) -> Admission {
         match error {
+            CheckError::TooManyInFlight { .. }
+            | CheckError::Fault(Fault {
+                kind: FaultKind::Unavailable,
+                ..
+            }) => {
+                self.counters.refused.count();
+                self.overloaded.count(error);
+                return Admission::Refuse(refusal::overloaded());
+            }
             CheckError::Disconnected { .. }
             | CheckError::ConnectionLost { .. }
-            | CheckError::DeadlineExceeded { .. }
-            | CheckError::TooManyInFlight { .. } => self.counters.passed_unanswered.count(),
+            | CheckError::DeadlineExceeded { .. } => self.counters.passed_unanswered.count(),
             CheckError::Unsendable(_) | CheckError::Fault(_) => self.counters.faults.count(),
         }
+        tracing::debug!(%error, "a request passed without an answer");
+        self.unchecked.count(error);
+        Admission::Pass(RateHeaders::default())
     }
 }
 

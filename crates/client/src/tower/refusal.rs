@@ -88,6 +88,16 @@ pub(super) fn faulty(fault: &Fault) -> Response<Bytes> {
     response
 }
 
+/// The response to a request that could not be checked although the node is alive.
+pub(super) fn overloaded() -> Response<Bytes> {
+    let mut response = Response::new(problem::write_overloaded());
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, PROBLEM_JSON);
+    headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+    response
+}
+
 /// The response to a refused request, without the rate limit headers.
 pub(super) fn respond(answer: &Answer) -> Response<Bytes> {
     let headline = headline(answer).and_then(|limit| Some((limit, Refusal::of(limit)?)));

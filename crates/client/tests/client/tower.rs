@@ -2,6 +2,7 @@
 
 mod headers;
 mod inner;
+mod overload;
 
 use std::{
     sync::atomic::AtomicUsize,

@@ -9,6 +9,10 @@ use serde::Serialize;
 use super::Refusal;
 use crate::{Answer, Fault, LimitAnswer};
 
+const UNDECIDED_TYPE: &str =
+    "https://iana.org/assignments/http-problem-types#temporary-reduced-capacity";
+const UNDECIDED_TITLE: &str = "Request cannot be decided at the moment";
+
 #[derive(Serialize)]
 struct Problem<'a> {
     #[serde(rename = "type")]
@@ -46,10 +50,7 @@ pub(super) fn write(
 ) -> Bytes {
     let refusing = answer.limits.iter().filter(|it| !it.verdict.is_allowed());
     let (kind, title) = if status == StatusCode::SERVICE_UNAVAILABLE {
-        (
-            "https://iana.org/assignments/http-problem-types#temporary-reduced-capacity",
-            "Request cannot be decided at the moment",
-        )
+        (UNDECIDED_TYPE, UNDECIDED_TITLE)
     } else {
         (
             "https://iana.org/assignments/http-problem-types#quota-exceeded",
@@ -68,6 +69,21 @@ pub(super) fn write(
         limits: answer.limits.iter().map(Member::from).collect(),
     };
     // Serialising these types cannot fail.
+    serde_json::to_vec(&problem).unwrap_or_default().into()
+}
+
+pub(super) fn write_overloaded() -> Bytes {
+    let problem = Problem {
+        kind: UNDECIDED_TYPE,
+        title: UNDECIDED_TITLE,
+        status: StatusCode::SERVICE_UNAVAILABLE.as_u16(),
+        detail: "The service is overloaded, retry in 1 second".to_owned(),
+        violated_policies: Vec::new(),
+        allowed: false,
+        reason: Some("overloaded"),
+        retry_after_ms: Some(1000),
+        limits: Vec::new(),
+    };
     serde_json::to_vec(&problem).unwrap_or_default().into()
 }
 

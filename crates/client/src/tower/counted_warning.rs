@@ -1,0 +1,87 @@
+//! Logs a frequent event once a second, with its exact count.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+
+use crate::CheckError;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct CountedWarning {
+    message: &'static str,
+    unlogged: Arc<Mutex<u64>>,
+}
+
+impl CountedWarning {
+    pub(super) fn new(message: &'static str) -> Self {
+        Self {
+            message,
+            unlogged: Arc::default(),
+        }
+    }
+
+    /// Counts one request. The line shows the first error of its interval.
+    pub(super) fn count(&self, error: CheckError) {
+        let mut unlogged = self.unlogged.lock();
+        *unlogged += 1;
+        if *unlogged > 1 {
+            return;
+        }
+        drop(unlogged);
+        let line = Line {
+            message: self.message,
+            unlogged: Arc::clone(&self.unlogged),
+            error,
+        };
+        tokio::spawn(async move {
+            tokio::time::sleep(INTERVAL).await;
+            drop(line);
+        });
+    }
+}
+
+/// Logged when dropped, so that the last count appears even if the runtime shuts down.
+struct Line {
+    message: &'static str,
+    unlogged: Arc<Mutex<u64>>,
+    error: CheckError,
+}
+
+impl Drop for Line {
+    fn drop(&mut self) {
+        let count = std::mem::take(&mut *self.unlogged.lock());
+        tracing::warn!(count, error = %self.error, "{}", self.message);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::runtime::Builder;
+
+    use super::{CheckError, CountedWarning, INTERVAL};
+
+    #[test]
+    fn the_counts_are_exact_even_if_the_runtime_shuts_down() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
+        let _default = tracing::subscriber::set_default(subscriber.finish());
+        let warning = CountedWarning::new("refused");
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build();
+        runtime.unwrap().block_on(async {
+            for count in [420, 80] {
+                tokio::time::sleep(INTERVAL * 2).await;
+                (0..count).for_each(|_| warning.count(CheckError::TooManyInFlight { max: 1 }));
+            }
+        });
+        let log = std::fs::read_to_string(file).unwrap();
+        let counts = log
+            .split(' ')
+            .filter_map(|word| word.strip_prefix("count="));
+        assert_eq!(Vec::from_iter(counts), ["420", "80"]);
+    }
+}
