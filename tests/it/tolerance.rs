@@ -105,19 +105,21 @@ fn a_tier_without_credit_causes_a_warning_whose_advice_ends_it() {
 
 mod upgrade {
     use super::{Dev, EXACT, WITHIN, assert_refunds, fs, options, until};
-    use crate::harness::{previous_release, tollgate};
+    use crate::{
+        harness::{previous_release, tollgate},
+        listeners::config_with,
+    };
 
     #[test]
     #[ignore = "long tier"]
     fn older_owners_count_credit_within_the_bound() {
         let mut dev = Dev::start_program(previous_release().as_ref(), &options(EXACT));
-        // The older nodes reject this file and keep their policies.
-        fs::write(
-            dev.folder.join("policies.toml"),
-            format!("{EXACT}tolerance = 0.05\n"),
-        )
-        .unwrap();
+        // Only the upgraded node has a tolerance.
+        let policies = dev.folder.join("tolerant.toml");
+        fs::write(&policies, format!("{EXACT}tolerance = 0.05\n")).unwrap();
         dev.stop(0);
+        let config = config_with(&dev, &format!("policies = {policies:?}"));
+        fs::write(&dev.nodes[0].config, config).unwrap();
         dev.program = tollgate().get_program().into();
         dev.restart(0);
         until("n1 is ready", WITHIN, || {

@@ -223,3 +223,44 @@ fn a_spool_of_format_1_is_delivered_without_its_partial_line() {
     let expected: Vec<Value> = text.lines().map(|it| it.parse().unwrap()).collect();
     assert_eq!(receiver.until_accepted(expected.len()), expected);
 }
+
+mod upgrade {
+    use super::{FILE, OK, QUOTA, Receiver, charge, restart, written};
+    use crate::harness::{previous_is_at_least, previous_release, text, tollgate};
+
+    #[test]
+    #[ignore = "long tier"]
+    fn each_release_continues_the_file_and_spool_of_the_other() {
+        if !previous_is_at_least("0.4.0") {
+            return;
+        }
+        let programs = [previous_release(), tollgate().get_program().to_owned()];
+        let mut receiver = Receiver::new();
+        let mut dev = crate::events::start(1, QUOTA, &format!("{FILE}{}", receiver.settings()));
+        for (round, next) in programs.iter().enumerate() {
+            receiver.respond(Some("500 Internal Server Error"));
+            charge(&mut dev.node(0), [round], 8);
+            dev.stop(0);
+            receiver.respond(Some(OK));
+            dev.program = next.into();
+            restart(&mut dev, 0);
+            let events = ["threshold", "usage"]
+                .map(|kind| written(&dev, kind))
+                .concat();
+            assert_eq!(events.len(), 2 * (round + 1));
+            super::until("the spool is delivered", super::WITHIN, || {
+                let accepted = receiver.until_accepted(1);
+                events
+                    .iter()
+                    .all(|event| accepted.contains(event))
+                    .then_some(())
+            });
+        }
+        for program in programs {
+            let mut usage = std::process::Command::new(program);
+            usage.arg("usage").arg(dev.folder.join("events/n1.jsonl"));
+            let report = text(&usage.output().unwrap().stdout);
+            assert_eq!(report.matches(" 8 ").count(), 2, "{report}");
+        }
+    }
+}

@@ -223,6 +223,7 @@ fn until_only_older_members_are_missing(cluster: &Dev, upgraded: usize) {
         (traffic.body["missing"] == older).then_some(())
     });
     let older: Vec<_> = (upgraded + 2..=NODES.len())
+        .filter(|_| !previous_is_at_least("0.4.0"))
         .map(|it| format!("n{it}"))
         .collect();
     until("a warning names the older members", AGREE, || {
