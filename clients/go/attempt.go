@@ -9,12 +9,17 @@ import (
 )
 
 // An attempt is the context of one request to one node. Package http passes its values on to the dial.
+// One that succeeds promptly is reused, because a context and a timer are much of the CPU time that the client adds.
 type attempt struct {
 	context.Context
 	cancel context.CancelFunc
 	trace  httptrace.ClientTrace
 	conn   net.Conn
 	sent   atomic.Bool // the request has a connection, so the node may have counted it
+
+	timer  *time.Timer // starts watch
+	call   *call
+	target *node
 }
 
 type attemptKey struct{}
@@ -27,15 +32,20 @@ func newAttempt(ctx context.Context) *attempt {
 		a.conn = info.Conn
 		a.sent.Store(true)
 	}
+	ctx = context.WithValue(ctx, attemptKey{}, a)
 	a.Context, a.cancel = context.WithCancel(httptrace.WithClientTrace(ctx, &a.trace))
 	return a
 }
 
-func (a *attempt) Value(key any) any {
-	if key == (attemptKey{}) {
-		return a
+// start arms the watch over a call to target, which is one of all.
+func (a *attempt) start(call *call, target *node, all []*node) {
+	a.call, a.target = call, target
+	a.sent.Store(false)
+	if a.timer == nil {
+		a.timer = time.AfterFunc(silentTicks*target.tick, func() { a.watch(a.call, a.target, all) })
+	} else {
+		a.timer.Reset(silentTicks * target.tick)
 	}
-	return a.Context.Value(key)
 }
 
 // watch lets a slow attempt wait for as long as its node is alive. It runs from silentTicks after the attempt's start.

@@ -52,8 +52,8 @@ func (n *node) pollInterval() time.Duration {
 // dial outlasts a local shortage while the pool has a connection, which package http passes on as soon as it is free.
 func (n *node) dial(ctx context.Context, _, _ string) (net.Conn, error) {
 	a := ctx.Value(attemptKey{}).(*attempt)
-	// The dial may outlive its attempt, to serve another, but not for long.
-	ctx, cancel := context.WithCancel(ctx)
+	// The dial may outlive its attempt, to serve another, but a failed one only by the timeout.
+	ctx, cancel := context.WithTimeout(ctx, ticksPerTimeout*n.tick+maxOvertime)
 	defer cancel()
 	defer context.AfterFunc(a, func() { time.AfterFunc(ticksPerTimeout*n.tick, cancel) })()
 	raw, err := n.connect(ctx)

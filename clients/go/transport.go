@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -31,6 +32,7 @@ type transport struct {
 	header    http.Header
 	log       *clientLog
 	active    chan struct{}
+	attempts  sync.Pool
 	queued    atomic.Int64
 	unchecked atomic.Int64 // checks that were admitted without a decision, and that no node knows of yet
 	closed    atomic.Bool
@@ -257,15 +259,27 @@ func (t *transport) send(caller context.Context, call *call, body []byte) (*resp
 
 // try makes one attempt, which also reports the unchecked requests.
 func (t *transport) try(ctx context.Context, call *call, node *node, body []byte) (_ *response, isSent bool, _ error) {
-	a := newAttempt(ctx)
-	defer a.cancel()
-	defer time.AfterFunc(silentTicks*node.tick, func() { a.watch(call, node, t.nodes) }).Stop()
+	a, isReused := t.attempts.Get().(*attempt)
+	if !isReused {
+		a = newAttempt(context.Background())
+	}
+	detach := func() bool { return true }
+	if ctx.Done() != nil {
+		detach = context.AfterFunc(ctx, a.cancel)
+	}
+	a.start(call, node, t.nodes)
 	unchecked := t.takeUnchecked()
 	response, err := node.post(a, call, body, unchecked)
 	if err != nil {
 		t.unchecked.Add(unchecked)
 	}
-	return response, a.sent.Load(), err
+	isSent = a.sent.Load()
+	if wasPrompt := a.timer.Stop(); detach() && wasPrompt && err == nil {
+		t.attempts.Put(a)
+	} else {
+		a.cancel()
+	}
+	return response, isSent, err
 }
 
 func (t *transport) takeUnchecked() int64 {
