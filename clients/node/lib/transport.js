@@ -13,6 +13,7 @@ const { Tally } = require('./tally');
 const MAX_BODY_BYTES = 1 << 20;
 // Each active call needs a connection.
 const MAX_ACTIVE_CALLS = 256;
+// Adjustments are exempt, because a flood must not keep an admitted request from releasing its permit.
 const MAX_QUEUED_CALLS = 10_000;
 // How long a call may outlast its timeout while its node is alive.
 const MAX_OVERTIME_MS = 30_000;
@@ -65,7 +66,7 @@ class Transport {
       // A call that waits for its turn takes no slot, so that it cannot hold up other calls.
       if (waitMs > 0) this.#attempt(call);
       else if ((this.#active < MAX_ACTIVE_CALLS && !this.#firstQueued) || !this.pools.some(isUp)) this.#start(call);
-      else if (this.#queued < MAX_QUEUED_CALLS) this.#enqueue(call);
+      else if (this.#queued < MAX_QUEUED_CALLS || adjustment) this.#enqueue(call);
       else this.#refuse(call);
     });
   }
