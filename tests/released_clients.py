@@ -1,0 +1,156 @@
+#!/usr/bin/env python3
+"""Runs each release's own client tests against the packages of this checkout.
+
+    TOLLGATE_BINARY=target/debug/tollgate tests/released_clients.py COMMIT... [--only LANGUAGE]
+
+released_clients.toml lists and explains the tests that must fail. Exits with 1 if any other test fails, or if an entry
+does not match its number of failures. Requires the git history and the tools of .ci/install. It uses no registry.
+"""
+
+import argparse
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections import defaultdict
+from pathlib import Path
+from xml.etree import ElementTree
+
+CLIENTS = Path(__file__).resolve().parents[1] / "clients"
+SUITE_SECONDS = 1800
+# The package logs an outage's last count up to a second later, which would be in the log of another test.
+PYTEST_PLUGIN = """
+from tollgate_ratelimit._tally import flush_all as pytest_runtest_teardown
+"""
+# Node's JUnit reporter omits the failure of a test that has subtests.
+NODE_REPORTER = """
+module.exports = async function* (events) {
+  for await (const { type, data } of events) {
+    if (type !== 'test:pass' && type !== 'test:fail') continue;
+    const { error } = data.details;
+    const failure = error && error.failureType !== 'subtestsFailed' ? require('node:util').inspect(error) : null;
+    yield JSON.stringify([data.name, failure]) + '\\n';
+  }
+};
+"""
+
+
+def run(command, folder, statuses=(0,), **variables):
+    """Returns the command's output."""
+    environment = os.environ | variables
+    result = subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=SUITE_SECONDS, check=False
+    )
+    if result.returncode not in statuses:
+        sys.exit(f"{command} exited with {result.returncode}:\n{result.stdout}{result.stderr}")
+    return result.stdout
+
+
+def read_junit(path):
+    """Returns each test's name with the text of its failure, or None if it passed."""
+    results = []
+    for case in ElementTree.parse(path).iter("testcase"):
+        faults = [f"{fault.get('message')}\n{fault.text}" for fault in case if fault.tag in ("failure", "error")]
+        results.append((case.get("name"), "\n".join(faults) or None))
+    return results
+
+
+def run_python(folder):
+    shutil.rmtree(folder / "src")
+    shutil.copytree(CLIENTS / "python/src", folder / "src")
+    python = ["frameworks-python", "-m"]
+    run([*python, "pip", "install", "--no-index", "--no-build-isolation", "--target=site", CLIENTS / "python"], folder)
+    (folder / "site/flush_log.py").write_text(PYTEST_PLUGIN)
+    options = ["-p", "flush_log", "--tb=short", "--junit-xml=report.xml", f"--basetemp={folder.parents[1] / 'tmp'}"]
+    run([*python, "pytest", *options, "tests"], folder, (0, 1), PYTHONPATH=str(folder / "site"))
+    return read_junit(folder / "report.xml")
+
+
+def run_node(folder):
+    root = folder.parents[1]
+    # Inside a package, its name would resolve to the released code.
+    (folder / "package.json").unlink()
+    shutil.rmtree(folder / "lib")
+    (root / "package.json").write_text('{"private": true}')
+    archive = run(["npm", "pack", "--offline", "--pack-destination", root], CLIENTS / "node").strip()
+    run(["npm", "install", "--offline", "--no-audit", "--no-fund", f"./{archive}"], root)
+    options = ["--noEmit", "--strict", "--target", "es2022", "--lib", "es2022", "--module", "node16"]
+    run(["tsc", *options, folder / "test/types/usage.ts"], root)
+    (root / "reporter.js").write_text(NODE_REPORTER)
+    options = ["--test-concurrency=2", "--test-reporter=./reporter.js"]
+    report = run(["node", "--test", *options, *sorted(folder.glob("test/*.test.js"))], root, (0, 1))
+    return [json.loads(line) for line in report.split("\n") if line]
+
+
+def run_go(folder):
+    for source in folder.glob("*.go"):
+        if not source.name.endswith("_test.go"):
+            source.unlink()
+    for source in (CLIENTS / "go").glob("*.go"):
+        if not source.name.endswith("_test.go"):
+            shutil.copy(source, folder)
+    command = ["go", "test", "-json", "-vet=off", "-count=1", "-parallel=8", "."]
+    outputs = defaultdict(str)
+    states = {}
+    for event in map(json.loads, run(command, folder, (0, 1), GOPROXY="off", GOTOOLCHAIN="local").splitlines()):
+        name = event.get("Test", "")
+        outputs[name] += event.get("Output", "")
+        if event["Action"] in ("run", "pass", "skip", "fail"):
+            states[name] = event["Action"]
+    # A crash leaves tests running. A test fails with its subtests, and the package, whose name is empty, with its tests.
+    failed = {name for name, state in states.items() if state in ("run", "fail")}
+    parents = {name.rpartition("/")[0] for name in failed if name}
+    return [(name, outputs[name] if name in failed - parents else None) for name in states]
+
+
+def compare(results, differences):
+    """Returns a description of each unlisted failure and each stale entry."""
+    problems = [] if results else ["no test ran"]
+    unlisted = [(name, failure) for name, failure in results if failure is not None]
+    for entry in differences:
+        matches = [
+            (name, text) for name, text in unlisted if re.search(entry["test"], name) and entry["failure"] in text
+        ]
+        if len(matches) != entry["count"]:
+            problems.append(f"stale entry: {entry['test']} matches {len(matches)} failures, not {entry['count']}")
+        if not entry.get("why"):
+            problems.append(f"entry without an explanation: {entry['test']}")
+        unlisted = [result for result in unlisted if result not in matches]
+    return problems + [f"unlisted failure: {name}\n{failure}" for name, failure in unlisted]
+
+
+def main():
+    suites = {"python": run_python, "node": run_node, "go": run_go}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("commits", nargs="+")
+    parser.add_argument("--only", choices=suites)
+    arguments = parser.parse_args()
+    if not os.path.isfile(binary := os.environ.get("TOLLGATE_BINARY", "")):
+        parser.error("TOLLGATE_BINARY must name the tollgate binary")
+    os.environ.update(TOLLGATE_BINARY=os.path.abspath(binary), NODE_PATH="/usr/share/nodejs")
+    differences = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
+    has_problems = False
+    for commit in arguments.commits:
+        with tempfile.TemporaryDirectory() as root:
+            run(["git", "archive", f"--output={root}/release.tar", commit], CLIENTS.parent)
+            run(["tar", "-xf", "release.tar"], root)
+            for language in [arguments.only] if arguments.only else suites:
+                folder = Path(root, "clients", language)
+                if not folder.exists():
+                    continue
+                results = suites[language](folder)
+                expected = [entry for entry in differences.get(language, ()) if commit in entry["releases"]]
+                problems = compare(results, expected)
+                passed = sum(failure is None for _, failure in results)
+                summary = f"{commit} {language}: {passed} of {len(results)} tests pass, {len(problems)} problems"
+                print(*problems, summary, sep="\n", flush=True)
+                has_problems |= bool(problems)
+    return int(has_problems)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
