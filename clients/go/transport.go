@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"net/http/httptrace"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -259,8 +260,12 @@ func (t *transport) send(caller context.Context, call *call, body []byte) (*resp
 
 // try makes one attempt, which also reports the unchecked requests.
 func (t *transport) try(ctx context.Context, call *call, node *node, body []byte) (_ *response, isSent bool, _ error) {
-	a, isReused := t.attempts.Get().(*attempt)
-	if !isReused {
+	// A caller's trace hooks are in its context, so such an attempt is not shared.
+	isTraced := httptrace.ContextClientTrace(ctx) != nil
+	var a *attempt
+	if isTraced {
+		a = newAttempt(ctx)
+	} else if a, _ = t.attempts.Get().(*attempt); a == nil {
 		a = newAttempt(context.Background())
 	}
 	detach := func() bool { return true }
@@ -274,7 +279,7 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 		t.unchecked.Add(unchecked)
 	}
 	isSent = a.sent.Load()
-	if wasPrompt := a.timer.Stop(); detach() && wasPrompt && err == nil {
+	if wasPrompt := a.timer.Stop(); detach() && wasPrompt && err == nil && !isTraced {
 		t.attempts.Put(a)
 	} else {
 		a.cancel()

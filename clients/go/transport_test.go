@@ -7,6 +7,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"net/http/httptrace"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -226,4 +227,14 @@ func TestTheConnectionOfARejectedLargeCallIsNotReused(t *testing.T) {
 	}))
 	large := tollgate.Request{Policy: strings.Repeat("a", 5000)}
 	equal(t, "outcomes", []string{client.outcome(large), client.outcome(hourly(1))}, []string{"error", "allowed"})
+}
+
+func TestTraceHooksSeeOnlyTheirOwnCall(t *testing.T) {
+	client := connect(t, serve(t, respondWith(`{"allowed": true, "limits": []}`)))
+	var calls atomic.Int64
+	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GetConn: func(string) { calls.Add(1) }})
+	for _, caller := range []context.Context{ctx, traced, ctx} {
+		must(client.Check(caller, hourly(1)))
+	}
+	equal(t, "traced calls", calls.Load(), 1)
 }
