@@ -324,7 +324,7 @@ fn a_burst_of_more_connections_than_descriptors_is_queued_and_served() {
     });
     // Health checkers keep their connections, even beyond the share of the pools.
     let mut checkers = Vec::new();
-    for _ in pool.len()..100 {
+    while pool.len() + checkers.len() < 100 {
         let mut checker = cluster.node(0);
         assert!(
             !checker
