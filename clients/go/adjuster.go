@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"slices"
 	"sync"
 	"time"
 )
@@ -12,6 +13,7 @@ import (
 const (
 	firstBackoff   = 20 * time.Millisecond
 	maxRepeats     = 4 // at each node
+	maxReturnWait  = 2 * time.Second
 	maxUnconfirmed = 10_000
 )
 
@@ -52,6 +54,14 @@ func (a *adjuster) adjust(ctx context.Context, name string, body adjustment) err
 
 // deliver gives each node its own timeout, so that a hung one leaves time for the next.
 func (a *adjuster) deliver(ctx context.Context, call call) (*response, error) {
+	// A node that has just returned stays marked down until its next probe.
+	end := time.Now().Add(min(a.transport.timeout, maxReturnWait))
+	isUp := func(n *node) bool { return !n.health.down.Load() }
+	for !slices.ContainsFunc(a.transport.nodes, isUp) && time.Now().Before(end) {
+		if err := sleep(ctx, firstBackoff); err != nil {
+			return nil, err
+		}
+	}
 	for _, call.only = range a.transport.nodes {
 		deadline := time.Now().Add(a.transport.timeout)
 		for repeats := 0; ; repeats++ {

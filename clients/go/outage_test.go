@@ -134,3 +134,18 @@ func TestAPermitIsReleasedDespiteABriefFault(t *testing.T) {
 	}
 	equal(t, "warnings", client.logged("WARN"), 0)
 }
+
+func TestAnAdjustmentWaitsForANodeThatIsStillMarkedDown(t *testing.T) {
+	t.Parallel()
+	var isBack atomic.Bool
+	client := connect(t, serve(t, func(w http.ResponseWriter, r *http.Request) {
+		if !isBack.Load() {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+		respondWith(`{"limits": []}`)(w, r)
+	}))
+	request, reservation := connect(t, shared.urls()...).reserveSecondFive()
+	equal(t, "unavailable", must(client.Check(ctx, request)).Unavailable, true)
+	isBack.Store(true)
+	wantError(t, client.Refund(ctx, reservation), nil)
+}

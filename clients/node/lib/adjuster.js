@@ -8,6 +8,7 @@ const { setTimeout: sleep } = require('node:timers/promises');
 const { toRequestError } = require('./decision');
 
 const BACKOFFS_MS = [20, 40, 80, 160];
+const MAX_RETURN_WAIT_MS = 2000;
 const MAX_UNCONFIRMED = 10_000;
 
 class Adjuster {
@@ -41,6 +42,9 @@ class Adjuster {
 
   /** Resolves to the last response, if any. Each node has its own timeout, so a hung one leaves time for the next. */
   async #deliver(path, body, onLost) {
+    // A node that has just returned stays marked down until its next probe.
+    const end = performance.now() + Math.min(this.#timeoutMs, MAX_RETURN_WAIT_MS);
+    while (this.#transport.pools.every(({ health }) => health.down) && performance.now() < end) await sleep(BACKOFFS_MS[0]);
     let declined = null;
     for (const pool of this.#transport.pools) {
       const deadline = performance.now() + this.#timeoutMs;

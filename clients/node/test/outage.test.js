@@ -12,7 +12,7 @@ const { promisify } = require('node:util');
 const { withRateLimit } = require('tollgate-ratelimit');
 
 const { startCluster, until } = require('./support/cluster');
-const { deadUrl, listen, newClient, send } = require('./support/servers');
+const { deadUrl, jsonResponse, listen, newClient, send, startMock } = require('./support/servers');
 
 const KEY = { user: 1 };
 const FAULTS = {
@@ -108,4 +108,14 @@ test('a permit is released despite a brief fault', async (t) => {
   await client.permit(KEY, { limit }, () => proxy.faults.push('decline', 'drop'));
   await client.permit(KEY, { limit }, () => {});
   assert.deepEqual(client.warnings, []);
+});
+
+test('an adjustment waits for a node that is back but still marked down', async (t) => {
+  const limit = { name: randomUUID(), limit: 1, window: '1h' };
+  const decision = await newClient(t, cluster.urls).check(KEY, { limit });
+  const mock = await startMock(t, (socket) => socket.write(jsonResponse(mock.ready, { limits: [] })), 503);
+  const client = newClient(t, mock.url);
+  assert.equal((await client.check(KEY)).unavailable, true);
+  mock.ready = 200;
+  assert.equal(await client.refund(decision), true);
 });

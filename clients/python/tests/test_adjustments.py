@@ -1,6 +1,7 @@
 """Adjustments are repeated after a brief fault, and take effect once."""
 
 import pytest
+from cluster import wait_until
 from test_client import ONE_PERMIT, hourly
 
 from tollgate_ratelimit import RequestError
@@ -50,3 +51,20 @@ def test_a_second_adjustment_is_an_error_even_after_a_lost_response(relay, new_c
         relay.faults = ["lose"]
         with pytest.raises(RequestError, match="409"):
             reservation.refund()
+
+
+def test_a_response_that_never_arrives_from_a_live_node(relay, new_client, unique):
+    decision = new_client(relay.url).check({"user": unique}, limit=LIMIT)
+    relay.faults = ["hold"]
+    assert new_client(relay.url, timeout=1.5).refund(decision)
+
+
+def test_a_node_that_is_back_but_still_marked_down(relay, new_client, unique):
+    client, key = new_client(relay.url), {"user": unique}
+    with client.permit(key, limit=ONE_PERMIT):
+        relay.fault = "down"
+        assert client.check(key, limit=LIMIT).unavailable
+        probes = relay.probes
+        wait_until(lambda: relay.probes > probes)
+        relay.fault = None
+    assert relay.calls[-1].startswith(b"POST /v1/release")

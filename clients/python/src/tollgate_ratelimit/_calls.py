@@ -35,6 +35,7 @@ _KEPT_CHARACTERS = 119
 """At each end of a shortened value. With four bytes for each, they and the hash fit in `MAX_VALUE_BYTES`."""
 _BACKOFF_SECONDS = (0, 0.02, 0.04, 0.08, 0.16)
 """The pause before each attempt of an adjustment at one node."""
+_MAX_RETURN_WAIT_SECONDS = 2
 _CONFIRMED = b"confirmed"
 """Among the requests that may have used an ID: one whose success the program has seen."""
 _PEEK = ',"peek":true}'
@@ -92,6 +93,7 @@ class Calls:
     def release(self, decision: Decision) -> Operation[bool]:
         if decision.permit_id is None:
             return False
+        yield from self._await_any_node()
         return (yield from self.adjust(b"/v1/release", _encode({"permit_id": decision.permit_id})))
 
     def adjust(self, path: bytes, request: bytes, uses: set[bytes] | None = None) -> Operation[bool]:
@@ -165,8 +167,15 @@ class Calls:
     def _adjust_by_id(self, path: bytes, decision: Decision, fields: dict[str, Any]) -> Operation[bool]:
         if decision.id is None:
             return False
+        yield from self._await_any_node()
         uses = decision._adjustments = getattr(decision, "_adjustments", set())
         return (yield from self.adjust(path, _encode({"id": decision.id, **fields}), uses))
+
+    def _await_any_node(self) -> Operation[None]:
+        """A node that has just returned stays marked down until its next probe."""
+        end = monotonic() + min(self._timeout, _MAX_RETURN_WAIT_SECONDS)
+        while all(node.is_down for node in self.transport.nodes) and monotonic() < end:
+            yield from pause(_BACKOFF_SECONDS[1])
 
     def _repeat_at(
         self, node: Node, path: bytes, request: bytes, uses: set[bytes]
@@ -179,7 +188,7 @@ class Calls:
                 break
             yield from pause(backoff)
             try:
-                result = yield from self.transport.post(path, request, only=node)
+                result = yield from self.transport.post(path, request, only=node, is_patient=backoff > 0)
                 if result is None or result[1][0] < 500:
                     return result or declined
                 if _is_declined(result[1]):
@@ -188,7 +197,7 @@ class Calls:
                     uses.add(path + request)
             except Lost as lost:
                 uses.add(path + request)
-                if isinstance(lost.cause, TimeoutError | Overloaded):
+                if isinstance(lost.cause, TimeoutError):
                     break
             # The time starts at the first failure, so that the queue cannot use it up.
             end = min(end, monotonic() + self._timeout)

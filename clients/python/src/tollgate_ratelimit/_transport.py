@@ -58,12 +58,19 @@ class Transport:
         self._start_process()
 
     def post(
-        self, path: bytes, body: bytes, hold: float = 0, headers: bytes = b"", only: Node | None = None
+        self,
+        path: bytes,
+        body: bytes,
+        hold: float = 0,
+        headers: bytes = b"",
+        only: Node | None = None,
+        is_patient: bool = True,
     ) -> Operation[tuple[Node, Response] | None]:
         """Returns None if the nodes are down. Raises `Overloaded` if nothing was sent, and otherwise `Lost`.
 
         `hold` is how long the node may hold the response. An adjustment goes to `only` one node. It may join a full
-        queue, because it belongs to a check that was admitted.
+        queue, because it belongs to a check that was admitted. Unless it `is_patient`, it is lost two timeouts after
+        it was sent, even if the node is alive.
         """
         # Some servers fork without running Python's fork hooks.
         if self._process != os.getpid():
@@ -104,7 +111,7 @@ class Transport:
         if not hold:
             node.active.add(call)
         try:
-            response = yield from node.exchange(connection, request, hold, give_up_at)
+            response = yield from node.exchange(connection, request, hold, give_up_at if is_patient else now)
             if unchecked and _has_counted(response):
                 unchecked = 0
             if response[0] == 503 and len(body) > SMALL_BODY_BYTES:
