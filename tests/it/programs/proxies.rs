@@ -213,6 +213,7 @@ fn holds_against_forged_and_malformed_requests(recipe: Recipe) {
         "X-Api-Key: a\u{1}b".to_owned(),
         "Connection: X-Forwarded-For, X-Forwarded-Uri, X-Forwarded-Method".to_owned(),
         "Connection: Upgrade\r\nUpgrade: websocket".to_owned(),
+        "Connection: Upgrade\r\nUpgrade: timeout".to_owned(),
         "Expect: nothing".to_owned(),
     ];
     malformed.extend([95, 150, 900, 5000].map(|count| vec!["a:"; count].join("\r\n")));
