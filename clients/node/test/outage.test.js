@@ -116,6 +116,6 @@ test('an adjustment waits for a node that is back but still marked down', async 
   const mock = await startMock(t, (socket) => socket.write(jsonResponse(mock.ready, { limits: [] })), 503);
   const client = newClient(t, mock.url);
   assert.equal((await client.check(KEY)).unavailable, true);
-  mock.ready = 200;
+  Object.assign(mock, { ready: 200 });
   assert.equal(await client.refund(decision), true);
 });
