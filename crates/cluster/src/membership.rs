@@ -284,10 +284,7 @@ impl Membership {
     /// The member of this name, this node included.
     #[must_use]
     pub fn member(&self, node: &NodeId) -> Option<MemberView<'_>> {
-        match self.own.node == *node {
-            true => self.members().next(),
-            false => self.peers.get(node).map(Peer::view),
-        }
+        self.members().find(|member| member.identity.node == *node)
     }
 
     fn add(&mut self, identity: Identity) {

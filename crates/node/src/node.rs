@@ -23,10 +23,7 @@ mod voters;
 
 use std::{
     net::IpAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -99,8 +96,6 @@ pub struct Node {
     pub(crate) traffic: Arc<Traffic>,
     /// Limits the operator queries to all members that are in progress.
     inspection_permits: Semaphore,
-    /// Set by [`refresh_placements`](Self::refresh_placements), until the link monitor has seen it.
-    wants_placements: AtomicBool,
     /// Counts the outcomes of checks whose limits come with the request. `traffic` has the same reference, but a
     /// `const` accessor cannot reach it through the `Arc`.
     inline_tally: &'static Tally,

@@ -10,7 +10,7 @@ use tollgate_cluster::{Change, Membership, RemovalReason};
 use tollgate_limit::Nanos;
 
 use super::discovery::DiscoveryReport;
-use crate::{congestion::Congestion, view::View};
+use crate::view::View;
 
 /// The readers' side of a [`Publisher`].
 #[derive(Clone, Debug)]
@@ -27,8 +27,6 @@ pub(super) struct Publisher {
     published: Published,
     view_updates: watch::Sender<Arc<View>>,
     has_unpublished_change: bool,
-    /// When the last view was published, unless the next one is due at once.
-    published_at: Option<Nanos>,
     coalescing_until: Option<Nanos>,
 }
 
@@ -45,7 +43,6 @@ impl Publisher {
             published: published.clone(),
             view_updates: sender,
             has_unpublished_change: false,
-            published_at: None,
             coalescing_until: None,
         };
         (publisher, published)
@@ -63,18 +60,16 @@ impl Publisher {
     /// Makes a new view due at once. This is for changes of this node's own identity, which are never held back.
     pub(super) const fn expedite(&mut self) {
         self.has_unpublished_change = true;
-        self.published_at = None;
+        self.coalescing_until = None;
     }
 
-    /// Logs and publishes the membership's changes, unless the last view is younger than `interval`.
+    /// Logs and publishes the membership's changes, unless they are held back. Then holds later ones for `interval`.
     pub(super) fn publish_if_due(
         &mut self,
         now: Nanos,
         membership: &mut Membership,
         interval: Option<Nanos>,
     ) {
-        let after = |at: Nanos| Some(at.saturating_add(interval?));
-        self.coalescing_until = self.published_at.and_then(after);
         if self.coalescing_until.is_some_and(|until| now < until) {
             return;
         }
@@ -88,8 +83,7 @@ impl Publisher {
             self.published.current_view.store(view.clone());
             self.view_updates.send_replace(view);
             self.has_unpublished_change = false;
-            self.published_at = Some(now);
-            self.coalescing_until = after(now);
+            self.coalescing_until = interval.map(|interval| now.saturating_add(interval));
         }
     }
 }
@@ -99,17 +93,9 @@ impl Publisher {
 ///
 /// Up to eight members there is no wait. Each further member adds 5 ms, up to 500 ms. A slow node also adds a quarter
 /// of `slack`, the time by which it extends its timeouts. With 20 members and 40 ms of slack, the wait is 60 + 10 ms.
-/// Congestion adds its backoff, so that many joins cause few placements.
-pub(super) fn coalescing_interval(
-    members: usize,
-    slack: Nanos,
-    congestion: Congestion,
-) -> Option<Nanos> {
+pub(super) fn coalescing_interval(members: usize, slack: Nanos) -> Option<Nanos> {
     let above = u64::try_from(members.saturating_sub(8).min(100)).ok()?;
-    (above > 0).then(|| {
-        Nanos::from_millis(5 * above + slack.ceil_millis() / 4)
-            .saturating_add(congestion.task_backoff())
-    })
+    (above > 0).then(|| Nanos::from_millis(5 * above + slack.ceil_millis() / 4))
 }
 
 fn view_of(membership: &Membership) -> View {

@@ -37,7 +37,6 @@ use tracing::{debug, info, warn};
 use super::{Dialler, Fingerprints, Link, Response, requests, send_queue::StreamHandle};
 use crate::{
     clock::Clock as _,
-    gossip::ConnectionKind,
     transport::{
         close::CloseCode,
         frames::{Filled, FrameReader},
@@ -78,7 +77,7 @@ pub(super) enum Disconnect {
     Planned,
 }
 
-/// Dropping a session aborts its tasks and closes its connection, to which gossip also has a handle.
+/// Dropping a session aborts its tasks.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) connection: Connection,
@@ -96,11 +95,6 @@ impl Session {
     ) -> Self {
         let connection = connected.connection;
         let stream = attach(link, &connection);
-        dialler.gossip.share(
-            link.peer.clone(),
-            connection.clone(),
-            ConnectionKind::DialledLink,
-        );
         let mut tasks = JoinSet::new();
         let workers = &dialler.transport.workers;
         tasks.spawn_on(
@@ -133,16 +127,9 @@ impl Session {
     }
 
     /// Ends a session that has no replacement, which leaves the link disconnected.
-    pub(super) fn end(self, link: &Link, disconnect: Disconnect) {
+    pub(super) fn end(&self, link: &Link, disconnect: Disconnect) {
         detach(link, disconnect);
-    }
-}
-
-impl Drop for Session {
-    fn drop(&mut self) {
-        if self.connection.close_reason().is_none() {
-            CloseCode::NORMAL.close(&self.connection);
-        }
+        CloseCode::NORMAL.close(&self.connection);
     }
 }
 

@@ -22,17 +22,15 @@ use tracing::warn;
 use super::{
     Node,
     detour::DetourStarter,
-    schedule::IDLE_FULL_RUN_INTERVAL,
     voters::{Reachability, Voters},
 };
 use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},
     config::Timeouts,
-    congestion::Congestion,
-    gossip::LastHeard,
+    gossip::{LastHeard, SMALL_CLUSTER},
     link::{Fingerprints, Health, Link},
-    routes::{RouteTable, Routes},
+    routes::RouteTable,
     transport::DetourSocket,
     view::View,
 };
@@ -109,8 +107,6 @@ impl Monitor {
     pub(super) fn check_links(&mut self, node: &Node, now: Nanos, slack: Nanos) -> bool {
         let (routes, socket) = (node.routes.load(), &node.transport.socket);
         socket.expire(now);
-        let congestion = measure_congestion(&routes, now);
-        node.local.activity.set_congestion(congestion);
         let mut has_link_work = false;
         let mut peers = Vec::with_capacity(routes.view.members.len());
         for (member, link) in routes.peers() {
@@ -121,13 +117,8 @@ impl Monitor {
         peers.shuffle(&mut self.random);
         peers.sort_by_key(|peer| peer.health.last_ping);
         self.typical_round_trip = typical_round_trip(now, &peers);
-        self.detours.start(
-            socket,
-            now,
-            node.local.activity.retry_delay(),
-            &peers,
-            &mut self.random,
-        );
+        self.detours
+            .start(socket, now, slack, &peers, &mut self.random);
         let reachability = peers.iter().map(|peer| Reachability {
             member: peer.member,
             is_reachable: peer.is_reachable(),
@@ -137,8 +128,7 @@ impl Monitor {
         let is_refused = node.control.discovery().is_alone_and_refused;
         node.local.degradation.degrade_if_refused(now, is_refused);
         let has_pings_left = self.pinger.run(node, now, slack, &routes.view, &peers);
-        // Beyond this backoff, no message is due before an idle node checks again.
-        (has_link_work || has_pings_left) && congestion.task_backoff() < IDLE_FULL_RUN_INTERVAL
+        has_link_work || has_pings_left
     }
 
     fn log_ca_mismatches(&mut self, node: &Node, view: &View) {
@@ -152,17 +142,6 @@ impl Monitor {
         }
         self.ca_mismatches = mismatches;
     }
-}
-
-fn measure_congestion(routes: &Routes, now: Nanos) -> Congestion {
-    let mut congestion = Congestion {
-        peers: Some(routes.view.members.len()),
-        ..Congestion::default()
-    };
-    for (_, link) in routes.peers().filter(|(it, _)| it.phase != Phase::Leaving) {
-        link.health().add_to(&mut congestion, now);
-    }
-    congestion
 }
 
 /// The slowest of the faster half of the samples, or zero with fewer than two. This is below the median on purpose,
@@ -212,9 +191,8 @@ const WITNESSES: usize = 4;
 const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
 /// A peer that was pinged within this time gets no routine ping, and none out of turn either.
 const PER_PEER_INTERVAL: Nanos = Nanos::from_millis(900);
-/// After a change of placement, this many peers are asked for theirs out of turn. If every member asked all others, the
-/// cost of a change would grow with the square of the cluster's size.
-const PLACEMENT_SAMPLE: usize = 4;
+/// With this much slack, the node is too overloaded to ping diverged peers out of turn.
+const PACING_SLACK: Nanos = PING_INTERVAL;
 /// The most diverged peers that are pinged at once.
 const MAX_DIVERGED_PINGS: usize = 2;
 /// After this node's fingerprints change, peers get this long to follow before a difference counts.
@@ -228,7 +206,7 @@ const FETCH_INTERVAL: Nanos = Nanos::from_millis(1_500);
 /// - *Routine* pings go to one peer after another, and keep the measured round trips current.
 /// - A peer on a detour is pinged out of turn, since that path is in doubt.
 /// - A pong carries *fingerprints*: hashes of the peer's policies and of its placement. A peer whose last pong differed
-///   from this node has *diverged*, and is asked again out of turn. For the placement, a sample suffices.
+///   from this node has *diverged*, and is asked again out of turn.
 ///
 /// If a new pong still shows another placement, this node may have missed gossip. It fetches that peer's member list.
 #[derive(Debug, Default)]
@@ -238,9 +216,6 @@ struct Pinger {
     converged_at: Nanos,
     next_routine: Nanos,
     next_fetch: Nanos,
-    next_diverged: Nanos,
-    /// How many more peers may be pinged out of turn because their placement differs.
-    placement_pings_left: usize,
 }
 
 impl Pinger {
@@ -260,14 +235,9 @@ impl Pinger {
         };
         if self.own_fingerprints != Some(own) {
             self.own_fingerprints = Some(own);
-            self.placement_pings_left = PLACEMENT_SAMPLE;
             self.converged_at = now.saturating_add(CONVERGENCE_TIME).saturating_add(slack);
         }
-        if node.wants_placements.swap(false, Ordering::Relaxed) {
-            self.placement_pings_left = peers.len();
-        }
-        let congestion = node.local.activity.congestion();
-        ping_witnesses(now, peers, congestion.peer_backoff());
+        ping_witnesses(now, peers);
         self.fetch_if_placement_differs(node, now, own.placement, peers);
 
         let (mut diverged, mut routine) = (Vec::new(), Vec::new());
@@ -280,36 +250,29 @@ impl Pinger {
             }
             if peer.has_detour {
                 peer.link.ping(now);
-            } else if now >= self.converged_at && self.has_diverged(peer, own) {
+            } else if now >= self.converged_at && peer.link.fingerprints() != Some(own) {
                 diverged.push(peer);
             } else {
                 routine.push(peer);
             }
         }
-        if now >= self.next_routine {
+        let is_routine_due = now >= self.next_routine;
+        if is_routine_due {
             let interval = slack.clamp(ROUTINE_INTERVAL, PER_PEER_INTERVAL);
-            self.next_routine = now
-                .saturating_add(interval)
-                .saturating_add(congestion.task_backoff());
+            self.next_routine = now.saturating_add(interval);
             send_routine_pings(&node.config.timeouts, now, &routine);
         }
-        if now >= self.next_diverged {
-            self.next_diverged = now
-                .saturating_add(node.local.activity.hop_delay())
-                .saturating_add(congestion.task_backoff());
-            for peer in diverged.drain(..diverged.len().min(MAX_DIVERGED_PINGS)) {
-                peer.link.ping(now);
-                self.placement_pings_left = self.placement_pings_left.saturating_sub(1);
-            }
+        // After a change all members find that the others have diverged, so a large or overloaded cluster keeps to the
+        // routine pace.
+        let must_pace = peers.len() > SMALL_CLUSTER || slack >= PACING_SLACK;
+        let allowed_pings = match must_pace && !is_routine_due {
+            true => 0,
+            false => MAX_DIVERGED_PINGS,
+        };
+        for peer in diverged.iter().take(allowed_pings) {
+            peer.link.ping(now);
         }
-        !diverged.is_empty()
-    }
-
-    fn has_diverged(&self, peer: &Peer<'_>, own: Fingerprints) -> bool {
-        peer.link.fingerprints().is_none_or(|it| {
-            it.policies != own.policies
-                || (it.placement != own.placement && self.placement_pings_left > 0)
-        })
+        diverged.len() > allowed_pings
     }
 
     fn fetch_if_placement_differs(
@@ -327,9 +290,7 @@ impl Pinger {
         };
         if let Some(peer) = peers.iter().find(differs) {
             node.control.fetch_member_list(&peer.member.node);
-            self.next_fetch = now
-                .saturating_add(FETCH_INTERVAL)
-                .saturating_add(node.local.activity.congestion().peer_backoff());
+            self.next_fetch = now.saturating_add(FETCH_INTERVAL);
         }
     }
 }
@@ -346,9 +307,8 @@ fn send_routine_pings(timeouts: &Timeouts, now: Nanos, peers: &[&Peer<'_>]) {
 }
 
 /// Once an active peer's reply is overdue, pings [`WITNESSES`] others. With two such peers this node may have
-/// lost the majority, so it pings all others. Pings sent since the latest silence began count towards the number, and so
-/// do those within `backoff`.
-fn ping_witnesses(now: Nanos, peers: &[Peer<'_>], backoff: Nanos) {
+/// lost the majority, so it pings all others. Pings sent since the latest silence began count towards the number.
+fn ping_witnesses(now: Nanos, peers: &[Peer<'_>]) {
     let (mut overdue, others): (Vec<_>, Vec<_>) = peers.iter().partition(|peer| peer.is_overdue());
     overdue.retain(|peer| peer.member.phase == Phase::Active);
     let silences = overdue.iter().filter_map(|peer| peer.health.silent_since);
@@ -361,7 +321,7 @@ fn ping_witnesses(now: Nanos, peers: &[Peer<'_>], backoff: Nanos) {
     };
     let (pinged, unpinged): (Vec<_>, Vec<_>) = others
         .into_iter()
-        .partition(|peer| peer.health.last_ping > since.min(now.saturating_sub(backoff)));
+        .partition(|peer| peer.health.last_ping > since);
     for peer in unpinged.iter().take(wanted.saturating_sub(pinged.len())) {
         peer.link.ping(now);
     }

@@ -42,10 +42,7 @@ use crate::{
 };
 
 /// The most concurrent handshakes with unvalidated addresses. Further attempts get a QUIC Retry.
-///
-/// A Retry is cheap, and only a dialler that still waits responds to it. So a node with a backlog of packets spends no
-/// signatures on abandoned attempts, which would keep it from ever catching up.
-pub(super) const MAX_UNVALIDATED: usize = 16;
+pub(super) const MAX_UNVALIDATED: usize = 256;
 /// The most concurrent handshakes. Further attempts are refused.
 pub(super) const MAX_HANDSHAKES: usize = 4_096;
 /// How long a handshake may take. An overloaded node waits longer.
@@ -111,7 +108,7 @@ async fn handshake(
         Ok(connecting) => {
             acceptor
                 .activity
-                .patient_timeout(HANDSHAKE_TIMEOUT, connecting)
+                .timeout_with_slack(HANDSHAKE_TIMEOUT, connecting)
                 .await
         }
         // A late copy of a packet from a finished handshake looks like a first packet that does not decrypt.

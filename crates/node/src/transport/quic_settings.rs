@@ -84,7 +84,7 @@ pub(super) fn server(
 pub(super) fn peer_client(tls: Arc<QuicClientConfig>, slack: Duration) -> ClientConfig {
     let mut settings = transport();
     settings.keep_alive_interval(Some(DATA_KEEP_ALIVE));
-
+    settings.datagram_receive_buffer_size(None);
     let mut acknowledgements = AckFrequencyConfig::default();
     acknowledgements.max_ack_delay(Some(MAX_ACK_DELAY));
     settings.ack_frequency_config(Some(acknowledgements));

@@ -12,7 +12,6 @@ mod asking;
 mod checker;
 mod claims;
 mod cluster;
-mod congestion;
 mod credentials;
 mod deadline;
 mod decided_once;
