@@ -284,7 +284,10 @@ impl Membership {
     /// The member of this name, this node included.
     #[must_use]
     pub fn member(&self, node: &NodeId) -> Option<MemberView<'_>> {
-        self.members().find(|member| member.identity.node == *node)
+        match self.own.node == *node {
+            true => self.members().next(),
+            false => self.peers.get(node).map(Peer::view),
+        }
     }
 
     fn add(&mut self, identity: Identity) {

@@ -115,7 +115,10 @@ impl Placement {
         let zones = zones_in_use(members);
         let zone_of = |node: &NodeId| zones.get(node).copied();
         let is_current = self.weights() == weights && self.zones_match(zone_of);
-        (!is_current).then(|| self.with_members(&weights).with_zones(zone_of))
+        (!is_current).then(|| {
+            self.with_members(&weights)
+                .with_zones_after(Some(self), zone_of)
+        })
     }
 
     /// The placement with a member added or its weight changed. No member is added beyond [`MAX_MEMBERS`].
@@ -216,7 +219,7 @@ impl Placement {
         };
         let will_keep = |slot: SlotId| {
             let ranks = rank_all(&weighted, slot.number());
-            let standby = standby_of(&weighted, &zones, slot.number(), ranks);
+            let standby = standby_of(indexed(&weighted), &zones, slot.number(), ranks);
             [ranks.owner, ranks.successor, standby].contains(&index_after)
         };
         all_slots()
@@ -335,11 +338,14 @@ impl MemberChange {
 
     /// The same two members by their new indexes; `None` if either left, or its rank was empty.
     fn renumber(&self, old: Ranks) -> Option<Ranks> {
-        let new_index = |old: MemberIndex| self.new_indexes.get(old.index()).copied().flatten();
         Some(Ranks {
-            owner: new_index(old.owner)?,
-            successor: new_index(old.successor)?,
+            owner: self.new_index(old.owner)?,
+            successor: self.new_index(old.successor)?,
         })
+    }
+
+    fn new_index(&self, old: MemberIndex) -> Option<MemberIndex> {
+        *self.new_indexes.get(old.index())?
     }
 }
 
@@ -417,7 +423,16 @@ impl From<&Member> for Weighted {
 
 impl Weighted {
     /// The best of `weight` draws, which makes a member's share of slots proportional to its weight.
+    #[inline]
     fn score(&self, slot: &HashedSlot) -> u64 {
+        match self.weight {
+            1 => mix(self.seed ^ slot.first_point),
+            _ => self.best_score(slot),
+        }
+    }
+
+    #[inline(never)]
+    fn best_score(&self, slot: &HashedSlot) -> u64 {
         let score_of = |draw| mix(self.seed ^ point(slot.number, draw));
         if let Some(best_draws) = &self.best_draws {
             let find = || {

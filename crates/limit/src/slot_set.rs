@@ -52,13 +52,19 @@ impl SlotSet {
     /// The slots for which `is_in` returns true. Calls it once for every slot.
     #[must_use]
     pub fn from_fn(is_in: impl Fn(SlotId) -> bool) -> Self {
-        let mut set = Self::new();
-        for (shard, first_slot) in (0..=u16::MAX).step_by(BITS).enumerate() {
-            let slots = (first_slot..=u16::MAX).take(BITS).map(SlotId::new);
-            let members = slots.filter(|slot| is_in(*slot));
-            let word = members.fold(0, |word, slot| word | bit_of(slot));
-            set.set_shard(shard, word);
-        }
+        let word_at = |first_slot: u16| {
+            let bit = |bit: u16| u64::from(is_in(SlotId::new(first_slot | bit))) << bit;
+            (0..64).fold(0, |word, index| word | bit(index))
+        };
+        let words: Box<[u64]> = (0..=u16::MAX).step_by(BITS).map(word_at).collect();
+        let non_zero_count = words.iter().filter(|word| **word != 0).count();
+        let mut set = Self {
+            words: Words::Dense {
+                words,
+                non_zero_count,
+            },
+        };
+        set.normalize();
         set
     }
 

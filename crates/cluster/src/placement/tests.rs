@@ -333,3 +333,33 @@ fn the_slots_that_a_member_inherits_depend_on_weights_and_zones() {
         );
     }
 }
+
+#[test]
+fn standbys_that_are_updated_equal_those_that_are_computed_anew() {
+    // A character is a member's zone, `-` a member without one, and a space no member.
+    let steps = [
+        "aa",
+        "aab",
+        "aabbc",
+        "aabbcc-a",
+        "a bbcc-a",
+        " abb c-ab",
+        " bbb c-ab",
+        " bbb",
+        "abbb",
+    ];
+    let mut placement = plain(0);
+    for step in steps {
+        let listed = equal_members(step.len()).into_iter().zip(step.chars());
+        let (members, zones): (Vec<_>, Vec<_>) = listed.filter(|(_, zone)| *zone != ' ').unzip();
+        let zone_of = |node: &NodeId| {
+            let zone = zones[members.iter().position(|(it, _)| it == node)?];
+            (zone != '-').then(|| Zone::new(&zone.to_string()).unwrap().id())
+        };
+        placement = placement
+            .with_members(&members)
+            .with_zones_after(Some(&placement), zone_of);
+        let anew = Placement::new(&members).with_zones(zone_of);
+        assert!(placement.standbys == anew.standbys, "{step}");
+    }
+}

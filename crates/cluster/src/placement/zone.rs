@@ -17,7 +17,10 @@ use siphasher::sip::SipHasher13;
 use tollgate_limit::{NodeId, SlotId};
 use tollgate_wire::identity::{Identity, ZoneId};
 
-use super::{HashedSlot, Member, MemberIndex, Placement, Ranks, Weighted, fingerprint_of, indexed};
+use super::{
+    HashedSlot, Member, MemberChange, MemberIndex, Placement, Ranks, Weighted, fingerprint_of,
+    indexed,
+};
 
 /// The first version of the peer protocol whose members place standbys by zone.
 const ZONES_VERSION: u8 = 3;
@@ -59,6 +62,15 @@ impl Placement {
     /// counts as a zone of its own. The other `with_*` methods return placements without zones.
     #[must_use]
     pub fn with_zones(self, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> Self {
+        self.with_zones_after(None, zone_of)
+    }
+
+    /// As [`with_zones`](Self::with_zones). The standbys of an `old` placement save most of the work.
+    pub(super) fn with_zones_after(
+        self,
+        old: Option<&Self>,
+        zone_of: impl Fn(&NodeId) -> Option<ZoneId>,
+    ) -> Self {
         let zones = effective_zones(&self.members, zone_of);
         if zones == self.zones {
             return self;
@@ -66,10 +78,7 @@ impl Placement {
         let standbys = if zones.is_empty() {
             Box::default()
         } else {
-            (0..=u16::MAX)
-                .zip(&self.ranks)
-                .map(|(slot, ranks)| standby_of(&self.weighted, &zones, slot, *ranks))
-                .collect()
+            self.standbys_after(old, &zones)
         };
         Self {
             standbys,
@@ -77,6 +86,32 @@ impl Placement {
             zones,
             ..self
         }
+    }
+
+    /// If a slot keeps its owner and its standby remains a member, only the joiners can displace that standby.
+    fn standbys_after(&self, old: Option<&Self>, zones: &[Option<ZoneId>]) -> Box<[MemberIndex]> {
+        let change = old.map(|old| (old, MemberChange::between(old, &self.members)));
+        let change = change.filter(|(old, change)| {
+            let keeps_zone = |index| {
+                change
+                    .new_index(index)
+                    .is_none_or(|new| zones.get(new.index()) == Some(&old.zone(index)))
+            };
+            indexed(&old.members).all(|(index, _)| keeps_zone(index))
+        });
+        let contenders = |slot: SlotId, owner: MemberIndex| {
+            let (old, change) = change.as_ref()?;
+            let standby = change.new_index(old.standby(slot)?)?;
+            let indexes = change.joiners.iter().copied().chain([standby]);
+            let members = indexes.filter_map(|it| Some((it, self.weighted.get(it.index())?)));
+            (change.new_index(old.owner(slot)?)? == owner).then_some(members)
+        };
+        let standby =
+            |(slot, ranks): (u16, &Ranks)| match contenders(SlotId::new(slot), ranks.owner) {
+                Some(contenders) => standby_of(contenders, zones, slot, *ranks),
+                None => standby_of(indexed(&self.weighted), zones, slot, *ranks),
+            };
+        (0..=u16::MAX).zip(&self.ranks).map(standby).collect()
     }
 
     /// Whether [`with_zones`](Self::with_zones) would change nothing.
@@ -121,8 +156,8 @@ pub(super) fn zones_in_use<'a>(members: &[&'a Identity]) -> BTreeMap<&'a NodeId,
 }
 
 /// The standby of `slot`, by the rule above. `zones` is empty or has one entry per member. The lower index wins a tie.
-pub(super) fn standby_of(
-    members: &[Weighted],
+pub(super) fn standby_of<'a>(
+    contenders: impl Iterator<Item = (MemberIndex, &'a Weighted)>,
     zones: &[Option<ZoneId>],
     slot: u16,
     ranks: Ranks,
@@ -133,7 +168,7 @@ pub(super) fn standby_of(
         return ranks.successor;
     }
     let hashed_slot = HashedSlot::of(slot);
-    let outside = indexed(members).filter(|(index, _)| zone(*index) != owner_zone);
+    let outside = contenders.filter(|(index, _)| zone(*index) != owner_zone);
     outside
         .max_by_key(|(index, member)| (member.score(&hashed_slot), Reverse(*index)))
         .map_or(ranks.successor, |(index, _)| index)
