@@ -30,6 +30,7 @@ impl NodeAdapter {
 
 impl Operator for NodeAdapter {
     fn cluster(&self) -> ClusterView {
+        self.node.refresh_placements();
         let report = self.node.report();
         ClusterView {
             this: self.node.config().node.clone(),

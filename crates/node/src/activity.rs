@@ -1,4 +1,4 @@
-//! Wakes the maintenance task, which sleeps while the node is idle, and shares the timeout slack that it measures.
+//! Wakes the maintenance task, which sleeps while the node is idle, and shares the overload that it measures.
 
 use std::{
     pin::pin,
@@ -6,11 +6,14 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
     time::{error::Elapsed, timeout},
 };
 use tollgate_limit::Nanos;
+
+use crate::congestion::Congestion;
 
 /// The slack allows for one delay on each hop of an indirect probe: from this node to a helper, on to the target, back
 /// to the helper, and back to this node.
@@ -21,6 +24,7 @@ pub(crate) struct Activity {
     has_counter_changed: AtomicBool,
     wake: Notify,
     slack_ns: AtomicU64,
+    congestion: Mutex<Congestion>,
 }
 
 impl Activity {
@@ -65,9 +69,37 @@ impl Activity {
         }
     }
 
+    /// As [`timeout_with_slack`](Self::timeout_with_slack), but also allows for congestion. This is for work that is
+    /// expensive to start again, such as a handshake.
+    pub(crate) async fn patient_timeout<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Elapsed> {
+        let mut work = pin!(work);
+        match self.timeout_with_slack(limit, &mut work).await {
+            Ok(done) => Ok(done),
+            Err(_elapsed) => timeout(self.congestion().peer_backoff().into(), work).await,
+        }
+    }
+
     /// The part of the slack that is meant for one network hop.
     pub(crate) fn hop_delay(&self) -> Nanos {
         Nanos::new(self.slack().as_nanos() / INDIRECT_PROBE_HOPS)
+    }
+
+    pub(crate) fn congestion(&self) -> Congestion {
+        *self.congestion.lock()
+    }
+
+    /// The extra wait before a message to a peer is repeated, because this node or its peers run late.
+    pub(crate) fn retry_delay(&self) -> Nanos {
+        self.slack()
+            .saturating_add(self.congestion().peer_backoff())
+    }
+
+    pub(crate) fn set_congestion(&self, congestion: Congestion) {
+        *self.congestion.lock() = congestion;
     }
 
     pub(crate) fn set_slack(&self, slack: Nanos) {

@@ -1,7 +1,7 @@
 //! The control plane: discovers members, detects failures with SWIM gossip and publishes the membership as a [`View`].
 //!
 //! One task, the `driver`, owns the gossip library (foca), the membership and the join procedure. The *data plane* (the
-//! code that serves checks) reaches it through [`Control`]. Gossip packets are datagrams on dedicated QUIC connections.
+//! code that serves checks) reaches it through [`Control`]. Gossip packets are QUIC datagrams.
 //!
 //! A node is in one of three phases, and owns slots only while it is active:
 //!
@@ -36,7 +36,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use quinn::{ConnectionError, SendStream};
+use quinn::{Connection, ConnectionError, SendStream};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 use tollgate_limit::{Nanos, NodeId};
@@ -45,7 +45,7 @@ use tollgate_wire::identity::Identity;
 pub use self::identity::first_identity;
 pub(crate) use self::{
     discovery::{DiscoveryReport, list},
-    swim_intervals::{DETECTION_BOUND, SMALL_CLUSTER},
+    swim_intervals::DETECTION_BOUND,
 };
 use self::{
     driver::Driver,
@@ -135,11 +135,19 @@ pub struct Control {
     new_ip: watch::Sender<IpAddr>,
 }
 
-/// Passes identities that the data plane learns from peers to the control task, without keeping that task alive.
-#[derive(Debug)]
+/// Passes the identities and connections of the data plane's peers to the control task, without keeping that task alive.
+#[derive(Clone, Debug)]
 pub(crate) struct Introductions(mpsc::WeakSender<Command>);
 
 impl Introductions {
+    /// Lets gossip use a connection of the data plane. This is never dropped, because the peer may send gossip on it.
+    pub(crate) fn share(&self, node: NodeId, connection: Connection, kind: ConnectionKind) {
+        if let Some(commands) = self.0.upgrade() {
+            let command = Command::Share(NodeConnection { connection, node }, kind);
+            tokio::spawn(async move { drop(commands.send(command).await) });
+        }
+    }
+
     /// Drops the identity if the command queue is full. Gossip then delivers it later.
     pub(crate) fn send(&self, identity: Identity) {
         if let Some(commands) = self.0.upgrade() {
@@ -278,6 +286,7 @@ enum Command {
     Rejoin,
     /// Pass on a peer's identity that arrived outside gossip, on the connection for rate limit checks.
     Introduce(Box<Identity>),
+    Share(NodeConnection, ConnectionKind),
     /// The counters that this node will own have arrived, for this view of the membership. If the view is still the
     /// latest, a joining node may become active.
     CountersReceived(ViewStamp),
@@ -287,6 +296,17 @@ enum Command {
     /// Suspend the control task, to simulate a paused process.
     #[cfg(test)]
     Stall(Duration),
+}
+
+/// The origin of a connection that carries gossip. The data plane renews and closes those of its links.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConnectionKind {
+    /// It exists only for gossip.
+    Dedicated,
+    /// This node's link to the peer. An older peer does not read gossip here, so the peer must send first.
+    DialledLink,
+    /// The peer's link to this node. The streams that the peer opens belong to the data plane.
+    AcceptedLink,
 }
 
 /// Identifies a gossip connection in the pool. Never reused.

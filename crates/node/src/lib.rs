@@ -30,6 +30,7 @@ pub mod certificates;
 mod check;
 mod clock;
 mod config;
+mod congestion;
 pub mod credentials;
 mod degraded_responses;
 mod deprecated;

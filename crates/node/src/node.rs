@@ -23,7 +23,10 @@ mod voters;
 
 use std::{
     net::IpAddr,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -96,6 +99,8 @@ pub struct Node {
     pub(crate) traffic: Arc<Traffic>,
     /// Limits the operator queries to all members that are in progress.
     inspection_permits: Semaphore,
+    /// Set by [`refresh_placements`](Self::refresh_placements), until the link monitor has seen it.
+    wants_placements: AtomicBool,
     /// Counts the outcomes of checks whose limits come with the request. `traffic` has the same reference, but a
     /// `const` accessor cannot reach it through the `Arc`.
     inline_tally: &'static Tally,

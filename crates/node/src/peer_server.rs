@@ -35,7 +35,7 @@ pub(crate) use self::check_dedup::Callers;
 use self::stream::{Stream, StreamKind};
 use crate::{
     clock::Clock as _,
-    gossip::Introductions,
+    gossip::{ConnectionKind, Introductions},
     operator_state::OperatorState,
     owner::LocalNode,
     replication,
@@ -59,7 +59,7 @@ pub(crate) struct PeerServer {
     pub(crate) routes: Arc<RouteTable>,
     pub(crate) operator_state: Arc<OperatorState>,
     pub(crate) statuses: Arc<StatusBoard>,
-    /// Passes newly seen nodes to gossip.
+    /// Passes newly seen nodes and connections to gossip.
     pub(crate) introductions: Introductions,
     /// Each peer's recent requests, by which duplicates are recognised.
     pub(crate) callers: Callers,
@@ -108,6 +108,14 @@ pub(crate) async fn serve_peer(server: Arc<PeerServer>, connection: Connection, 
     let Some(protocol) = peer_protocol(&connection) else {
         return;
     };
+    // A dialler before release 0.5.0 takes no datagrams on this connection.
+    if connection.max_datagram_size().is_some() {
+        server.introductions.share(
+            peer.clone(),
+            connection.clone(),
+            ConnectionKind::AcceptedLink,
+        );
+    }
     while let Ok((send, receive)) = connection.accept_bi().await {
         let (server, connection, peer) = (Arc::clone(&server), connection.clone(), peer.clone());
         tokio::spawn(async move {

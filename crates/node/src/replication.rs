@@ -188,8 +188,7 @@ impl ReplicationDriver {
         while let Some(driver) = driver.upgrade() {
             driver.activate_if_ready();
             let local = Arc::clone(&driver.local);
-            let peers = driver.routes.load().view.members.len();
-            local.handoff.set_backoff(peers, local.activity.slack());
+            local.handoff.set_backoff(local.activity.retry_delay());
             drop(driver);
             let idle_until = local.clock.now().saturating_add(IDLE_WAIT);
             let deadline = local.handoff.poll_timeout();

@@ -185,10 +185,8 @@ impl Transport {
     /// # Errors
     /// [`DialError`], within [`CONNECT_TIMEOUT`].
     pub async fn connect_peer(&self, peer: &Identity) -> Result<Connection, DialError> {
-        let config = quic_settings::peer_client(
-            self.tls.client_configs().peer.clone(),
-            self.activity.slack().into(),
-        );
+        let config =
+            quic_settings::peer_client(self.tls.client_configs().peer.clone(), self.dial_slack());
         let dialled = self.dial(config, peer.address(), Some(&peer.node)).await?;
         Ok(dialled.connection)
     }
@@ -202,9 +200,20 @@ impl Transport {
         address: SocketAddr,
         expected: Option<&NodeId>,
     ) -> Result<NodeConnection, DialError> {
+        self.connect_gossip_with_slack(address, expected, Duration::ZERO)
+            .await
+    }
+
+    /// As [`connect_gossip`](Self::connect_gossip). More `slack` means fewer repeats of the first packet.
+    pub(crate) async fn connect_gossip_with_slack(
+        &self,
+        address: SocketAddr,
+        expected: Option<&NodeId>,
+        slack: Duration,
+    ) -> Result<NodeConnection, DialError> {
         let config = quic_settings::gossip_client(
             self.tls.client_configs().gossip.clone(),
-            self.activity.slack().into(),
+            self.dial_slack() + slack,
         );
         self.dial(config, address, expected).await
     }
@@ -229,6 +238,11 @@ impl Transport {
         }
     }
 
+    fn dial_slack(&self) -> Duration {
+        let backoff = self.activity.congestion().task_backoff();
+        self.activity.slack().saturating_add(backoff).into()
+    }
+
     /// Dials, and authenticates the node that answers.
     async fn dial(
         &self,
@@ -237,9 +251,7 @@ impl Transport {
         expected: Option<&NodeId>,
     ) -> Result<NodeConnection, DialError> {
         let connecting = self.endpoint.connect_with(config, address, SERVER_NAME)?;
-        let handshake = self
-            .activity
-            .timeout_with_slack(CONNECT_TIMEOUT, connecting);
+        let handshake = self.activity.patient_timeout(CONNECT_TIMEOUT, connecting);
         let connection = handshake.await.map_err(|_elapsed| DialError::TimedOut)??;
         authentication::identify_dialled(connection, &self.node, expected).await
     }

@@ -76,19 +76,20 @@ impl RecoveryHandler<'_> {
 
     /// Applies all timeouts. `backoff` is the extra delay between a member's repeated requests under load.
     pub(super) fn apply_timeouts(&mut self, now: Nanos, backoff: Nanos) {
-        self.give_up_on_missing_members(now);
+        let max_lag = MAX_VIEW_LAG.saturating_add(backoff);
+        self.give_up_on_missing_members(now, max_lag);
         // A recipient that has not acknowledged in time gets the slots again with its next request.
         self.ledger.transfers.expire_in_flight(now, backoff);
         self.finish_relaying(now);
-        self.reclaim_owned_slots(now);
+        self.reclaim_owned_slots(now, max_lag);
     }
 
-    /// Gives up on sources and recipients that have been neither in the view nor connected for [`MAX_VIEW_LAG`].
-    fn give_up_on_missing_members(&mut self, now: Nanos) {
+    /// Gives up on sources and recipients that have been neither in the view nor connected for `max_lag`.
+    fn give_up_on_missing_members(&mut self, now: Nanos, max_lag: Nanos) {
         let view = self.view;
         let is_member = |node: &NodeId| view.is_some_and(|view| view.boot(node).is_some());
         let mut recipients = Vec::new();
-        for (recipient, _slots) in self.ledger.transfers.idle_for(now, MAX_VIEW_LAG) {
+        for (recipient, _slots) in self.ledger.transfers.idle_for(now, max_lag) {
             // `incoming` tracks this node's streams to all members, including recipients.
             if !is_member(recipient) && !self.ledger.incoming.is_connected(recipient) {
                 recipients.push(recipient.clone());
@@ -97,7 +98,7 @@ impl RecoveryHandler<'_> {
         let sources = self
             .ledger
             .incoming
-            .expire_missing_sources(now, MAX_VIEW_LAG, is_member);
+            .expire_missing_sources(now, max_lag, is_member);
         for source in &sources {
             self.give_up_on_source(source);
         }
@@ -117,11 +118,11 @@ impl RecoveryHandler<'_> {
         self.ledger.output.publish(&finished, NewState::NotHeld);
     }
 
-    /// Takes back the slots that this node gave away [`MAX_VIEW_LAG`] ago and still owns. Marking them as awaited is
+    /// Takes back the slots that this node gave away `max_lag` ago and still owns. Marking them as awaited is
     /// enough, because the retry timer sends the request. Meanwhile the recipient decides them, so checks do not wait.
-    fn reclaim_owned_slots(&mut self, now: Nanos) {
+    fn reclaim_owned_slots(&mut self, now: Nanos, max_lag: Nanos) {
         let reclaimable = self.owned().without(&self.ledger.incoming.all_awaited());
-        for (recipient, given) in self.ledger.transfers.idle_for(now, MAX_VIEW_LAG) {
+        for (recipient, given) in self.ledger.transfers.idle_for(now, max_lag) {
             self.ledger
                 .incoming
                 .mark_awaited(recipient, &given.intersection(&reclaimable));

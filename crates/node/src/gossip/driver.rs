@@ -108,6 +108,7 @@ impl Driver {
             Discovery::new(now, &start.config, dns_ttl, round_io, discovery_random),
             Pool::new(start.transport.clone(), events_tx.clone()),
             start.last_heard,
+            start.transport.activity.clone(),
             start.clock.clone(),
             swim_random,
         );
@@ -184,11 +185,12 @@ impl Driver {
         }
     }
 
-    /// Records how late the loop woke up, and rejoins the cluster if that exceeds SWIM's suspicion timeout.
+    /// Records how late the loop woke up, and rejoins the cluster if peers would not have waited that long.
     fn rejoin_if_paused(&mut self, now: Nanos, deadline: Nanos) {
         let late = now.saturating_sub(deadline);
         self.local.record_lateness(now, late);
-        if late > self.local.swim.suspicion_timeout() {
+        let patience = self.local.congestion().patience();
+        if late > self.local.swim.suspicion_timeout().saturating_add(patience) {
             tracing::warn!(
                 late_ms = late.ceil_millis(),
                 "control did not run for a while"
@@ -243,6 +245,7 @@ impl Driver {
             Command::Introduce(identity) => {
                 packets::handle_introduction(&mut self.local, *identity);
             }
+            Command::Share(connection, kind) => self.local.pool.add_as(now, connection, kind),
             Command::CountersReceived(view) => self.counters_received_for = Some(view),
             Command::StartLeaving(done) => self.start_leaving(now, done),
             Command::Depart(done) => self.start_departure(now, done),
@@ -277,7 +280,13 @@ impl Driver {
         if self.local.take_identity_changed() {
             self.publisher.expedite();
         }
-        let interval = coalescing_interval(self.local.swim.cluster_size(), self.local.slack(now));
+        let congestion = self.local.congestion();
+        // A leaving member has only a few seconds for its handoff, however busy the cluster is.
+        let backoff = match self.local.has_leaving_peer() {
+            true => congestion.spread(),
+            false => congestion.task_backoff(),
+        };
+        let interval = coalescing_interval(backoff, self.local.slack(now));
         self.publisher
             .publish_if_due(now, &mut self.local.membership, interval);
     }

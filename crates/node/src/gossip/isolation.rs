@@ -20,6 +20,8 @@ const MAX_MARKED_DOWN: usize = 1_024;
 #[derive(Debug)]
 pub(super) struct IsolationDetector {
     last_heard: Nanos,
+    /// The extra time between probes.
+    backoff: Nanos,
     has_marked_down_in_this_silence: bool,
     /// The members marked down in this or an earlier silence. One that was running all along may be heard much later.
     /// The list is never cleared, because a rejoin replaces the whole detector.
@@ -38,13 +40,19 @@ impl IsolationDetector {
     pub(super) const fn new(now: Nanos) -> Self {
         Self {
             last_heard: now,
+            backoff: Nanos::ZERO,
             has_marked_down_in_this_silence: false,
             marked_down: VecDeque::new(),
         }
     }
 
     pub(super) fn is_isolated(&self, now: Nanos) -> bool {
-        now.saturating_sub(self.last_heard) > ISOLATED_AFTER
+        let two_backoffs = self.backoff.saturating_add(self.backoff);
+        now.saturating_sub(self.last_heard) > ISOLATED_AFTER.saturating_add(two_backoffs)
+    }
+
+    pub(super) const fn set_backoff(&mut self, backoff: Nanos) {
+        self.backoff = backoff;
     }
 
     /// Discounts time for which this process was paused or busy: packets that arrived meanwhile have not been read yet.

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::transport::{DialError, NodeConnection, close::CloseCode, may_heal};
 
-pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of a list, which is enough for a few thousand members.
 pub(super) const MAX_LIST_BYTES: usize = 1 << 20;
 const FINGERPRINT_BYTES: usize = 8;

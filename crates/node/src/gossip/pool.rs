@@ -1,5 +1,8 @@
 //! The pool of gossip connections: dials on demand, buffers packets during a dial and replaces stale connections.
 //!
+//! Members normally gossip on the connections of their links, which are always open. Dedicated connections serve
+//! discovery, peers without a link, and releases before 0.5.0.
+//!
 //! Both sides dial, so two nodes may have several connections. All are read, and packets go to the most recently active
 //! one. A packet is either a *probe*, which expects a reply, or an *update*. The pool dials a peer in three cases:
 //!
@@ -25,7 +28,7 @@ use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{BootId, Identity};
 
 use self::peer::{Peer, SendOutcome};
-use super::{ConnectionId, ConnectionRef, Event, MemberListRequest, list_transfer};
+use super::{ConnectionId, ConnectionKind, ConnectionRef, Event, MemberListRequest, list_transfer};
 use crate::transport::{
     DialError, NodeConnection, Transport,
     close::CloseCode,
@@ -40,6 +43,8 @@ const MAX_DIALS: usize = 64;
 const ENOUGH_PEERS_FOR_UPDATES: usize = 12;
 /// The pause after a dial that was refused or failed.
 const REDIAL_PAUSE: Nanos = Nanos::from_millis(500);
+/// How often replaced connections are closed and unused peers forgotten.
+const SWEEP_INTERVAL: Nanos = Nanos::from_millis(1_000);
 /// How long a node without a connection is remembered.
 const FORGET_AFTER: Nanos = Nanos::from_millis(60_000);
 
@@ -49,6 +54,7 @@ pub(super) struct Pool {
     events: mpsc::Sender<Event>,
     peers: BTreeMap<NodeId, Peer>,
     next_id: u64,
+    next_sweep: Nanos,
     /// Whether refused connections are logged at debug level, instead of as warnings.
     expects_refusals: bool,
 }
@@ -67,6 +73,7 @@ impl Pool {
             events,
             peers: BTreeMap::new(),
             next_id: 0,
+            next_sweep: Nanos::ZERO,
             expects_refusals: false,
         }
     }
@@ -76,8 +83,12 @@ impl Pool {
         self.expects_refusals = true;
     }
 
+    pub(super) fn add(&mut self, now: Nanos, dedicated: NodeConnection) {
+        self.add_as(now, dedicated, ConnectionKind::Dedicated);
+    }
+
     /// Adds a connection, starts its reader and sends the buffered packets.
-    pub(super) fn add(&mut self, now: Nanos, accepted: NodeConnection) {
+    pub(super) fn add_as(&mut self, now: Nanos, accepted: NodeConnection, kind: ConnectionKind) {
         let NodeConnection { connection, node } = accepted;
         let peer = self.peers.entry(node.clone()).or_default();
         if peer.has(&connection) {
@@ -85,9 +96,10 @@ impl Pool {
         }
         self.next_id = self.next_id.wrapping_add(1);
         let id = ConnectionId(self.next_id);
-        peer.add(now, id, connection.clone());
+        peer.add(now, id, connection.clone(), kind);
         tokio::spawn(read(
             connection,
+            kind,
             ConnectionRef { id, node },
             self.events.clone(),
         ));
@@ -180,11 +192,15 @@ impl Pool {
     /// Closes replaced connections, resends overdue probes and forgets unused peers. `slack` is the extra time that a
     /// reply gets while this node runs late.
     pub(super) fn handle_timeout(&mut self, now: Nanos, slack: Nanos) {
+        self.resend_overdue_probes(now, slack);
+        if now < self.next_sweep {
+            return;
+        }
+        self.next_sweep = now.saturating_add(SWEEP_INTERVAL);
         let max_age = self.max_connection_age();
         for peer in self.peers.values() {
             peer.close_replaced(now, max_age);
         }
-        self.resend_overdue_probes(now, slack);
         self.peers.retain(|_node, peer| {
             peer.is_in_use() || now.saturating_sub(peer.last_used) < FORGET_AFTER
         });
@@ -199,8 +215,9 @@ impl Pool {
             }
         }
         // Each of these probes has already been sent once, so another dial for it is optional.
+        let is_congested = self.transport.activity.congestion().is_congested();
         for probe in overdue {
-            if self.has_dial_budget(now, &probe.to) {
+            if !is_congested && self.has_dial_budget(now, &probe.to) {
                 self.send_after_dial(now, probe);
             }
         }
@@ -216,7 +233,7 @@ impl Pool {
         self.peers.get(node)?.last_heard
     }
 
-    /// The most recently active connection to a node.
+    /// A connection on which to request a node's member list.
     pub(super) fn connection(&self, node: &NodeId) -> Option<Connection> {
         self.peers.get(node)?.connection()
     }
@@ -244,17 +261,22 @@ impl Pool {
     }
 
     fn peers_in_use(&self) -> usize {
-        self.peers.values().filter(|peer| peer.is_in_use()).count()
+        self.peers
+            .values()
+            .filter(|peer| peer.can_send() || peer.is_dialling())
+            .count()
     }
 
     /// Whether an optional dial may start. At most [`CONCURRENT_DIALS`] recent dials may run at once, and only one
     /// while this node is overloaded.
     ///
     /// A dial is recent for the duration [`DIAL_COUNTS_FOR`]. An older dial does not count, since its peer is probably
-    /// dead. This node counts as overloaded when it runs late by more than that same duration.
+    /// dead. This node counts as overloaded when it is congested, or runs late by more than that same duration.
     fn has_dial_budget(&self, now: Nanos, to: &Identity) -> bool {
-        let slack = self.transport.activity.slack();
-        let is_overloaded = slack > DIAL_COUNTS_FOR;
+        let activity = &self.transport.activity;
+        let slack = activity.retry_delay();
+        let is_overloaded =
+            activity.slack() > DIAL_COUNTS_FOR || activity.congestion().is_congested();
         let budget = if is_overloaded { 1 } else { CONCURRENT_DIALS };
         let cutoff = now.saturating_sub(DIAL_COUNTS_FOR.saturating_add(slack));
         let others = self.peers.iter().filter(|(node, _)| **node != to.node);
@@ -297,7 +319,12 @@ async fn dial(transport: Arc<Transport>, to: Identity, events: mpsc::Sender<Even
 
 /// Turns a connection's datagrams and streams into events, until it or the event loop ends. A full event queue
 /// slows the reading, and QUIC then drops the oldest datagrams.
-async fn read(connection: Connection, source: ConnectionRef, events: mpsc::Sender<Event>) {
+async fn read(
+    connection: Connection,
+    kind: ConnectionKind,
+    source: ConnectionRef,
+    events: mpsc::Sender<Event>,
+) {
     let error = loop {
         tokio::select! {
             biased;
@@ -310,7 +337,7 @@ async fn read(connection: Connection, source: ConnectionRef, events: mpsc::Sende
                 }
                 Err(error) => break error,
             },
-            stream = connection.accept_bi() => match stream {
+            stream = connection.accept_bi(), if kind != ConnectionKind::AcceptedLink => match stream {
                 Ok((response, request)) => {
                     // The connection's stream limit bounds the number of these tasks.
                     tokio::spawn(read_member_list_request(source.clone(), response, request, events.clone()));

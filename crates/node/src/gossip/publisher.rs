@@ -27,6 +27,8 @@ pub(super) struct Publisher {
     published: Published,
     view_updates: watch::Sender<Arc<View>>,
     has_unpublished_change: bool,
+    /// When the last view was published, unless the next one is due at once.
+    published_at: Option<Nanos>,
     coalescing_until: Option<Nanos>,
 }
 
@@ -43,6 +45,7 @@ impl Publisher {
             published: published.clone(),
             view_updates: sender,
             has_unpublished_change: false,
+            published_at: None,
             coalescing_until: None,
         };
         (publisher, published)
@@ -60,16 +63,18 @@ impl Publisher {
     /// Makes a new view due at once. This is for changes of this node's own identity, which are never held back.
     pub(super) const fn expedite(&mut self) {
         self.has_unpublished_change = true;
-        self.coalescing_until = None;
+        self.published_at = None;
     }
 
-    /// Logs and publishes the membership's changes, unless they are held back. Then holds later ones for `interval`.
+    /// Logs and publishes the membership's changes, unless the last view is younger than `interval`.
     pub(super) fn publish_if_due(
         &mut self,
         now: Nanos,
         membership: &mut Membership,
         interval: Option<Nanos>,
     ) {
+        let after = |at: Nanos| Some(at.saturating_add(interval?));
+        self.coalescing_until = self.published_at.and_then(after);
         if self.coalescing_until.is_some_and(|until| now < until) {
             return;
         }
@@ -83,7 +88,8 @@ impl Publisher {
             self.published.current_view.store(view.clone());
             self.view_updates.send_replace(view);
             self.has_unpublished_change = false;
-            self.coalescing_until = interval.map(|interval| now.saturating_add(interval));
+            self.published_at = Some(now);
+            self.coalescing_until = after(now);
         }
     }
 }
@@ -91,11 +97,10 @@ impl Publisher {
 /// The minimum time between two membership snapshots that gossip hands to the rest of this node. Each snapshot causes
 /// messages to all members, so a large cluster waits.
 ///
-/// Up to eight members there is no wait. Each further member adds 5 ms, up to 500 ms. A slow node also adds a quarter
-/// of `slack`, the time by which it extends its timeouts. With 20 members and 40 ms of slack, the wait is 60 + 10 ms.
-pub(super) fn coalescing_interval(members: usize, slack: Nanos) -> Option<Nanos> {
-    let above = u64::try_from(members.saturating_sub(8).min(100)).ok()?;
-    (above > 0).then(|| Nanos::from_millis(5 * above + slack.ceil_millis() / 4))
+/// The wait is `backoff`, so that many joins cause few placements. A slow node adds a quarter of `slack`, the time by
+/// which it extends its timeouts. A small cluster without congestion does not wait.
+pub(super) fn coalescing_interval(backoff: Nanos, slack: Nanos) -> Option<Nanos> {
+    (backoff > Nanos::ZERO).then(|| backoff.saturating_add(Nanos::new(slack.as_nanos() / 4)))
 }
 
 fn view_of(membership: &Membership) -> View {

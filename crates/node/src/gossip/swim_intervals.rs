@@ -27,13 +27,15 @@ const ANNOUNCE_MEMBERS: usize = 1;
 /// How often this node announces itself to down members, which may have recovered, and to how many.
 const ANNOUNCE_DOWN_PERIOD: Duration = Duration::from_secs(3);
 const ANNOUNCE_DOWN_MEMBERS: usize = 2;
-/// How many times each member transmits an update. At 3 members every 100 ms, 48 transmissions take 1.6 s, which is
+/// The most transmissions of an update by a member. At 3 members every 100 ms, 48 transmissions take 1.6 s, which is
 /// nearly the shortest suspicion timeout of 2 s. So a node that is back after a short outage still hears that it is
 /// suspected, and that its own suspects are up.
 const MAX_TRANSMISSIONS: u8 = 48;
-/// Above this many members, nodes gossip, ping peers after a membership change and repeat handoff requests less often.
-pub(crate) const SMALL_CLUSTER: usize = 16;
-/// The longest time that gossip takes to declare a crashed member down, in a cluster of up to a thousand.
+/// With six transmissions by each member, an update misses one member in 400. Pings then reveal the difference.
+const MIN_TRANSMISSIONS: u8 = 6;
+/// The transmissions of an update by all members together, within those two bounds for each.
+const CLUSTER_TRANSMISSIONS: usize = 384;
+/// The longest time that gossip takes to declare a crashed member down, in an uncongested cluster of up to a thousand.
 pub(crate) const DETECTION_BOUND: Nanos = Nanos::from_millis(15_000);
 /// How long a down member is remembered and contacted.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -42,12 +44,8 @@ pub(super) const MAX_PACKET: usize = 1_150;
 
 /// foca's configuration for a cluster of `members`.
 pub(super) fn config(members: usize) -> Config {
-    // In a large cluster updates circulate for as long, with a third of the packets per member.
-    let (period, fan_out, transmissions) = if members > SMALL_CLUSTER {
-        (2 * GOSSIP_PERIOD, GOSSIP_MEMBERS - 1, MAX_TRANSMISSIONS / 3)
-    } else {
-        (GOSSIP_PERIOD, GOSSIP_MEMBERS, MAX_TRANSMISSIONS)
-    };
+    let share = u8::try_from(CLUSTER_TRANSMISSIONS / members.max(1)).unwrap_or(u8::MAX);
+    let transmissions = share.clamp(MIN_TRANSMISSIONS, MAX_TRANSMISSIONS);
     let members = u32::try_from(members).ok().and_then(NonZeroU32::new);
     let lan = Config::new_lan(members.unwrap_or(NonZeroU32::MIN));
     Config {
@@ -60,7 +58,7 @@ pub(super) fn config(members: usize) -> Config {
         max_packet_size: NonZeroUsize::new(MAX_PACKET).unwrap_or(lan.max_packet_size),
         periodic_announce: periodic(ANNOUNCE_PERIOD, ANNOUNCE_MEMBERS),
         periodic_announce_to_down_members: periodic(ANNOUNCE_DOWN_PERIOD, ANNOUNCE_DOWN_MEMBERS),
-        periodic_gossip: periodic(period, fan_out),
+        periodic_gossip: periodic(GOSSIP_PERIOD, GOSSIP_MEMBERS),
         ..lan
     }
 }

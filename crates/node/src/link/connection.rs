@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     clock::Clock as _,
+    gossip::Introductions,
     transport::{
         DialError, Transport, close::CloseCode, dial_pacing::Pacer, max_connection_age, may_heal,
     },
@@ -48,6 +49,7 @@ pub(crate) trait Replicate: Debug + Send + Sync {
 pub(crate) struct Dialler {
     pub(crate) follower: Arc<dyn Replicate>,
     pub(crate) transport: Arc<Transport>,
+    pub(crate) gossip: Introductions,
     /// Limits how many links dial at once.
     pub(crate) pacer: Arc<Pacer>,
     /// The first message on each stream.
@@ -108,10 +110,13 @@ impl Connector<'_> {
                 link.state.lock().health.expect_response(link.clock.now());
                 connect(dialler, &peer).await
             });
+            // A change of phase does not interrupt the handshake.
+            let is_other_process =
+                |it: &Identity| it.boot != peer.boot || it.address() != peer.address();
             let dialled = tokio::select! {
                 biased;
-                changed = self.identity_updates.changed() => match changed {
-                    Ok(()) => continue,
+                changed = self.identity_updates.wait_for(is_other_process) => match changed {
+                    Ok(_identity) => continue,
                     Err(_peer_removed) => return,
                 },
                 dialled = dial => dialled,

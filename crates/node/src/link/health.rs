@@ -6,7 +6,7 @@
 //! circuit breaker and measures the round trip.
 //!
 //! An overloaded node sees silence even from healthy peers, so it waits longer by its *slack*: zero normally, and four
-//! times its own delay under overload.
+//! times its own delay under overload. [`Congestion`] also delays repeated pings and the replacement of a connection.
 //!
 //! | Silence above | Effect | With 200 ms of slack |
 //! | --- | --- | --- |
@@ -19,7 +19,10 @@ use tollgate_wire::peer::Request;
 use tracing::debug;
 
 use super::{Fingerprints, Link, round_trip_estimate::RoundTrips, session::FrameId};
-use crate::transport::close::CloseCode;
+use crate::{
+    congestion::{Congestion, LATE_AFTER, REFUTATION_LIFETIME},
+    transport::close::CloseCode,
+};
 
 /// By this time QUIC has backed off so far that a new connection recovers sooner. The link also tracks a timed-out
 /// check for only 2 s, so it could not roll back the charge of one that the old connection delivered later.
@@ -34,6 +37,8 @@ pub(crate) struct Health {
     pub(crate) round_trips: RoundTrips,
     /// When the peer last showed that it is running without serving this node.
     pub(crate) last_unreliable: Option<Nanos>,
+    /// When a response last ended a silence of [`LATE_AFTER`] or more.
+    last_refutation: Option<Nanos>,
 }
 
 impl Health {
@@ -44,7 +49,10 @@ impl Health {
         }
     }
 
-    pub(super) const fn handle_response(&mut self, now: Nanos) {
+    pub(super) fn handle_response(&mut self, now: Nanos) {
+        if self.silence(now) >= LATE_AFTER {
+            self.last_refutation = Some(now);
+        }
         self.last_heard = Some(now);
         self.silent_since = None;
     }
@@ -52,6 +60,16 @@ impl Health {
     /// The peer is running but did not serve this node: it responded late or rejected a connection.
     pub(super) const fn handle_unreliable(&mut self, now: Nanos) {
         self.last_unreliable = Some(now);
+    }
+
+    /// Counts the peer in `congestion` if it is late or recently was.
+    pub(crate) fn add_to(&self, congestion: &mut Congestion, now: Nanos) {
+        let is_refuted = self
+            .last_refutation
+            .is_some_and(|at| now < at.saturating_add(REFUTATION_LIFETIME));
+        let is_late = self.last_heard.is_none() || self.silence(now) >= LATE_AFTER;
+        congestion.late += u64::from(is_late || is_refuted);
+        congestion.refuted += u64::from(is_refuted);
     }
 
     pub(crate) fn silence(&self, now: Nanos) -> Nanos {
@@ -64,6 +82,7 @@ impl Link {
     /// waits for replies because it is overloaded.
     pub(crate) fn tick(&self, now: Nanos, slack: Nanos) -> bool {
         self.send_delayed_announcements(now);
+        let congestion = self.activity.congestion();
         let mut state = self.state.lock();
         state.adjustments.unacked.expire(now);
         let Some(connection) = &state.connection else {
@@ -73,7 +92,12 @@ impl Link {
         let connected_for = now.saturating_sub(state.connected_at);
         // The slack counts twice, because a handshake is the most expensive request for a busy peer.
         let redial_after = REDIAL_AFTER.saturating_add(slack).saturating_add(slack);
-        if silence.min(connected_for) > redial_after {
+        // A peer whose last pong was slow is busy.
+        let last_round_trip = state.health.round_trips.sample_since(Nanos::ZERO);
+        let patience = congestion
+            .patience()
+            .max(last_round_trip.unwrap_or_default());
+        if silence.min(connected_for) > redial_after.saturating_add(patience) {
             // The link's connection task notices this, and dials again.
             CloseCode::NORMAL.close(connection);
         }
@@ -86,9 +110,10 @@ impl Link {
         };
         let is_failing = state.breaker.is_open() || silence > overdue_after;
         let is_in_doubt = is_failing || !resends.is_empty();
-        // While a reply is outstanding, pings are at least `slack` apart, to spare a busy peer.
+        // While a reply is outstanding, pings are further apart, to spare a busy peer.
+        let spacing = slack.saturating_add(congestion.peer_backoff());
         let is_too_soon =
-            silence > Nanos::ZERO && now.saturating_sub(state.health.last_ping) < slack;
+            silence > Nanos::ZERO && now.saturating_sub(state.health.last_ping) < spacing;
         let needs_tick = is_failing || !state.adjustments.unacked.is_empty();
         drop(state);
 
@@ -102,10 +127,10 @@ impl Link {
     }
 
     /// Pings a peer whose health is in doubt, and wakes the task that ticks the link to follow up. Does nothing if the
-    /// last ping was within [`PING_INTERVAL`], or within the slack if that is longer.
+    /// last ping was within [`PING_INTERVAL`], or within the retry delay if that is longer.
     pub(crate) fn ping_if_due(&self, now: Nanos) {
         let since_last_ping = now.saturating_sub(self.health().last_ping);
-        if since_last_ping >= PING_INTERVAL.max(self.activity.slack()) {
+        if since_last_ping >= PING_INTERVAL.max(self.activity.retry_delay()) {
             self.ping(now);
             self.activity.wake();
         }

@@ -37,6 +37,7 @@ use tracing::{debug, info, warn};
 use super::{Dialler, Fingerprints, Link, Response, requests, send_queue::StreamHandle};
 use crate::{
     clock::Clock as _,
+    gossip::ConnectionKind,
     transport::{
         close::CloseCode,
         frames::{Filled, FrameReader},
@@ -77,7 +78,7 @@ pub(super) enum Disconnect {
     Planned,
 }
 
-/// Dropping a session aborts its tasks.
+/// Dropping a session aborts its tasks and closes its connection, to which gossip also has a handle.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) connection: Connection,
@@ -95,6 +96,11 @@ impl Session {
     ) -> Self {
         let connection = connected.connection;
         let stream = attach(link, &connection);
+        dialler.gossip.share(
+            link.peer.clone(),
+            connection.clone(),
+            ConnectionKind::DialledLink,
+        );
         let mut tasks = JoinSet::new();
         let workers = &dialler.transport.workers;
         tasks.spawn_on(
@@ -127,9 +133,16 @@ impl Session {
     }
 
     /// Ends a session that has no replacement, which leaves the link disconnected.
-    pub(super) fn end(&self, link: &Link, disconnect: Disconnect) {
+    pub(super) fn end(self, link: &Link, disconnect: Disconnect) {
         detach(link, disconnect);
-        CloseCode::NORMAL.close(&self.connection);
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if self.connection.close_reason().is_none() {
+            CloseCode::NORMAL.close(&self.connection);
+        }
     }
 }
 

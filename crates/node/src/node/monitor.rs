@@ -28,9 +28,10 @@ use crate::{
     activity::Activity,
     clock::{Clock as _, TokioClock},
     config::Timeouts,
-    gossip::{LastHeard, SMALL_CLUSTER},
+    congestion::Congestion,
+    gossip::LastHeard,
     link::{Fingerprints, Health, Link},
-    routes::RouteTable,
+    routes::{RouteTable, Routes},
     transport::DetourSocket,
     view::View,
 };
@@ -107,6 +108,8 @@ impl Monitor {
     pub(super) fn check_links(&mut self, node: &Node, now: Nanos, slack: Nanos) -> bool {
         let (routes, socket) = (node.routes.load(), &node.transport.socket);
         socket.expire(now);
+        let congestion = measure_congestion(&routes, now);
+        node.local.activity.set_congestion(congestion);
         let mut has_link_work = false;
         let mut peers = Vec::with_capacity(routes.view.members.len());
         for (member, link) in routes.peers() {
@@ -117,8 +120,10 @@ impl Monitor {
         peers.shuffle(&mut self.random);
         peers.sort_by_key(|peer| peer.health.last_ping);
         self.typical_round_trip = typical_round_trip(now, &peers);
-        self.detours
-            .start(socket, now, slack, &peers, &mut self.random);
+        if !congestion.is_severe() {
+            self.detours
+                .start(socket, now, slack, &peers, &mut self.random);
+        }
         let reachability = peers.iter().map(|peer| Reachability {
             member: peer.member,
             is_reachable: peer.is_reachable(),
@@ -128,7 +133,8 @@ impl Monitor {
         let is_refused = node.control.discovery().is_alone_and_refused;
         node.local.degradation.degrade_if_refused(now, is_refused);
         let has_pings_left = self.pinger.run(node, now, slack, &routes.view, &peers);
-        has_link_work || has_pings_left
+        // In severe congestion, messages are so far apart that the ticks of an idle node suffice.
+        (has_link_work || has_pings_left) && !congestion.is_severe()
     }
 
     fn log_ca_mismatches(&mut self, node: &Node, view: &View) {
@@ -142,6 +148,17 @@ impl Monitor {
         }
         self.ca_mismatches = mismatches;
     }
+}
+
+fn measure_congestion(routes: &Routes, now: Nanos) -> Congestion {
+    let mut congestion = Congestion {
+        peers: Some(routes.view.members.len()),
+        ..Congestion::default()
+    };
+    for (_, link) in routes.peers().filter(|(it, _)| it.phase != Phase::Leaving) {
+        link.health().add_to(&mut congestion, now);
+    }
+    congestion
 }
 
 /// The slowest of the faster half of the samples, or zero with fewer than two. This is below the median on purpose,
@@ -191,9 +208,10 @@ const WITNESSES: usize = 4;
 const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
 /// A peer that was pinged within this time gets no routine ping, and none out of turn either.
 const PER_PEER_INTERVAL: Nanos = Nanos::from_millis(900);
-/// With this much slack, the node is too overloaded to ping diverged peers out of turn.
-const PACING_SLACK: Nanos = PING_INTERVAL;
-/// The most diverged peers that are pinged at once.
+/// After a change of placement, this many peers are asked for theirs out of turn. If every member asked all others, the
+/// cost of a change would grow with the square of the cluster's size.
+const PLACEMENT_SAMPLE: usize = 4;
+/// The most diverged peers that are pinged at once. A large cluster waits longer, and adds one per [`PING_INTERVAL`].
 const MAX_DIVERGED_PINGS: usize = 2;
 /// After this node's fingerprints change, peers get this long to follow before a difference counts.
 const CONVERGENCE_TIME: Nanos = Nanos::from_millis(400);
@@ -206,7 +224,7 @@ const FETCH_INTERVAL: Nanos = Nanos::from_millis(1_500);
 /// - *Routine* pings go to one peer after another, and keep the measured round trips current.
 /// - A peer on a detour is pinged out of turn, since that path is in doubt.
 /// - A pong carries *fingerprints*: hashes of the peer's policies and of its placement. A peer whose last pong differed
-///   from this node has *diverged*, and is asked again out of turn.
+///   from this node has *diverged*, and is asked again out of turn. For the placement, a sample suffices.
 ///
 /// If a new pong still shows another placement, this node may have missed gossip. It fetches that peer's member list.
 #[derive(Debug, Default)]
@@ -216,6 +234,9 @@ struct Pinger {
     converged_at: Nanos,
     next_routine: Nanos,
     next_fetch: Nanos,
+    next_diverged: Nanos,
+    /// How many more peers may be pinged out of turn because their placement differs.
+    placement_pings_left: usize,
 }
 
 impl Pinger {
@@ -235,9 +256,14 @@ impl Pinger {
         };
         if self.own_fingerprints != Some(own) {
             self.own_fingerprints = Some(own);
+            self.placement_pings_left = PLACEMENT_SAMPLE;
             self.converged_at = now.saturating_add(CONVERGENCE_TIME).saturating_add(slack);
         }
-        ping_witnesses(now, peers);
+        if node.wants_placements.swap(false, Ordering::Relaxed) {
+            self.placement_pings_left = peers.len();
+        }
+        let congestion = node.local.activity.congestion();
+        ping_witnesses(now, peers, congestion.peer_backoff());
         self.fetch_if_placement_differs(node, now, own.placement, peers);
 
         let (mut diverged, mut routine) = (Vec::new(), Vec::new());
@@ -250,29 +276,38 @@ impl Pinger {
             }
             if peer.has_detour {
                 peer.link.ping(now);
-            } else if now >= self.converged_at && peer.link.fingerprints() != Some(own) {
+            } else if now >= self.converged_at && self.has_diverged(peer, own) {
                 diverged.push(peer);
             } else {
                 routine.push(peer);
             }
         }
-        let is_routine_due = now >= self.next_routine;
-        if is_routine_due {
+        if now >= self.next_routine {
             let interval = slack.clamp(ROUTINE_INTERVAL, PER_PEER_INTERVAL);
-            self.next_routine = now.saturating_add(interval);
+            self.next_routine = now
+                .saturating_add(interval)
+                .saturating_add(congestion.task_backoff());
             send_routine_pings(&node.config.timeouts, now, &routine);
         }
-        // After a change all members find that the others have diverged, so a large or overloaded cluster keeps to the
-        // routine pace.
-        let must_pace = peers.len() > SMALL_CLUSTER || slack >= PACING_SLACK;
-        let allowed_pings = match must_pace && !is_routine_due {
-            true => 0,
-            false => MAX_DIVERGED_PINGS,
-        };
-        for peer in diverged.iter().take(allowed_pings) {
-            peer.link.ping(now);
+        if now >= self.next_diverged {
+            self.next_diverged = now
+                .saturating_add(node.local.activity.hop_delay())
+                .saturating_add(congestion.task_backoff());
+            let skipped_ticks = congestion.spread().as_nanos() / PING_INTERVAL.as_nanos();
+            let batch = MAX_DIVERGED_PINGS + usize::try_from(skipped_ticks).unwrap_or(0);
+            for peer in diverged.drain(..diverged.len().min(batch)) {
+                peer.link.ping(now);
+                self.placement_pings_left = self.placement_pings_left.saturating_sub(1);
+            }
         }
-        diverged.len() > allowed_pings
+        !diverged.is_empty()
+    }
+
+    fn has_diverged(&self, peer: &Peer<'_>, own: Fingerprints) -> bool {
+        peer.link.fingerprints().is_none_or(|it| {
+            it.policies != own.policies
+                || (it.placement != own.placement && self.placement_pings_left > 0)
+        })
     }
 
     fn fetch_if_placement_differs(
@@ -290,7 +325,9 @@ impl Pinger {
         };
         if let Some(peer) = peers.iter().find(differs) {
             node.control.fetch_member_list(&peer.member.node);
-            self.next_fetch = now.saturating_add(FETCH_INTERVAL);
+            self.next_fetch = now
+                .saturating_add(FETCH_INTERVAL)
+                .saturating_add(node.local.activity.congestion().peer_backoff());
         }
     }
 }
@@ -307,8 +344,9 @@ fn send_routine_pings(timeouts: &Timeouts, now: Nanos, peers: &[&Peer<'_>]) {
 }
 
 /// Once an active peer's reply is overdue, pings [`WITNESSES`] others. With two such peers this node may have
-/// lost the majority, so it pings all others. Pings sent since the latest silence began count towards the number.
-fn ping_witnesses(now: Nanos, peers: &[Peer<'_>]) {
+/// lost the majority, so it pings all others. Pings sent since the latest silence began count towards the number, and so
+/// do those within `backoff`.
+fn ping_witnesses(now: Nanos, peers: &[Peer<'_>], backoff: Nanos) {
     let (mut overdue, others): (Vec<_>, Vec<_>) = peers.iter().partition(|peer| peer.is_overdue());
     overdue.retain(|peer| peer.member.phase == Phase::Active);
     let silences = overdue.iter().filter_map(|peer| peer.health.silent_since);
@@ -321,7 +359,7 @@ fn ping_witnesses(now: Nanos, peers: &[Peer<'_>]) {
     };
     let (pinged, unpinged): (Vec<_>, Vec<_>) = others
         .into_iter()
-        .partition(|peer| peer.health.last_ping > since);
+        .partition(|peer| peer.health.last_ping > since.min(now.saturating_sub(backoff)));
     for peer in unpinged.iter().take(wanted.saturating_sub(pinged.len())) {
         peer.link.ping(now);
     }

@@ -147,6 +147,12 @@ pub struct PeerPath {
 }
 
 impl Node {
+    /// Asks the peers for their placements soon, for later reports. Otherwise they are asked in turn, two a second.
+    #[doc(hidden)]
+    pub fn refresh_placements(&self) {
+        self.wants_placements.store(true, Ordering::Relaxed);
+    }
+
     /// This node's current connectivity.
     #[must_use]
     pub fn connectivity(&self) -> Connectivity {
@@ -244,11 +250,15 @@ impl Node {
         let others = routes.view.members.iter().map(|identity| {
             let link = routes.link_to(&identity.node);
             let fingerprints = link.and_then(|link| link.fingerprints());
+            // A pong from before this node's last change of placement shows no disagreement.
+            let new_pong =
+                link.and_then(|it| it.health().round_trips.sample_since(routes.placement_since));
+            let is_current = |it: &u64| *it == placement.fingerprint() || new_pong.is_some();
             MemberReport {
                 identity: identity.clone(),
                 is_reachable: link.is_some_and(|link| link.is_usable()),
                 slots: slots(&identity.node),
-                placement: fingerprints.map(|it| it.placement),
+                placement: fingerprints.map(|it| it.placement).filter(is_current),
                 policies: fingerprints.map(|it| it.policies),
             }
         });

@@ -103,7 +103,12 @@ impl Router {
     fn sync_links(&mut self, running: &mut BTreeMap<NodeId, RunningLink>, view: &View) {
         let members: BTreeSet<_> = view.members.iter().map(|member| &member.node).collect();
         running.retain(|node, _| members.contains(node));
-        for member in view.members.iter() {
+        // Links dial in this order. If all nodes began with the lowest id, they would all dial the same peer at once.
+        let (lower, higher) = view.members.split_at(
+            view.members
+                .partition_point(|it| it.node < view.identity.node),
+        );
+        for member in higher.iter().chain(lower) {
             match running.get(&member.node) {
                 Some(known) => {
                     known.identity.send_if_modified(|identity| {

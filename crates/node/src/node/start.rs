@@ -284,6 +284,7 @@ impl Startup {
             adjuster,
             replication,
             persister: None,
+            wants_placements: false.into(),
         })
     }
 
@@ -420,6 +421,7 @@ fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreC
 fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnection>) {
     let dialler = Dialler {
         follower: node.local.clone(),
+        gossip: node.control.introductions(),
         transport: Arc::clone(&node.transport),
         pacer: Arc::new(Pacer::new(Arc::clone(&node.local.activity))),
         hello: node.hello(),

@@ -37,6 +37,8 @@ pub(super) struct Voters {
     /// ones may still be running. A replacement does not add to it, because it is never present with its predecessor.
     cluster_size: usize,
     prior_members: PriorMembers,
+    /// An announcement goes to every peer, so congestion delays the next one.
+    next_announcement: Nanos,
 }
 
 /// A member, and whether this node currently reaches it.
@@ -82,8 +84,10 @@ impl Voters {
             true => unreachable,
             false => Vec::new(),
         };
-        let has_changed = node.statuses.set_missing_voters(missing);
-        if has_changed {
+        let is_due = missing.is_empty() || now >= self.next_announcement;
+        if is_due && node.statuses.set_missing_voters(missing) {
+            self.next_announcement =
+                now.saturating_add(node.local.activity.congestion().peer_backoff());
             routes.announce_status(&node.statuses.base_status());
         }
     }

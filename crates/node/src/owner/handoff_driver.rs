@@ -19,11 +19,7 @@ use tollgate_wire::{
 };
 use tracing::debug;
 
-use super::{
-    handoff_pacing::{Turns, backoff},
-    replicator::Replicator,
-    unreported::Unreported,
-};
+use super::{handoff_pacing::Turns, replicator::Replicator, unreported::Unreported};
 use crate::view::{View, ViewStamp};
 
 /// How often a leaving node checks whether owners have acknowledged its counts, which causes no handoff event.
@@ -131,9 +127,9 @@ impl HandoffDriver {
         self.state_changed.notified()
     }
 
-    /// Sets the extra delay before a handoff request is repeated: see [`backoff`].
-    pub(crate) fn set_backoff(&self, peers: usize, slack: Nanos) {
-        self.state.lock().machine.set_backoff(backoff(peers, slack));
+    /// Sets the extra delay before a handoff request is repeated.
+    pub(crate) fn set_backoff(&self, backoff: Nanos) {
+        self.state.lock().machine.set_backoff(backoff);
     }
 
     /// When the state machine's next timed work is due.

@@ -42,7 +42,10 @@ use crate::{
 };
 
 /// The most concurrent handshakes with unvalidated addresses. Further attempts get a QUIC Retry.
-pub(super) const MAX_UNVALIDATED: usize = 256;
+///
+/// A Retry is cheap, and only a dialler that still waits responds to it. So a node with a backlog of packets spends no
+/// signatures on abandoned attempts, which would keep it from ever catching up.
+pub(super) const MAX_UNVALIDATED: usize = 16;
 /// The most concurrent handshakes. Further attempts are refused.
 pub(super) const MAX_HANDSHAKES: usize = 4_096;
 /// How long a handshake may take. An overloaded node waits longer.
@@ -108,20 +111,20 @@ async fn handshake(
         Ok(connecting) => {
             acceptor
                 .activity
-                .timeout_with_slack(HANDSHAKE_TIMEOUT, connecting)
+                .patient_timeout(HANDSHAKE_TIMEOUT, connecting)
                 .await
-        }
-        // A late copy of a packet from a finished handshake looks like a first packet that does not decrypt.
-        Err(ConnectionError::TransportError(error))
-            if error.code == TransportErrorCode::PROTOCOL_VIOLATION =>
-        {
-            return tracing::debug!(%remote, %error, "ignored an invalid first packet");
         }
         Err(error) => Ok(Err(error)),
     };
     drop(permits);
     match result {
         Ok(Ok(connection)) => acceptor.dispatch(connection),
+        // A late packet of an earlier handshake, such as a copy or a Retry, looks like a protocol violation.
+        Ok(Err(ConnectionError::TransportError(error)))
+            if error.code == TransportErrorCode::PROTOCOL_VIOLATION =>
+        {
+            tracing::debug!(%remote, %error, "ignored an invalid handshake packet");
+        }
         Ok(Err(error)) => match Refusal::of_handshake(&error) {
             Some(refusal) => acceptor.log.record(remote, &refusal),
             None => tracing::debug!(%remote, %error, "handshake failed"),

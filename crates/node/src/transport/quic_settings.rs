@@ -22,9 +22,12 @@ use crate::{
     credentials::Credentials,
 };
 
-/// A connection on which nothing arrived for this long is closed.
-const IDLE: Duration = Duration::from_secs(30);
+/// A connection on which nothing arrived for this long is closed, unless the other side asks for less. Links outlast a
+/// shortage of CPU, because dialling them all again would prolong it.
+const IDLE: Duration = Duration::from_secs(120);
+const GOSSIP_IDLE: Duration = Duration::from_secs(30);
 /// Keeps an unused data connection and its firewall state alive. It does not detect failures.
+/// Releases before 0.5.0 close a connection after 30 s.
 const DATA_KEEP_ALIVE: Duration = Duration::from_secs(26);
 
 /// A dialler assumes this short round trip, so that it soon repeats a lost first packet. Spurious
@@ -84,7 +87,6 @@ pub(super) fn server(
 pub(super) fn peer_client(tls: Arc<QuicClientConfig>, slack: Duration) -> ClientConfig {
     let mut settings = transport();
     settings.keep_alive_interval(Some(DATA_KEEP_ALIVE));
-    settings.datagram_receive_buffer_size(None);
     let mut acknowledgements = AckFrequencyConfig::default();
     acknowledgements.max_ack_delay(Some(MAX_ACK_DELAY));
     settings.ack_frequency_config(Some(acknowledgements));
@@ -92,7 +94,9 @@ pub(super) fn peer_client(tls: Arc<QuicClientConfig>, slack: Duration) -> Client
 }
 
 pub(super) fn gossip_client(tls: Arc<QuicClientConfig>, slack: Duration) -> ClientConfig {
-    client(tls, transport(), slack)
+    let mut settings = transport();
+    settings.max_idle_timeout(IdleTimeout::try_from(GOSSIP_IDLE).ok());
+    client(tls, settings, slack)
 }
 
 fn client(

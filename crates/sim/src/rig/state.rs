@@ -25,6 +25,7 @@ impl Rig {
         let first = nodes
             .first()
             .map(|(_, it)| it.view().placement.fingerprint());
+        nodes.iter().for_each(|(_, node)| node.refresh_placements());
         let knows_all = |node: &Node| {
             node.is_active()
                 && node.persistence().is_none_or(|it| !it.incomplete)

@@ -12,6 +12,7 @@ mod asking;
 mod checker;
 mod claims;
 mod cluster;
+mod congestion;
 mod credentials;
 mod deadline;
 mod decided_once;

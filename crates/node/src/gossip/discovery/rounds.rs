@@ -43,6 +43,9 @@ const MAX_ROUTINE_TARGETS: usize = 4;
 /// A round ends early after this many member lists, provided that one names an active member (one that has finished
 /// joining) or that together they name every address to be dialled.
 const ENOUGH_LISTS: usize = 4;
+/// A silent seed may be busy with other nodes that join. With this slack, a further dial repeats its first packet once
+/// instead of five times.
+const SILENT_SEED_SLACK: Nanos = Nanos::from_millis(1_000);
 
 #[derive(Debug)]
 pub(in crate::gossip) struct Rounds {
@@ -142,7 +145,10 @@ impl Rounds {
             return;
         }
         let routine_period = Nanos::from_millis(self.random.random_range(ROUTINE_PERIOD_MS));
-        self.next_urgent_at = now.saturating_add(URGENT_DISCOVERY_PERIOD);
+        let backoff = self.io.transport.activity.congestion().task_backoff();
+        self.next_urgent_at = now
+            .saturating_add(URGENT_DISCOVERY_PERIOD)
+            .saturating_add(backoff);
         self.next_routine_at = now.saturating_add(routine_period);
         self.rounds_started += 1;
         self.first_started_at.get_or_insert(now);
@@ -203,7 +209,11 @@ impl Rounds {
             Urgency::Urgent => self.choose_urgent_targets(candidates, join),
             Urgency::Routine => self.choose_routine_targets(candidates, &known),
         };
-        let fetches = self.io.clone().fetch_lists(round.number, targets, known);
+        let silent = self.attempts.silences().map(|(address, _since)| address);
+        let fetches = self
+            .io
+            .clone()
+            .fetch_lists(round.number, targets, silent.collect(), known);
         round.tasks.spawn(fetches);
         self.running = Some(round);
     }
@@ -304,11 +314,21 @@ impl RoundIo {
     }
 
     /// Fetches a member list from each target, in order and a few at a time.
-    async fn fetch_lists(self, round: u64, targets: Vec<SocketAddr>, known: KnownMembers) {
+    async fn fetch_lists(
+        self,
+        round: u64,
+        targets: Vec<SocketAddr>,
+        silent: BTreeSet<SocketAddr>,
+        known: KnownMembers,
+    ) {
         let pacer = Pacer::new(Arc::clone(&self.transport.activity));
         let mut fetches = FuturesUnordered::new();
         for &address in &targets {
-            let fetch = pacer.run(self.fetch_list(address, &known));
+            let slack = match silent.contains(&address) {
+                true => SILENT_SEED_SLACK,
+                false => Nanos::ZERO,
+            };
+            let fetch = pacer.run(self.fetch_list(address, slack, &known));
             fetches.push(fetch.map(move |result| (address, result)));
         }
         let mut lists_fetched = 0;
@@ -337,9 +357,13 @@ impl RoundIo {
     async fn fetch_list(
         &self,
         address: SocketAddr,
+        slack: Nanos,
         known: &KnownMembers,
     ) -> Result<MemberList, FetchError> {
-        let connection = self.transport.connect_gossip(address, None).await?;
+        let connection = self
+            .transport
+            .connect_gossip_with_slack(address, None, slack.into())
+            .await?;
         let list = list_transfer::fetch(connection, self.fingerprint).await?;
         if let Some(error) = duplicate_id::find_in_list(&self.transport, &list, known).await {
             CloseCode::NORMAL.close(&list.from.connection);

@@ -27,7 +27,7 @@ use crate::gossip::{
 pub(super) fn next_deadline(local: &LocalMember, now: Nanos) -> Option<Nanos> {
     local
         .discovery
-        .poll_timeout(urgency(local), local.slack(now))
+        .poll_timeout(urgency(local), local.extra_wait(now))
 }
 
 /// Runs the timeouts of joining, and starts a round if one is due.
@@ -37,7 +37,7 @@ pub(super) fn run_timers(local: &mut LocalMember, now: Nanos) {
         .discovery
         .join
         .wait_for_silent_members(now, peers, &*local.data_plane);
-    let slack = local.slack(now);
+    let slack = local.extra_wait(now);
     local.discovery.handle_timeout(now, slack);
     if let Some(urgency) = urgency(local) {
         local.discovery.rounds.start_if_due(now, urgency);

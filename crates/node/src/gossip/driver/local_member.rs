@@ -22,7 +22,9 @@ use tollgate_wire::identity::{Identity, Phase};
 
 use super::swim::{Notification, Swim};
 use crate::{
+    activity::Activity,
     clock::{Clock as _, TokioClock},
+    congestion::Congestion,
     gossip::{
         LastHeard,
         discovery::{Discovery, duplicate_id::is_duplicate},
@@ -43,6 +45,7 @@ pub(super) struct LocalMember {
     pub(super) pool: Pool,
     /// The *data plane* is the code that serves checks. Its connections give further evidence of a peer's liveness.
     pub(super) data_plane: Arc<dyn LastHeard>,
+    activity: Arc<Activity>,
     shutdown: Shutdown,
     /// How late the event loop that owns this value has recently woken up.
     lateness: TimeoutSlack,
@@ -69,6 +72,7 @@ impl LocalMember {
         discovery: Discovery,
         pool: Pool,
         data_plane: Arc<dyn LastHeard>,
+        activity: Arc<Activity>,
         clock: TokioClock,
         mut random: StdRng,
     ) -> Self {
@@ -81,6 +85,7 @@ impl LocalMember {
             discovery,
             pool,
             data_plane,
+            activity,
             shutdown: Shutdown::NotStarted,
             lateness: TimeoutSlack::default(),
             has_identity_changed: false,
@@ -115,6 +120,20 @@ impl LocalMember {
         self.lateness.slack(now).max(self.data_plane.slack())
     }
 
+    pub(super) fn has_leaving_peer(&self) -> bool {
+        self.peers().any(|peer| peer.phase == Phase::Leaving)
+    }
+
+    pub(super) fn congestion(&self) -> Congestion {
+        self.activity.congestion()
+    }
+
+    /// The time that is added to the timeouts of joining, and to the grace period of a peer that is reported down.
+    pub(super) fn extra_wait(&self, now: Nanos) -> Nanos {
+        self.slack(now)
+            .saturating_add(self.congestion().peer_backoff())
+    }
+
     /// Records that the event loop has woken up `late` after its deadline.
     pub(super) fn record_lateness(&mut self, now: Nanos, late: Nanos) {
         self.swim.record_lateness(late);
@@ -127,7 +146,7 @@ impl LocalMember {
         let next_removal = self.membership.poll_timeout();
         let deadlines = [
             self.swim.next_deadline(),
-            next_removal.map(|at| at.saturating_add(slack)),
+            next_removal.map(|at| at.saturating_add(self.extra_wait(now))),
             self.pool.poll_timeout(slack),
         ];
         deadlines.into_iter().flatten().min()
@@ -136,8 +155,9 @@ impl LocalMember {
     // Applying SWIM's reports on peers.
 
     pub(super) fn run_swim_timers(&mut self, now: Nanos) {
-        let slack = self.slack(now);
-        while let Some(timer) = self.swim.pop_due_timer(now, slack, &self.membership) {
+        let congestion = self.congestion().with_peers(self.swim.cluster_size() - 1);
+        let patience = self.slack(now).saturating_add(congestion.patience());
+        while let Some(timer) = self.swim.pop_due_timer(now, patience, &self.membership) {
             self.swim.fire(timer);
             self.flush_swim(now);
         }
@@ -146,7 +166,8 @@ impl LocalMember {
     /// Sets SWIM's timers, sends its packets and applies its reports. Call this before the event loop waits again.
     pub(super) fn flush_swim(&mut self, now: Nanos) {
         while self.swim.has_output() {
-            self.swim.set_requested_timers(now, self.slack(now));
+            self.swim
+                .set_requested_timers(now, self.slack(now), self.congestion().task_backoff());
             while let Some(packet) = self.swim.poll_packet(now, self.membership.own()) {
                 self.pool.send(now, packet);
             }
@@ -193,8 +214,8 @@ impl LocalMember {
                 self.membership.handle_heard(heard_at, &node);
             }
         }
-        // Setting the time back extends every grace period by the slack.
-        let delayed_now = now.saturating_sub(self.slack(now));
+        // Setting the time back extends every grace period.
+        let delayed_now = now.saturating_sub(self.extra_wait(now));
         self.membership.handle_timeout(delayed_now);
     }
 

@@ -3,6 +3,7 @@
 //! A member that is wrongly declared down must rejoin the cluster, and its keys move twice. So SWIM is restrained here:
 //! - A suspect is declared down only if it is also silent on the *data plane*, the connections that carry checks.
 //! - While this node is overloaded and runs late, its timers get extra time, the *slack*.
+//! - While many peers are late, it probes and gossips less often, and waits longer for a suspect.
 //! - A node that hears no gossip at all is probably *isolated* itself, so it tells no peer that others are down.
 
 use std::sync::Arc;
@@ -25,6 +26,10 @@ use crate::gossip::{
     pool::Packet,
     swim_intervals::{self, Timers},
 };
+
+/// The extra wait for a suspect that has never responded to this node. It may be busy with the handshakes of many new
+/// members, which a node that has just joined cannot know. Members that have heard it do not wait.
+const FIRST_RESPONSE_PATIENCE: Nanos = Nanos::from_millis(8_000);
 
 pub(super) struct Swim {
     foca: Foca<Gossiped, GossipCodec, StdRng, NoCustomBroadcast>,
@@ -220,19 +225,22 @@ impl Swim {
     }
 
     /// The next timer to [`fire`](Self::fire). Due timers that must not fire yet are parked, postponed or dropped.
+    /// `patience` is added to the suspicion timeout.
     pub(super) fn pop_due_timer(
         &mut self,
         now: Nanos,
-        slack: Nanos,
+        patience: Nanos,
         membership: &Membership,
     ) -> Option<Timer<Gossiped>> {
         loop {
             let timer = self.timers.pop_due(now)?;
             if let Timer::ChangeSuspectToDown { member_id, .. } = &timer {
-                match self.judge_suspect(member_id.identity(), slack, membership) {
+                match self.judge_suspect(member_id.identity(), patience, membership) {
                     // The next failed probe sets the timer again.
                     SuspectVerdict::Responding => {}
                     SuspectVerdict::WaitFor(wait) => {
+                        // The patience may end sooner.
+                        let wait = wait.min(swim_intervals::PROBE_PERIOD.into());
                         self.timers.set(now.saturating_add(wait), timer);
                     }
                     SuspectVerdict::Down => return Some(timer),
@@ -254,7 +262,7 @@ impl Swim {
     fn judge_suspect(
         &self,
         suspect: &Identity,
-        slack: Nanos,
+        patience: Nanos,
         membership: &Membership,
     ) -> SuspectVerdict {
         // If the suspect's id is now at another address, the data plane talks to another process.
@@ -263,11 +271,17 @@ impl Swim {
             return SuspectVerdict::Down;
         }
         let Some(silence) = self.data_plane.silence(&suspect.node) else {
-            // There is no connection to ask.
-            return SuspectVerdict::Down;
+            // There is no link to ask. With this much patience, the view that will start one may be held back.
+            return match member.is_some() && patience > self.suspicion_timeout() {
+                true => SuspectVerdict::WaitFor(patience),
+                false => SuspectVerdict::Down,
+            };
         };
         // The silence runs from an unanswered request, so it is zero for a peer that responds.
-        let required = self.suspicion_timeout().saturating_add(slack);
+        let mut required = self.suspicion_timeout().saturating_add(patience);
+        if self.data_plane.last_heard(&suspect.node).is_none() {
+            required = required.saturating_add(FIRST_RESPONSE_PATIENCE);
+        }
         if silence == Nanos::ZERO {
             SuspectVerdict::Responding
         } else if silence < required {
@@ -296,13 +310,16 @@ impl Swim {
         self.outbox.backlog() > 0
     }
 
-    pub(super) fn set_requested_timers(&mut self, now: Nanos, slack: Nanos) {
+    pub(super) fn set_requested_timers(&mut self, now: Nanos, slack: Nanos, backoff: Nanos) {
+        self.isolation.set_backoff(backoff);
         while let Some((after, timer)) = self.outbox.to_schedule() {
             if let Timer::ChangeSuspectToDown { member_id, .. } = &timer {
                 // The data plane measures silence from an unanswered request, so send one.
                 self.data_plane.probe(&member_id.identity().node);
             }
-            let delay = Nanos::from(after).saturating_add(slack_for(&timer, slack));
+            let delay = Nanos::from(after)
+                .saturating_add(slack_for(&timer, slack))
+                .saturating_add(backoff);
             self.timers.set(now.saturating_add(delay), timer);
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Packets are buffered during a dial. The last probe is kept, so that the pool can resend it on a new connection.
 //!
-//! Invariants: there are at most [`MAX_CONNECTIONS`] connections and [`MAX_BUFFERED`] buffered packets.
+//! Invariants: there are at most [`MAX_CONNECTIONS`] connections of each kind, and [`MAX_BUFFERED`] buffered packets.
 
 use std::collections::VecDeque;
 
@@ -13,13 +13,13 @@ use tollgate_wire::identity::BootId;
 use super::Packet;
 use crate::{
     gossip::{
-        ConnectionId,
+        ConnectionId, ConnectionKind,
         swim_intervals::{PROBE_PERIOD, PROBE_RTT},
     },
     transport::close::CloseCode,
 };
 
-/// The most connections to one peer. A further one evicts the least recently active.
+/// The most connections of one kind to one peer. A further one evicts the least recently active.
 const MAX_CONNECTIONS: usize = 3;
 const MAX_BUFFERED: usize = 32;
 
@@ -39,6 +39,7 @@ pub(super) struct Peer {
 struct OpenConnection {
     id: ConnectionId,
     connection: Connection,
+    kind: ConnectionKind,
     opened_at: Nanos,
     /// When it was opened, or when a packet last arrived on it.
     active_at: Nanos,
@@ -76,26 +77,36 @@ impl Peer {
     }
 
     /// Adds a connection and sends the buffered packets on it.
-    pub(super) fn add(&mut self, now: Nanos, id: ConnectionId, connection: Connection) {
+    pub(super) fn add(
+        &mut self,
+        now: Nanos,
+        id: ConnectionId,
+        connection: Connection,
+        kind: ConnectionKind,
+    ) {
         self.last_used = now;
         self.has_warned = false;
         let open = OpenConnection {
             id,
             connection,
+            kind,
             opened_at: now,
             active_at: now,
             last_sender: None,
         };
-        if let Some(dial) = &mut self.dial {
+        if open.can_send()
+            && let Some(dial) = &mut self.dial
+        {
             for packet in std::mem::take(&mut dial.buffered) {
                 open.send(&packet);
             }
         }
         self.connections.push(open);
-        if self.connections.len() > MAX_CONNECTIONS
-            && let Some(least_active) = self.connections.iter().min_by_key(|open| open.recency())
+        let same_kind = || self.connections.iter().filter(|open| open.kind == kind);
+        if same_kind().count() > MAX_CONNECTIONS
+            && let Some(least_active) = same_kind().min_by_key(|open| open.recency())
         {
-            CloseCode::Replaced.close(&least_active.connection);
+            least_active.close(CloseCode::Replaced);
             self.remove(least_active.id);
         }
     }
@@ -107,16 +118,17 @@ impl Peer {
     /// Sends a packet on the most recently active connection, and removes those that turn out to be lost.
     pub(super) fn send(&mut self, now: Nanos, packet: &Packet, max_age: Nanos) -> SendOutcome {
         self.last_used = now;
-        loop {
-            let Some(open) = self.most_active() else {
+        let are_all_old = loop {
+            let usable = self.connections.iter().filter(|open| open.can_send());
+            let Some(open) = usable.max_by_key(|it| (!it.is_old(now, max_age), it.recency()))
+            else {
                 return SendOutcome::NoConnection;
             };
             if open.send(packet) {
-                break;
+                break open.is_old(now, max_age);
             }
             self.remove(open.id);
-        }
-        let are_all_old = self.connections.iter().all(|it| it.is_old(now, max_age));
+        };
         if are_all_old && !self.is_dialling() {
             SendOutcome::SentOnOldConnection
         } else {
@@ -140,6 +152,10 @@ impl Peer {
 
     pub(super) const fn is_in_use(&self) -> bool {
         !self.connections.is_empty() || self.is_dialling()
+    }
+
+    pub(super) fn can_send(&self) -> bool {
+        self.connections.iter().any(OpenConnection::can_send)
     }
 
     pub(super) const fn is_dialling(&self) -> bool {
@@ -215,8 +231,13 @@ impl Peer {
         Some(probe.packet.clone())
     }
 
+    /// The most recently active connection on which the peer's gossip accepts streams.
     pub(super) fn connection(&self) -> Option<Connection> {
-        self.most_active().map(|open| open.connection.clone())
+        let usable = self
+            .connections
+            .iter()
+            .filter(|open| open.kind != ConnectionKind::DialledLink);
+        Some(usable.max_by_key(|open| open.recency())?.connection.clone())
     }
 
     pub(super) fn find(&self, id: ConnectionId) -> Option<&Connection> {
@@ -226,7 +247,7 @@ impl Peer {
 
     pub(super) fn close_all(&self, code: CloseCode) {
         for open in &self.connections {
-            code.close(&open.connection);
+            open.close(code);
         }
     }
 
@@ -244,10 +265,6 @@ impl Peer {
             tracing::warn!(node_id = %node, %error, "a member takes no gossip from this node");
         }
     }
-
-    fn most_active(&self) -> Option<&OpenConnection> {
-        self.connections.iter().max_by_key(|open| open.recency())
-    }
 }
 
 impl OpenConnection {
@@ -257,7 +274,18 @@ impl OpenConnection {
     }
 
     fn is_old(&self, now: Nanos, max_age: Nanos) -> bool {
-        now.saturating_sub(self.opened_at) >= max_age
+        self.kind == ConnectionKind::Dedicated && now.saturating_sub(self.opened_at) >= max_age
+    }
+
+    fn can_send(&self) -> bool {
+        self.kind != ConnectionKind::DialledLink || self.has_received()
+    }
+
+    /// Closes the connection, unless it belongs to a link.
+    fn close(&self, code: CloseCode) {
+        if self.kind == ConnectionKind::Dedicated {
+            code.close(&self.connection);
+        }
     }
 
     const fn has_received(&self) -> bool {

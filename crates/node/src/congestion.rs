@@ -1,0 +1,83 @@
+//! Slows a node down while many of its peers are late, so that a shortage of CPU does not outlast its cause.
+//!
+//! A node reacts to a late peer with work: it pings, dials, repeats requests, removes the peer and rebalances. That
+//! repairs a crash. But if the peers are late because they are busy, the work makes more of them late. A node's own
+//! timers need not show this, so the measure of *congestion* is the number of peers that are late or recently were.
+//!
+//! All members react to the same change, so a larger cluster also spreads that work over more time.
+//!
+//! Checks, failover and the detection of a minority do not depend on it.
+
+use tollgate_limit::Nanos;
+
+/// A peer is late once a response has been outstanding for this long.
+pub(crate) const LATE_AFTER: Nanos = Nanos::from_millis(500);
+/// How long a late peer still counts after it has responded.
+pub(crate) const REFUTATION_LIFETIME: Nanos = Nanos::from_millis(5_000);
+/// This many late peers are an ordinary fault, so a cluster of five is never congested.
+const TOLERATED_PEERS: u64 = 4;
+/// More late peers than this suggest overload rather than broken links.
+const SEVERE_ABOVE: u64 = 12;
+/// Each peer beyond this many adds 5 ms to the [spread](Congestion::spread).
+const UNSPREAD_PEERS: usize = 7;
+const MAX_SPREAD: Nanos = Nanos::from_millis(500);
+/// Further peers add no delay.
+const MAX_COUNTED_PEERS: u64 = 120;
+const MAX_PATIENCE: Nanos = Nanos::from_millis(120_000);
+
+/// The late peers of one node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Congestion {
+    /// The peers that are late now or have never responded, and the `refuted` ones.
+    pub(crate) late: u64,
+    /// The peers that were late, but have responded within [`REFUTATION_LIFETIME`].
+    pub(crate) refuted: u64,
+    /// The number of peers that were examined; `None` before the first measurement.
+    pub(crate) peers: Option<usize>,
+}
+
+impl Congestion {
+    /// The congestion if there are now `peers` peers. Those that have joined since the measurement count as late,
+    /// because an overloaded node also measures late.
+    pub(crate) fn with_peers(mut self, peers: usize) -> Self {
+        self.late += peers.saturating_sub(self.peers.unwrap_or(peers)) as u64;
+        self
+    }
+
+    pub(crate) const fn is_congested(self) -> bool {
+        self.late > TOLERATED_PEERS
+    }
+
+    pub(crate) const fn is_severe(self) -> bool {
+        self.late > SEVERE_ABOVE
+    }
+
+    /// The part of the backoff that is due to the cluster's size, and remains when no peer is late.
+    pub(crate) fn spread(self) -> Nanos {
+        let peers = self.peers.unwrap_or(0).saturating_sub(UNSPREAD_PEERS);
+        Nanos::from_millis(5 * peers as u64).min(MAX_SPREAD)
+    }
+
+    /// The extra wait before this node gives up on a peer or a connection. Refutations weigh more, because they show
+    /// that silent peers are running.
+    pub(crate) fn patience(self) -> Nanos {
+        let patience = per_peer(self.late, 500).saturating_add(per_peer(self.refuted, 5_000));
+        patience.min(MAX_PATIENCE)
+    }
+
+    /// The extra wait before a message to one peer is repeated. All late peers together get about eight a second.
+    pub(crate) fn peer_backoff(self) -> Nanos {
+        per_peer(self.late, 125)
+            .saturating_add(self.spread())
+            .saturating_add(self.spread())
+    }
+
+    /// The extra wait between the runs of a task that exists once in a node, such as probing or rebalancing.
+    pub(crate) fn task_backoff(self) -> Nanos {
+        per_peer(self.late, 30).saturating_add(self.spread())
+    }
+}
+
+fn per_peer(peers: u64, millis: u64) -> Nanos {
+    Nanos::from_millis(peers.saturating_sub(TOLERATED_PEERS).min(MAX_COUNTED_PEERS) * millis)
+}
