@@ -65,6 +65,7 @@ class Release:
         self.workload = self.token = ""
         self._pods: dict[str, Pod] = {}
         self._closed = False
+        self.out_of_memory: set[str] = set()
         self._watch = self._start_watch()
         self._watcher = threading.Thread(target=self._follow_pods, daemon=True)
         self._watcher.start()
@@ -74,11 +75,12 @@ class Release:
         self.workload = "ds/tollgate"
         self._install("service/charts/tollgate", "", *values)
 
-    def install_sidecars(self, replicas: int) -> None:
+    def install_sidecars(self, replicas: int, small: bool = False) -> None:
         self.workload = "deploy/service"
-        self._install("service", "tollgate.", f"replicas={replicas}")
+        files = ("service/charts/tollgate/small-sidecar.yaml",) if small else ()
+        self._install("service", "tollgate.", f"replicas={replicas}", files=files)
 
-    def _install(self, chart: str, prefix: str, *values: str) -> None:
+    def _install(self, chart: str, prefix: str, *values: str, files: tuple[str, ...] = ()) -> None:
         stage = self.work / "stage"
         (stage / "policies.toml").write_text(POLICIES)
         repository, tag = os.environ["TOLLGATE_IMAGE"].split(":")
@@ -87,6 +89,7 @@ class Release:
             *("helm", "install", "tollgate", str(stage / chart), "-n", self.namespace, "--create-namespace"),
             *(f"--set-string={prefix}{value}" for value in common),
             *(f"--set={value}" for value in values),
+            *(f"--values={stage / file}" for file in files),
             f"--set-file={prefix}policies={stage}/policies.toml",
         )
         token = self.kubectl("get", "secret", "tollgate-secret", "-o", "jsonpath={.data.token}")
@@ -158,6 +161,11 @@ class Release:
         body = json.dumps({"attributes": {"user": key}, "peek": peek})
         return self._request(pod, "POST", "/v1/check", body)["limits"][0]
 
+    def fill(self, pod: Pod, keys: range) -> None:
+        """Charges each of these new keys once."""
+        checks = [{"attributes": {"user": f"filler-{number}"}} for number in keys]
+        self._request(pod, "POST", "/v1/checks", json.dumps({"checks": checks}))
+
     def get(self, pod: Pod, path: str) -> dict[str, Any]:
         return self._request(pod, "GET", path, None)
 
@@ -204,6 +212,8 @@ class Release:
                 self._watch.terminate()
                 return
             pod = Pod.parse(event["object"])
+            if b"OOMKilled" in line:
+                self.out_of_memory.add(pod.name)
             if event["type"] == "DELETED":
                 self._pods.pop(pod.name, None)
                 continue

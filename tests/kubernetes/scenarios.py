@@ -24,6 +24,7 @@ Problems = Iterator[str]
 HOSTS = 2
 READY_WITHIN_SECONDS = 60
 RECOVERED_WITHIN_SECONDS = 45
+SMALL_KEYS_PER_POD = 50_000
 
 
 def install(release: Release) -> Problems:
@@ -49,6 +50,21 @@ def rollouts(release: Release, replicas: int) -> Problems:
     """Three rollouts in a row keep every count."""
     release.install_sidecars(replicas)
     yield from stays_exact(release, replicas, lambda _: restart(release, times=3))
+
+
+def small(release: Release, replicas: int = 4) -> Problems:
+    """The small values hold their documented number of keys through a rollout."""
+    release.install_sidecars(replicas, small=True)
+    release.await_one_cluster(replicas)
+    keys, batch = replicas * SMALL_KEYS_PER_POD, 100
+    for first in range(0, keys, batch):
+        release.fill(release.ready()[0], range(first, first + batch))
+    yield from stays_exact(release, replicas, lambda _: restart(release, times=1))
+    sample = [release.check(release.ready()[0], f"filler-{number}")["used"] for number in range(0, keys, 199)]
+    if wrong := len(sample) - sample.count(2):
+        yield f"{wrong} of {len(sample)} sampled keys have a wrong count"
+    if release.out_of_memory:
+        yield f"killed for memory: {sorted(release.out_of_memory)}"
 
 
 def daemonset(release: Release) -> Problems:
@@ -205,6 +221,7 @@ SCENARIOS: dict[str, Callable[[Release], Problems]] = {
     "rollout-1": partial(rollouts, replicas=1),
     "rollout-2": partial(rollouts, replicas=2),
     "rollout-8": partial(rollouts, replicas=8),
+    "small": small,
     "daemonset": daemonset,
     "scale": scale,
     "lose-1-of-2": partial(lose, lost=1, replicas=2),

@@ -54,6 +54,8 @@ policyConfigMaps: []
 
 # Memory for counters, in MiB. Must be below resources.limits.memory; leave at least 128 MiB of headroom.
 maxMemoryMb: 256
+# Threads that serve checks. 0 keeps the node's default, which follows the host's CPUs.
+workers: 0
 # Extra lines for node.toml, such as `check_deadline_ms = 30`. Write the keys of a table with dots, not under a header:
 # `envoy.shadow_mode = true`. A line replaces the chart's own line for that key.
 settings: ""
@@ -109,7 +111,7 @@ http3: true
 # volume tollgate-sockets. Any container that mounts the volume can connect.
 unixSockets: false
 
-# There is no CPU limit, because peers may declare a throttled node down.
+# There is no CPU limit, because peers may declare a throttled node down. For sidecars, see small-sidecar.yaml.
 resources:
   requests:
     cpu: 250m

@@ -36,6 +36,9 @@ secret_file = "/etc/tollgate/cluster/secret"
 seeds = [{{ printf "dns:%s.%s.svc:7601" .Values.name .Release.Namespace | quote }}
 {{- range .Values.seeds }}, {{ . | quote }}{{ end }}]
 max_memory_mb = {{ int .Values.maxMemoryMb }}
+{{- with int .Values.workers }}
+workers = {{ . }}
+{{- end }}
 {{- if eq .Values.mode "statefulset" }}
 
 persistence.interval = "{{ .Values.persistence.interval }}"
