@@ -1,0 +1,141 @@
+"""A cluster of many sidecar-sized nodes, each on its own loopback address. Requires Linux."""
+
+import json
+import os
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+from servers import CPUS, get, pinned
+
+PORT = 17600
+SEEDS = 3
+LIMIT = 20
+POLICIES = f'[[limit]]\nname = "quota"\nkey = ["user"]\nlimit = {LIMIT}\nwindow = "1h"\nhard = true\n'
+# A fleet is idle below both figures.
+IDLE_MILLICORES_PER_NODE = 5
+IDLE_SHARE_OF_CPUS = 0.6
+
+
+@dataclass
+class Member:
+    host: str
+    process: subprocess.Popen[bytes]
+    log: Path
+
+    @property
+    def url(self) -> str:
+        return f"http://{self.host}:{PORT}"
+
+    def cpu_seconds(self) -> float:
+        # This is the id that clock_getcpuclockid returns on Linux. It includes threads that have ended.
+        return time.clock_gettime(~self.process.pid << 3 | 2)
+
+    def peak_mib(self) -> float:
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(status.split("VmHWM:")[1].split()[0]) / 1024
+
+    def check(self, user: str) -> dict[str, Any]:
+        with closing(HTTPConnection(self.host, PORT, timeout=60)) as connection:
+            body = json.dumps({"attributes": {"user": user}})
+            connection.request("POST", "/v1/check", body, {"content-type": "application/json"})
+            return json.load(connection.getresponse())
+
+    def settled_placement(self, size: int) -> str | None:
+        """The node's placement, if it reaches `size` active members and moves no slots."""
+        try:
+            cluster = json.loads(get(f"{self.url}/v1/cluster"))
+        except OSError:
+            return None
+        members = [it["phase"] == "active" and it["reachable"] for it in cluster["members"]]
+        is_moving = cluster["motion"]["slots_in"] or cluster["motion"]["slots_out"]
+        return cluster["placement"] if members == [True] * size and not is_moving else None
+
+
+class Fleet:
+    def __init__(self, binary: str, folder: Path, cpus: list[int], settings: str) -> None:
+        self.binary, self.folder, self.cpus, self.settings = binary, folder, cpus, settings
+        self.members: dict[int, Member] = {}
+        self.processes: list[subprocess.Popen[bytes]] = []
+        subprocess.run([binary, "keygen", f"--out={folder / 'secret'}"], check=True, capture_output=True)
+        (folder / "policies.toml").write_text(POLICIES)
+
+    def start(self, numbers: Iterable[int], binary: str | None = None) -> None:
+        for number in numbers:
+            config = self.folder / f"n{number}.toml"
+            config.write_text(
+                f'node_id = "n{number}"\ndata_dir = "n{number}"\nsecret_file = "secret"\nworkers = 1\n'
+                f"seeds = {[f'{host(seed)}:{PORT}' for seed in range(SEEDS)]}\n"
+                f'[http]\nlisten = "{host(number)}:{PORT}"\n[quic]\nlisten = "{host(number)}:{PORT}"\n{self.settings}'
+            )
+            with config.with_suffix(".log").open("a") as log:
+                command = pinned(self.cpus, binary or self.binary, "node", f"--config={config}")
+                process = subprocess.Popen(command, stdout=log, stderr=log)
+            self.processes.append(process)
+            self.members[number] = Member(host(number), process, Path(log.name))
+
+    def stop(self, numbers: Iterable[int]) -> None:
+        stopping = [self.members.pop(number).process for number in numbers]
+        for process in stopping:
+            process.terminate()
+        for process in stopping:
+            process.wait(60)
+
+    def cpu_seconds(self) -> float:
+        return sum(member.cpu_seconds() for member in self.members.values())
+
+    def cores_used(self, seconds: float) -> float:
+        before, begun = self.cpu_seconds(), time.monotonic()
+        time.sleep(seconds)
+        return (self.cpu_seconds() - before) / (time.monotonic() - begun)
+
+    def has_one_placement(self) -> bool:
+        placements = (member.settled_placement(len(self.members)) for member in self.members.values())
+        first = next(placements)
+        return first is not None and all(placement == first for placement in placements)
+
+    def settle(self, within: float, millicores: float = IDLE_MILLICORES_PER_NODE) -> float:
+        """Waits until the fleet is idle and has one placement. Returns the seconds that this took."""
+        begun = time.monotonic()
+        idle = min(len(self.members) * millicores / 1000, len(self.cpus) * IDLE_SHARE_OF_CPUS)
+        while True:
+            cores = self.cores_used(1)
+            is_settled = cores <= idle and self.has_one_placement()
+            took = time.monotonic() - begun
+            if took > within:
+                raise TimeoutError(f"not settled after {within} s: {cores:.2f} cores, {self.removals()} removals")
+            if is_settled:
+                return took
+
+    def logged(self, *parts: str) -> int:
+        """The number of lines, in all logs, that contain all these parts."""
+        lines = (line for log in self.folder.glob("*.log") for line in log.read_text().splitlines())
+        return sum(all(part in line for part in parts) for line in lines)
+
+    def removals(self) -> int:
+        """How often a node has removed a member that did not leave."""
+        return self.logged("a member is gone", "down")
+
+
+def host(number: int) -> str:
+    """The process id keeps two runs apart."""
+    return f"127.{64 + os.getpid() % 128}.{number // 250}.{number % 250 + 1}"
+
+
+@contextmanager
+def empty_fleet(binary: str, cpus: int = len(CPUS), settings: str = "") -> Iterator[Fleet]:
+    with tempfile.TemporaryDirectory() as folder:
+        fleet = Fleet(binary, Path(folder), CPUS[-cpus:], settings)
+        try:
+            yield fleet
+        finally:
+            for process in fleet.processes:
+                process.kill()
+            for process in fleet.processes:
+                process.wait()

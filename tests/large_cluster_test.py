@@ -1,0 +1,215 @@
+"""Clusters of a hundred nodes and more, and a central tier with a thousand clients: `.ci/long scale`.
+
+TOLLGATE_BINARY names an optimised binary, and TOLLGATE_PREVIOUS the last release. FLEET_NODES replaces the sizes.
+These tests measure time and CPU use, so they need an idle machine.
+"""
+
+import os
+import random
+import resource
+import signal
+import subprocess
+import sys
+import threading
+import time
+import unittest
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+
+from fleet import LIMIT, PORT, SEEDS, empty_fleet, host
+from servers import is_ready, pinned, wait_until
+from tollgate_ratelimit import Client
+
+BINARY = os.environ["TOLLGATE_BINARY"]
+
+
+def size(default):
+    return int(os.environ.get("FLEET_NODES", default))
+
+
+@contextmanager
+def repeating(action, per_second):
+    stop = threading.Event()
+
+    def repeat():
+        due = time.monotonic()
+        while not stop.wait(due - time.monotonic()):
+            action()
+            due = max(due + 1 / per_second, time.monotonic())
+
+    with ThreadPoolExecutor(1) as pool:
+        result = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            stop.set()
+            result.result()
+
+
+class Tally:
+    """Checks keys through random nodes, and counts the admissions."""
+
+    def __init__(self, prefix, keys=300):
+        self.keys = [f"{prefix}-{number}" for number in range(keys)]
+        self.admitted, self.degraded = Counter(), 0
+        self.random = random.Random(1)
+
+    def check(self, members, key=None):
+        key = key or self.random.choice(self.keys)
+        decision = self.random.choice(list(members)).check(key)
+        self.admitted[key] += decision["allowed"]
+        self.degraded += decision["degraded"]
+        return decision["allowed"]
+
+    def charge_each(self, fleet):
+        for key in self.keys:
+            self.check(fleet.members.values(), key)
+
+    def assert_exact(self, fleet):
+        """Exhausts every key, which reveals any count that was lost or doubled."""
+        for key in self.keys:
+            while self.admitted[key] <= LIMIT and self.check(fleet.members.values(), key):
+                pass
+        wrong = {key: count for key, count in self.admitted.items() if count != LIMIT}
+        assert not wrong, f"limit {LIMIT}, {self.degraded} degraded: {wrong}"
+
+
+class Start(unittest.TestCase):
+    def test_nodes_that_start_at_once_settle(self):
+        nodes = size(120)
+        for _ in range(int(os.environ.get("FLEET_STARTS", "3"))):
+            with empty_fleet(BINARY) as fleet:
+                begun = time.monotonic()
+                fleet.start(range(nodes))
+                fleet.settle(180 - (time.monotonic() - begun))
+                took, placements = time.monotonic() - begun, fleet.logged("a new placement") / nodes
+                memory = max(member.peak_mib() for member in fleet.members.values())
+                print(f"{nodes} nodes: idle after {took:.0f} s, {placements:.0f} placements each, {memory:.0f} MiB")
+                Tally("start").assert_exact(fleet)
+                self.assertEqual(fleet.removals(), 0)
+
+    def test_half_of_the_nodes_run_the_previous_release(self):
+        with empty_fleet(BINARY) as fleet:
+            fleet.start(range(15), os.environ["TOLLGATE_PREVIOUS"])
+            fleet.settle(60)
+            tally = Tally("mixed")
+            tally.charge_each(fleet)
+            fleet.start(range(15, 30))
+            fleet.settle(60)
+            self.assertEqual(fleet.removals(), 0)
+            for victim in (14, 15):
+                fleet.members.pop(victim).process.kill()
+                fleet.settle(30)
+            tally.assert_exact(fleet)
+
+
+class Disturbance(unittest.TestCase):
+    """The tests share one fleet, because its start takes longer than most of them."""
+
+    @classmethod
+    def setUpClass(cls):
+        cls.fleet = cls.enterClassContext(empty_fleet(BINARY))
+        cls.fleet.start(range(size(100)))
+        cls.fleet.settle(180)
+
+    def setUp(self):
+        self.tally = Tally(self.id().rpartition(".")[2])
+        self.tally.charge_each(self.fleet)
+        self.removals = self.fleet.removals()
+
+    def assert_recovers(self, fault):
+        took = self.fleet.settle(60)
+        removals = self.fleet.removals() - self.removals
+        print(f"{fault}: idle after {took:.0f} s, {removals} removals, {self.tally.degraded} degraded")
+        self.tally.assert_exact(self.fleet)
+        return removals
+
+    def test_starvation(self):
+        with ExitStack() as loops:
+            for cpu in self.fleet.cpus * 40:
+                command = pinned([cpu], "timeout", "70", "sh", "-c", "while :; do :; done")
+                loops.callback(loops.enter_context(subprocess.Popen(command)).terminate)
+            self.renice(19)
+            loops.callback(self.renice, 0)
+            cores = self.fleet.cores_used(60)
+        self.assertGreater(self.fleet.logged("this process was paused"), 0)
+        self.assertEqual(self.assert_recovers(f"60 s on {cores:.2f} cores"), 0)
+
+    def renice(self, niceness):
+        for member in self.fleet.members.values():
+            for thread in os.listdir(f"/proc/{member.process.pid}/task"):
+                os.setpriority(os.PRIO_PROCESS, int(thread), niceness)
+
+    def test_a_quarter_pauses_and_returns(self):
+        paused = list(self.fleet.members.values())[::4]
+        for member in paused:
+            member.process.send_signal(signal.SIGSTOP)
+        self.fleet.cores_used(8)
+        for member in paused:
+            member.process.send_signal(signal.SIGCONT)
+        self.assertEqual(self.assert_recovers("a quarter paused for 8 s"), 0)
+
+    def test_a_quarter_is_replaced(self):
+        fleet, nodes = self.fleet, len(self.fleet.members)
+        old, new = range(SEEDS, SEEDS + nodes // 4), range(nodes, nodes + nodes // 4)
+        entries = [member for number, member in fleet.members.items() if number not in old]
+        with repeating(lambda: self.tally.check(entries), per_second=50):
+            fleet.start(new)
+            wait_until(lambda: all(is_ready(fleet.members[number].url) for number in new), interval=0.5)
+            fleet.stop(old)
+            fleet.settle(120)
+        self.assert_recovers("a quarter replaced")
+
+
+class CentralTier(unittest.TestCase):
+    def test_a_thousand_clients_through_a_rolling_restart(self):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (4096, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+        fleet = self.enterContext(empty_fleet(BINARY, settings="[persistence]\n"))
+        fleet.start(range(3))
+        fleet.settle(30)
+        url = self.start_service(fleet)
+        clients = [self.enterContext(Client(url)) for _ in range(1000)]
+        unmarked, total = Counter(), Counter()
+
+        def check():
+            # Each key gets twice its limit, from as many clients, within 2,000 checks.
+            number = total["checks"]
+            key = f"{number // 2000}-{number % 50}"
+            decision = clients[number % len(clients)].check({"user": key})
+            unmarked[key] += decision.allowed and not decision.degraded
+            total.update(checks=1, degraded=decision.degraded, overloaded=decision.reason == "overloaded")
+
+        with repeating(check, per_second=1000):
+            wait_until(lambda: total["checks"] > len(clients))
+            before, cores = total["checks"], fleet.cores_used(5)
+            rate = (total["checks"] - before) / 5
+            memory = 0
+            for number in range(3):
+                memory = max(memory, fleet.members[number].peak_mib())
+                fleet.stop([number])
+                fleet.start([number])
+                wait_until(fleet.has_one_placement)
+                goal = total["checks"] + 2 * len(clients)
+                wait_until(lambda goal=goal: total["checks"] > goal)
+        print(f"central tier: {cores:.2f} cores at {rate:.0f} checks a second, {memory:.0f} MiB a node; {dict(total)}")
+        self.assertEqual(max(unmarked.values()), LIMIT)
+        self.assertEqual(total["overloaded"], 0)
+
+    def start_service(self, fleet):
+        """HAProxy stands in for a Kubernetes Service: one address that spreads connections over the ready nodes."""
+        address, config = f"{host(len(fleet.members))}:{PORT}", fleet.folder / "haproxy.cfg"
+        servers = "".join(f"server n{it} {host(it)}:{PORT} check inter 200 fall 1\n" for it in fleet.members)
+        config.write_text(
+            f"global\nmaxconn 1500\nlisten tier\nbind {address}\nbalance roundrobin\noption httpchk GET /readyz\n"
+            f"timeout connect 1s\ntimeout client 1m\ntimeout server 1m\n{servers}"
+        )
+        proxy = self.enterContext(subprocess.Popen(["haproxy", "-q", "-db", "-f", config]))
+        self.addCleanup(proxy.terminate)
+        wait_until(lambda: is_ready(f"http://{address}"))
+        return f"http://{address}"
+
+
+if __name__ == "__main__":
+    sys.stdout.reconfigure(line_buffering=True)
+    unittest.main()
