@@ -72,7 +72,7 @@ const EDGES: [(&str, &[&str]); 13] = [
     ("crates/envoy", &[]),
     ("crates/logs", &["limit"]),
     ("crates/api", &["limit", "wire", "envoy"]),
-    ("crates/client", &["limit", "wire", "tls"]),
+    ("crates/ratelimit", &["limit", "wire", "tls"]),
     ("crates/sim", &["limit", "wire", "cluster", "node"]),
     ("bench", &["wire", "limit", "client", "envoy"]),
     ("docker/demo", &["client"]),
@@ -110,7 +110,7 @@ fn only_permitted_crates_depend_on_bincode_and_quinn() {
             folder == "crates/wire",
             "{folder} and bincode"
         );
-        let may_quinn = ["crates/node", "crates/client", "crates/sim", "bench"].contains(&folder);
+        let may_quinn = ["crates/node", "crates/ratelimit", "crates/sim", "bench"].contains(&folder);
         assert!(may_quinn || !all.contains("quinn"), "{folder} and quinn");
     }
 }
