@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 use tollgate_bench::load::{http_request, whole_answer};
-use tollgate_client::{Check, Credentials, Pairs, Subject, Trust};
+use tollgate_ratelimit::{Check, Credentials, Pairs, Subject, Trust};
 
 use crate::{cpu::Cores, server::Server};
 
@@ -108,7 +108,7 @@ impl Cluster {
             fs::read(&path).with_context(|| format!("reading {}", path.display()))
         };
         let trust = Trust::from_pem(&read("authority.pem")?)?;
-        let mut config = tollgate_client::ClientConfig::new(CLUSTER_NAME, Vec::new(), trust);
+        let mut config = tollgate_ratelimit::ClientConfig::new(CLUSTER_NAME, Vec::new(), trust);
         config.credentials = Some(Credentials::from_pem(
             &read("client.pem")?,
             &read("client.key")?,

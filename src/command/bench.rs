@@ -14,8 +14,8 @@ use tollgate_bench::load::{
     Answers, HttpLoad, LatencySummary, LoadError, QuicLoad, Report, Volume, http_request, run_http,
     run_http_over, run_quic,
 };
-use tollgate_client::{Check, ClientConfig, Credentials, Pairs, Subject, Trust};
 use tollgate_logs::format::Table;
+use tollgate_ratelimit::{Check, ClientConfig, Credentials, Pairs, Subject, Trust};
 use tollgate_wire::client::put_check;
 
 use super::{Exit, Failure, api_bodies::CheckBody, files};

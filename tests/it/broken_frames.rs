@@ -3,7 +3,7 @@
 use std::{fs, net::SocketAddr, time::Duration};
 
 use tollgate_bench::load::{put_frame, raw_answer};
-use tollgate_client::{Check, ClientConfig, Credentials, InlineLimit, Pairs, Subject, Trust};
+use tollgate_ratelimit::{Check, ClientConfig, Credentials, InlineLimit, Pairs, Subject, Trust};
 use tollgate_wire::{
     client::{FaultKind, put_check, read_answer},
     frame::{MAX_CLIENT_FRAME, split},

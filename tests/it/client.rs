@@ -7,7 +7,7 @@ use std::{fs, time::Duration};
 
 use serde_json::json;
 use tokio::runtime::Runtime;
-use tollgate_client::{
+use tollgate_ratelimit::{
     CallError, Check, Client, ClientConfig, Credentials, Ending, Receipt, Rejection, Trust, Usage,
 };
 

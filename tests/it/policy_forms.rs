@@ -12,7 +12,7 @@ use std::{
 
 use serde_json::{Map, Value, json};
 use tokio::runtime::Runtime;
-use tollgate_client::{Check, CheckError, Outcome};
+use tollgate_ratelimit::{Check, CheckError, Outcome};
 
 use crate::{
     client::connect,

@@ -62,7 +62,7 @@ fn no_file_name_lists_topics() {
 }
 
 /// The workspace crates that each crate may depend on.
-const EDGES: [(&str, &[&str]); 13] = [
+const EDGES: [(&str, &[&str]); 14] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
@@ -73,9 +73,10 @@ const EDGES: [(&str, &[&str]); 13] = [
     ("crates/logs", &["limit"]),
     ("crates/api", &["limit", "wire", "envoy"]),
     ("crates/ratelimit", &["limit", "wire", "tls"]),
+    ("crates/client", &["ratelimit"]),
     ("crates/sim", &["limit", "wire", "cluster", "node"]),
-    ("bench", &["wire", "limit", "client", "envoy"]),
-    ("docker/demo", &["client"]),
+    ("bench", &["wire", "limit", "ratelimit", "envoy"]),
+    ("docker/demo", &["ratelimit"]),
 ];
 
 /// The dependencies of a package, for the program and for its tests.
@@ -110,9 +111,18 @@ fn only_permitted_crates_depend_on_bincode_and_quinn() {
             folder == "crates/wire",
             "{folder} and bincode"
         );
-        let may_quinn = ["crates/node", "crates/ratelimit", "crates/sim", "bench"].contains(&folder);
+        let may_quinn =
+            ["crates/node", "crates/ratelimit", "crates/sim", "bench"].contains(&folder);
         assert!(may_quinn || !all.contains("quinn"), "{folder} and quinn");
     }
+}
+
+#[test]
+fn the_former_client_package_has_every_feature() {
+    assert_eq!(
+        dependencies("crates/client", &["features"]),
+        dependencies("crates/ratelimit", &["features"])
+    );
 }
 
 #[test]

@@ -23,7 +23,7 @@ use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpSocket, time::sleep};
-use tollgate_client::{
+use tollgate_ratelimit::{
     Client, ClientConfig, Credentials, Trust,
     tower::{Description, LayerConfig, TollgateLayer},
 };

@@ -28,6 +28,9 @@ use crate::{
     shared::{Receiver, Shared},
 };
 
+/// Applications filter logs by the crate's former name.
+const LOG_TARGET: &str = "tollgate_client::client";
+
 /// Used if the cluster's name is not a valid DNS name.
 const DEFAULT_SERVER_NAME: &str = "tollgate";
 /// How long the release of a dropped permit is retried, and the bounds of the backoff.
@@ -258,7 +261,7 @@ impl Client {
             };
             while let Err(error) = result {
                 if !error.is_transient() || clock::now().duration_since(began) >= RELEASE_TIMEOUT {
-                    tracing::warn!(%error, "cannot release a permit; it expires at its TTL");
+                    tracing::warn!(target: LOG_TARGET, %error, "cannot release a permit; it expires at its TTL");
                     return;
                 }
                 let random = client.random.lock().next_u64();

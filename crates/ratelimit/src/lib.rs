@@ -6,7 +6,7 @@
 //! thread, so a busy application cannot starve it.
 //!
 //! ```no_run
-//! # use tollgate_client::{Check, Client, ClientConfig, Trust};
+//! # use tollgate_ratelimit::{Check, Client, ClientConfig, Trust};
 //! # async fn ask(ca_pem: &[u8]) -> Result<(), Box<dyn std::error::Error>> {
 //! let trust = Trust::from_pem(ca_pem)?;
 //! let config = ClientConfig::new("tollgate", vec!["127.0.0.1:7601".parse()?], trust);
@@ -24,7 +24,7 @@
 //! With a certificate that has the adjust right, a client can also correct charges and hold permits:
 //!
 //! ```no_run
-//! # use tollgate_client::{CallError, Check, Client, Usage};
+//! # use tollgate_ratelimit::{CallError, Check, Client, Usage};
 //! # async fn work(client: Client) -> Result<(), CallError> {
 //! let job = Check::policy("jobs").attribute("customer", "c1");
 //! let Ok(_permit) = client.acquire(&job).await? else { return Ok(()) };

@@ -30,6 +30,9 @@ use crate::{
     shared::{Expiry, Shared},
 };
 
+/// Applications filter logs by the crate's former name.
+const LOG_TARGET: &str = "tollgate_client::link";
+
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The bounds of the wait before the next dial.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
@@ -109,7 +112,9 @@ impl Dialler {
         loop {
             match self.dial().await {
                 Ok(connection) => return connection,
-                Err(cause) => tracing::debug!(%cause, "no other connection to a node"),
+                Err(cause) => {
+                    tracing::debug!(target: LOG_TARGET, %cause, "no other connection to a node")
+                }
             }
             time::sleep(steps.next(random.next_u64())).await;
         }
@@ -148,12 +153,12 @@ async fn run(shared: Arc<Shared>, dialler: &mut Dialler, mut random: StdRng) {
                 if has_responded {
                     steps.reset();
                 }
-                tracing::info!(cause = %lost.cause, "connection to a node lost");
+                tracing::info!(target: LOG_TARGET, cause = %lost.cause, "connection to a node lost");
                 let has_candidate = lost.code != CLOSE_SILENT || dialler.servers.len() > 1;
                 shared.disconnect(&lost.cause, has_responded && has_candidate);
             }
             Err(cause) => {
-                tracing::debug!(%cause, "no connection to a node");
+                tracing::debug!(target: LOG_TARGET, %cause, "no connection to a node");
                 shared.down(&cause);
             }
         }
@@ -179,7 +184,7 @@ async fn serve(
             return Lost::protocol_error("no supported protocol version");
         };
         let version = protocol.newest();
-        tracing::debug!(node = %connection.remote_address(), version, "connected to a node");
+        tracing::debug!(target: LOG_TARGET, node = %connection.remote_address(), version, "connected to a node");
         shared.up(version);
         let replaced = Arc::<Notify>::default();
         let (shared_too, responded) = (Arc::clone(shared), Arc::clone(responded));

@@ -13,7 +13,7 @@
 //! ```no_run
 //! # use std::net::SocketAddr;
 //! # use axum::{Router, extract::ConnectInfo, routing::get};
-//! use tollgate_client::{
+//! use tollgate_ratelimit::{
 //!     Client,
 //!     tower::{Description, LayerConfig, TollgateLayer},
 //! };

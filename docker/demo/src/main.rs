@@ -8,7 +8,7 @@ use std::{fs, net::SocketAddr, path::PathBuf};
 use axum::{Router, routing::get};
 use clap::Parser;
 use tokio::{net::TcpListener, signal::unix};
-use tollgate_client::{
+use tollgate_ratelimit::{
     Client, ClientConfig, Credentials, Trust,
     tower::{LayerConfig, TollgateLayer},
 };

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http::{Request, Response};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-use tollgate_client::{
+use tollgate_ratelimit::{
     Answer, CallError, Check, CheckError, Client, Decision, Ending, FaultKind, Outcome, Receipt,
     Rejection, Usage,
     tower::{LayerConfig, Question, TollgateLayer},

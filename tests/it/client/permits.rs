@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::runtime::Runtime;
-use tollgate_client::{Check, Client, InlineLimit};
+use tollgate_ratelimit::{Check, Client, InlineLimit};
 
 use super::{LONG, connect, options};
 use crate::harness::{Dev, until};

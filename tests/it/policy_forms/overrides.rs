@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-use tollgate_client::{Check, Outcome};
+use tollgate_ratelimit::{Check, Outcome};
 
 use super::{FULL, OK, attributes, check, forward_auth, result_of, start};
 use crate::{

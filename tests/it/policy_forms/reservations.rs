@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-use tollgate_client::{CallError, Check, CheckError, Usage};
+use tollgate_ratelimit::{CallError, Check, CheckError, Usage};
 
 use super::{POLICIES, start};
 use crate::{

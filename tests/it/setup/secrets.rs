@@ -3,9 +3,9 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
-use tollgate_client::{Check, Client, ClientConfig, Credentials, Pairs, Subject, Trust};
 use tollgate_cluster::ClusterName;
 use tollgate_node::certificates::ClusterSecret;
+use tollgate_ratelimit::{Check, Client, ClientConfig, Credentials, Pairs, Subject, Trust};
 
 use super::{Host, PATIENCE};
 use crate::harness::text;

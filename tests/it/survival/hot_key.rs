@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use tollgate_client::{Check, Client, ClientConfig, Credentials, Pairs, Subject, Trust};
+use tollgate_ratelimit::{Check, Client, ClientConfig, Credentials, Pairs, Subject, Trust};
 
 use super::{cluster, owner_of};
 use crate::harness::{Dev, Load, Node, now, until};

@@ -6,6 +6,9 @@ use parking_lot::Mutex;
 
 use crate::CheckError;
 
+/// Applications filter logs by the crate's former name.
+const LOG_TARGET: &str = "tollgate_client::tower::counted_warning";
+
 const INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -52,7 +55,7 @@ struct Line {
 impl Drop for Line {
     fn drop(&mut self) {
         let count = std::mem::take(&mut *self.unlogged.lock());
-        tracing::warn!(count, error = %self.error, "{}", self.message);
+        tracing::warn!(target: LOG_TARGET, count, error = %self.error, "{}", self.message);
     }
 }
 

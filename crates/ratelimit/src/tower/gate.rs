@@ -15,6 +15,9 @@ use crate::{
     Answer, Check, CheckError, Client, Fault, FaultKind, Nanos, client::unexpected_response,
 };
 
+/// Applications filter logs by the crate's former name.
+const LOG_TARGET: &str = "tollgate_client::tower::gate";
+
 /// The state that all services of a layer share.
 #[derive(Debug)]
 pub(super) struct Gate {
@@ -119,7 +122,7 @@ impl Gate {
             | CheckError::DeadlineExceeded { .. } => self.counters.passed_unanswered.count(),
             CheckError::Unsendable(_) | CheckError::Fault(_) => self.counters.faults.count(),
         }
-        tracing::debug!(%error, "a request passed without an answer");
+        tracing::debug!(target: LOG_TARGET, %error, "a request passed without an answer");
         self.unchecked.count(error);
         Admission::Pass(RateHeaders::default())
     }

@@ -34,7 +34,7 @@ const PROBLEM: &str = r#"{"type":"about:blank","title":"Service Unavailable","st
 /// utilisation exceeds the target, the layer gradually sheds more, from [`Priority::Low`] upwards.
 ///
 /// ```
-/// use tollgate_client::tower::{Priority, ShedConfig, ShedLayer};
+/// use tollgate_ratelimit::tower::{Priority, ShedConfig, ShedLayer};
 ///
 /// let shedder = ShedLayer::new(ShedConfig::new(64), |request| match request.uri.path() {
 ///     "/charges" => Priority::Critical,
@@ -42,7 +42,7 @@ const PROBLEM: &str = r#"{"type":"about:blank","title":"Service Unavailable","st
 ///     _ => Priority::Normal,
 /// })?;
 /// let router: axum::Router = axum::Router::new().layer(shedder);
-/// # Ok::<(), tollgate_client::tower::ShedConfigError>(())
+/// # Ok::<(), tollgate_ratelimit::tower::ShedConfigError>(())
 /// ```
 #[derive(Clone, Debug)]
 pub struct ShedLayer(Arc<Shedder>);

@@ -6,7 +6,7 @@ use rcgen::{
 };
 use rustls::RootCertStore;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use tollgate_client::{Credentials, Trust};
+use tollgate_ratelimit::{Credentials, Trust};
 
 pub(crate) struct Authority {
     issuer: Issuer<'static, KeyPair>,

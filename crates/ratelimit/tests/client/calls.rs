@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::{task::JoinSet, time::timeout};
-use tollgate_client::{CheckError, ClientConfig, Fault, FaultKind, Pairs, Subject};
+use tollgate_ratelimit::{CheckError, ClientConfig, Fault, FaultKind, Pairs, Subject};
 
 use crate::{
     LONG,

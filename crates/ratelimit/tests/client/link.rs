@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use quinn::ConnectionError;
 use tokio::{sync::Notify, time::timeout};
-use tollgate_client::{CheckError, Client, ClientConfig};
+use tollgate_ratelimit::{CheckError, Client, ClientConfig};
 
 use crate::{
     LONG,

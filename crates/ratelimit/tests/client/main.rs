@@ -19,7 +19,7 @@ mod versions;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tollgate_client::{Check, Client, ClientConfig, Pairs, Subject};
+use tollgate_ratelimit::{Check, Client, ClientConfig, Pairs, Subject};
 
 use crate::{authority::Authority, node::Node};
 

@@ -14,11 +14,11 @@ use rustls::{
     version::TLS13,
 };
 use tokio::sync::{Notify, mpsc};
-use tollgate_client::{Credentials, Fault};
 use tollgate_limit::{
     AlgorithmSpec, CheckId, Cost, DecidedBy, Decision, Fallback, HashKey, KeyHash, Limit,
     LimitDecision, LimitNumber, LimitSpec, Nanos, NodeId, Outcome, Reason, Verdict,
 };
+use tollgate_ratelimit::{Credentials, Fault};
 use tollgate_wire::{
     ALPN_CLIENT,
     client::{put_decision, put_fault, read_check},

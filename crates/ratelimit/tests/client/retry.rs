@@ -3,8 +3,8 @@
 use std::{sync::atomic::AtomicUsize, time::Duration};
 
 use tokio::time::timeout;
-use tollgate_client::{CheckError, Client, Fault, FaultKind, RetryPolicy};
 use tollgate_limit::Nanos;
+use tollgate_ratelimit::{CheckError, Client, Fault, FaultKind, RetryPolicy};
 
 use crate::{
     LONG,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::{sync::Semaphore, time};
-use tollgate_client::tower::{Priority, ShedConfig, ShedConfigError, ShedLayer};
+use tollgate_ratelimit::tower::{Priority, ShedConfig, ShedConfigError, ShedLayer};
 use tower_layer::Layer as _;
 use tower_service::Service;
 

@@ -13,13 +13,13 @@ use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use tokio::time::timeout;
-use tollgate_client::{
+use tollgate_limit::Nanos;
+use tollgate_ratelimit::{
     Client, ClientConfig, Fault, FaultKind,
     tower::{
         Description, HeaderFamilies, LayerConfig, LayerError, Statistics, TollgateLayer, WallClock,
     },
 };
-use tollgate_limit::Nanos;
 use tower_layer::Layer as _;
 use tower_service::Service;
 

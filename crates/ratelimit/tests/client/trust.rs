@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tollgate_client::{CheckError, Client, ClientConfig, ConfigError, Credentials};
+use tollgate_ratelimit::{CheckError, Client, ClientConfig, ConfigError, Credentials};
 
 use crate::{
     authority::Authority,

@@ -1,11 +1,11 @@
 //! The client against a node that supports only protocol version 1.
 
 use axum::{Router, body::Body};
-use tollgate_client::{
+use tollgate_limit::{AlgorithmSpec, HashKey, Limit, LimitNumber, LimitSpec};
+use tollgate_ratelimit::{
     CallError, Nanos, Outcome, Verdict,
     tower::{LayerConfig, TollgateLayer},
 };
-use tollgate_limit::{AlgorithmSpec, HashKey, Limit, LimitNumber, LimitSpec};
 use tower_service::Service as _;
 
 use crate::{

@@ -2,8 +2,8 @@
 
 use http::{HeaderMap, Response, StatusCode};
 use http_body_util::Full;
-use tollgate_client::tower::{HeaderFamilies, LayerConfig};
 use tollgate_limit::{Enforcement, LimitDecision, Nanos, Outcome, Reason, Verdict};
+use tollgate_ratelimit::tower::{HeaderFamilies, LayerConfig};
 use tower_layer::Layer as _;
 
 use super::{Inner, call, json, layer, settings};

@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicUsize;
 
 use http::StatusCode;
 use tokio::runtime::{Builder, Runtime};
-use tollgate_client::{Client, ClientConfig, Fault, FaultKind, tower::TollgateLayer};
+use tollgate_ratelimit::{Client, ClientConfig, Fault, FaultKind, tower::TollgateLayer};
 use tower_layer::Layer as _;
 
 use super::{Inner, call, json, layer, settings};
