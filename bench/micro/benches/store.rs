@@ -2,7 +2,7 @@
 //!
 //! It uses a million keys, with uniform and Zipf distributions, on one thread and on two.
 //!
-//! Compare within one run only: the ratios are what counts. `cargo bench -p tollgate-limit`; with
+//! Compare within one run only: the ratios are what counts. `cargo bench -p tollgate-microbench`; with
 //! `-- --test` each function runs once.
 
 #![allow(
