@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(watch.heartbeat(at(110)), None);
     }
 
-    #[cfg(feature = "sabotage")]
+    #[cfg(any(debug_assertions, feature = "sabotage"))]
     #[test]
     fn the_mutant_ignores_a_pause() {
         use crate::sabotage::{Sabotage, set};

@@ -1,6 +1,7 @@
 //! Mutants: deliberate bugs that a test can switch on, to show that the simulator catches them.
 //!
-//! Each has a hook in the code that it breaks. Without the `sabotage` feature the hooks compile to nothing.
+//! Each has a hook in the code that it breaks. In a release build without the `sabotage` feature, the hooks compile to
+//! nothing. Debug builds need no feature, so that the program and the tests share one build of this crate.
 
 /// A mutant in this crate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -75,7 +76,7 @@ impl NodeMutant {
     }
 }
 
-#[cfg(feature = "sabotage")]
+#[cfg(any(debug_assertions, feature = "sabotage"))]
 mod switch {
     use std::cell::Cell;
 
@@ -107,9 +108,21 @@ mod switch {
     }
 }
 
-#[cfg(not(feature = "sabotage"))]
+#[cfg(not(any(debug_assertions, feature = "sabotage")))]
 mod switch {
     use super::{NodeMutant, Sabotage};
+
+    const DISABLED: &str = "mutants need a debug build or the feature tollgate-cluster/sabotage";
+
+    #[doc(hidden)]
+    pub fn set_node(mutant: Option<NodeMutant>) {
+        assert!(mutant.is_none(), "{DISABLED}");
+    }
+
+    #[doc(hidden)]
+    pub fn set(mutant: Option<Sabotage>) {
+        assert!(mutant.is_none(), "{DISABLED}");
+    }
 
     #[inline]
     pub(super) const fn node_mutant() -> Option<NodeMutant> {
@@ -124,6 +137,4 @@ mod switch {
     }
 }
 
-pub use self::switch::is;
-#[cfg(feature = "sabotage")]
-pub use self::switch::{set, set_node};
+pub use self::switch::{is, set, set_node};

@@ -51,16 +51,16 @@ impl WaitingSeries {
     }
 }
 
-#[cfg(not(feature = "sabotage"))]
+#[cfg(not(any(debug_assertions, feature = "sabotage")))]
 fn merge(store: &Store, now: Nanos, series: &Series) -> MergeOutcome {
     store.merge(now, series)
 }
 
-#[cfg(feature = "sabotage")]
+#[cfg(any(debug_assertions, feature = "sabotage"))]
 use self::mutants::merge;
 
 /// The merge with deliberate bugs that a test can switch on: see [`crate::sabotage`].
-#[cfg(feature = "sabotage")]
+#[cfg(any(debug_assertions, feature = "sabotage"))]
 mod mutants {
     use std::{cell::RefCell, collections::HashMap};
 

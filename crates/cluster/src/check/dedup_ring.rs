@@ -276,7 +276,7 @@ mod tests {
         }
     }
 
-    #[cfg(feature = "sabotage")]
+    #[cfg(any(debug_assertions, feature = "sabotage"))]
     #[test]
     fn the_mutant_disables_deduplication() {
         use crate::sabotage::{Sabotage, set};

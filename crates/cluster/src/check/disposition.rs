@@ -304,7 +304,7 @@ mod tests {
         }
     }
 
-    #[cfg(feature = "sabotage")]
+    #[cfg(any(debug_assertions, feature = "sabotage"))]
     #[test]
     fn the_mutant_stops_a_standby_from_relaying() {
         use crate::sabotage::{Sabotage, set};

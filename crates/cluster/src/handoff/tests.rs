@@ -234,7 +234,7 @@ fn an_acknowledgement_covers_only_the_counters_that_were_sent() {
     assert!(machine.outgoing().is_empty());
 }
 
-#[cfg(feature = "sabotage")]
+#[cfg(any(debug_assertions, feature = "sabotage"))]
 #[test]
 fn a_source_that_forgets_too_early_is_noticed() {
     crate::sabotage::set(Some(crate::sabotage::Sabotage::DeleteBeforeAck));
@@ -243,7 +243,7 @@ fn a_source_that_forgets_too_early_is_noticed() {
     lost.unwrap_err();
 }
 
-#[cfg(feature = "sabotage")]
+#[cfg(any(debug_assertions, feature = "sabotage"))]
 #[test]
 fn a_joining_node_that_decides_is_noticed() {
     let join = || with_joiner().held_twice;

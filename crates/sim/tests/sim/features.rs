@@ -1,25 +1,51 @@
-//! The simulator's Cargo features stay out of the released binary.
+//! `cargo run` and `cargo test` share one build, and the tests' Cargo features stay out of the released binary.
 
-use std::process::Command;
+use std::{collections::BTreeSet, process::Command};
 
-/// The packages and features that Cargo resolves for the default members.
-fn resolved(edges: &str) -> String {
+/// The packages that Cargo resolves, each with its features.
+fn resolved(arguments: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--offline", "--locked", "--prefix", "none"])
-        .args(["--format", "{lib} {f}", "--edges", edges])
+        .args(["--format", "{lib} {f}"])
+        .args(arguments)
         .env_remove("CARGO_RESOLVER_FEATURE_UNIFICATION")
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../.."))
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    let tree = String::from_utf8(output.stdout).unwrap();
+    let packages = tree.lines().map(|line| line.trim_end_matches(" (*)"));
+    packages.map(str::to_owned).collect()
+}
+
+fn has_feature(arguments: &[&str], feature: &str) -> bool {
+    resolved(arguments)
+        .iter()
+        .any(|package| package.contains(feature))
 }
 
 #[test]
-fn only_test_builds_have_mutants_and_a_pausable_clock() {
-    let (build, test) = (resolved("normal,build"), resolved("normal,build,dev"));
-    for feature in ["sabotage", "test-util"] {
-        assert!(test.contains(feature), "`cargo test` lacks {feature}");
-        assert!(!build.contains(feature), "`cargo build` has {feature}");
-    }
+fn the_tests_enable_no_feature_that_would_rebuild_the_program() {
+    let run = resolved(&["--edges=normal,build"]);
+    let test = resolved(&["--edges=normal,build,dev"]);
+    let rebuilt: Vec<_> = run.difference(&test).collect();
+    assert!(
+        rebuilt.is_empty(),
+        "add the tests' further features of these packages to crates/test-features: {rebuilt:#?}"
+    );
+}
+
+#[test]
+fn the_released_binary_has_no_pausable_clock() {
+    assert!(has_feature(&["--edges=normal,build,dev"], "test-util"));
+    assert!(!has_feature(
+        &["--edges=normal,build", "--package=tollgate"],
+        "test-util"
+    ));
+}
+
+#[test]
+fn a_release_build_has_mutants_only_on_request() {
+    assert!(has_feature(&["--all-features"], "sabotage"));
+    assert!(!has_feature(&["--edges=normal,build"], "sabotage"));
 }

@@ -206,6 +206,7 @@ fn assert_caught<M: Mutant, T: Debug + PartialEq>(
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn counts_survive_a_crash_of_the_receiver_during_a_handoff() {
     assert_caught(Sabotage::DeleteBeforeAck, 0, async |it| {
         it.delay(OWNER, JOINER, 8 * TICK);
@@ -220,6 +221,7 @@ fn counts_survive_a_crash_of_the_receiver_during_a_handoff() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn counts_survive_a_crash_of_the_owner() {
     assert_caught(Sabotage::NoReplication, 10, async |it| {
         it.check(ENTRY, 10).await;
@@ -229,6 +231,7 @@ fn counts_survive_a_crash_of_the_owner() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn counts_that_a_node_receives_twice_are_merged_once() {
     assert_caught(Sabotage::MergeTwice, 10, async |it| {
         it.check(ENTRY, 10).await;
@@ -240,6 +243,7 @@ fn counts_that_a_node_receives_twice_are_merged_once() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_refund_survives_a_crash_of_the_owner() {
     assert_caught(Sabotage::MergeUndoesRefund, 5, async |it| {
         let refunded = it.check(ENTRY, 10).await;
@@ -252,6 +256,7 @@ fn a_refund_survives_a_crash_of_the_owner() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_standby_relays_to_an_owner_that_it_can_reach() {
     assert_caught(Sabotage::StandbyNeverRelays, DecidedBy::Owner, async |it| {
         // For a second after the handoffs of the start, a node relays as the previous owner.
@@ -262,6 +267,7 @@ fn a_standby_relays_to_an_owner_that_it_can_reach() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_check_that_is_retried_through_the_standby_counts_once() {
     assert_caught(Sabotage::RepeatDecidedTwice, 1, async |it| {
         it.block(OWNER, ENTRY);
@@ -271,6 +277,7 @@ fn a_check_that_is_retried_through_the_standby_counts_once() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_check_that_timed_out_during_a_pause_is_not_counted() {
     assert_caught(Sabotage::PausedNodeCounts, 1, async |it| {
         // An idle node has no heartbeat by which to notice a short pause.
@@ -289,6 +296,7 @@ fn a_check_that_timed_out_during_a_pause_is_not_counted() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_check_that_timed_out_during_an_idle_owners_pause_is_rolled_back() {
     assert_caught(NodeMutant::LateChargeKept, 0, async |it| {
         it.delay(ENTRY, OWNER, 8 * TICK);
@@ -303,6 +311,7 @@ fn a_check_that_timed_out_during_an_idle_owners_pause_is_rolled_back() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_refund_ends_cached_denials_within_a_second() {
     assert_caught(Sabotage::DenialsKeptAfterRefund, true, async |it| {
         let refunded = it.check(ENTRY, LIMIT).await;
@@ -329,6 +338,7 @@ async fn is_admitted_after_rollback(it: &Fixture, entry: Seat, observer: Seat) -
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_denial_caused_by_a_provisional_charge_is_cached_briefly() {
     assert_caught(Sabotage::ProvisionalIsFinal, true, async |it| {
         is_admitted_after_rollback(it, ENTRY, STANDBY).await
@@ -336,6 +346,7 @@ fn a_denial_caused_by_a_provisional_charge_is_cached_briefly() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_key_has_one_owner_at_a_time_during_a_join() {
     assert_caught(Sabotage::JoiningNodeOwns, false, async |it| {
         let joiner = it.rig.start(JOINER).unwrap();
@@ -347,6 +358,7 @@ fn a_key_has_one_owner_at_a_time_during_a_join() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn the_first_decision_after_a_handoff_includes_every_count() {
     assert_caught(Sabotage::FinalAfterRedirect, 0, async |it| {
         let joiner = it.rig.start(JOINER).unwrap();
@@ -363,6 +375,7 @@ fn the_first_decision_after_a_handoff_includes_every_count() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn an_owner_answers_degraded_right_after_a_long_pause() {
     assert_caught(NodeMutant::PausedOwnerDecides, true, async |it| {
         advance(1_500 * TICK).await;
@@ -371,6 +384,7 @@ fn an_owner_answers_degraded_right_after_a_long_pause() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_partial_charge_on_the_entry_node_is_provisional() {
     assert_caught(NodeMutant::PartialChargeIsFinal, true, async |it| {
         is_admitted_after_rollback(it, OWNER, ENTRY).await
@@ -378,6 +392,7 @@ fn a_partial_charge_on_the_entry_node_is_provisional() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_charge_whose_reply_is_late_is_rolled_back() {
     assert_caught(NodeMutant::LateChargeKept, 0, async |it| {
         it.delay(OWNER, ENTRY, 200 * TICK);
@@ -389,6 +404,7 @@ fn a_charge_whose_reply_is_late_is_rolled_back() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn the_owner_counts_what_a_fallback_admitted() {
     assert_caught(NodeMutant::FallbackNotReported, 2, async |it| {
         it.log_in_by_fallback().await;
@@ -398,6 +414,7 @@ fn the_owner_counts_what_a_fallback_admitted() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_receipt_is_redeemed_once() {
     assert_caught(NodeMutant::ReceiptReusable, 10, async |it| {
         it.check(ENTRY, 10).await;
@@ -410,6 +427,7 @@ fn a_receipt_is_redeemed_once() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_failure_of_a_check_decided_by_fallback_counts_once_towards_a_ban() {
     assert_caught(NodeMutant::FailuresReportedTwice, true, async |it| {
         let attempt = it.log_in_by_fallback().await;
@@ -424,6 +442,7 @@ fn a_failure_of_a_check_decided_by_fallback_counts_once_towards_a_ban() {
 
 /// Seeded runs record enough for the checker to fail; `runs` has the same run without the mutant.
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn the_checker_reports_a_mutant_in_a_seeded_run() {
     sabotage::set(Some(Sabotage::NoReplication));
     let report = shipped::run_profile(2, Profile::Crash);
@@ -432,6 +451,7 @@ fn the_checker_reports_a_mutant_in_a_seeded_run() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn the_checker_reports_credit_that_restarts_renew() {
     sabotage::set_node(Some(NodeMutant::CreditWithoutReading));
     let report = shipped::run_profile(1, Profile::Planned);

@@ -323,7 +323,7 @@ fn a_larger_cost_gets_a_sufficient_retry_delay() {
     }
 }
 
-#[cfg(feature = "sabotage")]
+#[cfg(any(debug_assertions, feature = "sabotage"))]
 #[test]
 fn the_mutant_keeps_an_entry_after_a_refund() {
     use crate::sabotage::{Sabotage, set};
