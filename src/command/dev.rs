@@ -27,6 +27,11 @@ const MAX_ATTEMPTS: u32 = 5;
 
 pub(super) async fn run(arguments: DevArguments) -> Result<Exit, Failure> {
     let mut stop = StopSignal::new(false)?;
+    if cfg!(debug_assertions) && !arguments.json {
+        output::note(
+            "this build is unoptimised; to measure or deploy, use `cargo install --locked --path .`",
+        );
+    }
     let mut attempt = 1;
     loop {
         let layout = Layout::make(&arguments)?;

@@ -1,6 +1,8 @@
 //! `tollgate dev` leaves nothing behind, however it ends.
 
-use std::time::Duration;
+use std::{process::Command, time::Duration};
+
+use rustix::process::{Pid, test_kill_process};
 
 use crate::harness::{Dev, DevOptions, PATIENT, Signal, is_node, run, send_signal, text, until};
 
@@ -32,8 +34,8 @@ fn files_are_kept_for_a_manually_started_node() {
     let process_id = cluster.nodes[1].pid;
     send_signal(process_id, Signal::Kill);
     // It holds its lock and ports until it is gone from the list of processes.
-    let process = std::path::PathBuf::from(format!("/proc/{process_id}"));
-    until("n2 is gone", LEAVE, || (!process.exists()).then_some(()));
+    let process = Pid::from_raw(process_id.try_into().unwrap()).unwrap();
+    until("n2 is gone", LEAVE, || test_kill_process(process).err());
     cluster.restart(1);
     let mut node = cluster.node(1);
     until("n2 answers again", LEAVE, || node.get("/livez").ok());
@@ -65,6 +67,21 @@ fn a_configuration_error_of_a_node_is_quoted_in_full() {
     assert!(message.contains("| max_memory_mb = 0\n"), "{message}");
     let (_, folder) = message.trim_end().rsplit_once("files are in ").unwrap();
     std::fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+fn a_debug_build_says_that_it_is_unoptimised() {
+    // `TOLLGATE_BINARY` may have another profile than this test. The missing file ends the command.
+    let output = Command::new(env!("CARGO_BIN_EXE_tollgate"))
+        .args(["dev", "--base-port", "0", "--policies", "missing.toml"])
+        .output()
+        .unwrap();
+    let message = text(&output.stderr);
+    assert_eq!(
+        message.contains("unoptimised"),
+        cfg!(debug_assertions),
+        "{message}"
+    );
 }
 
 #[test]

@@ -81,9 +81,9 @@ impl Terminal {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
-        let release = root.join("target/release");
-        fs::create_dir_all(&release).unwrap();
-        symlink(tollgate().get_program(), release.join("tollgate")).unwrap();
+        let debug = root.join("target/debug");
+        fs::create_dir_all(&debug).unwrap();
+        symlink(tollgate().get_program(), debug.join("tollgate")).unwrap();
         let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
         symlink(tests, root.join("tests")).unwrap();
         fs::write(root.join("policies.toml"), code_blocks("toml")).unwrap();
@@ -97,7 +97,7 @@ impl Terminal {
     /// Runs a command, which must succeed, and returns its output.
     fn run(&mut self, command: &str) -> String {
         match command.split_whitespace().collect::<Vec<_>>()[..] {
-            ["cargo", "run", "--release", "--", "dev"] => self.start_cluster(SAMPLE_POLICIES),
+            ["cargo", "run", "--", "dev"] => self.start_cluster(SAMPLE_POLICIES),
             ["tollgate", "dev", "--policies", file] => {
                 self.start_cluster(&fs::read_to_string(self.directory.path().join(file)).unwrap());
             }
