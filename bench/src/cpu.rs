@@ -3,10 +3,9 @@
 use std::{fs, io};
 
 use anyhow::{Context, ensure};
-use rustix::{
-    param::clock_ticks_per_second,
-    thread::{CpuSet, sched_getaffinity, sched_setaffinity},
-};
+use rustix::param::clock_ticks_per_second;
+
+use self::affinity::{allowed_cores, pin_to};
 
 /// Fields of `/proc/<pid>/stat` after the command's name, counted from 0.
 const USER_TICKS: usize = 11;
@@ -15,46 +14,73 @@ const SYSTEM_TICKS: usize = 12;
 /// The cores assigned to the servers and to the load generator.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cores {
-    all: CpuSet,
-    server: CpuSet,
-    load: CpuSet,
+    server: usize,
+    load: usize,
 }
 
 impl Cores {
     /// The first allowed core for servers and the second for load; with one core, both on it.
     pub(crate) fn divide() -> io::Result<Self> {
-        let all = sched_getaffinity(None)?;
-        let mut allowed = (0..CpuSet::MAX_CPU)
-            .filter(|core| all.is_set(*core))
-            .map(single);
-        let server = allowed.next().unwrap_or(all);
+        let mut allowed = allowed_cores()?.into_iter();
+        let server = allowed.next().ok_or(io::ErrorKind::NotFound)?;
         let load = allowed.next().unwrap_or(server);
-        Ok(Self { all, server, load })
+        Ok(Self { server, load })
     }
 
     /// Whether server and load have a core each.
     pub(crate) fn are_apart(&self) -> bool {
-        self.all.count() > 1
+        self.server != self.load
     }
 
     /// Moves this thread, and threads that it starts from now on, to the load's core.
     pub(crate) fn enter_load(&self) -> io::Result<()> {
-        Ok(sched_setaffinity(None, &self.load)?)
+        pin_to(self.load)
     }
 
     /// Runs `start` on the servers' core, which processes that it starts inherit.
     pub(crate) fn on_server<T>(&self, start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        sched_setaffinity(None, &self.server)?;
+        pin_to(self.server)?;
         let started = start();
         self.enter_load()?;
         started
     }
 }
 
-fn single(core: usize) -> CpuSet {
-    let mut set = CpuSet::new();
-    set.set(core);
-    set
+#[cfg(target_os = "linux")]
+mod affinity {
+    use std::io;
+
+    use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+    pub(super) fn allowed_cores() -> io::Result<Vec<usize>> {
+        let all = sched_getaffinity(None)?;
+        Ok((0..CpuSet::MAX_CPU)
+            .filter(|core| all.is_set(*core))
+            .collect())
+    }
+
+    pub(super) fn pin_to(core: usize) -> io::Result<()> {
+        let mut set = CpuSet::new();
+        set.set(core);
+        Ok(sched_setaffinity(None, &set)?)
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+mod affinity {
+    use std::io;
+
+    pub(super) fn allowed_cores() -> io::Result<Vec<usize>> {
+        Err(unsupported())
+    }
+
+    pub(super) fn pin_to(_core: usize) -> io::Result<()> {
+        Err(unsupported())
+    }
+
+    fn unsupported() -> io::Error {
+        io::Error::new(io::ErrorKind::Unsupported, "this benchmark needs Linux")
+    }
 }
 
 /// The total user and system CPU time of the processes. The resolution is one clock tick, usually 10 ms.
@@ -98,6 +124,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
     fn cpu_time_grows_with_work() {
         let busy = |rounds: u64| (0..rounds).fold(0_u64, |sum, n| std::hint::black_box(sum ^ n));
         let process = std::process::id();

@@ -10,6 +10,7 @@ use std::process::Command;
 use serde_json::Value;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn every_request_of_a_smoke_run_is_answered() {
     let bench = Command::new(env!("CARGO_BIN_EXE_tollgate-bench"))
         .args(["--smoke", "--json", "--scope", "yardsticks"])

@@ -82,7 +82,8 @@ fn unfinished_client_frames_are_bounded() {
 fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
-        current: limit.maximum,
+        // macOS has no hard limit, and may reject a soft one above `OPEN_MAX`.
+        current: limit.maximum.or(Some(10_240)),
         ..limit
     };
     setrlimit(Resource::Nofile, raised).unwrap();
@@ -297,6 +298,7 @@ fn with_few_descriptors() -> Dev {
 
 /// The clients keep their connections open, as the pool of a proxy does.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn a_burst_of_more_connections_than_descriptors_is_queued_and_served() {
     raise_open_file_limit();
     let cluster = with_few_descriptors();

@@ -10,6 +10,8 @@ const MIB: u64 = 1 << 20;
 const HEADROOM_BYTES: u64 = 128 * MIB;
 /// File descriptors that clients cannot take: for listeners, saved counters, reloads and DNS.
 const RESERVED_DESCRIPTORS: u64 = 128;
+/// The soft limit on open files where there is no hard one, as on macOS, which may reject a higher value.
+const OPEN_MAX: u64 = 10_240;
 
 /// Returns the bytes that counters may use, and warns if the configured budget is too large for the cgroup.
 ///
@@ -77,11 +79,12 @@ fn cgroup_limit(mount: &Path, membership: &str) -> Option<u64> {
 /// Each connection needs a file descriptor, and shells and service managers often set a soft limit of 1024.
 pub(super) fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
-    if limit.current == limit.maximum {
+    let maximum = limit.maximum.unwrap_or(OPEN_MAX);
+    if limit.current.is_none_or(|current| current >= maximum) {
         return;
     }
     let raised = Rlimit {
-        current: limit.maximum,
+        current: Some(maximum),
         ..limit
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
@@ -149,13 +152,14 @@ mod tests {
     #[test]
     fn the_soft_limit_becomes_the_hard_one() {
         let limit = getrlimit(Resource::Nofile);
+        let maximum = limit.maximum.unwrap_or(OPEN_MAX);
         // Lower it by only one, because other tests in this process open files concurrently.
         let lower = Rlimit {
-            current: limit.maximum.map(|most| most - 1),
+            current: Some(maximum - 1),
             ..limit
         };
         setrlimit(Resource::Nofile, lower).unwrap();
         raise_open_file_limit();
-        assert_eq!(getrlimit(Resource::Nofile).current, limit.maximum);
+        assert_eq!(getrlimit(Resource::Nofile).current, Some(maximum));
     }
 }

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+#[cfg(target_os = "linux")]
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::wait::now;
@@ -27,21 +28,33 @@ pub(crate) struct Stall {
 }
 
 impl Stall {
+    #[cfg(target_os = "linux")]
     pub(crate) fn start() -> Arc<Self> {
         let stall = Arc::<Self>::default();
         let all = sched_getaffinity(None).unwrap();
         for cpu in (0..CpuSet::MAX_CPU).filter(|cpu| all.is_set(*cpu)) {
             let stall = Arc::clone(&stall);
-            thread::spawn(move || stall.look_on(cpu));
+            thread::spawn(move || {
+                let mut only = CpuSet::new();
+                only.set(cpu);
+                sched_setaffinity(None, &only).unwrap();
+                stall.sample();
+            });
         }
         stall
     }
 
+    /// Other systems cannot pin a thread to a CPU, so one thread samples the whole host.
+    #[cfg(not(target_os = "linux"))]
+    pub(crate) fn start() -> Arc<Self> {
+        let stall = Arc::<Self>::default();
+        let sampled = Arc::clone(&stall);
+        thread::spawn(move || sampled.sample());
+        stall
+    }
+
     #[expect(clippy::disallowed_methods, reason = "how late it ends is looked at")]
-    fn look_on(&self, cpu: usize) {
-        let mut only = CpuSet::new();
-        only.set(cpu);
-        sched_setaffinity(None, &only).unwrap();
+    fn sample(&self) {
         while !self.is_over.load(Ordering::Relaxed) {
             let before = now();
             thread::sleep(BEAT);

@@ -152,6 +152,7 @@ fn at_the_cap_the_spool_keeps_the_oldest_and_the_file_the_newest() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn a_full_disk_drops_events_until_it_has_room() {
     let mut receiver = Receiver::new();
     receiver.respond(Some(OK));

@@ -266,6 +266,7 @@ impl Drop for Dev {
 }
 
 /// Whether the process id, which may be reused, still belongs to the node. An exiting node still holds its ports.
+#[cfg(target_os = "linux")]
 pub(crate) fn is_node(node: &DevNode) -> bool {
     let process = Path::new("/proc").join(node.pid.to_string());
     let Ok(line) = fs::read(process.join("cmdline")) else {
@@ -278,7 +279,16 @@ pub(crate) fn is_node(node: &DevNode) -> bool {
     String::from_utf8_lossy(&line).contains(&config)
 }
 
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn is_node(node: &DevNode) -> bool {
+    let line = super::processes::state_and_command(node.pid);
+    // `ps` shows only the name of an exiting process, in brackets.
+    let is_exiting = line.ends_with([')', ']']) && !line.starts_with('Z');
+    is_exiting || line.contains(&node.config.display().to_string())
+}
+
 /// Whether all threads of a process have exited. It may remain as a zombie.
+#[cfg(target_os = "linux")]
 fn has_ended(process: &Path) -> bool {
     let threads = fs::read_dir(process.join("task")).map_or(0, Iterator::count);
     let stat = fs::read_to_string(process.join("stat")).unwrap_or_default();

@@ -25,6 +25,7 @@ pub(crate) fn send_signal(process_id: u32, signal: Signal) {
 }
 
 /// False if the system does not report threads.
+#[cfg(target_os = "linux")]
 fn has_running_thread(process_id: u32) -> bool {
     let Ok(threads) = fs::read_dir(format!("/proc/{process_id}/task")) else {
         return false;
@@ -32,6 +33,20 @@ fn has_running_thread(process_id: u32) -> bool {
     threads
         .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("status")).ok())
         .any(|status| !status.contains("\nState:\tT"))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn has_running_thread(process_id: u32) -> bool {
+    state_and_command(process_id).starts_with(|state| state != 'T')
+}
+
+/// A line of `ps`, which is empty if the process does not exist.
+#[cfg(not(target_os = "linux"))]
+pub(super) fn state_and_command(process_id: u32) -> String {
+    let mut ps = Command::new("ps");
+    ps.args(["-ww", "-o", "state=", "-o", "command=", "-p"]);
+    let output = ps.arg(process_id.to_string()).output().unwrap();
+    super::text(&output.stdout).trim().to_owned()
 }
 
 /// Signals a process that may have exited. Returns whether it existed.
