@@ -1,5 +1,6 @@
-"""Tests `deploy/release --check` on a copy of the files that state the version."""
+"""Tests `deploy/release --check` on a copy of the files that state the version, and `--native` with fake tools."""
 
+import os
 import shutil
 import subprocess
 import tempfile
@@ -53,6 +54,32 @@ class Check(unittest.TestCase):
     def test_uncommitted_changes_are_rejected(self) -> None:
         (self.copy / "stray").touch()
         self.assertIn("uncommitted", self.check())
+
+
+class Native(unittest.TestCase):
+    def release(self, system: str, processor: str) -> list[str]:
+        """Returns the files that a host's release has checksums for."""
+        work = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        folder = work / ("release" if system == "Darwin" else f"{processor}-unknown-linux-gnu/release")
+        (work / "bin").mkdir()
+        for name, script in {
+            "uname": f'[ "$1" = -s ] && echo {system} || echo {processor}',
+            "cargo": f"install -D {work}/bin/tollgate {folder}/tollgate",
+            "docker": "true",
+            "tollgate": f"echo tollgate {VERSION}",
+        }.items():
+            (work / "bin" / name).write_text(f"#!/bin/sh\n{script}\n")
+            (work / "bin" / name).chmod(0o755)
+        environment = os.environ | {"TOLLGATE_TOOLS": str(work), "CARGO_TARGET_DIR": str(work), "TOLLGATE_PREBUILT": ""}
+        subprocess.run([ROOT / "deploy/release", "--native"], env=environment, stdout=subprocess.DEVNULL, check=True)
+        names = (work / "dist/SHA256SUMS").read_text().split()[1::2]
+        return [name.removeprefix(f"tollgate-{VERSION}-") for name in names]
+
+    def test_macos_gets_an_archive(self) -> None:
+        self.assertEqual(self.release("Darwin", "arm64"), ["arm64-macos.tar.gz"])
+
+    def test_arm_linux_gets_an_archive_and_an_image(self) -> None:
+        self.assertEqual(self.release("Linux", "aarch64"), ["aarch64-image.tar.gz", "aarch64-linux.tar.gz"])
 
 
 if __name__ == "__main__":
