@@ -29,6 +29,7 @@ use tollgate_api::{
     Acted, Checked, Checker, CounterError, CounterView, HeaderFamilies, Switches,
     front_end::{Counting, DirectLimiter},
 };
+use tollgate_events::Events;
 use tollgate_limit::{
     Action, CheckError, CheckOptions, Cost, CounterOperation, DecidedBy, DirectCounter, HashKey,
     KeyHash, Limit, LimitDecision, LimitSpec, Nanos, Outcome, Policies, Question, Reason, Receipt,
@@ -49,7 +50,6 @@ use crate::{
     config::{
         ConfigError, CredentialTexts, Identity, Listener, PolicyFile, PolicyFolder, Settings,
     },
-    events::Events,
     telemetry::LogQueue,
     warnings::UncheckedRequests,
 };

@@ -15,7 +15,7 @@ use clap::{ArgGroup, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, S
 use tollgate_api::duration;
 
 pub(crate) use self::{
-    events::{EventCommand, EventsArguments, Period, UsageArguments},
+    events::{EventCommand, EventsArguments, UsageArguments},
     overrides::pair_or_address,
 };
 pub use self::{

@@ -1,93 +1,24 @@
-//! The HTTP client of the command line, and the TLS and proxy settings that it shares with trace export.
+//! The HTTP client of the command line.
 //!
 //! A request takes at most [`CALL_TIMEOUT`] and a response has at most [`MAX_ANSWER`] bytes. Requests are
 //! never retried or redirected, because a check that was sent may have been counted.
 
-pub(crate) mod tls;
-
-use std::{error::Error as StdError, fmt, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
+use std::{error::Error as StdError, time::Duration};
 
 use bytes::Bytes;
 use http::{Method, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
-use reqwest::{Client, ClientBuilder, Url, redirect, retry};
+use reqwest::Client;
 use thiserror::Error;
 use tokio::time::timeout;
 
-use self::tls::{ClientTls, with_advice};
+pub use crate::config::{NodeUrl, UrlError};
+use crate::config::{client_builder, root_cause};
 
 /// The longest that one call may take.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest response body, in bytes.
 pub const MAX_ANSWER: usize = 16 << 20;
-
-/// The base URL of a server: `http://127.0.0.1:7600`, or `https://example.com/tollgate` behind a proxy.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeUrl {
-    /// The `--token-file` of a command that sends checks.
-    pub(crate) token_file: Option<std::path::PathBuf>,
-    url: Url,
-    target: String,
-    pub(crate) tls: Arc<ClientTls>,
-}
-
-impl NodeUrl {
-    /// Host and port, to connect to.
-    #[must_use]
-    pub fn target(&self) -> &str {
-        &self.target
-    }
-
-    pub(crate) fn is_https(&self) -> bool {
-        self.url.scheme() == "https"
-    }
-
-    pub(crate) const fn url(&self) -> &Url {
-        &self.url
-    }
-}
-
-impl FromStr for NodeUrl {
-    type Err = UrlError;
-
-    fn from_str(text: &str) -> Result<Self, UrlError> {
-        let url = Url::parse(text).map_err(|_error| UrlError)?;
-        let is_base = matches!(url.scheme(), "http" | "https")
-            && !url.authority().contains('@')
-            && url.query().is_none();
-        if !is_base {
-            return Err(UrlError);
-        }
-        let host = url.host_str().ok_or(UrlError)?;
-        let port = url.port_or_known_default().ok_or(UrlError)?;
-        let target = format!("{host}:{port}");
-        Ok(Self {
-            token_file: None,
-            url,
-            target,
-            tls: Arc::default(),
-        })
-    }
-}
-
-impl fmt::Display for NodeUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let prefix = self.url.path().trim_end_matches('/');
-        write!(
-            f,
-            "{}://{}{prefix}",
-            self.url.scheme(),
-            self.url.authority()
-        )
-    }
-}
-
-/// The text is not a valid [`NodeUrl`].
-#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error(
-    "use an http:// or https:// URL without credentials or a query, such as http://127.0.0.1:7600"
-)]
-pub struct UrlError;
 
 /// A request got no response. Except after [`Self::Connect`], the node may have counted it.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -204,7 +135,7 @@ impl Connection {
     }
 
     fn new_client(&self) -> Result<Client, CallError> {
-        let mut builder = client_builder(&self.url.url);
+        let mut builder = client_builder(self.url.url());
         if self.url.is_https() {
             let config = self.url.tls.config();
             builder =
@@ -251,37 +182,21 @@ impl Connection {
     }
 }
 
-/// Configures a client for one server.
-///
-/// Plain HTTP needs no CA store and never uses a proxy, which would see the bearer token. HTTPS uses the
-/// system's CA store, and `HTTPS_PROXY` unless the server is on loopback.
-pub(crate) fn client_builder(url: &Url) -> ClientBuilder {
-    // This fails only if a provider is already installed.
-    drop(rustls::crypto::ring::default_provider().install_default());
-    let builder = Client::builder()
-        .redirect(redirect::Policy::none())
-        .retry(retry::never());
-    match url.scheme() {
-        "https" if is_loopback(url) => builder.no_proxy(),
-        "https" => builder,
-        _ => builder.no_proxy().tls_certs_only([]),
+/// Adds the remedy to the message of a common TLS failure, which rustls only names.
+pub(crate) fn with_advice(message: String) -> String {
+    let advice = [
+        ("UnknownIssuer", "pass the node's CA with --ca-file"),
+        ("CertificateRequired", "pass --cert-file and --key-file"),
+        ("InvalidContentType", "the port has no TLS, so use http://"),
+        (
+            "CaUsedAsEndEntity",
+            "the node needs a certificate with CA:FALSE",
+        ),
+    ];
+    match advice.iter().find(|(name, _)| message.contains(name)) {
+        Some((_, advice)) => format!("{message}; {advice}"),
+        None => message,
     }
-}
-
-fn is_loopback(url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost"
-        || host
-            .parse()
-            .is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
-}
-
-/// The innermost error, such as "Connection refused". The outer ones only say that a request failed.
-pub(crate) fn root_cause(mut error: &dyn StdError) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
 }
 
 #[cfg(test)]

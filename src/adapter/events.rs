@@ -5,16 +5,13 @@ use std::{collections::BTreeSet, io, sync::Arc};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use tollgate_api::{Checked, ClusterEvents};
+use tollgate_events::{Envelope, Events, Sinks, Writer, recent};
 use tollgate_limit::{CheckOptions, Cost, Mode, Nanos, Question, Subject};
 use tollgate_node::Node;
 use tracing::warn;
 
 use super::NodeAdapter;
-use crate::{
-    config::PolicyFile,
-    events::{Events, Sinks, Writer, format::Envelope, recent},
-    warnings::policy_fingerprints,
-};
+use crate::{config::PolicyFile, warnings::policy_fingerprints};
 
 impl NodeAdapter {
     /// Starts to create events, if the node has `[events]`.

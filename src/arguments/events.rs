@@ -2,8 +2,9 @@
 
 use std::{path::PathBuf, slice};
 
-use clap::{ArgMatches, Args, FromArgMatches as _, Subcommand, ValueEnum};
+use clap::{ArgMatches, Args, FromArgMatches as _, Subcommand};
 use jiff::tz::TimeZone;
+use tollgate_events::usage::Period;
 
 use super::{OperatorTarget, tls};
 
@@ -41,12 +42,6 @@ pub(crate) struct UsageArguments {
     /// Print CSV instead of a table
     #[arg(long)]
     pub(crate) csv: bool,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum Period {
-    Day,
-    Month,
 }
 
 impl EventCommand {

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum, builder::ArgPredicate};
 use tollgate_limit::{DEFAULT_POLICY, NodeId};
 
 use super::{node_url, pair};
-use crate::{config::values, http_client::NodeUrl};
+use crate::{config, http_client::NodeUrl};
 
 /// The node that an operator command calls.
 #[derive(Debug, Args)]
@@ -50,7 +50,7 @@ pub enum MembersCommand {
     )]
     Forget {
         /// The node's id, as the warning of `tollgate status` names it
-        #[arg(value_parser = values::node_id)]
+        #[arg(value_parser = config::node_id)]
         id: NodeId,
         /// The node to call.
         #[command(flatten)]

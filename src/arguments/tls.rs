@@ -8,8 +8,8 @@ use clap::{Arg, ArgMatches, Error, error::ErrorKind, value_parser};
 
 use super::{Command, KeysCommand, MembersCommand, OverridesCommand};
 use crate::{
-    config::{ConfigError, Pem},
-    http_client::{NodeUrl, tls::ClientTls},
+    config::{ClientTls, ConfigError, Pem},
+    http_client::NodeUrl,
 };
 
 const CA: &str = "ca-file";

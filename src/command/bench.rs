@@ -21,7 +21,7 @@ use tollgate_wire::client::put_check;
 use super::{Exit, Failure, api_bodies::CheckBody, files};
 use crate::{
     arguments::BenchArguments,
-    http_client::{CALL_TIMEOUT, NodeUrl, tls::with_advice},
+    http_client::{CALL_TIMEOUT, NodeUrl, with_advice},
     output,
 };
 

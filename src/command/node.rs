@@ -29,6 +29,7 @@ use tollgate_api::{
     redis::{Redis, RedisConfig},
     serve_stream_within,
 };
+use tollgate_events::{Sinks, Writer};
 use tollgate_node::{
     Node, NodeConfig, Persistence, Surroundings, TokioClock,
     credentials::{Credentials, Holder},
@@ -45,7 +46,6 @@ use crate::{
     adapter::NodeAdapter,
     arguments::NodeArguments,
     config::{DataDir, DataDirError, Identity, Listener, NodeFile, SecretOrigin, Settings},
-    events::{Sinks, Writer},
     http3,
     reload::{
         CertificateSource, GrpcFiles, PolicySource, SecretSource, TlsListeners, TokenSource, Watch,

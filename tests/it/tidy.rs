@@ -62,7 +62,7 @@ fn no_file_name_lists_topics() {
 }
 
 /// The workspace crates that each crate may depend on.
-const EDGES: [(&str, &[&str]); 14] = [
+const EDGES: [(&str, &[&str]); 16] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
@@ -74,6 +74,11 @@ const EDGES: [(&str, &[&str]); 14] = [
     ("crates/api", &["limit", "wire", "envoy"]),
     ("crates/ratelimit", &["limit", "wire", "tls"]),
     ("crates/client", &["ratelimit"]),
+    (
+        "crates/config",
+        &["limit", "cluster", "node", "envoy", "api"],
+    ),
+    ("crates/events", &["limit", "node", "logs", "api", "config"]),
     ("crates/sim", &["limit", "wire", "cluster", "node"]),
     ("bench", &["wire", "limit", "ratelimit", "envoy"]),
     ("docker/demo", &["ratelimit"]),

@@ -11,14 +11,14 @@ use rustls_platform_verifier::BuilderVerifierExt as _;
 
 /// The TLS settings for an `https://` node.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ClientTls {
+pub struct ClientTls {
     /// Without these, the system's CAs are trusted.
-    pub(crate) roots: Option<Vec<TrustAnchor<'static>>>,
-    pub(crate) identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+    pub roots: Option<Vec<TrustAnchor<'static>>>,
+    pub identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 }
 
 impl ClientTls {
-    pub(crate) fn config(&self) -> Result<ClientConfig, Error> {
+    pub fn config(&self) -> Result<ClientConfig, Error> {
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()?;
         let builder = match self.roots.clone() {
@@ -29,22 +29,5 @@ impl ClientTls {
             Some((chain, key)) => builder.with_client_auth_cert(chain.clone(), key.clone_key()),
             None => Ok(builder.with_no_client_auth()),
         }
-    }
-}
-
-/// Adds the remedy to the message of a common TLS failure, which rustls only names.
-pub(crate) fn with_advice(message: String) -> String {
-    let advice = [
-        ("UnknownIssuer", "pass the node's CA with --ca-file"),
-        ("CertificateRequired", "pass --cert-file and --key-file"),
-        ("InvalidContentType", "the port has no TLS, so use http://"),
-        (
-            "CaUsedAsEndEntity",
-            "the node needs a certificate with CA:FALSE",
-        ),
-    ];
-    match advice.iter().find(|(name, _)| message.contains(name)) {
-        Some((_, advice)) => format!("{message}; {advice}"),
-        None => message,
     }
 }

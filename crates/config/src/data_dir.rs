@@ -131,21 +131,25 @@ impl DataDir {
     }
 
     /// Whether a node without seeds was in a cluster when it last ran. An unreadable file counts as yes.
-    pub(crate) fn had_peers(&self) -> bool {
+    #[doc(hidden)]
+    pub fn had_peers(&self) -> bool {
         let text = self.read(HAD_PEERS);
         text.map_or(true, |text| text.is_some_and(|it| it.trim() != "false"))
     }
 
-    pub(crate) fn set_had_peers(&self, had_peers: bool) -> Result<(), DataDirError> {
+    #[doc(hidden)]
+    pub fn set_had_peers(&self, had_peers: bool) -> Result<(), DataDirError> {
         self.write(HAD_PEERS, &had_peers.to_string())
     }
 
     /// The saved list of the limits with a long window; `None` if it is missing or unreadable.
-    pub(crate) fn long_limits(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn long_limits(&self) -> Option<String> {
         self.read(LONG_LIMITS).ok()?
     }
 
-    pub(crate) fn set_long_limits(&self, list: &str) -> Result<(), DataDirError> {
+    #[doc(hidden)]
+    pub fn set_long_limits(&self, list: &str) -> Result<(), DataDirError> {
         self.write(LONG_LIMITS, list)
     }
 
@@ -155,7 +159,8 @@ impl DataDir {
     }
 
     /// Stores the secret of a single node, whose counters depend on it.
-    pub(crate) fn keep_secret(&self, secret: &ClusterSecret) -> Result<(), DataDirError> {
+    #[doc(hidden)]
+    pub fn keep_secret(&self, secret: &ClusterSecret) -> Result<(), DataDirError> {
         self.write(SECRET, &secret.reveal())
     }
 

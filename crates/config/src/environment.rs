@@ -77,7 +77,8 @@ impl Environment {
     }
 
     /// The set variables of envoyproxy/ratelimit that would change its behaviour, each with what replaces it.
-    pub(crate) fn ratelimit_variables() -> impl Iterator<Item = (&'static str, &'static str)> {
+    #[doc(hidden)]
+    pub fn ratelimit_variables() -> impl Iterator<Item = (&'static str, &'static str)> {
         const NONE: &str = "nothing; see the differences in the Envoy manual";
         [
             ("SHADOW_MODE", "envoy.shadow_mode"),
@@ -106,7 +107,8 @@ impl Environment {
     }
 
     /// The set variables that the nodes of `tollgate dev` must not inherit.
-    pub(crate) fn node_variables() -> impl Iterator<Item = OsString> {
+    #[doc(hidden)]
+    pub fn node_variables() -> impl Iterator<Item = OsString> {
         let names = std::env::vars_os().map(|(name, _)| name);
         names.filter(|name| name.as_encoded_bytes().starts_with(b"TOLLGATE_") && name != LOG)
     }

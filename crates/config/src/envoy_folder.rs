@@ -27,9 +27,10 @@ pub struct EnvoyTexts {
 
 /// A file or folder below the top level that is not part of the configuration.
 #[derive(Clone, Debug)]
-pub(crate) struct SkippedFile {
-    pub(crate) path: PathBuf,
-    pub(crate) error: ConfigError,
+#[doc(hidden)]
+pub struct SkippedFile {
+    pub path: PathBuf,
+    pub error: ConfigError,
 }
 
 impl EnvoyTexts {
@@ -79,7 +80,8 @@ impl EnvoyTexts {
     }
 
     /// As [`Self::files`], with paths that start at the folder.
-    pub(crate) fn relative_files(&self) -> impl Iterator<Item = (&Path, &str)> {
+    #[doc(hidden)]
+    pub fn relative_files(&self) -> impl Iterator<Item = (&Path, &str)> {
         self.files()
             .map(|(path, text)| (path.strip_prefix(&self.folder).unwrap_or(path), text))
     }
@@ -104,7 +106,8 @@ impl EnvoyTexts {
     }
 
     /// As [`Self::parse`], and also returns what was left out.
-    pub(crate) fn parse_and_report(
+    #[doc(hidden)]
+    pub fn parse_and_report(
         &self,
         merge_domains: bool,
     ) -> Result<(Config, Vec<SkippedFile>), ConfigError> {

@@ -5,6 +5,8 @@
 //! [`ConfigError`] names the file, line, column, field and expected form. All files are read before any port
 //! is bound.
 
+#[doc(hidden)]
+mod client_tls;
 mod cluster_file;
 mod credential_files;
 mod data_dir;
@@ -12,15 +14,19 @@ mod environment;
 mod envoy_folder;
 mod error;
 mod folder;
+mod http_client;
+#[doc(hidden)]
 mod listener_tls;
 mod node_file;
+#[doc(hidden)]
 mod pem;
 mod policy_file;
 mod raw;
 mod secret_file;
 mod source;
+#[doc(hidden)]
 mod token_file;
-pub(crate) mod values;
+mod values;
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -30,7 +36,21 @@ use std::{
 use ipnet::IpNet;
 use tollgate_cluster::JOIN_TIMEOUT;
 
-pub(crate) use self::token_file::{TokenFile, TokenText};
+#[doc(hidden)]
+pub use self::{
+    client_tls::ClientTls,
+    envoy_folder::SkippedFile,
+    http_client::{client_builder, root_cause},
+    listener_tls::{Listener, ListenerTls, TlsTexts},
+    node_file::{
+        events::{EventFile, EventSettings, WebhookSettings},
+        own_address,
+    },
+    pem::Pem,
+    policy_file::{FolderTexts, PolicyFolder},
+    token_file::{TokenFile, TokenText},
+    values::{ValueError, advertised, dns_ttl, listen, node_id, seed, zone},
+};
 pub use self::{
     cluster_file::ClusterFile,
     credential_files::{CredentialFiles, CredentialTexts},
@@ -38,6 +58,7 @@ pub use self::{
     environment::Environment,
     envoy_folder::EnvoyTexts,
     error::{ConfigError, Mistake},
+    http_client::{NodeUrl, UrlError},
     node_file::{
         Addresses, ChargeRefused, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles,
         HttpSettings, Identity, LogFormat, LogSettings, NodeFile, PersistenceSettings,
@@ -47,16 +68,6 @@ pub use self::{
     secret_file::SecretFile,
     source::{Digest, Secret, check_no_pipe},
     values::{Advertised, NotReachable},
-};
-pub(crate) use self::{
-    envoy_folder::SkippedFile,
-    listener_tls::{Listener, ListenerTls, TlsTexts},
-    node_file::{
-        events::{EventFile, EventSettings, WebhookSettings},
-        own_address,
-    },
-    pem::Pem,
-    policy_file::{FolderTexts, PolicyFolder},
 };
 
 /// The values of settings that a file omits.

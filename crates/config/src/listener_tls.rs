@@ -11,8 +11,8 @@ use super::{ConfigError, Digest, GrpcTlsFiles, NodeFile, Pem, source::check_no_p
 
 /// The TLS settings of one listener.
 #[derive(Debug)]
-pub(crate) struct ListenerTls {
-    pub(crate) listener: Listener,
+pub struct ListenerTls {
+    pub listener: Listener,
     files: GrpcTlsFiles,
     /// Unless this is empty, a client's certificate must have one of these names.
     client_names: Vec<String>,
@@ -20,7 +20,7 @@ pub(crate) struct ListenerTls {
 
 impl ListenerTls {
     /// `None` if the listener serves plaintext.
-    pub(crate) fn of(file: &NodeFile, listener: Listener) -> Option<Self> {
+    pub fn of(file: &NodeFile, listener: Listener) -> Option<Self> {
         let options = &file.front_ends;
         let (files, client_names) = match listener {
             Listener::Http => (&options.http_tls, Vec::new()),
@@ -34,11 +34,11 @@ impl ListenerTls {
         })
     }
 
-    pub(crate) const fn verifies_clients(&self) -> bool {
+    pub const fn verifies_clients(&self) -> bool {
         self.files.authority.is_some()
     }
 
-    pub(crate) fn read(&self) -> Result<TlsTexts, ConfigError> {
+    pub fn read(&self) -> Result<TlsTexts, ConfigError> {
         let read = |file: &Path, setting: &str| {
             check_no_pipe(file)?;
             Pem::read(file, format!("{}.{setting}", self.listener.table()))
@@ -51,7 +51,7 @@ impl ListenerTls {
         })
     }
 
-    pub(crate) fn server_config(&self, texts: &TlsTexts) -> Result<ServerConfig, ConfigError> {
+    pub fn server_config(&self, texts: &TlsTexts) -> Result<ServerConfig, ConfigError> {
         let (provider, table) = (Arc::new(ring::default_provider()), self.listener.table());
         let verifier = match &texts.authority {
             None => WebPkiClientVerifier::no_client_auth(),
@@ -75,6 +75,7 @@ impl ListenerTls {
             && let Some(clients) = without_ed25519
         {
             tracing::warn!(
+                target: "tollgate::config::listener_tls",
                 "`{table}.key` is an Ed25519 key, which {clients} reject by default; use ECDSA or RSA"
             );
         }
@@ -96,16 +97,16 @@ impl ListenerTls {
 
 /// A TCP listener that can use TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Listener {
+pub enum Listener {
     Http,
     Grpc,
     Redis,
 }
 
 impl Listener {
-    pub(crate) const ALL: [Self; 3] = [Self::Http, Self::Grpc, Self::Redis];
+    pub const ALL: [Self; 3] = [Self::Http, Self::Grpc, Self::Redis];
 
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Http => "HTTP",
             Self::Grpc => "gRPC",
@@ -121,14 +122,14 @@ impl Listener {
 
 /// A listener's files at one moment, not yet validated.
 #[derive(Debug)]
-pub(crate) struct TlsTexts {
+pub struct TlsTexts {
     certificate: Pem,
     key: Pem,
     authority: Option<Pem>,
 }
 
 impl TlsTexts {
-    pub(crate) fn digest(&self) -> Digest {
+    pub fn digest(&self) -> Digest {
         Digest::of(
             [&self.certificate, &self.key]
                 .into_iter()

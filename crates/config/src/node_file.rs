@@ -1,10 +1,12 @@
 //! `node.toml`: the settings of one node.
 
+#[doc(hidden)]
 pub(super) mod events;
 mod fields;
 mod front_ends;
 mod identity;
-pub(crate) mod own_address;
+#[doc(hidden)]
+pub mod own_address;
 mod persistence;
 mod raw;
 mod tokens;
@@ -130,7 +132,8 @@ impl NodeFile {
     }
 
     /// Loads the `node.toml` that the overrides name, or else applies them to the built-in one.
-    pub(crate) fn from_overrides(overrides: &Environment) -> Result<Self, ConfigError> {
+    #[doc(hidden)]
+    pub fn from_overrides(overrides: &Environment) -> Result<Self, ConfigError> {
         match (&overrides.config, &overrides.policies) {
             (Some(file), _) => Self::load(file, overrides),
             (None, Some(_)) => Self::parse(Source::new(Path::new(""), BUILT_IN), overrides),

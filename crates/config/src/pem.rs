@@ -15,7 +15,7 @@ use super::{ConfigError, Secret, source::read_text};
 
 /// A PEM file at one moment.
 #[derive(Debug)]
-pub(crate) struct Pem {
+pub struct Pem {
     file: PathBuf,
     /// The setting or flag that names the file.
     setting: String,
@@ -23,7 +23,7 @@ pub(crate) struct Pem {
 }
 
 impl Pem {
-    pub(crate) fn read(file: &Path, setting: String) -> Result<Self, ConfigError> {
+    pub fn read(file: &Path, setting: String) -> Result<Self, ConfigError> {
         // A bundle made with `cat` can have a byte order mark before each part.
         let text = Secret(read_text(file)?.replace('\u{feff}', ""));
         Ok(Self {
@@ -34,7 +34,7 @@ impl Pem {
     }
 
     /// The certificates, as CAs to trust.
-    pub(crate) fn roots(&self) -> Result<RootCertStore, ConfigError> {
+    pub fn roots(&self) -> Result<RootCertStore, ConfigError> {
         let mut roots = RootCertStore::empty();
         for certificate in self.certificates()? {
             roots
@@ -45,13 +45,13 @@ impl Pem {
     }
 
     /// The certificates, as a chain to present.
-    pub(crate) fn chain(&self) -> Result<Vec<CertificateDer<'static>>, ConfigError> {
+    pub fn chain(&self) -> Result<Vec<CertificateDer<'static>>, ConfigError> {
         let chain = self.certificates()?;
         ParsedCertificate::try_from(&chain[0]).map_err(|error| self.invalid(error))?;
         Ok(chain)
     }
 
-    pub(crate) fn key(&self) -> Result<PrivateKeyDer<'static>, ConfigError> {
+    pub fn key(&self) -> Result<PrivateKeyDer<'static>, ConfigError> {
         // The parser's own errors can quote the key.
         PrivateKeyDer::from_pem_slice(self.text.0.as_bytes())
             .map_err(|_secret| self.invalid("expected an unencrypted private key in PEM format"))

@@ -5,6 +5,7 @@
 
 mod algorithm;
 mod attributes;
+#[doc(hidden)]
 mod folder;
 mod limit;
 mod lint;
@@ -20,7 +21,7 @@ use std::{
 
 use tollgate_limit::{AttributeRules, HashKey, Policies};
 
-pub(crate) use self::folder::{FolderTexts, PolicyFolder};
+pub use self::folder::{FolderTexts, PolicyFolder};
 pub use self::settings::{PolicySettings, Settings};
 use self::{
     limit::add_limit,

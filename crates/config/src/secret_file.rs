@@ -29,7 +29,8 @@ pub struct SecretFile {
 }
 
 impl SecretFile {
-    pub(crate) fn read(path: &Path) -> Result<Self, ConfigError> {
+    #[doc(hidden)]
+    pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let mut bytes = Vec::new();
         File::open(path)
             .and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes))
@@ -91,16 +92,19 @@ impl SecretFile {
         })
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    #[doc(hidden)]
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// The secret that issues certificates.
-    pub(crate) const fn current(&self) -> &ClusterSecret {
+    #[doc(hidden)]
+    pub const fn current(&self) -> &ClusterSecret {
         &self.current
     }
 
-    pub(crate) fn digest(&self) -> Digest {
+    #[doc(hidden)]
+    pub fn digest(&self) -> Digest {
         let secrets: String = self.all().map(ClusterSecret::reveal).collect();
         Digest::of([secrets.as_str()])
     }
@@ -115,7 +119,8 @@ impl SecretFile {
     }
 
     /// Fails if the hash key differs from that of a running node, which could not change it.
-    pub(crate) fn check_replaces(&self, active: &Self) -> Result<(), ConfigError> {
+    #[doc(hidden)]
+    pub fn check_replaces(&self, active: &Self) -> Result<(), ConfigError> {
         if self.current.is_related_to(&active.current) {
             return Ok(());
         }
@@ -126,19 +131,22 @@ impl SecretFile {
     }
 
     /// The CA that issues certificates.
-    pub(crate) fn authority(&self) -> Result<Authority, ConfigError> {
+    #[doc(hidden)]
+    pub fn authority(&self) -> Result<Authority, ConfigError> {
         self.authority_of(&self.current)
     }
 
     /// The CA certificates of all secrets, as PEM.
-    pub(crate) fn trusted(&self) -> Result<String, ConfigError> {
+    #[doc(hidden)]
+    pub fn trusted(&self) -> Result<String, ConfigError> {
         self.all()
             .map(|secret| Ok(self.authority_of(secret)?.pem().certificate))
             .collect()
     }
 
     /// Issues a node's certificate.
-    pub(crate) fn credentials(
+    #[doc(hidden)]
+    pub fn credentials(
         &self,
         holder: &Holder<'_>,
         lifetime: Duration,

@@ -11,26 +11,26 @@ const MAX_TOKENS: usize = 8;
 
 /// A file, and what its tokens grant.
 #[derive(Clone, Debug)]
-pub(crate) struct TokenFile {
-    pub(crate) grant: Grant,
+pub struct TokenFile {
+    pub grant: Grant,
     /// `None` if it could be read only once, as a pipe can.
-    pub(crate) path: Option<PathBuf>,
+    pub path: Option<PathBuf>,
     /// The tokens in use.
-    pub(crate) tokens: Vec<Token>,
+    pub tokens: Vec<Token>,
 }
 
 /// The content of a [`TokenFile`] at one moment; `None` if it is not watched.
-pub(crate) struct TokenText(Option<Result<String, ConfigError>>);
+pub struct TokenText(Option<Result<String, ConfigError>>);
 
 impl TokenFile {
-    pub(crate) fn read(&self) -> TokenText {
+    pub fn read(&self) -> TokenText {
         let path = self.path.as_deref();
         TokenText(path.map(|it| check_no_pipe(it).and_then(|()| read_text(it))))
     }
 
     /// Applies new content, and returns a warning if it is unusable. A named token is then revoked. The operator token
     /// and the service token stay, because a deployment may remove their files once the node has started.
-    pub(crate) fn update(&mut self, text: TokenText) -> Option<String> {
+    pub fn update(&mut self, text: TokenText) -> Option<String> {
         let error = match text.0?.and_then(|it| self.parse(&it)) {
             Ok(tokens) => {
                 self.tokens = tokens;
@@ -73,7 +73,7 @@ impl TokenFile {
 }
 
 impl TokenText {
-    pub(crate) fn digest(texts: &[Self]) -> Digest {
+    pub fn digest(texts: &[Self]) -> Digest {
         let texts = Vec::from_iter(texts.iter().map(|it| format!("{:?}", it.0)));
         Digest::of(texts.iter().map(String::as_str))
     }

@@ -56,26 +56,30 @@ impl FromStr for Advertised {
 /// A value that cannot be parsed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{wrong}; {right}")]
-pub(crate) struct ValueError {
+#[doc(hidden)]
+pub struct ValueError {
     pub(super) wrong: String,
     pub(super) right: &'static str,
 }
 
-pub(crate) fn node_id(text: &str) -> Result<NodeId, ValueError> {
+#[doc(hidden)]
+pub fn node_id(text: &str) -> Result<NodeId, ValueError> {
     NodeId::new(text).ok_or_else(|| ValueError {
         wrong: format!("{text:?} is not a node id"),
         right: "expected 1 to 64 characters of A-Z, a-z, 0-9, '.', '_' and '-'",
     })
 }
 
-pub(crate) fn zone(text: &str) -> Result<Zone, ValueError> {
+#[doc(hidden)]
+pub fn zone(text: &str) -> Result<Zone, ValueError> {
     Zone::new(text.trim()).ok_or_else(|| ValueError {
         wrong: format!("{text:?} is not a zone"),
         right: "expected 1 to 253 printable ASCII characters without spaces, such as \"eu-west-1a\"",
     })
 }
 
-pub(crate) fn dns_ttl(text: &str) -> Result<Duration, ValueError> {
+#[doc(hidden)]
+pub fn dns_ttl(text: &str) -> Result<Duration, ValueError> {
     let ttl = duration::parse(text.trim()).ok().map(Duration::from);
     ttl.filter(|ttl| *ttl <= MAX_DNS_TTL)
         .ok_or_else(|| ValueError {
@@ -84,7 +88,8 @@ pub(crate) fn dns_ttl(text: &str) -> Result<Duration, ValueError> {
         })
 }
 
-pub(crate) fn listen(text: &str) -> Result<SocketAddr, ValueError> {
+#[doc(hidden)]
+pub fn listen(text: &str) -> Result<SocketAddr, ValueError> {
     let address = text.parse::<SocketAddr>().ok();
     address
         .filter(|address| address.port() != 0)
@@ -94,7 +99,8 @@ pub(crate) fn listen(text: &str) -> Result<SocketAddr, ValueError> {
         })
 }
 
-pub(crate) fn advertised(text: &str) -> Result<Advertised, ValueError> {
+#[doc(hidden)]
+pub fn advertised(text: &str) -> Result<Advertised, ValueError> {
     text.parse().map_err(|NotReachable| ValueError {
         wrong: format!("{text:?} is not an address that peers can reach"),
         right: "expected an IP address with an optional port, such as \"10.0.0.1\" or \"10.0.0.1:7601\"",
@@ -102,7 +108,8 @@ pub(crate) fn advertised(text: &str) -> Result<Advertised, ValueError> {
 }
 
 /// Parses `HOST[:PORT]`.
-pub(crate) fn seed(text: &str) -> Result<Seed, ValueError> {
+#[doc(hidden)]
+pub fn seed(text: &str) -> Result<Seed, ValueError> {
     parse_seed(text.trim()).ok_or_else(|| ValueError {
         wrong: format!("{text:?} is not a host"),
         right: "expected a name or IP address with an optional port, such as \"node1\" or \"10.0.0.1:7601\"",

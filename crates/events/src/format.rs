@@ -37,7 +37,7 @@ impl Kind {
 
 /// What all events of one process share.
 #[derive(Debug)]
-pub(crate) struct Envelope {
+pub struct Envelope {
     members: String,
     /// A random number for this run of the process.
     boot: u64,
@@ -46,7 +46,7 @@ pub(crate) struct Envelope {
 
 impl Envelope {
     /// The source is the cluster, because receivers recognise a duplicate by `source` and `id` together.
-    pub(crate) fn new(cluster: impl Display, node: &str, boot: u64) -> Self {
+    pub fn new(cluster: impl Display, node: &str, boot: u64) -> Self {
         let (source, node) = (json!(format!("/tollgate/{cluster}")), json!(node));
         Self {
             members: format!(

@@ -3,14 +3,19 @@
 //! Checks add to the [`Meter`] and to a queue, both in memory. The [`Writer`]'s thread empties them into the event file
 //! and the webhook's spool.
 //!
+//! [`usage`] sums the event files. The crate is only for Tollgate's own use. Its log lines keep their released targets.
+//!
 //! Invariants: a check never waits for I/O, and every event that is dropped is counted in [`Status`].
 
-pub(crate) mod format;
+#![doc(hidden)]
+
+mod format;
 mod meter;
 mod notices;
-pub(crate) mod recent;
+pub mod recent;
 mod rotating_file;
 mod status;
+pub mod usage;
 mod webhook;
 mod writer;
 
@@ -22,13 +27,17 @@ use tokio::sync::Notify;
 use tollgate_limit::{Attributes, CheckOptions, Decision, KeyHash, Limit, LimitDecision, Nanos};
 use tollgate_node::{Clock as _, CorrectionObserver, TokioClock};
 
-pub(crate) use self::writer::{Sinks, Writer};
+pub use self::{
+    format::Envelope,
+    status::Status,
+    writer::{Sinks, Writer},
+};
 use self::{
-    format::{Envelope, Kind},
+    format::Kind,
     meter::{Counts, Fill, Meter, Record},
     notices::Notices,
     recent::Recent,
-    status::{DropReason, Status},
+    status::DropReason,
 };
 
 /// The most bytes of events that wait for the writer, apart from usage.
@@ -38,11 +47,11 @@ const SHARDS: usize = 64;
 
 /// The state that checks share with the writer.
 #[derive(Debug)]
-pub(crate) struct Events {
-    pub(crate) status: Status,
-    pub(crate) recent: Recent,
+pub struct Events {
+    pub status: Status,
+    pub recent: Recent,
     /// Whether there is a file or a webhook. Without one, usage is not metered.
-    pub(crate) has_sink: bool,
+    pub has_sink: bool,
     envelope: Envelope,
     clock: TokioClock,
     meter: Meter,
@@ -55,7 +64,7 @@ pub(crate) struct Events {
 }
 
 impl Events {
-    pub(crate) fn new(envelope: Envelope, clock: TokioClock, sinks: &Sinks) -> Self {
+    pub fn new(envelope: Envelope, clock: TokioClock, sinks: &Sinks) -> Self {
         Self {
             status: Status::new(clock.clone()),
             recent: Recent::default(),
@@ -71,7 +80,7 @@ impl Events {
     }
 
     /// Whether a check of this limit can cause an event.
-    pub(crate) fn watches(limit: &Limit) -> bool {
+    pub fn watches(limit: &Limit) -> bool {
         let can_ban = limit
             .representative_rule()
             .is_some_and(|it| it.ban.is_some());
@@ -80,7 +89,7 @@ impl Events {
 
     /// Records a check that was not a peek.
     #[inline]
-    pub(crate) fn observe(
+    pub fn observe(
         &self,
         now: Nanos,
         attributes: &Attributes<'_>,
@@ -123,7 +132,7 @@ impl Events {
         });
     }
 
-    pub(crate) fn audit(&self, data: &Value) {
+    pub fn audit(&self, data: &Value) {
         let id = self.envelope.unique_id().to_string();
         self.publish(Kind::Audit, &id, self.unix_ms(), &data.to_string());
     }

@@ -15,7 +15,7 @@ const MAX_EVENTS: usize = 100;
 const MAX_BYTES: usize = 128 << 10;
 
 #[derive(Debug, Default)]
-pub(crate) struct Recent(Mutex<BTreeMap<Kind, VecDeque<String>>>);
+pub struct Recent(Mutex<BTreeMap<Kind, VecDeque<String>>>);
 
 impl Recent {
     pub(super) fn push(&self, kind: Kind, event: String) {
@@ -27,7 +27,7 @@ impl Recent {
         }
     }
 
-    pub(crate) fn to_json(&self) -> String {
+    pub fn to_json(&self) -> String {
         let lists = self.0.lock();
         let events = Vec::from_iter(lists.values().flatten().map(String::as_str));
         format!("[{}]", events.join(","))
@@ -35,7 +35,7 @@ impl Recent {
 }
 
 /// Merges the members' lists. With `policies`, it keeps only the events that name one of them.
-pub(crate) fn merge(
+pub fn merge(
     responses: Vec<(NodeId, Result<String, InspectionError>)>,
     policies: Option<&BTreeSet<String>>,
 ) -> ClusterEvents {

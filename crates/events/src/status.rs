@@ -11,11 +11,12 @@ use tollgate_limit::Nanos;
 use tollgate_node::{Clock as _, TokioClock};
 use tracing::{info, warn};
 
+const LOG_TARGET: &str = "tollgate::events::status";
 /// How long a drop stays among the warnings.
 const WARNING_TIME: Nanos = Nanos::from_millis(3_600_000);
 
 #[derive(Debug)]
-pub(crate) struct Status {
+pub struct Status {
     pub(super) created: AtomicU64,
     pub(super) spool_bytes: AtomicU64,
     drops: Mutex<BTreeMap<DropReason, Drops>>,
@@ -58,6 +59,7 @@ impl Status {
         let drops = all.entry(reason).or_default();
         if drops.warn_until <= now {
             warn!(
+                target: LOG_TARGET,
                 reason = reason.name(),
                 cause = reason.advice(),
                 "dropping events"
@@ -72,15 +74,15 @@ impl Status {
         let mut failures = self.failures.lock();
         if let Some(error) = error.map(|it| it.to_string()) {
             if !failures.contains_key(activity) {
-                warn!(activity, error, "cannot deliver events");
+                warn!(target: LOG_TARGET, activity, error, "cannot deliver events");
             }
             failures.insert(activity, error);
         } else if failures.remove(activity).is_some() {
-            info!(activity, "delivering events again");
+            info!(target: LOG_TARGET, activity, "delivering events again");
         }
     }
 
-    pub(crate) fn problems(&self) -> Vec<String> {
+    pub fn problems(&self) -> Vec<String> {
         let (now, drops, failures) = (self.clock.now(), self.drops.lock(), self.failures.lock());
         let recent = drops.iter().filter(|(_, it)| now < it.warn_until);
         let dropped = recent.map(|(reason, it)| {
@@ -96,7 +98,7 @@ impl Status {
         dropped.chain(failed).collect()
     }
 
-    pub(crate) fn metrics(&self) -> EventMetrics {
+    pub fn metrics(&self) -> EventMetrics {
         let drops = self.drops.lock();
         EventMetrics {
             created: self.created.load(Ordering::Relaxed),

@@ -1,59 +1,21 @@
-//! `tollgate usage`: prints each key's usage by day or month, as a table or as CSV.
+//! Usage reports: each key's usage by day or month, as a table or as CSV.
 
 mod ledger;
 
 use std::{
-    cmp::Reverse,
     collections::BTreeSet,
-    io::{self, BufWriter, Write},
+    io::{self, Write},
 };
 
 use tollgate_logs::format::{grouped, printable};
 
-use self::ledger::{Ledger, Row};
-use super::{Exit, Failure};
-use crate::{arguments::UsageArguments, output};
+pub use self::ledger::{Ledger, Period, Row};
 
 /// A longer key does not widen the other rows of the table.
 const MAX_WIDTH: usize = 60;
 const CSV_COLUMNS: [&str; 6] = ["period", "policy", "limit", "units", "refused", "hash"];
 
-pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
-    let mut ledger = Ledger::new(arguments);
-    for file in &arguments.files {
-        let located = |cause| Failure::Usage(printable(&format!("{}: {cause}", file.display())));
-        ledger.read(file).map_err(located)?;
-    }
-    ledger.require_events().map_err(Failure::Usage)?;
-    let is_large = |row: &Row<'_>| arguments.over.is_none_or(|it| row.sum.units > it.into());
-    let mut rows = Vec::from_iter(ledger.rows().filter(is_large));
-    rows.sort_by_key(|it| {
-        (
-            it.period,
-            &it.key.policy,
-            &it.key.limit,
-            Reverse(it.sum.units),
-            &it.key.attributes,
-            it.hash,
-        )
-    });
-    let mut out = BufWriter::new(io::stdout().lock());
-    match arguments.csv {
-        true => write_csv(&mut out, &rows)?,
-        false => write_table(&mut out, &rows)?,
-    }
-    out.flush()?;
-    if !ledger.nodes.is_empty() {
-        let nodes = Vec::from_iter(ledger.nodes.iter().map(|it| printable(it))).join(", ");
-        output::note(format_args!("usage from these nodes: {nodes}"));
-    }
-    for warning in ledger.warnings() {
-        output::note(format_args!("warning: {}", printable(&warning)));
-    }
-    Ok(Exit::Done)
-}
-
-fn write_table(out: &mut impl Write, rows: &[Row<'_>]) -> io::Result<()> {
+pub fn write_table(out: &mut impl Write, rows: &[Row<'_>]) -> io::Result<()> {
     let number = |it: i128| match u64::try_from(it.unsigned_abs()) {
         Ok(size) => format!("{}{}", if it < 0 { "-" } else { "" }, grouped(size)),
         Err(_) => it.to_string(),
@@ -98,7 +60,7 @@ fn write_table(out: &mut impl Write, rows: &[Row<'_>]) -> io::Result<()> {
 }
 
 /// The fixed columns come first, and then one for each attribute.
-fn write_csv(out: &mut impl Write, rows: &[Row<'_>]) -> io::Result<()> {
+pub fn write_csv(out: &mut impl Write, rows: &[Row<'_>]) -> io::Result<()> {
     let names = BTreeSet::from_iter(rows.iter().flat_map(|it| it.key.attributes.keys()));
     write!(out, "{}", CSV_COLUMNS.join(","))?;
     for name in &names {

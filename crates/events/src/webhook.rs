@@ -14,16 +14,13 @@ use reqwest::Client;
 use ring::{digest, hmac};
 use serde::de::IgnoredAny;
 use tokio::{sync::Notify, time::sleep};
+use tollgate_config::{WebhookSettings, client_builder, root_cause};
 use tollgate_node::Clock as _;
 
 use super::{
     Events,
     rotating_file::{RotatingFile, if_present},
     status::DropReason,
-};
-use crate::{
-    config::WebhookSettings,
-    http_client::{client_builder, root_cause},
 };
 
 /// Leaves room for the array's bracket in a body of 512 KiB.

@@ -16,6 +16,7 @@ use tokio::{
     task::yield_now,
     time::{sleep, timeout},
 };
+use tollgate_config::{EventFile, EventSettings};
 use tracing::warn;
 
 use super::{
@@ -25,7 +26,6 @@ use super::{
     status::DropReason,
     webhook::Webhook,
 };
-use crate::config::{EventFile, EventSettings};
 
 /// Events are written, or dropped, in chunks of about this size.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -38,7 +38,7 @@ const LAST_DELIVERY: Duration = Duration::from_secs(2);
 
 /// The handle of the thread.
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub struct Writer {
     events: Arc<Events>,
     stop: oneshot::Sender<()>,
     stopped: oneshot::Receiver<()>,
@@ -46,7 +46,7 @@ pub(crate) struct Writer {
 
 /// The open destinations of events.
 #[derive(Debug)]
-pub(crate) struct Sinks {
+pub struct Sinks {
     file: Option<FileSink>,
     webhook: Option<Webhook>,
     max_disk_bytes: u64,
@@ -60,7 +60,7 @@ enum FileSink {
 }
 
 impl Writer {
-    pub(crate) fn start(events: Arc<Events>, sinks: Sinks) -> io::Result<Self> {
+    pub fn start(events: Arc<Events>, sinks: Sinks) -> io::Result<Self> {
         let ((stop, stopping), (done, stopped)) = (oneshot::channel(), oneshot::channel());
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let writer = Self {
@@ -78,20 +78,20 @@ impl Writer {
     }
 
     /// Has the usage so far written, without waiting for that.
-    pub(crate) fn flush(&self) {
+    pub fn flush(&self) {
         self.events.is_flush_due.store(true, Ordering::Relaxed);
         self.events.has_work.notify_one();
     }
 
     /// Writes what is still in memory, and tries briefly to deliver it.
-    pub(crate) async fn stop(self) {
+    pub async fn stop(self) {
         drop(self.stop);
         let _closed = self.stopped.await;
     }
 }
 
 impl Sinks {
-    pub(crate) fn open(settings: &EventSettings, data_dir: &Path) -> Result<Self, String> {
+    pub fn open(settings: &EventSettings, data_dir: &Path) -> Result<Self, String> {
         let cap = settings.max_disk_bytes;
         let file = settings.file.as_ref().map(|file| match file {
             EventFile::Stdout => Ok(FileSink::Stdout),
@@ -128,6 +128,7 @@ impl Sinks {
         let bytes = webhook.spool.lock().bytes();
         if bytes > 0 {
             warn!(
+                target: "tollgate::events::writer",
                 bytes,
                 "undelivered events stay in the spool until the next start"
             );

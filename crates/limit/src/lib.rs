@@ -29,10 +29,10 @@
 
 mod algorithm;
 mod calendar;
+mod compat;
 mod counter;
 mod decision;
 mod delay_cap;
-mod deprecated;
 mod direct_counter;
 mod key;
 mod policy;
@@ -95,4 +95,4 @@ pub use self::{
 pub use self::policy::share::Share;
 
 #[expect(deprecated, reason = "released names stay exported")]
-pub use self::deprecated::{Application, Applied, Call, Counter, Merged, Settling, Writer};
+pub use self::compat::{Application, Applied, Call, Counter, Merged, Settling, Writer};

@@ -28,7 +28,7 @@ use tollgate_limit::NodeId;
 use tollgate_node::{Span, SpanOperation};
 
 use super::settings::Settings;
-use crate::http_client::{client_builder, root_cause};
+use crate::config::{client_builder, root_cause};
 
 pub(super) struct Exporter {
     otlp: SpanExporter,

@@ -11,7 +11,7 @@ use ring::hmac;
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::config::{
+use crate::{
     error::ConfigError,
     raw::{Span, Whole},
     source::{Source, read_text},
@@ -25,26 +25,26 @@ const SECRET_BYTES: RangeInclusive<usize> = 24..=64;
 const MAX_SECRETS: usize = 8;
 
 #[derive(Clone, Debug)]
-pub(crate) struct EventSettings {
-    pub(crate) file: Option<EventFile>,
-    pub(crate) webhook: Option<WebhookSettings>,
+pub struct EventSettings {
+    pub file: Option<EventFile>,
+    pub webhook: Option<WebhookSettings>,
     /// The cap on the files, and separately on the spool.
-    pub(crate) max_disk_bytes: u64,
+    pub max_disk_bytes: u64,
     /// Divides a minute, so that no interval spans two days.
-    pub(crate) usage_interval_ms: u64,
+    pub usage_interval_ms: u64,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum EventFile {
+pub enum EventFile {
     Stdout,
     Path(PathBuf),
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct WebhookSettings {
-    pub(crate) url: Url,
+pub struct WebhookSettings {
+    pub url: Url,
     /// More than one during a rotation.
-    pub(crate) keys: Vec<hmac::Key>,
+    pub keys: Vec<hmac::Key>,
 }
 
 #[derive(Debug, Deserialize)]

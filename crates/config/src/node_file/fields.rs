@@ -11,14 +11,12 @@ use super::{
     raw::{RawLog, RawTraces},
 };
 use crate::{
-    config::{
-        DEFAULTS,
-        error::ConfigError,
-        raw::{Span, Whole},
-        source::Source,
-        values::{self, LOG_FILTER_FORM},
-    },
+    DEFAULTS,
+    error::ConfigError,
     http_client::NodeUrl,
+    raw::{Span, Whole},
+    source::Source,
+    values::{self, LOG_FILTER_FORM},
 };
 
 /// The most seeds of a node.

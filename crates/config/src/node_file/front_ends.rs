@@ -19,7 +19,7 @@ use super::{
     raw::{ChargeRefused, RawEnvoy, RawGrpc, RawNode, RawRedis},
     tokens,
 };
-use crate::config::{
+use crate::{
     DEFAULTS, Environment, TokenFile,
     error::ConfigError,
     source::{Source, read_text},
@@ -122,11 +122,14 @@ pub struct FrontEndOptions {
     /// The token that may reserve, settle, refund, report and hold permits.
     pub service_token: Option<Token>,
     /// All token files of the HTTP API.
-    pub(crate) token_files: Vec<TokenFile>,
+    #[doc(hidden)]
+    pub token_files: Vec<TokenFile>,
     /// The tokens in those files. It accepts nobody until the node starts to watch them.
-    pub(crate) tokens: TokenSet,
+    #[doc(hidden)]
+    pub tokens: TokenSet,
     /// Whether HTTP checks need a token.
-    pub(crate) require_token: bool,
+    #[doc(hidden)]
+    pub require_token: bool,
     /// A gRPC client's certificate must have one of these names. Empty admits every name.
     pub grpc_client_names: Vec<String>,
     /// How long a gRPC connection is used before its client must reconnect.
@@ -137,10 +140,13 @@ pub struct FrontEndOptions {
     pub envoy_near_limit_ratio: Option<f64>,
     /// The rate limit headers of Envoy's responses, if they are on.
     pub envoy_headers: Option<HeaderNames>,
-    pub(crate) http_tls: Option<GrpcTlsFiles>,
-    pub(crate) redis_tls: Option<GrpcTlsFiles>,
+    #[doc(hidden)]
+    pub http_tls: Option<GrpcTlsFiles>,
+    #[doc(hidden)]
+    pub redis_tls: Option<GrpcTlsFiles>,
     /// `[events]`, for which the released `NodeFile` has no field.
-    pub(crate) events: Option<EventSettings>,
+    #[doc(hidden)]
+    pub events: Option<EventSettings>,
 }
 
 pub(super) fn options(

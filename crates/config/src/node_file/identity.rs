@@ -9,7 +9,7 @@ use tollgate_limit::NodeId;
 use tollgate_node::credentials::{Credentials, Holder};
 
 use super::raw::RawNode;
-use crate::config::{
+use crate::{
     ClusterFile, ConfigError, CredentialFiles, CredentialTexts, DEFAULTS, DataDir, Environment,
     SecretFile, check_no_pipe, source::Source,
 };
@@ -109,7 +109,8 @@ impl Identity {
     }
 
     /// The node's first credentials.
-    pub(crate) fn credentials(&self, holder: &Holder<'_>) -> Result<Credentials, ConfigError> {
+    #[doc(hidden)]
+    pub fn credentials(&self, holder: &Holder<'_>) -> Result<Credentials, ConfigError> {
         match self {
             Self::Certificates(texts) => texts.check(holder),
             Self::Secret { file, lifetime, .. } => file.credentials(holder, *lifetime),

@@ -7,10 +7,10 @@ use std::{
 
 use tollgate_node::{Seed, seeds::MAX_ADDRESSES};
 
-use crate::config::ConfigError;
+use crate::ConfigError;
 
 /// The host's address for a socket bound to `wildcard`.
-pub(crate) fn detect(wildcard: IpAddr, seeds: &[Seed]) -> Result<IpAddr, ConfigError> {
+pub fn detect(wildcard: IpAddr, seeds: &[Seed]) -> Result<IpAddr, ConfigError> {
     // A sandbox may hide the interfaces; the routes can still decide.
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let addresses = interfaces.iter().map(if_addrs::Interface::ip);
@@ -27,7 +27,7 @@ pub(crate) fn detect(wildcard: IpAddr, seeds: &[Seed]) -> Result<IpAddr, ConfigE
 }
 
 /// Whether an interface has this address; `None` if the interfaces cannot be listed.
-pub(crate) fn is_local(ip: IpAddr) -> Option<bool> {
+pub fn is_local(ip: IpAddr) -> Option<bool> {
     let interfaces = if_addrs::get_if_addrs().ok()?;
     Some(interfaces.iter().any(|interface| interface.ip() == ip))
 }

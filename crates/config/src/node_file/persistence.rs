@@ -7,7 +7,7 @@ use tollgate_limit::MIN_REPLICATED_WINDOW;
 use tollgate_node::Persistence;
 use toml::Spanned;
 
-use crate::config::{
+use crate::{
     error::ConfigError,
     raw::{Span, Whole},
     source::Source,

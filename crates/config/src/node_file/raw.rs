@@ -6,7 +6,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::{events::RawEvents, persistence::RawPersistence, tokens::RawToken};
-use crate::config::raw::{Span, Whole};
+use crate::raw::{Span, Whole};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -7,7 +7,7 @@ use tollgate_api::{Grant, Role, Token};
 use toml::Spanned;
 
 use super::raw::RawHttp;
-use crate::config::{ConfigError, Environment, TokenFile, source::Source};
+use crate::{ConfigError, Environment, TokenFile, source::Source};
 
 /// The most `[[http.token]]` tables.
 const MAX_NAMED_TOKENS: usize = 256;

@@ -12,7 +12,7 @@ use super::{
     raw_amount::RawNumber,
     raw_limit::{Places, RawLimit},
 };
-use crate::config::{error::ConfigError, raw::Span, source::Source};
+use crate::{error::ConfigError, raw::Span, source::Source};
 
 /// The default window of an `unlimited` limit, whose counter is never used.
 const UNUSED_WINDOW: Nanos = Nanos::from_millis(60_000);

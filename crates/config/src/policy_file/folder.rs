@@ -12,7 +12,7 @@ use std::{
 use tollgate_limit::{DEFAULT_POLICY, HashKey, Policies};
 
 use super::{PolicyFile, PolicyText, Settings, raw_limit::RawFile};
-use crate::config::{
+use crate::{
     ConfigError, Digest, check_no_pipe,
     folder::{check_size, unreadable, visible_entries},
 };
@@ -22,7 +22,7 @@ const MISTYPED_ENDINGS: [&str; 4] = [".tml", ".tom", ".tmol", ".toml.txt"];
 
 /// The policies that a node runs from a folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PolicyFolder {
+pub struct PolicyFolder {
     /// The last good version of each file.
     files: BTreeMap<PathBuf, Arc<ValidFile>>,
     /// The policies that may have moved to a rejected file, with the version that last defined them.
@@ -31,7 +31,7 @@ pub(crate) struct PolicyFolder {
 
 impl PolicyFolder {
     /// The folder after reading `texts`, and the errors of the files that keep their previous version.
-    pub(crate) fn updated(&self, texts: &FolderTexts) -> (Self, BTreeMap<PathBuf, ConfigError>) {
+    pub fn updated(&self, texts: &FolderTexts) -> (Self, BTreeMap<PathBuf, ConfigError>) {
         let (mut next, mut errors) = (Self::default(), BTreeMap::new());
         let mut reject = |next: &mut Self, path: PathBuf, error| {
             match self.files.get(&path) {
@@ -78,7 +78,7 @@ impl PolicyFolder {
     }
 
     /// Compiles the files, as [`Self::updated`] chose them for `texts`.
-    pub(crate) fn compile(
+    pub fn compile(
         &self,
         texts: &FolderTexts,
         hash_key: &HashKey,
@@ -186,7 +186,7 @@ impl ValidFile {
 
 /// The `.toml` files of a folder at one moment, not yet compiled.
 #[derive(Debug, Default)]
-pub(crate) struct FolderTexts {
+pub struct FolderTexts {
     files: Vec<(PathBuf, Result<PolicyText, ConfigError>)>,
     /// The skipped entries that cause a warning, each with the reason.
     skipped: Vec<(PathBuf, &'static str)>,
@@ -194,7 +194,7 @@ pub(crate) struct FolderTexts {
 
 impl FolderTexts {
     /// Fails only if the folder itself is unreadable or too large.
-    pub(crate) fn read(folder: &Path) -> Result<Self, ConfigError> {
+    pub fn read(folder: &Path) -> Result<Self, ConfigError> {
         let (mut texts, mut bytes) = (Self::default(), 0);
         let paths = visible_entries(folder)?;
         let entries = paths.len();
@@ -224,7 +224,7 @@ impl FolderTexts {
     }
 
     /// Compiles the folder, or returns the first error of any file.
-    pub(crate) fn compile(&self, hash_key: &HashKey) -> Result<PolicyFile, ConfigError> {
+    pub fn compile(&self, hash_key: &HashKey) -> Result<PolicyFile, ConfigError> {
         let (folder, errors) = PolicyFolder::default().updated(self);
         match errors.into_values().next() {
             Some(error) => Err(error),
@@ -233,13 +233,13 @@ impl FolderTexts {
     }
 
     /// The path and text of each readable file.
-    pub(crate) fn files(&self) -> impl Iterator<Item = (&Path, &str)> {
+    pub fn files(&self) -> impl Iterator<Item = (&Path, &str)> {
         let files = self.files.iter();
         files.filter_map(|(path, text)| Some((path.as_path(), text.as_ref().ok()?.0.text())))
     }
 
     /// Changes when a name or a text does.
-    pub(crate) fn digest(&self) -> Digest {
+    pub fn digest(&self) -> Digest {
         let paths = self
             .files
             .iter()

@@ -14,7 +14,7 @@ use super::{
     raw_amount::{RawNumber, RawSource},
     raw_limit::{Conditions, Places, RawBan, RawLimit, RawSetAside},
 };
-use crate::config::{
+use crate::{
     error::ConfigError,
     raw::{Factor, Whole},
     source::Source,

@@ -16,7 +16,7 @@ use super::{
     raw_amount::RawNumber,
     raw_limit::{Conditions, RawLimit, RawPolicy},
 };
-use crate::config::{error::ConfigError, raw::Texts, source::Source};
+use crate::{error::ConfigError, raw::Texts, source::Source};
 
 /// The most warnings for one file.
 pub(super) const MAX_WARNINGS: usize = 100;

@@ -12,7 +12,7 @@ use serde::{
 use tollgate_limit::{CostSource, TierNumber};
 use toml::Spanned;
 
-use crate::config::raw::{Texts, Whole};
+use crate::raw::{Texts, Whole};
 
 /// `limit` or `burst`: one number, a number for each tier, or the number in an attribute.
 #[derive(Debug, PartialEq)]

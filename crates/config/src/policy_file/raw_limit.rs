@@ -16,7 +16,7 @@ use super::{
     attributes::{Names, RawAttributes},
     raw_amount::{RawCost, RawNumber, RawStarts},
 };
-use crate::config::raw::{Factor, Span, Texts, Whole};
+use crate::raw::{Factor, Span, Texts, Whole};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -8,7 +8,7 @@ use tollgate_limit::Policies;
 use toml::Spanned;
 
 use super::{PolicyFolder, lint::MAX_WARNINGS, raw_limit::RawPolicy};
-use crate::config::{error::ConfigError, raw::Whole, source::Source};
+use crate::{error::ConfigError, raw::Whole, source::Source};
 
 /// How the decisions of one policy are reported over HTTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,8 @@ pub struct Settings {
     by_policy: BTreeMap<String, PolicySettings>,
     pub(super) warnings: Vec<ConfigError>,
     /// The files that the policies came from, if that was a folder.
-    pub(crate) folder: Option<PolicyFolder>,
+    #[doc(hidden)]
+    pub folder: Option<PolicyFolder>,
 }
 
 impl Settings {

@@ -3,42 +3,48 @@
 //! Invariant: a line that could hold usage is summed, rejected or named in a warning.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     io::BufRead as _,
     path::Path,
 };
 
-use jiff::Timestamp;
+use clap::ValueEnum;
+use jiff::{Timestamp, tz::TimeZone};
 use serde::{Deserialize, de::Error as _};
 use serde_json::{Error, value::RawValue};
 use tollgate_limit::{HashKey, KeyHash, KeyHasher};
 use tollgate_logs::access_log::open_text;
 
-use crate::{
-    arguments::{Period, UsageArguments},
-    events::format::{Kind, VERSION, may_be_shortened},
-};
+use crate::format::{Kind, VERSION, may_be_shortened};
 
 const EXPECTED: &str = "expected one event in JSON on each line";
 /// The most keys that a warning names.
 const MAX_NAMED: usize = 10;
 
 #[derive(Debug)]
-pub(super) struct Ledger<'a> {
-    arguments: &'a UsageArguments,
+pub struct Ledger {
+    by: Period,
+    time_zone: TimeZone,
     /// A hash of each record's source and id.
     seen: HashSet<KeyHash>,
     /// Each key and its sums by period, by the key's hash.
     accounts: HashMap<String, (Key, BTreeMap<String, Sum>)>,
     /// The nodes whose usage was read.
-    pub(super) nodes: BTreeSet<String>,
+    pub nodes: BTreeSet<String>,
     has_events: bool,
     /// A warning for each file with lines that were skipped.
     skipped: Vec<String>,
 }
 
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Period {
+    Day,
+    Month,
+}
+
 #[derive(Debug)]
-pub(super) struct Row<'a> {
+pub struct Row<'a> {
     pub(super) period: &'a str,
     pub(super) hash: &'a str,
     pub(super) key: &'a Key,
@@ -86,10 +92,11 @@ struct Record {
     uncounted: u64,
 }
 
-impl<'a> Ledger<'a> {
-    pub(super) fn new(arguments: &'a UsageArguments) -> Self {
+impl Ledger {
+    pub fn new(by: Period, time_zone: TimeZone) -> Self {
         Self {
-            arguments,
+            by,
+            time_zone,
             seen: HashSet::new(),
             accounts: HashMap::new(),
             nodes: BTreeSet::new(),
@@ -99,7 +106,7 @@ impl<'a> Ledger<'a> {
     }
 
     /// Adds a file. It may also have log lines, as a container's output does, and lines that a crash has cut off.
-    pub(super) fn read(&mut self, file: &Path) -> Result<(), String> {
+    pub fn read(&mut self, file: &Path) -> Result<(), String> {
         let text =
             open_text(file).map_err(|it| it.to_string().replace("--log", "tollgate usage"))?;
         let (mut skipped, mut first_skipped) = (0_u64, None);
@@ -141,7 +148,7 @@ impl<'a> Ledger<'a> {
     }
 
     /// Fails if the files have only other lines. One such file among others is normal: the output of an idle node.
-    pub(super) fn require_events(&self) -> Result<(), String> {
+    pub fn require_events(&self) -> Result<(), String> {
         match self.has_events || self.skipped.is_empty() {
             true => Ok(()),
             false => Err(format!("no file has events; {EXPECTED}")),
@@ -176,8 +183,8 @@ impl<'a> Ledger<'a> {
         if !self.seen.insert(id.finish()) {
             return Ok(());
         }
-        let date = self.arguments.time_zone.to_datetime(time).date();
-        let period = match self.arguments.by {
+        let date = self.time_zone.to_datetime(time).date();
+        let period = match self.by {
             Period::Day => date.to_string(),
             Period::Month => format!("{:04}-{:02}", date.year(), date.month()),
         };
@@ -197,8 +204,25 @@ impl<'a> Ledger<'a> {
         Ok(())
     }
 
+    /// The rows with more than `over` units, in the order of the report.
+    pub fn report(&self, over: Option<u64>) -> Vec<Row<'_>> {
+        let is_large = |row: &Row<'_>| over.is_none_or(|it| row.sum.units > it.into());
+        let mut rows = Vec::from_iter(self.rows().filter(is_large));
+        rows.sort_by_key(|it| {
+            (
+                it.period,
+                &it.key.policy,
+                &it.key.limit,
+                Reverse(it.sum.units),
+                &it.key.attributes,
+                it.hash,
+            )
+        });
+        rows
+    }
+
     /// An edited window gives a key a second hash. Its row sums both, and shows the lower one.
-    pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+    fn rows(&self) -> impl Iterator<Item = Row<'_>> {
         let mut rows = HashMap::new();
         for (hash, (key, sums)) in &self.accounts {
             let is_ambiguous =
@@ -220,7 +244,7 @@ impl<'a> Ledger<'a> {
         rows.into_values()
     }
 
-    pub(super) fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.skipped.clone();
         if self.accounts.is_empty() {
             warnings.push("the files have no usage; set `meter = true` on a limit".to_owned());

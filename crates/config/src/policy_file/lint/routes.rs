@@ -3,7 +3,7 @@
 use tollgate_limit::route_parameters;
 
 use super::{Warning, conditions, named_attributes};
-use crate::config::policy_file::raw_limit::RawLimit;
+use crate::policy_file::raw_limit::RawLimit;
 
 /// An attribute in `from_caller` is passed by the caller, so it needs no template.
 pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning> {

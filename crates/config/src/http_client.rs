@@ -1,0 +1,115 @@
+//! The URL of a server, and the TLS and proxy settings that commands, webhooks and trace export share.
+
+use std::{error::Error as StdError, fmt, net::IpAddr, str::FromStr, sync::Arc};
+
+use reqwest::{Client, ClientBuilder, Url, redirect, retry};
+use thiserror::Error;
+
+use crate::ClientTls;
+
+/// The base URL of a server: `http://127.0.0.1:7600`, or `https://example.com/tollgate` behind a proxy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeUrl {
+    /// The `--token-file` of a command that sends checks.
+    #[doc(hidden)]
+    pub token_file: Option<std::path::PathBuf>,
+    url: Url,
+    target: String,
+    #[doc(hidden)]
+    pub tls: Arc<ClientTls>,
+}
+
+impl NodeUrl {
+    /// Host and port, to connect to.
+    #[must_use]
+    pub fn target(&self) -> &str {
+        &self.target
+    }
+
+    #[doc(hidden)]
+    pub fn is_https(&self) -> bool {
+        self.url.scheme() == "https"
+    }
+
+    #[doc(hidden)]
+    pub const fn url(&self) -> &Url {
+        &self.url
+    }
+}
+
+impl FromStr for NodeUrl {
+    type Err = UrlError;
+
+    fn from_str(text: &str) -> Result<Self, UrlError> {
+        let url = Url::parse(text).map_err(|_error| UrlError)?;
+        let is_base = matches!(url.scheme(), "http" | "https")
+            && !url.authority().contains('@')
+            && url.query().is_none();
+        if !is_base {
+            return Err(UrlError);
+        }
+        let host = url.host_str().ok_or(UrlError)?;
+        let port = url.port_or_known_default().ok_or(UrlError)?;
+        let target = format!("{host}:{port}");
+        Ok(Self {
+            token_file: None,
+            url,
+            target,
+            tls: Arc::default(),
+        })
+    }
+}
+
+impl fmt::Display for NodeUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let prefix = self.url.path().trim_end_matches('/');
+        write!(
+            f,
+            "{}://{}{prefix}",
+            self.url.scheme(),
+            self.url.authority()
+        )
+    }
+}
+
+/// The text is not a valid [`NodeUrl`].
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[error(
+    "use an http:// or https:// URL without credentials or a query, such as http://127.0.0.1:7600"
+)]
+pub struct UrlError;
+
+/// Configures a client for one server.
+///
+/// Plain HTTP needs no CA store and never uses a proxy, which would see the bearer token. HTTPS uses the
+/// system's CA store, and `HTTPS_PROXY` unless the server is on loopback.
+#[doc(hidden)]
+pub fn client_builder(url: &Url) -> ClientBuilder {
+    // This fails only if a provider is already installed.
+    drop(rustls::crypto::ring::default_provider().install_default());
+    let builder = Client::builder()
+        .redirect(redirect::Policy::none())
+        .retry(retry::never());
+    match url.scheme() {
+        "https" if is_loopback(url) => builder.no_proxy(),
+        "https" => builder,
+        _ => builder.no_proxy().tls_certs_only([]),
+    }
+}
+
+fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost"
+        || host
+            .parse()
+            .is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
+}
+
+/// The innermost error, such as "Connection refused". The outer ones only say that a request failed.
+#[doc(hidden)]
+pub fn root_cause(mut error: &dyn StdError) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
+}
