@@ -1,6 +1,6 @@
-//! The former names of released items.
+//! Released items that Tollgate no longer uses: the first interface of [`Combiner`], and former names.
 //!
-//! Most lead to the item under its current name. The exceptions are `HOLD` and `Hold`, which are still defined here.
+//! Most names lead to the item under its current name. The exceptions are `HOLD` and `Hold`, which are still defined here.
 //!
 //! An enum is re-exported, because its variants cannot be imported through a type alias.
 
@@ -8,10 +8,81 @@
 
 use std::sync::Arc;
 
-use tollgate_limit::{Ask, KeyHash, Nanos, NodeId, Series, SlotId, SlotSet, Store};
+use smallvec::SmallVec;
+use tollgate_limit::{
+    AppliedLimits, Ask, Charge, KeyHash, LimitDecision, Mode, Nanos, NodeId, Series, SlotId,
+    SlotSet, Store,
+};
 use tollgate_wire::identity::BootId;
 
 use crate::*;
+
+/// The place where a group was decided, and so where its charges are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ChargeSite {
+    /// In this node's store, as owner or as standby.
+    Owner,
+    /// In this node's fallback counters, which it uses while owner and standby are unreachable.
+    Fallback,
+    /// In the counters of the peer that the verdicts name.
+    Peer,
+    /// In no counter: the verdict is fixed, or repeats a refusal from the negative cache.
+    Nowhere,
+}
+
+/// A charge to roll back (*give back*), and where it was made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Rollback {
+    /// In this node's store.
+    Owner(Charge),
+    /// In this node's fallback counters.
+    Fallback(Charge),
+    /// On this peer.
+    Peer(NodeId, Charge),
+}
+
+/// The combined result of a check, which a [`Combiner`] produces once it has all verdicts.
+#[derive(Debug)]
+pub struct Combined {
+    /// The decision of each limit that was evaluated, in the order of the limits.
+    pub limits: Vec<LimitDecision>,
+    /// The charges to roll back; empty unless a limit refused.
+    pub give_back: SmallVec<[Rollback; 1]>,
+}
+
+impl Combiner {
+    /// Records the verdicts of one group. `answers` are in the order of `limits`.
+    pub fn record(
+        &mut self,
+        site: ChargeSite,
+        limits: &[usize],
+        answers: impl IntoIterator<Item = LimitVerdict>,
+    ) {
+        let source = match site {
+            ChargeSite::Owner => ChargeSource::Store,
+            ChargeSite::Fallback => ChargeSource::Fallback,
+            ChargeSite::Peer => ChargeSource::Peer,
+            ChargeSite::Nowhere => ChargeSource::Nowhere,
+        };
+        self.record_group(source, limits, answers);
+    }
+
+    /// Returns the decisions and the rollbacks. `mode` and `applied` are those of the check.
+    #[must_use]
+    pub fn finish(self, mode: Mode, applied: &AppliedLimits) -> Combined {
+        let is_refused = self.is_refused();
+        let mut give_back = SmallVec::new();
+        let limits = self.into_decisions(mode, applied, |source, node, charge| match source {
+            _ if !is_refused => {}
+            ChargeSource::Store => give_back.push(Rollback::Owner(charge)),
+            ChargeSource::Fallback => give_back.push(Rollback::Fallback(charge)),
+            ChargeSource::Peer => give_back.push(Rollback::Peer(node.clone(), charge)),
+            // No `ChargeSite` converts to `Credit`.
+            ChargeSource::Credit | ChargeSource::Nowhere => {}
+        });
+        Combined { limits, give_back }
+    }
+}
 
 /// How long a check waited for a handoff before 0.3.0.
 #[deprecated(

@@ -31,7 +31,7 @@ mod adjustment;
 mod adjustment_delivery;
 mod check;
 mod circuit_breaker;
-mod deprecated;
+mod compat;
 mod failover_reports;
 mod handoff;
 mod membership;
@@ -54,7 +54,7 @@ pub use self::{
         ADJUSTMENT_WINDOW, Acceptance, AdjustmentQueue, AdjustmentWindow, QueueFull,
     },
     check::{
-        combiner::{ChargeSite, Combined, Combiner, LimitVerdict, Rollback},
+        combiner::{Combiner, LimitVerdict},
         dedup_ring::{DedupRing, MAX_RING, MIN_RING},
         disposition::{AskedAs, Disposition, OwnerStatus},
         fallback_verdict::{
@@ -72,6 +72,7 @@ pub use self::{
         },
     },
     circuit_breaker::{Breaker, BreakerTransition, OpenReason, PING_INTERVAL, TIMEOUTS_IN_A_ROW},
+    compat::{ChargeSite, Combined, Rollback},
     failover_reports::{
         MAX_REPORTS, MAX_WITHDRAWN, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
         ReportScheduler, ReportTo, UnreportedSlots,
@@ -94,12 +95,13 @@ pub use self::{
 };
 
 #[doc(hidden)]
-pub use self::check::credit::{
-    ChargeDue, CreditAccounts, CreditTerms, MAX_CREDIT_ACCOUNTS, OwnerResponse,
+pub use self::check::{
+    combiner::ChargeSource,
+    credit::{ChargeDue, CreditAccounts, CreditTerms, MAX_CREDIT_ACCOUNTS, OwnerResponse},
 };
 
 #[expect(deprecated, reason = "released names stay exported")]
-pub use self::deprecated::{
+pub use self::compat::{
     AMEND_WINDOW, AmendQueue, AmendWindow, Amendment, Answer, Behind, Course, DecidedRing, Denials,
     GiveBackTo, Gone, HOLD, Hold, JoinNews, KEPT_AT_MOST, Known, LocalHealth, MAX_DENIALS,
     MAX_KEPT, Motion, MotionAction, MotionView, Opening, OwedSlots, PROVISIONAL_FOR,

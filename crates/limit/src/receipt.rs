@@ -47,8 +47,13 @@ pub enum ChargedAt {
 }
 
 impl ChargedAt {
-    /// `None` if no counter was involved.
-    fn of(decision: &LimitDecision) -> Option<Self> {
+    /// `None` if no counter was involved, or if the limit has charged nothing and expects no cost later.
+    #[doc(hidden)]
+    #[inline]
+    pub fn of(decision: &LimitDecision) -> Option<Self> {
+        if decision.charged == Cost::ZERO && !decision.awaits_cost() {
+            return None;
+        }
         match decision.decided_by {
             DecidedBy::Owner => Some(Self::Owner),
             // Nothing is charged yet: the client will settle the cost later, and that goes to the owner.
@@ -81,9 +86,6 @@ pub struct ReceiptItem {
 impl ReceiptItem {
     /// `None` if the limit has charged nothing, and expects no cost later.
     fn of(decision: &LimitDecision) -> Option<Self> {
-        if decision.charged == Cost::ZERO && !decision.awaits_cost() {
-            return None;
-        }
         let at = ChargedAt::of(decision)?;
         Some(Self {
             limit: decision.limit.name().to_owned(),

@@ -12,8 +12,8 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tollgate_limit::{
-    Charge, ChargedAt, CheckId, Cost, CostSource, Counted, DecidedBy, Decision, HashKey, KeyHash,
-    KeyHasher, LimitDecision, MAX_LIMITS_PER_POLICY, Receipt, ReceiptItem, ReceiptItems,
+    Charge, ChargedAt, CheckId, Cost, CostSource, Counted, Decision, HashKey, KeyHash, KeyHasher,
+    LimitDecision, MAX_LIMITS_PER_POLICY, Receipt, ReceiptItem, ReceiptItems,
 };
 
 use crate::{
@@ -77,18 +77,10 @@ struct RawItem<'a> {
 impl<'a> RawItem<'a> {
     /// `None` if the limit has no charge to adjust.
     fn of(decision: &'a LimitDecision, entry_boot: u64) -> Option<Self> {
-        if decision.charged == Cost::ZERO && !decision.awaits_cost() {
-            return None;
-        }
-        let at = match decision.decided_by {
-            DecidedBy::Owner => AT_OWNER,
-            // No counter holds a charge yet, so the actual cost goes to the owner.
-            DecidedBy::Standby | DecidedBy::Fallback if decision.awaits_cost() => AT_OWNER,
-            DecidedBy::Standby => AT_STANDBY,
-            DecidedBy::Fallback => AT_LOCAL,
-            // An admission on credit.
-            DecidedBy::Cached if decision.verdict.is_allowed() => AT_OWNER,
-            DecidedBy::Cached | DecidedBy::Switch => return None,
+        let at = match ChargedAt::of(decision)? {
+            ChargedAt::Owner => AT_OWNER,
+            ChargedAt::Standby => AT_STANDBY,
+            ChargedAt::Local => AT_LOCAL,
         };
         Some(Self {
             limit: decision.limit.name(),

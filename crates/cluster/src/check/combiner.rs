@@ -26,37 +26,20 @@ pub struct LimitVerdict {
     pub degraded: bool,
 }
 
-/// The place where a group was decided, and so where its charges are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum ChargeSite {
-    /// In this node's store, as owner or as standby.
-    Owner,
-    /// In this node's fallback counters, which it uses while owner and standby are unreachable.
+/// What a group's cost was charged to.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChargeSource {
+    /// This node's store, as owner or as standby.
+    Store,
+    /// This node's fallback counters.
     Fallback,
-    /// In the counters of the peer that the verdicts name.
+    /// The counters of the peer that the verdicts name.
     Peer,
-    /// In no counter: the verdict is fixed, or repeats a refusal from the negative cache.
+    /// This node's credit for a limit with a `tolerance`. The cost is only held until the check ends.
+    Credit,
+    /// Nothing: the verdict is fixed, or repeats a refusal from the negative cache.
     Nowhere,
-}
-
-/// A charge to roll back (*give back*), and where it was made.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Rollback {
-    /// In this node's store.
-    Owner(Charge),
-    /// In this node's fallback counters.
-    Fallback(Charge),
-    /// On this peer.
-    Peer(NodeId, Charge),
-}
-
-/// The combined result of a check, which a [`Combiner`] produces once it has all verdicts.
-#[derive(Debug)]
-pub struct Combined {
-    /// The decision of each limit that was evaluated, in the order of the limits.
-    pub limits: Vec<LimitDecision>,
-    /// The charges to roll back; empty unless a limit refused.
-    pub give_back: SmallVec<[Rollback; 1]>,
 }
 
 /// Collects the verdicts of one check. For up to two limits, only the final list allocates.
@@ -70,7 +53,7 @@ pub struct Combiner {
 struct LimitState {
     enforced: bool,
     answer: Option<LimitVerdict>,
-    site: ChargeSite,
+    source: ChargeSource,
     /// Whether both this limit and its group admitted the check.
     charged: bool,
 }
@@ -82,7 +65,7 @@ impl Combiner {
         let states = applied.iter().map(|applied| LimitState {
             enforced: applied.rule.is_enforced(),
             answer: None,
-            site: ChargeSite::Nowhere,
+            source: ChargeSource::Nowhere,
             charged: false,
         });
         Self {
@@ -92,9 +75,10 @@ impl Combiner {
     }
 
     /// Records the verdicts of one group. `answers` are in the order of `limits`.
-    pub fn record(
+    #[doc(hidden)]
+    pub fn record_group(
         &mut self,
-        site: ChargeSite,
+        source: ChargeSource,
         limits: &[usize],
         answers: impl IntoIterator<Item = LimitVerdict>,
     ) {
@@ -107,7 +91,7 @@ impl Combiner {
             debug_assert!(state.answer.is_none(), "a limit is decided once");
             admitted &= allowed || !state.enforced;
             state.charged = allowed;
-            state.site = site;
+            state.source = source;
             state.answer = Some(answer);
         }
         if !admitted {
@@ -126,17 +110,21 @@ impl Combiner {
         self.refused
     }
 
-    /// Returns the decisions and the rollbacks. `mode` and `applied` are those of the check.
-    #[must_use]
-    pub fn finish(self, mode: Mode, applied: &AppliedLimits) -> Combined {
-        let mut combined = Combined {
-            limits: Vec::with_capacity(self.limits.len()),
-            give_back: SmallVec::new(),
-        };
+    /// Returns the decisions, and passes each charge to `on_charge`, with the node that decided it. If the check
+    /// [is refused](Self::is_refused), the caller must roll them all back. `mode` and `applied` are those of the check.
+    #[doc(hidden)]
+    #[inline]
+    pub fn into_decisions(
+        self,
+        mode: Mode,
+        applied: &AppliedLimits,
+        mut on_charge: impl FnMut(ChargeSource, &NodeId, Charge),
+    ) -> Vec<LimitDecision> {
+        let mut limits = Vec::with_capacity(self.limits.len());
         for (applied, state) in applied.iter().zip(self.limits) {
             let Some(answer) = state.answer else { continue };
             let consumed = state.charged && mode == Mode::Consume && applied.cost > Cost::ZERO;
-            if consumed && self.refused {
+            if consumed {
                 let charge = Charge {
                     key: applied.key,
                     rule: applied.rule,
@@ -144,18 +132,10 @@ impl Combiner {
                     slice: answer.verdict.charged_slice,
                     boot: answer.boot,
                 };
-                match state.site {
-                    ChargeSite::Owner => combined.give_back.push(Rollback::Owner(charge)),
-                    ChargeSite::Fallback => combined.give_back.push(Rollback::Fallback(charge)),
-                    ChargeSite::Peer => {
-                        let peer = answer.node.clone();
-                        combined.give_back.push(Rollback::Peer(peer, charge));
-                    }
-                    ChargeSite::Nowhere => {}
-                }
+                on_charge(state.source, &answer.node, charge);
             }
-            let is_kept = consumed && !self.refused && state.site != ChargeSite::Nowhere;
-            combined.limits.push(LimitDecision {
+            let is_kept = consumed && !self.refused && state.source != ChargeSource::Nowhere;
+            limits.push(LimitDecision {
                 limit: applied.limit.clone(),
                 key: applied.key,
                 rule: applied.rule,
@@ -169,7 +149,7 @@ impl Combiner {
                 degraded: answer.degraded,
             });
         }
-        combined
+        limits
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::sleep_until;
 use tollgate_cluster::{
-    ADJUSTMENT_WINDOW, Adjustment, AdjustmentEnvelope, ChargeDue, ChargeSite, CreditAccounts,
+    ADJUSTMENT_WINDOW, Adjustment, AdjustmentEnvelope, ChargeDue, ChargeSource, CreditAccounts,
     CreditTerms, LimitVerdict, OwnerResponse,
 };
 use tollgate_limit::{
@@ -116,7 +116,9 @@ impl Credit {
                 self.charge(applied.key);
                 return true;
             };
-            check.combiner.record(ChargeSite::Peer, &[limit], [verdict]);
+            check
+                .combiner
+                .record_group(ChargeSource::Credit, &[limit], [verdict]);
             false
         });
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use smallvec::SmallVec;
-use tollgate_cluster::ChargeSite;
+use tollgate_cluster::ChargeSource;
 use tollgate_limit::{AppliedLimit, DecidedBy, Nanos};
 
 use super::{
@@ -33,8 +33,8 @@ impl FallbackDecider {
         outcome: GroupOutcome,
     ) {
         match outcome {
-            GroupOutcome::Decided { site, verdicts } => {
-                check.combiner.record(site, limits, verdicts);
+            GroupOutcome::Decided { source, verdicts } => {
+                check.combiner.record_group(source, limits, verdicts);
             }
             GroupOutcome::Undecided => self.decide(now, check, limits),
             GroupOutcome::Split(outcomes) => {
@@ -73,7 +73,7 @@ impl FallbackDecider {
         let verdicts = verdicts.map(|it| own_verdict(local, it, DecidedBy::Fallback, degraded));
         check
             .combiner
-            .record(ChargeSite::Fallback, limits, verdicts);
+            .record_group(ChargeSource::Fallback, limits, verdicts);
     }
 
     /// Notes that the owners of these limits must later be sent the charges.

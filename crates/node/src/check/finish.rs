@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use tollgate_cluster::{Adjustment, Rollback};
-use tollgate_limit::{Charge, Cost, DecidedBy, Decision, LimitDecision, Mode, Nanos, NodeId};
+use tollgate_cluster::{Adjustment, ChargeSource};
+use tollgate_limit::{Charge, DecidedBy, Decision, LimitDecision, Mode, Nanos, NodeId};
 use tollgate_wire::identity::BootId;
 
 use super::{
@@ -39,28 +39,19 @@ pub(super) struct Finisher {
 impl Finisher {
     pub(super) fn finish(&self, now: Nanos, check: RunningCheck) -> Decision {
         let params = check.params;
-        let combined = check.combiner.finish(params.mode, &check.applied);
-        let (limits, rollbacks) = (combined.limits, combined.give_back);
+        let is_refused = check.is_refused();
         let age = now.saturating_sub(params.now);
-        let cached = || {
-            limits
-                .iter()
-                .filter(|it| it.decided_by == DecidedBy::Cached)
+        let on_charge = |source, node: &NodeId, charge: Charge| match (source, is_refused) {
+            (ChargeSource::Credit, false) => self.credit.commit(now, charge.key, charge.cost),
+            (ChargeSource::Credit, true) => self.credit.accounts.release(charge.key, charge.cost),
+            (ChargeSource::Store, true) => self.roll_back_in_store(now, age, &charge),
+            (ChargeSource::Fallback, true) => self.roll_back_on_fallback(now, age, &charge),
+            (ChargeSource::Peer, true) => self.roll_back_at_peer(now, age, &charge, node),
+            (ChargeSource::Nowhere, true) | (_, false) => {}
         };
-        for limit in cached().filter(|it| it.charged > Cost::ZERO) {
-            self.credit.commit(now, limit.key, limit.charged);
-        }
-        let is_on_credit = |charge: &Charge| cached().any(|it| it.key == charge.key);
-        for rollback in &rollbacks {
-            match rollback {
-                Rollback::Owner(charge) => self.roll_back_in_store(now, age, charge),
-                Rollback::Fallback(charge) => self.roll_back_on_fallback(now, age, charge),
-                Rollback::Peer(_, charge) if is_on_credit(charge) => {
-                    self.credit.accounts.release(charge.key, charge.cost);
-                }
-                Rollback::Peer(peer, charge) => self.roll_back_at_peer(now, age, charge, peer),
-            }
-        }
+        let limits = check
+            .combiner
+            .into_decisions(params.mode, &check.applied, on_charge);
         self.count_in_metrics(&params, &limits);
         Decision {
             id: params.id,

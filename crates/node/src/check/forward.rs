@@ -6,7 +6,7 @@
 
 use std::{borrow::Cow, sync::Arc};
 
-use tollgate_cluster::{ChargeSite, Failure, LimitVerdict, OwnerResponse};
+use tollgate_cluster::{ChargeSource, Failure, LimitVerdict, OwnerResponse};
 use tollgate_limit::{DecidedBy, Nanos, NodeId, Verdict};
 use tollgate_wire::{
     identity::BootId,
@@ -153,7 +153,7 @@ impl Forwarder {
             self.remember(now, forward, &attribution, &verdicts);
         }
         Ok(GroupOutcome::Decided {
-            site: ChargeSite::Peer,
+            source: ChargeSource::Peer,
             verdicts: verdicts
                 .iter()
                 .map(|it| attribution.attach_to(*it))

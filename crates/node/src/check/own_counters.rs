@@ -4,7 +4,7 @@
 //! long enough for another node to take over. A standby declines after any pause.
 
 use smallvec::SmallVec;
-use tollgate_cluster::{ChargeSite, LimitVerdict, sabotage::NodeMutant};
+use tollgate_cluster::{ChargeSource, LimitVerdict, sabotage::NodeMutant};
 use tollgate_limit::{DecidedBy, Nanos, Reason, Rule, Verdict};
 
 use super::running_check::GroupOutcome;
@@ -35,7 +35,7 @@ pub(super) fn decide_as_owner(
         .zip(&degraded)
         .map(|(verdict, degraded)| own_verdict(local, *verdict, DecidedBy::Owner, *degraded));
     Some(GroupOutcome::Decided {
-        site: ChargeSite::Owner,
+        source: ChargeSource::Store,
         verdicts: verdicts.collect(),
     })
 }
@@ -66,8 +66,7 @@ pub(super) fn decide_as_standby(
         .iter()
         .map(|verdict| own_verdict(local, *verdict, DecidedBy::Standby, degraded));
     GroupOutcome::Decided {
-        // This means that the charge is in this node's store, whatever the node's role.
-        site: ChargeSite::Owner,
+        source: ChargeSource::Store,
         verdicts: verdicts.collect(),
     }
 }

@@ -27,7 +27,7 @@ use futures_util::future::{BoxFuture, join_all};
 use smallvec::SmallVec;
 use tokio::time::timeout;
 use tollgate_cluster::{
-    Attempts as StepsTaken, ChargeSite, Failure, NewestOwner, NextStep, SlotState, next_step,
+    Attempts as StepsTaken, ChargeSource, Failure, NewestOwner, NextStep, SlotState, next_step,
     sabotage::NodeMutant,
 };
 use tollgate_limit::{Mode, Nanos};
@@ -363,7 +363,7 @@ impl<'a> Retry<'a> {
     /// A standby that only passed the request on names the owner's boot, and one that decided names its own.
     fn charge_to_keep(&self, outcome: &GroupOutcome) -> Option<(BootId, RequestId)> {
         match outcome {
-            GroupOutcome::Decided { site, verdicts } if *site == ChargeSite::Peer => {
+            GroupOutcome::Decided { source, verdicts } if *source == ChargeSource::Peer => {
                 let charged_by = BootId(verdicts.first()?.boot);
                 Some((charged_by, self.forward.dedup_id(self.last_number)))
             }

@@ -5,7 +5,7 @@
 //! are then recorded in the [`RunningCheck`].
 
 use smallvec::SmallVec;
-use tollgate_cluster::{ChargeSite, Combiner, LimitVerdict, sabotage::NodeMutant};
+use tollgate_cluster::{ChargeSource, Combiner, LimitVerdict, sabotage::NodeMutant};
 use tollgate_limit::{AppliedLimits, Ask, CheckId, Mode, Nanos, TraceContext};
 
 use crate::link::AskGroup;
@@ -37,7 +37,7 @@ impl RunningCheck {
     /// Records a verdict that no counter was charged for.
     pub(super) fn record_uncharged(&mut self, limit: usize, verdict: LimitVerdict) {
         self.combiner
-            .record(ChargeSite::Nowhere, &[limit], [verdict]);
+            .record_group(ChargeSource::Nowhere, &[limit], [verdict]);
     }
 
     pub(super) fn asks(&self, limits: &[usize]) -> Asks {
@@ -114,9 +114,9 @@ pub(super) enum Finality {
     reason = "the large variant is the hot path, which must not allocate"
 )]
 pub(super) enum GroupOutcome {
-    /// One verdict per limit. A rollback of the charge must go to `site`.
+    /// One verdict per limit. A rollback of the charge must go to `source`.
     Decided {
-        site: ChargeSite,
+        source: ChargeSource,
         verdicts: SmallVec<[LimitVerdict; 2]>,
     },
     /// No node decided, so each limit's `fallback` setting applies.

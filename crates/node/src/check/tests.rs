@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use tollgate_cluster::ChargeSite;
+use tollgate_cluster::ChargeSource;
 use tollgate_limit::{AppliedLimit, Ask, CheckId, Cost, DecidedBy, Fallback, Mode, Nanos};
 use tollgate_wire::peer::Route;
 
@@ -42,7 +42,9 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
         };
         let mut sent = forwarder.send(now, &forward, None).unwrap();
         let outcome = forwarder.complete(&mut forward, &mut sent).await;
-        assert!(matches!(outcome, GroupOutcome::Decided { site, .. } if site == ChargeSite::Owner));
+        assert!(
+            matches!(outcome, GroupOutcome::Decided { source, .. } if source == ChargeSource::Store)
+        );
         let denial = node.local.store.decide(node.now(), &ask, Mode::Peek);
         assert!(!denial.is_allowed());
         let response = node.local.decider_as_owner(now, false, &[ask], &[denial]);

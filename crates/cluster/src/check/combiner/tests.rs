@@ -6,15 +6,15 @@ use tollgate_limit::{
     Verdict,
 };
 
-use super::{
-    ChargeSite::{Fallback, Nowhere, Owner, Peer},
-    Combined, Combiner, LimitVerdict, Rollback,
-};
 use crate::check::plan::{
     Plan,
     tests::{applied_in, five_limits_of_three_owners, placement, plan_at, plan_of},
 };
 use crate::testing::{admission, nth_node};
+use crate::{
+    ChargeSite::{Fallback, Nowhere, Owner, Peer},
+    ChargeSource, Combined, Combiner, LimitVerdict, Rollback,
+};
 
 const BOOT: u64 = 9;
 
@@ -264,6 +264,23 @@ fn a_refusing_step_does_not_charge_its_shadow_limits() {
     let combined = combiner.finish(Mode::Consume, &applied);
     assert_eq!(combined.give_back.len(), 0);
     assert_eq!(charged(&combined), [0, 0]);
+}
+
+#[test]
+fn a_charge_on_credit_is_reported_whether_or_not_the_check_is_refused() {
+    let (applied, _) = five_limits();
+    for (other, is_kept) in [(allow(1, 0), true), (refuse(1), false)] {
+        let mut combiner = Combiner::new(&applied);
+        combiner.record_group(ChargeSource::Credit, &[0], [allow(0, 5)]);
+        combiner.record_group(ChargeSource::Peer, &[1], [other]);
+        let mut charges = Vec::new();
+        let limits = combiner.into_decisions(Mode::Consume, &applied, |source, _, charge| {
+            charges.push((source, charge));
+        });
+        assert_eq!(charges[0], (ChargeSource::Credit, charge(&applied, 0, 5)));
+        assert_eq!(charges.len(), 1 + usize::from(is_kept));
+        assert_eq!(limits[0].charged > Cost::ZERO, is_kept);
+    }
 }
 
 proptest! {
