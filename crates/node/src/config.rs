@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
-use tollgate_cluster::{ClusterName, Zone};
+use tollgate_cluster::ClusterName;
 use tollgate_limit::{HashKey, NodeId};
 
 use crate::{clock::TokioClock, seeds::Resolve, telemetry::spans::Span};
@@ -35,17 +35,6 @@ pub struct NodeConfig {
     pub clients: Clients,
     /// The timeouts.
     pub timeouts: Timeouts,
-}
-
-/// Optional settings of a node.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct NodeOptions {
-    /// The node's failure domain. A counter's replica is placed outside its owner's zone.
-    pub zone: Option<Zone>,
-    /// How old a cached DNS answer for the seeds may be. Set it only if their names list every node. A new node that
-    /// meets no peer then waits for a fresh answer before it starts a cluster of its own.
-    pub dns_ttl: Option<Duration>,
 }
 
 /// An address at which to find another member.

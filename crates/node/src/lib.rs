@@ -10,7 +10,7 @@
 //!
 //! Each module imports only from the layers below it:
 //!
-//! 1. `node`
+//! 1. `compat`, then `node`
 //! 2. `direct_counters`
 //! 3. `adjustments`, `peer_server`
 //! 4. `check`, then `operator_state`, then `persistence` and `replication`
@@ -29,10 +29,10 @@ mod adjustments;
 pub mod certificates;
 mod check;
 mod clock;
+mod compat;
 mod config;
 pub mod credentials;
 mod degraded_responses;
-mod deprecated;
 mod direct_counters;
 mod down_members;
 mod fallback_counters;
@@ -57,16 +57,14 @@ pub use self::{
     adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},
     check::{Checked, TimeoutAdvice},
     clock::{Clock, TokioClock},
-    config::{
-        Clients, ControlHost, InlineLimits, NodeConfig, NodeOptions, Seed, Surroundings, Timeouts,
-    },
+    compat::{Did, NodeOptions},
+    config::{Clients, ControlHost, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},
     credentials::RoleError,
-    deprecated::Did,
     direct_counters::Counting,
     down_members::DownMembers,
     node::{
         Connectivity, ForgetError, InspectionError, MemberDetails, MemberReport, Node, NodeReport,
-        PeerPath, PeerReport, StartError,
+        NodeSetup, PeerPath, PeerReport, StartError,
     },
     operator_state::OverridesReport,
     owner::{FollowerReport, ReplicaReport},

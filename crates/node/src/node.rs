@@ -39,7 +39,7 @@ pub use self::{
     forget_member::ForgetError,
     inspection::InspectionError,
     report::{Connectivity, MemberDetails, MemberReport, NodeReport, PeerPath, PeerReport},
-    start::StartError,
+    start::{NodeSetup, StartError},
 };
 use crate::{
     adjustments::{Actions, Adjuster, CounterReading, CounterUnreachable, count_refusals},

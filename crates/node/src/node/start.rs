@@ -2,12 +2,11 @@
 //!
 //! The transport starts first, then the control task (membership), then the data plane (checks and replication). The
 //! node answers checks at once; while it is joining, it forwards them or uses their fallback.
-//!
-//! [`Node::start_with_options`] runs these steps. The other three `start` functions only fill in defaults for it.
 
 use std::{
     io,
     sync::{Arc, atomic::AtomicU64},
+    time::Duration,
 };
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -16,7 +15,7 @@ use tokio::{
     runtime::Handle,
     sync::{Mutex, Semaphore, mpsc},
 };
-use tollgate_cluster::cluster_fingerprint;
+use tollgate_cluster::{Zone, cluster_fingerprint};
 use tollgate_limit::{OverrideIndex, Policies, SpecError, StoreConfig};
 use tollgate_wire::identity::BootId;
 
@@ -28,7 +27,7 @@ use crate::{
     adjustments::{Actions, Adjuster},
     check::{Checker, Credit, Forwarder, Pipeline},
     clock::{Clock as _, TokioClock},
-    config::{ControlHost, NodeConfig, NodeOptions, Surroundings},
+    config::{ControlHost, NodeConfig, Surroundings},
     credentials::Credentials,
     direct_counters::DirectCounters,
     fallback_counters::FallbackCounters,
@@ -64,90 +63,16 @@ pub enum StartError {
 }
 
 impl Node {
-    /// Starts a node on the current runtime.
-    ///
-    /// # Errors
-    /// [`StartError`]: the node is not running.
-    pub fn start(
-        config: NodeConfig,
-        credentials: Credentials,
-        policies: Arc<Policies>,
-        surroundings: Surroundings,
-    ) -> Result<Arc<Self>, StartError> {
-        Self::start_with(config, credentials, policies, surroundings, None)
-    }
-
-    /// As [`start`](Self::start), optionally saving and restoring its counters.
-    ///
-    /// # Errors
-    /// [`StartError`]: the node is not running.
-    pub fn start_with(
-        config: NodeConfig,
-        credentials: Credentials,
-        policies: Arc<Policies>,
-        surroundings: Surroundings,
-        persistence: Option<Persistence>,
-    ) -> Result<Arc<Self>, StartError> {
-        let workers = Handle::current();
-        Self::start_on(
-            &workers,
-            config,
-            credentials,
-            policies,
-            surroundings,
-            persistence,
-        )
-    }
-
-    /// As [`start_with`](Self::start_with), with QUIC and the checks of peers on `workers`, which may have many
-    /// threads. Replication and handoff stay on the current runtime, which should be single-threaded.
-    ///
-    /// # Errors
-    /// [`StartError`]: the node is not running.
-    pub fn start_on(
-        workers: &Handle,
-        config: NodeConfig,
-        credentials: Credentials,
-        policies: Arc<Policies>,
-        surroundings: Surroundings,
-        persistence: Option<Persistence>,
-    ) -> Result<Arc<Self>, StartError> {
-        let config = (config, NodeOptions::default());
-        Self::start_with_options(
-            workers,
-            config,
-            credentials,
-            policies,
-            surroundings,
-            persistence,
-        )
-    }
-
-    /// As [`start_on`](Self::start_on), with optional settings.
-    ///
-    /// # Errors
-    /// [`StartError`]: the node is not running.
-    pub fn start_with_options(
-        workers: &Handle,
-        (config, options): (NodeConfig, NodeOptions),
-        credentials: Credentials,
-        policies: Arc<Policies>,
-        surroundings: Surroundings,
-        persistence: Option<Persistence>,
-    ) -> Result<Arc<Self>, StartError> {
-        let rng_seed = surroundings.seed;
+    /// Starts a node. Replication and handoff run on the current runtime, which should be single-threaded.
+    #[doc(hidden)]
+    pub fn launch(setup: NodeSetup, policies: Arc<Policies>) -> Result<Arc<Self>, StartError> {
+        let rng_seed = setup.surroundings.seed;
         let boot = BootId(StdRng::seed_from_u64(rng_seed).random());
-        let startup = Startup {
-            config,
-            options,
-            surroundings,
-            boot,
-        };
-        let (network, accepted_peers) = startup.start_network(workers, &credentials)?;
-        let mut node = startup.build_node(policies, network)?;
-        node.statuses.set_credentials(&credentials);
-        if let Some(persistence) = persistence {
-            let host = startup.surroundings.control;
+        let (network, accepted_peers) = setup.start_network(boot)?;
+        let mut node = setup.build_node(boot, policies, network)?;
+        node.statuses.set_credentials(&setup.credentials);
+        if let Some(persistence) = setup.persistence {
+            let host = setup.surroundings.control;
             let persister = start_persistence(&node, persistence, host);
             node.persister = Some(persister.map_err(ControlError::from)?);
         }
@@ -179,12 +104,21 @@ impl Node {
     }
 }
 
-/// The inputs that every step of the start needs.
-struct Startup {
-    config: NodeConfig,
-    options: NodeOptions,
-    surroundings: Surroundings,
-    boot: BootId,
+/// Everything that a node starts from. A new setting is a field here.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct NodeSetup {
+    /// The settings of the first release, which [`Node::config`] lends out.
+    pub config: NodeConfig,
+    /// The node's failure domain.
+    pub zone: Option<Zone>,
+    /// How old a cached DNS answer for the seeds may be.
+    pub dns_ttl: Option<Duration>,
+    pub credentials: Credentials,
+    pub persistence: Option<Persistence>,
+    /// Runs QUIC and the checks of peers, and may have many threads.
+    pub workers: Handle,
+    pub surroundings: Surroundings,
 }
 
 /// The parts that start before the data plane.
@@ -207,25 +141,24 @@ struct SharedState {
     traffic: Arc<Traffic>,
 }
 
-impl Startup {
+impl NodeSetup {
     /// Starts the transport and the control task. Also returns the connections that peers open for the data plane.
     fn start_network(
         &self,
-        workers: &Handle,
-        credentials: &Credentials,
+        boot: BootId,
     ) -> Result<(Network, mpsc::Receiver<NodeConnection>), StartError> {
         let (config, surroundings) = (&self.config, &self.surroundings);
-        let on_workers = workers.enter();
+        let on_workers = self.workers.enter();
         let (transport, accepted) = Transport::start(
-            credentials,
+            &self.credentials,
             (config.clients, config.timeouts.connection_age),
             surroundings,
         )?;
         let clients = accept_client_streams(accepted.clients);
         drop(on_workers);
 
-        let mut identity = first_identity(config, self.boot, &surroundings.clock);
-        if let Some(zone) = &self.options.zone {
+        let mut identity = first_identity(config, boot, &surroundings.clock);
+        if let Some(zone) = &self.zone {
             identity.set_zone(zone.id());
         }
         let routes = Arc::new(RouteTable::new(identity.clone()));
@@ -245,7 +178,7 @@ impl Startup {
             resolver: Arc::clone(&surroundings.resolver),
             last_heard: Arc::new(link_evidence),
         };
-        let control = Control::start_with(control_start, self.options.dns_ttl)?;
+        let control = Control::start_with(control_start, self.dns_ttl)?;
         let network = Network {
             transport,
             control,
@@ -256,9 +189,14 @@ impl Startup {
     }
 
     /// Builds the data plane on top of the running `network`. [`spawn_tasks`] starts its tasks later.
-    fn build_node(&self, policies: Arc<Policies>, network: Network) -> Result<Node, SpecError> {
+    fn build_node(
+        &self,
+        boot: BootId,
+        policies: Arc<Policies>,
+        network: Network,
+    ) -> Result<Node, SpecError> {
         let config = &self.config;
-        let shared = self.build_shared_state(&policies, &network)?;
+        let shared = self.build_shared_state(boot, &policies, &network)?;
         let server = Arc::new(shared.peer_server(config, &policies));
         let adjuster = Arc::new(shared.adjuster());
         let replication = Arc::new(shared.replication_driver());
@@ -289,10 +227,11 @@ impl Startup {
 
     fn build_shared_state(
         &self,
+        boot: BootId,
         policies: &Arc<Policies>,
         network: &Network,
     ) -> Result<SharedState, SpecError> {
-        let (config, boot, clock) = (&self.config, self.boot, &self.surroundings.clock);
+        let (config, clock) = (&self.config, &self.surroundings.clock);
         let store_config = store_config(config, clock, boot);
         let activity = Arc::clone(&network.transport.activity);
         let local = Arc::new(LocalNode::new(config, boot, clock, &store_config, activity));
@@ -302,7 +241,7 @@ impl Startup {
         let spans = Spans::new(self.surroundings.spans.clone(), clock.clone(), boot.0);
         let statuses = Arc::new(StatusBoard::new(
             network.control.view().identity.clone(),
-            self.options.zone.as_ref(),
+            self.zone.as_ref(),
             Arc::clone(&local.degradation.lost),
         ));
         let context = operator_state::Context {
