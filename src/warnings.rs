@@ -5,20 +5,18 @@
 
 mod callers;
 pub(crate) mod credit;
-mod health_report;
+pub(crate) mod health_report;
 #[cfg(test)]
 mod tests;
 mod unchecked;
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use tollgate_api::{ClusterWarning, ClusterWarnings, MemberPolicies, Switches};
+use tollgate_api::{ClusterWarning, ClusterWarnings, MemberPolicies, Switches, WarningKind};
 use tollgate_logs::format::printable;
+use tollgate_wire::peer::health::HealthReport;
 
-pub(crate) use self::{
-    health_report::{HealthReport, policy_fingerprints},
-    unchecked::UncheckedRequests,
-};
+pub(crate) use self::{health_report::policy_fingerprints, unchecked::UncheckedRequests};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -26,28 +24,6 @@ const HOUR_MS: u64 = 60 * MINUTE_MS;
 const EXPIRY_WARNING_MS: u64 = 30 * 24 * HOUR_MS;
 /// How many members a message names; it counts the others.
 const MAX_NAMED: usize = 5;
-
-/// The kinds of warnings, most urgent first. They are metric labels, and so part of the public interface.
-pub(crate) const KINDS: [&str; 18] = [
-    "switch_on",
-    "member_down",
-    "member_unreachable",
-    unchecked::KIND,
-    "limit_skipped",
-    "probable_proxy",
-    "invalid_ip",
-    "node",
-    "fallback",
-    "overrides",
-    "persistence",
-    "events",
-    "policies_rejected",
-    "policies_differ",
-    "certificates",
-    "clock",
-    "no_credit",
-    "older_release",
-];
 
 /// What one node has learned by asking all members.
 #[derive(Debug, Default)]
@@ -75,7 +51,7 @@ impl Survey {
         warnings.extend(self.different_policies());
         warnings.extend(self.wrong_clocks());
         warnings.extend(self.of_policies);
-        warnings.sort_by_key(|it| KINDS.iter().position(|kind| *kind == it.kind));
+        warnings.sort_by_key(|it| WarningKind::from_name(&it.kind));
         let members = self.reports.into_iter().map(|(id, report)| MemberPolicies {
             id,
             policies: report.policies,
@@ -99,7 +75,7 @@ impl Survey {
                 "member {id} went down without leaving, {age} ago; restart or replace it, or run \
                  `tollgate members forget {id}` if it is gone for good"
             );
-            warning("member_down", &message, &[id])
+            warning(WarningKind::MemberDown, &message, &[id])
         })
     }
 
@@ -111,7 +87,7 @@ impl Survey {
                  and UDP between the nodes",
                 names(&ids)
             );
-            warnings.push(warning("member_unreachable", &message, &ids));
+            warnings.push(warning(WarningKind::MemberUnreachable, &message, &ids));
         }
         let older: Vec<_> = self.older.iter().map(|(id, _)| id.as_str()).collect();
         if !older.is_empty() {
@@ -120,7 +96,7 @@ impl Survey {
                  `tollgate status` there",
                 names(&older)
             );
-            warnings.push(warning("older_release", &message, &older));
+            warnings.push(warning(WarningKind::OlderRelease, &message, &older));
         }
         warnings
     }
@@ -131,14 +107,14 @@ impl Survey {
             .reports
             .iter()
             .flat_map(|(id, report)| report.problems.iter().map(|problem| (problem, id.as_str())))
-            .filter(|((kind, _), _)| kind != unchecked::KIND);
+            .filter(|((kind, _), _)| kind != WarningKind::UncheckedRequests.name());
         group(stated).into_iter().map(|((kind, text), ids)| {
             let names = names(&ids);
             let message = match text.contains(MEMBERS) {
                 true => text.replacen(MEMBERS, &names, 1),
                 false => format!("{text} (reported by {names})"),
             };
-            warning(kind, &message, &ids)
+            named_warning(kind, &message, &ids)
         })
     }
 
@@ -162,7 +138,7 @@ impl Survey {
                 "the clock of {id} is {minutes} min {direction} that of {reference}, so overrides, \
                  blocks and fixed windows end at the wrong time; synchronise the clocks with NTP"
             );
-            warning("clock", &message, &[id])
+            warning(WarningKind::Clock, &message, &[id])
         });
         warnings.collect()
     }
@@ -179,7 +155,7 @@ pub(crate) fn switch_warnings(Switches { kill, shadow }: Switches) -> Vec<Cluste
     let warnings = switches.into_iter().flatten().map(|(name, effect)| {
         let message =
             format!("the {name} switch is ON: {effect}; `tollgate switch {name} off` ends that");
-        warning("switch_on", &message, &[])
+        warning(WarningKind::SwitchOn, &message, &[])
     });
     warnings.collect()
 }
@@ -227,10 +203,15 @@ pub(crate) fn policy_difference<'a>(
         names(&others),
         common.first()?
     );
-    Some(warning("policies_differ", &message, &others))
+    Some(warning(WarningKind::PoliciesDiffer, &message, &others))
 }
 
-fn warning(kind: &str, message: &str, members: &[&str]) -> ClusterWarning {
+fn warning(kind: WarningKind, message: &str, members: &[&str]) -> ClusterWarning {
+    named_warning(kind.name(), message, members)
+}
+
+/// A member of a later release may report a kind that has no variant here.
+fn named_warning(kind: &str, message: &str, members: &[&str]) -> ClusterWarning {
     ClusterWarning {
         kind: kind.to_owned(),
         message: printable(message),

@@ -4,15 +4,14 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::timeout};
-use tollgate_api::{ClusterWarnings, Operator as _};
+use tollgate_api::{ClusterWarnings, Operator as _, WarningKind};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_node::{InspectionError, Node};
-use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase};
+use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase, peer::health::HealthReport};
 
 use super::{NodeAdapter, metrics::to_u64, overrides, switches};
 use crate::warnings::{
-    HealthReport, KINDS, MEMBERS, Survey, certificate_expiry, credit, policy_fingerprints,
-    rejected_files,
+    MEMBERS, Survey, certificate_expiry, credit, health_report, policy_fingerprints, rejected_files,
 };
 
 /// Leaves room for the frame's header.
@@ -40,7 +39,8 @@ impl WarningCounts {
             let refresh = tokio::spawn(async move {
                 let warnings = cluster_warnings(&node).await.warnings;
                 let count = |kind| to_u64(warnings.iter().filter(|it| it.kind == kind).count());
-                *counts.latest.lock() = KINDS.map(|kind| (kind, count(kind))).into();
+                let kinds = WarningKind::ALL.iter().map(|kind| kind.name());
+                *counts.latest.lock() = kinds.map(|kind| (kind, count(kind))).collect();
                 let cache_ms = CACHE_MS_PER_MEMBER * to_u64(node.view().members.len() + 1);
                 *expiry = node.now().saturating_add(Nanos::from_millis(cache_ms));
             });
@@ -88,7 +88,7 @@ impl NodeAdapter {
 
     fn health_report(&self) -> HealthReport {
         let (node, cluster) = (&*self.node, self.cluster());
-        let mut report = HealthReport::observe(node);
+        let mut report = health_report::observe(node);
         report.fingerprint = format!("{:016x}", cluster.policies);
         report.policies = policy_fingerprints(&node.policies(), &self.policies.settings());
         self.unchecked.lock().add_to_report(node.now(), &mut report);
@@ -97,36 +97,41 @@ impl NodeAdapter {
             return report;
         }
         let connectivity = self.node_problems();
-        report.add_problems("node", connectivity.warnings());
-        report.add_problems("overrides", overrides::warnings(node));
-        report.add_problems("events", self.event_problems());
+        add(&mut report, WarningKind::Node, connectivity.warnings());
+        let texts = overrides::warnings(node);
+        add(&mut report, WarningKind::Overrides, texts);
+        add(&mut report, WarningKind::Events, self.event_problems());
         if let Some(mut persistence) = self.persistence() {
             // Every restart restores counters before the node is ready.
             persistence.incomplete &= node.is_active() && node.is_restored();
-            report.add_problems("persistence", persistence.warnings(connectivity.is_refused));
+            let texts = persistence.warnings(connectivity.is_refused);
+            add(&mut report, WarningKind::Persistence, texts);
         }
         let rejected = |files, error: Option<String>| Some(rejected_files(files, MEMBERS, &error?));
-        report.add_problems(
-            "policies_rejected",
-            rejected("policies", cluster.policies_error),
-        );
-        report.add_problems(
-            "certificates",
-            rejected("certificates", cluster.certificates_error),
-        );
+        let texts = rejected("policies", cluster.policies_error);
+        add(&mut report, WarningKind::PoliciesRejected, texts);
+        let texts = rejected("certificates", cluster.certificates_error);
+        add(&mut report, WarningKind::Certificates, texts);
         let remaining_ms = cluster.certificate_remaining.ceil_millis();
         let expiry = certificate_expiry(MEMBERS, remaining_ms, self.renews_certificate());
-        report.add_problems("certificates", expiry);
-        report.add_problems("no_credit", credit::full_accounts(node));
+        add(&mut report, WarningKind::Certificates, expiry);
+        let texts = credit::full_accounts(node);
+        add(&mut report, WarningKind::NoCredit, texts);
         if node.recent_checks().by_fallback > 0 {
             let text = format!(
                 "fallbacks decided checks on {MEMBERS} in the last 10 s, so counts are not exact; \
                  check the members' CPU and network, or raise check_deadline_ms"
             );
-            report.add_problems("fallback", [text]);
+            add(&mut report, WarningKind::Fallback, [text]);
         }
         report
     }
+}
+
+/// Adds problems that this node has found by itself.
+fn add(report: &mut HealthReport, kind: WarningKind, texts: impl IntoIterator<Item = String>) {
+    let problems = texts.into_iter().map(|text| (kind.name().to_owned(), text));
+    report.problems.extend(problems);
 }
 
 /// Asks every member. Returns within about 4 s.
@@ -186,7 +191,7 @@ async fn adopt_down_members(node: Arc<Node>) {
         .is_ok();
     if has_joined && node.has_absent_members() {
         for (_, report) in survey(&node, node.cluster_health().await).reports {
-            node.adopt_down_members(report.down_members(node.now()));
+            node.adopt_down_members(health_report::down_members(&report, node.now()));
         }
     }
 }

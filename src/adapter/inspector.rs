@@ -7,8 +7,7 @@ use std::{
 
 use serde_json::Value;
 use tollgate_api::{
-    ClusterEvents, ClusterWarnings, CounterError, CounterView, EventMetrics, Inspector,
-    MemberTraffic,
+    ClusterEvents, ClusterWarnings, CounterError, CounterView, Inspector, MemberTraffic,
 };
 use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, Override, OverrideId};
 use tollgate_node::Clock as _;
@@ -37,30 +36,12 @@ impl Inspector for NodeAdapter {
         Box::pin(self.warning_counts.read(&self.node))
     }
 
-    fn remote_checks(&self) -> BTreeMap<(String, String), u64> {
-        let limits = self.node.limit_activity();
-        let limits = limits
-            .iter()
-            .map(|it| (it.limit.policy(), it.limit.name(), it.limit.tally()));
-        let all = limits.chain([("", "inline", self.node.inline_tally())]);
-        all.map(|(policy, name, tally)| ((policy.to_owned(), name.to_owned()), tally.remote()))
-            .collect()
-    }
-
     fn cluster_events(&self, policies: Option<BTreeSet<String>>) -> Pending<'_, ClusterEvents> {
         Box::pin(events::cluster_events(&self.node, policies))
     }
 
     fn count_unchecked(&self, requests: u32) {
         self.unchecked.lock().add(self.node.now(), requests.into());
-    }
-
-    fn unchecked_requests(&self) -> u64 {
-        self.unchecked.lock().total()
-    }
-
-    fn event_metrics(&self) -> Option<EventMetrics> {
-        Some(self.events.get()?.status.metrics())
     }
 
     fn audit(&self, data: &dyn Fn() -> Value) {

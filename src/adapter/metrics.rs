@@ -1,5 +1,7 @@
 //! Converts the node's statistics to the API's metrics.
 
+use std::collections::BTreeMap;
+
 use tollgate_api::{
     Breaker, FollowerMetrics, LatencyHistogram, LimitMetrics, MetricsSnapshot, OwnerMetrics,
     PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
@@ -74,6 +76,16 @@ pub(super) fn limits(node: &Node) -> Vec<LimitMetrics> {
         }
     }
     limits
+}
+
+pub(super) fn remote_checks(node: &Node) -> BTreeMap<(String, String), u64> {
+    let limits = node.limit_activity();
+    let limits = limits
+        .iter()
+        .map(|it| (it.limit.policy(), it.limit.name(), it.limit.tally()));
+    let all = limits.chain([("", "inline", node.inline_tally())]);
+    all.map(|(policy, name, tally)| ((policy.to_owned(), name.to_owned()), tally.remote()))
+        .collect()
 }
 
 fn store(stats: StoreStats) -> StoreMetrics {

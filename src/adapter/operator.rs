@@ -7,9 +7,9 @@ use std::{
 
 use tollgate_api::{
     ClusterView, ConnectivityView, CounterError, CounterQuery, CounterView, ForgetError,
-    HandoffView, Inspector, KeyTraffic, LimitMetrics, LimitTraffic, MemberView, MetricsSnapshot,
-    Operator, OverrideStore, PathView, PersistenceView, Readiness, ShortTimeout, Switch, Switches,
-    TrafficView,
+    HandoffView, Inspector, KeyTraffic, LimitMetrics, LimitTraffic, MemberView, Metrics,
+    MetricsSnapshot, Operator, OverrideStore, PathView, PersistenceView, Readiness, ShortTimeout,
+    Switch, Switches, TrafficView,
 };
 use tollgate_limit::{Attributes, DecidedBy, KeyHash, Limit, NodeId, Rule};
 use tollgate_node::{Connectivity, HotKey, MemberReport, Node, PeerReport, PersistenceReport};
@@ -133,6 +133,16 @@ impl Operator for NodeAdapter {
         };
         Readiness::NotReady {
             why: why.to_owned(),
+        }
+    }
+
+    fn all_metrics(&self) -> Metrics {
+        let unchecked_requests = self.unchecked.lock().total();
+        Metrics {
+            remote_checks: metrics::remote_checks(&self.node),
+            unchecked_requests,
+            events: self.events.get().map(|events| events.status.metrics()),
+            ..Metrics::from_released(self)
         }
     }
 

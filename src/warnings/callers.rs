@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use tollgate_api::ClusterWarning;
+use tollgate_api::{ClusterWarning, WarningKind};
 use tollgate_limit::RecentAddresses;
+use tollgate_wire::peer::health::{Addresses, HealthReport};
 
-use super::{HealthReport, group, health_report::Addresses, warning};
+use super::{group, warning};
 
 /// A limit that has applied to no check causes a warning once it has skipped this many.
 const MIN_SKIPPED: u64 = 100;
@@ -36,7 +37,7 @@ pub(super) fn skipped_limits(reports: &[(String, HealthReport)]) -> Vec<ClusterW
             "limit {policy}/{name} has skipped {checks} checks and applied to none, because they \
              lack a valid `{attribute}`; {remedy}"
         );
-        (checks >= MIN_SKIPPED).then(|| policy_warning("limit_skipped", policy, &message))
+        (checks >= MIN_SKIPPED).then(|| policy_warning(WarningKind::LimitSkipped, policy, &message))
     });
     warnings.collect()
 }
@@ -50,7 +51,7 @@ pub(super) fn addresses(reports: &[(String, HealthReport)]) -> Vec<ClusterWarnin
                  probably a proxy, so its clients count as one; add it to the trusted proxies of \
                  the middleware (for forward-auth, http.trusted_proxies), or send the client's address"
             );
-            warnings.push(policy_warning("probable_proxy", policy, &message));
+            warnings.push(policy_warning(WarningKind::ProbableProxy, policy, &message));
         }
         if let Some(value) = parts.iter().find_map(|it| it.invalid.as_ref()) {
             let message = format!(
@@ -58,7 +59,7 @@ pub(super) fn addresses(reports: &[(String, HealthReport)]) -> Vec<ClusterWarnin
                  counts apart from its address and matches no network; send only the address, \
                  such as 203.0.113.7"
             );
-            warnings.push(policy_warning("invalid_ip", policy, &message));
+            warnings.push(policy_warning(WarningKind::InvalidIp, policy, &message));
         }
     }
     warnings
@@ -85,7 +86,7 @@ fn probable_proxy(parts: &[&Addresses]) -> Option<IpAddr> {
     by_address.find(|(_, ages)| ages.len() >= needed)?.0
 }
 
-pub(super) fn policy_warning(kind: &str, policy: &str, message: &str) -> ClusterWarning {
+pub(super) fn policy_warning(kind: WarningKind, policy: &str, message: &str) -> ClusterWarning {
     ClusterWarning {
         policy: Some(policy.to_owned()),
         ..warning(kind, message, &[])

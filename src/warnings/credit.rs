@@ -1,6 +1,6 @@
 //! Warns of a `tolerance` that has no effect.
 
-use tollgate_api::ClusterWarning;
+use tollgate_api::{ClusterWarning, WarningKind};
 use tollgate_cluster::MAX_CREDIT_ACCOUNTS;
 use tollgate_node::Node;
 
@@ -24,7 +24,7 @@ pub(crate) fn small_limits(node: &Node) -> Vec<ClusterWarning> {
              wait for the owner: tolerance = {share} is less than one check for each of {members} \
              members; {remedy}"
         );
-        (tolerance.floor_of(capacity) < units).then(|| policy_warning("no_credit", policy, &message))
+        (tolerance.floor_of(capacity) < units).then(|| policy_warning(WarningKind::NoCredit, policy, &message))
     });
     warnings.collect()
 }

@@ -108,3 +108,12 @@ fn unchecked_requests_add_up_until_ten_minutes_pass_without_a_report() {
     }
     assert_eq!(unchecked.total(), 8);
 }
+
+#[test]
+fn a_kind_of_a_later_release_is_listed_first() {
+    let report = json!({"problems": [["node", "known"], ["unheard_of", "new"]]});
+    assert_eq!(
+        messages(&[report]),
+        ["new (reported by n1)", "known (reported by n1)"]
+    );
+}

@@ -1,11 +1,11 @@
 //! Counts the requests that clients admitted without a check, and warns of them.
 
-use tollgate_api::ClusterWarning;
+use tollgate_api::{ClusterWarning, WarningKind};
 use tollgate_limit::Nanos;
 
 use super::{HealthReport, MEMBERS, MINUTE_MS, names, warning};
 
-pub(super) const KIND: &str = "unchecked_requests";
+const KIND: WarningKind = WarningKind::UncheckedRequests;
 /// How long the warning lasts after the last report.
 const DURATION: Nanos = Nanos::from_millis(10 * MINUTE_MS);
 
@@ -36,7 +36,8 @@ impl UncheckedRequests {
         if now < self.warning_end {
             report.unchecked = self.recent;
             // Members of 0.4.0 ignore the count, and show this text instead.
-            report.add_problems(KIND, [message("requests", MEMBERS)]);
+            let text = message("requests", MEMBERS);
+            report.problems.push((KIND.name().to_owned(), text));
         }
     }
 }

@@ -6,6 +6,7 @@
 //! It is independent of placement, peers and QUIC, and takes the time from the limiter.
 
 mod client_stream;
+mod compat;
 pub mod duration;
 mod endpoint;
 pub mod envoy;
@@ -41,15 +42,14 @@ pub use self::{
         Breaker, ClusterEvents, ClusterView, ClusterWarning, ClusterWarnings, ConnectivityView,
         CounterError, CounterQuery, CounterView, EventMetrics, FollowerMetrics, ForgetError,
         HandoffView, Inspector, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
-        MemberPolicies, MemberTraffic, MemberView, MetricsSnapshot, Operator, OverrideMetrics,
-        OverrideStore, OwnerMetrics, PathView, PeerMetrics, PersistenceView, Readiness,
-        RecentEvent, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch, Switches,
-        TrafficView,
+        MemberPolicies, MemberTraffic, MemberView, Metrics, MetricsSnapshot, Operator,
+        OverrideMetrics, OverrideStore, OwnerMetrics, PathView, PeerMetrics, PersistenceView,
+        Readiness, RecentEvent, ReloadMetrics, ReplicaMetrics, ShortTimeout, StoreMetrics, Switch,
+        Switches, TrafficView, WarningKind,
     },
     repeated_member::repeated_member,
     token::{Token, TokenError},
 };
 
-/// The former name of [`HandoffView`].
-#[deprecated(since = "0.3.0", note = "renamed to `HandoffView`")]
-pub type MotionView = HandoffView;
+#[expect(deprecated, reason = "released names stay exported")]
+pub use self::compat::MotionView;

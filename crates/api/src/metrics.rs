@@ -6,7 +6,7 @@
 mod cluster;
 mod scrape;
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{fmt, sync::Arc};
 
 use prometheus_client::{
     collector::Collector,
@@ -19,10 +19,7 @@ pub(crate) use self::scrape::{Format, Scrapes};
 use crate::{
     envoy::{Hits, Outcome, RuleSet},
     front_end::RequestBudget,
-    operator::{
-        Breaker, ConnectivityView, EventMetrics, LimitMetrics, MetricsSnapshot, Operator,
-        OverrideMetrics, PeerMetrics, PersistenceView, ProtocolCount,
-    },
+    operator::{Breaker, LimitMetrics, Metrics, Operator, PeerMetrics, ProtocolCount},
 };
 
 /// A per-peer counter's name, help text and accessor.
@@ -84,7 +81,6 @@ pub(crate) struct Counts {
     pub(crate) protocols: Vec<ProtocolCount>,
     /// The cluster's warnings, by kind.
     pub(crate) warnings: Vec<(&'static str, u64)>,
-    pub(crate) events: Option<EventMetrics>,
 }
 
 /// Renders all metrics.
@@ -97,16 +93,7 @@ pub(crate) fn render(
 ) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape {
-        remote_checks: operator
-            .inspector()
-            .map(|it| it.remote_checks())
-            .unwrap_or_default(),
-        unchecked_requests: operator.inspector().map_or(0, |it| it.unchecked_requests()),
-        node: operator.metrics(),
-        connectivity: operator.connectivity(),
-        persistence: operator.persistence(),
-        overrides: operator.overrides().map(|it| it.override_metrics()),
-        renews_certificate: operator.renews_certificate(),
+        node: operator.all_metrics(),
         counts,
         envoy,
         budget,
@@ -123,13 +110,7 @@ pub(crate) fn render(
 /// The values of one scrape.
 #[derive(Debug)]
 struct Scrape {
-    node: MetricsSnapshot,
-    remote_checks: BTreeMap<(String, String), u64>,
-    unchecked_requests: u64,
-    connectivity: ConnectivityView,
-    persistence: Option<PersistenceView>,
-    overrides: Option<OverrideMetrics>,
-    renews_certificate: bool,
+    node: Metrics,
     counts: Counts,
     envoy: Option<Arc<RuleSet>>,
     budget: RequestBudget,
@@ -142,18 +123,18 @@ impl Collector for Scrape {
         self.encode_cluster(&mut encoder)?;
         self.encode_reloads(&mut encoder)?;
         self.encode_owner(&mut encoder)?;
-        cluster::encode_replication(&self.node, &mut encoder)?;
+        cluster::encode_replication(&self.node.base, &mut encoder)?;
         self.encode_peers(&mut encoder)?;
-        cluster::encode_connectivity(&self.connectivity, &mut encoder)?;
-        if let Some(view) = &self.persistence {
+        cluster::encode_connectivity(&self.node.connectivity, &mut encoder)?;
+        if let Some(view) = &self.node.persistence {
             let mut view = view.clone();
-            view.damaged |= self.overrides.is_some_and(|it| it.is_damaged);
+            view.damaged |= self.node.overrides.is_some_and(|it| it.is_damaged);
             cluster::encode_persistence(&view, &mut encoder)?;
         }
-        if let Some(overrides) = &self.overrides {
+        if let Some(overrides) = &self.node.overrides {
             cluster::encode_overrides(overrides, &mut encoder)?;
         }
-        if let Some(events) = &self.counts.events {
+        if let Some(events) = &self.node.events {
             cluster::encode_events(events, &mut encoder)?;
         }
         cluster::encode_warnings(&self.counts.warnings, &mut encoder)?;
@@ -175,7 +156,7 @@ impl Collector for Scrape {
             "tollgate_build_info",
             "Always 1; the label holds the Tollgate version",
         )?;
-        build.value(&[("version", self.node.version)], 1)
+        build.value(&[("version", self.node.base.version)], 1)
     }
 }
 
@@ -186,7 +167,7 @@ impl Scrape {
             "tollgate_limit_checks",
             "Limit decisions, by policy, limit, outcome and source of the decision",
         )?;
-        for limit in &self.node.limits {
+        for limit in &self.node.base.limits {
             let outcomes = [("allowed", &limit.allowed), ("refused", &limit.refused)];
             for (outcome, counts) in outcomes {
                 for (decided_by, count) in counts {
@@ -201,7 +182,7 @@ impl Scrape {
             "tollgate_limit_refusals",
             "Refused checks, by policy, limit and reason",
         )?;
-        for limit in &self.node.limits {
+        for limit in &self.node.base.limits {
             for (reason, count) in &limit.reasons {
                 let [policy, name] = labels_of(limit);
                 refusals.value(&[policy, name, ("reason", reason.as_str())], *count)?;
@@ -212,7 +193,7 @@ impl Scrape {
             "tollgate_limit_skipped",
             "Checks that skipped a limit because a key attribute was absent",
         )?;
-        for limit in &self.node.limits {
+        for limit in &self.node.base.limits {
             skipped.value(&labels_of(limit), limit.skipped)?;
         }
         let mut remote = Family::counter(
@@ -220,9 +201,10 @@ impl Scrape {
             "tollgate_limit_remote_checks",
             "Limit decisions that another node made; the others were local",
         )?;
-        for limit in &self.node.limits {
+        for limit in &self.node.base.limits {
             let labels @ [(_, policy), (_, name)] = labels_of(limit);
             let checks = self
+                .node
                 .remote_checks
                 .get(&(policy.to_owned(), name.to_owned()));
             remote.value(&labels, checks.copied().unwrap_or(0))?;
@@ -243,7 +225,7 @@ impl Scrape {
         }
         let help = "Requests that clients admitted without a check, as reported to this node";
         Family::counter(encoder, "tollgate_unchecked_requests", help)?
-            .value(&[], self.unchecked_requests)?;
+            .value(&[], self.node.unchecked_requests)?;
         let help = "Memory reserved for buffered requests, on all listeners";
         Family::gauge(encoder, "tollgate_request_budget_used_bytes", help)?
             .value(&[], self.budget.used_bytes() as u64)?;
@@ -253,7 +235,7 @@ impl Scrape {
     }
 
     fn encode_store(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let store = &self.node.store;
+        let store = &self.node.base.store;
         for (name, help, value) in [
             ("tollgate_store_keys", "Counters in the store", store.keys),
             (
@@ -285,10 +267,10 @@ impl Scrape {
             "tollgate_cluster_members",
             "Cluster members known to this node, by phase",
         )?;
-        members.value(&[("phase", "joining")], self.node.members_joining)?;
-        members.value(&[("phase", "active")], self.node.members_active)?;
-        members.value(&[("phase", "leaving")], self.node.members_leaving)?;
-        let switches = self.node.switches;
+        members.value(&[("phase", "joining")], self.node.base.members_joining)?;
+        members.value(&[("phase", "active")], self.node.base.members_active)?;
+        members.value(&[("phase", "leaving")], self.node.base.members_leaving)?;
+        let switches = self.node.base.switches;
         let name = "tollgate_switch_on";
         let help = "1 if the cluster-wide switch is on, by switch";
         let mut on = Family::gauge(encoder, name, help)?;
@@ -298,11 +280,15 @@ impl Scrape {
 
     fn encode_reloads(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         for (names, help, file) in [
-            (POLICY_RELOADS, POLICY_RELOADS_HELP, &self.node.policies),
+            (
+                POLICY_RELOADS,
+                POLICY_RELOADS_HELP,
+                &self.node.base.policies,
+            ),
             (
                 CERTIFICATE_RELOADS,
                 CERTIFICATE_RELOADS_HELP,
-                &self.node.certificates,
+                &self.node.base.certificates,
             ),
         ] {
             let ([reloads, failures, rejected], [reloads_help, failures_help, rejected_help]) =
@@ -313,15 +299,15 @@ impl Scrape {
         }
         let help = "1 if this node renews its own certificate from a cluster secret";
         Family::gauge(encoder, "tollgate_certificate_renews", help)?
-            .value(&[], self.renews_certificate.into())?;
+            .value(&[], self.node.renews_certificate.into())?;
         let name = "tollgate_certificate_remaining_seconds";
         let help = "Time until this node's certificate expires; negative after expiry";
-        let remaining = self.node.certificate_remaining_seconds;
+        let remaining = self.node.base.certificate_remaining_seconds;
         Family::gauge(encoder, name, help)?.float(&[], remaining)
     }
 
     fn encode_owner(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let owner = &self.node.owner;
+        let owner = &self.node.base.owner;
         let name = "tollgate_owner_checks";
         let help = "Forwarded checks received as the key's owner, by outcome";
         let mut checks = Family::counter(encoder, name, help)?;
@@ -338,20 +324,20 @@ impl Scrape {
         Family::counter(encoder, name, help)?.value(&[], owner.given_back)?;
         let name = "tollgate_degraded_admissions";
         let help = "Limit decisions that admitted a request with possibly incomplete counts";
-        Family::counter(encoder, name, help)?.value(&[], self.node.degraded_admissions)?;
+        Family::counter(encoder, name, help)?.value(&[], self.node.base.degraded_admissions)?;
         let name = "tollgate_fallback_keys";
         let help = "Local fallback counters, for keys decided without their owner";
-        Family::gauge(encoder, name, help)?.value(&[], self.node.local_shares)?;
+        Family::gauge(encoder, name, help)?.value(&[], self.node.base.local_shares)?;
         let name = "tollgate_node_pauses";
         let help = "Process pauses detected";
-        Family::counter(encoder, name, help)?.value(&[], self.node.pauses)?;
+        Family::counter(encoder, name, help)?.value(&[], self.node.base.pauses)?;
         let name = "tollgate_log_dropped_lines";
         let help = "Log lines dropped because the log buffer was full";
-        Family::counter(encoder, name, help)?.value(&[], self.node.dropped_log_lines)
+        Family::counter(encoder, name, help)?.value(&[], self.node.base.dropped_log_lines)
     }
 
     fn encode_peers(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let peers = &self.node.peers;
+        let peers = &self.node.base.peers;
         let name = "tollgate_peer_breaker_open";
         let help = "1 if the circuit breaker is open, by peer";
         let mut breakers = Family::gauge(encoder, name, help)?;
@@ -376,7 +362,7 @@ impl Scrape {
         let help = "Time from queueing a check for a peer to reading its reply";
         let kind = MetricType::Histogram;
         let mut encoder = encoder.encode_descriptor(name, help, None, kind)?;
-        let latency = &self.node.forward_latency;
+        let latency = &self.node.base.forward_latency;
         let bucketed: u64 = latency.buckets.iter().map(|(_, count)| count).sum();
         let mut buckets = latency.buckets.clone();
         buckets.push((f64::INFINITY, latency.count.saturating_sub(bucketed)));

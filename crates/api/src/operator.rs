@@ -27,11 +27,11 @@ pub use self::{
     inspector::{Inspector, MemberTraffic},
     metrics::{
         Breaker, FollowerMetrics, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
-        MetricsSnapshot, OwnerMetrics, PeerMetrics, ReloadMetrics, ReplicaMetrics, StoreMetrics,
-        TrafficView,
+        Metrics, MetricsSnapshot, OwnerMetrics, PeerMetrics, ReloadMetrics, ReplicaMetrics,
+        StoreMetrics, TrafficView,
     },
     overrides::{OverrideMetrics, OverrideStore},
-    warnings::{ClusterWarning, ClusterWarnings, MemberPolicies},
+    warnings::{ClusterWarning, ClusterWarnings, MemberPolicies, WarningKind},
 };
 
 /// The node as the operator endpoints see it.
@@ -96,6 +96,12 @@ pub trait Operator: Send + Sync + 'static {
 
     /// The node's metrics: `GET /metrics`.
     fn metrics(&self) -> MetricsSnapshot;
+
+    /// Everything that `GET /metrics` reads from the node.
+    #[doc(hidden)]
+    fn all_metrics(&self) -> Metrics {
+        Metrics::from_released(self)
+    }
 }
 
 /// One of the cluster's switches.

@@ -9,6 +9,8 @@
 //! A check is a header followed by one *ask* per limit in the same body, so neither side allocates a list.
 
 mod check;
+#[doc(hidden)]
+pub mod health;
 mod inspection;
 mod operator_state;
 mod reply;

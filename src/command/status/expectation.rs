@@ -5,7 +5,7 @@ use std::{
     path::Path,
 };
 
-use tollgate_api::ClusterWarnings;
+use tollgate_api::{ClusterWarnings, WarningKind};
 use tollgate_limit::HashKey;
 
 use crate::{
@@ -63,11 +63,11 @@ impl Expectation {
                 .push(&member.id);
         }
         let warnings = list.iter().flat_map(|it| &it.warnings);
-        let failing = warnings.filter(|it| match it.kind.as_str() {
+        let failing = warnings.filter(|it| match WarningKind::from_name(&it.kind) {
             // It may be running other policies behind a partition.
-            "member_down" => true,
+            Some(WarningKind::MemberDown) => true,
             // The node cannot restart, but the file may be another team's.
-            "policies_rejected" => scope.is_none(),
+            Some(WarningKind::PoliciesRejected) => scope.is_none(),
             _ => false,
         });
         let hidden = self.policies.keys().filter(|it| !is_visible(it));
@@ -104,8 +104,9 @@ impl Expectation {
     /// What is known of a member that sent no report.
     fn unverified(&self, member: &Member, list: Option<&ClusterWarnings>) -> String {
         let mut warnings = list.iter().flat_map(|it| &it.warnings);
-        let is_older =
-            warnings.any(|it| it.kind == "older_release" && it.members.contains(&member.id));
+        let is_older = warnings.any(|it| {
+            it.kind == WarningKind::OlderRelease.name() && it.members.contains(&member.id)
+        });
         let limits = match member
             .policies
             .as_ref()

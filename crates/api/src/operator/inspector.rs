@@ -10,7 +10,7 @@ use serde_json::Value;
 use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, NodeId, Override};
 use tollgate_wire::peer::TrafficReport;
 
-use super::{ClusterEvents, ClusterWarnings, CounterError, CounterView, EventMetrics};
+use super::{ClusterEvents, ClusterWarnings, CounterError, CounterView};
 
 /// A member, and its traffic or the reason why that is missing.
 pub type MemberTraffic = (NodeId, Result<TrafficReport, String>);
@@ -36,12 +36,6 @@ pub trait Inspector: Send + Sync {
         Box::pin(async { Vec::new() })
     }
 
-    /// The policy and name of each limit, with the number of its checks that another node decided.
-    #[doc(hidden)]
-    fn remote_checks(&self) -> BTreeMap<(String, String), u64> {
-        BTreeMap::new()
-    }
-
     /// Asks every member for its recent events: those of `policies`, or else all.
     #[doc(hidden)]
     fn cluster_events(&self, _policies: Option<BTreeSet<String>>) -> BoxFuture<'_, ClusterEvents> {
@@ -51,18 +45,6 @@ pub trait Inspector: Send + Sync {
     /// Records that a client admitted this many requests without a check.
     #[doc(hidden)]
     fn count_unchecked(&self, _requests: u32) {}
-
-    /// The sum of those counts.
-    #[doc(hidden)]
-    fn unchecked_requests(&self) -> u64 {
-        0
-    }
-
-    /// `None` if events are off.
-    #[doc(hidden)]
-    fn event_metrics(&self) -> Option<EventMetrics> {
-        None
-    }
 
     /// Publishes an operator's change. `data` is called only if events are on.
     #[doc(hidden)]

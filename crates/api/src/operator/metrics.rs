@@ -3,11 +3,13 @@
 //! Invariant: the number of metric series depends on policies and members, never on keys. All
 //! inline limits share one [`LimitMetrics`].
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use tollgate_limit::{DecidedBy, Nanos, NodeId, Reason, Tally};
 use utoipa::ToSchema;
 
-use super::Switches;
+use super::{ConnectivityView, EventMetrics, OverrideMetrics, PersistenceView, Switches};
 
 /// Every source of a decision, in the order of the metrics.
 const DECIDERS: [DecidedBy; 5] = [
@@ -17,6 +19,24 @@ const DECIDERS: [DecidedBy; 5] = [
     DecidedBy::Fallback,
     DecidedBy::Switch,
 ];
+
+/// Everything that a scrape reads from the node. A new metric is a field here.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct Metrics {
+    /// The metrics of the first release, which every `Operator` must also provide on their own.
+    pub base: MetricsSnapshot,
+    pub connectivity: ConnectivityView,
+    pub persistence: Option<PersistenceView>,
+    pub overrides: Option<OverrideMetrics>,
+    pub renews_certificate: bool,
+    /// The checks that another node decided, by policy and limit.
+    pub remote_checks: BTreeMap<(String, String), u64>,
+    /// The requests that clients admitted without a check.
+    pub unchecked_requests: u64,
+    /// `None` if events are off.
+    pub events: Option<EventMetrics>,
+}
 
 /// A node's metrics. Totals count from its start.
 #[derive(Clone, Debug, Default)]

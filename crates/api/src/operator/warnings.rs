@@ -1,4 +1,4 @@
-//! The body of `GET /v1/cluster/warnings`.
+//! The body of `GET /v1/cluster/warnings`, and the kinds of warnings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +32,7 @@ pub(crate) struct ClusterWarningsBody {
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
 pub struct ClusterWarning {
     /// A stable name, such as `limit_skipped`. Later releases may add others.
+    // Not a `WarningKind`, because a member of a later release may report a kind that this one lacks.
     pub kind: String,
     /// The cause and the remedy.
     pub message: String,
@@ -48,4 +49,52 @@ pub struct MemberPolicies {
     pub id: String,
     /// The fingerprint of each policy's limits and response settings, by name.
     pub policies: BTreeMap<String, String>,
+}
+
+macro_rules! warning_kinds {
+    ($($variant:ident = $name:literal, public: $is_public:literal;)*) => {
+        /// The kinds of warnings, most urgent first.
+        #[doc(hidden)]
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum WarningKind { $($variant),* }
+
+        impl WarningKind {
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// The name in JSON and metric labels, which must not change.
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name),* }
+            }
+
+            pub fn from_name(name: &str) -> Option<Self> {
+                Self::ALL.iter().copied().find(|kind| kind.name() == name)
+            }
+
+            /// Whether the text cannot quote a policy, so that a token with `policies` may read it.
+            pub(crate) const fn is_public(self) -> bool {
+                match self { $(Self::$variant => $is_public),* }
+            }
+        }
+    };
+}
+
+warning_kinds! {
+    SwitchOn = "switch_on", public: true;
+    MemberDown = "member_down", public: true;
+    MemberUnreachable = "member_unreachable", public: true;
+    UncheckedRequests = "unchecked_requests", public: false;
+    LimitSkipped = "limit_skipped", public: false;
+    ProbableProxy = "probable_proxy", public: false;
+    InvalidIp = "invalid_ip", public: false;
+    Node = "node", public: false;
+    Fallback = "fallback", public: true;
+    Overrides = "overrides", public: false;
+    Persistence = "persistence", public: false;
+    Events = "events", public: false;
+    PoliciesRejected = "policies_rejected", public: false;
+    PoliciesDiffer = "policies_differ", public: true;
+    Certificates = "certificates", public: false;
+    Clock = "clock", public: true;
+    NoCredit = "no_credit", public: false;
+    OlderRelease = "older_release", public: true;
 }

@@ -24,7 +24,7 @@ use crate::{
     },
     limiter::Checker,
     operator::{
-        ClusterWarning, Inspector, Operator,
+        ClusterWarning, Inspector, Operator, WarningKind,
         cluster_traffic::ClusterTrafficBody,
         policies::PoliciesBody,
         usage::{Customer, MAX_COUNTERS, UsageBody, candidate_attributes, read_usage},
@@ -33,16 +33,6 @@ use crate::{
 };
 
 const DEFAULT_PERIOD_MS: u32 = 300_000;
-/// The kinds of warnings whose text cannot quote a policy.
-const PUBLIC_WARNINGS: [&str; 7] = [
-    "switch_on",
-    "member_down",
-    "member_unreachable",
-    "clock",
-    "fallback",
-    "older_release",
-    "policies_differ",
-];
 
 /// `GET /v1/cluster/traffic?period=`.
 pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
@@ -109,7 +99,8 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
 fn redact(warnings: &mut Vec<ClusterWarning>) {
     for warning in &mut *warnings {
         let kind = warning.kind.as_str();
-        if warning.policy.is_none() && !PUBLIC_WARNINGS.contains(&kind) {
+        let is_public = WarningKind::from_name(kind).is_some_and(WarningKind::is_public);
+        if warning.policy.is_none() && !is_public {
             warning.message = format!(
                 "the cluster reports `{kind}`; a token without `policies` can see the details"
             );

@@ -63,7 +63,6 @@ pub(super) async fn metrics<C: Checker, O: Operator>(
             requests: state.tally.read(),
             protocols: state.protocols.read(),
             warnings,
-            events: state.operator.inspector().and_then(|it| it.event_metrics()),
         };
         let envoy = state.envoy.get().map(|service| service.rules());
         let budget = state.options.budget.clone();

@@ -1,0 +1,66 @@
+//! What one member contributes to the cluster's warnings.
+//!
+//! Members of different releases exchange it as JSON, so a field may be added but not changed.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct HealthReport {
+    /// The kind and the text of each problem that the member finds by itself.
+    pub problems: Vec<(String, String)>,
+    /// The fingerprint of all its policies and Envoy rules.
+    pub fingerprint: String,
+    /// The fingerprint of each policy.
+    pub policies: BTreeMap<String, String>,
+    pub unix_ms: u64,
+    /// The members that are down, each with the milliseconds since.
+    pub down: Vec<(String, u64)>,
+    /// The number of active members if none were down.
+    pub full_size: usize,
+    /// The `counters_id` of each limit that has applied to a check.
+    pub applied: Vec<u64>,
+    /// The limits that have only skipped checks.
+    pub skipping: Vec<SkippingLimit>,
+    /// The unchecked requests that clients have recently reported.
+    pub unchecked: u64,
+    /// By policy.
+    pub addresses: BTreeMap<String, Addresses>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub struct SkippingLimit {
+    pub counters_id: u64,
+    pub policy: String,
+    pub name: String,
+    pub checks: u64,
+    pub attribute: String,
+    pub similar: Option<String>,
+}
+
+/// The `ip` of a policy's recent checks.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Addresses {
+    pub checks: u64,
+    /// The most frequent private address.
+    pub top: Option<IpAddr>,
+    /// The ages of the samples with that address, and of the others.
+    pub top_ages_ms: Vec<u64>,
+    pub other_ages_ms: Vec<u64>,
+    /// A value that is not an address.
+    pub invalid: Option<String>,
+}
+
+impl HealthReport {
+    /// The limits that skip every check here, but have applied on a member with the same policy.
+    pub fn applied_on<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = u64> {
+        let limits = self.skipping.iter().filter(|it| {
+            other.applied.contains(&it.counters_id)
+                && self.policies.get(&it.policy) == other.policies.get(&it.policy)
+        });
+        limits.map(|it| it.counters_id)
+    }
+}
