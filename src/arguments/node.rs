@@ -7,7 +7,7 @@ use tollgate_cluster::Zone;
 use tollgate_limit::NodeId;
 use tollgate_node::Seed;
 
-use crate::config::{self, Advertised, Environment};
+use crate::config::{self, Advertised, NodeOverrides};
 
 /// Arguments of `tollgate node`.
 #[derive(Debug, Args)]
@@ -59,8 +59,8 @@ pub struct NodeArguments {
 
 impl NodeArguments {
     /// The settings that the flags override.
-    pub(crate) fn overrides(&self) -> Environment {
-        Environment {
+    pub(crate) fn overrides(&self) -> NodeOverrides {
+        NodeOverrides {
             config: self.config.clone(),
             policies: self.policies.clone(),
             secret_file: self.secret_file.clone(),

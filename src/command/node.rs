@@ -31,7 +31,7 @@ use tollgate_api::{
 };
 use tollgate_events::{Sinks, Writer};
 use tollgate_node::{
-    Node, NodeConfig, Persistence, Surroundings, TokioClock,
+    Node, NodeConfig, NodeSetup, Persistence, Surroundings, TokioClock,
     credentials::{Credentials, Holder},
     transport::Http3Connection,
 };
@@ -45,7 +45,7 @@ use super::{
 use crate::{
     adapter::NodeAdapter,
     arguments::NodeArguments,
-    config::{DataDir, DataDirError, Identity, Listener, NodeFile, SecretOrigin, Settings},
+    config::{DataDir, DataDirError, Identity, Listener, NodeSettings, SecretOrigin, Settings},
     http3,
     reload::{
         CertificateSource, GrpcFiles, PolicySource, SecretSource, TlsListeners, TokenSource, Watch,
@@ -69,7 +69,7 @@ const MEMBERSHIP_STOPPED: &str =
     "the membership task stopped unexpectedly; this is a bug in Tollgate, see the log";
 
 pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
-    let file = NodeFile::from_overrides(&arguments.overrides().or_variables()?)?;
+    let file = NodeSettings::from_overrides(&arguments.overrides().or_variables()?)?;
     let log = Log::start(&file.log)?;
     sockets::check_address_family(file.quic.listen, file.quic.advertise, &file.seeds)?;
     resource_limits::raise_open_file_limit();
@@ -104,7 +104,7 @@ pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
 /// The validated configuration and loaded files that a node starts from.
 #[derive(Debug)]
 struct Startup {
-    file: NodeFile,
+    file: NodeSettings,
     config: NodeConfig,
     credentials: Credentials,
     settings: Settings,
@@ -117,7 +117,7 @@ struct Startup {
 }
 
 impl Startup {
-    fn new(mut file: NodeFile, data: &DataDir, seed: u64) -> Result<Self, Failure> {
+    fn new(mut file: NodeSettings, data: &DataDir, seed: u64) -> Result<Self, Failure> {
         let node = match file.node_id.take() {
             Some(node) => node,
             None => data
@@ -158,7 +158,7 @@ impl Startup {
             clients: file.quic.clients,
             timeouts: file.timeouts,
         };
-        let events = file.front_ends.events.as_ref();
+        let events = file.events.as_ref();
         let sinks = events.map(|it| Sinks::open(it, &file.data_dir));
         Ok(Self {
             sinks: sinks.transpose().map_err(Failure::Runtime)?,
@@ -192,15 +192,16 @@ async fn run_node(
     let policies = Arc::new(std::mem::take(&mut startup.file.policies.policies));
     let name = startup.config.node.clone();
     let certificate = startup.credentials.lifetime();
-    let node = Node::start_with_options(
-        workers,
-        (startup.config, startup.file.options.clone()),
-        startup.credentials.clone(),
-        policies,
+    let setup = NodeSetup {
+        config: startup.config,
+        zone: startup.file.zone.clone(),
+        dns_ttl: startup.file.dns_ttl,
+        credentials: startup.credentials.clone(),
+        persistence: startup.persistence,
+        workers: workers.clone(),
         surroundings,
-        startup.persistence,
-    );
-    let node = node.map_err(|error| failed(&error))?;
+    };
+    let node = Node::launch(setup, policies).map_err(|error| failed(&error))?;
     let http3 = (startup.file.quic.http3).then(|| node.offer_http3(&startup.credentials));
     let http3 = http3.transpose().map_err(|error| failed(&error))?;
     info!(node_id = %name, cluster = %startup.file.cluster.name, http = %startup.file.http.listen,
@@ -279,7 +280,7 @@ async fn warm_up(node: &Node) {
 /// Also returns the request budget, which the client protocol shares.
 fn start_front_ends(
     workers: &Handle,
-    file: &NodeFile,
+    file: &NodeSettings,
     adapter: &Arc<NodeAdapter>,
     bound: BoundSockets,
     mut grpc: GrpcConfig,
@@ -388,7 +389,7 @@ async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
 
 /// Starts watching the tokens, the policies, the listeners' certificates, and the node's certificate or secret.
 fn watch_files(
-    file: &NodeFile,
+    file: &NodeSettings,
     tls: &TlsListeners,
     adapter: &Arc<NodeAdapter>,
 ) -> std::io::Result<Vec<Watch>> {

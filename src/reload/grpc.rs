@@ -13,7 +13,7 @@ use super::{Source, Watch};
 use crate::{
     adapter::NodeAdapter,
     config::{
-        ChargeRefused, ConfigError, Digest, Environment, EnvoySettings, EnvoyTexts, NodeFile,
+        ChargeRefused, ConfigError, Digest, EnvoySettings, EnvoyTexts, NodeOverrides, NodeSettings,
         SkippedFile,
     },
 };
@@ -25,7 +25,7 @@ pub(crate) struct GrpcFiles {
 }
 
 impl GrpcFiles {
-    pub(crate) fn load(file: &NodeFile) -> Result<Self, ConfigError> {
+    pub(crate) fn load(file: &NodeSettings) -> Result<Self, ConfigError> {
         let mut loaded = Self::default();
         if let Some(settings) = &file.envoy {
             let texts = EnvoyTexts::read(&settings.config)?;
@@ -37,7 +37,7 @@ impl GrpcFiles {
     /// Returns the front end's configuration, and adds the watches that keep it current.
     pub(crate) fn activate(
         self,
-        file: &NodeFile,
+        file: &NodeSettings,
         adapter: &Arc<NodeAdapter>,
         watches: &mut Vec<Watch>,
     ) -> io::Result<GrpcConfig> {
@@ -56,11 +56,11 @@ impl GrpcFiles {
 
 /// Envoy's service, still without rules.
 fn service(
-    file: &NodeFile,
+    file: &NodeSettings,
     settings: &EnvoySettings,
     adapter: &Arc<NodeAdapter>,
 ) -> RateLimitService {
-    for (variable, instead) in Environment::ratelimit_variables() {
+    for (variable, instead) in NodeOverrides::ratelimit_variables() {
         warn!(
             variable,
             instead, "ignoring a variable of envoyproxy/ratelimit"

@@ -9,7 +9,7 @@ use tracing::{error, info};
 use super::{Source, Watch};
 use crate::{
     adapter::NodeAdapter,
-    config::{ConfigError, Digest, Listener, ListenerTls, NodeFile, TlsTexts},
+    config::{ConfigError, Digest, Listener, ListenerTls, NodeSettings, TlsTexts},
 };
 
 /// The listeners that use TLS, loaded before any port is bound.
@@ -24,7 +24,7 @@ struct Loaded {
 }
 
 impl TlsListeners {
-    pub(crate) fn load(file: &NodeFile) -> Result<Self, ConfigError> {
+    pub(crate) fn load(file: &NodeSettings) -> Result<Self, ConfigError> {
         let mut loaded = Vec::new();
         for settings in Listener::ALL
             .iter()

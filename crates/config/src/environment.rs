@@ -17,8 +17,9 @@ use super::{
 };
 
 /// Overrides of `node.toml`. Relative paths start at the working directory.
+#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Environment {
+pub struct NodeOverrides {
     /// `TOLLGATE_CONFIG`.
     pub config: Option<PathBuf>,
     /// `TOLLGATE_POLICIES`.
@@ -47,7 +48,7 @@ pub struct Environment {
     pub log_level: Option<String>,
 }
 
-impl Environment {
+impl NodeOverrides {
     /// Fills the unset fields from the process's environment. An empty variable counts as unset.
     ///
     /// # Errors
@@ -77,7 +78,6 @@ impl Environment {
     }
 
     /// The set variables of envoyproxy/ratelimit that would change its behaviour, each with what replaces it.
-    #[doc(hidden)]
     pub fn ratelimit_variables() -> impl Iterator<Item = (&'static str, &'static str)> {
         const NONE: &str = "nothing; see the differences in the Envoy manual";
         [
@@ -107,7 +107,6 @@ impl Environment {
     }
 
     /// The set variables that the nodes of `tollgate dev` must not inherit.
-    #[doc(hidden)]
     pub fn node_variables() -> impl Iterator<Item = OsString> {
         let names = std::env::vars_os().map(|(name, _)| name);
         names.filter(|name| name.as_encoded_bytes().starts_with(b"TOLLGATE_") && name != LOG)

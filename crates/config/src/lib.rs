@@ -1,13 +1,14 @@
 //! Reads and validates the configuration files and `TOLLGATE_*` variables.
 //!
 //! There are two layers: cluster-wide settings ([`ClusterFile`], [`PolicyFile`]) and per-node settings
-//! ([`NodeFile`]). Each file is deserialized into a raw struct and then converted to a validated one. A
+//! (`NodeSettings`, released as [`NodeFile`]). Each file is deserialized into a raw struct and then converted to a validated one. A
 //! [`ConfigError`] names the file, line, column, field and expected form. All files are read before any port
 //! is bound.
 
 #[doc(hidden)]
 mod client_tls;
 mod cluster_file;
+mod compat;
 mod credential_files;
 mod data_dir;
 mod environment;
@@ -53,15 +54,16 @@ pub use self::{
 };
 pub use self::{
     cluster_file::ClusterFile,
+    compat::{Environment, NodeFile},
     credential_files::{CredentialFiles, CredentialTexts},
     data_dir::{DataDir, DataDirError},
-    environment::Environment,
+    environment::NodeOverrides,
     envoy_folder::EnvoyTexts,
     error::{ConfigError, Mistake},
     http_client::{NodeUrl, UrlError},
     node_file::{
         Addresses, ChargeRefused, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles,
-        HttpSettings, Identity, LogFormat, LogSettings, NodeFile, PersistenceSettings,
+        HttpSettings, Identity, LogFormat, LogSettings, NodeSettings, PersistenceSettings,
         QuicSettings, RedisSettings, SecretOrigin, SocketSettings,
     },
     policy_file::{PolicyFile, PolicySettings, PolicyText, Settings},

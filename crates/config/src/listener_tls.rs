@@ -7,7 +7,7 @@ use std::{path::Path, sync::Arc};
 use rustls::{ServerConfig, SignatureAlgorithm, crypto::ring, server::WebPkiClientVerifier};
 
 use self::client_names::NamedClients;
-use super::{ConfigError, Digest, GrpcTlsFiles, NodeFile, Pem, source::check_no_pipe};
+use super::{ConfigError, Digest, GrpcTlsFiles, NodeSettings, Pem, source::check_no_pipe};
 
 /// The TLS settings of one listener.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct ListenerTls {
 
 impl ListenerTls {
     /// `None` if the listener serves plaintext.
-    pub fn of(file: &NodeFile, listener: Listener) -> Option<Self> {
+    pub fn of(file: &NodeSettings, listener: Listener) -> Option<Self> {
         let options = &file.front_ends;
         let (files, client_names) = match listener {
             Listener::Http => (&options.http_tls, Vec::new()),

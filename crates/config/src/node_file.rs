@@ -17,8 +17,9 @@ use std::{
     time::Duration,
 };
 
+use tollgate_cluster::Zone;
 use tollgate_limit::NodeId;
-use tollgate_node::{Clients, InlineLimits, NodeOptions, Seed, Timeouts};
+use tollgate_node::{Clients, InlineLimits, Seed, Timeouts};
 
 pub use self::front_ends::{
     Addresses, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles, HttpSettings,
@@ -28,7 +29,7 @@ pub use self::identity::{Identity, SecretOrigin};
 use self::raw::RawNode;
 pub use self::{persistence::PersistenceSettings, raw::ChargeRefused};
 use super::{
-    ClusterFile, DEFAULTS, Environment, PolicyFile,
+    ClusterFile, DEFAULTS, NodeOverrides, PolicyFile,
     error::ConfigError,
     source::Source,
     values::{self, ValueError},
@@ -38,9 +39,10 @@ use crate::http_client::NodeUrl;
 /// The `node.toml` of a node that runs without one.
 const BUILT_IN: &str = "data_dir = 'tollgate-data'\n[persistence]";
 
-/// The validated `node.toml`, and the files that it names.
+/// The validated `node.toml`, and the files that it names. A new setting is a field here.
+#[doc(hidden)]
 #[derive(Debug)]
-pub struct NodeFile {
+pub struct NodeSettings {
     /// The node's id. If `None`, the node generates one and keeps it in its data directory.
     pub node_id: Option<NodeId>,
     /// The data directory.
@@ -63,14 +65,18 @@ pub struct NodeFile {
     pub inline_limits: InlineLimits,
     /// The check deadline and the other timeouts.
     pub timeouts: Timeouts,
-    /// The zone and the DNS cache time.
-    pub options: NodeOptions,
+    /// The failure domain.
+    pub zone: Option<Zone>,
+    /// How old a cached DNS answer for the seeds may be.
+    pub dns_ttl: Option<Duration>,
     /// The HTTP listener.
     pub http: HttpSettings,
     /// The QUIC port.
     pub quic: QuicSettings,
     /// How counters are saved, if they are.
     pub persistence: Option<PersistenceSettings>,
+    /// Where events go, if the node creates any.
+    pub events: Option<events::EventSettings>,
     /// The gRPC listener.
     pub grpc: GrpcSettings,
     /// The Redis listener.
@@ -122,26 +128,17 @@ pub enum LogFormat {
     Json,
 }
 
-impl NodeFile {
-    /// Reads the file and the files that it names.
-    ///
-    /// # Errors
-    /// A file is unreadable or invalid.
-    pub fn load(file: &Path, environment: &Environment) -> Result<Self, ConfigError> {
-        Self::parse(Source::read(file)?, environment)
-    }
-
+impl NodeSettings {
     /// Loads the `node.toml` that the overrides name, or else applies them to the built-in one.
-    #[doc(hidden)]
-    pub fn from_overrides(overrides: &Environment) -> Result<Self, ConfigError> {
+    pub fn from_overrides(overrides: &NodeOverrides) -> Result<Self, ConfigError> {
         match (&overrides.config, &overrides.policies) {
-            (Some(file), _) => Self::load(file, overrides),
+            (Some(file), _) => Self::parse(Source::read(file)?, overrides),
             (None, Some(_)) => Self::parse(Source::new(Path::new(""), BUILT_IN), overrides),
             (None, None) => Err(ConfigError::NoPolicies),
         }
     }
 
-    fn parse(source: Source, environment: &Environment) -> Result<Self, ConfigError> {
+    pub(crate) fn parse(source: Source, environment: &NodeOverrides) -> Result<Self, ConfigError> {
         let raw: RawNode = source.parse()?;
         let path = |flag: &Option<PathBuf>, written: &Option<String>, default: &str| {
             let in_file = || source.resolve(written.as_deref().unwrap_or(default));
@@ -166,6 +163,9 @@ impl NodeFile {
         if let Some(level) = &environment.log_level {
             log.level.clone_from(level);
         }
+        let zone = parsed(&source, "zone", raw.zone.as_ref(), values::zone);
+        let dns_ttl = parsed(&source, "dns_ttl", raw.dns_ttl.as_ref(), values::dns_ttl);
+        let events = raw.events.as_ref().map(|raw| raw.validate(&source));
         Ok(Self {
             node_id,
             data_dir,
@@ -181,7 +181,9 @@ impl NodeFile {
                 Some(true) | None => InlineLimits::Allow,
             },
             timeouts: timeouts(&source, &raw)?,
-            options: options(&source, &raw, environment)?,
+            zone: environment.zone.clone().or(zone?),
+            dns_ttl: environment.dns_ttl.or(dns_ttl?),
+            events: events.transpose()?,
             front_ends: front_ends::options(&source, &raw, environment, &http)?,
             http,
             grpc: front_ends::grpc(&source, &raw.grpc, quic.advertise)?,
@@ -206,7 +208,7 @@ impl NodeFile {
 fn quic_settings(
     source: &Source,
     raw: &RawNode,
-    overrides: &Environment,
+    overrides: &NodeOverrides,
     identity: Identity,
     seeds: &[Seed],
 ) -> Result<QuicSettings, ConfigError> {
@@ -247,36 +249,17 @@ fn quic_settings(
     })
 }
 
-fn options(
+fn parsed<T>(
     source: &Source,
-    raw: &RawNode,
-    overrides: &Environment,
-) -> Result<NodeOptions, ConfigError> {
-    fn parsed<T>(
-        source: &Source,
-        name: &str,
-        value: Option<&toml::Spanned<String>>,
-        parse: fn(&str) -> Result<T, ValueError>,
-    ) -> Result<Option<T>, ConfigError> {
-        let parse = |value: &toml::Spanned<String>| {
-            parse(value.get_ref())
-                .map_err(|error| source.mistake(&value.span(), name, error.wrong, error.right))
-        };
-        value.map(parse).transpose()
-    }
-    let mut options = NodeOptions::default();
-    options.zone =
-        overrides
-            .zone
-            .clone()
-            .or(parsed(source, "zone", raw.zone.as_ref(), values::zone)?);
-    options.dns_ttl = overrides.dns_ttl.or(parsed(
-        source,
-        "dns_ttl",
-        raw.dns_ttl.as_ref(),
-        values::dns_ttl,
-    )?);
-    Ok(options)
+    name: &str,
+    value: Option<&toml::Spanned<String>>,
+    parse: fn(&str) -> Result<T, ValueError>,
+) -> Result<Option<T>, ConfigError> {
+    let parse = |value: &toml::Spanned<String>| {
+        parse(value.get_ref())
+            .map_err(|error| source.mistake(&value.span(), name, error.wrong, error.right))
+    };
+    value.map(parse).transpose()
 }
 
 fn timeouts(source: &Source, raw: &RawNode) -> Result<Timeouts, ConfigError> {

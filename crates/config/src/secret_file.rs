@@ -28,8 +28,8 @@ pub struct SecretFile {
     others: Vec<ClusterSecret>,
 }
 
+#[doc(hidden)]
 impl SecretFile {
-    #[doc(hidden)]
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let mut bytes = Vec::new();
         File::open(path)
@@ -92,18 +92,15 @@ impl SecretFile {
         })
     }
 
-    #[doc(hidden)]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// The secret that issues certificates.
-    #[doc(hidden)]
     pub const fn current(&self) -> &ClusterSecret {
         &self.current
     }
 
-    #[doc(hidden)]
     pub fn digest(&self) -> Digest {
         let secrets: String = self.all().map(ClusterSecret::reveal).collect();
         Digest::of([secrets.as_str()])
@@ -119,7 +116,6 @@ impl SecretFile {
     }
 
     /// Fails if the hash key differs from that of a running node, which could not change it.
-    #[doc(hidden)]
     pub fn check_replaces(&self, active: &Self) -> Result<(), ConfigError> {
         if self.current.is_related_to(&active.current) {
             return Ok(());
@@ -131,13 +127,11 @@ impl SecretFile {
     }
 
     /// The CA that issues certificates.
-    #[doc(hidden)]
     pub fn authority(&self) -> Result<Authority, ConfigError> {
         self.authority_of(&self.current)
     }
 
     /// The CA certificates of all secrets, as PEM.
-    #[doc(hidden)]
     pub fn trusted(&self) -> Result<String, ConfigError> {
         self.all()
             .map(|secret| Ok(self.authority_of(secret)?.pem().certificate))
@@ -145,7 +139,6 @@ impl SecretFile {
     }
 
     /// Issues a node's certificate.
-    #[doc(hidden)]
     pub fn credentials(
         &self,
         holder: &Holder<'_>,

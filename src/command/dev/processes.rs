@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::layout::{Layout, NodePlan};
-use crate::{command::Failure, config::Environment};
+use crate::{command::Failure, config::NodeOverrides};
 
 /// How long a node may take to shut down before it is killed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -138,7 +138,7 @@ impl Process {
 fn start(node: &NodePlan) -> Result<(Child, ChildStdin), Failure> {
     let log = File::create(&node.log)?;
     let mut command = Command::new(std::env::current_exe()?);
-    for name in Environment::node_variables() {
+    for name in NodeOverrides::node_variables() {
         command.env_remove(name);
     }
     let mut child = command

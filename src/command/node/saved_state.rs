@@ -8,13 +8,16 @@ use tollgate_storage::{Log, OpenError};
 use tollgate_wire::peer::StateEntry;
 use tracing::{error, warn};
 
-use crate::{command::Failure, config::NodeFile};
+use crate::{command::Failure, config::NodeSettings};
 
 const DIRECTORY: &str = "state";
 /// The log of overrides and switches, inside [`DIRECTORY`]. Release 0.2.0 ignores it.
 const OPERATOR_DIRECTORY: &str = "operator";
 
-pub(super) fn load(file: &NodeFile, config: &NodeConfig) -> Result<Option<Persistence>, Failure> {
+pub(super) fn load(
+    file: &NodeSettings,
+    config: &NodeConfig,
+) -> Result<Option<Persistence>, Failure> {
     let directory = file.data_dir.join(DIRECTORY);
     let Some(settings) = file.persistence else {
         if Log::exists(&directory) {
@@ -48,7 +51,7 @@ pub(super) fn load(file: &NodeFile, config: &NodeConfig) -> Result<Option<Persis
 }
 
 /// Whether an earlier run has saved counters.
-pub(super) fn exists(file: &NodeFile) -> bool {
+pub(super) fn exists(file: &NodeSettings) -> bool {
     Log::exists(&file.data_dir.join(DIRECTORY))
 }
 

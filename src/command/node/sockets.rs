@@ -17,7 +17,7 @@ use tracing::warn;
 
 use crate::{
     command::Failure,
-    config::{Addresses, NodeFile, SocketSettings},
+    config::{Addresses, NodeSettings, SocketSettings},
     reload::TlsListeners,
 };
 
@@ -33,7 +33,7 @@ pub(super) struct BoundSockets {
 }
 
 impl BoundSockets {
-    pub(super) fn bind(file: &NodeFile, tls: TlsListeners) -> Result<Self, Failure> {
+    pub(super) fn bind(file: &NodeSettings, tls: TlsListeners) -> Result<Self, Failure> {
         let http = Addresses {
             listen: Some(file.http.listen),
             socket: file.http.socket.clone(),

@@ -14,13 +14,12 @@ use tollgate_api::{Token, TokenSet, envoy::HeaderNames};
 use toml::Spanned;
 
 use super::{
-    events::EventSettings,
     fields,
     raw::{ChargeRefused, RawEnvoy, RawGrpc, RawNode, RawRedis},
     tokens,
 };
 use crate::{
-    DEFAULTS, Environment, TokenFile,
+    DEFAULTS, NodeOverrides, TokenFile,
     error::ConfigError,
     source::{Source, read_text},
 };
@@ -144,15 +143,12 @@ pub struct FrontEndOptions {
     pub http_tls: Option<GrpcTlsFiles>,
     #[doc(hidden)]
     pub redis_tls: Option<GrpcTlsFiles>,
-    /// `[events]`, for which the released `NodeFile` has no field.
-    #[doc(hidden)]
-    pub events: Option<EventSettings>,
 }
 
 pub(super) fn options(
     source: &Source,
     raw: &RawNode,
-    overrides: &Environment,
+    overrides: &NodeOverrides,
     http: &HttpSettings,
 ) -> Result<FrontEndOptions, ConfigError> {
     let (path, field) = (
@@ -175,11 +171,6 @@ pub(super) fn options(
     }
     let loaded = [http.token.clone(), service_token.clone()];
     Ok(FrontEndOptions {
-        events: raw
-            .events
-            .as_ref()
-            .map(|it| it.validate(source))
-            .transpose()?,
         token_files: tokens::files(source, &raw.http, overrides, loaded)?,
         tokens: TokenSet::default(),
         require_token: raw
@@ -264,7 +255,7 @@ fn header_names(source: &Source, raw: &RawEnvoy) -> Result<Option<HeaderNames>, 
 pub(super) fn http(
     source: &Source,
     raw: &RawNode,
-    overrides: &Environment,
+    overrides: &NodeOverrides,
     peer: SocketAddr,
 ) -> Result<HttpSettings, ConfigError> {
     let table = &raw.http;

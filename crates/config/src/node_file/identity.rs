@@ -10,7 +10,7 @@ use tollgate_node::credentials::{Credentials, Holder};
 
 use super::raw::RawNode;
 use crate::{
-    ClusterFile, ConfigError, CredentialFiles, CredentialTexts, DEFAULTS, DataDir, Environment,
+    ClusterFile, ConfigError, CredentialFiles, CredentialTexts, DEFAULTS, DataDir, NodeOverrides,
     SecretFile, check_no_pipe, source::Source,
 };
 
@@ -48,7 +48,7 @@ impl Identity {
     pub(super) fn load(
         source: &Source,
         raw: &RawNode,
-        overrides: &Environment,
+        overrides: &NodeOverrides,
         node_id: Option<&NodeId>,
         data_dir: &Path,
     ) -> Result<Self, ConfigError> {

@@ -7,7 +7,7 @@ use tollgate_api::{Grant, Role, Token};
 use toml::Spanned;
 
 use super::raw::RawHttp;
-use crate::{ConfigError, Environment, TokenFile, source::Source};
+use crate::{ConfigError, NodeOverrides, TokenFile, source::Source};
 
 /// The most `[[http.token]]` tables.
 const MAX_NAMED_TOKENS: usize = 256;
@@ -25,7 +25,7 @@ pub(super) struct RawToken {
 pub(super) fn files(
     source: &Source,
     raw: &RawHttp,
-    overrides: &Environment,
+    overrides: &NodeOverrides,
     [operator, service]: [Option<Token>; 2],
 ) -> Result<Vec<TokenFile>, ConfigError> {
     let resolve = |path: &Option<Spanned<String>>| Some(source.resolve(path.as_ref()?.get_ref()));
