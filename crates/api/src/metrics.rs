@@ -203,10 +203,8 @@ impl Scrape {
         )?;
         for limit in &self.node.base.limits {
             let labels @ [(_, policy), (_, name)] = labels_of(limit);
-            let checks = self
-                .node
-                .remote_checks
-                .get(&(policy.to_owned(), name.to_owned()));
+            let key = (policy.to_owned(), name.to_owned());
+            let checks = self.node.remote_checks.get(&key);
             remote.value(&labels, checks.copied().unwrap_or(0))?;
         }
         Ok(())
@@ -279,16 +277,13 @@ impl Scrape {
     }
 
     fn encode_reloads(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let node = &self.node.base;
         for (names, help, file) in [
-            (
-                POLICY_RELOADS,
-                POLICY_RELOADS_HELP,
-                &self.node.base.policies,
-            ),
+            (POLICY_RELOADS, POLICY_RELOADS_HELP, &node.policies),
             (
                 CERTIFICATE_RELOADS,
                 CERTIFICATE_RELOADS_HELP,
-                &self.node.base.certificates,
+                &node.certificates,
             ),
         ] {
             let ([reloads, failures, rejected], [reloads_help, failures_help, rejected_help]) =

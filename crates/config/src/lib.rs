@@ -1,9 +1,9 @@
 //! Reads and validates the configuration files and `TOLLGATE_*` variables.
 //!
 //! There are two layers: cluster-wide settings ([`ClusterFile`], [`PolicyFile`]) and per-node settings
-//! (`NodeSettings`, released as [`NodeFile`]). Each file is deserialized into a raw struct and then converted to a validated one. A
-//! [`ConfigError`] names the file, line, column, field and expected form. All files are read before any port
-//! is bound.
+//! (`NodeSettings`, released as [`NodeFile`]). Each file is deserialized into a raw struct and then converted
+//! to a validated one. A [`ConfigError`] names the file, line, column, field and expected form. All files are
+//! read before any port is bound.
 
 #[doc(hidden)]
 mod client_tls;

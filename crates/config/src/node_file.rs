@@ -130,6 +130,9 @@ pub enum LogFormat {
 
 impl NodeSettings {
     /// Loads the `node.toml` that the overrides name, or else applies them to the built-in one.
+    ///
+    /// # Errors
+    /// A file is unreadable or invalid.
     pub fn from_overrides(overrides: &NodeOverrides) -> Result<Self, ConfigError> {
         match (&overrides.config, &overrides.policies) {
             (Some(file), _) => Self::parse(Source::read(file)?, overrides),

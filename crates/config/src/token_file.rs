@@ -20,6 +20,7 @@ pub struct TokenFile {
 }
 
 /// The content of a [`TokenFile`] at one moment; `None` if it is not watched.
+#[expect(missing_debug_implementations, reason = "it holds tokens")]
 pub struct TokenText(Option<Result<String, ConfigError>>);
 
 impl TokenFile {

@@ -1,6 +1,6 @@
 //! The events of one node: thresholds, bans, usage and operators' changes.
 //!
-//! Checks add to the [`Meter`] and to a queue, both in memory. The [`Writer`]'s thread empties them into the event file
+//! Checks add to the meter and to a queue, both in memory. The [`Writer`]'s thread empties them into the event file
 //! and the webhook's spool.
 //!
 //! [`usage`] sums the event files. The crate is only for Tollgate's own use. Its log lines keep their released targets.
