@@ -1,5 +1,6 @@
 //! The command line.
 
+mod compat;
 mod events;
 mod logs;
 mod node;
@@ -7,18 +8,14 @@ mod operator;
 mod overrides;
 mod policies;
 mod tls;
-mod token;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tollgate_api::duration;
 
-pub(crate) use self::{
-    events::{EventCommand, EventsArguments, UsageArguments},
-    overrides::pair_or_address,
-};
 pub use self::{
+    compat::{Arguments, Command, PoliciesCommand},
     logs::{BacktestArguments, LogMapping, MoreLogs, ReplayArguments},
     node::NodeArguments,
     operator::{
@@ -28,76 +25,46 @@ pub use self::{
     overrides::{
         ImportArguments, ImportDefaults, OverrideOptions, OverridesCommand, RemoveArguments,
     },
-    policies::{PoliciesCheckArguments, PoliciesCommand, PoliciesShowArguments},
+    policies::{PoliciesCheckArguments, PoliciesShowArguments},
 };
-use crate::http_client::{NodeUrl, UrlError};
+pub(crate) use self::{
+    events::{EventsArguments, UsageArguments},
+    overrides::pair_or_address,
+    policies::PoliciesAction,
+};
+use crate::config::{ClientTls, NodeUrl, UrlError};
 
-/// The command line of `tollgate`.
-#[derive(Debug)]
-pub struct Arguments {
-    /// The subcommand to run.
-    pub command: Command,
-}
-
-// Everything but `policies show`. `PoliciesCommand` is released and exhaustive, so `Arguments` adds that by hand.
+/// The parsed command line.
+#[doc(hidden)]
 #[derive(Debug, Parser)]
-#[command(
-    name = "tollgate",
-    version,
-    about = "A distributed rate limiter with no central store"
-)]
-struct DerivedArguments {
+#[command(name = "tollgate", version)]
+#[command(about = "A distributed rate limiter with no central store")]
+pub struct CommandLine {
     #[command(subcommand)]
-    command: Command,
+    pub(crate) action: Action,
+    /// From the TLS flags, which every subcommand with `--to` has.
+    #[arg(skip)]
+    pub(crate) tls: ClientTls,
 }
 
-impl Parser for Arguments {}
-
-impl CommandFactory for Arguments {
-    fn command() -> clap::Command {
-        Self::augment_args(clap::Command::new("tollgate"))
+impl CommandLine {
+    pub fn parser() -> clap::Command {
+        tls::add_flags(Self::command())
     }
 
-    fn command_for_update() -> clap::Command {
-        Self::command()
-    }
-}
-
-impl Args for Arguments {
-    fn augment_args(command: clap::Command) -> clap::Command {
-        let show = PoliciesShowArguments::augment_args(clap::Command::new("show"));
-        let command = token::add_flag(DerivedArguments::augment_args(command))
-            .mut_subcommand("status", StatusOptions::augment_args)
-            .mut_subcommand("policies", |it| it.subcommand(show));
-        tls::add_flags(EventCommand::augment_subcommands(command))
-    }
-
-    fn augment_args_for_update(command: clap::Command) -> clap::Command {
-        Self::augment_args(command)
+    /// Also reads the files that the TLS flags name.
+    ///
+    /// # Errors
+    /// An argument or one of those files is invalid.
+    pub fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let action = Action::from_arg_matches(matches)?;
+        tls::load(matches).map(|tls| Self { action, tls })
     }
 }
 
-impl FromArgMatches for Arguments {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let policies = matches.subcommand_matches("policies");
-        let mut command = match policies.and_then(|it| it.subcommand_matches("show")) {
-            Some(show) => Command::PoliciesShow(PoliciesShowArguments::from_arg_matches(show)?),
-            None => DerivedArguments::from_arg_matches(matches)?.command,
-        };
-        token::apply(matches, &mut command);
-        tls::apply(matches, tls::urls(&mut command))?;
-        Ok(Self { command })
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = Self::from_arg_matches(matches)?;
-        Ok(())
-    }
-}
-
-/// The subcommand to run.
+/// The subcommand to run. A new flag is a field of its variant, beside the released arguments.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Action {
     /// Run a local cluster for development
     Dev(DevArguments),
     /// Run one node
@@ -105,13 +72,30 @@ pub enum Command {
     /// Print a new cluster secret
     Keygen(KeygenArguments),
     /// Send one check; exit with 0 if admitted, 1 if refused, 2 on error
-    Check(CheckArguments),
+    Check {
+        #[command(flatten)]
+        arguments: CheckArguments,
+        /// File containing a token, if the node requires one for checks
+        #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
+        token: Option<PathBuf>,
+    },
     /// Send logged requests to a running cluster and report what it refuses
-    Replay(ReplayArguments),
+    Replay {
+        #[command(flatten)]
+        arguments: ReplayArguments,
+        /// File containing a token, if the node requires one for checks
+        #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
+        token: Option<PathBuf>,
+    },
     /// Evaluate a policy file against logs, without a cluster, and suggest limits
     Backtest(BacktestArguments),
     /// Show the cluster's members and warnings
-    Status(StatusArguments),
+    Status {
+        #[command(flatten)]
+        arguments: StatusArguments,
+        #[command(flatten)]
+        options: StatusOptions,
+    },
     /// Show live cluster traffic and the busiest keys
     Top(TopArguments),
     /// Show a customer's usage, or reset a counter
@@ -128,21 +112,29 @@ pub enum Command {
     /// Probe a node; exit with 0 if it is ready, 1 otherwise
     Health(HealthArguments),
     /// Load-test a running cluster and report throughput and latency
-    Bench(BenchArguments),
+    Bench {
+        #[command(flatten)]
+        arguments: BenchArguments,
+        /// File containing a token, if the node requires one for checks
+        #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
+        #[arg(conflicts_with = "quic")]
+        token: Option<PathBuf>,
+    },
     /// Create a cluster's CA and issue certificates
     #[command(subcommand)]
     Certs(CertsCommand),
     /// Validate a policy file, or show a node's policies
     #[command(subcommand)]
-    Policies(PoliciesCommand),
-    /// `tollgate policies show`.
-    #[command(skip)]
-    PoliciesShow(PoliciesShowArguments),
+    Policies(PoliciesAction),
     /// Print a shell completion script
     Completions {
         /// The shell
         shell: clap_complete::Shell,
     },
+    /// Show the cluster's recent thresholds, bans and changes
+    Events(EventsArguments),
+    /// Sum each key's usage from the nodes' event files
+    Usage(UsageArguments),
 }
 
 /// Arguments of `tollgate dev`.

@@ -21,13 +21,12 @@ mod usage;
 
 use std::{io, process::ExitCode};
 
-use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use clap_complete::Shell;
 use thiserror::Error;
 use tollgate_logs::LogError;
 
 use crate::{
-    arguments::{Arguments, CertsCommand, Command, EventCommand, PoliciesCommand, StatusOptions},
+    arguments::{Action, CertsCommand, Command, CommandLine, PoliciesAction},
     config::ConfigError,
     output,
 };
@@ -108,47 +107,35 @@ impl From<LogError> for Failure {
 /// # Errors
 /// See [`Failure`].
 pub fn run(command: Command) -> Result<Exit, Failure> {
-    match command {
-        Command::Dev(arguments) => on_runtime(dev::run(arguments)),
-        Command::Node(arguments) => node::run(&arguments),
-        Command::Keygen(arguments) => certs::keygen(&arguments),
-        Command::Keys(command) => on_runtime(keys::run(command)),
-        Command::Members(command) => on_runtime(operator::members(command)),
-        Command::Overrides(command) => on_runtime(overrides::run(command)),
-        Command::Switch(arguments) => on_runtime(operator::switch(arguments)),
-        Command::Completions { shell } => completions(shell),
-        Command::Check(arguments) => on_runtime(check::run(arguments)),
-        Command::Replay(arguments) => on_runtime(replay::run(arguments)),
-        Command::Backtest(arguments) => backtest::run(&arguments),
-        Command::Bench(arguments) => on_runtime(bench::run(arguments)),
-        Command::Status(arguments) => on_runtime(status::run(arguments, &StatusOptions::default())),
-        Command::Top(arguments) => on_runtime(top::run(arguments)),
-        Command::Health(arguments) => on_runtime(status::health(arguments)),
-        Command::Certs(CertsCommand::Init(arguments)) => certs::init(&arguments),
-        Command::Certs(CertsCommand::Issue(arguments)) => certs::issue(&arguments),
-        Command::Policies(PoliciesCommand::Check(arguments)) => policies::check(&arguments),
-        Command::PoliciesShow(show) => on_runtime(policies::show(show.target, show.json)),
-    }
+    execute(command.into())
 }
 
-/// As [`run`], and also knows the subcommands and flags for which [`Command`] has no variant or field.
-///
-/// # Errors
-/// The outer error is for invalid arguments.
+/// As [`run`], for the whole command line.
 #[doc(hidden)]
-pub fn run_parsed(matches: &ArgMatches) -> Result<Result<Exit, Failure>, clap::Error> {
-    let command = match EventCommand::parse(matches)? {
-        Some(EventCommand::Events(arguments)) => return Ok(on_runtime(events::run(arguments))),
-        Some(EventCommand::Usage(arguments)) => return Ok(usage::run(&arguments)),
-        None => Arguments::from_arg_matches(matches)?.command,
-    };
-    Ok(match (command, matches.subcommand_matches("status")) {
-        (Command::Status(arguments), Some(flags)) => on_runtime(status::run(
-            arguments,
-            &StatusOptions::from_arg_matches(flags)?,
-        )),
-        (command, _) => run(command),
-    })
+pub fn execute(CommandLine { action, tls }: CommandLine) -> Result<Exit, Failure> {
+    match action {
+        Action::Dev(arguments) => on_runtime(dev::run(arguments)),
+        Action::Node(arguments) => node::run(&arguments),
+        Action::Keygen(arguments) => certs::keygen(&arguments),
+        Action::Keys(command) => on_runtime(keys::run(command, &tls)),
+        Action::Members(command) => on_runtime(operator::members(command, &tls)),
+        Action::Overrides(command) => on_runtime(overrides::run(command, &tls)),
+        Action::Switch(arguments) => on_runtime(operator::switch(arguments, &tls)),
+        Action::Completions { shell } => completions(shell),
+        Action::Check { arguments, token } => on_runtime(check::run(arguments, token, &tls)),
+        Action::Replay { arguments, token } => on_runtime(replay::run(arguments, token, &tls)),
+        Action::Backtest(arguments) => backtest::run(&arguments),
+        Action::Bench { arguments, token } => on_runtime(bench::run(arguments, token, &tls)),
+        Action::Status { arguments, options } => on_runtime(status::run(arguments, &options, &tls)),
+        Action::Top(arguments) => on_runtime(top::run(arguments, &tls)),
+        Action::Health(arguments) => on_runtime(status::health(arguments, &tls)),
+        Action::Certs(CertsCommand::Init(arguments)) => certs::init(&arguments),
+        Action::Certs(CertsCommand::Issue(arguments)) => certs::issue(&arguments),
+        Action::Policies(PoliciesAction::Check(arguments)) => policies::check(&arguments),
+        Action::Policies(PoliciesAction::Show(show)) => on_runtime(policies::show(show, &tls)),
+        Action::Events(arguments) => on_runtime(events::run(arguments, &tls)),
+        Action::Usage(arguments) => usage::run(&arguments),
+    }
 }
 
 /// Runs an I/O-bound command on a single-threaded runtime.
@@ -164,7 +151,7 @@ fn on_runtime(work: impl Future<Output = Result<Exit, Failure>>) -> Result<Exit,
 fn completions(shell: Shell) -> Result<Exit, Failure> {
     // The generator panics on a write error, such as a closed pipe.
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Arguments::command(), "tollgate", &mut script);
+    clap_complete::generate(shell, &mut CommandLine::parser(), "tollgate", &mut script);
     output::line(String::from_utf8_lossy(&script).trim_end())?;
     Ok(Exit::Done)
 }

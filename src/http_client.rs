@@ -12,8 +12,8 @@ use reqwest::Client;
 use thiserror::Error;
 use tokio::time::timeout;
 
+use crate::config::{ClientTls, client_builder, root_cause};
 pub use crate::config::{NodeUrl, UrlError};
-use crate::config::{client_builder, root_cause};
 
 /// The longest that one call may take.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -106,6 +106,7 @@ impl<'a> Call<'a> {
 #[derive(Debug)]
 pub struct Connection {
     url: NodeUrl,
+    tls: Option<ClientTls>,
     client: Option<Client>,
 }
 
@@ -113,7 +114,18 @@ impl Connection {
     /// Creates the connection without opening it.
     #[must_use]
     pub const fn new(url: NodeUrl) -> Self {
-        Self { url, client: None }
+        Self {
+            url,
+            tls: None,
+            client: None,
+        }
+    }
+
+    pub(crate) fn with_tls(url: NodeUrl, tls: &ClientTls) -> Self {
+        Self {
+            tls: Some(tls.clone()),
+            ..Self::new(url)
+        }
     }
 
     /// Sends one request.
@@ -137,7 +149,7 @@ impl Connection {
     fn new_client(&self) -> Result<Client, CallError> {
         let mut builder = client_builder(self.url.url());
         if self.url.is_https() {
-            let config = self.url.tls.config();
+            let config = self.tls.as_ref().unwrap_or(&self.url.compat.0).config();
             builder =
                 builder.tls_backend_preconfigured(config.map_err(|it| self.unreachable(&it))?);
         }

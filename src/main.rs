@@ -2,20 +2,18 @@
 
 use std::{io::Write as _, process::ExitCode};
 
-use clap::{
-    CommandFactory as _,
-    error::{ContextKind, ContextValue, ErrorKind},
-};
-use tollgate::{arguments::Arguments, command};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use tollgate::{arguments::CommandLine, command};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let mut parser = Arguments::command();
+    let mut parser = CommandLine::parser();
     let matches = parser.try_get_matches_from_mut(std::env::args_os());
     let matches = matches.unwrap_or_else(|error| with_subcommands(error).exit());
-    match command::run_parsed(&matches).unwrap_or_else(|error| error.format(&mut parser).exit()) {
+    let line = CommandLine::from_matches(&matches);
+    match command::execute(line.unwrap_or_else(|error| error.format(&mut parser).exit())) {
         Ok(exit) => exit.into(),
         Err(failure) => {
             if !failure.is_closed_pipe() {
@@ -32,7 +30,7 @@ fn with_subcommands(mut error: clap::Error) -> clap::Error {
     if error.kind() != ErrorKind::InvalidSubcommand {
         return error;
     }
-    let root = Arguments::command();
+    let root = CommandLine::parser();
     let group = std::env::args_os().nth(1);
     let group = group.and_then(|name| root.find_subcommand(name));
     let group = group.unwrap_or(&root);

@@ -1,20 +1,12 @@
-//! `tollgate events` and `tollgate usage`. The released `Command` is exhaustive, so they have an enum of their own.
+//! The arguments of `tollgate events` and `tollgate usage`.
 
-use std::{path::PathBuf, slice};
+use std::path::PathBuf;
 
-use clap::{ArgMatches, Args, FromArgMatches as _, Subcommand};
+use clap::Args;
 use jiff::tz::TimeZone;
 use tollgate_events::usage::Period;
 
-use super::{OperatorTarget, tls};
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum EventCommand {
-    /// Show the cluster's recent thresholds, bans and changes
-    Events(EventsArguments),
-    /// Sum each key's usage from the nodes' event files
-    Usage(UsageArguments),
-}
+use super::OperatorTarget;
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArguments {
@@ -42,18 +34,4 @@ pub(crate) struct UsageArguments {
     /// Print CSV instead of a table
     #[arg(long)]
     pub(crate) csv: bool,
-}
-
-impl EventCommand {
-    /// `None` if the command line has another subcommand.
-    pub(crate) fn parse(matches: &ArgMatches) -> Result<Option<Self>, clap::Error> {
-        if !matches.subcommand_name().is_some_and(Self::has_subcommand) {
-            return Ok(None);
-        }
-        let mut command = Self::from_arg_matches(matches)?;
-        if let Self::Events(arguments) = &mut command {
-            tls::apply(matches, slice::from_mut(&mut arguments.target.to))?;
-        }
-        Ok(Some(command))
-    }
 }

@@ -9,11 +9,11 @@ use clap::{ArgMatches, Args, Command, Error, FromArgMatches, Subcommand, error::
 
 use super::{OperatorTarget, pair};
 
-/// Validate and inspect policy files.
 #[derive(Debug, Subcommand)]
-pub enum PoliciesCommand {
+pub(crate) enum PoliciesAction {
     /// Validate a policy file and show which limits apply to a request
     Check(PoliciesCheckArguments),
+    Show(PoliciesShowArguments),
 }
 
 /// Print the limits that a running node has loaded
@@ -138,8 +138,8 @@ fn attribute(text: &OsStr) -> Result<(String, String), Error> {
 mod tests {
     use clap::{Error, Parser as _, error::ErrorKind};
 
-    use super::{PoliciesCheckArguments, PoliciesCommand};
-    use crate::arguments::{Arguments, Command};
+    use super::PoliciesCheckArguments;
+    use crate::arguments::{Arguments, Command, PoliciesCommand};
 
     fn parse(line: &str) -> Result<PoliciesCheckArguments, Error> {
         let words = ["tollgate", "policies", "check"]

@@ -1,16 +1,10 @@
 //! The TLS flags of every command that has `--to`.
-//!
-//! The commands' structs are released and exhaustive, so the settings travel in their [`NodeUrl`]s.
 
-use std::{path::PathBuf, slice, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 
 use clap::{Arg, ArgMatches, Error, error::ErrorKind, value_parser};
 
-use super::{Command, KeysCommand, MembersCommand, OverridesCommand};
-use crate::{
-    config::{ClientTls, ConfigError, Pem},
-    http_client::NodeUrl,
-};
+use crate::config::{ClientTls, ConfigError, NodeUrl, Pem};
 
 const CA: &str = "ca-file";
 const CERTIFICATE: &str = "cert-file";
@@ -33,28 +27,27 @@ pub(super) fn add_flags(command: clap::Command) -> clap::Command {
     ])
 }
 
-/// Reads the files that the flags name, and attaches them to the command's URLs.
-pub(super) fn apply(mut matches: &ArgMatches, urls: &mut [NodeUrl]) -> Result<(), Error> {
+/// Reads the files that the flags name, and checks that `--to` can use them.
+pub(super) fn load(mut matches: &ArgMatches) -> Result<ClientTls, Error> {
     while let Some((_, inner)) = matches.subcommand() {
         matches = inner;
     }
     let invalid = |message| Error::raw(ErrorKind::ValueValidation, message);
-    let tls = Arc::new(read(matches).map_err(|error| invalid(error.to_string()))?);
-    if *tls == ClientTls::default() {
-        return Ok(());
+    let tls = read(matches).map_err(|error| invalid(error.to_string()))?;
+    if tls == ClientTls::default() {
+        return Ok(tls);
     }
     let unusable = |error| invalid(format!("cannot use --{CERTIFICATE} and --{KEY}: {error}"));
     tls.config().map_err(unusable)?;
-    for url in urls {
+    for url in matches.get_many::<NodeUrl>("to").into_iter().flatten() {
         // The token would otherwise travel in plaintext, against the user's intent.
         if !url.is_https() {
             return Err(invalid(format!(
                 "--{CA} and --{CERTIFICATE} need an https:// URL, but --to is {url}"
             )));
         }
-        url.tls = Arc::clone(&tls);
     }
-    Ok(())
+    Ok(tls)
 }
 
 fn read(matches: &ArgMatches) -> Result<ClientTls, ConfigError> {
@@ -67,45 +60,7 @@ fn read(matches: &ArgMatches) -> Result<ClientTls, ConfigError> {
         tls.roots = Some(ca?.roots()?.roots);
     }
     if let Some((certificate, key)) = certificate.zip(key) {
-        tls.identity = Some((certificate?.chain()?, key?.key()?));
+        tls.identity = Some((certificate?.chain()?, Arc::new(key?.key()?)));
     }
     Ok(tls)
-}
-
-pub(super) fn urls(command: &mut Command) -> &mut [NodeUrl] {
-    use OverridesCommand as Overrides;
-    slice::from_mut(match command {
-        Command::Replay(it) => return &mut it.to,
-        Command::Check(it) => &mut it.to,
-        Command::Status(it) => &mut it.to,
-        Command::Top(it) => &mut it.to,
-        Command::Health(it) => &mut it.to,
-        Command::Bench(it) => &mut it.to,
-        Command::Switch(it) => &mut it.target.to,
-        Command::PoliciesShow(it) => &mut it.target.to,
-        Command::Members(MembersCommand::Forget { target, .. }) => &mut target.to,
-        Command::Keys(KeysCommand::Show { key, .. } | KeysCommand::Reset(key)) => {
-            &mut key.target.to
-        }
-        Command::Overrides(command) => match command {
-            Overrides::Set { options, .. } | Overrides::Block { options, .. } => {
-                &mut options.target.to
-            }
-            Overrides::Unblock(it) | Overrides::RemoveSelected { arguments: it, .. } => {
-                &mut it.target.to
-            }
-            Overrides::ImportFile(it) => &mut it.target.to,
-            Overrides::List { target, .. }
-            | Overrides::Remove { target, .. }
-            | Overrides::Export { target }
-            | Overrides::Import { target, .. } => &mut target.to,
-        },
-        Command::Dev(_)
-        | Command::Node(_)
-        | Command::Keygen(_)
-        | Command::Backtest(_)
-        | Command::Certs(_)
-        | Command::Policies(_)
-        | Command::Completions { .. } => return &mut [],
-    })
 }

@@ -3,7 +3,7 @@
 //! Uses the load generators of `tollgate-bench`. Without `--rate` the load is a closed loop, with a fixed
 //! number of checks in flight.
 
-use std::{fmt, io, net::SocketAddr, sync::Arc};
+use std::{fmt, io, net::SocketAddr, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use rustls::pki_types::ServerName;
@@ -21,22 +21,26 @@ use tollgate_wire::client::put_check;
 use super::{Exit, Failure, api_bodies::CheckBody, files};
 use crate::{
     arguments::BenchArguments,
+    config::ClientTls,
     http_client::{CALL_TIMEOUT, NodeUrl, with_advice},
     output,
 };
 
-pub(super) async fn run(arguments: BenchArguments) -> Result<Exit, Failure> {
+pub(super) async fn run(
+    arguments: BenchArguments,
+    token_file: Option<PathBuf>,
+    tls: &ClientTls,
+) -> Result<Exit, Failure> {
     let seconds = arguments.seconds;
     let message = || format!("{seconds} s of load");
     let report = match arguments.quic {
         Some(address) => {
             output::with_spinner(run_quic(quic_load(address, &arguments)?), message).await
         }
-        None if arguments.to.is_https() => {
-            let load = http_load(&arguments).await?;
-            output::with_spinner(Box::pin(run_https(load, &arguments.to)), message).await
+        None => {
+            let load = http_load(&arguments, token_file).await?;
+            output::with_spinner(Box::pin(run_on(load, &arguments.to, tls)), message).await
         }
-        None => output::with_spinner(run_http(http_load(&arguments).await?), message).await,
     };
     let report = report.map_err(|error| failed(&error))?;
     let summary = Summary::of(&report);
@@ -48,8 +52,11 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-async fn run_https(load: HttpLoad, node: &NodeUrl) -> Result<Report, LoadError> {
-    let connector = TlsConnector::from(Arc::new(node.tls.config().map_err(io::Error::other)?));
+async fn run_on(load: HttpLoad, node: &NodeUrl, tls: &ClientTls) -> Result<Report, LoadError> {
+    if !node.is_https() {
+        return run_http(load).await;
+    }
+    let connector = TlsConnector::from(Arc::new(tls.config().map_err(io::Error::other)?));
     let host = node.url().host_str().unwrap_or_default();
     let name = ServerName::try_from(host.trim_matches(['[', ']'])).map_err(io::Error::other)?;
     let handshake = |stream| {
@@ -59,7 +66,10 @@ async fn run_https(load: HttpLoad, node: &NodeUrl) -> Result<Report, LoadError> 
     run_http_over(load, handshake).await
 }
 
-async fn http_load(arguments: &BenchArguments) -> Result<HttpLoad, Failure> {
+async fn http_load(
+    arguments: &BenchArguments,
+    token_file: Option<PathBuf>,
+) -> Result<HttpLoad, Failure> {
     let unknown = |reason: &dyn fmt::Display| Failure::Usage(format!("{}: {reason}", arguments.to));
     if arguments.to.url().path() != "/" {
         return Err(unknown(&"bench requires a URL without a path"));
@@ -67,7 +77,7 @@ async fn http_load(arguments: &BenchArguments) -> Result<HttpLoad, Failure> {
     let mut addresses = lookup_host(arguments.to.target())
         .await
         .map_err(|error| unknown(&error))?;
-    let token = super::operator::read_token(arguments.to.token_file.as_deref())?;
+    let token = super::operator::read_token(token_file.as_deref())?;
     let header = token.map_or_else(String::new, |it| format!("authorization: Bearer {it}\r\n"));
     let requests = (0..arguments.clients).map(|number| {
         let body = CheckBody::new(&arguments.policy, [("ip", client(number))]).bytes();

@@ -5,6 +5,7 @@
 use std::{
     collections::HashSet,
     io::{self, IsTerminal as _},
+    path::PathBuf,
 };
 
 use http::StatusCode;
@@ -18,6 +19,7 @@ use super::{
 };
 use crate::{
     arguments::CheckArguments,
+    config::ClientTls,
     http_client::{Answer, Call, Connection},
     output,
 };
@@ -35,7 +37,11 @@ struct LimitExplanation {
     reason: Option<String>,
 }
 
-pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
+pub(super) async fn run(
+    arguments: CheckArguments,
+    token_file: Option<PathBuf>,
+    tls: &ClientTls,
+) -> Result<Exit, Failure> {
     let mut names = HashSet::new();
     for (name, _) in &arguments.attributes {
         if !names.insert(name.as_str()) {
@@ -48,8 +54,8 @@ pub(super) async fn run(arguments: CheckArguments) -> Result<Exit, Failure> {
     let mut body = CheckBody::new(&arguments.policy, arguments.attributes);
     body.cost = arguments.cost;
     body.peek = arguments.peek;
-    let token = read_token(arguments.to.token_file.as_deref())?;
-    let mut node = Connection::new(arguments.to);
+    let token = read_token(token_file.as_deref())?;
+    let mut node = Connection::with_tls(arguments.to, tls);
     let call = Call::post("/v1/check", body.bytes()).with_token(token.as_deref());
     let response = node
         .call(call.clone())

@@ -5,10 +5,11 @@ use tollgate_api::ClusterEvents;
 use tollgate_logs::format::printable;
 
 use super::{Exit, Failure, operator};
-use crate::{arguments::EventsArguments, http_client::Call, output};
+use crate::{arguments::EventsArguments, config::ClientTls, http_client::Call, output};
 
-pub(super) async fn run(arguments: EventsArguments) -> Result<Exit, Failure> {
-    let response = operator::exchange(&arguments.target, Call::read("/v1/cluster/events")).await?;
+pub(super) async fn run(arguments: EventsArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+    let response =
+        operator::exchange(&arguments.target, Call::read("/v1/cluster/events"), tls).await?;
     if response.status == StatusCode::NOT_FOUND {
         let message = "the node does not list events; that needs release 0.4.0 or later";
         return Err(Failure::Usage(message.to_owned()));

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     arguments::{KeyArguments, KeysCommand},
+    config::ClientTls,
     http_client::Call,
     output,
 };
@@ -45,10 +46,10 @@ const HOW_TO_LIFT_A_BAN: &str =
 const COUNTS_MISSING: &str = "saved counts may still be missing";
 const NO_USAGE: &str = "this key has no usage, override or block; check its spelling and case";
 
-pub(super) async fn run(command: KeysCommand) -> Result<Exit, Failure> {
+pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, Failure> {
     match command {
         KeysCommand::Show { key, json } => {
-            let body: Value = parse(&send(&key.target, Call::read(&path(&key)?)).await?)?;
+            let body: Value = parse(&send(&key.target, Call::read(&path(&key)?), tls).await?)?;
             if json {
                 output::json(&body)?;
             } else if names_one_counter(&key) {
@@ -68,25 +69,25 @@ pub(super) async fn run(command: KeysCommand) -> Result<Exit, Failure> {
                 output::note(format_args!("warning: {}", assumed_tier(attribute)));
             }
         }
-        KeysCommand::Reset(key) => reset(&key).await?,
+        KeysCommand::Reset(key) => reset(&key, tls).await?,
     }
     Ok(Exit::Done)
 }
 
-async fn reset(key: &KeyArguments) -> Result<(), Failure> {
+async fn reset(key: &KeyArguments, tls: &ClientTls) -> Result<(), Failure> {
     if !names_one_counter(key) {
         let advice =
             "name the counter with --limit, --inline or --domain; `keys show` lists the limits";
         return Err(Failure::Usage(advice.to_owned()));
     }
     let path = path(key)?;
-    let before = send(&key.target, Call::read(&path)).await;
+    let before = send(&key.target, Call::read(&path), tls).await;
     let before = before.and_then(|response| parse::<Value>(&response));
     let call = Call {
         method: Method::DELETE,
         ..Call::read(&path)
     };
-    send(&key.target, call).await?;
+    send(&key.target, call, tls).await?;
     output::line("reset")?;
     let before = before.unwrap_or_default();
     if let Some(id) = before["blocked_by"].as_str().map(printable) {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::{Exit, Failure, files};
 use crate::{
     arguments::{MembersCommand, OperatorTarget, SwitchArguments, SwitchName, SwitchState},
+    config::ClientTls,
     http_client::{Answer, Call, Connection},
     output,
 };
@@ -29,19 +30,19 @@ struct Cluster {
     switches: Switches,
 }
 
-pub(super) async fn members(command: MembersCommand) -> Result<Exit, Failure> {
+pub(super) async fn members(command: MembersCommand, tls: &ClientTls) -> Result<Exit, Failure> {
     let MembersCommand::Forget { id, target } = command;
     let path = format!("/v1/members/{id}");
     let call = Call {
         method: Method::DELETE,
         ..Call::read(&path)
     };
-    send(&target, call).await?;
+    send(&target, call, tls).await?;
     output::line(format_args!("forgot {id}"))?;
     Ok(Exit::Done)
 }
 
-pub(super) async fn switch(arguments: SwitchArguments) -> Result<Exit, Failure> {
+pub(super) async fn switch(arguments: SwitchArguments, tls: &ClientTls) -> Result<Exit, Failure> {
     let target = &arguments.target;
     let switches = match arguments.switch.zip(arguments.state) {
         Some((switch, state)) => {
@@ -54,9 +55,9 @@ pub(super) async fn switch(arguments: SwitchArguments) -> Result<Exit, Failure> 
                 method: Method::PUT,
                 ..Call::post(path, body.into())
             };
-            parse(&send(target, call).await?)?
+            parse(&send(target, call, tls).await?)?
         }
-        None => parse::<Cluster>(&send(target, Call::read("/v1/cluster")).await?)?.switches,
+        None => parse::<Cluster>(&send(target, Call::read("/v1/cluster"), tls).await?)?.switches,
     };
     if arguments.json {
         output::json(&switches)?;
@@ -72,14 +73,22 @@ pub(super) async fn switch(arguments: SwitchArguments) -> Result<Exit, Failure> 
 }
 
 /// Makes one call. A 4xx response is a usage error, and any other failure a runtime error.
-pub(super) async fn send(target: &OperatorTarget, call: Call<'_>) -> Result<Answer, Failure> {
-    require_success(exchange(target, call).await?)
+pub(super) async fn send(
+    target: &OperatorTarget,
+    call: Call<'_>,
+    tls: &ClientTls,
+) -> Result<Answer, Failure> {
+    require_success(exchange(target, call, tls).await?)
 }
 
 /// Makes one call, and returns a response of any status.
-pub(super) async fn exchange(target: &OperatorTarget, call: Call<'_>) -> Result<Answer, Failure> {
+pub(super) async fn exchange(
+    target: &OperatorTarget,
+    call: Call<'_>,
+    tls: &ClientTls,
+) -> Result<Answer, Failure> {
     let token = read_token(target.token_file.as_deref())?;
-    Connection::new(target.to.clone())
+    Connection::with_tls(target.to.clone(), tls)
         .call(call.with_token(token.as_deref()))
         .await
         .map_err(|error| Failure::Runtime(error.to_string()))

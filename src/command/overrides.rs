@@ -22,6 +22,7 @@ use crate::{
         ImportDefaults, OperatorTarget, OverrideOptions, OverridesCommand, RemoveArguments,
         pair_or_address,
     },
+    config::ClientTls,
     http_client::Call,
     output,
 };
@@ -37,7 +38,7 @@ struct Page {
     next: Option<String>,
 }
 
-pub(super) async fn run(command: OverridesCommand) -> Result<Exit, Failure> {
+pub(super) async fn run(command: OverridesCommand, tls: &ClientTls) -> Result<Exit, Failure> {
     match command {
         OverridesCommand::Set {
             limit,
@@ -48,22 +49,18 @@ pub(super) async fn run(command: OverridesCommand) -> Result<Exit, Failure> {
         } => {
             let (policy, limit) = split_limit(&limit, policy.as_deref());
             let body = json!({"policy": policy, "limit": limit, "value": value_json(value)});
-            set(body, attributes, &options).await?;
+            set(body, attributes, &options, tls).await?;
         }
         OverridesCommand::Block {
             policy,
             attributes,
             options,
         } => {
-            set(
-                json!({"policy": policy, "block": true}),
-                attributes,
-                &options,
-            )
-            .await?;
+            let body = json!({"policy": policy, "block": true});
+            set(body, attributes, &options, tls).await?;
         }
         OverridesCommand::List { json, target } => {
-            let (overrides, next) = (list(&target).await?, None);
+            let (overrides, next) = (list(&target, tls).await?, None);
             for one in overrides.iter().filter(|_| !json) {
                 let id = printable(one["id"].as_str().unwrap_or_default());
                 warnings(one).for_each(|it| output::note(format_args!("warning: {id}: {it}")));
@@ -74,29 +71,29 @@ pub(super) async fn run(command: OverridesCommand) -> Result<Exit, Failure> {
                 false => output::line(table(&overrides))?,
             }
         }
-        OverridesCommand::Remove { id, target } => remove_id(id, &target).await?,
+        OverridesCommand::Remove { id, target } => remove_id(id, &target, tls).await?,
         OverridesCommand::RemoveSelected { limit, arguments } => {
             let policy = arguments.policy.as_deref();
             let body = match limit.as_deref().map(|it| split_limit(it, policy)) {
                 Some((policy, limit)) => json!({"policy": policy, "limit": limit}),
                 None => json!({"policy": policy}),
             };
-            remove(body, &arguments).await?;
+            remove(body, &arguments, tls).await?;
         }
         OverridesCommand::Unblock(arguments) => {
-            remove(
-                json!({"policy": arguments.policy, "block": true}),
-                &arguments,
-            )
-            .await?;
+            let body = json!({"policy": arguments.policy, "block": true});
+            remove(body, &arguments, tls).await?;
         }
         OverridesCommand::Export { target } => {
-            list(&target).await?.iter().try_for_each(output::json)?;
+            let overrides = list(&target, tls).await?;
+            overrides.iter().try_for_each(output::json)?;
         }
         OverridesCommand::Import { file, target } => {
-            import::run(&file, &ImportDefaults::default(), &target).await?;
+            import::run(&file, &ImportDefaults::default(), &target, tls).await?;
         }
-        OverridesCommand::ImportFile(it) => import::run(&it.file, &it.defaults, &it.target).await?,
+        OverridesCommand::ImportFile(it) => {
+            import::run(&it.file, &it.defaults, &it.target, tls).await?;
+        }
     }
     Ok(Exit::Done)
 }
@@ -127,7 +124,11 @@ fn attributes_json(attributes: Vec<(String, String)>) -> Result<Value, Failure> 
     Ok(json!((!members.is_empty()).then_some(members)))
 }
 
-async fn remove(mut body: Value, arguments: &RemoveArguments) -> Result<(), Failure> {
+async fn remove(
+    mut body: Value,
+    arguments: &RemoveArguments,
+    tls: &ClientTls,
+) -> Result<(), Failure> {
     let expected = || {
         let forms = "expected one id of 16 hexadecimal digits, attributes such as user=alice, or an address";
         Failure::Usage(forms.to_owned())
@@ -148,14 +149,14 @@ async fn remove(mut body: Value, arguments: &RemoveArguments) -> Result<(), Fail
         body["attributes"] = attributes_json(pairs.ok_or_else(expected)?)?;
     }
     let call = Call::post("/v1/overrides/remove", body.to_string().into());
-    let response = exchange(&arguments.target, call).await?;
+    let response = exchange(&arguments.target, call, tls).await?;
     if response.status == StatusCode::METHOD_NOT_ALLOWED {
         let too_old = || {
             Failure::Usage(
                 "this node's release removes only by id; `list` shows the ids".to_owned(),
             )
         };
-        return remove_id(id.ok_or_else(too_old)?, &arguments.target).await;
+        return remove_id(id.ok_or_else(too_old)?, &arguments.target, tls).await;
     }
     let removed: Page = parse(&require_success(response)?)?;
     for one in &removed.overrides {
@@ -167,13 +168,17 @@ async fn remove(mut body: Value, arguments: &RemoveArguments) -> Result<(), Fail
 }
 
 /// Removes by the call that release 0.3.0 has, whose response has no warnings.
-async fn remove_id(id: OverrideId, target: &OperatorTarget) -> Result<(), Failure> {
+async fn remove_id(
+    id: OverrideId,
+    target: &OperatorTarget,
+    tls: &ClientTls,
+) -> Result<(), Failure> {
     let path = format!("{PATH}/{id}");
     let call = Call {
         method: Method::DELETE,
         ..Call::read(&path)
     };
-    send(target, call).await?;
+    send(target, call, tls).await?;
     Ok(output::line(format_args!("removed {id}"))?)
 }
 
@@ -181,12 +186,13 @@ async fn set(
     mut body: Value,
     attributes: Vec<(String, String)>,
     options: &OverrideOptions,
+    tls: &ClientTls,
 ) -> Result<(), Failure> {
     body["attributes"] = attributes_json(attributes)?;
     body["for"] = json!(options.lifetime);
     body["note"] = json!(options.note);
     let call = Call::post(PATH, body.to_string().into());
-    let set: Value = parse(&send(&options.target, call).await?)?;
+    let set: Value = parse(&send(&options.target, call, tls).await?)?;
     match options.json {
         true => output::json(&set)?,
         false => output::line(table(std::slice::from_ref(&set)))?,
@@ -218,10 +224,10 @@ fn warnings(one: &Value) -> impl Iterator<Item = String> {
 }
 
 /// All overrides, oldest first.
-async fn list(target: &OperatorTarget) -> Result<Vec<Value>, Failure> {
+async fn list(target: &OperatorTarget, tls: &ClientTls) -> Result<Vec<Value>, Failure> {
     let (mut all, mut path) = (Vec::new(), PATH.to_owned());
     loop {
-        let page: Page = parse(&send(target, Call::read(&path)).await?)?;
+        let page: Page = parse(&send(target, Call::read(&path), tls).await?)?;
         all.extend(page.overrides);
         let Some(next) = page.next else { break };
         path = format!("{PATH}?after={next}");

@@ -4,7 +4,7 @@
 
 mod report;
 
-use std::{sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{Mutex, mpsc},
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     arguments::ReplayArguments,
-    config::PolicyFile,
+    config::{ClientTls, PolicyFile},
     http_client::{Call, Connection, NodeUrl},
     output,
 };
@@ -39,9 +39,12 @@ struct Check {
     body: Vec<u8>,
 }
 
-pub(super) async fn run(arguments: ReplayArguments) -> Result<Exit, Failure> {
-    let token_file = arguments.to.first().and_then(|it| it.token_file.as_deref());
-    let token = super::operator::read_token(token_file)?;
+pub(super) async fn run(
+    arguments: ReplayArguments,
+    token_file: Option<PathBuf>,
+    tls: &ClientTls,
+) -> Result<Exit, Failure> {
+    let token = super::operator::read_token(token_file.as_deref())?;
     let progress = output::spinner("replaying");
     let policy = arguments.policy.clone();
     let reader = CheckReader::open(&arguments.logs(), &policy, policies(&arguments)?, &progress)?;
@@ -51,8 +54,10 @@ pub(super) async fn run(arguments: ReplayArguments) -> Result<Exit, Failure> {
     // A slow pipe must not block the runtime, or checks in flight would time out.
     let reading = tokio::task::spawn_blocking(move || enqueue(reader, &policy, &sender));
     let queue = Arc::new(Mutex::new(receiver));
+    let connect = |url: &NodeUrl| Connection::with_tls(url.clone(), tls);
+    let nodes = || arguments.to.iter().map(connect).collect();
     let mut workers: JoinSet<Report> = std::iter::repeat_n(queue, IN_FLIGHT)
-        .map(|queue| worker(queue, arguments.to.clone(), token.clone()))
+        .map(|queue| worker(queue, nodes(), token.clone()))
         .collect();
     let crashed = |error: JoinError| Failure::Runtime(format!("the replay failed: {error}"));
     let (mut report, read) = reading.await.map_err(crashed)?;
@@ -120,11 +125,10 @@ fn enqueue(
 /// Sends one check at a time until the queue closes.
 async fn worker(
     queue: Arc<Mutex<mpsc::Receiver<Check>>>,
-    nodes: Vec<NodeUrl>,
+    mut nodes: Vec<Connection>,
     token: Option<String>,
 ) -> Report {
     let mut report = Report::default();
-    let mut nodes: Vec<Connection> = nodes.into_iter().map(Connection::new).collect();
     loop {
         let Some(Check {
             sequence,

@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     arguments::{HealthArguments, StatusArguments, StatusOptions},
+    config::ClientTls,
     http_client::{Call, Connection},
     output,
 };
@@ -28,6 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) async fn run(
     arguments: StatusArguments,
     options: &StatusOptions,
+    tls: &ClientTls,
 ) -> Result<Exit, Failure> {
     let token = read_token(arguments.token_file.as_deref())?;
     let expected = options
@@ -35,7 +37,7 @@ pub(super) async fn run(
         .as_deref()
         .map(Expectation::load)
         .transpose()?;
-    let mut node = Connection::new(arguments.to);
+    let mut node = Connection::with_tls(arguments.to, tls);
     let holds =
         |it: &Status| it.differences.is_empty() && (!options.strict || it.warnings.is_empty());
     let mut deadline = std::pin::pin!(sleep(options.wait.unwrap_or_default()));
@@ -224,8 +226,8 @@ fn lag(millis: Option<u64>) -> String {
 }
 
 /// `tollgate health`: reports through the exit code whether a node is ready.
-pub(super) async fn health(arguments: HealthArguments) -> Result<Exit, Failure> {
-    let mut node = Connection::new(arguments.to);
+pub(super) async fn health(arguments: HealthArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+    let mut node = Connection::with_tls(arguments.to, tls);
     match node.call(Call::read("/readyz")).await {
         Ok(response) if response.status.is_success() => {
             output::line("ready")?;

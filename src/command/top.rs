@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     arguments::TopArguments,
+    config::ClientTls,
     http_client::{Call, Connection},
 };
 
@@ -40,10 +41,10 @@ struct Poller {
     ticks: Interval,
 }
 
-pub(super) async fn run(arguments: TopArguments) -> Result<Exit, Failure> {
+pub(super) async fn run(arguments: TopArguments, tls: &ClientTls) -> Result<Exit, Failure> {
     let mut poller = Poller {
         token: read_token(arguments.token_file.as_deref())?,
-        node: Connection::new(arguments.to),
+        node: Connection::with_tls(arguments.to, tls),
         ticks: tokio::time::interval(arguments.interval),
     };
     (poller.ticks).set_missed_tick_behavior(MissedTickBehavior::Delay);

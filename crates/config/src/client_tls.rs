@@ -10,11 +10,11 @@ use rustls::{
 use rustls_platform_verifier::BuilderVerifierExt as _;
 
 /// The TLS settings for an `https://` node.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientTls {
     /// Without these, the system's CAs are trusted.
     pub roots: Option<Vec<TrustAnchor<'static>>>,
-    pub identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+    pub identity: Option<(Vec<CertificateDer<'static>>, Arc<PrivateKeyDer<'static>>)>,
 }
 
 impl ClientTls {

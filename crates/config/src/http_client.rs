@@ -1,6 +1,6 @@
 //! The URL of a server, and the TLS and proxy settings that commands, webhooks and trace export share.
 
-use std::{error::Error as StdError, fmt, net::IpAddr, str::FromStr, sync::Arc};
+use std::{error::Error as StdError, fmt, net::IpAddr, path::PathBuf, str::FromStr};
 
 use reqwest::{Client, ClientBuilder, Url, redirect, retry};
 use thiserror::Error;
@@ -10,13 +10,11 @@ use crate::ClientTls;
 /// The base URL of a server: `http://127.0.0.1:7600`, or `https://example.com/tollgate` behind a proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeUrl {
-    /// The `--token-file` of a command that sends checks.
-    #[doc(hidden)]
-    pub token_file: Option<std::path::PathBuf>,
     url: Url,
     target: String,
+    /// The TLS settings and token file of a URL from the released `Arguments`. The program leaves them empty.
     #[doc(hidden)]
-    pub tls: Arc<ClientTls>,
+    pub compat: Box<(ClientTls, Option<PathBuf>)>,
 }
 
 impl NodeUrl {
@@ -52,10 +50,9 @@ impl FromStr for NodeUrl {
         let port = url.port_or_known_default().ok_or(UrlError)?;
         let target = format!("{host}:{port}");
         Ok(Self {
-            token_file: None,
             url,
             target,
-            tls: Arc::default(),
+            compat: Box::default(),
         })
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: the command succeeds only if every row was imported, has expired, or is from an export and no longer fits
 //! the policies.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{collections::BTreeMap, mem, path::Path};
 
 use http::StatusCode;
 use serde::Deserialize;
@@ -23,6 +23,7 @@ use crate::{
         Exit, Failure,
         operator::{describe_error, exchange, parse, printable, require_success, send},
     },
+    config::ClientTls,
     http_client::{Answer, Call},
     output,
 };
@@ -44,12 +45,13 @@ pub(super) async fn run(
     file: &Path,
     defaults: &ImportDefaults,
     target: &OperatorTarget,
+    tls: &ClientTls,
 ) -> Result<(), Failure> {
     let in_file =
         |problem: String| Failure::Usage(printable(&format!("{}: {problem}", file.display())));
     let text = import_file::read_text(file).map_err(|error| in_file(error.to_string()))?;
     let loaded: Loaded = match import_file::is_csv(&text) {
-        true => parse(&send(target, Call::read("/v1/policies")).await?)?,
+        true => parse(&send(target, Call::read("/v1/policies"), tls).await?)?,
         false => Loaded::default(),
     };
     let rows = import_file::rows(&text, &loaded.limits, defaults).map_err(in_file)?;
@@ -57,7 +59,7 @@ pub(super) async fn run(
         output::note("warning: the file has no rows");
     }
     let mut import = Import::default();
-    let sent = import.send_all(&rows, target).await;
+    let sent = import.send_all(&rows, target, tls).await;
     for (first, count) in import.warnings.values() {
         match count - 1 {
             0 => output::note(format_args!("warning: {first}")),
@@ -96,17 +98,22 @@ struct Import {
 }
 
 impl Import {
-    async fn send_all(&mut self, rows: &[Row], target: &OperatorTarget) -> Result<(), Failure> {
+    async fn send_all(
+        &mut self,
+        rows: &[Row],
+        target: &OperatorTarget,
+        tls: &ClientTls,
+    ) -> Result<(), Failure> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for row in rows {
             bytes += row.value.to_string().len();
             batch.push(row);
             if batch.len() == BATCH_OVERRIDES || bytes >= BATCH_BYTES {
-                self.send_batch(std::mem::take(&mut batch), target).await?;
+                self.send_batch(mem::take(&mut batch), target, tls).await?;
                 bytes = 0;
             }
         }
-        self.send_batch(batch, target).await
+        self.send_batch(batch, target, tls).await
     }
 
     /// Sends a batch, which the node accepts whole or not at all.
@@ -114,6 +121,7 @@ impl Import {
         &mut self,
         batch: Vec<&Row>,
         target: &OperatorTarget,
+        tls: &ClientTls,
     ) -> Result<(), Failure> {
         let mut unsent = vec![batch];
         while let Some(mut part) = unsent.pop() {
@@ -129,7 +137,7 @@ impl Import {
             }
             let values: Vec<_> = part.iter().map(|it| &it.value).collect();
             let body = json!({"overrides": values}).to_string();
-            let response = exchange(target, Call::post(PATH, body.into())).await?;
+            let response = exchange(target, Call::post(PATH, body.into()), tls).await?;
             let Some((index, field)) = refused_field(&response).filter(|it| it.0 < part.len())
             else {
                 let set: Page = parse(&require_success(response)?)?;

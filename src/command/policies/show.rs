@@ -4,18 +4,22 @@ use serde_json::Value;
 use tollgate_logs::format::{grouped, printable};
 
 use crate::{
-    arguments::OperatorTarget,
+    arguments::PoliciesShowArguments,
     command::{
         Exit, Failure,
         operator::{parse, send},
     },
+    config::ClientTls,
     http_client::Call,
     output,
 };
 
-pub(in crate::command) async fn show(target: OperatorTarget, json: bool) -> Result<Exit, Failure> {
-    let body: Value = parse(&send(&target, Call::read("/v1/policies")).await?)?;
-    if json {
+pub(in crate::command) async fn show(
+    arguments: PoliciesShowArguments,
+    tls: &ClientTls,
+) -> Result<Exit, Failure> {
+    let body: Value = parse(&send(&arguments.target, Call::read("/v1/policies"), tls).await?)?;
+    if arguments.json {
         output::json(&body)?;
     } else if list(&body["limits"]).is_empty() {
         output::line("this node has no policies")?;
