@@ -113,7 +113,7 @@ impl Dialler {
             match self.dial().await {
                 Ok(connection) => return connection,
                 Err(cause) => {
-                    tracing::debug!(target: LOG_TARGET, %cause, "no other connection to a node")
+                    tracing::debug!(target: LOG_TARGET, %cause, "no other connection to a node");
                 }
             }
             time::sleep(steps.next(random.next_u64())).await;
