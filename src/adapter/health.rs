@@ -61,8 +61,8 @@ impl NodeAdapter {
             json.filter(|it| it.len() <= MAX_REPORT_BYTES)
                 .unwrap_or_default()
         }));
-        tokio::spawn(adopt_down_members(Arc::clone(&self.node)));
-        tokio::spawn(Arc::clone(self).follow_departures());
+        tollgate_node::spawn_boxed(adopt_down_members(Arc::clone(&self.node)));
+        tollgate_node::spawn_boxed(Arc::clone(self).follow_departures());
     }
 
     /// A leaving member may be the only one on which a limit has applied. This node then drops its skipped checks of

@@ -221,9 +221,9 @@ async fn run_node(
         .grpc
         .activate(&startup.file, &adapter, &mut watches)?;
     adapter.share_health();
-    tokio::spawn(reload_signal.run(watches));
+    tollgate_node::spawn_boxed(reload_signal.run(watches));
     let quic = startup.file.quic.clone();
-    tokio::spawn(address_watch::run(node.clone(), adapter.clone(), quic));
+    tollgate_node::spawn_boxed(address_watch::run(node.clone(), adapter.clone(), quic));
     // The directory stays locked until the last write.
     let data = Arc::new(data);
     if startup.file.persistence.is_some() {
@@ -237,7 +237,8 @@ async fn run_node(
     warm_up(&node).await;
     let (front_ends, budget) =
         start_front_ends(workers, &startup.file, &adapter, bound, grpc, http3)?;
-    let membership = tokio::spawn(save_generations(Arc::clone(&node), Arc::clone(&data)));
+    let membership =
+        tollgate_node::spawn_boxed(save_generations(Arc::clone(&node), Arc::clone(&data)));
     let clients = serve_clients(Arc::clone(&node), Arc::clone(&adapter), budget);
     workers.spawn(clients);
     let exit = tokio::select! {
@@ -456,7 +457,7 @@ async fn serve_clients(node: Arc<Node>, adapter: Arc<NodeAdapter>, budget: Reque
             access,
             budget.clone(),
         );
-        tokio::spawn(async move {
+        tollgate_node::spawn_boxed(async move {
             if let Err(error) = serving.await {
                 tracing::debug!(%error, client = stream.client, "a client's stream ended early");
             }

@@ -169,7 +169,7 @@ impl Control {
         let (driver, published) = Driver::new(start, dns_ttl, commands, new_ip.subscribe());
         match host {
             ControlHost::Shared => {
-                tokio::spawn(driver.run());
+                crate::task::spawn_boxed(driver.run());
             }
             ControlHost::OwnThread => {
                 let runtime = tokio::runtime::Builder::new_current_thread()

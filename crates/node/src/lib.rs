@@ -49,10 +49,13 @@ mod replication;
 mod routes;
 pub mod seeds;
 mod status;
+mod task;
 mod telemetry;
 pub mod transport;
 mod view;
 
+#[doc(hidden)]
+pub use self::task::spawn_boxed;
 pub use self::{
     adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},
     check::{Checked, TimeoutAdvice},

@@ -173,7 +173,7 @@ pub(crate) fn spawn_writer(
     run: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     match host {
-        ControlHost::Shared => drop(tokio::spawn(run)),
+        ControlHost::Shared => drop(crate::task::spawn_boxed(run)),
         ControlHost::OwnThread => {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_time()

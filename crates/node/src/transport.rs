@@ -262,7 +262,7 @@ impl Transport {
             http3: Arc::clone(&self.tls.http3),
             log: refusal_log::RefusalLog::new(clock.clone()),
         };
-        tokio::spawn(authentication::run(
+        crate::task::spawn_boxed(authentication::run(
             self.endpoint.clone(),
             Arc::new(acceptor),
         ));

@@ -26,7 +26,7 @@ pub(super) fn start(node: Arc<Node>, data: Arc<DataDir>) {
         warn!("this node had peers and has no seeds: responses are degraded until a peer finds it");
         node.mark_degraded(MERGE_TIME);
     }
-    tokio::spawn(async move {
+    tollgate_node::spawn_boxed(async move {
         if had_peers {
             if mark_while_alone(&node).await {
                 return;

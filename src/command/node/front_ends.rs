@@ -61,8 +61,9 @@ impl FrontEnds {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.listeners
-            .push(tokio::spawn(server(self.draining.subscribe())));
+        self.listeners.push(tollgate_node::spawn_boxed(server(
+            self.draining.subscribe(),
+        )));
     }
 
     fn listen(&mut self, front_end: &Arc<impl FrontEnd>, listener: impl Listener) {
@@ -73,7 +74,7 @@ impl FrontEnds {
             descriptors,
             self.shutdown(),
         );
-        self.listeners.push(tokio::spawn(serving));
+        self.listeners.push(tollgate_node::spawn_boxed(serving));
     }
 
     /// Completes when the drain begins.
@@ -87,7 +88,7 @@ impl FrontEnds {
         for front_end in &self.front_ends {
             let front_end = Arc::clone(front_end);
             front_end.leave();
-            tokio::spawn(async move {
+            tollgate_node::spawn_boxed(async move {
                 sleep(DELAYED_RESPONSE_TIMEOUT).await;
                 front_end.end_waits();
             });

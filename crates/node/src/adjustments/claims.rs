@@ -173,7 +173,7 @@ impl UnclaimedAction {
             Claim::Undecided => {
                 // A response without a reading means "pending".
                 let pending = self.updates.iter().map(|it| it.response(None)).collect();
-                tokio::spawn(self.retry(Arc::downgrade(&actions)));
+                crate::task::spawn_boxed(self.retry(Arc::downgrade(&actions)));
                 Ok(pending)
             }
         }

@@ -136,7 +136,7 @@ impl Router {
         dialler.hello.link = self.next_link;
         self.next_link += 1;
         let (identity, changes) = watch::channel(member.clone());
-        tokio::spawn(link::run(Arc::clone(&link), dialler, changes));
+        crate::task::spawn_boxed(link::run(Arc::clone(&link), dialler, changes));
         RunningLink { link, identity }
     }
 }

@@ -378,7 +378,7 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
         routes: Arc::clone(&node.routes),
         next_link: 0,
     };
-    tokio::spawn(router.run(node.control.changes()));
+    crate::task::spawn_boxed(router.run(node.control.changes()));
     let relay = Relay {
         routes: Arc::clone(&node.routes),
         socket: Arc::clone(&node.transport.socket),
@@ -386,9 +386,9 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
     node.transport
         .workers
         .spawn(accept_peers(Arc::clone(&node.server), relay, peers));
-    tokio::spawn(Adjuster::run(Arc::downgrade(&node.adjuster)));
-    tokio::spawn(maintenance::run(Arc::downgrade(node), rng_seed));
-    tokio::spawn(ReplicationDriver::run_handoff_timer(Arc::downgrade(
+    crate::task::spawn_boxed(Adjuster::run(Arc::downgrade(&node.adjuster)));
+    crate::task::spawn_boxed(maintenance::run(Arc::downgrade(node), rng_seed));
+    crate::task::spawn_boxed(ReplicationDriver::run_handoff_timer(Arc::downgrade(
         &node.replication,
     )));
 }
@@ -399,7 +399,7 @@ async fn accept_peers(
     mut peers: mpsc::Receiver<NodeConnection>,
 ) {
     while let Some(peer) = peers.recv().await {
-        tokio::spawn(relay.clone().serve(peer.clone()));
-        tokio::spawn(serve_peer(Arc::clone(&server), peer.connection, peer.node));
+        crate::task::spawn_boxed(relay.clone().serve(peer.clone()));
+        crate::task::spawn_boxed(serve_peer(Arc::clone(&server), peer.connection, peer.node));
     }
 }

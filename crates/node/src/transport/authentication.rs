@@ -94,7 +94,7 @@ pub(super) async fn run(endpoint: Endpoint, acceptor: Arc<Acceptor>) {
             };
             permits.push(permit);
         }
-        tokio::spawn(handshake(incoming, acceptor.clone(), permits));
+        crate::task::spawn_boxed(handshake(incoming, acceptor.clone(), permits));
     }
 }
 
@@ -166,7 +166,7 @@ impl Acceptor {
 
     /// Enforces the maximum age. Gossip connections are exempt, because the gossip connection pool renews them itself.
     fn limit_age(&self, connection: &Connection) {
-        tokio::spawn(max_connection_age::enforce(
+        crate::task::spawn_boxed(max_connection_age::enforce(
             connection.clone(),
             self.next_age(),
         ));

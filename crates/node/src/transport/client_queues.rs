@@ -38,9 +38,9 @@ pub(crate) fn accept_client_streams(
     mut connections: mpsc::Receiver<ClientConnection>,
 ) -> mpsc::Receiver<AuthorizedStream> {
     let (sender, streams) = mpsc::channel(STREAM_QUEUE);
-    tokio::spawn(async move {
+    crate::task::spawn_boxed(async move {
         while let Some(ClientConnection { connection, name }) = connections.recv().await {
-            tokio::spawn(accept_streams(connection, name, sender.clone()));
+            crate::task::spawn_boxed(accept_streams(connection, name, sender.clone()));
         }
     });
     streams

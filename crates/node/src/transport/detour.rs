@@ -280,7 +280,7 @@ impl Tunnel {
         }
         let remote_address = connection.remote_address();
         let (frames, mut queued) = mpsc::channel::<Vec<u8>>(MAX_QUEUED);
-        tokio::spawn(async move {
+        crate::task::spawn_boxed(async move {
             let Ok(mut stream) = connection.open_uni().await else {
                 return;
             };

@@ -65,7 +65,7 @@ impl MemberSync {
         let bytes =
             list_transfer::encode_response(self.fingerprint, &own, local.swim.peer_states());
         tracing::debug!(node_id = %request.source.node, bytes = bytes.len(), "serving the member list");
-        tokio::spawn(list_transfer::write_response(request.response, bytes));
+        crate::task::spawn_boxed(list_transfer::write_response(request.response, bytes));
     }
 
     /// Closes the connection of a node with other cluster settings. Each such node is logged once.
@@ -97,7 +97,7 @@ impl MemberSync {
         let open = local.pool.connection(node);
         let fetch = fetch_from(peer.clone(), open, self.transport.clone(), self.fingerprint);
         let (node, events) = (node.clone(), self.events.clone());
-        tokio::spawn(async move {
+        crate::task::spawn_boxed(async move {
             let result = fetch.await;
             Event::Fetched { node, result }.send(&events).await;
         });
