@@ -35,6 +35,19 @@ fn the_tests_enable_no_feature_that_would_rebuild_the_program() {
     );
 }
 
+/// Cargo applies the profile's `lto` to a build-time crate only if something also links that crate.
+#[test]
+fn the_tests_link_no_crate_that_the_program_needs_only_at_build_time() {
+    let compiled = resolved(&["--edges=normal,build"]);
+    let linked = resolved(&["--edges=normal,no-proc-macro"]);
+    let linked_by_tests = resolved(&["--edges=normal,dev,no-proc-macro"]);
+    let rebuilt = &(&compiled - &linked) & &linked_by_tests;
+    assert!(
+        rebuilt.is_empty(),
+        "add these to the program's dependencies: {rebuilt:#?}"
+    );
+}
+
 #[test]
 fn the_released_binary_has_no_pausable_clock() {
     assert!(has_feature(&["--edges=normal,build,dev"], "test-util"));
