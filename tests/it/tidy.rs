@@ -62,7 +62,7 @@ fn no_file_name_lists_topics() {
 }
 
 /// The workspace crates that each crate may depend on.
-const EDGES: [(&str, &[&str]); 13] = [
+const EDGES: [(&str, &[&str]); 16] = [
     ("crates/limit", &[]),
     ("crates/wire", &["limit"]),
     ("crates/cluster", &["limit", "wire"]),
@@ -72,10 +72,16 @@ const EDGES: [(&str, &[&str]); 13] = [
     ("crates/envoy", &[]),
     ("crates/logs", &["limit"]),
     ("crates/api", &["limit", "wire", "envoy"]),
-    ("crates/client", &["limit", "wire", "tls"]),
+    ("crates/ratelimit", &["limit", "wire", "tls"]),
+    ("crates/client", &["ratelimit"]),
+    (
+        "crates/config",
+        &["limit", "cluster", "node", "envoy", "api"],
+    ),
+    ("crates/events", &["limit", "node", "logs", "api", "config"]),
     ("crates/sim", &["limit", "wire", "cluster", "node"]),
-    ("bench", &["wire", "limit", "client", "envoy"]),
-    ("docker/demo", &["client"]),
+    ("bench", &["wire", "limit", "ratelimit", "envoy"]),
+    ("docker/demo", &["ratelimit"]),
 ];
 
 /// The dependencies of a package, for the program and for its tests.
@@ -110,9 +116,18 @@ fn only_permitted_crates_depend_on_bincode_and_quinn() {
             folder == "crates/wire",
             "{folder} and bincode"
         );
-        let may_quinn = ["crates/node", "crates/client", "crates/sim", "bench"].contains(&folder);
+        let may_quinn =
+            ["crates/node", "crates/ratelimit", "crates/sim", "bench"].contains(&folder);
         assert!(may_quinn || !all.contains("quinn"), "{folder} and quinn");
     }
+}
+
+#[test]
+fn the_former_client_package_has_every_feature() {
+    assert_eq!(
+        dependencies("crates/client", &["features"]),
+        dependencies("crates/ratelimit", &["features"])
+    );
 }
 
 #[test]

@@ -10,7 +10,7 @@
 //!
 //! Each module imports only from the layers below it:
 //!
-//! 1. `node`
+//! 1. `compat`, then `node`
 //! 2. `direct_counters`
 //! 3. `adjustments`, `peer_server`
 //! 4. `check`, then `operator_state`, then `persistence` and `replication`
@@ -29,11 +29,11 @@ mod adjustments;
 pub mod certificates;
 mod check;
 mod clock;
+mod compat;
 mod config;
 mod congestion;
 pub mod credentials;
 mod degraded_responses;
-mod deprecated;
 mod direct_counters;
 mod down_members;
 mod fallback_counters;
@@ -50,24 +50,25 @@ mod replication;
 mod routes;
 pub mod seeds;
 mod status;
+mod task;
 mod telemetry;
 pub mod transport;
 mod view;
 
+#[doc(hidden)]
+pub use self::task::spawn_boxed;
 pub use self::{
     adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},
     check::{Checked, TimeoutAdvice},
     clock::{Clock, TokioClock},
-    config::{
-        Clients, ControlHost, InlineLimits, NodeConfig, NodeOptions, Seed, Surroundings, Timeouts,
-    },
+    compat::{Did, NodeOptions},
+    config::{Clients, ControlHost, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},
     credentials::RoleError,
-    deprecated::Did,
     direct_counters::Counting,
     down_members::DownMembers,
     node::{
         Connectivity, ForgetError, InspectionError, MemberDetails, MemberReport, Node, NodeReport,
-        PeerPath, PeerReport, StartError,
+        NodeSetup, PeerPath, PeerReport, StartError,
     },
     operator_state::OverridesReport,
     owner::{FollowerReport, ReplicaReport},

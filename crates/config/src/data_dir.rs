@@ -1,0 +1,246 @@
+//! A node's data directory: its generated id and secret, its last generation, whether it had peers, and its long limits.
+//!
+//! A lock admits one process at a time. Files are replaced atomically, so a crash leaves the old or the new
+//! content.
+
+use std::{
+    fs::{self, File, TryLockError},
+    io::{self, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use thiserror::Error;
+use tollgate_limit::NodeId;
+use tollgate_node::certificates::ClusterSecret;
+
+/// A node's data directory, locked until dropped.
+#[derive(Debug)]
+pub struct DataDir {
+    path: PathBuf,
+    _lock: File,
+}
+
+/// The data directory cannot be used.
+#[derive(Debug, Error)]
+pub enum DataDirError {
+    /// A file system operation failed.
+    #[error("data directory {}: {step} failed: {source}", path.display())]
+    Io {
+        /// The file or folder.
+        path: PathBuf,
+        /// The operation.
+        step: &'static str,
+        /// The cause.
+        source: io::Error,
+    },
+    /// Another process holds the lock.
+    #[error("data directory {}: in use by another node", path.display())]
+    InUse {
+        /// The folder.
+        path: PathBuf,
+    },
+    /// A file has invalid content.
+    #[error("{}: {wrong}; delete the file to have it regenerated", path.display())]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        wrong: &'static str,
+    },
+}
+
+const LOCK: &str = "lock";
+const NODE_ID: &str = "node_id";
+const SECRET: &str = "secret";
+const GENERATION: &str = "generation";
+const HAD_PEERS: &str = "had_peers";
+const LONG_LIMITS: &str = "long_limits";
+
+/// Generations start at the Unix time in milliseconds and only increase, so a stored one must leave room to
+/// grow.
+const MAX_GENERATION: u64 = u64::MAX / 2;
+
+impl DataDir {
+    /// Creates the directory if needed, and locks it.
+    ///
+    /// # Errors
+    /// The directory is in use or not writable. It may have been created.
+    pub fn open(path: &Path) -> Result<Self, DataDirError> {
+        fs::create_dir_all(path).map_err(|error| failed(path, "create", error))?;
+        let file = path.join(LOCK);
+        let lock = File::create(&file).map_err(|error| failed(&file, "open", error))?;
+        match lock.try_lock() {
+            Ok(()) => Ok(Self {
+                path: path.to_owned(),
+                _lock: lock,
+            }),
+            Err(TryLockError::WouldBlock) => Err(DataDirError::InUse {
+                path: path.to_owned(),
+            }),
+            Err(TryLockError::Error(error)) => Err(failed(&file, "lock", error)),
+        }
+    }
+
+    /// Whether a process holds the directory's lock. A missing directory is not locked.
+    #[must_use]
+    pub fn is_held(path: &Path) -> bool {
+        let held = |lock: File| matches!(lock.try_lock(), Err(TryLockError::WouldBlock));
+        File::open(path.join(LOCK)).is_ok_and(held)
+    }
+
+    /// The node's generated id. The first call derives it from `random` and stores it.
+    ///
+    /// # Errors
+    /// The id cannot be read or written, or the stored one is invalid.
+    pub fn node_id(&self, random: u64) -> Result<NodeId, DataDirError> {
+        let damaged = || DataDirError::Damaged {
+            path: self.path.join(NODE_ID),
+            wrong: "invalid node id",
+        };
+        if let Some(text) = self.read(NODE_ID)? {
+            return NodeId::new(text.trim()).ok_or_else(damaged);
+        }
+        let name = NodeId::new(&format!("node-{random:016x}")).ok_or_else(damaged)?;
+        self.write(NODE_ID, name.as_str())?;
+        Ok(name)
+    }
+
+    /// The node's last saved generation; 0 if there is none.
+    ///
+    /// # Errors
+    /// The file is unreadable or invalid.
+    pub fn last_generation(&self) -> Result<u64, DataDirError> {
+        let Some(text) = self.read(GENERATION)? else {
+            return Ok(0);
+        };
+        let generation = text.trim().parse().ok();
+        let possible = generation.filter(|generation| *generation <= MAX_GENERATION);
+        possible.ok_or_else(|| DataDirError::Damaged {
+            path: self.path.join(GENERATION),
+            wrong: "invalid generation number",
+        })
+    }
+
+    /// Saves the node's latest generation.
+    ///
+    /// # Errors
+    /// The file cannot be written. The previous generation stays saved.
+    pub fn keep_generation(&self, generation: u64) -> Result<(), DataDirError> {
+        self.write(GENERATION, &generation.to_string())
+    }
+
+    /// Whether a node without seeds was in a cluster when it last ran. An unreadable file counts as yes.
+    #[doc(hidden)]
+    pub fn had_peers(&self) -> bool {
+        let text = self.read(HAD_PEERS);
+        text.map_or(true, |text| text.is_some_and(|it| it.trim() != "false"))
+    }
+
+    #[doc(hidden)]
+    pub fn set_had_peers(&self, had_peers: bool) -> Result<(), DataDirError> {
+        self.write(HAD_PEERS, &had_peers.to_string())
+    }
+
+    /// The saved list of the limits with a long window; `None` if it is missing or unreadable.
+    #[doc(hidden)]
+    pub fn long_limits(&self) -> Option<String> {
+        self.read(LONG_LIMITS).ok()?
+    }
+
+    #[doc(hidden)]
+    pub fn set_long_limits(&self, list: &str) -> Result<(), DataDirError> {
+        self.write(LONG_LIMITS, list)
+    }
+
+    /// Where a single node stores its generated secret.
+    pub(super) fn secret_path(data_dir: &Path) -> PathBuf {
+        data_dir.join(SECRET)
+    }
+
+    /// Stores the secret of a single node, whose counters depend on it.
+    #[doc(hidden)]
+    pub fn keep_secret(&self, secret: &ClusterSecret) -> Result<(), DataDirError> {
+        self.write(SECRET, &secret.reveal())
+    }
+
+    fn read(&self, name: &str) -> Result<Option<String>, DataDirError> {
+        let path = self.path.join(name);
+        match fs::read_to_string(&path) {
+            Ok(text) => Ok(Some(text)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed(&path, "read", error)),
+        }
+    }
+
+    /// Replaces a file atomically, by writing a temporary file and renaming it.
+    fn write(&self, name: &str, text: &str) -> Result<(), DataDirError> {
+        let path = self.path.join(name);
+        let temporary = self.path.join(format!("{name}.new"));
+        let write = || -> io::Result<()> {
+            let mut file = File::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&temporary)?;
+            writeln!(file, "{text}")?;
+            file.sync_all()?;
+            fs::rename(&temporary, &path)?;
+            File::open(&self.path)?.sync_all()
+        };
+        write().map_err(|error| failed(&path, "write", error))
+    }
+}
+
+fn failed(path: &Path, step: &'static str, source: io::Error) -> DataDirError {
+    DataDirError::Io {
+        path: path.to_owned(),
+        step,
+        source,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{DataDir, DataDirError};
+
+    #[test]
+    fn a_generated_id_and_the_generation_survive_a_restart() {
+        let folder = tempfile::tempdir().unwrap();
+        let first = DataDir::open(folder.path()).unwrap();
+        assert_eq!(first.last_generation().unwrap(), 0);
+        let name = first.node_id(7).unwrap();
+        first.keep_generation(41).unwrap();
+        first.keep_generation(42).unwrap();
+        drop(first);
+        let second = DataDir::open(folder.path()).unwrap();
+        assert_eq!(second.node_id(8).unwrap(), name);
+        assert_eq!(second.last_generation().unwrap(), 42);
+    }
+
+    #[test]
+    fn one_process_holds_a_folder() {
+        let folder = tempfile::tempdir().unwrap();
+        let first = DataDir::open(folder.path()).unwrap();
+        let second = DataDir::open(folder.path());
+        assert!(matches!(second, Err(DataDirError::InUse { .. })));
+        assert!(DataDir::is_held(folder.path()));
+        drop(first);
+        assert!(!DataDir::is_held(folder.path()));
+        assert!(!DataDir::is_held(&folder.path().join("none")));
+    }
+
+    #[test]
+    fn a_damaged_file_is_reported_and_not_replaced() {
+        let folder = tempfile::tempdir().unwrap();
+        let opened = DataDir::open(folder.path()).unwrap();
+        for damaged in ["many", "-1", "", "18446744073709551615"] {
+            std::fs::write(folder.path().join("generation"), damaged).unwrap();
+            assert!(matches!(
+                opened.last_generation(),
+                Err(DataDirError::Damaged { .. })
+            ));
+        }
+    }
+}

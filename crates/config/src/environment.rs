@@ -1,0 +1,170 @@
+//! The flags and `TOLLGATE_*` variables that override `node.toml`.
+
+use std::{
+    ffi::{OsStr, OsString},
+    net::SocketAddr,
+    path::PathBuf,
+    time::Duration,
+};
+
+use tollgate_cluster::Zone;
+use tollgate_limit::NodeId;
+use tollgate_node::Seed;
+
+use super::{
+    error::ConfigError,
+    values::{self, Advertised, LOG_FILTER_FORM, ValueError},
+};
+
+/// Overrides of `node.toml`. Relative paths start at the working directory.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeOverrides {
+    /// `TOLLGATE_CONFIG`.
+    pub config: Option<PathBuf>,
+    /// `TOLLGATE_POLICIES`.
+    pub policies: Option<PathBuf>,
+    /// `TOLLGATE_SECRET_FILE`.
+    pub secret_file: Option<PathBuf>,
+    /// `TOLLGATE_TOKEN_FILE`.
+    pub token_file: Option<PathBuf>,
+    /// `TOLLGATE_DATA_DIR`.
+    pub data_dir: Option<PathBuf>,
+    /// `TOLLGATE_JOIN`.
+    pub join: Option<Vec<Seed>>,
+    /// `TOLLGATE_HTTP`.
+    pub http: Option<SocketAddr>,
+    /// `TOLLGATE_QUIC`.
+    pub quic: Option<SocketAddr>,
+    /// `TOLLGATE_NODE_ID`.
+    pub node_id: Option<NodeId>,
+    /// `TOLLGATE_QUIC_ADVERTISE`.
+    pub quic_advertise: Option<Advertised>,
+    /// `TOLLGATE_ZONE`.
+    pub zone: Option<Zone>,
+    /// `TOLLGATE_DNS_TTL`.
+    pub dns_ttl: Option<Duration>,
+    /// `TOLLGATE_LOG`.
+    pub log_level: Option<String>,
+}
+
+impl NodeOverrides {
+    /// Fills the unset fields from the process's environment. An empty variable counts as unset.
+    ///
+    /// # Errors
+    /// [`ConfigError::Environment`] if a variable that is needed is invalid.
+    pub fn or_variables(self) -> Result<Self, ConfigError> {
+        let path = |text: &str| Ok(PathBuf::from(text));
+        let seeds = |text: &str| text.split(',').map(values::seed).collect();
+        Ok(Self {
+            config: or(self.config, "TOLLGATE_CONFIG", path)?,
+            policies: or(self.policies, "TOLLGATE_POLICIES", path)?,
+            secret_file: or(self.secret_file, "TOLLGATE_SECRET_FILE", path)?,
+            token_file: or(self.token_file, "TOLLGATE_TOKEN_FILE", path)?,
+            data_dir: or(self.data_dir, "TOLLGATE_DATA_DIR", path)?,
+            join: or(self.join, "TOLLGATE_JOIN", seeds)?,
+            http: or(self.http, "TOLLGATE_HTTP", values::listen)?,
+            quic: or(self.quic, "TOLLGATE_QUIC", values::listen)?,
+            node_id: or(self.node_id, "TOLLGATE_NODE_ID", values::node_id)?,
+            quic_advertise: or(
+                self.quic_advertise,
+                "TOLLGATE_QUIC_ADVERTISE",
+                values::advertised,
+            )?,
+            zone: or(self.zone, "TOLLGATE_ZONE", values::zone)?,
+            dns_ttl: or(self.dns_ttl, "TOLLGATE_DNS_TTL", values::dns_ttl)?,
+            log_level: or(self.log_level, LOG, log_level)?,
+        })
+    }
+
+    /// The set variables of envoyproxy/ratelimit that would change its behaviour, each with what replaces it.
+    pub fn ratelimit_variables() -> impl Iterator<Item = (&'static str, &'static str)> {
+        const NONE: &str = "nothing; see the differences in the Envoy manual";
+        [
+            ("SHADOW_MODE", "envoy.shadow_mode"),
+            ("LIMIT_RESPONSE_HEADERS_ENABLED", "envoy.response_headers"),
+            ("NEAR_LIMIT_RATIO", "envoy.near_limit_ratio"),
+            ("MERGE_DOMAIN_CONFIG", "envoy.merge_domains"),
+            ("RESPONSE_DYNAMIC_METADATA", "envoy.metadata"),
+            (
+                "STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT",
+                "envoy.charge_refused",
+            ),
+            ("QUOTA_MODE", "quota_mode on each rule"),
+            ("GRPC_SERVER_USE_TLS", "grpc.certificate and grpc.key"),
+            ("GRPC_CLIENT_TLS_CACERT", "grpc.authority"),
+            ("GRPC_CLIENT_TLS_SAN", "grpc.client_names"),
+            ("GRPC_MAX_CONNECTION_AGE", "grpc.max_connection_age"),
+            ("LIMIT_PER_UNIT_HEADERS_ENABLED", NONE),
+            ("LIMIT_REQUEST_HEADERS_ENABLED", NONE),
+            ("USE_CALENDAR_MONTH_RATE_LIMIT", NONE),
+            ("USE_CALENDAR_YEAR_RATE_LIMIT", NONE),
+            ("WEEK_RATE_LIMIT_RESET_DAY", NONE),
+            ("HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED", NONE),
+        ]
+        .into_iter()
+        .filter(|(name, _)| std::env::var_os(name).is_some_and(|value| !is_off(name, &value)))
+    }
+
+    /// The set variables that the nodes of `tollgate dev` must not inherit.
+    pub fn node_variables() -> impl Iterator<Item = OsString> {
+        let names = std::env::vars_os().map(|(name, _)| name);
+        names.filter(|name| name.as_encoded_bytes().starts_with(b"TOLLGATE_") && name != LOG)
+    }
+}
+
+const LOG: &str = "TOLLGATE_LOG";
+
+/// Whether a variable of ratelimit is empty, or a boolean that Go's `strconv.ParseBool` reads as false.
+fn is_off(name: &str, value: &OsStr) -> bool {
+    // For these numbers, 0 differs from the default.
+    let is_number = [
+        "NEAR_LIMIT_RATIO",
+        "GRPC_MAX_CONNECTION_AGE",
+        "WEEK_RATE_LIMIT_RESET_DAY",
+    ]
+    .contains(&name);
+    let is_false = ["false", "f", "0"]
+        .iter()
+        .any(|it| value.eq_ignore_ascii_case(it));
+    value.is_empty() || (is_false && !is_number)
+}
+
+/// The flag's value, or else the variable's.
+fn or<T>(
+    flag: Option<T>,
+    name: &'static str,
+    parse: fn(&str) -> Result<T, ValueError>,
+) -> Result<Option<T>, ConfigError> {
+    if flag.is_some() {
+        return Ok(flag);
+    }
+    let parsed = variable(name)?.as_deref().map(parse).transpose();
+    parsed.map_err(|ValueError { wrong, right }| ConfigError::Environment {
+        name,
+        wrong,
+        right: right.to_owned(),
+    })
+}
+
+fn log_level(text: &str) -> Result<String, ValueError> {
+    values::check_log_filter(text).map_err(|wrong| ValueError {
+        wrong,
+        right: LOG_FILTER_FORM,
+    })?;
+    Ok(text.to_owned())
+}
+
+fn variable(name: &'static str) -> Result<Option<String>, ConfigError> {
+    let Some(value) = std::env::var_os(name).filter(|value| !value.is_empty()) else {
+        return Ok(None);
+    };
+    value
+        .into_string()
+        .map(Some)
+        .map_err(|_value| ConfigError::Environment {
+            name,
+            wrong: "is not UTF-8".to_owned(),
+            right: "use UTF-8 encoding".to_owned(),
+        })
+}

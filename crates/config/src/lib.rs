@@ -1,0 +1,124 @@
+//! Reads and validates the configuration files and `TOLLGATE_*` variables.
+//!
+//! There are two layers: cluster-wide settings ([`ClusterFile`], [`PolicyFile`]) and per-node settings
+//! (`NodeSettings`, released as [`NodeFile`]). Each file is deserialized into a raw struct and then converted
+//! to a validated one. A [`ConfigError`] names the file, line, column, field and expected form. All files are
+//! read before any port is bound.
+
+#[doc(hidden)]
+mod client_tls;
+mod cluster_file;
+mod compat;
+mod credential_files;
+mod data_dir;
+mod environment;
+mod envoy_folder;
+mod error;
+mod folder;
+mod http_client;
+#[doc(hidden)]
+mod listener_tls;
+mod node_file;
+#[doc(hidden)]
+mod pem;
+mod policy_file;
+mod raw;
+mod secret_file;
+mod source;
+#[doc(hidden)]
+mod token_file;
+mod values;
+
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    time::Duration,
+};
+
+use ipnet::IpNet;
+use tollgate_cluster::JOIN_TIMEOUT;
+
+#[doc(hidden)]
+pub use self::{
+    client_tls::ClientTls,
+    envoy_folder::SkippedFile,
+    http_client::{client_builder, root_cause},
+    listener_tls::{Listener, ListenerTls, TlsTexts},
+    node_file::{
+        events::{EventFile, EventSettings, WebhookSettings},
+        own_address,
+    },
+    pem::Pem,
+    policy_file::{FolderTexts, PolicyFolder},
+    token_file::{TokenFile, TokenText},
+    values::{ValueError, advertised, dns_ttl, listen, node_id, seed, zone},
+};
+pub use self::{
+    cluster_file::ClusterFile,
+    compat::{Environment, NodeFile},
+    credential_files::{CredentialFiles, CredentialTexts},
+    data_dir::{DataDir, DataDirError},
+    environment::NodeOverrides,
+    envoy_folder::EnvoyTexts,
+    error::{ConfigError, Mistake},
+    http_client::{NodeUrl, UrlError},
+    node_file::{
+        Addresses, ChargeRefused, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles,
+        HttpSettings, Identity, LogFormat, LogSettings, NodeSettings, PersistenceSettings,
+        QuicSettings, RedisSettings, SecretOrigin, SocketSettings,
+    },
+    policy_file::{PolicyFile, PolicySettings, PolicyText, Settings},
+    secret_file::SecretFile,
+    source::{Digest, Secret, check_no_pipe},
+    values::{Advertised, NotReachable},
+};
+
+/// The values of settings that a file omits.
+#[derive(Clone, Copy, Debug)]
+pub struct Defaults {
+    /// The HTTP listen address.
+    pub http_listen: &'static str,
+    /// The proxies whose forwarded client addresses are trusted: loopback.
+    pub trusted_proxies: [IpNet; 2],
+    /// The longest delay of a check with `?wait=true`.
+    pub max_wait_ms: u64,
+    /// The QUIC listen address.
+    pub quic_listen: &'static str,
+    /// Memory for counters, in MiB.
+    pub max_memory_mb: u64,
+    /// The node's share of slots, relative to other members.
+    pub weight: u8,
+    /// The time limit of a check.
+    pub check_deadline_ms: u64,
+    /// How long a joining node looks for others.
+    pub join_timeout: Duration,
+    /// How long a QUIC connection is used before it is replaced.
+    pub max_connection_age: Duration,
+    /// The node's data directory.
+    pub data_dir: &'static str,
+    /// The path of the cluster-wide settings.
+    pub cluster_file: &'static str,
+    /// The path of the policy file.
+    pub policy_file: &'static str,
+    /// The log filter.
+    pub log_level: &'static str,
+}
+
+/// The defaults of every setting.
+pub const DEFAULTS: Defaults = Defaults {
+    http_listen: "127.0.0.1:7600",
+    trusted_proxies: [
+        IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8),
+        IpNet::new_assert(IpAddr::V6(Ipv6Addr::LOCALHOST), 128),
+    ],
+    max_wait_ms: 5000,
+    quic_listen: "127.0.0.1:7601",
+    max_memory_mb: 256,
+    weight: 1,
+    check_deadline_ms: 50,
+    join_timeout: Duration::from_nanos(JOIN_TIMEOUT.as_nanos()),
+    max_connection_age: Duration::from_secs(12 * 3600),
+    data_dir: "data",
+    cluster_file: "cluster.toml",
+    policy_file: "policies.toml",
+    log_level: "info",
+};

@@ -1,0 +1,307 @@
+//! `node.toml`: the settings of one node.
+
+#[doc(hidden)]
+pub(super) mod events;
+mod fields;
+mod front_ends;
+mod identity;
+#[doc(hidden)]
+pub mod own_address;
+mod persistence;
+mod raw;
+mod tokens;
+
+use std::{
+    net::{Ipv6Addr, SocketAddr},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use tollgate_cluster::Zone;
+use tollgate_limit::NodeId;
+use tollgate_node::{Clients, InlineLimits, Seed, Timeouts};
+
+pub use self::front_ends::{
+    Addresses, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles, HttpSettings,
+    RedisSettings, SocketSettings,
+};
+pub use self::identity::{Identity, SecretOrigin};
+use self::raw::RawNode;
+pub use self::{persistence::PersistenceSettings, raw::ChargeRefused};
+use super::{
+    ClusterFile, DEFAULTS, NodeOverrides, PolicyFile,
+    error::ConfigError,
+    source::Source,
+    values::{self, ValueError},
+};
+use crate::http_client::NodeUrl;
+
+/// The `node.toml` of a node that runs without one.
+const BUILT_IN: &str = "data_dir = 'tollgate-data'\n[persistence]";
+
+/// The validated `node.toml`, and the files that it names. A new setting is a field here.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct NodeSettings {
+    /// The node's id. If `None`, the node generates one and keeps it in its data directory.
+    pub node_id: Option<NodeId>,
+    /// The data directory.
+    pub data_dir: PathBuf,
+    /// `cluster.toml`.
+    pub cluster: ClusterFile,
+    /// `policies.toml`.
+    pub policies: PolicyFile,
+    /// The path of the policy file.
+    pub policies_path: PathBuf,
+    /// The addresses that the node contacts to join the cluster.
+    pub seeds: Vec<Seed>,
+    /// The node's share of slots, relative to other members.
+    pub weight: u8,
+    /// Threads that serve connections.
+    pub workers: u8,
+    /// Memory for counters, in bytes.
+    pub max_memory_bytes: u64,
+    /// Whether checks may bring their own limit.
+    pub inline_limits: InlineLimits,
+    /// The check deadline and the other timeouts.
+    pub timeouts: Timeouts,
+    /// The failure domain.
+    pub zone: Option<Zone>,
+    /// How old a cached DNS answer for the seeds may be.
+    pub dns_ttl: Option<Duration>,
+    /// The HTTP listener.
+    pub http: HttpSettings,
+    /// The QUIC port.
+    pub quic: QuicSettings,
+    /// How counters are saved, if they are.
+    pub persistence: Option<PersistenceSettings>,
+    /// Where events go, if the node creates any.
+    pub events: Option<events::EventSettings>,
+    /// The gRPC listener.
+    pub grpc: GrpcSettings,
+    /// The Redis listener.
+    pub redis: RedisSettings,
+    /// Envoy's rate limit service, if it is enabled.
+    pub envoy: Option<EnvoySettings>,
+    /// Further settings of the listeners and of Envoy's service.
+    pub front_ends: FrontEndOptions,
+    /// Whether untrusted Envoy and Redis callers may refund.
+    pub open_refunds: bool,
+    /// The log's filter and format.
+    pub log: LogSettings,
+    /// The OTLP/HTTP collector for trace spans, if the file names one.
+    pub collector: Option<NodeUrl>,
+}
+
+/// The QUIC port and the node's TLS identity.
+#[derive(Clone, Debug)]
+pub struct QuicSettings {
+    /// The listen address.
+    pub listen: SocketAddr,
+    /// The address that peers connect to.
+    pub advertise: SocketAddr,
+    /// Whether that address was detected, and so may be detected again.
+    pub is_detected: bool,
+    /// The source of this node's certificate.
+    pub identity: Identity,
+    /// Which clients may use the client protocol.
+    pub clients: Clients,
+    /// Whether the port offers HTTP/3.
+    pub http3: bool,
+}
+
+/// The log's filter and format.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogSettings {
+    /// The format of the lines.
+    pub format: LogFormat,
+    /// A level, or directives such as `info,tollgate_node=debug`.
+    pub level: String,
+}
+
+/// The format of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogFormat {
+    /// Plain text.
+    Text,
+    /// One JSON object for each line.
+    Json,
+}
+
+impl NodeSettings {
+    /// Loads the `node.toml` that the overrides name, or else applies them to the built-in one.
+    ///
+    /// # Errors
+    /// A file is unreadable or invalid.
+    pub fn from_overrides(overrides: &NodeOverrides) -> Result<Self, ConfigError> {
+        match (&overrides.config, &overrides.policies) {
+            (Some(file), _) => Self::parse(Source::read(file)?, overrides),
+            (None, Some(_)) => Self::parse(Source::new(Path::new(""), BUILT_IN), overrides),
+            (None, None) => Err(ConfigError::NoPolicies),
+        }
+    }
+
+    pub(crate) fn parse(source: Source, environment: &NodeOverrides) -> Result<Self, ConfigError> {
+        let raw: RawNode = source.parse()?;
+        let path = |flag: &Option<PathBuf>, written: &Option<String>, default: &str| {
+            let in_file = || source.resolve(written.as_deref().unwrap_or(default));
+            flag.clone().unwrap_or_else(in_file)
+        };
+        let data_dir = path(&environment.data_dir, &raw.data_dir, DEFAULTS.data_dir);
+        let policies_path = path(&environment.policies, &raw.policies, DEFAULTS.policy_file);
+        let node_id = match &environment.node_id {
+            Some(name) => Some(name.clone()),
+            None => fields::node_id(&source, raw.node_id.as_ref())?,
+        };
+        let seeds = match &environment.join {
+            Some(seeds) => fields::joined(seeds)?,
+            None => fields::seeds(&source, &raw.seeds)?,
+        };
+        let identity = Identity::load(&source, &raw, environment, node_id.as_ref(), &data_dir)?;
+        let cluster = identity.cluster(&source, &raw)?;
+        let policies = PolicyFile::load(&policies_path, &cluster.hash_key)?;
+        let quic = quic_settings(&source, &raw, environment, identity, &seeds)?;
+        let http = front_ends::http(&source, &raw, environment, quic.advertise)?;
+        let mut log = fields::log_settings(&source, raw.log.as_ref())?;
+        if let Some(level) = &environment.log_level {
+            log.level.clone_from(level);
+        }
+        let zone = parsed(&source, "zone", raw.zone.as_ref(), values::zone);
+        let dns_ttl = parsed(&source, "dns_ttl", raw.dns_ttl.as_ref(), values::dns_ttl);
+        let events = raw.events.as_ref().map(|raw| raw.validate(&source));
+        Ok(Self {
+            node_id,
+            data_dir,
+            cluster,
+            policies,
+            policies_path,
+            seeds,
+            weight: fields::weight(&source, raw.weight.as_ref())?,
+            workers: fields::workers(&source, raw.workers.as_ref())?,
+            max_memory_bytes: fields::max_memory_bytes(&source, raw.max_memory_mb.as_ref())?,
+            inline_limits: match raw.inline_limits {
+                Some(false) => InlineLimits::Refuse,
+                Some(true) | None => InlineLimits::Allow,
+            },
+            timeouts: timeouts(&source, &raw)?,
+            zone: environment.zone.clone().or(zone?),
+            dns_ttl: environment.dns_ttl.or(dns_ttl?),
+            events: events.transpose()?,
+            front_ends: front_ends::options(&source, &raw, environment, &http)?,
+            http,
+            grpc: front_ends::grpc(&source, &raw.grpc, quic.advertise)?,
+            redis: front_ends::redis(&source, &raw.redis)?,
+            envoy: raw
+                .envoy
+                .as_ref()
+                .map(|raw| front_ends::envoy(&source, raw)),
+            persistence: raw
+                .persistence
+                .as_ref()
+                .map(|raw| raw.validate(&source))
+                .transpose()?,
+            open_refunds: raw.open_refunds,
+            quic,
+            log,
+            collector: fields::collector(&source, raw.traces.as_ref())?,
+        })
+    }
+}
+
+fn quic_settings(
+    source: &Source,
+    raw: &RawNode,
+    overrides: &NodeOverrides,
+    identity: Identity,
+    seeds: &[Seed],
+) -> Result<QuicSettings, ConfigError> {
+    let table = raw.quic.get_ref();
+    let listen = fields::address(
+        source,
+        table.listen.as_ref(),
+        "quic.listen",
+        DEFAULTS.quic_listen,
+    )?;
+    let mut listen = overrides.quic.unwrap_or(listen);
+    // With a shared secret, the default is every interface of the advertised address's family.
+    let is_automatic =
+        overrides.quic.is_none() && table.listen.is_none() && identity.is_shared_secret();
+    if is_automatic {
+        listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
+    }
+    let advertise = match (overrides.quic_advertise, &table.advertise) {
+        (Some(advertised), _) => advertised.of(listen),
+        (None, Some(written)) => fields::advertised(source, written)?,
+        (None, None) if listen.ip().is_unspecified() => {
+            SocketAddr::new(own_address::detect(listen.ip(), seeds)?, listen.port())
+        }
+        (None, None) => listen,
+    };
+    if is_automatic {
+        listen.set_ip(own_address::wildcard_for(advertise.ip()));
+    }
+    Ok(QuicSettings {
+        listen,
+        advertise,
+        is_detected: overrides.quic_advertise.is_none()
+            && table.advertise.is_none()
+            && listen.ip().is_unspecified(),
+        identity,
+        clients: fields::clients(source, table.clients.as_ref())?,
+        http3: table.http3.unwrap_or(true),
+    })
+}
+
+fn parsed<T>(
+    source: &Source,
+    name: &str,
+    value: Option<&toml::Spanned<String>>,
+    parse: fn(&str) -> Result<T, ValueError>,
+) -> Result<Option<T>, ConfigError> {
+    let parse = |value: &toml::Spanned<String>| {
+        parse(value.get_ref())
+            .map_err(|error| source.mistake(&value.span(), name, error.wrong, error.right))
+    };
+    value.map(parse).transpose()
+}
+
+fn timeouts(source: &Source, raw: &RawNode) -> Result<Timeouts, ConfigError> {
+    let deadline = raw.check_deadline_ms.as_ref();
+    let check_deadline = fields::millis(
+        source,
+        deadline,
+        "check_deadline_ms",
+        DEFAULTS.check_deadline_ms,
+    )?;
+    let within = |named: Option<&_>, name| {
+        let Some(span) = named.map(toml::Spanned::span) else {
+            return Ok(Timeouts::ADAPTIVE);
+        };
+        let timeout = fields::millis(source, named, name, 0)?;
+        if timeout <= check_deadline {
+            return Ok(timeout);
+        }
+        let wrong = format!(
+            "{} ms is longer than check_deadline_ms",
+            timeout.as_millis()
+        );
+        let right = format!("the maximum is {}", check_deadline.as_millis());
+        Err(source.mistake(&span, name, wrong, right))
+    };
+    let forward = within(raw.forward_timeout_ms.as_ref(), "forward_timeout_ms")?;
+    let standby = within(raw.standby_timeout_ms.as_ref(), "standby_timeout_ms")?;
+    let join = raw
+        .join_timeout
+        .map_or(DEFAULTS.join_timeout, |span| Duration::from(span.0));
+    Ok(Timeouts {
+        check_deadline,
+        forward,
+        standby,
+        join,
+        connection_age: fields::connection_age(
+            source,
+            raw.quic.get_ref().max_connection_age.as_ref(),
+            DEFAULTS.max_connection_age,
+        )?,
+    })
+}

@@ -1,0 +1,193 @@
+//! `policies.toml`: parses the file and compiles its limits.
+//!
+//! `tollgate-limit` validates each limit, and this module attaches its errors to their positions in the file.
+//! A file is accepted or rejected as a whole.
+
+mod algorithm;
+mod attributes;
+#[doc(hidden)]
+mod folder;
+mod limit;
+mod lint;
+mod raw_amount;
+mod raw_limit;
+mod settings;
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    path::Path,
+    sync::Arc,
+};
+
+use tollgate_limit::{AttributeRules, HashKey, Policies};
+
+pub use self::folder::{FolderTexts, PolicyFolder};
+pub use self::settings::{PolicySettings, Settings};
+use self::{
+    limit::add_limit,
+    lint::Linter,
+    raw_limit::{RawFile, RawLimit},
+};
+use super::{
+    error::ConfigError,
+    source::{Digest, Source},
+};
+
+/// The validated `policies.toml`, or a folder of such files.
+#[derive(Debug)]
+pub struct PolicyFile {
+    /// The compiled policies.
+    pub policies: Policies,
+    /// The per-policy settings and the file's warnings.
+    pub settings: Settings,
+    /// The hash of the file's content.
+    pub digest: Digest,
+}
+
+/// The content of a policy file at one moment, not yet compiled.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PolicyText(Source);
+
+impl PolicyText {
+    /// Reads the file.
+    ///
+    /// # Errors
+    /// The file is missing, not UTF-8 or too large.
+    pub fn read(file: &Path) -> Result<Self, ConfigError> {
+        Source::read(file).map(Self)
+    }
+
+    /// A hash of the content, for detecting changes.
+    #[must_use]
+    pub fn digest(&self) -> Digest {
+        Digest::of([self.0.text()])
+    }
+
+    /// Compiles the policies.
+    ///
+    /// # Errors
+    /// The first mistake in the file.
+    pub fn compile(&self, hash_key: &HashKey) -> Result<PolicyFile, ConfigError> {
+        let mut policies = Policies::new();
+        let settings = self.add_to(&mut policies, hash_key, |_| true)?;
+        Ok(PolicyFile {
+            policies,
+            settings,
+            digest: self.digest(),
+        })
+    }
+
+    /// Compiles the file's wanted policies into `policies`, which must have none of their names.
+    fn add_to(
+        &self,
+        policies: &mut Policies,
+        hash_key: &HashKey,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Settings, ConfigError> {
+        let source = &self.0;
+        let mut raw: RawFile = source.parse().map_err(with_advice)?;
+        raw.limit.retain(|it| is_wanted(it.get_ref().policy()));
+        raw.policy.retain(|it| is_wanted(it.name.get_ref()));
+        let mut linter = Linter::new(source);
+        let shared = Arc::new(raw.attributes.clone().over(AttributeRules::default()));
+        let mut overrides = HashMap::new();
+        for policy in &raw.policy {
+            linter.check_policy(policy);
+            let rules = policy.attributes.clone().over((*shared).clone());
+            overrides.insert(policy.name.get_ref().as_str(), Arc::new(rules));
+        }
+        let rules_of = |policy| overrides.get(policy).unwrap_or(&shared);
+        let mut by_policy: BTreeMap<&str, Vec<&RawLimit>> = BTreeMap::new();
+        for limit in &raw.limit {
+            let policy = limit.get_ref().policy();
+            let earlier = by_policy.entry(policy).or_default();
+            add_limit(source, limit, rules_of(policy), hash_key, policies, earlier)?;
+            earlier.push(limit.get_ref());
+        }
+        for (&policy, limits) in &by_policy {
+            linter.check_limits(limits, rules_of(policy));
+            linter.check_availability(limits, raw.caller_attributes(policy));
+        }
+        let own = by_policy.keys().filter_map(|name| policies.policy(name));
+        linter.check_settings(&raw.attributes, own);
+        for policy in &raw.policy {
+            linter.check_settings(&policy.attributes, policies.policy(policy.name.get_ref()));
+        }
+        let mut settings = Settings::compile(source, raw.policy, policies)?;
+        settings.warnings = linter.warnings;
+        Ok(settings)
+    }
+}
+
+impl PolicyFile {
+    /// Reads and compiles a file, or the `.toml` files of a folder.
+    ///
+    /// # Errors
+    /// A file is unreadable or invalid, or two files define the same policy.
+    pub fn load(file: &Path, hash_key: &HashKey) -> Result<Self, ConfigError> {
+        if file.is_dir() {
+            return FolderTexts::read(file)?.compile(hash_key);
+        }
+        PolicyText::read(file)?.compile(hash_key)
+    }
+
+    /// Compiles `text`. `file` is only used in messages.
+    ///
+    /// # Errors
+    /// The first mistake in the text.
+    pub fn parse(file: &Path, text: &str, hash_key: &HashKey) -> Result<Self, ConfigError> {
+        PolicyText(Source::new(file, text)).compile(hash_key)
+    }
+}
+
+/// Adds advice to the serde errors for common mistakes, such as an example of a missing field.
+fn with_advice(error: ConfigError) -> ConfigError {
+    let ConfigError::Mistake(mut mistake) = error else {
+        return error;
+    };
+    let missing = mistake.wrong.strip_prefix("missing field `");
+    let missing = missing.and_then(|rest| rest.strip_suffix('`'));
+    let form = REQUIRED_FIELDS
+        .iter()
+        .find(|(name, _)| Some(*name) == missing);
+    if let Some((_, form)) = form {
+        (*form).clone_into(&mut mistake.right);
+    }
+    let wrong = &mistake.wrong;
+    let advice = match mistake.field.as_deref() {
+        None if wrong == SINGLE_TABLE_ERROR && mistake.excerpt.contains("attributes") => {
+            "put it below a [[policy]], or write [attributes] for all policies"
+        }
+        None if wrong == SINGLE_TABLE_ERROR => {
+            "write [[limit]] and [[policy]] with two brackets: there may be several"
+        }
+        Some("key") if wrong.ends_with("expected a sequence") => "write a list: key = [\"ip\"]",
+        Some("match" | "except") if wrong.ends_with("expected a map") => {
+            "write a table: { path = \"/health\" }"
+        }
+        _ if wrong.starts_with("invalid type: map") && wrong.contains("/v1/*") => {
+            "quote a name that contains a dot: \"header.x-api-key\" = \"*\""
+        }
+        _ => "",
+    };
+    mistake.right.push_str(advice);
+    ConfigError::Mistake(mistake)
+}
+
+/// Serde's error for `[limit]` in place of `[[limit]]`.
+const SINGLE_TABLE_ERROR: &str = "invalid type: map, expected a sequence";
+
+/// The required fields, each with an example.
+const REQUIRED_FIELDS: [(&str, &str); 8] = [
+    ("from", "write from = \"quota\", the name of an attribute"),
+    ("max", "write max = 100000, the most that a check may state"),
+    ("name", "write name = \"per-ip\""),
+    ("by", "write by = \"plan\", the name of an attribute"),
+    ("values", "write values of that attribute"),
+    ("default", "write default = 60, for all other values"),
+    (
+        "share",
+        "write share = 0.2, the share reserved for these values",
+    ),
+    ("for", "write for = \"1h\""),
+];

@@ -1,0 +1,254 @@
+//! A folder of policy files, each of which is accepted or rejected by itself.
+//!
+//! Invariant: a policy belongs to one file. A file cannot take a policy from another file that still defines it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use tollgate_limit::{DEFAULT_POLICY, HashKey, Policies};
+
+use super::{PolicyFile, PolicyText, Settings, raw_limit::RawFile};
+use crate::{
+    ConfigError, Digest, check_no_pipe,
+    folder::{check_size, unreadable, visible_entries},
+};
+
+/// The endings of skipped files that were probably meant to be read.
+const MISTYPED_ENDINGS: [&str; 4] = [".tml", ".tom", ".tmol", ".toml.txt"];
+
+/// The policies that a node runs from a folder.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PolicyFolder {
+    /// The last good version of each file.
+    files: BTreeMap<PathBuf, Arc<ValidFile>>,
+    /// The policies that may have moved to a rejected file, with the version that last defined them.
+    retained: Vec<(Arc<ValidFile>, BTreeSet<String>)>,
+}
+
+impl PolicyFolder {
+    /// The folder after reading `texts`, and the errors of the files that keep their previous version.
+    pub fn updated(&self, texts: &FolderTexts) -> (Self, BTreeMap<PathBuf, ConfigError>) {
+        let (mut next, mut errors) = (Self::default(), BTreeMap::new());
+        let mut reject = |next: &mut Self, path: PathBuf, error| {
+            match self.files.get(&path) {
+                Some(previous) => next.files.insert(path.clone(), Arc::clone(previous)),
+                None => next.files.remove(&path),
+            };
+            errors.insert(path, error);
+        };
+        for (path, text) in &texts.files {
+            match text.clone().and_then(|text| self.validate(path, text)) {
+                Ok(file) => drop(next.files.insert(path.clone(), file)),
+                Err(error) => reject(&mut next, path.clone(), error),
+            }
+        }
+        // A restored version can conflict with another new one. Each round rejects a new version, so this ends.
+        while let Some((path, error)) = next.first_conflict(self) {
+            reject(&mut next, path, error);
+        }
+        let rejected = texts.files.iter().filter(|it| errors.contains_key(&it.0));
+        next.retain_moved(self, |name| {
+            rejected.clone().any(|(path, text)| match text {
+                Ok(text) => may_define(text.0.text(), name),
+                Err(_) => !self.files.contains_key(path),
+            })
+        });
+        (next, errors)
+    }
+
+    /// Keeps the policies of `previous` that no file defines any more, if they may have moved.
+    fn retain_moved(&mut self, previous: &Self, may_have_moved: impl Fn(&str) -> bool) {
+        let defined: BTreeSet<_> = self
+            .files
+            .values()
+            .flat_map(|it| it.policies.keys())
+            .collect();
+        let files = previous.files.values();
+        let files = files.map(|it| (Arc::clone(it), it.policies.keys().cloned().collect()));
+        for (file, mut names) in previous.retained.iter().cloned().chain(files) {
+            names.retain(|name| !defined.contains(name) && may_have_moved(name));
+            if !names.is_empty() {
+                self.retained.push((file, names));
+            }
+        }
+    }
+
+    /// Compiles the files, as [`Self::updated`] chose them for `texts`.
+    pub fn compile(
+        &self,
+        texts: &FolderTexts,
+        hash_key: &HashKey,
+    ) -> Result<PolicyFile, ConfigError> {
+        let (mut policies, mut settings) = (Policies::new(), Settings::default());
+        for (path, reason) in &texts.skipped {
+            settings.warnings.push(unreadable(path, *reason));
+        }
+        for (path, file) in &self.files {
+            if file.policies.is_empty() {
+                let reason = "it has no limits; restore them, or delete the file";
+                settings.warnings.push(unreadable(path, reason));
+            }
+            settings.extend(file.text.add_to(&mut policies, hash_key, |_| true)?);
+        }
+        for (file, names) in &self.retained {
+            let mut retained = file
+                .text
+                .add_to(&mut policies, hash_key, |it| names.contains(it))?;
+            // They would point into a text that no longer exists.
+            retained.warnings.clear();
+            settings.extend(retained);
+        }
+        settings.folder = Some(self.clone());
+        Ok(PolicyFile {
+            policies,
+            settings,
+            digest: texts.digest(),
+        })
+    }
+
+    fn validate(&self, path: &Path, text: PolicyText) -> Result<Arc<ValidFile>, ConfigError> {
+        let previous = self.files.get(path);
+        if let Some(unchanged) = previous.filter(|it| it.text == text) {
+            return Ok(Arc::clone(unchanged));
+        }
+        let file = ValidFile::new(text)?;
+        if file.policies.is_empty() && previous.is_some_and(|it| !it.policies.is_empty()) {
+            let reason = "it has no limits left; delete the file to remove its policies";
+            return Err(unreadable(path, reason));
+        }
+        Ok(Arc::new(file))
+    }
+
+    /// A file that defines another file's policy. The file that had it in `previous` keeps it, or else the first.
+    fn first_conflict(&self, previous: &Self) -> Option<(PathBuf, ConfigError)> {
+        let mut owners = HashMap::new();
+        for (path, file) in &self.files {
+            for (name, span) in &file.policies {
+                let second = (path, &file.text.0, span);
+                let Some(first) = owners.insert(name, second) else {
+                    continue;
+                };
+                let had_it = |file: &Arc<ValidFile>| file.policies.contains_key(name);
+                let ((owner, ..), (path, source, span)) =
+                    match previous.files.get(path).is_some_and(had_it) {
+                        true => (second, first),
+                        false => (first, second),
+                    };
+                let wrong = format!("{name:?} is already defined in {}", owner.display());
+                let right = "a policy belongs to one file";
+                return Some((path.clone(), source.mistake(span, "policy", wrong, right)));
+            }
+        }
+        None
+    }
+}
+
+/// Whether a text, which need not be TOML, has the name as a word. The default policy needs no name.
+fn may_define(text: &str, policy: &str) -> bool {
+    let is_in_word = |it: char| it.is_alphanumeric() || it == '-' || it == '_';
+    policy == DEFAULT_POLICY
+        || text.match_indices(policy).any(|(start, _)| {
+            let (before, after) = (
+                text.split_at(start).0,
+                text.split_at(start + policy.len()).1,
+            );
+            !before.ends_with(is_in_word) && !after.starts_with(is_in_word)
+        })
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct ValidFile {
+    text: PolicyText,
+    /// Where the file first names each of its policies.
+    policies: BTreeMap<String, Range<usize>>,
+}
+
+impl ValidFile {
+    fn new(text: PolicyText) -> Result<Self, ConfigError> {
+        // The hash key does not affect validity.
+        text.compile(&HashKey::new([0; 16]))?;
+        let mut policies = BTreeMap::new();
+        for table in text.0.parse::<RawFile>()?.limit {
+            let limit = table.get_ref();
+            let span = limit
+                .policy
+                .as_ref()
+                .map_or_else(|| table.span(), |it| it.span());
+            policies.entry(limit.policy().to_owned()).or_insert(span);
+        }
+        Ok(Self { text, policies })
+    }
+}
+
+/// The `.toml` files of a folder at one moment, not yet compiled.
+#[derive(Debug, Default)]
+pub struct FolderTexts {
+    files: Vec<(PathBuf, Result<PolicyText, ConfigError>)>,
+    /// The skipped entries that cause a warning, each with the reason.
+    skipped: Vec<(PathBuf, &'static str)>,
+}
+
+impl FolderTexts {
+    /// Fails only if the folder itself is unreadable or too large.
+    pub fn read(folder: &Path) -> Result<Self, ConfigError> {
+        let (mut texts, mut bytes) = (Self::default(), 0);
+        let paths = visible_entries(folder)?;
+        let entries = paths.len();
+        for path in paths {
+            if path
+                .extension()
+                .is_some_and(|it| it.eq_ignore_ascii_case("toml"))
+            {
+                let text = check_no_pipe(&path).and_then(|()| PolicyText::read(&path));
+                bytes += text.as_ref().map_or(0, |text| text.0.text().len());
+                texts.files.push((path, text));
+            } else if path.is_dir() {
+                texts
+                    .skipped
+                    .push((path, "policies are not read from subfolders"));
+            } else if MISTYPED_ENDINGS
+                .iter()
+                .any(|it| path.to_string_lossy().to_lowercase().ends_with(it))
+            {
+                texts
+                    .skipped
+                    .push((path, "policies are read only from .toml files"));
+            }
+            check_size(folder, entries, bytes)?;
+        }
+        Ok(texts)
+    }
+
+    /// Compiles the folder, or returns the first error of any file.
+    pub fn compile(&self, hash_key: &HashKey) -> Result<PolicyFile, ConfigError> {
+        let (folder, errors) = PolicyFolder::default().updated(self);
+        match errors.into_values().next() {
+            Some(error) => Err(error),
+            None => folder.compile(self, hash_key),
+        }
+    }
+
+    /// The path and text of each readable file.
+    pub fn files(&self) -> impl Iterator<Item = (&Path, &str)> {
+        let files = self.files.iter();
+        files.filter_map(|(path, text)| Some((path.as_path(), text.as_ref().ok()?.0.text())))
+    }
+
+    /// Changes when a name or a text does.
+    pub fn digest(&self) -> Digest {
+        let paths = self
+            .files
+            .iter()
+            .map(|it| &it.0)
+            .chain(self.skipped.iter().map(|it| &it.0));
+        let texts = self
+            .files
+            .iter()
+            .map(|(_, text)| text.as_ref().map_or("unreadable", |it| it.0.text()));
+        Digest::of(paths.filter_map(|it| it.to_str()).chain(texts))
+    }
+}

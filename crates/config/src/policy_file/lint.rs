@@ -1,0 +1,455 @@
+//! Warns of limits that are valid but cannot do what their author meant.
+//!
+//! These are not errors, because a caller of `/v1/check` may pass any name and any value.
+
+mod amounts;
+mod routes;
+
+use std::{collections::BTreeSet, ops::Range};
+
+use http::HeaderName;
+use tollgate_limit::{AttributeRules, Pattern, Policy, TierNumber, parse_network};
+use toml::Spanned;
+
+use super::{
+    attributes::RawAttributes,
+    raw_amount::RawNumber,
+    raw_limit::{Conditions, RawLimit, RawPolicy},
+};
+use crate::{error::ConfigError, raw::Texts, source::Source};
+
+/// The most warnings for one file.
+pub(super) const MAX_WARNINGS: usize = 100;
+/// Two lists of values are compared only if that takes at most this many steps.
+const MAX_COMPARISONS: usize = 4096;
+
+/// Collects the warnings of one file.
+#[derive(Debug)]
+pub(super) struct Linter<'a> {
+    source: &'a Source,
+    pub(super) warnings: Vec<ConfigError>,
+}
+
+impl<'a> Linter<'a> {
+    pub(super) const fn new(source: &'a Source) -> Self {
+        Self {
+            source,
+            warnings: Vec::new(),
+        }
+    }
+
+    pub(super) fn check_policy(&mut self, policy: &RawPolicy) {
+        if let Some(status) = policy
+            .deny_status
+            .as_ref()
+            .filter(|it| it.get_ref().0 >= 500)
+        {
+            let text = "a proxy that fails open takes a 5xx status for an outage and admits the request; \
+                        use a 4xx status";
+            self.warn(&status.span(), "deny_status", Some(text.to_owned()));
+        }
+    }
+
+    /// Checks that the settings name attributes which these policies use.
+    pub(super) fn check_settings<'p>(
+        &mut self,
+        settings: &RawAttributes,
+        policies: impl IntoIterator<Item = &'p Policy>,
+    ) {
+        let used: BTreeSet<_> = policies.into_iter().flat_map(Policy::attributes).collect();
+        for list in settings.lists() {
+            for name in &list.get_ref().0 {
+                self.warn(&list.span(), "attributes", unused_name(name, &used));
+            }
+        }
+    }
+
+    /// Checks the limits of one policy.
+    pub(super) fn check_limits(&mut self, limits: &[&RawLimit], rules: &AttributeRules) {
+        for limit in limits {
+            self.check_spelling(limit, rules);
+            self.warn(&limit.name.span(), "name", unreachable_limit(limit, limits));
+            self.warn(&limit.name.span(), "name", ineffective_raise(limit, limits));
+        }
+    }
+
+    /// Checks that proxied requests can have the attributes that the limits use, except those in `from_caller`.
+    pub(super) fn check_availability(&mut self, limits: &[&RawLimit], from_caller: &[String]) {
+        for (field, span, name) in limits.iter().flat_map(|limit| named_attributes(limit)) {
+            if !from_caller.contains(name) {
+                self.warn(&span, field, unavailable_attribute(name));
+            }
+        }
+        for limit in limits {
+            let amounts = amounts::warnings(limit, limits, from_caller);
+            for (span, field, text) in amounts
+                .into_iter()
+                .chain(routes::warnings(limit, from_caller))
+            {
+                self.warn(&span, field, Some(text));
+            }
+        }
+    }
+
+    fn check_spelling(&mut self, limit: &RawLimit, rules: &AttributeRules) {
+        for (field, span, name) in named_attributes(limit) {
+            self.warn(&span, field, misspelled_name(name));
+        }
+        for (field, name, values) in conditions(limit) {
+            for value in &values.get_ref().0 {
+                self.warn(&values.span(), field, impossible_value(name, value, rules));
+            }
+        }
+        for (field, number) in limit.numbers() {
+            if let RawNumber::By(tiers) = number {
+                self.check_literals(field, &tiers.by, tiers.values.keys(), rules);
+            }
+        }
+        if let Some(share) = limit.set_aside.as_ref().map(Spanned::get_ref) {
+            self.check_literals("set_aside", &share.by, &share.values.get_ref().0, rules);
+        }
+    }
+
+    fn check_literals<'v>(
+        &mut self,
+        field: &str,
+        by: &Spanned<String>,
+        values: impl IntoIterator<Item = &'v String>,
+        rules: &AttributeRules,
+    ) {
+        for value in values {
+            let warning = if value.contains('*') {
+                Some(format!(
+                    "the * in {value:?} is not a wildcard here; use a separate limit with match"
+                ))
+            } else {
+                impossible_value(by.get_ref(), value, rules)
+            };
+            self.warn(&by.span(), field, warning);
+        }
+    }
+
+    fn warn(&mut self, span: &Range<usize>, field: &str, text: Option<String>) {
+        if let Some(text) = text.filter(|_| self.warnings.len() < MAX_WARNINGS) {
+            self.warnings
+                .push(self.source.mistake(span, field, text, ""));
+        }
+    }
+}
+
+/// A warning's position, field and text.
+type Warning = (Range<usize>, &'static str, String);
+
+/// The field, attribute and values of each condition in `match` and `except`.
+fn conditions(limit: &RawLimit) -> impl Iterator<Item = (&'static str, &String, &Spanned<Texts>)> {
+    let exceptions = limit.except.0.iter().map(|table| ("except", table));
+    let tables = [("match", &limit.matches)].into_iter().chain(exceptions);
+    tables.flat_map(|(field, table)| table.0.iter().map(move |(name, it)| (field, name, it)))
+}
+
+/// Every attribute that a limit names, with the field and its position.
+fn named_attributes(limit: &RawLimit) -> Vec<(&'static str, Range<usize>, &String)> {
+    let mut named: Vec<_> = conditions(limit)
+        .map(|(field, name, values)| (field, values.span(), name))
+        .collect();
+    let key = limit.key.iter().map(|it| ("key", it.span(), it.get_ref()));
+    let absent = limit
+        .absent
+        .iter()
+        .map(|it| ("absent", it.span(), &it.get_ref().0));
+    for (field, span, names) in key.chain(absent) {
+        named.extend(names.iter().map(|name| (field, span.clone(), name)));
+    }
+    if let Some(cost) = &limit.cost {
+        let names = cost.get_ref().attributes.iter();
+        named.extend(names.map(|name| ("cost", cost.span(), name)));
+    }
+    for (field, number) in limit.numbers() {
+        if let RawNumber::By(tiers) = number {
+            named.push((field, tiers.by.span(), tiers.by.get_ref()));
+        }
+    }
+    named.extend(
+        limit
+            .sources()
+            .map(|(field, from)| (field, from.span(), from.get_ref())),
+    );
+    if let Some(share) = limit.set_aside.as_ref().map(Spanned::get_ref) {
+        named.push(("set_aside", share.by.span(), share.by.get_ref()));
+    }
+    named
+}
+
+/// Detects a name for a part of the request or response that forward-auth never sees.
+fn unavailable_attribute(name: &str) -> Option<String> {
+    let lower = name.trim().trim_start_matches('$').to_ascii_lowercase();
+    let lower = lower.replace(['_', '-', ':'], ".");
+    let lower = lower.strip_prefix("request.").unwrap_or(&lower);
+    let advice = match lower.split_once('.').unwrap_or((lower, "")) {
+        ("jwt" | "claim" | "claims", _) => {
+            "Tollgate does not read tokens; let the proxy verify the claim and pass it as \"header.NAME\""
+        }
+        ("body" | "json" | "form", _) if lower.starts_with("body") || name.contains('.') => {
+            "proxies do not send the body; use \"query.NAME\" or \"header.NAME\""
+        }
+        ("status", "" | "code") | ("http" | "upstream", "status") | ("response", _) => {
+            "the check comes before the response; use count = \"failures\" and /v1/report"
+        }
+        _ => return None,
+    };
+    Some(format!(
+        "no proxied request has {name:?}: {advice}. If your service passes it to /v1/check, \
+         write from_caller = [{name:?}] in [attributes]"
+    ))
+}
+
+fn unused_name(name: &str, used: &BTreeSet<&String>) -> Option<String> {
+    let is_header = name.starts_with("header.");
+    if used
+        .iter()
+        .any(|it| *it == name || (is_header && it.eq_ignore_ascii_case(name)))
+    {
+        return None;
+    }
+    let lower = name.to_ascii_lowercase();
+    Some(
+        match used
+            .iter()
+            .find(|it| it.to_ascii_lowercase().ends_with(&lower))
+        {
+            Some(similar) => format!("no limit uses {name:?}; write {similar:?}"),
+            None => format!("no limit uses {name:?}; write the name as it appears in key or match"),
+        },
+    )
+}
+
+/// Detects a name that resembles an attribute of proxied requests but is not one.
+fn misspelled_name(name: &str) -> Option<String> {
+    if name.contains('*') {
+        return Some(format!(
+            "the * in the name {name:?} is not a wildcard; write the full name"
+        ));
+    }
+    let lower = name.trim().trim_start_matches('$').to_ascii_lowercase();
+    let rest = name.split_once('.').map_or("", |(_, rest)| rest.trim());
+    let right = match lower.split_once('.') {
+        Some(("header" | "headers", _)) if rest.parse::<HeaderName>().is_err() => {
+            "header.NAME".to_owned()
+        }
+        Some(("header" | "headers", "host")) => "host".to_owned(),
+        Some(("header" | "headers", _)) => format!("header.{}", rest.replace('_', "-")),
+        Some(("cookie" | "cookies", _)) => format!("cookie.{rest}"),
+        Some(("query" | "param" | "params" | "arg" | "args", _)) => format!("query.{rest}"),
+        Some(_) => return None,
+        None => match lower.as_str() {
+            "ip" | "method" | "path" | "host" => lower,
+            "remote_addr" | "binary_remote_addr" | "remote_address" | "client_ip" => {
+                "ip".to_owned()
+            }
+            "uri" | "url" | "request_uri" => "path".to_owned(),
+            "user-agent" | "user_agent" | "http_user_agent" => "header.user-agent".to_owned(),
+            "authorization" | "referer" => format!("header.{lower}"),
+            other if other.starts_with("x-") => format!("header.{lower}"),
+            _ => return None,
+        },
+    };
+    (right != name)
+        .then(|| format!("{name:?} does not work for typical proxied requests; write {right:?}"))
+}
+
+/// Detects a value that uses unsupported syntax, or that the attribute never has.
+fn impossible_value(name: &str, value: &str, rules: &AttributeRules) -> Option<String> {
+    if let Some(rest) = value.strip_prefix('!') {
+        let right = match rest {
+            "*" | "" => format!("absent = [{name:?}]"),
+            _ => format!("except = {{ {name:?} = {rest:?} }}"),
+        };
+        return Some(format!(
+            "the ! in {value:?} does not negate it; write {right}"
+        ));
+    }
+    // In `path`, `/*html` is a valid pattern.
+    let is_pattern = !value.contains(['{', '<', ':', '(', '[']);
+    if let Some(route) = routes::as_template(value).filter(|_| name == "path" && !is_pattern) {
+        return Some(format!(
+            "{value:?} is not read as a route template in path; write route = {route:?}, or use *"
+        ));
+    }
+    let has_any = |parts: &[&str]| parts.iter().any(|part| value.contains(part));
+    let is_network = parse_network(value).is_some();
+    let problem = match name {
+        _ if rules.is_address(name) => {
+            let is_pattern = value.contains('*') && !has_any(&["/", ",", " "]);
+            (!is_network && !is_pattern).then_some(
+                "is not an address or a network; write \"192.0.2.1\", \"192.0.2.0/24\" or a list of these",
+            )?
+        }
+        _ if is_network && value.contains('/') => {
+            "is compared as text; only the attribute \"ip\" matches networks"
+        }
+        _ if value.starts_with('^') => NO_REGEX,
+        _ if value.trim() != value => "starts or ends with white space; remove it",
+        "path" if !value.starts_with(['/', '*']) => {
+            "matches no request path; write the path alone, as in \"/login\""
+        }
+        "path" if has_any(&["?", "#"]) => {
+            "matches no request path; match the query with \"query.NAME\""
+        }
+        "path"
+            if value.ends_with('$')
+                || has_any(&["{", "/:", "|", "\\", "]+", ".+", ",/", ", /"]) =>
+        {
+            NO_REGEX
+        }
+        "path" if value.ends_with("/.*") && value != "/.*" && value != "*/.*" => NO_REGEX,
+        "method"
+            if ["any", "all"]
+                .iter()
+                .any(|it| it.eq_ignore_ascii_case(value)) =>
+        {
+            "is not a method; leave out method to match all"
+        }
+        "host" | "method" if has_any(&[",", "|", " "]) => {
+            "is compared as one value; write a list: [\"a\", \"b\"]"
+        }
+        "host" if value.contains('/') || (value.contains(':') && !value.ends_with(']')) => {
+            "matches no request host; leave out the scheme, port and path"
+        }
+        "host" if value.starts_with('.') => {
+            "matches no request host; write \"*.example.org\" for subdomains"
+        }
+        "host" if !value.is_ascii() => "matches no request host; write its Punycode form (xn--...)",
+        _ => return None,
+    };
+    Some(format!("{value:?} {problem}"))
+}
+
+const NO_REGEX: &str = "is not read as a regular expression or a route template; use * or a list of patterns, or route = \"/users/{id}\"";
+
+/// Detects a limit that contradicts itself, or that an exemption always overrides.
+fn unreachable_limit(limit: &RawLimit, policy: &[&RawLimit]) -> Option<String> {
+    let is_absent = |name: &&String| limit.absent.iter().any(|it| it.get_ref().0.contains(name));
+    let key = limit.key.iter().flat_map(Spanned::get_ref);
+    let cost = limit.cost.iter().flat_map(|it| &it.get_ref().attributes);
+    let cause = if let Some(name) = limit
+        .matches
+        .0
+        .keys()
+        .chain(key)
+        .chain(cost)
+        .find(is_absent)
+    {
+        format!("it needs {name:?} and also lists it in absent; remove one of the two")
+    } else if limit
+        .except
+        .0
+        .iter()
+        .any(|table| covers(table, &limit.matches))
+    {
+        "except covers everything in match; narrow except".to_owned()
+    } else {
+        let exemption = policy.iter().find(|other| {
+            let is_plain = other.except.0.is_empty() && other.absent.is_none();
+            !limit.is_unlimited()
+                && other.is_unlimited()
+                && is_plain
+                && covers(&other.matches, &limit.matches)
+        })?;
+        format!(
+            "{:?} exempts everything that it matches; add except to the exemption",
+            exemption.name.get_ref()
+        )
+    };
+    Some(format!(
+        "limit {:?} never applies: {cause}",
+        limit.name.get_ref()
+    ))
+}
+
+/// Detects a higher limit for some checks, such as one customer's, to which a lower limit still applies.
+fn ineffective_raise(limit: &RawLimit, policy: &[&RawLimit]) -> Option<String> {
+    let Some(RawNumber::One(raised)) = limit.limit.as_ref().map(Spanned::get_ref) else {
+        return None;
+    };
+    if limit.matches.0.is_empty() || limit.shadow || limit.ban.is_some() {
+        return None;
+    }
+    let lower = policy.iter().find(|other| {
+        let is_plain = other.except.0.is_empty() && other.absent.is_none() && !other.shadow;
+        is_plain
+            && highest_number(other).is_some_and(|number| number < *raised)
+            && has_same_measure(limit, other)
+            && shares_counter(limit, other)
+            && covers(&other.matches, &limit.matches)
+    })?;
+    let (name, lower) = (limit.name.get_ref(), lower.name.get_ref());
+    Some(format!(
+        "limit {name:?} raises nothing: a check must also pass the lower limit {lower:?}; \
+         copy this limit's match to except in {lower:?}"
+    ))
+}
+
+/// The number of a limit's highest tier; `None` if one is unlimited.
+fn highest_number(limit: &RawLimit) -> Option<u64> {
+    match limit.limit.as_ref()?.get_ref() {
+        RawNumber::One(number) => Some(*number),
+        RawNumber::From(source) => Some(*source.max.get_ref()),
+        RawNumber::By(tiers) => {
+            let mut tiers = tiers.values.values().chain([&tiers.default]);
+            tiers.try_fold(0, |highest, tier| match tier.get_ref().0 {
+                TierNumber::Units(number) => Some(number.max(highest)),
+                TierNumber::Unlimited => None,
+            })
+        }
+    }
+}
+
+/// Whether two limits count the same units over the same period, so that their numbers can be compared.
+fn has_same_measure(one: &RawLimit, other: &RawLimit) -> bool {
+    let numbers = |limit: &RawLimit| {
+        (
+            [&limit.window, &limit.ttl].map(|it| it.as_ref().map(|span| span.get_ref().0)),
+            limit.queue.as_ref().map(|size| size.get_ref().0),
+        )
+    };
+    numbers(one) == numbers(other)
+        && one.algorithm == other.algorithm
+        && one.calendar == other.calendar
+        && one.burst == other.burst
+        && one.starts == other.starts
+        && one.cost == other.cost
+        && one.count == other.count
+}
+
+/// Whether all checks of one counter of `limit` also go to one counter of `other`.
+fn shares_counter(limit: &RawLimit, other: &RawLimit) -> bool {
+    let is_fixed = |name: &String| {
+        let values = limit
+            .matches
+            .0
+            .get(name)
+            .map(|it| it.get_ref().0.as_slice());
+        matches!(values, Some([value]) if !value.contains(['*', '/']))
+            || limit.key.iter().any(|key| key.get_ref().contains(name))
+    };
+    other.key.iter().flat_map(Spanned::get_ref).all(is_fixed)
+}
+
+/// Whether everything that satisfies `inner` is known to satisfy `outer`.
+fn covers(outer: &Conditions, inner: &Conditions) -> bool {
+    outer.0.iter().all(|(name, wide)| {
+        let Some(narrow) = inner.0.get(name) else {
+            return false;
+        };
+        let (wide, narrow) = (&wide.get_ref().0, &narrow.get_ref().0);
+        let includes =
+            |wide: &str, narrow: &str| match parse_network(narrow).filter(|_| name == "ip") {
+                Some(narrow) => parse_network(wide).is_some_and(|wide| wide.contains(&narrow)),
+                None => Pattern::new(wide).matches(narrow),
+            };
+        wide.len().saturating_mul(narrow.len()) <= MAX_COMPARISONS
+            && narrow
+                .iter()
+                .all(|narrow| wide.iter().any(|wide| includes(wide, narrow)))
+    })
+}

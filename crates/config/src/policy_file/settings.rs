@@ -1,0 +1,146 @@
+//! The `[[policy]]` tables: response headers and statuses for each policy.
+
+use std::collections::BTreeMap;
+
+use http::StatusCode;
+use tollgate_api::HeaderFamilies;
+use tollgate_limit::Policies;
+use toml::Spanned;
+
+use super::{PolicyFolder, lint::MAX_WARNINGS, raw_limit::RawPolicy};
+use crate::{error::ConfigError, raw::Whole, source::Source};
+
+/// How the decisions of one policy are reported over HTTP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PolicySettings {
+    /// The families of rate limit headers that responses carry.
+    pub headers: HeaderFamilies,
+    /// The status, 400 to 599, that a proxy gets for a refused request.
+    pub deny_status: StatusCode,
+    /// The status, 400 to 599, that a proxy gets for a check that `fallback = "deny"` refused.
+    pub undecided_status: StatusCode,
+}
+
+impl Default for PolicySettings {
+    fn default() -> Self {
+        Self {
+            headers: HeaderFamilies::default(),
+            deny_status: StatusCode::TOO_MANY_REQUESTS,
+            undecided_status: StatusCode::SERVICE_UNAVAILABLE,
+        }
+    }
+}
+
+/// The settings of all policies. At most one entry for each policy that has a limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    by_policy: BTreeMap<String, PolicySettings>,
+    pub(super) warnings: Vec<ConfigError>,
+    /// The files that the policies came from, if that was a folder.
+    #[doc(hidden)]
+    pub folder: Option<PolicyFolder>,
+}
+
+impl Settings {
+    /// The settings of `policy`, or the defaults if it has no `[[policy]]` table.
+    #[must_use]
+    pub fn of(&self, policy: &str) -> PolicySettings {
+        self.by_policy.get(policy).copied().unwrap_or_default()
+    }
+
+    /// The parts of the file that are valid but probably do not work as intended; at most 100.
+    #[must_use]
+    pub fn warnings(&self) -> &[ConfigError] {
+        &self.warnings
+    }
+
+    /// Adds the settings of another file.
+    pub(super) fn extend(&mut self, other: Self) {
+        self.by_policy.extend(other.by_policy);
+        self.warnings.extend(other.warnings);
+        self.warnings.truncate(MAX_WARNINGS);
+    }
+
+    pub(super) fn compile(
+        source: &Source,
+        raw: Vec<RawPolicy>,
+        policies: &Policies,
+    ) -> Result<Self, ConfigError> {
+        let mut by_policy = BTreeMap::new();
+        for policy in raw {
+            let (name, span) = (policy.name.get_ref().clone(), policy.name.span());
+            if policies.policy(&name).is_none() {
+                let right = "give it a [[limit]] in this file, or remove it";
+                let wrong = format!("policy {name:?} has no limit");
+                return Err(source.mistake(&span, "name", wrong, right));
+            }
+            let default = PolicySettings::default();
+            let settings = PolicySettings {
+                headers: families_of(source, policy.headers)?,
+                deny_status: status_of(
+                    source,
+                    "deny_status",
+                    policy.deny_status,
+                    default.deny_status,
+                )?,
+                undecided_status: status_of(
+                    source,
+                    "undecided_status",
+                    policy.undecided_status,
+                    default.undecided_status,
+                )?,
+            };
+            if by_policy.insert(name.clone(), settings).is_some() {
+                let right = "write one [[policy]] for each";
+                let wrong = format!("policy {name:?} appears twice");
+                return Err(source.mistake(&span, "name", wrong, right));
+            }
+        }
+        Ok(Self {
+            by_policy,
+            ..Self::default()
+        })
+    }
+}
+
+fn families_of(
+    source: &Source,
+    raw: Option<Vec<Spanned<String>>>,
+) -> Result<HeaderFamilies, ConfigError> {
+    let Some(names) = raw else {
+        return Ok(HeaderFamilies::default());
+    };
+    let alone = names.len() == 1;
+    let mut families = HeaderFamilies::NONE;
+    for name in names {
+        if alone && name.get_ref() == "none" {
+            break;
+        }
+        families = families.with_name(name.get_ref()).map_err(|error| {
+            let right =
+                "list x-ratelimit and one of draft-6, draft-7, draft-10 and draft-12, or only none";
+            source.mistake(&name.span(), "headers", error.to_string(), right)
+        })?;
+    }
+    Ok(families)
+}
+
+fn status_of(
+    source: &Source,
+    field: &str,
+    raw: Option<Spanned<Whole>>,
+    default: StatusCode,
+) -> Result<StatusCode, ConfigError> {
+    let Some(raw) = raw else {
+        return Ok(default);
+    };
+    let number = raw.get_ref().0;
+    let status = u16::try_from(number).ok().and_then(|number| {
+        let status = StatusCode::from_u16(number).ok()?;
+        (400..600).contains(&number).then_some(status)
+    });
+    status.ok_or_else(|| {
+        let wrong = format!("{number} is not an error status");
+        source.mistake(&raw.span(), field, wrong, "from 400 to 599")
+    })
+}

@@ -1,0 +1,324 @@
+//! The client handle and its calls.
+
+mod permit;
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use rand::{
+    Rng as _, SeedableRng as _,
+    rngs::{StdRng, SysRng},
+};
+use rustls_pki_types::DnsName;
+use tokio::{runtime::Handle, time};
+use tollgate_limit::Ending;
+use tollgate_wire::client::{
+    AdjustedLimit, Answer, Check, Fault, FaultKind, ReceiptedAnswer, Request, Response,
+};
+
+pub use self::permit::Permit;
+use crate::{
+    backoff::{Backoff, Next, RetryPolicy, Setback, Steps},
+    clock,
+    config::{ClientConfig, ConfigError},
+    error::{CallError, CheckError},
+    link::{Dialler, LinkThread},
+    pending,
+    receipt::{Decision, Receipt, Usage},
+    shared::{Receiver, Shared},
+};
+
+/// Applications filter logs by the crate's former name.
+const LOG_TARGET: &str = "tollgate_client::client";
+
+/// Used if the cluster's name is not a valid DNS name.
+const DEFAULT_SERVER_NAME: &str = "tollgate";
+/// How long the release of a dropped permit is retried, and the bounds of the backoff.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_RELEASE_WAIT: Duration = Duration::from_millis(20);
+const LONGEST_RELEASE_WAIT: Duration = Duration::from_secs(1);
+
+/// A client of one cluster. Clones are cheap and share one connection, which closes when the last is dropped.
+///
+/// Checks need no special right. Every other call needs a certificate with the adjust right. Each request
+/// completes or fails within the client's deadline.
+#[derive(Clone, Debug)]
+pub struct Client {
+    shared: Arc<Shared>,
+    random: Arc<Mutex<StdRng>>,
+    runtime: Handle,
+    _link: Arc<LinkThread>,
+}
+
+impl Client {
+    /// Starts a client and its thread. Needs a tokio runtime. Returns at once, before it is
+    /// [connected](Self::connected).
+    ///
+    /// # Errors
+    /// [`ConfigError`] if the configuration is invalid, or no runtime, thread or socket is available.
+    pub fn start(config: ClientConfig) -> Result<Self, ConfigError> {
+        config.validate()?;
+        let runtime = Handle::try_current().map_err(|_error| ConfigError::NoRuntime)?;
+        let quic = config.quic()?;
+        let name = server_name(&config)?;
+        let mut random = match config.seed {
+            Some(seed) => StdRng::seed_from_u64(seed),
+            None => StdRng::try_from_rng(&mut SysRng).map_err(std::io::Error::other)?,
+        };
+        let shared = Arc::new(Shared::new(config.deadline, config.max_in_flight));
+        let bind = || Dialler::new(quic, config.servers, name);
+        let link = LinkThread::start(Arc::clone(&shared), random.fork(), bind)?;
+        Ok(Self {
+            shared,
+            random: Arc::new(Mutex::new(random)),
+            runtime,
+            _link: Arc::new(link),
+        })
+    }
+
+    /// Waits up to `within` for a connection.
+    ///
+    /// # Errors
+    /// [`CheckError::Disconnected`] with the cause, on a timeout. The client keeps trying to connect.
+    pub async fn connected(&self, within: Duration) -> Result<(), CheckError> {
+        let waited = time::timeout(within, self.shared.connected()).await;
+        match (waited, self.shared.cause()) {
+            (Err(_elapsed), Some(cause)) => Err(CheckError::Disconnected { cause }),
+            (Ok(()), _) | (Err(_), None) => Ok(()),
+        }
+    }
+
+    /// Checks a request against its limits. Completes within the client's deadline, and fails immediately
+    /// while the client is disconnected. Dropping the future does not cancel the check: the node may still
+    /// count it.
+    ///
+    /// # Errors
+    /// [`CheckError`] if there is no decision. The variant says whether the check may have been counted. A
+    /// refusal is not an error.
+    pub async fn check(&self, check: &Check<'_>) -> Result<Answer, CheckError> {
+        let receiver = self.shared.send(&Request::Check(check))?;
+        let Response::Answer(answer) = pending::response(&self.shared, receiver).await? else {
+            return Err(unexpected_response());
+        };
+        Ok(answer)
+    }
+
+    /// Retries a check until it is admitted, `policy` is exhausted, or retrying cannot help. A refusal is
+    /// retried after its retry time, and a transient error with exponential backoff and full jitter. A check
+    /// that timed out may already have been counted, so retrying can count it twice.
+    ///
+    /// # Errors
+    /// The [`CheckError`] of the last attempt. If that attempt was refused, the refusal is returned as `Ok`.
+    pub async fn check_with_retry(
+        &self,
+        check: &Check<'_>,
+        policy: RetryPolicy,
+    ) -> Result<Answer, CheckError> {
+        let began = clock::now();
+        let mut backoff = Backoff::new(policy);
+        loop {
+            let end = self.check(check).await;
+            let Some(setback) = setback_of(&end) else {
+                return end;
+            };
+            let random = self.random.lock().next_u64();
+            match backoff.after(setback, clock::now().duration_since(began), random) {
+                Next::Wait(wait) => time::sleep(wait).await,
+                Next::GiveUp => return end,
+            }
+        }
+    }
+
+    /// Like [`Self::check`], but also returns a receipt for a later refund or report.
+    ///
+    /// # Errors
+    /// [`CallError`] if there is no decision. A refusal is not an error.
+    pub async fn check_with_receipt(&self, check: &Check<'_>) -> Result<Decision, CallError> {
+        let receiver = self.shared.send(&Request::CheckWithReceipt(check))?;
+        self.receipted(receiver).await.map(Decision::new)
+    }
+
+    /// Charges an estimate, which stays charged unless it is [settled](Self::settle) or refunded.
+    ///
+    /// # Errors
+    /// [`CallError`] if there is no decision. A refusal is not an error.
+    pub async fn reserve(&self, check: &Check<'_>) -> Result<Decision, CallError> {
+        let receiver = self.shared.send(&Request::Reserve(check))?;
+        self.receipted(receiver).await.map(Decision::new)
+    }
+
+    /// Replaces an estimate with the actual cost, even if that exceeds the limit.
+    ///
+    /// # Errors
+    /// [`CallError`]. Retrying is safe, because a receipt takes effect once.
+    pub async fn settle(
+        &self,
+        receipt: &Receipt,
+        usage: &Usage,
+    ) -> Result<Vec<AdjustedLimit>, CallError> {
+        let costs = usage.attributes.iter();
+        let receiver = self.shared.send(&Request::Settle {
+            receipt: receipt.as_str(),
+            cost: usage.cost,
+            attributes: costs
+                .map(|(name, cost)| (name.as_str(), cost.to_string()))
+                .collect(),
+        })?;
+        self.adjusted(receiver).await
+    }
+
+    /// Removes the charge of a receipt. Permits stay held.
+    ///
+    /// # Errors
+    /// [`CallError`]. Retrying is safe, because a receipt takes effect once.
+    pub async fn refund(&self, receipt: &Receipt) -> Result<Vec<AdjustedLimit>, CallError> {
+        let receiver = self.shared.send(&Request::Refund(receipt.as_str()))?;
+        self.adjusted(receiver).await
+    }
+
+    /// Subtracts a check's cost from its limits without a receipt, oldest counts first.
+    ///
+    /// # Errors
+    /// [`CallError`]. Retrying after a timeout can refund twice.
+    pub async fn refund_cost(&self, check: &Check<'_>) -> Result<Vec<AdjustedLimit>, CallError> {
+        let receiver = self.shared.send(&Request::RefundCost(check))?;
+        self.adjusted(receiver).await
+    }
+
+    /// Reports an outcome to limits that count failures. A success removes the charge.
+    ///
+    /// # Errors
+    /// [`CallError`]. Retrying is safe, because a receipt takes effect once.
+    pub async fn report(
+        &self,
+        receipt: &Receipt,
+        ending: Ending,
+    ) -> Result<Vec<AdjustedLimit>, CallError> {
+        let receiver = self.shared.send(&Request::Report {
+            receipt: receipt.as_str(),
+            failed: ending == Ending::Failure,
+        })?;
+        self.adjusted(receiver).await
+    }
+
+    /// Checks all limits, including those on concurrency. Returns the permit, or the refusal.
+    ///
+    /// If the call is cancelled or times out, permits that arrive later are released.
+    ///
+    /// # Errors
+    /// [`CallError`]. Permits whose response is lost expire at their TTL.
+    pub async fn acquire(&self, check: &Check<'_>) -> Result<Result<Permit, Answer>, CallError> {
+        let receiver = self.shared.send(&Request::Acquire(check))?;
+        let mut response = self.receipted(receiver).await?;
+        if !response.answer.is_allowed() {
+            return Ok(Err(response.answer));
+        }
+        let id = response.permit_id.take().map(Receipt::from);
+        Ok(Ok(Permit::new(self.clone(), Decision::new(response), id)))
+    }
+
+    /// Releases permits that were [detached](Permit::detach) or acquired over HTTP.
+    ///
+    /// # Errors
+    /// [`CallError`]. Retrying is safe, because a second release does nothing.
+    pub async fn release(&self, permit_id: &Receipt) -> Result<Vec<AdjustedLimit>, CallError> {
+        let receiver = self.shared.send(&Request::Release(permit_id.as_str()))?;
+        self.adjusted(receiver).await
+    }
+
+    /// Sends a request that waits while the node is alive, and sends it once more if its connection is lost.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn call_patiently(
+        &self,
+        request: &Request<'_, &Check<'_>>,
+        max_silence: Duration,
+    ) -> Result<Response, CheckError> {
+        let max_silence = max_silence.min(self.shared.deadline());
+        let call = || async {
+            let receiver = self.shared.send_with(request, Some(max_silence))?;
+            pending::response(&self.shared, receiver).await
+        };
+        match call().await {
+            Err(CheckError::Disconnected { .. } | CheckError::ConnectionLost { .. }) => {
+                self.shared.redialled(max_silence).await;
+                call().await
+            }
+            result => result,
+        }
+    }
+
+    /// Queues the release now, ahead of the caller's next request. The task keeps the connection
+    /// open until the node has responded.
+    pub(crate) fn release_in_background(&self, permit_id: Receipt) {
+        let queued = self.shared.send(&Request::Release(permit_id.as_str()));
+        let client = self.clone();
+        self.runtime.spawn(async move {
+            let began = clock::now();
+            let mut steps = Steps::new(FIRST_RELEASE_WAIT, LONGEST_RELEASE_WAIT);
+            let mut result = match queued {
+                Ok(receiver) => client.adjusted(receiver).await,
+                Err(error) => Err(error.into()),
+            };
+            while let Err(error) = result {
+                if !error.is_transient() || clock::now().duration_since(began) >= RELEASE_TIMEOUT {
+                    tracing::warn!(target: LOG_TARGET, %error, "cannot release a permit; it expires at its TTL");
+                    return;
+                }
+                let random = client.random.lock().next_u64();
+                time::sleep(steps.next(random)).await;
+                result = client.release(&permit_id).await;
+            }
+        });
+    }
+
+    async fn receipted(&self, receiver: Receiver) -> Result<ReceiptedAnswer, CallError> {
+        let Response::Receipted(answer) = self.accepted(receiver).await? else {
+            return Err(unexpected_response().into());
+        };
+        Ok(answer)
+    }
+
+    async fn adjusted(&self, receiver: Receiver) -> Result<Vec<AdjustedLimit>, CallError> {
+        let Response::Adjusted(limits) = self.accepted(receiver).await? else {
+            return Err(unexpected_response().into());
+        };
+        Ok(limits)
+    }
+
+    async fn accepted(&self, receiver: Receiver) -> Result<Response, CallError> {
+        let response = pending::response(&self.shared, receiver).await?;
+        if let Response::Rejected(rejection, _) = response {
+            return Err(CallError::Rejected(rejection));
+        }
+        Ok(response)
+    }
+}
+
+pub(crate) fn unexpected_response() -> CheckError {
+    CheckError::Fault(Fault {
+        kind: FaultKind::Other,
+        field: None,
+        message: "the response type does not match the request".to_owned(),
+    })
+}
+
+/// Returns `None` if the check was admitted or a retry cannot help.
+fn setback_of(end: &Result<Answer, CheckError>) -> Option<Setback> {
+    match end {
+        Ok(answer) => {
+            let retry_after = answer.retry_after()?;
+            Some(Setback::Refused { retry_after })
+        }
+        Err(error) => error.is_transient().then_some(Setback::Failed),
+    }
+}
+
+fn server_name(config: &ClientConfig) -> Result<String, ConfigError> {
+    let legal = |name: &str| DnsName::try_from(name).is_ok();
+    match &config.server_name {
+        Some(name) if legal(name) => Ok(name.clone()),
+        Some(name) => Err(ConfigError::ServerName { name: name.clone() }),
+        None if legal(&config.cluster) => Ok(config.cluster.clone()),
+        None => Ok(DEFAULT_SERVER_NAME.to_owned()),
+    }
+}

@@ -1,0 +1,135 @@
+//! Checks one request, and decides whether it reaches the service.
+
+use bytes::Bytes;
+use http::{Response, request::Parts};
+use tollgate_wire::client::{self as wire, Request};
+
+use super::{
+    config::LayerConfig,
+    counted_warning::CountedWarning,
+    rate_headers::RateHeaders,
+    refusal,
+    statistics::{Counters, Statistics},
+};
+use crate::{
+    Answer, Check, CheckError, Client, Fault, FaultKind, Nanos, client::unexpected_response,
+};
+
+/// Applications filter logs by the crate's former name.
+const LOG_TARGET: &str = "tollgate_client::tower::gate";
+
+/// The state that all services of a layer share.
+#[derive(Debug)]
+pub(super) struct Gate {
+    client: Client,
+    config: LayerConfig,
+    counters: Counters,
+    unchecked: CountedWarning,
+    overloaded: CountedWarning,
+}
+
+pub(super) enum Admission {
+    /// Call the service, and add these headers to its response.
+    Pass(RateHeaders),
+    /// Send this response instead.
+    Refuse(Response<Bytes>),
+}
+
+impl Gate {
+    pub(super) fn new(client: Client, config: LayerConfig) -> Self {
+        Self {
+            client,
+            config,
+            counters: Counters::default(),
+            unchecked: CountedWarning::new("requests were admitted unchecked"),
+            overloaded: CountedWarning::new("requests were refused as overloaded"),
+        }
+    }
+
+    pub(super) fn statistics(&self) -> Statistics {
+        self.counters.read()
+    }
+
+    pub(super) async fn ask(&self, request: &Parts) -> Admission {
+        let check = self.config.question.check(request);
+        match self.check(&check).await {
+            Ok((mut answer, refill_times)) => {
+                // Shadow limits are visible to operators only.
+                let times = answer.limits.iter().zip(refill_times);
+                let times: Vec<_> = times
+                    .filter_map(|(limit, time)| (!limit.shadow).then_some(time))
+                    .collect();
+                answer.limits.retain(|limit| !limit.shadow);
+                self.answered(&answer, &times)
+            }
+            // Failing open here would let a sender bypass its limits with an invalid attribute.
+            Err(CheckError::Fault(fault)) if is_attribute_fault(&fault) => {
+                self.counters.faults.count();
+                Admission::Refuse(refusal::faulty(&fault))
+            }
+            Err(error) => self.unanswered(error),
+        }
+    }
+
+    /// The answer and the refill times of its limits, which a node of protocol version 1 does not send.
+    async fn check(&self, check: &Check<'_>) -> Result<(Answer, Vec<Nanos>), CheckError> {
+        let deadline = self.config.deadline;
+        let request = Request::CheckWithReceipt(check);
+        let mut result = self.client.call_patiently(&request, deadline).await;
+        if matches!(&result, Err(CheckError::Fault(fault)) if fault.kind == FaultKind::UnsupportedVersion)
+        {
+            let request = Request::Check(check);
+            result = self.client.call_patiently(&request, deadline).await;
+        }
+        match result {
+            Ok(wire::Response::Receipted(response)) => Ok((response.answer, response.refill_times)),
+            Ok(wire::Response::Answer(answer)) => Ok((answer, Vec::new())),
+            Ok(_) => Err(unexpected_response()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn answered(&self, answer: &Answer, refill_times: &[Nanos]) -> Admission {
+        let rates = RateHeaders::new(
+            answer,
+            refill_times,
+            self.config.headers,
+            &self.config.wall_clock,
+        );
+        if answer.is_allowed() {
+            self.counters.allowed.count();
+            return Admission::Pass(rates);
+        }
+        self.counters.refused.count();
+        let mut response = refusal::respond(answer);
+        rates.put(response.headers_mut());
+        Admission::Refuse(response)
+    }
+
+    fn unanswered(&self, error: CheckError) -> Admission {
+        match error {
+            CheckError::TooManyInFlight { .. }
+            | CheckError::Fault(Fault {
+                kind: FaultKind::Unavailable,
+                ..
+            }) => {
+                self.counters.refused.count();
+                self.overloaded.count(error);
+                return Admission::Refuse(refusal::overloaded());
+            }
+            CheckError::Disconnected { .. }
+            | CheckError::ConnectionLost { .. }
+            | CheckError::DeadlineExceeded { .. } => self.counters.passed_unanswered.count(),
+            CheckError::Unsendable(_) | CheckError::Fault(_) => self.counters.faults.count(),
+        }
+        tracing::debug!(target: LOG_TARGET, %error, "a request passed without an answer");
+        self.unchecked.count(error);
+        Admission::Pass(RateHeaders::default())
+    }
+}
+
+/// Whether the fault is an invalid attribute, or a missing required one.
+fn is_attribute_fault(fault: &Fault) -> bool {
+    let field = fault.field.as_deref();
+    field.is_some_and(|field| field.starts_with("attributes."))
+}
