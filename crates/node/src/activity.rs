@@ -18,6 +18,8 @@ use crate::congestion::Congestion;
 /// The slack allows for one delay on each hop of an indirect probe: from this node to a helper, on to the target, back
 /// to the helper, and back to this node.
 const INDIRECT_PROBE_HOPS: u64 = 4;
+/// By this time QUIC repeats its packets so rarely that a new handshake would finish sooner.
+const MAX_HANDSHAKE_PATIENCE: Nanos = Nanos::from_millis(20_000);
 
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
@@ -79,7 +81,10 @@ impl Activity {
         let mut work = pin!(work);
         match self.timeout_with_slack(limit, &mut work).await {
             Ok(done) => Ok(done),
-            Err(_elapsed) => timeout(self.congestion().peer_backoff().into(), work).await,
+            Err(_elapsed) => {
+                let patience = self.congestion().patience().min(MAX_HANDSHAKE_PATIENCE);
+                timeout(patience.into(), work).await
+            }
         }
     }
 

@@ -12,8 +12,9 @@ use tollgate_limit::Nanos;
 
 /// A peer is late once a response has been outstanding for this long.
 pub(crate) const LATE_AFTER: Nanos = Nanos::from_millis(500);
-/// How long a late peer still counts after it has responded.
-pub(crate) const REFUTATION_LIFETIME: Nanos = Nanos::from_millis(5_000);
+/// A late peer still counts for twice its delay after it has responded, within these bounds.
+const MIN_REFUTATION_LIFETIME: Nanos = Nanos::from_millis(5_000);
+const MAX_REFUTATION_LIFETIME: Nanos = Nanos::from_millis(30_000);
 /// This many late peers are an ordinary fault, so a cluster of five is never congested.
 const TOLERATED_PEERS: u64 = 4;
 /// More late peers than this suggest overload rather than broken links.
@@ -30,7 +31,7 @@ const MAX_PATIENCE: Nanos = Nanos::from_millis(120_000);
 pub(crate) struct Congestion {
     /// The peers that are late now or have never responded, and the `refuted` ones.
     pub(crate) late: u64,
-    /// The peers that were late, but have responded within [`REFUTATION_LIFETIME`].
+    /// The peers that were late, but have responded within their [`refutation_lifetime`].
     pub(crate) refuted: u64,
     /// The number of peers that were examined; `None` before the first measurement.
     pub(crate) peers: Option<usize>,
@@ -59,10 +60,11 @@ impl Congestion {
     }
 
     /// The extra wait before this node gives up on a peer or a connection. Refutations weigh more, because they show
-    /// that silent peers are running.
+    /// that silent peers are running. The cluster's size counts too, because one busy peer must serve all who redial it.
     pub(crate) fn patience(self) -> Nanos {
         let patience = per_peer(self.late, 500).saturating_add(per_peer(self.refuted, 5_000));
-        patience.min(MAX_PATIENCE)
+        let for_size = Nanos::new(10 * self.spread().as_nanos());
+        patience.saturating_add(for_size).min(MAX_PATIENCE)
     }
 
     /// The extra wait before a message to one peer is repeated. All late peers together get about eight a second.
@@ -76,6 +78,13 @@ impl Congestion {
     pub(crate) fn task_backoff(self) -> Nanos {
         per_peer(self.late, 30).saturating_add(self.spread())
     }
+}
+
+/// How long a peer counts as late after it has ended this `silence`.
+pub(crate) fn refutation_lifetime(silence: Nanos) -> Nanos {
+    silence
+        .saturating_add(silence)
+        .clamp(MIN_REFUTATION_LIFETIME, MAX_REFUTATION_LIFETIME)
 }
 
 fn per_peer(peers: u64, millis: u64) -> Nanos {

@@ -20,7 +20,7 @@ use tracing::debug;
 
 use super::{Fingerprints, Link, round_trip_estimate::RoundTrips, session::FrameId};
 use crate::{
-    congestion::{Congestion, LATE_AFTER, REFUTATION_LIFETIME},
+    congestion::{Congestion, LATE_AFTER, refutation_lifetime},
     transport::close::CloseCode,
 };
 
@@ -37,8 +37,8 @@ pub(crate) struct Health {
     pub(crate) round_trips: RoundTrips,
     /// When the peer last showed that it is running without serving this node.
     pub(crate) last_unreliable: Option<Nanos>,
-    /// When a response last ended a silence of [`LATE_AFTER`] or more.
-    last_refutation: Option<Nanos>,
+    /// Until when the peer counts as late, although it has responded.
+    refuted_until: Nanos,
 }
 
 impl Health {
@@ -50,8 +50,10 @@ impl Health {
     }
 
     pub(super) fn handle_response(&mut self, now: Nanos) {
-        if self.silence(now) >= LATE_AFTER {
-            self.last_refutation = Some(now);
+        let silence = self.silence(now);
+        if silence >= LATE_AFTER {
+            let until = now.saturating_add(refutation_lifetime(silence));
+            self.refuted_until = self.refuted_until.max(until);
         }
         self.last_heard = Some(now);
         self.silent_since = None;
@@ -64,9 +66,7 @@ impl Health {
 
     /// Counts the peer in `congestion` if it is late or recently was.
     pub(crate) fn add_to(&self, congestion: &mut Congestion, now: Nanos) {
-        let is_refuted = self
-            .last_refutation
-            .is_some_and(|at| now < at.saturating_add(REFUTATION_LIFETIME));
+        let is_refuted = now < self.refuted_until;
         let is_late = self.last_heard.is_none() || self.silence(now) >= LATE_AFTER;
         congestion.late += u64::from(is_late || is_refuted);
         congestion.refuted += u64::from(is_refuted);
@@ -111,7 +111,8 @@ impl Link {
         let is_failing = state.breaker.is_open() || silence > overdue_after;
         let is_in_doubt = is_failing || !resends.is_empty();
         // While a reply is outstanding, pings are further apart, to spare a busy peer.
-        let spacing = slack.saturating_add(congestion.peer_backoff());
+        let growing = Nanos::new(silence.as_nanos() / 2).min(congestion.patience());
+        let spacing = slack.saturating_add(congestion.peer_backoff().max(growing));
         let is_too_soon =
             silence > Nanos::ZERO && now.saturating_sub(state.health.last_ping) < spacing;
         let needs_tick = is_failing || !state.adjustments.unacked.is_empty();

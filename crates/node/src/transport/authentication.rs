@@ -46,6 +46,8 @@ use crate::{
 /// A Retry is cheap, and only a dialler that still waits responds to it. So a node with a backlog of packets spends no
 /// signatures on abandoned attempts, which would keep it from ever catching up.
 pub(super) const MAX_UNVALIDATED: usize = 16;
+/// A failed handshake counts towards that limit for this long, because a backlog has many more like it.
+const FAILURE_COUNTS_FOR: Duration = Duration::from_secs(30);
 /// The most concurrent handshakes. Further attempts are refused.
 pub(super) const MAX_HANDSHAKES: usize = 4_096;
 /// How long a handshake may take. An overloaded node waits longer.
@@ -87,7 +89,7 @@ pub(super) async fn run(endpoint: Endpoint, acceptor: Arc<Acceptor>) {
             incoming.refuse();
             continue;
         };
-        let mut permits = vec![permit];
+        let mut unvalidated_permit = None;
         if !incoming.remote_address_validated() {
             let Ok(permit) = unvalidated.clone().try_acquire_owned() else {
                 if let Err(error) = incoming.retry() {
@@ -95,16 +97,22 @@ pub(super) async fn run(endpoint: Endpoint, acceptor: Arc<Acceptor>) {
                 }
                 continue;
             };
-            permits.push(permit);
+            unvalidated_permit = Some(permit);
         }
-        crate::task::spawn_boxed(handshake(incoming, acceptor.clone(), permits));
+        crate::task::spawn_boxed(handshake(
+            incoming,
+            acceptor.clone(),
+            permit,
+            unvalidated_permit,
+        ));
     }
 }
 
 async fn handshake(
     incoming: Incoming,
     acceptor: Arc<Acceptor>,
-    permits: Vec<OwnedSemaphorePermit>,
+    permit: OwnedSemaphorePermit,
+    unvalidated: Option<OwnedSemaphorePermit>,
 ) {
     let remote = incoming.remote_address();
     let result = match incoming.accept() {
@@ -116,9 +124,8 @@ async fn handshake(
         }
         Err(error) => Ok(Err(error)),
     };
-    drop(permits);
     match result {
-        Ok(Ok(connection)) => acceptor.dispatch(connection),
+        Ok(Ok(connection)) => return acceptor.dispatch(connection),
         // A late packet of an earlier handshake, such as a copy or a Retry, looks like a protocol violation.
         Ok(Err(ConnectionError::TransportError(error)))
             if error.code == TransportErrorCode::PROTOCOL_VIOLATION =>
@@ -130,6 +137,10 @@ async fn handshake(
             None => tracing::debug!(%remote, %error, "handshake failed"),
         },
         Err(_elapsed) => tracing::debug!(%remote, "handshake timed out"),
+    }
+    drop((permit, acceptor));
+    if unvalidated.is_some() {
+        tokio::time::sleep(FAILURE_COUNTS_FOR).await;
     }
 }
 

@@ -48,6 +48,8 @@ const CONNECTION_WINDOW: VarInt = VarInt::from_u32(2 << 20);
 const SEND_WINDOW: u64 = 2 << 20;
 /// The buffer for gossip packets. When it is full, the oldest are dropped.
 const DATAGRAM_BUFFER: usize = 64 << 10;
+/// Longer than any dial, because an expired token ends the handshake with a refusal.
+const RETRY_TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 /// The most pending connection attempts, and the bytes buffered for each and for all.
 const MAX_INCOMING: usize = 4_096;
 const INCOMING_BUFFER: u64 = 64 << 10;
@@ -77,6 +79,7 @@ pub(super) fn server(
     let mut config = ServerConfig::new(Arc::new(tls), Arc::new(token_key));
     config.transport_config(Arc::new(transport()));
     config.migration(false);
+    config.retry_token_lifetime(RETRY_TOKEN_LIFETIME);
     config.max_incoming(MAX_INCOMING);
     config.incoming_buffer_size(INCOMING_BUFFER);
     config.incoming_buffer_size_total(INCOMING_BUFFER_TOTAL);
