@@ -59,7 +59,7 @@ class Tally:
         key = key or self.random.choice(self.keys)
         decision = self.random.choice(list(members)).check(key)
         self.admitted[key] += decision["allowed"]
-        self.degraded += decision["degraded"]
+        self.degraded += any(limit.get("degraded") for limit in decision["limits"])
         return decision["allowed"]
 
     def charge_each(self, fleet):

@@ -13,7 +13,7 @@ use tokio::{
 };
 use tollgate_limit::Nanos;
 
-use crate::congestion::Congestion;
+use crate::congestion::{Congestion, CongestionGauge};
 
 /// The slack allows for one delay on each hop of an indirect probe: from this node to a helper, on to the target, back
 /// to the helper, and back to this node.
@@ -26,7 +26,7 @@ pub(crate) struct Activity {
     has_counter_changed: AtomicBool,
     wake: Notify,
     slack_ns: AtomicU64,
-    congestion: Mutex<Congestion>,
+    congestion: Mutex<CongestionGauge>,
 }
 
 impl Activity {
@@ -94,7 +94,7 @@ impl Activity {
     }
 
     pub(crate) fn congestion(&self) -> Congestion {
-        *self.congestion.lock()
+        self.congestion.lock().read()
     }
 
     /// The extra wait before a message to a peer is repeated, because this node or its peers run late.
@@ -103,8 +103,12 @@ impl Activity {
             .saturating_add(self.congestion().peer_backoff())
     }
 
-    pub(crate) fn set_congestion(&self, congestion: Congestion) {
-        *self.congestion.lock() = congestion;
+    pub(crate) fn set_congestion(&self, now: Nanos, congestion: Congestion) {
+        self.congestion.lock().set(now, congestion);
+    }
+
+    pub(crate) fn detect_stall(&self, now: Nanos, late: Nanos) {
+        self.congestion.lock().detect_stall(now, late);
     }
 
     pub(crate) fn set_slack(&self, slack: Nanos) {

@@ -15,6 +15,8 @@ pub(crate) const LATE_AFTER: Nanos = Nanos::from_millis(500);
 /// A late peer still counts for twice its delay after it has responded, within these bounds.
 const MIN_REFUTATION_LIFETIME: Nanos = Nanos::from_millis(5_000);
 const MAX_REFUTATION_LIFETIME: Nanos = Nanos::from_millis(30_000);
+/// Measurements are normally at most half this far apart.
+const STALLED_AFTER: Nanos = Nanos::from_millis(1_000);
 /// This many late peers are an ordinary fault, so a cluster of five is never congested.
 const TOLERATED_PEERS: u64 = 4;
 /// More late peers than this suggest overload rather than broken links.
@@ -29,7 +31,7 @@ const MAX_PATIENCE: Nanos = Nanos::from_millis(120_000);
 /// The late peers of one node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Congestion {
-    /// The peers that are late now or have never responded, and the `refuted` ones.
+    /// The peers that are late now or have never responded, or that recently were late.
     pub(crate) late: u64,
     /// The peers that were late, but have responded within their [`refutation_lifetime`].
     pub(crate) refuted: u64,
@@ -80,6 +82,40 @@ impl Congestion {
     }
 }
 
+/// The latest measurement, corrected for stalls of this node.
+///
+/// A stalled node reads no responses, so its peers' silence is no evidence. They all count as refuted for a while.
+#[derive(Debug, Default)]
+pub(crate) struct CongestionGauge {
+    latest: Congestion,
+    measured_at: Option<Nanos>,
+    stall_counts_until: Nanos,
+}
+
+impl CongestionGauge {
+    pub(crate) const fn read(&self) -> Congestion {
+        self.latest
+    }
+
+    pub(crate) fn set(&mut self, now: Nanos, measured: Congestion) {
+        self.latest = measured;
+        self.detect_stall(now, Nanos::ZERO);
+        self.measured_at = Some(now);
+    }
+
+    /// The calling thread has woken up `late`. An overdue measurement shows a stall of the thread that takes it.
+    pub(crate) fn detect_stall(&mut self, now: Nanos, late: Nanos) {
+        let stall = late.max(now.saturating_sub(self.measured_at.unwrap_or(now)));
+        if stall >= STALLED_AFTER {
+            let until = now.saturating_add(refutation_lifetime(stall));
+            self.stall_counts_until = self.stall_counts_until.max(until);
+        }
+        if now < self.stall_counts_until {
+            self.latest.refuted = self.latest.peers.unwrap_or(0) as u64;
+        }
+    }
+}
+
 /// How long a peer counts as late after it has ended this `silence`.
 pub(crate) fn refutation_lifetime(silence: Nanos) -> Nanos {
     silence
@@ -89,4 +125,32 @@ pub(crate) fn refutation_lifetime(silence: Nanos) -> Nanos {
 
 fn per_peer(peers: u64, millis: u64) -> Nanos {
     Nanos::from_millis(peers.saturating_sub(TOLERATED_PEERS).min(MAX_COUNTED_PEERS) * millis)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(second: u64) -> Nanos {
+        Nanos::from_millis(second * 1_000)
+    }
+
+    #[test]
+    fn a_stalled_node_is_patient_for_a_while_unless_its_cluster_is_small() {
+        for (peers, usual, stalled) in [(4, at(0), at(0)), (107, at(5), MAX_PATIENCE)] {
+            let healthy = Congestion {
+                peers: Some(peers),
+                ..Congestion::default()
+            };
+            let mut gauge = CongestionGauge::default();
+            gauge.set(at(10), healthy);
+            assert_eq!(gauge.read().patience(), usual);
+            gauge.detect_stall(at(14), Nanos::ZERO);
+            for half_seconds in 28..=44 {
+                assert_eq!(gauge.read().patience(), stalled);
+                gauge.set(Nanos::from_millis(half_seconds * 500), healthy);
+            }
+            assert_eq!(gauge.read().patience(), usual);
+        }
+    }
 }

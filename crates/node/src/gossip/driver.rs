@@ -144,13 +144,15 @@ impl Driver {
             // `now` is deliberately still the time of the last pass. If the process was paused during that pass, this
             // deadline is already past, which is how `rejoin_if_paused` notices the pause.
             let deadline = self.next_deadline(now);
+            // A pause raises the patience, but must not excuse itself.
+            let patience = self.local.congestion().patience();
             let wake = self.wait(deadline).await;
             #[cfg(test)]
             if let Wake::Command(Command::Stall(span)) = wake {
                 tokio::time::sleep(span).await;
             }
             now = self.clock.now();
-            self.rejoin_if_paused(now, deadline);
+            self.rejoin_if_paused(now, deadline, patience);
             if matches!(wake, Wake::Abandoned) {
                 break;
             }
@@ -186,10 +188,9 @@ impl Driver {
     }
 
     /// Records how late the loop woke up, and rejoins the cluster if peers would not have waited that long.
-    fn rejoin_if_paused(&mut self, now: Nanos, deadline: Nanos) {
+    fn rejoin_if_paused(&mut self, now: Nanos, deadline: Nanos, patience: Nanos) {
         let late = now.saturating_sub(deadline);
         self.local.record_lateness(now, late);
-        let patience = self.local.congestion().patience();
         if late > self.local.swim.suspicion_timeout().saturating_add(patience) {
             tracing::warn!(
                 late_ms = late.ceil_millis(),

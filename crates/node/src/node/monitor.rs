@@ -109,7 +109,7 @@ impl Monitor {
         let (routes, socket) = (node.routes.load(), &node.transport.socket);
         socket.expire(now);
         let congestion = measure_congestion(&routes, now);
-        node.local.activity.set_congestion(congestion);
+        node.local.activity.set_congestion(now, congestion);
         let mut has_link_work = false;
         let mut peers = Vec::with_capacity(routes.view.members.len());
         for (member, link) in routes.peers() {

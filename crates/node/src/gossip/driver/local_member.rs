@@ -137,6 +137,7 @@ impl LocalMember {
     /// Records that the event loop has woken up `late` after its deadline.
     pub(super) fn record_lateness(&mut self, now: Nanos, late: Nanos) {
         self.swim.record_lateness(late);
+        self.activity.detect_stall(now, late);
         self.lateness.handle_delay(now, late);
     }
 

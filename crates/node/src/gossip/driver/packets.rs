@@ -9,7 +9,7 @@
 use foca::{Codec as _, Header, Member, Message};
 use quinn::ConnectionError;
 use tollgate_limit::Nanos;
-use tollgate_wire::identity::Identity;
+use tollgate_wire::identity::{Identity, Phase};
 
 use super::{
     local_member::{LocalMember, Shutdown},
@@ -87,10 +87,15 @@ pub(super) fn handle_closed(
     source: &ConnectionRef,
     error: &ConnectionError,
 ) {
-    let Some(boot) = local.pool.handle_closed(now, source, error) else {
+    let boot = local.pool.handle_closed(now, source, error);
+    if CloseCode::of(error) != Some(CloseCode::Leaving) {
         return;
+    }
+    // In a large cluster, most connections have carried no gossip that names the peer's boot.
+    let is_leaver = |peer: &&Identity| {
+        peer.node == source.node
+            && boot.map_or(peer.phase == Phase::Leaving, |boot| peer.boot == boot)
     };
-    let is_leaver = |peer: &&Identity| peer.node == source.node && peer.boot == boot;
     let leaver = local.swim.up_peers().find(is_leaver).cloned();
     if let Some(leaver) = leaver {
         let down = Member::down(Gossiped(leaver));
