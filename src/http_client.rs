@@ -198,6 +198,8 @@ impl Connection {
 pub(crate) fn with_advice(message: String) -> String {
     let advice = [
         ("UnknownIssuer", "pass the node's CA with --ca-file"),
+        // This is `errSecNotTrusted` on macOS.
+        ("-67843", "pass the node's CA with --ca-file"),
         ("CertificateRequired", "pass --cert-file and --key-file"),
         ("InvalidContentType", "the port has no TLS, so use http://"),
         (
