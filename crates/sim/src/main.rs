@@ -207,7 +207,7 @@ fn summarize(out: &mut impl Write, summary: &Summary) -> io::Result<()> {
 }
 
 fn kill(out: &mut impl Write, nodes: u8, arguments: &Arguments) -> io::Result<bool> {
-    let bound = shipped::agreement_bound(nodes);
+    let bound = shipped::agreement_bound(nodes) + shipped::backoff_bound(nodes, arguments.kill);
     let on_progress = |progress: Progress| {
         let Progress { at, nodes, agree } = progress;
         // Progress is optional, so a closed standard error is ignored.

@@ -26,7 +26,7 @@ use self::{
     plan::Plan,
 };
 pub use self::{
-    kill::{Killed, Progress, agreement_bound, kill},
+    kill::{Killed, Progress, agreement_bound, backoff_bound, kill},
     plan::Profile,
 };
 use crate::{

@@ -12,7 +12,7 @@ use crate::{
 /// How long a large cluster may take to form.
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for agreement. Well above [`agreement_bound`], so that a miss is still measured.
-const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(60);
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(400);
 /// The most virtual time that a run may take.
 const RUN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often progress is reported, in virtual time.
@@ -51,6 +51,18 @@ pub struct Progress {
 pub fn agreement_bound(nodes: u8) -> Duration {
     let decades = f64::from(nodes).log10().max(1.0);
     Duration::from_millis(12 * 500 + 500 + 1_000 + 300) + Duration::from_secs(2).mul_f64(decades)
+}
+
+/// The time that the survivors' backoff may add to [`agreement_bound`] when `percent` percent of the nodes crash.
+///
+/// Each member beyond eight adds 5 ms to about twenty timers, and 50 ms of patience. Each dead one beyond four adds 30 ms
+/// to those timers, 500 ms of patience and 125 ms of grace.
+#[must_use]
+pub fn backoff_bound(nodes: u8, percent: u8) -> Duration {
+    let killed = (u64::from(nodes) * u64::from(percent)).div_ceil(100);
+    Duration::from_millis(
+        150 * u64::from(nodes.saturating_sub(8)) + 1_225 * killed.saturating_sub(4),
+    )
 }
 
 /// Starts `nodes` nodes and crashes `percent` percent of them.
