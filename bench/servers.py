@@ -62,12 +62,12 @@ def is_ready(url: str) -> bool:
     return True
 
 
-def wait_until(condition: Callable[[], bool], interval: float = 0.01) -> None:
+def wait_until(condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + 120
     while not condition():
         if time.monotonic() > deadline:
             raise SystemExit("timed out waiting for a node")
-        time.sleep(interval)
+        time.sleep(0.01)
 
 
 @contextmanager

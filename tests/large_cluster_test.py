@@ -156,7 +156,7 @@ class Disturbance(unittest.TestCase):
         entries = [member for number, member in fleet.members.items() if number not in old]
         with repeating(lambda: self.tally.check(entries), per_second=50):
             fleet.start(new)
-            wait_until(lambda: all(is_ready(fleet.members[number].url) for number in new), interval=0.5)
+            fleet.settle(120)
             fleet.stop(old)
             fleet.settle(120)
         self.assert_recovers("a quarter replaced")

@@ -6,7 +6,7 @@
 //!
 //! All members react to the same change, so a larger cluster also spreads that work over more time.
 //!
-//! Checks, failover and the detection of a minority do not depend on it.
+//! The timeouts of checks, of failover and of the majority do not depend on it.
 
 use tollgate_limit::Nanos;
 

@@ -24,8 +24,8 @@ use crate::{
     transport::close::CloseCode,
 };
 
-/// By this time QUIC has backed off so far that a new connection recovers sooner. The link also tracks a timed-out
-/// check for only 2 s, so it could not roll back the charge of one that the old connection delivered later.
+/// By this time QUIC has backed off so far that a new connection recovers sooner. The link also forgets a timed-out
+/// check once another times out 2 s later, and then cannot roll back its charge.
 const REDIAL_AFTER: Nanos = Nanos::from_millis(2_000);
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -157,6 +157,8 @@ impl Node {
     #[must_use]
     pub fn connectivity(&self) -> Connectivity {
         let routes = self.routes.load();
+        // During congestion, a long round trip shows a busy peer and not a distant one.
+        let is_congested = self.local.activity.congestion().is_congested();
         let peers = routes.peers().map(|(member, link)| {
             let health = link.health();
             let relay = self.transport.socket.detour_via(member.address());
@@ -167,6 +169,7 @@ impl Node {
                 advice: health
                     .round_trips
                     .confirmed()
+                    .filter(|_| !is_congested)
                     .and_then(|it| self.config.timeouts.advice(it)),
             }
         });
@@ -211,7 +214,9 @@ impl Node {
                 "zones have no effect yet; upgrade {old} to 0.3.0 or later"
             ));
         }
-        let (slots, nodes) = self.local.degradation.lost.summary();
+        let (slots, mut nodes) = self.local.degradation.lost.summary();
+        // Equal warnings of several members are shown once.
+        nodes.sort();
         if slots > 0 {
             warnings.push(format!(
                 "{slots} slots lost every copy of their counters with {}, so their keys are degraded \
