@@ -13,7 +13,7 @@ use tokio::{
 };
 use tollgate_limit::Nanos;
 
-use crate::congestion::{Congestion, CongestionGauge};
+use crate::congestion::{Congestion, CongestionGauge, SEVERE_ABOVE};
 
 /// The slack allows for one delay on each hop of an indirect probe: from this node to a helper, on to the target, back
 /// to the helper, and back to this node.
@@ -25,6 +25,7 @@ const MAX_HANDSHAKE_PATIENCE: Nanos = Nanos::from_millis(20_000);
 pub(crate) struct Activity {
     has_counter_changed: AtomicBool,
     wake: Notify,
+    is_mass_leave: AtomicBool,
     slack_ns: AtomicU64,
     congestion: Mutex<CongestionGauge>,
 }
@@ -109,6 +110,16 @@ impl Activity {
 
     pub(crate) fn detect_stall(&self, now: Nanos, late: Nanos) {
         self.congestion.lock().detect_stall(now, late);
+    }
+
+    /// Whether so many members are leaving that their handoffs take priority over new replicas.
+    pub(crate) fn is_mass_leave(&self) -> bool {
+        self.is_mass_leave.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_leaving_members(&self, count: usize) {
+        self.is_mass_leave
+            .store(count as u64 > SEVERE_ABOVE, Ordering::Relaxed);
     }
 
     pub(crate) fn set_slack(&self, slack: Nanos) {

@@ -20,7 +20,7 @@ const STALLED_AFTER: Nanos = Nanos::from_millis(1_000);
 /// This many late peers are an ordinary fault, so a cluster of five is never congested.
 const TOLERATED_PEERS: u64 = 4;
 /// More late peers than this suggest overload rather than broken links.
-const SEVERE_ABOVE: u64 = 12;
+pub(crate) const SEVERE_ABOVE: u64 = 12;
 /// Each peer beyond this many adds 5 ms to the [spread](Congestion::spread).
 const UNSPREAD_PEERS: usize = 7;
 const MAX_SPREAD: Nanos = Nanos::from_millis(500);

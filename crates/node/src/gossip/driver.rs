@@ -108,7 +108,6 @@ impl Driver {
             Discovery::new(now, &start.config, dns_ttl, round_io, discovery_random),
             Pool::new(start.transport.clone(), events_tx.clone()),
             start.last_heard,
-            start.transport.activity.clone(),
             start.clock.clone(),
             swim_random,
         );

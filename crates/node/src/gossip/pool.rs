@@ -29,11 +29,14 @@ use tollgate_wire::identity::{BootId, Identity};
 
 use self::peer::{Peer, SendOutcome};
 use super::{ConnectionId, ConnectionKind, ConnectionRef, Event, MemberListRequest, list_transfer};
-use crate::transport::{
-    DialError, NodeConnection, Transport,
-    close::CloseCode,
-    dial_pacing::{CONCURRENT_DIALS, DIAL_COUNTS_FOR},
-    may_heal,
+use crate::{
+    activity::Activity,
+    transport::{
+        DialError, NodeConnection, Transport,
+        close::CloseCode,
+        dial_pacing::{CONCURRENT_DIALS, DIAL_COUNTS_FOR},
+        may_heal,
+    },
 };
 
 /// The hard limit on running dials. A packet that would need another one is dropped. A dial for an update or for an
@@ -81,6 +84,10 @@ impl Pool {
     /// Refused connections are normal while this node shuts down.
     pub(super) const fn stop_warning_of_refused_connections(&mut self) {
         self.expects_refusals = true;
+    }
+
+    pub(super) fn activity(&self) -> Arc<Activity> {
+        Arc::clone(&self.transport.activity)
     }
 
     pub(super) fn add(&mut self, now: Nanos, dedicated: NodeConnection) {

@@ -24,8 +24,7 @@ use crate::{
     transport::close::CloseCode,
 };
 
-/// By this time QUIC has backed off so far that a new connection recovers sooner. The link also forgets a timed-out
-/// check once another times out 2 s later, and then cannot roll back its charge.
+/// By this time QUIC has backed off so far that a new connection recovers sooner.
 const REDIAL_AFTER: Nanos = Nanos::from_millis(2_000);
 
 #[derive(Clone, Copy, Debug, Default)]

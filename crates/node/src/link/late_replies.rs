@@ -32,7 +32,8 @@ use super::{Link, RequestId};
 use crate::clock::Clock as _;
 
 const MAX_ENTRIES: usize = 4096;
-const RETENTION: Nanos = Nanos::from_millis(2000);
+/// A congested peer can reply many seconds late.
+const RETENTION: Nanos = Nanos::from_millis(30_000);
 /// How much longer a node that relays a check waits for the reply after its request has timed out.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 

@@ -144,8 +144,13 @@ impl Node {
     }
 
     /// Delivers pending adjustments and failover counts, tells the peers that this node is gone, and closes all
-    /// connections. Takes at most one second, plus the timeouts for telling the peers and for closing.
+    /// connections. Takes at most one second, or two while many members leave, plus the timeouts for telling the peers
+    /// and for closing.
     pub async fn depart(&self) {
+        if self.local.activity.is_mass_leave() && self.view().has_handoff_target() {
+            let handed_off = self.local.handoff.drained(|| self.view());
+            drop(timeout(DELIVERY_TIMEOUT, handed_off).await);
+        }
         self.send_failover_counts_now();
         let delivered = timeout(DELIVERY_TIMEOUT, self.await_deliveries());
         if delivered.await.is_err() {

@@ -11,7 +11,7 @@ use std::{
 use tokio::sync::watch;
 use tollgate_cluster::SwitchBoard;
 use tollgate_limit::NodeId;
-use tollgate_wire::identity::Identity;
+use tollgate_wire::identity::{Identity, Phase};
 use tracing::{info, warn};
 
 use crate::{
@@ -58,6 +58,13 @@ impl Router {
             }
             // Update the status and the local node before any check can use the new routes.
             self.update_status(&view);
+            // A joining node cannot postpone its replicas, because it waits for them.
+            let counts = |member: &&Identity| {
+                member.phase == Phase::Leaving && view.phase() != Phase::Joining
+            };
+            self.local
+                .activity
+                .set_leaving_members(view.members.iter().filter(counts).count());
             self.local.handle_view(&view);
             self.sync_links(&mut running, &view);
             self.routes.publish(

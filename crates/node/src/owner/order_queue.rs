@@ -25,6 +25,8 @@ const MAX_SERIES: usize = 4_096;
 /// after which this node drops those replicas.
 const LINGER_MS: u64 = 2_000;
 const LINGER_JITTER_MS: u64 = 6_000;
+/// While many members leave, any `Subscribe` waits at least this long, so that their handoffs get the CPU first.
+const MASS_LEAVE_LINGER_MS: u64 = 6_500;
 
 /// Orders that wait for the task that writes the stream.
 #[derive(Debug, Default)]
@@ -47,6 +49,12 @@ impl State {
     fn only_unsubscribes(&self) -> bool {
         self.orders.len() == 1
             && matches!(&self.orders[0], Order::Subscribe(slots) if slots.without(&self.subscribed).is_empty())
+    }
+
+    fn only_subscribes(&self) -> bool {
+        self.orders
+            .iter()
+            .all(|order| matches!(order, Order::Subscribe(_)))
     }
 
     fn pop(&mut self) -> Option<Order> {
@@ -90,17 +98,25 @@ impl OrderQueue {
     }
 
     /// Waits for the next order; `None` after an overflow. `jitter` is a random number. Cancel safe.
-    pub(crate) async fn next(&self, jitter: u64) -> Option<Order> {
+    pub(crate) async fn next(
+        &self,
+        jitter: u64,
+        is_mass_leave: impl Fn() -> bool,
+    ) -> Option<Order> {
         while self.state.lock().orders.is_empty() {
             self.ready.notified().await;
         }
-        // This completes at once, unless the only order is a subscription that just removes slots.
+        let (may_linger, min_linger_ms): (fn(&State) -> bool, _) = match is_mass_leave() {
+            true => (State::only_subscribes, MASS_LEAVE_LINGER_MS),
+            false => (State::only_unsubscribes, 0),
+        };
         let other_order_queued = async {
-            while self.state.lock().only_unsubscribes() {
+            while may_linger(&self.state.lock()) {
                 self.ready.notified().await;
             }
         };
-        let linger = Duration::from_millis(LINGER_MS + jitter % LINGER_JITTER_MS);
+        let linger =
+            Duration::from_millis((LINGER_MS + jitter % LINGER_JITTER_MS).max(min_linger_ms));
         drop(timeout(linger, other_order_queued).await);
         let mut state = self.state.lock();
         state.pop().filter(|_| !state.has_overflowed)
@@ -127,6 +143,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_mass_leave_delays_subscriptions_but_not_handoffs() {
+        let queue = OrderQueue::default();
+        let next = || queue.next(0, || true).now_or_never().flatten();
+        queue.push(Order::Subscribe(slots(&[1])));
+        assert_eq!(next(), None);
+        queue.push(Order::Take(slots(&[1])));
+        assert_eq!(next(), Some(Order::Subscribe(slots(&[1]))));
+        assert_eq!(next(), Some(Order::Take(slots(&[1]))));
+    }
+
+    #[tokio::test]
     async fn consecutive_orders_of_one_kind_merge_and_keep_their_order() {
         let orders = OrderQueue::default();
         orders.push(Order::Take(slots(&[1])));
@@ -137,7 +164,7 @@ mod tests {
         orders.push(Order::Subscribe(slots(&[5])));
         let mut got = Vec::new();
         for _ in 0..4 {
-            got.extend(orders.next(0).await);
+            got.extend(orders.next(0, || false).await);
         }
         assert_eq!(
             got,
@@ -154,7 +181,8 @@ mod tests {
     async fn a_shrinking_subscription_waits_and_is_not_hidden_by_a_growing_one() {
         let orders = OrderQueue::default();
         let subscribe = |numbers| Order::Subscribe(slots(numbers));
-        let ready = || std::iter::from_fn(|| orders.next(0).now_or_never()?).collect::<Vec<_>>();
+        let ready =
+            || std::iter::from_fn(|| orders.next(0, || false).now_or_never()?).collect::<Vec<_>>();
         orders.push(subscribe(&[1, 2, 3]));
         assert_eq!(ready(), [subscribe(&[1, 2, 3])]);
         orders.push(subscribe(&[1, 2]));
@@ -177,7 +205,7 @@ mod tests {
         let (orders, series) = (OrderQueue::default(), vec![one; MAX_SERIES]);
         orders.push(Order::Report { number: 1, series });
         assert!(!orders.has_room());
-        orders.next(0).await.unwrap();
+        orders.next(0, || false).await.unwrap();
         assert!(orders.has_room());
     }
 
@@ -188,6 +216,6 @@ mod tests {
             orders.push(Order::Take(slots(&[1])));
             orders.push(Order::Acked(slots(&[1])));
         }
-        assert_eq!(orders.next(0).await, None);
+        assert_eq!(orders.next(0, || false).await, None);
     }
 }

@@ -110,16 +110,16 @@ async fn run_stream(
     };
     tokio::select! {
         biased;
-        () = write_orders(&orders, send, local.boot.0 ^ boot.0) => {}
+        () = write_orders(local, &orders, send, local.boot.0 ^ boot.0) => {}
         () = read_frames(receiver, receive) => {}
     }
 }
 
 /// Sends the queued orders. The queue delays unsubscriptions by an amount that depends on `jitter`, because a join
 /// would otherwise make all members send theirs at once.
-async fn write_orders(orders: &OrderQueue, mut send: SendStream, jitter: u64) {
+async fn write_orders(local: &LocalNode, orders: &OrderQueue, mut send: SendStream, jitter: u64) {
     let mut bytes = Vec::new();
-    while let Some(order) = orders.next(jitter).await {
+    while let Some(order) = orders.next(jitter, || local.activity.is_mass_leave()).await {
         bytes.clear();
         if let Err(error) = frame::put(&mut bytes, UNNUMBERED, |body| put_order(body, &order)) {
             warn!(%error, "cannot encode an order");

@@ -72,7 +72,6 @@ impl LocalMember {
         discovery: Discovery,
         pool: Pool,
         data_plane: Arc<dyn LastHeard>,
-        activity: Arc<Activity>,
         clock: TokioClock,
         mut random: StdRng,
     ) -> Self {
@@ -83,9 +82,9 @@ impl LocalMember {
             swim: Swim::new(clock.now(), own.clone(), data_plane.clone(), &mut random),
             membership: Membership::new(own),
             discovery,
+            activity: pool.activity(),
             pool,
             data_plane,
-            activity,
             shutdown: Shutdown::NotStarted,
             lateness: TimeoutSlack::default(),
             has_identity_changed: false,
