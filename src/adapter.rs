@@ -14,7 +14,6 @@ mod overrides;
 mod reload_state;
 
 use std::{
-    path::PathBuf,
     pin::Pin,
     sync::{
         Arc, OnceLock,
@@ -48,7 +47,8 @@ use self::{
 };
 use crate::{
     config::{
-        ConfigError, CredentialTexts, Identity, Listener, PolicyFile, PolicyFolder, Settings,
+        ConfigError, CredentialTexts, Identity, Listener, PolicyFile, PolicyFolder, RejectedFile,
+        Settings,
     },
     telemetry::LogQueue,
     warnings::UncheckedRequests,
@@ -159,19 +159,8 @@ impl NodeAdapter {
     }
 
     /// Records a reload, and logs the policy files that it rejected.
-    pub(crate) fn record_policy_reload(&self, errors: &[(PathBuf, ConfigError)]) {
-        let reloads = &self.policies.reloads;
-        match errors {
-            [] => reloads.record_success(),
-            [(_, error)] => reloads.record_failure(error),
-            [(_, first), ..] => {
-                let names: Vec<_> = errors.iter().filter_map(|it| it.0.file_name()).collect();
-                reloads.record_failure(&format!("{names:?} are invalid; the first: {first}"));
-            }
-        }
-        for (_, error) in errors {
-            error!(%error, "the new policies are wrong: the last good ones stay in force");
-        }
+    pub(crate) fn record_policy_reload(&self, rejected: Vec<RejectedFile>) {
+        self.policies.record_reload(rejected);
     }
 
     /// The validity period of the active certificate.
@@ -280,6 +269,14 @@ impl Checker for NodeAdapter {
 
     fn policies(&self) -> Arc<Policies> {
         self.node.policies()
+    }
+
+    fn lacks_policy_files(&self) -> bool {
+        self.policies
+            .rejected
+            .load()
+            .iter()
+            .any(|file| file.is_missing)
     }
 
     fn block_attributes(&self) -> Option<Arc<[String]>> {

@@ -114,7 +114,14 @@ impl Survey {
                 true => text.replacen(MEMBERS, &names, 1),
                 false => format!("{text} (reported by {names})"),
             };
-            named_warning(kind, &message, &ids)
+            let policies = self
+                .reports
+                .iter()
+                .filter_map(|(_, report)| report.file_policies.get(text));
+            ClusterWarning {
+                file_policies: policies.flatten().cloned().collect(),
+                ..named_warning(kind, &message, &ids)
+            }
         })
     }
 
@@ -217,6 +224,7 @@ fn named_warning(kind: &str, message: &str, members: &[&str]) -> ClusterWarning 
         message: printable(message),
         members: members.iter().map(|it| (*it).to_owned()).collect(),
         policy: None,
+        file_policies: Vec::new(),
     }
 }
 

@@ -108,7 +108,8 @@ impl NodeAdapter {
             add(&mut report, WarningKind::Persistence, texts);
         }
         let rejected = |files, error: Option<String>| Some(rejected_files(files, MEMBERS, &error?));
-        let texts = rejected("policies", cluster.policies_error);
+        health_report::add_rejected_files(&mut report, &self.policies.rejected.load());
+        let texts = rejected("policies", self.envoy_reloads.rejection([]));
         add(&mut report, WarningKind::PoliciesRejected, texts);
         let texts = rejected("certificates", cluster.certificates_error);
         add(&mut report, WarningKind::Certificates, texts);

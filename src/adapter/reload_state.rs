@@ -12,7 +12,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use tollgate_api::ReloadMetrics;
 use tollgate_node::{TokioClock, credentials::Lifetime};
 
-use crate::config::{Identity, PolicyFolder, PolicySettings, Settings};
+use crate::config::{Identity, PolicyFolder, PolicySettings, RejectedFile, Settings};
 
 /// Counts the reloads of a set of files, and keeps the error of the latest one.
 #[derive(Debug, Default)]
@@ -65,15 +65,49 @@ impl Reloads {
 #[derive(Debug)]
 pub(super) struct ActivePolicies {
     settings: ArcSwap<Settings>,
+    pub(super) rejected: ArcSwap<Vec<RejectedFile>>,
     pub(super) reloads: Reloads,
 }
 
 impl ActivePolicies {
-    pub(super) fn new(settings: Settings) -> Self {
+    pub(super) fn new(mut settings: Settings) -> Self {
         log_warnings(&settings);
-        Self {
+        let rejected = std::mem::take(&mut settings.rejected_at_startup);
+        let active = Self {
             settings: ArcSwap::from_pointee(settings),
+            rejected: ArcSwap::default(),
             reloads: Reloads::default(),
+        };
+        if !rejected.is_empty() {
+            active.record_reload(rejected);
+        }
+        active
+    }
+
+    pub(super) fn record_reload(&self, rejected: Vec<RejectedFile>) {
+        let rejected = Arc::new(rejected);
+        self.rejected.store(Arc::clone(&rejected));
+        match rejected.as_slice() {
+            [] => self.reloads.record_success(),
+            [only] => self.reloads.record_failure(&only.error),
+            [RejectedFile { error, .. }, ..] => {
+                let names =
+                    Vec::from_iter(rejected.iter().filter_map(|file| file.path.file_name()));
+                self.reloads
+                    .record_failure(&format!("{names:?} are invalid; the first: {error}"));
+            }
+        }
+        for RejectedFile {
+            path,
+            error,
+            is_missing,
+            ..
+        } in &*rejected
+        {
+            tracing::error!(%error, "the new policies are wrong: the last good ones stay in force");
+            if *is_missing {
+                tracing::error!(file = %path.display(), "a rejected policy file has no last good version");
+            }
         }
     }
 

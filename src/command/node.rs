@@ -139,6 +139,9 @@ impl Startup {
             data.keep_secret(file.current())
                 .map_err(|error| data_dir_failure(&error))?;
         }
+        if let Some(folder) = &file.policies.settings.folder {
+            folder.save(data);
+        }
         if file.policies.policies.is_empty() {
             warn!(file = %file.policies_path.display(), "the policy file has no limits, so checks that name a policy fail");
         }
@@ -216,7 +219,9 @@ async fn run_node(
         log,
     ));
     let events = adapter.start_events(startup.sinks)?;
-    let mut watches = watch_files(&startup.file, &startup.tls, &adapter)?;
+    // The directory stays locked until the last write.
+    let data = Arc::new(data);
+    let mut watches = watch_files(&startup.file, &startup.tls, &adapter, &data)?;
     let grpc = startup
         .grpc
         .activate(&startup.file, &adapter, &mut watches)?;
@@ -224,8 +229,6 @@ async fn run_node(
     tollgate_node::spawn_boxed(reload_signal.run(watches));
     let quic = startup.file.quic.clone();
     tollgate_node::spawn_boxed(address_watch::run(node.clone(), adapter.clone(), quic));
-    // The directory stays locked until the last write.
-    let data = Arc::new(data);
     if startup.file.persistence.is_some() {
         let (limits, data) = (adapter.long_limits.clone(), Arc::clone(&data));
         if startup.has_saved_counters {
@@ -393,11 +396,13 @@ fn watch_files(
     file: &NodeSettings,
     tls: &TlsListeners,
     adapter: &Arc<NodeAdapter>,
+    data: &Arc<DataDir>,
 ) -> std::io::Result<Vec<Watch>> {
     let mut watches = Vec::from_iter(TokenSource::start(&file.front_ends, adapter)?);
     watches.extend(tls.watch(adapter)?);
     let policies = PolicySource {
         file: file.policies_path.clone(),
+        data: Arc::clone(data),
         adapter: Arc::clone(adapter),
     };
     let adapter = Arc::clone(adapter);

@@ -4,22 +4,24 @@ mod envoy;
 mod explain;
 mod show;
 
-use std::borrow::Cow;
+use std::{borrow::Cow, path::Path};
 
 use tollgate_limit::{Attributes, HashKey, Policies, Policy, client_address};
 
 use self::explain::Explanation;
 pub(super) use self::show::{rule_text, show};
 use super::{Exit, Failure};
-use crate::{arguments::PoliciesCheckArguments, config::PolicyFile, output};
+use crate::{
+    arguments::PoliciesCheckArguments,
+    config::{FolderTexts, PolicyFile, PolicyFolder},
+    output,
+};
 
 pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure> {
     if arguments.envoy {
         return envoy::check(arguments);
     }
-    // The hash key does not affect which limits apply.
-    let file = PolicyFile::load(&arguments.file, &HashKey::new([0; 16]))?;
-    print_warnings(&file);
+    let file = load(&arguments.file)?;
     if arguments.strict && !file.settings.warnings().is_empty() {
         return Err(Failure::Usage(format!(
             "{} has warnings",
@@ -65,6 +67,25 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
         }
     }
     Ok(Exit::Done)
+}
+
+/// Loads a file or folder and prints its warnings. Fails with the errors of all files that a node would reject.
+pub(super) fn load(path: &Path) -> Result<PolicyFile, Failure> {
+    // The hash key affects neither fingerprints nor which limits apply.
+    let hash_key = &HashKey::new([0; 16]);
+    if !path.is_dir() {
+        return Ok(PolicyFile::load(path, hash_key).inspect(print_warnings)?);
+    }
+    let texts = FolderTexts::read(path)?;
+    let (folder, rejected) = PolicyFolder::default().updated(&texts);
+    let file = folder.compile(&texts, hash_key).inspect(print_warnings)?;
+    if rejected.is_empty() {
+        return Ok(file);
+    }
+    let errors = Vec::from_iter(rejected.iter().map(|file| file.error.to_string())).join("\n");
+    Err(Failure::Usage(format!(
+        "{errors}\na node rejects each of these files, and runs its last good version if it has one"
+    )))
 }
 
 /// Writes the warnings of a policy file to standard error.

@@ -2,11 +2,14 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
+use tollgate_api::Checker as _;
+
 use super::{Source, Watch};
 use crate::{
     adapter::NodeAdapter,
     config::{
-        ConfigError, Digest, FolderTexts, PolicyFile, PolicyFolder, PolicyText, check_no_pipe,
+        ConfigError, DataDir, Digest, FolderTexts, PolicyFile, PolicyFolder, PolicyText,
+        RejectedFile, check_no_pipe,
     },
 };
 
@@ -14,6 +17,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct PolicySource {
     pub(crate) file: PathBuf,
+    pub(crate) data: Arc<DataDir>,
     pub(crate) adapter: Arc<NodeAdapter>,
 }
 
@@ -53,8 +57,10 @@ impl Source for PolicySource {
 
     fn apply(&mut self, read: Result<PolicyText, ConfigError>) {
         let result = read.and_then(|text| self.activate(text.compile(self.adapter.hash_key())?));
-        let errors = result.err().map(|error| (self.file.clone(), error));
-        self.adapter.record_policy_reload(errors.as_slice());
+        let errors = result
+            .err()
+            .map(|error| RejectedFile::whole(&self.file, error));
+        self.adapter.record_policy_reload(Vec::from_iter(errors));
     }
 }
 
@@ -84,11 +90,16 @@ impl Source for FolderSource {
             errors.extend(rejected);
             if errors.is_empty() || next != self.active {
                 base.activate(next.compile(&texts, base.adapter.hash_key())?)?;
+                next.save(&base.data);
                 self.active = next;
             }
             Ok(())
         });
-        errors.extend(result.err().map(|error| (base.file.clone(), error)));
-        base.adapter.record_policy_reload(&errors);
+        if let Err(error) = result {
+            let mut folder = RejectedFile::whole(&base.file, error);
+            folder.is_missing = base.adapter.lacks_policy_files();
+            errors.push(folder);
+        }
+        base.adapter.record_policy_reload(errors);
     }
 }

@@ -2,15 +2,19 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
+use tollgate_api::WarningKind;
 use tollgate_limit::{HashKey, KeyHasher, Nanos, NodeId, Policies, RecentAddresses};
 use tollgate_node::{Clock as _, DownMembers, LimitActivity, Node};
 use tollgate_wire::peer::health::{Addresses, HealthReport, SkippingLimit};
 
-use super::group;
-use crate::config::Settings;
+use super::{MEMBERS, group, rejected_files};
+use crate::config::{RejectedFile, Settings};
 
 /// The most skipping limits in a report, and the most policies with addresses.
 const MAX_ENTRIES: usize = 500;
+const MAX_REJECTED_FILES: usize = 100;
+/// An error can quote a value of any length.
+const MAX_ERROR_CHARS: usize = 1000;
 
 /// The parts of the report that the node observes: its clock, its callers and lost members.
 pub(crate) fn observe(node: &Node) -> HealthReport {
@@ -33,6 +37,29 @@ pub(crate) fn observe(node: &Node) -> HealthReport {
         skipping: skipping.take(MAX_ENTRIES).collect(),
         addresses: addresses.take(MAX_ENTRIES).collect(),
         ..HealthReport::default()
+    }
+}
+
+pub(crate) fn add_rejected_files(report: &mut HealthReport, files: &[RejectedFile]) {
+    for file in files.iter().take(MAX_REJECTED_FILES) {
+        let error = file.error.to_string();
+        let error = format!(
+            "{:.MAX_ERROR_CHARS$}",
+            error.lines().next().unwrap_or_default()
+        );
+        let text = match file.is_missing {
+            false => rejected_files("policies", MEMBERS, &error),
+            true => format!(
+                "the newest policies of {MEMBERS} are not in force: {error}; there is no last good version, so \
+                 its limits do not apply, and checks of unknown policies get 503 until you fix the file"
+            ),
+        };
+        report
+            .file_policies
+            .insert(text.clone(), file.policies.clone());
+        report
+            .problems
+            .push((WarningKind::PoliciesRejected.name().to_owned(), text));
     }
 }
 

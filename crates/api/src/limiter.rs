@@ -83,6 +83,12 @@ pub trait Checker: Send + Sync + 'static {
     /// The active policies.
     fn policies(&self) -> Arc<Policies>;
 
+    /// Whether a policy file was rejected and has no last good version, so that an unknown policy may be in it.
+    #[doc(hidden)]
+    fn lacks_policy_files(&self) -> bool {
+        false
+    }
+
     /// The attributes that blocks use. Forward-auth derives them in addition to those of the policy.
     fn block_attributes(&self) -> Option<Arc<[String]>> {
         None

@@ -1,4 +1,5 @@
-//! A node's data directory: its generated id and secret, its last generation, whether it had peers, and its long limits.
+//! A node's data directory: its generated id and secret, its last generation, whether it had peers, its long limits,
+//! and the last good version of its policy folder.
 //!
 //! A lock admits one process at a time. Files are replaced atomically, so a crash leaves the old or the new
 //! content.
@@ -164,7 +165,7 @@ impl DataDir {
         self.write(SECRET, &secret.reveal())
     }
 
-    fn read(&self, name: &str) -> Result<Option<String>, DataDirError> {
+    pub(crate) fn read(&self, name: &str) -> Result<Option<String>, DataDirError> {
         let path = self.path.join(name);
         match fs::read_to_string(&path) {
             Ok(text) => Ok(Some(text)),
@@ -174,7 +175,7 @@ impl DataDir {
     }
 
     /// Replaces a file atomically, by writing a temporary file and renaming it.
-    fn write(&self, name: &str, text: &str) -> Result<(), DataDirError> {
+    pub(crate) fn write(&self, name: &str, text: &str) -> Result<(), DataDirError> {
         let path = self.path.join(name);
         let temporary = self.path.join(format!("{name}.new"));
         let write = || -> io::Result<()> {

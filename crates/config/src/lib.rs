@@ -48,7 +48,7 @@ pub use self::{
         own_address,
     },
     pem::Pem,
-    policy_file::{FolderTexts, PolicyFolder},
+    policy_file::{FolderTexts, PolicyFolder, RejectedFile},
     token_file::{TokenFile, TokenText},
     values::{ValueError, advertised, dns_ttl, listen, node_id, seed, zone},
 };

@@ -159,7 +159,7 @@ impl NodeSettings {
         };
         let identity = Identity::load(&source, &raw, environment, node_id.as_ref(), &data_dir)?;
         let cluster = identity.cluster(&source, &raw)?;
-        let policies = PolicyFile::load(&policies_path, &cluster.hash_key)?;
+        let policies = PolicyFile::load_at_startup(&policies_path, &cluster.hash_key, &data_dir)?;
         let quic = quic_settings(&source, &raw, environment, identity, &seeds)?;
         let http = front_ends::http(&source, &raw, environment, quic.advertise)?;
         let mut log = fields::log_settings(&source, raw.log.as_ref())?;

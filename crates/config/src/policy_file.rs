@@ -21,7 +21,7 @@ use std::{
 
 use tollgate_limit::{AttributeRules, HashKey, Policies};
 
-pub use self::folder::{FolderTexts, PolicyFolder};
+pub use self::folder::{FolderTexts, PolicyFolder, RejectedFile};
 pub use self::settings::{PolicySettings, Settings};
 use self::{
     limit::add_limit,
@@ -129,6 +129,25 @@ impl PolicyFile {
             return FolderTexts::read(file)?.compile(hash_key);
         }
         PolicyText::read(file)?.compile(hash_key)
+    }
+
+    /// As [`Self::load`], but a rejected file of a folder falls back to its last good version in `data_dir`.
+    pub(crate) fn load_at_startup(
+        file: &Path,
+        hash_key: &HashKey,
+        data_dir: &Path,
+    ) -> Result<Self, ConfigError> {
+        if !file.is_dir() {
+            return Self::load(file, hash_key);
+        }
+        let texts = FolderTexts::read(file)?;
+        let (folder, rejected) = PolicyFolder::restore(file, data_dir).updated(&texts);
+        let mut loaded = folder.compile(&texts, hash_key)?;
+        if loaded.policies.is_empty() {
+            RejectedFile::require_only_empty(&rejected)?;
+        }
+        loaded.settings.rejected_at_startup = rejected;
+        Ok(loaded)
     }
 
     /// Compiles `text`. `file` is only used in messages.

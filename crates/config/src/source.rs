@@ -40,6 +40,10 @@ impl Source {
         Ok(Self::new(file, read_text(file)?))
     }
 
+    pub(super) fn file(&self) -> &Path {
+        &self.file
+    }
+
     pub(super) fn text(&self) -> &str {
         &self.text
     }

@@ -6,14 +6,13 @@ use std::{
 };
 
 use tollgate_api::{ClusterWarnings, WarningKind};
-use tollgate_limit::HashKey;
 
 use crate::{
     command::{
+        Failure,
         api_bodies::{ClusterResponse, Member},
-        policies::print_warnings,
+        policies,
     },
-    config::{ConfigError, PolicyFile},
     warnings::policy_fingerprints,
 };
 
@@ -26,10 +25,8 @@ pub(super) struct Expectation {
 }
 
 impl Expectation {
-    pub(super) fn load(path: &Path) -> Result<Self, ConfigError> {
-        // The hash key does not affect fingerprints.
-        let file = PolicyFile::load(path, &HashKey::new([0; 16]))?;
-        print_warnings(&file);
+    pub(super) fn load(path: &Path) -> Result<Self, Failure> {
+        let file = policies::load(path)?;
         Ok(Self {
             policies: policy_fingerprints(&file.policies, &file.settings),
             limits: format!("{:016x}", file.policies.fingerprint()),
@@ -66,7 +63,7 @@ impl Expectation {
         let failing = warnings.filter(|it| match WarningKind::from_name(&it.kind) {
             // It may be running other policies behind a partition.
             Some(WarningKind::MemberDown) => true,
-            // The node cannot restart, but the file may be another team's.
+            // The file may be another team's.
             Some(WarningKind::PoliciesRejected) => scope.is_none(),
             _ => false,
         });

@@ -40,6 +40,9 @@ pub struct ClusterWarning {
     pub members: Vec<String>,
     /// The policy, if the problem concerns only one.
     pub policy: Option<String>,
+    /// The policies of the file that it concerns. A token that has all of them may read the message.
+    #[serde(skip)]
+    pub file_policies: Vec<String>,
 }
 
 /// The policies that one member runs.

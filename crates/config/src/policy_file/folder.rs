@@ -2,6 +2,8 @@
 //!
 //! Invariant: a policy belongs to one file. A file cannot take a policy from another file that still defines it.
 
+mod last_good;
+
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
@@ -20,6 +22,8 @@ use crate::{
 /// The endings of skipped files that were probably meant to be read.
 const MISTYPED_ENDINGS: [&str; 4] = [".tml", ".tom", ".tmol", ".toml.txt"];
 
+const NO_LIMITS: &str = "it has no limits; restore them, or delete the file";
+
 /// The policies that a node runs from a folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyFolder {
@@ -30,8 +34,8 @@ pub struct PolicyFolder {
 }
 
 impl PolicyFolder {
-    /// The folder after reading `texts`, and the errors of the files that keep their previous version.
-    pub fn updated(&self, texts: &FolderTexts) -> (Self, BTreeMap<PathBuf, ConfigError>) {
+    /// The folder after reading `texts`, and the files that keep their previous version, if they have one.
+    pub fn updated(&self, texts: &FolderTexts) -> (Self, Vec<RejectedFile>) {
         let (mut next, mut errors) = (Self::default(), BTreeMap::new());
         let mut reject = |next: &mut Self, path: PathBuf, error| {
             match self.files.get(&path) {
@@ -57,7 +61,21 @@ impl PolicyFolder {
                 Err(_) => !self.files.contains_key(path),
             })
         });
-        (next, errors)
+        let rejected = texts.files.iter().filter_map(|(path, text)| {
+            let error = errors.remove(path)?;
+            let last_good = self.files.get(path);
+            let text = text.as_ref().map_or("", |text| text.0.text());
+            Some(RejectedFile {
+                path: path.clone(),
+                error,
+                is_missing: last_good.is_none(),
+                policies: last_good.map_or_else(
+                    || probable_policies(path, text),
+                    |file| file.policies.keys().cloned().collect(),
+                ),
+            })
+        });
+        (next, rejected.collect())
     }
 
     /// Keeps the policies of `previous` that no file defines any more, if they may have moved.
@@ -87,11 +105,7 @@ impl PolicyFolder {
         for (path, reason) in &texts.skipped {
             settings.warnings.push(unreadable(path, *reason));
         }
-        for (path, file) in &self.files {
-            if file.policies.is_empty() {
-                let reason = "it has no limits; restore them, or delete the file";
-                settings.warnings.push(unreadable(path, reason));
-            }
+        for file in self.files.values() {
             settings.extend(file.text.add_to(&mut policies, hash_key, |_| true)?);
         }
         for (file, names) in &self.retained {
@@ -116,9 +130,8 @@ impl PolicyFolder {
             return Ok(Arc::clone(unchanged));
         }
         let file = ValidFile::new(text)?;
-        if file.policies.is_empty() && previous.is_some_and(|it| !it.policies.is_empty()) {
-            let reason = "it has no limits left; delete the file to remove its policies";
-            return Err(unreadable(path, reason));
+        if file.policies.is_empty() {
+            return Err(unreadable(path, NO_LIMITS));
         }
         Ok(Arc::new(file))
     }
@@ -145,6 +158,58 @@ impl PolicyFolder {
         }
         None
     }
+}
+
+/// A policy file whose current text is not in use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RejectedFile {
+    pub path: PathBuf,
+    pub error: ConfigError,
+    /// Whether there is no last good version to run instead.
+    pub is_missing: bool,
+    /// A scoped token that has all of these may read the error. If this is empty, none may.
+    pub policies: BTreeSet<String>,
+}
+
+impl RejectedFile {
+    /// A reload of a single file or a whole folder that failed, and left all policies as they were.
+    pub fn whole(path: &Path, error: ConfigError) -> Self {
+        Self {
+            path: path.to_owned(),
+            error,
+            is_missing: false,
+            policies: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the first error of a file that is worse than empty. Release 0.4.0 loads a folder of empty files.
+    pub(super) fn require_only_empty(files: &[Self]) -> Result<(), ConfigError> {
+        let invalid = files
+            .iter()
+            .find(|file| file.error != unreadable(&file.path, NO_LIMITS));
+        invalid.map_or(Ok(()), |file| Err(file.error.clone()))
+    }
+}
+
+/// The quoted values of `policy =` in a text that need not be TOML, or else the file's own name.
+fn probable_policies(path: &Path, text: &str) -> BTreeSet<String> {
+    const QUOTES: [char; 2] = ['"', '\''];
+    let names = text.match_indices("policy").filter_map(|(start, key)| {
+        let value = text
+            .get(start + key.len()..)?
+            .trim_start()
+            .strip_prefix('=')?;
+        let mut parts = value.trim_start().strip_prefix(QUOTES)?.split(QUOTES);
+        Some(parts.next()?.lines().next()?.to_owned())
+    });
+    let mut names: BTreeSet<_> = names.collect();
+    if names.is_empty() {
+        names.extend(
+            path.file_stem()
+                .map(|stem| stem.to_string_lossy().into_owned()),
+        );
+    }
+    names
 }
 
 /// Whether a text, which need not be TOML, has the name as a word. The default policy needs no name.
@@ -223,13 +288,17 @@ impl FolderTexts {
         Ok(texts)
     }
 
-    /// Compiles the folder, or returns the first error of any file.
+    /// Compiles the folder, or returns the first error of any file. An empty file is only a warning.
     pub fn compile(&self, hash_key: &HashKey) -> Result<PolicyFile, ConfigError> {
-        let (folder, errors) = PolicyFolder::default().updated(self);
-        match errors.into_values().next() {
-            Some(error) => Err(error),
-            None => folder.compile(self, hash_key),
-        }
+        let (folder, rejected) = PolicyFolder::default().updated(self);
+        RejectedFile::require_only_empty(&rejected)?;
+        let mut compiled = folder.compile(self, hash_key)?;
+        let mut of_empty_files = Settings::default();
+        of_empty_files
+            .warnings
+            .extend(rejected.into_iter().map(|file| file.error));
+        compiled.settings.extend(of_empty_files);
+        Ok(compiled)
     }
 
     /// The path and text of each readable file.

@@ -7,7 +7,7 @@ use tollgate_api::HeaderFamilies;
 use tollgate_limit::Policies;
 use toml::Spanned;
 
-use super::{PolicyFolder, lint::MAX_WARNINGS, raw_limit::RawPolicy};
+use super::{PolicyFolder, RejectedFile, lint::MAX_WARNINGS, raw_limit::RawPolicy};
 use crate::{error::ConfigError, raw::Whole, source::Source};
 
 /// How the decisions of one policy are reported over HTTP.
@@ -39,6 +39,8 @@ pub struct Settings {
     /// The files that the policies came from, if that was a folder.
     #[doc(hidden)]
     pub folder: Option<PolicyFolder>,
+    #[doc(hidden)]
+    pub rejected_at_startup: Vec<RejectedFile>,
 }
 
 impl Settings {

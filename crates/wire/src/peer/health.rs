@@ -2,7 +2,10 @@
 //!
 //! Members of different releases exchange it as JSON, so a field may be added but not changed.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +14,8 @@ use serde::{Deserialize, Serialize};
 pub struct HealthReport {
     /// The kind and the text of each problem that the member finds by itself.
     pub problems: Vec<(String, String)>,
+    /// The policies of each rejected file, by the text of its problem.
+    pub file_policies: BTreeMap<String, BTreeSet<String>>,
     /// The fingerprint of all its policies and Envoy rules.
     pub fingerprint: String,
     /// The fingerprint of each policy.

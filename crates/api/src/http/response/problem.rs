@@ -13,6 +13,7 @@ use tollgate_limit::{CheckError, Policies};
 use super::ResponseBody;
 use crate::{
     fault::{Cause, Fault},
+    limiter::Checker,
     operator::CounterError,
 };
 
@@ -66,6 +67,30 @@ impl Problem {
             field: Some(fault.field),
             expected: Some(fault.expected),
         }
+    }
+
+    /// The problem of a check. The packages recognise a policy that is not loaded by the status 503 and the field.
+    #[cold]
+    pub(crate) fn of_check(error: CheckError, checker: &impl Checker) -> Self {
+        Self::of_proxied_check(error, checker, StatusCode::SERVICE_UNAVAILABLE)
+    }
+
+    /// As [`Self::of_check`], with another status for a policy that is not loaded.
+    pub(crate) fn of_proxied_check(
+        error: CheckError,
+        checker: &impl Checker,
+        undecided: StatusCode,
+    ) -> Self {
+        if let CheckError::UnknownPolicy { name } = &error
+            && checker.lacks_policy_files()
+        {
+            let problem = format!(
+                "policy `{name}` is not loaded, and may be in a file that this node rejected"
+            );
+            let expected = "valid policy files; `tollgate status` names the mistake";
+            return Self::of(undecided, Fault::new("policy", problem, expected));
+        }
+        error.into()
     }
 
     /// The problem of an unknown policy, with the valid names. Not for forward-auth, whose errors reach end users.

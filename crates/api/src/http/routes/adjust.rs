@@ -135,7 +135,10 @@ async fn apply<C: Checker>(
         }
         AdjustRequest::Check(check) => {
             caller.scope().require(check.policy())?;
-            let result = check.refund(checker, now)??.await;
+            let refund = check.refund(checker, now)?;
+            let result = refund
+                .map_err(|error| Problem::of_check(error, checker))?
+                .await;
             let limits = result.map_err(|error| problem_of(adjustment, error))?;
             Ok(render(None, &limits))
         }

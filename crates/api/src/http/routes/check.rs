@@ -103,8 +103,10 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         let check = body.to_vec();
         drop(body);
         let families = checker.headers(parse(&check)?.policy());
-        let attempt =
-            |options| Ok(parse(&check)?.submit(call, checker, (checker.now(), trace), options)?);
+        let attempt = |options| {
+            let checked = parse(&check)?.submit(call, checker, (checker.now(), trace), options);
+            checked.map_err(|error| Problem::of_check(error, checker))
+        };
         let turn = context
             .waiters
             .until_turn(checker, &check, options, max_wait, attempt);
@@ -161,7 +163,9 @@ fn start<C: Checker>(
     let check = parse(body)?;
     let families = checker.headers(check.policy());
     let now = checker.now();
-    Ok(match check.submit(call, checker, (now, trace), options)? {
+    let checked = check.submit(call, checker, (now, trace), options);
+    let checked = checked.map_err(|error| Problem::of_check(error, checker))?;
+    Ok(match checked {
         Checked::Now(decision) if waits && decision.delay() > Nanos::ZERO => {
             Started::Later(families, Box::pin(ready(decision)))
         }
@@ -192,12 +196,13 @@ async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
         for check in checks.by_ref() {
             let checked = check.map_err(Problem::from).and_then(|check| {
                 scope.require(check.policy())?;
-                Ok(check.submit(
+                let checked = check.submit(
                     CallKind::Check,
                     checker,
                     (now, trace),
                     CheckOptions::default(),
-                )?)
+                );
+                checked.map_err(|error| Problem::of_check(error, checker))
             });
             started.push(decided(checked));
             if started.len().is_multiple_of(CHECKS_PER_CLOCK_READ)

@@ -99,7 +99,7 @@ async fn decide<C: Checker, O>(
         Err(error) => {
             return match error.faulty_attribute() {
                 Some(attribute) => Ok(refuse(attribute, statuses.decided)),
-                None => Err(error.into()),
+                None => Err(Problem::of_check(error, checker)),
             };
         }
     };

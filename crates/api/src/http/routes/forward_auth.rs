@@ -91,7 +91,13 @@ async fn decide<C: Checker>(
         Err(error) if error.faulty_attribute().is_some() => {
             return Ok(refuse(error, statuses.decided));
         }
-        Err(error) => return Err(error.into()),
+        Err(error) => {
+            return Err(Problem::of_proxied_check(
+                error,
+                checker,
+                statuses.undecided,
+            ));
+        }
     };
     let now = checker.now();
     Ok(respond_to_proxy(

@@ -84,7 +84,7 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
             .warnings
             .retain(|it| it.policy.as_deref().is_none_or(|name| scope.contains(name)));
         if !scope.is_all() {
-            redact(&mut found.warnings);
+            redact(&mut found.warnings, scope);
         }
         Ok(to_json(&ClusterWarningsBody {
             warnings: found.warnings,
@@ -96,11 +96,21 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
 }
 
 /// Hides the texts that could quote any policy, and merges the warnings that then read the same.
-fn redact(warnings: &mut Vec<ClusterWarning>) {
+fn redact(warnings: &mut Vec<ClusterWarning>, scope: Scope<'_>) {
+    let is_of_own_file = |warning: &ClusterWarning| {
+        let policies = &warning.file_policies;
+        !policies.is_empty() && policies.iter().all(|policy| scope.contains(policy))
+    };
+    warnings.sort_by_key(|warning| {
+        (
+            WarningKind::from_name(&warning.kind),
+            !is_of_own_file(warning),
+        )
+    });
     for warning in &mut *warnings {
         let kind = warning.kind.as_str();
         let is_public = WarningKind::from_name(kind).is_some_and(WarningKind::is_public);
-        if warning.policy.is_none() && !is_public {
+        if warning.policy.is_none() && !is_public && !is_of_own_file(warning) {
             warning.message = format!(
                 "the cluster reports `{kind}`; a token without `policies` can see the details"
             );
