@@ -160,16 +160,24 @@ func (c *Client) decide(ctx context.Context, call call) (*Decision, error) {
 		return overloadedDecision(), nil
 	case err == ErrUnavailable:
 		c.transport.log.unavailable.add()
-		if !c.failClosed && !call.isPeek {
-			c.transport.unchecked.Add(1)
-		}
-		return unavailableDecision(c.failClosed), nil
+		return c.unavailable(call), nil
 	case err != nil:
 		return nil, err
+	case response.lacksPolicy():
+		c.transport.log.withoutPolicy.add()
+		return c.unavailable(call), nil
 	case !response.isDecision():
 		return nil, response.requestError()
 	}
 	return response.decision(), nil
+}
+
+// unavailable fails open or closed, and counts an admission as unchecked.
+func (c *Client) unavailable(call call) *Decision {
+	if !c.failClosed && !call.isPeek {
+		c.transport.unchecked.Add(1)
+	}
+	return unavailableDecision(c.failClosed)
 }
 
 func (c *Client) adjust(ctx context.Context, name string, decision *Decision, body adjustment) error {

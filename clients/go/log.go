@@ -8,8 +8,8 @@ import (
 
 // A clientLog is a client's logger.
 type clientLog struct {
-	logger                  *slog.Logger
-	unavailable, overloaded tally
+	logger                                 *slog.Logger
+	unavailable, overloaded, withoutPolicy tally
 }
 
 func newClientLog(logger *slog.Logger, failClosed bool) *clientLog {
@@ -18,6 +18,9 @@ func newClientLog(logger *slog.Logger, failClosed bool) *clientLog {
 		l.get().Warn("tollgate: no node responded", "calls", calls, "fail_closed", failClosed)
 	}
 	l.overloaded.warn = func(calls int) { l.get().Warn("tollgate: overloaded", "refused", calls) }
+	l.withoutPolicy.warn = func(calls int) {
+		l.get().Warn("tollgate: the node has rejected a file and lacks the policy", "calls", calls, "fail_closed", failClosed)
+	}
 	return l
 }
 

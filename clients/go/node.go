@@ -110,7 +110,7 @@ func (n *node) post(a *attempt, call *call, body []byte, unchecked int64) (*resp
 	// A node declines an adjustment that it cannot deliver, and a body that exceeds its request budget.
 	isDeclined := response.status == http.StatusServiceUnavailable && response.Detail != "" &&
 		(call.isAdjustment() || len(body) > smallBodyBytes)
-	if response.status >= 500 && !response.isDecision() && !isDeclined {
+	if response.status >= 500 && !response.isDecision() && !isDeclined && !response.lacksPolicy() {
 		return nil, fmt.Errorf("status %d", response.status)
 	}
 	n.health.hear()

@@ -34,6 +34,7 @@ type responseBody struct {
 	Delay      milliseconds  `json:"delay_ms"`
 	Limits     []stateBody   `json:"limits"`
 	Detail     string        `json:"detail"`
+	Field      string        `json:"field"`
 	refusal
 }
 
@@ -67,6 +68,11 @@ func parseBody(text string) responseBody {
 }
 
 func (r *response) isDecision() bool { return r.Allowed != nil && r.Limits != nil }
+
+// lacksPolicy reports whether a healthy node cannot decide, because it has rejected a policy file.
+func (r *response) lacksPolicy() bool {
+	return r.status == http.StatusServiceUnavailable && r.Field == "policy"
+}
 
 func (r *response) decision() *Decision {
 	d := &Decision{

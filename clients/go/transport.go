@@ -116,6 +116,7 @@ func (t *transport) close() {
 	}
 	t.log.unavailable.flush()
 	t.log.overloaded.flush()
+	t.log.withoutPolicy.flush()
 }
 
 // post fails with ErrUnavailable, errOverloaded, ErrClosed, a *RequestError or the error of ctx.

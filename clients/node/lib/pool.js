@@ -87,11 +87,12 @@ class Pool {
     else this.putIdle(connection);
     // A healthy node declines an adjustment that it cannot deliver, and a body that exceeds its request budget.
     const isDeclined = status === 503 && typeof json?.detail === 'string' && (isLarge || attempt.call.adjustment);
-    if (status >= 500 && typeof json?.allowed !== 'boolean' && !isDeclined) {
+    const lacksPolicy = status === 503 && json?.field === 'policy';
+    if (status >= 500 && typeof json?.allowed !== 'boolean' && !isDeclined && !lacksPolicy) {
       this.#lose(attempt, new TransportError(`status ${status}`, true));
     } else {
       this.health.responses += 1;
-      attempt.done(null, { url: this.url, status, head, body, json });
+      attempt.done(null, { url: this.url, status, head, body, json, lacksPolicy });
     }
   }
 

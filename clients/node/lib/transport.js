@@ -26,6 +26,7 @@ class Transport {
   #failClosed;
   #commonHeaders;
   #overloaded;
+  #withoutPolicy;
   #active = 0;
   #queued = 0;
   // A linked list, because Array.prototype.shift takes linear time on long arrays.
@@ -44,6 +45,8 @@ class Transport {
     const action = failClosed ? 'failing closed' : 'failing open';
     this.unavailable = new Tally((calls) => logger.warn(`tollgate: no node responded to ${calls}; ${action}`));
     this.#overloaded = new Tally((calls) => logger.warn(`tollgate: overloaded: refused ${calls}`));
+    this.#withoutPolicy = new Tally((calls) =>
+      logger.warn(`tollgate: the node has rejected a file and lacks the policy of ${calls}; ${action}`));
     keepSpares(urls.length + 1);
   }
 
@@ -78,6 +81,7 @@ class Transport {
     }
     this.unavailable.flush();
     this.#overloaded.flush();
+    this.#withoutPolicy.flush();
   }
 
   #enqueue(call) {
@@ -120,7 +124,8 @@ class Transport {
       `${unchecked ? `tollgate-unchecked: ${unchecked}\r\n` : ''}content-length: ${call.length}\r\n\r\n${call.body}`;
     pool.send(call, request, (error, response) => {
       if (error) this.#unchecked += unchecked;
-      if (!error) call.resolve(response);
+      if (response?.lacksPolicy) this.#giveUp(call, this.#withoutPolicy);
+      else if (!error) call.resolve(response);
       else if (!(error instanceof TransportError)) call.reject(new RequestError(undefined, `${pool.url}: ${error.message}`));
       else if (this.#recover(call, pool, error)) return;
       this.#release(call);
@@ -142,11 +147,11 @@ class Transport {
     return false;
   }
 
-  #giveUp(call) {
+  #giveUp(call, tally = this.unavailable) {
     call.resolve(null);
     if (call.adjustment) return;
     if (!call.peek && !this.#failClosed) this.#unchecked += 1;
-    this.unavailable.add();
+    tally.add();
   }
 
   #refuse(call) {

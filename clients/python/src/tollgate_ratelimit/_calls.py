@@ -143,10 +143,13 @@ class Calls:
                     return Decision(True, status, head, body)
                 if isinstance(allowed := _json_object(body).get("allowed"), bool):
                     return Decision(allowed, status, head, body)
+                if status == 503 and _json_object(body).get("field") == "policy":
+                    self.transport.tally.warn(f"Tollgate node {node.url} has rejected a file and lacks the policy")
                 # End users choose the size of a request, so an exhausted request budget must not fail open.
-                if status < 500 or (len(request) > SMALL_BODY_BYTES and _is_declined(result[1])):
+                elif status < 500 or (len(request) > SMALL_BODY_BYTES and _is_declined(result[1])):
                     raise _rejection(node.url, status, body)
-                yield from node.confirm_down(f"status {status}")
+                else:
+                    yield from node.confirm_down(f"status {status}")
             decision = failed_closed() if self._fail_closed else failed_open()
         except Overloaded:
             decision = overloaded()
