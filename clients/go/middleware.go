@@ -105,7 +105,9 @@ func (l *limiter) serve(w http.ResponseWriter, r *http.Request, next http.Handle
 		l.fail(w, r, err)
 		return
 	}
+	original := r
 	r = record(w, r, decision)
+	defer copyPattern(original, r)
 	if r.MultipartForm == nil {
 		defer removeUploads(r)
 	}
