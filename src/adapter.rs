@@ -14,6 +14,7 @@ mod overrides;
 mod reload_state;
 
 use std::{
+    collections::BTreeMap,
     pin::Pin,
     sync::{
         Arc, OnceLock,
@@ -64,10 +65,11 @@ pub(crate) struct NodeAdapter {
     pub(crate) envoy_reloads: Reloads,
     /// Indexed by [`Listener`].
     pub(crate) tls_reloads: [Reloads; Listener::ALL.len()],
+    pub(crate) listener_certificates: Mutex<BTreeMap<Listener, Lifetime>>,
     /// The names of the enabled front ends that blocks do not apply to.
     pub(crate) front_ends_without_policies: Mutex<Vec<&'static str>>,
     /// Why token files are unusable.
-    pub(crate) token_warnings: Mutex<Vec<String>>,
+    pub(crate) token_warnings: Mutex<BTreeMap<Listener, Vec<String>>>,
     log: Arc<LogQueue>,
     leaving: AtomicBool,
     address_warning: Mutex<Option<String>>,
@@ -94,6 +96,7 @@ impl NodeAdapter {
             certificates: ActiveCertificate::new(certificate, identity),
             envoy_reloads: Reloads::default(),
             tls_reloads: Default::default(),
+            listener_certificates: Mutex::default(),
             front_ends_without_policies: Mutex::default(),
             token_warnings: Mutex::default(),
             log,

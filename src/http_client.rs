@@ -197,7 +197,10 @@ impl Connection {
 /// Adds the remedy to the message of a common TLS failure, which rustls only names.
 pub(crate) fn with_advice(message: String) -> String {
     let advice = [
-        ("UnknownIssuer", "pass the node's CA with --ca-file"),
+        (
+            "UnknownIssuer",
+            "pass the node's CA with --ca-file, and put any intermediate CA in the node's certificate file",
+        ),
         // This is `errSecNotTrusted` on macOS.
         ("-67843", "pass the node's CA with --ca-file"),
         ("CertificateRequired", "pass --cert-file and --key-file"),

@@ -13,7 +13,9 @@ mod unchecked;
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use tollgate_api::{ClusterWarning, ClusterWarnings, MemberPolicies, Switches, WarningKind};
-use tollgate_logs::format::printable;
+use tollgate_limit::Nanos;
+use tollgate_logs::format::{format_time, printable};
+use tollgate_node::credentials::Lifetime;
 use tollgate_wire::peer::health::HealthReport;
 
 pub(crate) use self::{health_report::policy_fingerprints, unchecked::UncheckedRequests};
@@ -184,6 +186,34 @@ pub(crate) fn certificate_expiry(node: &str, remaining_ms: u64, renews: bool) ->
         hours => format!("expires in {} days", hours / 24),
     };
     Some(format!("the certificate of {node} {when}; issue a new one"))
+}
+
+/// Why clients refuse a certificate at the Unix second `now`. It completes "the certificate".
+pub(crate) fn certificate_invalidity(lifetime: Lifetime, now: u64) -> Option<String> {
+    let date = |seconds: u64| format_time(Nanos::new(seconds.saturating_mul(1_000_000_000)));
+    if now > lifetime.until_unix_seconds {
+        return Some(format!(
+            "or its issuer expired on {}; issue a new one",
+            date(lifetime.until_unix_seconds)
+        ));
+    }
+    (now < lifetime.from_unix_seconds).then(|| {
+        format!(
+            "is not valid before {}; check the clocks",
+            date(lifetime.from_unix_seconds)
+        )
+    })
+}
+
+/// Warns only in the last quarter of a lifetime, by when automatic renewal has replaced a short-lived certificate.
+pub(crate) fn listener_certificate(listener: &str, lifetime: Lifetime, now: u64) -> Option<String> {
+    let holder = format!("the {listener} listener on {MEMBERS}");
+    if let Some(problem) = certificate_invalidity(lifetime, now) {
+        return Some(format!("the certificate of {holder} {problem}"));
+    }
+    let remaining = lifetime.until_unix_seconds - now;
+    let may_be_renewed = remaining > (lifetime.until_unix_seconds - lifetime.from_unix_seconds) / 4;
+    certificate_expiry(&holder, remaining.saturating_mul(1000), may_be_renewed)
 }
 
 /// Names the members whose fingerprint differs from the most common one. The node `this` wins a tie.

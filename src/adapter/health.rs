@@ -6,12 +6,13 @@ use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::timeout};
 use tollgate_api::{ClusterWarnings, Operator as _, WarningKind};
 use tollgate_limit::{Nanos, NodeId};
-use tollgate_node::{InspectionError, Node};
+use tollgate_node::{InspectionError, Node, TokioClock};
 use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase, peer::health::HealthReport};
 
 use super::{NodeAdapter, metrics::to_u64, overrides, switches};
 use crate::warnings::{
-    MEMBERS, Survey, certificate_expiry, credit, health_report, policy_fingerprints, rejected_files,
+    MEMBERS, Survey, certificate_expiry, credit, health_report, listener_certificate,
+    policy_fingerprints, rejected_files,
 };
 
 /// Leaves room for the frame's header.
@@ -116,6 +117,14 @@ impl NodeAdapter {
         let remaining_ms = cluster.certificate_remaining.ceil_millis();
         let expiry = certificate_expiry(MEMBERS, remaining_ms, self.renews_certificate());
         add(&mut report, WarningKind::Certificates, expiry);
+        for (listener, lifetime) in &*self.listener_certificates.lock() {
+            let text = listener_certificate(
+                listener.name(),
+                *lifetime,
+                TokioClock::system_unix_seconds(),
+            );
+            add(&mut report, WarningKind::Certificates, text);
+        }
         let texts = credit::full_accounts(node);
         add(&mut report, WarningKind::NoCredit, texts);
         if node.recent_checks().by_fallback > 0 {

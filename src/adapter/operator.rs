@@ -12,7 +12,9 @@ use tollgate_api::{
     Switch, Switches, TrafficView,
 };
 use tollgate_limit::{Attributes, DecidedBy, KeyHash, Limit, NodeId, Rule};
-use tollgate_node::{Connectivity, HotKey, MemberReport, Node, PeerReport, PersistenceReport};
+use tollgate_node::{
+    Connectivity, HotKey, MemberReport, Node, PeerReport, PersistenceReport, TokioClock,
+};
 
 use super::{NodeAdapter, metrics, overrides, read_counter, switches};
 
@@ -21,7 +23,8 @@ impl NodeAdapter {
     pub(super) fn node_problems(&self) -> ConnectivityView {
         let mut view = connectivity_view(self.node.connectivity());
         view.problems.extend(self.address_warning.lock().clone());
-        view.problems.extend(self.token_warnings.lock().clone());
+        view.problems
+            .extend(self.token_warnings.lock().values().flatten().cloned());
         view.problems
             .extend(self.long_limits.warning(self.node.now()));
         view
@@ -139,7 +142,16 @@ impl Operator for NodeAdapter {
 
     fn all_metrics(&self) -> Metrics {
         let unchecked_requests = self.unchecked.lock().total();
+        let now = TokioClock::system_unix_seconds().cast_signed();
+        let certificates = self.listener_certificates.lock().clone().into_iter();
+        let certificates = certificates.map(|(listener, lifetime)| {
+            (
+                listener.table(),
+                seconds(lifetime.until_unix_seconds.cast_signed() - now),
+            )
+        });
         Metrics {
+            listener_certificates: certificates.collect(),
             remote_checks: metrics::remote_checks(&self.node),
             unchecked_requests,
             events: self.events.get().map(|events| events.status.metrics()),

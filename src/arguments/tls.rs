@@ -60,7 +60,8 @@ fn read(matches: &ArgMatches) -> Result<ClientTls, ConfigError> {
         tls.roots = Some(ca?.roots()?.roots);
     }
     if let Some((certificate, key)) = certificate.zip(key) {
-        tls.identity = Some((certificate?.chain()?, Arc::new(key?.key()?)));
+        let (chain, key) = certificate?.identity(&key?)?;
+        tls.identity = Some((chain, Arc::new(key)));
     }
     Ok(tls)
 }

@@ -4,12 +4,14 @@ use std::{io, sync::Arc};
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
-use tracing::{error, info};
+use tollgate_node::{TokioClock, credentials::Lifetime};
+use tracing::{error, info, warn};
 
 use super::{Source, Watch};
 use crate::{
     adapter::NodeAdapter,
     config::{ConfigError, Digest, Listener, ListenerTls, NodeSettings, TlsTexts},
+    warnings::certificate_invalidity,
 };
 
 /// The listeners that use TLS, loaded before any port is bound.
@@ -21,6 +23,7 @@ struct Loaded {
     settings: ListenerTls,
     active: Arc<ArcSwap<ServerConfig>>,
     first_digest: Digest,
+    first_lifetime: Lifetime,
 }
 
 impl TlsListeners {
@@ -34,6 +37,7 @@ impl TlsListeners {
             loaded.push(Arc::new(Loaded {
                 active: Arc::new(ArcSwap::from_pointee(settings.server_config(&texts)?)),
                 first_digest: texts.digest(),
+                first_lifetime: texts.lifetime()?,
                 settings,
             }));
         }
@@ -43,8 +47,15 @@ impl TlsListeners {
     /// Starts the watches that keep each [`Self::config`] current.
     pub(crate) fn watch(&self, adapter: &Arc<NodeAdapter>) -> io::Result<Vec<Watch>> {
         let watches = self.0.iter().cloned().map(|loaded| {
-            let (adapter, digest) = (Arc::clone(adapter), loaded.first_digest);
-            Watch::start(TlsSource { loaded, adapter }, digest)
+            let source = TlsSource {
+                lifetime: loaded.first_lifetime,
+                retry_at: None,
+                loaded,
+                adapter: Arc::clone(adapter),
+            };
+            source.report_lifetime();
+            let digest = source.loaded.first_digest;
+            Watch::start(source, digest)
         });
         watches.collect()
     }
@@ -66,6 +77,45 @@ impl TlsListeners {
 struct TlsSource {
     loaded: Arc<Loaded>,
     adapter: Arc<NodeAdapter>,
+    /// Of the active certificate.
+    lifetime: Lifetime,
+    /// The Unix second at which a rejected certificate becomes valid.
+    retry_at: Option<u64>,
+}
+
+impl TlsSource {
+    /// Never replaces a valid certificate with one that clients would refuse for its dates.
+    fn activate(&mut self, texts: &TlsTexts) -> Result<(), ConfigError> {
+        let config = self.loaded.settings.server_config(texts)?;
+        let lifetime = texts.lifetime()?;
+        let now = TokioClock::system_unix_seconds();
+        if certificate_invalidity(self.lifetime, now).is_none()
+            && let Some(problem) = certificate_invalidity(lifetime, now)
+        {
+            self.retry_at = Some(lifetime.from_unix_seconds).filter(|from| *from > now);
+            return Err(texts.invalid(&format!("the certificate {problem}")));
+        }
+        self.loaded.active.store(Arc::new(config));
+        self.lifetime = lifetime;
+        self.report_lifetime();
+        Ok(())
+    }
+
+    fn report_lifetime(&self) {
+        let listener = self.loaded.settings.listener;
+        if let Some(problem) =
+            certificate_invalidity(self.lifetime, TokioClock::system_unix_seconds())
+        {
+            warn!(
+                listener = listener.name(),
+                problem, "clients will refuse a listener's certificate"
+            );
+        }
+        self.adapter
+            .listener_certificates
+            .lock()
+            .insert(listener, self.lifetime);
+    }
 }
 
 impl Source for TlsSource {
@@ -81,13 +131,23 @@ impl Source for TlsSource {
         texts.digest()
     }
 
+    fn after_poll(&mut self) {
+        if self
+            .retry_at
+            .is_some_and(|from| from <= TokioClock::system_unix_seconds())
+        {
+            self.apply(self.read());
+        }
+    }
+
     fn apply(&mut self, read: Result<TlsTexts, ConfigError>) {
+        self.retry_at = None;
+        let result = read.and_then(|texts| self.activate(&texts));
         let settings = &self.loaded.settings;
         let reloads = &self.adapter.tls_reloads[settings.listener as usize];
         let name = settings.listener.name();
-        match read.and_then(|texts| settings.server_config(&texts)) {
-            Ok(config) => {
-                self.loaded.active.store(Arc::new(config));
+        match result {
+            Ok(()) => {
                 reloads.record_success();
                 info!("reloaded the {name} certificates");
             }

@@ -295,6 +295,14 @@ impl Scrape {
         let help = "1 if this node renews its own certificate from a cluster secret";
         Family::gauge(encoder, "tollgate_certificate_renews", help)?
             .value(&[], self.node.renews_certificate.into())?;
+        if !self.node.listener_certificates.is_empty() {
+            let name = "tollgate_listener_certificate_remaining_seconds";
+            let help = "Time until a listener's certificate expires; negative after expiry";
+            let mut family = Family::gauge(encoder, name, help)?;
+            for (listener, remaining) in &self.node.listener_certificates {
+                family.float(&[("listener", listener)], *remaining)?;
+            }
+        }
         let name = "tollgate_certificate_remaining_seconds";
         let help = "Time until this node's certificate expires; negative after expiry";
         let remaining = self.node.base.certificate_remaining_seconds;

@@ -9,7 +9,8 @@ use tollgate_node::credentials::{CredentialPem, Credentials, CredentialsError, H
 
 use super::{
     error::ConfigError,
-    source::{Digest, Secret, check_no_pipe, read_text},
+    pem::read_pem,
+    source::{Digest, Secret, check_no_pipe},
 };
 
 /// The paths of a node's TLS files.
@@ -36,15 +37,15 @@ impl CredentialFiles {
     /// Reads all three files.
     ///
     /// # Errors
-    /// A file is missing, a pipe, not UTF-8 or too large.
+    /// A file is missing, a pipe, binary or too large.
     pub fn read(&self) -> Result<CredentialTexts, ConfigError> {
         for file in [&self.authority, &self.certificate, &self.key] {
             check_no_pipe(file)?;
         }
         Ok(CredentialTexts {
-            authority: read_text(&self.authority)?,
-            certificate: read_text(&self.certificate)?,
-            key: Secret(read_text(&self.key)?),
+            authority: read_pem(&self.authority)?,
+            certificate: read_pem(&self.certificate)?,
+            key: Secret(read_pem(&self.key)?),
             files: self.clone(),
         })
     }

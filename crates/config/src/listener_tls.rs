@@ -5,6 +5,8 @@ mod client_names;
 use std::{path::Path, sync::Arc};
 
 use rustls::{ServerConfig, SignatureAlgorithm, crypto::ring, server::WebPkiClientVerifier};
+use tollgate_node::credentials::Lifetime;
+use x509_parser::{parse_x509_certificate, time::ASN1Time};
 
 use self::client_names::NamedClients;
 use super::{ConfigError, Digest, GrpcTlsFiles, NodeSettings, Pem, source::check_no_pipe};
@@ -64,7 +66,7 @@ impl ListenerTls {
                 NamedClients::verifier(chain, &self.client_names)
             }
         };
-        let (chain, key) = (texts.certificate.chain()?, texts.key.key()?);
+        let (chain, key) = texts.certificate.identity(&texts.key)?;
         let (protocols, without_ed25519): (&[&str], _) = match self.listener {
             Listener::Http => (&["h2", "http/1.1", "http/1.0"], Some("browsers and Envoy")),
             Listener::Grpc => (&["h2"], Some("Envoy and grpcio")),
@@ -96,7 +98,7 @@ impl ListenerTls {
 }
 
 /// A TCP listener that can use TLS.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Listener {
     Http,
     Grpc,
@@ -115,7 +117,7 @@ impl Listener {
     }
 
     /// Its table in `node.toml`.
-    fn table(self) -> String {
+    pub fn table(self) -> String {
         self.name().to_lowercase()
     }
 }
@@ -129,6 +131,33 @@ pub struct TlsTexts {
 }
 
 impl TlsTexts {
+    /// When the certificate and its issuer, if the file has it, are valid. Clients may not need the further ones.
+    pub fn lifetime(&self) -> Result<Lifetime, ConfigError> {
+        let (chain, _) = self.certificate.identity(&self.key)?;
+        let parsed = chain
+            .iter()
+            .filter_map(|der| Some(parse_x509_certificate(der).ok()?.1));
+        let parsed = Vec::from_iter(parsed);
+        let leaf = parsed
+            .first()
+            .ok_or_else(|| self.invalid("the certificate is damaged"))?;
+        let issuers = parsed
+            .iter()
+            .filter(|other| other.subject() == leaf.issuer());
+        let issuer_end = issuers.map(|issuer| issuer.validity.not_after).max();
+        let end = leaf.validity.not_after;
+        let seconds = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+        Ok(Lifetime {
+            from_unix_seconds: seconds(leaf.validity.not_before),
+            until_unix_seconds: seconds(end.min(issuer_end.unwrap_or(end))),
+        })
+    }
+
+    /// An error in the certificate file.
+    pub fn invalid(&self, reason: &str) -> ConfigError {
+        self.certificate.invalid(reason)
+    }
+
     pub fn digest(&self) -> Digest {
         Digest::of(
             [&self.certificate, &self.key]

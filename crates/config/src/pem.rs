@@ -7,11 +7,19 @@ use std::{
 
 use rustls::{
     RootCertStore,
+    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     server::ParsedCertificate,
 };
+use x509_parser::{parse_x509_certificate, x509::X509Version};
 
-use super::{ConfigError, Secret, source::read_text};
+use super::{ConfigError, Secret, folder::unreadable, source::read_lossy};
+
+const NOT_PEM: &str = "it is binary, but PEM is expected; convert PKCS#12 (.pfx, .p12) with \
+    `openssl pkcs12 -nodes -in FILE`, or DER with `openssl x509 -inform der -in FILE` (`openssl pkey` for a key)";
+const OLD_VERSION: &str = "the certificate must have X.509 version 3; issue it again with a subjectAltName, \
+    such as with `openssl x509 -req -copy_extensions copy` or `-extfile`";
+const UNSUPPORTED_KEY: &str = "unsupported key; use ECDSA on the curve P-256 or P-384, RSA with 2048 to 4096 bits, or Ed25519";
 
 /// A PEM file at one moment.
 #[derive(Debug)]
@@ -24,8 +32,7 @@ pub struct Pem {
 
 impl Pem {
     pub fn read(file: &Path, setting: String) -> Result<Self, ConfigError> {
-        // A bundle made with `cat` can have a byte order mark before each part.
-        let text = Secret(read_text(file)?.replace('\u{feff}', ""));
+        let text = Secret(read_pem(file)?);
         Ok(Self {
             file: file.to_owned(),
             setting,
@@ -44,26 +51,90 @@ impl Pem {
         Ok(roots)
     }
 
-    /// The certificates, as a chain to present.
-    pub fn chain(&self) -> Result<Vec<CertificateDer<'static>>, ConfigError> {
-        let chain = self.certificates()?;
-        ParsedCertificate::try_from(&chain[0]).map_err(|error| self.invalid(error))?;
-        Ok(chain)
+    /// The chain to present, and its key. The file may have the certificates in any order.
+    pub fn identity(
+        &self,
+        key_file: &Self,
+    ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), ConfigError> {
+        let certificates = self.certificates()?;
+        let key = key_file.key()?;
+        let signer = ring::sign::any_supported_type(&key)
+            .map_err(|_vague| key_file.invalid(UNSUPPORTED_KEY))?;
+        let mut rest = Vec::new();
+        for der in &certificates {
+            let parsed = parse_x509_certificate(der);
+            let (_, parsed) = parsed
+                .map_err(|error| self.invalid(format!("a certificate is damaged: {error}")))?;
+            rest.push((der, parsed));
+        }
+        let public_key = signer.public_key();
+        let mut next = rest
+            .iter()
+            .position(|(_, parsed)| Some(parsed.public_key().raw) == public_key.as_deref());
+        let (der, leaf) = next.map(|index| &rest[index]).ok_or_else(|| {
+            key_file.invalid(format!(
+                "cannot be used with `{}`: it is the key of no certificate in {}",
+                self.setting,
+                self.file.display()
+            ))
+        })?;
+        if leaf.version() != X509Version::V3 {
+            return Err(self.invalid(OLD_VERSION));
+        }
+        ParsedCertificate::try_from(*der).map_err(|error| self.invalid(error))?;
+        let mut chain = Vec::new();
+        while let Some(index) = next {
+            let (der, issued) = rest.remove(index);
+            chain.push(der.clone());
+            next = rest
+                .iter()
+                .position(|(_, parsed)| parsed.subject() == issued.issuer());
+        }
+        chain.extend(rest.into_iter().map(|(der, _)| der.clone()));
+        Ok((chain, key))
     }
 
-    pub fn key(&self) -> Result<PrivateKeyDer<'static>, ConfigError> {
+    fn key(&self) -> Result<PrivateKeyDer<'static>, ConfigError> {
+        let remedy = match self.text.0.contains("ENCRYPTED") {
+            true => "; remove the password with `openssl pkey -in FILE`",
+            false => "",
+        };
         // The parser's own errors can quote the key.
-        PrivateKeyDer::from_pem_slice(self.text.0.as_bytes())
-            .map_err(|_secret| self.invalid("expected an unencrypted private key in PEM format"))
+        PrivateKeyDer::from_pem_slice(self.text.0.as_bytes()).map_err(|_secret| {
+            self.invalid(format!(
+                "expected an unencrypted private key in PEM format{remedy}"
+            ))
+        })
     }
 
     /// Returns at least one certificate.
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, ConfigError> {
-        match CertificateDer::pem_slice_iter(self.text.0.as_bytes()).collect::<Result<Vec<_>, _>>()
-        {
-            Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-            Ok(_) | Err(_) => Err(self.invalid("expected one or more certificates in PEM format")),
-        }
+        let text = &self.text.0;
+        let begun = text
+            .lines()
+            .filter(|line| line.starts_with("-----BEGIN CERTIFICATE-"))
+            .count();
+        let remedy =
+            match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
+                // The parser silently drops a certificate that the next one interrupts.
+                Ok(certificates) if begun > 0 && certificates.len() == begun => {
+                    return Ok(certificates);
+                }
+                _ if begun > 0 => {
+                    "; the file is truncated or has lost its line breaks, so copy it again"
+                }
+                _ if text.contains("BEGIN PKCS7") => {
+                    "; convert it with `openssl pkcs7 -print_certs -in FILE`"
+                }
+                _ if text.contains("CERTIFICATE REQUEST") => {
+                    "; this is a signing request, so use the certificate that the CA returned"
+                }
+                _ if text.starts_with("LS0tLS1") => "; decode it with `base64 -d`",
+                _ => "",
+            };
+        Err(self.invalid(format!(
+            "expected one or more certificates in PEM format{remedy}"
+        )))
     }
 
     pub(super) fn invalid(&self, reason: impl fmt::Display) -> ConfigError {
@@ -72,4 +143,24 @@ impl Pem {
             reason: format!("{}: {reason}", self.setting),
         }
     }
+}
+
+/// Reads a PEM file, and repairs what copying does to it: indentation, escaped line breaks, and parts joined on one line.
+pub(super) fn read_pem(file: &Path) -> Result<String, ConfigError> {
+    let text = read_lossy(file)?;
+    if text.contains('\u{fffd}') && !text.contains("-----BEGIN") {
+        return Err(unreadable(file, NOT_PEM));
+    }
+    let text = text.replace("\\n", "\n");
+    let mut lines = Vec::new();
+    for line in text.split(['\n', '\r']).map(str::trim) {
+        match line
+            .find("-----BEGIN")
+            .filter(|_| line.starts_with("-----END"))
+        {
+            Some(start) => lines.extend(<[&str; 2]>::from(line.split_at(start))),
+            None => lines.push(line),
+        }
+    }
+    Ok(lines.join("\n"))
 }

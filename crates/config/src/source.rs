@@ -149,20 +149,34 @@ pub fn check_no_pipe(file: &Path) -> Result<(), ConfigError> {
 
 /// Reads a text file of bounded length.
 pub(super) fn read_text(file: &Path) -> Result<String, ConfigError> {
+    String::from_utf8(read_bytes(file)?).map_err(|_invalid| ConfigError::Unreadable {
+        file: file.to_owned(),
+        reason: "stream did not contain valid UTF-8".to_owned(),
+    })
+}
+
+/// Reads a file whose meaningful part is ASCII. It may be UTF-16, as from PowerShell. Invalid bytes become U+FFFD.
+pub(super) fn read_lossy(file: &Path) -> Result<String, ConfigError> {
+    let bytes = read_bytes(file)?;
+    // A file made with `cat` can have a byte order mark before each part.
+    Ok(encoding_rs::UTF_8.decode(&bytes).0.replace('\u{feff}', ""))
+}
+
+fn read_bytes(file: &Path) -> Result<Vec<u8>, ConfigError> {
     let unreadable = |error: std::io::Error| ConfigError::Unreadable {
         file: file.to_owned(),
         reason: error.to_string(),
     };
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let open = File::open(file).map_err(unreadable)?;
-    let read = open.take(MAX_FILE_BYTES + 1).read_to_string(&mut text);
+    let read = open.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes);
     if u64::try_from(read.map_err(unreadable)?).unwrap_or(u64::MAX) > MAX_FILE_BYTES {
         return Err(ConfigError::TooLong {
             file: file.to_owned(),
             max_bytes: MAX_FILE_BYTES,
         });
     }
-    Ok(text)
+    Ok(bytes)
 }
 
 /// A hash of the content of one or more files. It is comparable only within one build.

@@ -92,7 +92,7 @@ pub enum CredentialsError {
         part: Part,
     },
     /// The key does not match the certificate.
-    #[error("the node's key does not match its certificate")]
+    #[error("the node's key does not match its certificate, which must be the first in its file")]
     KeyMismatch,
     /// The certificate has expired.
     #[error("the node's certificate has expired; renew it with `tollgate certs issue --replace`")]
@@ -409,6 +409,9 @@ fn unreadable(part: Part, error: &impl std::fmt::Display) -> CredentialsError {
             // The parser's message would go on to list the bytes that it expected.
             cut if cut.starts_with("missing section end marker") => {
                 "the PEM data is truncated".to_owned()
+            }
+            key if key.contains("as RSA, ECDSA, or EdDSA") => {
+                format!("{key}; ECDSA needs the curve P-256 or P-384, and RSA 2048 to 4096 bits")
             }
             reason => reason,
         },

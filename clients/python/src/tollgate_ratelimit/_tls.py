@@ -37,6 +37,9 @@ class TlsFiles:
             context = ssl.create_default_context(cafile=self.ca_file or None)
         except OSError as error:
             raise ValueError(f"cannot load ca_file {self.ca_file} as PEM certificates: {error}") from error
+        if self.ca_file:
+            # Since 3.13, Python rejects a CA without key usage, which is what a plain `openssl req -x509` creates.
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if self.cert_file:
             try:
                 context.load_cert_chain(self.cert_file, self.key_file or None, _refuse_password)

@@ -30,6 +30,8 @@ pub struct Metrics {
     pub persistence: Option<PersistenceView>,
     pub overrides: Option<OverrideMetrics>,
     pub renews_certificate: bool,
+    /// The seconds until the certificate of each listener with TLS expires.
+    pub listener_certificates: Vec<(String, f64)>,
     /// The checks that another node decided, by policy and limit.
     pub remote_checks: BTreeMap<(String, String), u64>,
     /// The requests that clients admitted without a check.
