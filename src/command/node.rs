@@ -305,7 +305,8 @@ fn start_front_ends(
     options
         .service_token
         .clone_from(&file.front_ends.service_token);
-    options.tokens = Some(file.front_ends.tokens.clone());
+    options.tokens = Some(file.front_ends.http_tokens.active.clone());
+    options.grpc_tokens.clone_from(&grpc.tokens);
     options.require_token = file.front_ends.require_token;
     options.grpc_token.clone_from(&file.grpc.token);
     options.tls = bound.tls.config(Listener::Http);
@@ -334,6 +335,7 @@ fn start_front_ends(
     front_ends.start(Arc::new(grpc), bound.grpc)?;
     let mut config = RedisConfig::default();
     config.token.clone_from(&file.redis.token);
+    config.tokens = Some(file.front_ends.redis_tokens.active.clone());
     config.open_refunds = file.open_refunds;
     config.tls = bound.tls.config(Listener::Redis);
     config.verifies_clients = bound.tls.verifies_clients(Listener::Redis);
@@ -398,8 +400,14 @@ fn watch_files(
     adapter: &Arc<NodeAdapter>,
     data: &Arc<DataDir>,
 ) -> std::io::Result<Vec<Watch>> {
-    let mut watches = Vec::from_iter(TokenSource::start(&file.front_ends, adapter)?);
-    watches.extend(tls.watch(adapter)?);
+    let mut watches = tls.watch(adapter)?;
+    for (listener, tokens) in [
+        (Listener::Http, &file.front_ends.http_tokens),
+        (Listener::Grpc, &file.front_ends.grpc_tokens),
+        (Listener::Redis, &file.front_ends.redis_tokens),
+    ] {
+        watches.extend(TokenSource::start(listener, tokens, adapter)?);
+    }
     let policies = PolicySource {
         file: file.policies_path.clone(),
         data: Arc::clone(data),

@@ -6,10 +6,10 @@ use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use super::{Exit, Failure, files};
+use super::{Exit, Failure};
 use crate::{
     arguments::{MembersCommand, OperatorTarget, SwitchArguments, SwitchName, SwitchState},
-    config::ClientTls,
+    config::{ClientTls, TokenFile},
     http_client::{Answer, Call, Connection},
     output,
 };
@@ -107,16 +107,9 @@ pub(super) fn require_success(response: Answer) -> Result<Answer, Failure> {
     })
 }
 
-/// Reads the token of `--token-file`. Of several, as during a rotation, it takes the first.
+/// Reads the token of `--token-file`.
 pub(super) fn read_token(file: Option<&Path>) -> Result<Option<String>, Failure> {
-    let text = file.map(files::read).transpose()?;
-    Ok(text.map(|text| {
-        let text = text.trim_start_matches('\u{feff}').trim();
-        let mut lines = text.split(['\n', '\r']).map(str::trim);
-        // An operator token may itself start with `#`.
-        let first = lines.find(|it| !it.is_empty() && !it.starts_with('#'));
-        first.unwrap_or(text).to_owned()
-    }))
+    Ok(file.map(TokenFile::first_token).transpose()?)
 }
 
 /// Describes an error response in one line. A body that is not a problem, such as a proxy's page, is shortened.

@@ -43,6 +43,7 @@ impl GrpcFiles {
     ) -> io::Result<GrpcConfig> {
         let mut grpc = GrpcConfig::default();
         grpc.token.clone_from(&file.grpc.token);
+        grpc.tokens = Some(file.front_ends.grpc_tokens.active.clone());
         grpc.max_connection_age = Some(file.front_ends.grpc_connection_age);
         if let (Some(settings), Some((folder, digest))) = (file.envoy.clone(), self.envoy) {
             let service = service(file, &settings, adapter);

@@ -1,4 +1,4 @@
-//! Watches the token files of the HTTP API. An unusable file never holds back a change of another.
+//! Watches the token files of a listener. An unusable file never holds back a change of another.
 
 use std::{io, sync::Arc};
 
@@ -8,26 +8,29 @@ use tracing::{info, warn};
 use super::{Source, Watch};
 use crate::{
     adapter::NodeAdapter,
-    config::{ConfigError, Digest, FrontEndOptions, TokenFile, TokenText},
+    config::{ConfigError, Digest, Listener, ListenerTokens, TokenFile, TokenText},
 };
 
-/// The token files of a running node.
+/// The token files of one listener.
 pub(crate) struct TokenSource {
+    listener: Listener,
     files: Vec<TokenFile>,
     active: TokenSet,
     adapter: Arc<NodeAdapter>,
 }
 
 impl TokenSource {
-    /// Loads the files into the options' token set, and watches them if there are any.
+    /// Loads the files into their token set, and watches them if there are any.
     pub(crate) fn start(
-        options: &FrontEndOptions,
+        listener: Listener,
+        tokens: &ListenerTokens,
         adapter: &Arc<NodeAdapter>,
     ) -> io::Result<Option<Watch>> {
-        let files = &options.token_files;
+        let files = &tokens.files;
         let mut source = Self {
             files: files.clone(),
-            active: options.tokens.clone(),
+            listener,
+            active: tokens.active.clone(),
             adapter: Arc::clone(adapter),
         };
         let texts = Vec::from_iter(files.iter().map(TokenFile::read));
@@ -61,7 +64,10 @@ impl TokenSource {
         for warning in &warnings {
             warn!(warning, "a token file is unusable");
         }
-        *self.adapter.token_warnings.lock() = warnings;
+        self.adapter
+            .token_warnings
+            .lock()
+            .insert(self.listener, warnings);
     }
 }
 

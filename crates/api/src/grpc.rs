@@ -32,7 +32,7 @@ use crate::{
         RequestBudget, Stage, Unauthenticated,
     },
     operator::Operator,
-    token::{Token, bearer},
+    token::{Token, TokenSet, bearer},
 };
 
 const MAX_CONNECTIONS: usize = 16_384;
@@ -61,6 +61,9 @@ pub struct GrpcConfig {
     pub envoy: Option<Arc<RateLimitService>>,
     /// The bearer token that all calls except health checks must present.
     pub token: Option<Token>,
+    /// Reloadable values, which replace that of `token` if it is set.
+    #[doc(hidden)]
+    pub tokens: Option<TokenSet>,
     /// TLS for TCP connections. A replacement applies to new connections.
     pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
     /// Whether `tls` requires client certificates. Being local then does not make a caller trusted.
@@ -165,9 +168,12 @@ impl Session {
     }
 
     fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, Status> {
+        let reloaded = self.server.config.tokens.as_ref();
         let is_trusted = match &self.server.config.token {
             None => self.is_trusted,
-            Some(token) if bearer(headers).is_some_and(|presented| token.is(presented)) => {
+            Some(token)
+                if bearer(headers).is_some_and(|presented| token.accepts(reloaded, presented)) =>
+            {
                 self.authentication.complete();
                 true
             }

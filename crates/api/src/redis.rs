@@ -29,7 +29,7 @@ use crate::{
         Unauthenticated, tls,
     },
     limiter::DirectLimiter,
-    token::Token,
+    token::{Token, TokenSet},
 };
 
 const MAX_CONNECTIONS: usize = 16_384;
@@ -43,6 +43,9 @@ const TLS_REQUIRED: &[u8] = b"-ERR this port requires TLS; use rediss:// or --tl
 pub struct RedisConfig {
     /// The password that `AUTH` must present. Default none.
     pub token: Option<Token>,
+    /// Reloadable values, which replace that of `token` if it is set.
+    #[doc(hidden)]
+    pub tokens: Option<TokenSet>,
     /// Whether callers on a network listener may refund without a token. Default `false`.
     pub open_refunds: bool,
     /// TLS for TCP connections. A replacement applies to new connections. Default none.

@@ -46,6 +46,14 @@ impl Token {
         });
         black_box(difference) == 0
     }
+
+    /// As [`Self::is`], unless reloadable tokens replace this one.
+    pub(crate) fn accepts(&self, reloaded: Option<&TokenSet>, presented: &[u8]) -> bool {
+        reloaded.map_or_else(
+            || self.is(presented),
+            |tokens| tokens.find(presented).is_some(),
+        )
+    }
 }
 
 impl fmt::Debug for Token {
@@ -65,7 +73,7 @@ pub enum TokenError {
     )]
     Length,
     /// A character that a header cannot carry.
-    #[error("a token must consist of visible ASCII characters")]
+    #[error("a token must consist of visible ASCII characters, without spaces or line breaks")]
     Characters,
 }
 

@@ -49,7 +49,7 @@ pub use self::{
     },
     pem::Pem,
     policy_file::{FolderTexts, PolicyFolder, RejectedFile},
-    token_file::{TokenFile, TokenText},
+    token_file::{ListenerTokens, TokenFile, TokenText},
     values::{ValueError, advertised, dns_ttl, listen, node_id, seed, zone},
 };
 pub use self::{

@@ -162,6 +162,8 @@ impl NodeSettings {
         let policies = PolicyFile::load_at_startup(&policies_path, &cluster.hash_key, &data_dir)?;
         let quic = quic_settings(&source, &raw, environment, identity, &seeds)?;
         let http = front_ends::http(&source, &raw, environment, quic.advertise)?;
+        let grpc = front_ends::grpc(&source, &raw.grpc, quic.advertise)?;
+        let redis = front_ends::redis(&source, &raw.redis)?;
         let mut log = fields::log_settings(&source, raw.log.as_ref())?;
         if let Some(level) = &environment.log_level {
             log.level.clone_from(level);
@@ -187,10 +189,10 @@ impl NodeSettings {
             zone: environment.zone.clone().or(zone?),
             dns_ttl: environment.dns_ttl.or(dns_ttl?),
             events: events.transpose()?,
-            front_ends: front_ends::options(&source, &raw, environment, &http)?,
+            front_ends: front_ends::options(&source, &raw, environment, &http, &grpc, &redis)?,
             http,
-            grpc: front_ends::grpc(&source, &raw.grpc, quic.advertise)?,
-            redis: front_ends::redis(&source, &raw.redis)?,
+            grpc,
+            redis,
             envoy: raw
                 .envoy
                 .as_ref()

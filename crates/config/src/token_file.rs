@@ -1,13 +1,30 @@
-//! The files of the HTTP API's tokens.
+//! Token files, as nodes and commands read them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use tollgate_api::{Grant, Token};
+use tollgate_api::{Grant, Token, TokenError, TokenSet};
 
-use super::{ConfigError, Digest, check_no_pipe, source::read_text};
+use super::{ConfigError, Digest, check_no_pipe, source::read_lossy};
 
 /// The most tokens in the file of a named token. It has more than one during a rotation.
 const MAX_TOKENS: usize = 8;
+
+/// The token files of one listener.
+#[derive(Clone, Debug)]
+pub struct ListenerTokens {
+    pub files: Vec<TokenFile>,
+    /// The tokens in those files. It accepts nobody until the node starts to watch them.
+    pub active: TokenSet,
+}
+
+impl ListenerTokens {
+    pub(crate) fn new(files: impl IntoIterator<Item = TokenFile>) -> Self {
+        Self {
+            files: files.into_iter().collect(),
+            active: TokenSet::default(),
+        }
+    }
+}
 
 /// A file, and what its tokens grant.
 #[derive(Clone, Debug)]
@@ -24,13 +41,30 @@ pub struct TokenFile {
 pub struct TokenText(Option<Result<String, ConfigError>>);
 
 impl TokenFile {
-    pub fn read(&self) -> TokenText {
-        let path = self.path.as_deref();
-        TokenText(path.map(|it| check_no_pipe(it).and_then(|()| read_text(it))))
+    /// The token that a command sends. Of several, as during a rotation, it takes the first.
+    pub fn first_token(path: &Path) -> Result<String, ConfigError> {
+        let text = read_lossy(path)?;
+        let mut lines = text.split(['\n', '\r']).map(str::trim);
+        // An operator token may itself start with `#`.
+        let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
+        let token = unwrapped(first.unwrap_or(&text));
+        if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let reason = TokenError::Characters.to_string();
+            return Err(ConfigError::Secret {
+                file: path.to_owned(),
+                reason,
+            });
+        }
+        Ok(token.to_owned())
     }
 
-    /// Applies new content, and returns a warning if it is unusable. A named token is then revoked. The operator token
-    /// and the service token stay, because a deployment may remove their files once the node has started.
+    pub fn read(&self) -> TokenText {
+        let path = self.path.as_deref();
+        TokenText(path.map(|it| check_no_pipe(it).and_then(|()| read_lossy(it))))
+    }
+
+    /// Applies new content, and returns a warning if it is unusable. A named token is then revoked. Other tokens
+    /// stay, because a deployment may remove their files once the node has started.
     pub fn update(&mut self, text: TokenText) -> Option<String> {
         let error = match text.0?.and_then(|it| self.parse(&it)) {
             Ok(tokens) => {
@@ -53,12 +87,14 @@ impl TokenFile {
             reason,
         };
         if !self.grant.is_named() {
-            let token = Token::new(trimmed(text)).map_err(|it| invalid(it.to_string()))?;
-            return Ok(vec![token]);
+            return spellings(text).map_err(|error| invalid(error.to_string()));
         }
         let mut tokens = Vec::new();
-        for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\n', '\r']).map(trimmed))
-        {
+        for (number, line) in (1..).zip(
+            text.replace("\r\n", "\n")
+                .split(['\n', '\r'])
+                .map(str::trim),
+        ) {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
@@ -67,9 +103,10 @@ impl TokenFile {
                     "a file can hold at most {MAX_TOKENS} tokens"
                 )));
             }
-            tokens.push(Token::new(line).map_err(|it| invalid(format!("line {number}: {it}")))?);
+            tokens
+                .push(spellings(line).map_err(|error| invalid(format!("line {number}: {error}")))?);
         }
-        Ok(tokens)
+        Ok(tokens.concat())
     }
 }
 
@@ -80,6 +117,39 @@ impl TokenText {
     }
 }
 
-fn trimmed(text: &str) -> &str {
-    text.trim_start_matches('\u{feff}').trim()
+/// The token in a text, and the text itself if that is valid too, because a caller may send the file as it is.
+fn spellings(text: &str) -> Result<Vec<Token>, TokenError> {
+    let mut tokens = vec![Token::new(unwrapped(text))?];
+    tokens.extend(Token::new(text.trim()));
+    tokens.dedup();
+    Ok(tokens)
+}
+
+/// A token without what is often copied with it: quotes, `Authorization: Bearer`, or a variable's name.
+pub(crate) fn unwrapped(text: &str) -> &str {
+    let mut token = text.trim();
+    if let Some((name, value)) = token.split_once('=')
+        && name.ends_with("TOKEN")
+        && !name.contains('\n')
+    {
+        token = value;
+    }
+    for quote in ['"', '\''] {
+        token = token
+            .strip_prefix(quote)
+            .and_then(|rest| rest.strip_suffix(quote))
+            .unwrap_or(token);
+    }
+    for prefix in ["authorization: ", "bearer "] {
+        if let Some((start, rest)) = token.split_at_checked(prefix.len())
+            && start.eq_ignore_ascii_case(prefix)
+        {
+            token = rest.trim_start();
+        }
+    }
+    if Token::new(token).is_ok() {
+        token
+    } else {
+        text.trim()
+    }
 }

@@ -149,7 +149,8 @@ fn require_grpc_token<C, O, B>(shared: &Shared<C, O>, request: &Request<B>) -> R
         .grpc_token
         .as_ref()
         .zip(bearer(request.headers()));
-    if tokens.is_some_and(|(token, presented)| token.is(presented))
+    let reloaded = shared.options.grpc_tokens.as_ref();
+    if tokens.is_some_and(|(token, presented)| token.accepts(reloaded, presented))
         || grant_of(shared, request)
             .is_some_and(|it| it.role == Role::Operator && it.policies.is_none())
     {

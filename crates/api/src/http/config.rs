@@ -70,6 +70,9 @@ pub struct HttpOptions {
     pub require_token: bool,
     /// The token of the gRPC listener. If it is set, `/json` requires it or the operator token. Default none.
     pub grpc_token: Option<Token>,
+    /// Reloadable values, which replace that of `grpc_token` if it is set.
+    #[doc(hidden)]
+    pub grpc_tokens: Option<TokenSet>,
     /// The memory for request bodies.
     pub budget: RequestBudget,
     /// TLS for TCP connections. A replacement applies to new connections. Default none.

@@ -266,11 +266,13 @@ impl<'r> Session<'r> {
     }
 
     fn authenticate(&self, credentials: &[&[u8]]) -> Result<(), CommandError> {
+        let reloaded = self.redis.config.tokens.as_ref();
         // As in Redis, the user `default` accepts any password if none is set.
         match (&self.redis.config.token, credentials) {
             (None, [_]) => return Err(CommandError::NoPassword),
             (None, [b"default", _]) => {}
-            (Some(token), [password] | [b"default", password]) if token.is(password) => {}
+            (Some(token), [password] | [b"default", password])
+                if token.accepts(reloaded, password) => {}
             _ => return Err(CommandError::WrongPassword),
         }
         self.authentication.complete();

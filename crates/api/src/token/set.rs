@@ -1,4 +1,4 @@
-//! The tokens that the HTTP API accepts, and what each of them grants.
+//! The tokens that a listener accepts, and what each of them grants.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -102,7 +102,7 @@ impl Grant {
     /// Whether it comes from `[[http.token]]`, whose names have no dot.
     #[must_use]
     pub fn is_named(&self) -> bool {
-        self.name != OPERATOR_TOKEN && !self.is_service_token()
+        !self.name.contains('.')
     }
 
     pub(crate) fn is_service_token(&self) -> bool {

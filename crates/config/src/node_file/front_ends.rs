@@ -10,7 +10,7 @@ use std::{
 use http::HeaderName;
 use ipnet::IpNet;
 use rustls::pki_types::ServerName;
-use tollgate_api::{Token, TokenSet, envoy::HeaderNames};
+use tollgate_api::{Token, envoy::HeaderNames};
 use toml::Spanned;
 
 use super::{
@@ -19,9 +19,10 @@ use super::{
     tokens,
 };
 use crate::{
-    DEFAULTS, NodeOverrides, TokenFile,
+    DEFAULTS, ListenerTokens, NodeOverrides,
     error::ConfigError,
-    source::{Source, read_text},
+    source::{Source, read_lossy},
+    token_file::unwrapped,
 };
 
 /// Read and write access for the owner and the group.
@@ -120,12 +121,12 @@ pub struct EnvoySettings {
 pub struct FrontEndOptions {
     /// The token that may reserve, settle, refund, report and hold permits.
     pub service_token: Option<Token>,
-    /// All token files of the HTTP API.
     #[doc(hidden)]
-    pub token_files: Vec<TokenFile>,
-    /// The tokens in those files. It accepts nobody until the node starts to watch them.
+    pub http_tokens: ListenerTokens,
     #[doc(hidden)]
-    pub tokens: TokenSet,
+    pub grpc_tokens: ListenerTokens,
+    #[doc(hidden)]
+    pub redis_tokens: ListenerTokens,
     /// Whether HTTP checks need a token.
     #[doc(hidden)]
     pub require_token: bool,
@@ -150,6 +151,8 @@ pub(super) fn options(
     raw: &RawNode,
     overrides: &NodeOverrides,
     http: &HttpSettings,
+    grpc: &GrpcSettings,
+    redis: &RedisSettings,
 ) -> Result<FrontEndOptions, ConfigError> {
     let (path, field) = (
         raw.http.service_token_file.as_ref(),
@@ -171,8 +174,19 @@ pub(super) fn options(
     }
     let loaded = [http.token.clone(), service_token.clone()];
     Ok(FrontEndOptions {
-        token_files: tokens::files(source, &raw.http, overrides, loaded)?,
-        tokens: TokenSet::default(),
+        http_tokens: ListenerTokens::new(tokens::files(source, &raw.http, overrides, loaded)?),
+        grpc_tokens: tokens::single(
+            source,
+            "grpc",
+            raw.grpc.token_file.as_ref(),
+            grpc.token.clone(),
+        ),
+        redis_tokens: tokens::single(
+            source,
+            "redis",
+            raw.redis.token_file.as_ref(),
+            redis.token.clone(),
+        ),
         require_token: raw
             .http
             .require_token
@@ -458,7 +472,9 @@ fn read_token(
     path: &Path,
     invalid: impl FnOnce(String) -> ConfigError,
 ) -> Result<Token, ConfigError> {
-    let text = read_text(path)?;
-    Token::new(text.trim_start_matches('\u{feff}').trim())
+    let text = read_lossy(path)?;
+    // A token that is valid as written stays so. The watcher adds its unwrapped form.
+    Token::new(text.trim())
+        .or_else(|_wrapped| Token::new(unwrapped(&text)))
         .map_err(|error| invalid(error.to_string()))
 }

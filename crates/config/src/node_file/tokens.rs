@@ -1,4 +1,4 @@
-//! `[[http.token]]` and `http.require_token`.
+//! The listeners' token files, `[[http.token]]` and `http.require_token`.
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -7,7 +7,7 @@ use tollgate_api::{Grant, Role, Token};
 use toml::Spanned;
 
 use super::raw::RawHttp;
-use crate::{ConfigError, NodeOverrides, TokenFile, source::Source};
+use crate::{ConfigError, ListenerTokens, NodeOverrides, TokenFile, source::Source};
 
 /// The most `[[http.token]]` tables.
 const MAX_NAMED_TOKENS: usize = 256;
@@ -67,6 +67,23 @@ pub(super) fn files(
         return Err(source.mistake(&setting.span(), "http.require_token", wrong, right));
     }
     Ok(files)
+}
+
+/// The `token_file` of `[grpc]` or `[redis]`, from which `token` has been read.
+pub(super) fn single(
+    source: &Source,
+    table: &str,
+    path: Option<&Spanned<String>>,
+    token: Option<Token>,
+) -> ListenerTokens {
+    ListenerTokens::new(path.zip(token).map(|(path, token)| TokenFile {
+        grant: Grant {
+            name: format!("{table}.token_file"),
+            ..Grant::service_token()
+        },
+        path: Some(source.resolve(path.get_ref())).filter(|path| path.is_file()),
+        tokens: vec![token],
+    }))
 }
 
 impl RawToken {
