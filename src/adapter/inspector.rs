@@ -7,10 +7,11 @@ use std::{
 
 use serde_json::Value;
 use tollgate_api::{
-    ClusterEvents, ClusterWarnings, CounterError, CounterView, Inspector, MemberTraffic,
+    ClusterEvents, ClusterRefusals, ClusterWarnings, CounterError, CounterView, Inspector,
+    MemberTraffic,
 };
 use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, Override, OverrideId};
-use tollgate_node::Clock as _;
+use tollgate_node::{Clock as _, InspectionError};
 
 use super::{NodeAdapter, events, health, overrides::Pending, read_counter};
 
@@ -38,6 +39,26 @@ impl Inspector for NodeAdapter {
 
     fn cluster_events(&self, policies: Option<BTreeSet<String>>) -> Pending<'_, ClusterEvents> {
         Box::pin(events::cluster_events(&self.node, policies))
+    }
+
+    fn cluster_refusals(&self, keys: Vec<KeyHash>) -> Pending<'_, ClusterRefusals> {
+        Box::pin(async move {
+            let mut found = ClusterRefusals::default();
+            for (member, response) in self.node.cluster_refusals(keys.clone()).await {
+                let reason = match response {
+                    Ok(refusals) => {
+                        for (key, refusals) in keys.iter().zip(refusals) {
+                            found.by_key.entry(*key).or_default().push(refusals);
+                        }
+                        continue;
+                    }
+                    Err(InspectionError::OlderRelease) => "runs a release before 0.5.0".to_owned(),
+                    Err(error) => error.to_string(),
+                };
+                found.missing.insert(member.to_string(), reason);
+            }
+            found
+        })
     }
 
     fn count_unchecked(&self, requests: u32) {

@@ -54,6 +54,7 @@ pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, F
                 output::json(&body)?;
             } else if names_one_counter(&key) {
                 output::line(counter_table(&body))?;
+                note_refusals(&key, &body, tls).await;
                 if is_banned(&body) {
                     output::note(HOW_TO_LIFT_A_BAN);
                 }
@@ -65,6 +66,9 @@ pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, F
                     output::note(NO_USAGE);
                 }
             }
+            if !json {
+                refusal_history(&body).for_each(output::note);
+            }
             if let Some(attribute) = body["assumed_tier"].as_str() {
                 output::note(format_args!("warning: {}", assumed_tier(attribute)));
             }
@@ -72,6 +76,58 @@ pub(super) async fn run(command: KeysCommand, tls: &ClientTls) -> Result<Exit, F
         KeysCommand::Reset(key) => reset(&key, tls).await?,
     }
     Ok(Exit::Done)
+}
+
+/// Prints the recent refusals of one counter of a policy. Only the customer view has them.
+async fn note_refusals(key: &KeyArguments, counter: &Value, tls: &ClientTls) {
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    query.append_pair("policy", &text(&counter["policy"]));
+    query.extend_pairs(
+        key.attributes
+            .iter()
+            .map(|(name, value)| (format!("attr.{name}"), value)),
+    );
+    let path = format!("/v1/usage?{}", query.finish());
+    if key.domain.is_none()
+        && let Ok(response) = send(&key.target, Call::read(&path), tls).await
+        && let Ok(usage) = parse::<Value>(&response)
+        && let Some(limit) = list(&usage, "limits")
+            .iter()
+            .find(|limit| limit["name"] == counter["name"])
+    {
+        refusals_text(limit)
+            .into_iter()
+            .chain(refusal_history(&usage))
+            .for_each(output::note);
+    }
+}
+
+fn refusals_text(limit: &Value) -> Option<String> {
+    let count = limit["refusals"]["count"].as_u64()?;
+    let last = format_time(Nanos::from_millis(
+        limit["refusals"]["last_at_ms"].as_u64()?,
+    ));
+    let checks = if count == 1 { "check" } else { "checks" };
+    Some(format!(
+        "refused {} {checks}, last at {last}",
+        grouped(count)
+    ))
+}
+
+/// Says how far back the refusals reach, and whose are missing.
+fn refusal_history(usage: &Value) -> impl Iterator<Item = String> {
+    let history = &usage["refusal_history"];
+    let reach = history
+        .get("covered_ms")
+        .map(|covered| format!("refusals are known for the last {}", span(covered)));
+    let missing = history["missing"].as_object().into_iter().flatten();
+    reach.into_iter().chain(missing.map(|(member, reason)| {
+        format!(
+            "warning: the refusals of {} are missing: {}",
+            printable(member),
+            text(reason)
+        )
+    }))
 }
 
 async fn reset(key: &KeyArguments, tls: &ClientTls) -> Result<(), Failure> {
@@ -205,6 +261,7 @@ fn is_in_use(limit: &Value) -> bool {
         && (counter["used"].as_u64().is_some_and(|it| it > 0)
             || counter["reason"] == "banned"
             || counter["degraded"] == true
+            || !limit["refusals"].is_null()
             || !limit["override"]["attributes"].is_null()
             || (!limit["error"].is_null() && limit["unknown_mask"] != true))
 }
@@ -323,6 +380,7 @@ fn state(limit: &Value) -> String {
 
 fn notes_of(limit: &Value) -> Vec<String> {
     let (tier, mut notes) = (&limit["tier"], Vec::new());
+    notes.extend(refusals_text(limit));
     notes.extend(limit["error"].as_str().map(printable));
     if limit["counter"]["degraded"] == true {
         notes.push(COUNTS_MISSING.to_owned());

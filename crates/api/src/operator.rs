@@ -9,6 +9,7 @@ pub(crate) mod json;
 mod metrics;
 pub(crate) mod overrides;
 pub(crate) mod policies;
+mod refusals;
 pub(crate) mod usage;
 pub(crate) mod warnings;
 
@@ -24,7 +25,7 @@ pub use self::{
         ShortTimeout,
     },
     events::{ClusterEvents, EventMetrics, RecentEvent},
-    inspector::{Inspector, MemberTraffic},
+    inspector::{ClusterRefusals, Inspector, MemberTraffic},
     metrics::{
         Breaker, FollowerMetrics, KeyTraffic, LatencyHistogram, LimitMetrics, LimitTraffic,
         Metrics, MetricsSnapshot, OwnerMetrics, PeerMetrics, ReloadMetrics, ReplicaMetrics,

@@ -3,6 +3,7 @@
 pub(crate) mod hot_keys;
 pub(crate) mod memory_warnings;
 pub(crate) mod metrics;
+mod refusal_history;
 pub(crate) mod spans;
 pub(crate) mod traffic;
 

@@ -21,8 +21,8 @@ mod switches;
 pub use self::{
     check::{CheckHead, MAX_ASKS, PeerAsk, Route},
     inspection::{
-        CheckCounts, Inspection, KeyCounts, LimitChecks, LimitCounts, PeriodReport, RefusedKey,
-        TrafficReport,
+        CheckCounts, Inspection, KeyCounts, KeyRefusals, LimitChecks, LimitCounts, PeriodReport,
+        RefusedKey, TrafficReport,
     },
     operator_state::{StateEntry, StateMessage, StateValue, StateVersion},
     reply::{

@@ -8,12 +8,22 @@ use std::{
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 use tollgate_limit::{AppliedLimit, Attributes, KeyHash, Limit, NodeId, Override};
-use tollgate_wire::peer::TrafficReport;
+use tollgate_wire::peer::{KeyRefusals, TrafficReport};
 
 use super::{ClusterEvents, ClusterWarnings, CounterError, CounterView};
 
 /// A member, and its traffic or the reason why that is missing.
 pub type MemberTraffic = (NodeId, Result<TrafficReport, String>);
+
+/// The recent refusals of some counters.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct ClusterRefusals {
+    /// One entry from each member that responded.
+    pub by_key: BTreeMap<KeyHash, Vec<KeyRefusals>>,
+    /// The other members, each with the reason.
+    pub missing: BTreeMap<String, String>,
+}
 
 /// The whole cluster, through one node.
 pub trait Inspector: Send + Sync {
@@ -40,6 +50,12 @@ pub trait Inspector: Send + Sync {
     #[doc(hidden)]
     fn cluster_events(&self, _policies: Option<BTreeSet<String>>) -> BoxFuture<'_, ClusterEvents> {
         Box::pin(async { ClusterEvents::default() })
+    }
+
+    /// Asks every member for its recent refusals of these counters.
+    #[doc(hidden)]
+    fn cluster_refusals(&self, _keys: Vec<KeyHash>) -> BoxFuture<'_, ClusterRefusals> {
+        Box::pin(async { ClusterRefusals::default() })
     }
 
     /// Records that a client admitted this many requests without a check.

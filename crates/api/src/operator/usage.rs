@@ -19,8 +19,10 @@ use tollgate_wire::peer::Inspection;
 use utoipa::ToSchema;
 
 use super::{
-    CounterError, CounterView, Inspector, OverrideStore, overrides::OverrideBody,
+    CounterError, CounterView, Inspector, OverrideStore,
+    overrides::OverrideBody,
     policies::RuleBody,
+    refusals::{RefusalHistoryBody, RefusalsBody},
 };
 use crate::explain::exclusion;
 
@@ -69,6 +71,8 @@ struct Found<'p> {
     changed: Option<Arc<Limit>>,
     /// `None` is unlimited.
     rule: Option<Rule>,
+    /// Set by the read, even if the rule is now unlimited.
+    key: Option<KeyHash>,
 }
 
 /// The counters that a query will read, and what it found without reading.
@@ -221,7 +225,8 @@ impl<'a> Customer<'a> {
 
     async fn read<'p>(&self, plan: Plan<'p>) -> Usage<'p> {
         let keys = &self.resolve(&plan.found).await;
-        let reads = plan.found.into_iter().map(|found| async move {
+        let reads = plan.found.into_iter().map(|mut found| async move {
+            found.key = self.key_of(found.limit, keys);
             let view = match self.identify(&found, keys) {
                 Ok(counter) => self.inspector.read(counter).await.map_err(UsageError::from),
                 Err(error) => Err(error),
@@ -294,6 +299,7 @@ impl<'a> Customer<'a> {
             by,
             changed: changed.map(Arc::new),
             rule,
+            key: None,
         }
     }
 
@@ -307,6 +313,13 @@ impl<'a> Customer<'a> {
         self.inspector.resolve_aliases(aliases).await
     }
 
+    fn key_of(&self, limit: &Limit, resolved: &BTreeMap<KeyHash, KeyHash>) -> Option<KeyHash> {
+        match limit.masked_attribute(&self.attributes) {
+            Some(_) => resolved.get(&limit.alias_of(&self.attributes)?).copied(),
+            None => limit.key_of(&self.attributes).ok()?,
+        }
+    }
+
     fn identify(
         &self,
         found: &Found<'_>,
@@ -317,22 +330,14 @@ impl<'a> Customer<'a> {
             name: limit.name().to_owned(),
         };
         let rule = found.rule.ok_or_else(unlimited)?;
-        let key = match limit.masked_attribute(&self.attributes) {
-            Some(attribute) => {
-                let key = limit
-                    .alias_of(&self.attributes)
-                    .and_then(|it| keys.get(&it));
-                *key.ok_or_else(|| UsageError::UnknownMask {
-                    attribute: attribute.to_owned(),
-                })?
-            }
-            // All key attributes have a value, so there is a key.
-            None => limit
-                .key_of(&self.attributes)
-                .ok()
-                .flatten()
-                .ok_or_else(unlimited)?,
-        };
+        let key = self.key_of(limit, keys).ok_or_else(|| {
+            // All key attributes have a value, so only a mask can lack a key.
+            let attribute = limit
+                .masked_attribute(&self.attributes)
+                .unwrap_or_default()
+                .to_owned();
+            UsageError::UnknownMask { attribute }
+        })?;
         Ok(AppliedLimit {
             limit: Arc::clone(limit),
             key,
@@ -356,6 +361,8 @@ pub(crate) struct UsageBody<'a> {
     limits: Vec<LimitBody<'a>>,
     /// The other limits of the policies that use one of the attributes.
     skipped: Vec<SkippedBody<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refusal_history: Option<RefusalHistoryBody>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -384,6 +391,10 @@ struct LimitBody<'a> {
     error: Option<String>,
     /// Whether the error is only that no member has lately seen the masked credential use this limit.
     unknown_mask: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refusals: Option<RefusalsBody>,
+    #[serde(skip)]
+    key: Option<KeyHash>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -454,6 +465,19 @@ impl<'a> UsageBody<'a> {
         body
     }
 
+    /// Asks the members for the recent refusals of the listed counters.
+    pub(crate) async fn add_refusals(&mut self, inspector: &dyn Inspector) {
+        let now_ms = inspector.unix_ms();
+        let keys = BTreeSet::from_iter(self.limits.iter().filter_map(|limit| limit.key));
+        let refusals = inspector.cluster_refusals(Vec::from_iter(keys)).await;
+        for limit in &mut self.limits {
+            limit.refusals = limit
+                .key
+                .and_then(|key| RefusalsBody::new(&refusals, key, now_ms));
+        }
+        self.refusal_history = RefusalHistoryBody::new(refusals);
+    }
+
     /// Redacts each block of all policies, except that it refuses the customer and until when.
     pub(crate) fn redact_shared_blocks(&mut self) {
         self.blocks
@@ -493,6 +517,8 @@ impl<'a> UsageBody<'a> {
                     .err()
                     .filter(|_| found.rule.is_some())
                     .map(ToString::to_string),
+                refusals: None,
+                key: found.key,
                 unknown_mask: matches!(view, Err(UsageError::UnknownMask { .. })),
             }
         });

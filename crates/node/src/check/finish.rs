@@ -97,7 +97,7 @@ impl Finisher {
             return;
         }
         match params.purpose {
-            Purpose::Client => self.traffic.count(limits),
+            Purpose::Client => self.traffic.count(params.now, limits),
             // An operator's block refuses this check, whatever its limits decided.
             Purpose::Blocked => self.traffic.count_blocked(),
             // An internal check, which is not client traffic.

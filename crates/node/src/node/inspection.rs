@@ -1,8 +1,9 @@
-//! Sends an operator's query to every member and collects the responses. There are four queries:
+//! Sends an operator's query to every member and collects the responses. There are five queries:
 //!
 //! - What traffic has the member received?
 //! - What does it contribute to the cluster's warnings?
 //! - What are its recent events?
+//! - How often has it recently refused these counters?
 //! - Which counters do these aliases stand for? A member that has reported a credential's mask remembers its counter.
 //!
 //! Each query uses a stream of its own, so a large response never delays a check's frames. A member that does not
@@ -17,7 +18,7 @@ use tollgate_limit::{KeyHash, NodeId};
 use tollgate_wire::{
     frame,
     identity::Identity,
-    peer::{CheckCounts, Hello, Inspection, Request, TrafficReport, put_request},
+    peer::{CheckCounts, Hello, Inspection, KeyRefusals, Request, TrafficReport, put_request},
 };
 
 use super::Node;
@@ -73,6 +74,27 @@ impl Node {
         let responses = self.query_all(&request).await.into_iter();
         responses
             .map(|(node, response)| (node, response.and_then(report)))
+            .collect()
+    }
+
+    /// Each member's recent refusals of these counters, in their order. Returns within 4 s.
+    #[doc(hidden)]
+    pub async fn cluster_refusals(
+        &self,
+        keys: Vec<KeyHash>,
+    ) -> Vec<(NodeId, Result<Vec<KeyRefusals>, InspectionError>)> {
+        let refusals = |response| {
+            let Inspection::Refusals(refusals) = response else {
+                return Err(InspectionError::Unreachable);
+            };
+            Ok(refusals)
+        };
+        let responses = self
+            .query_all(&Inspection::ReportRefusals(keys))
+            .await
+            .into_iter();
+        responses
+            .map(|(node, response)| (node, response.and_then(refusals)))
             .collect()
     }
 
@@ -208,32 +230,45 @@ impl Node {
         link: Option<&Arc<Link>>,
         request: &Inspection,
     ) -> Result<Inspection, InspectionError> {
-        let lacks_query = matches!(request, Inspection::ReportHealth | Inspection::ReportEvents)
-            && self
-                .statuses
-                .read(peer, |it| it.release.starts_with("0.3."))
-                == Some(true);
-        if lacks_query || peer.newest_version < Inspection::VERSION {
+        if peer.newest_version < Inspection::VERSION {
             return Err(InspectionError::OlderRelease);
         }
         let link = link.ok_or(InspectionError::Unreachable)?;
         let exchange = async {
             let response = self.exchange(link, request).await;
             // Release 0.3.0 responds to this request with a fault.
-            if let (None, &Inspection::ReportPeriod { step_ms, lag_ms }) = (&response, request) {
+            if let (
+                Err(InspectionError::OlderRelease),
+                &Inspection::ReportPeriod { step_ms, lag_ms },
+            ) = (&response, request)
+            {
                 let older = Inspection::ReportTraffic { step_ms, lag_ms };
                 return self.exchange(link, &older).await;
             }
             response
         };
         match timeout(TIMEOUT, exchange).await {
-            Ok(response) => response.ok_or(InspectionError::Unreachable),
+            Ok(response) => response,
             Err(_elapsed) => Err(InspectionError::TimedOut),
         }
     }
 
-    /// Sends a request on a new stream. Returns `None` if the stream fails or the response is not an [`Inspection`].
-    async fn exchange(&self, link: &Link, request: &Inspection) -> Option<Inspection> {
+    /// Sends a request on a new stream. A peer that does not know it responds with a fault.
+    async fn exchange(
+        &self,
+        link: &Link,
+        request: &Inspection,
+    ) -> Result<Inspection, InspectionError> {
+        let body = self
+            .response_body(link, request)
+            .await
+            .ok_or(InspectionError::Unreachable)?;
+        let response =
+            Inspection::read(&body).map_err(|_malformed| InspectionError::Unreachable)?;
+        response.ok_or(InspectionError::OlderRelease)
+    }
+
+    async fn response_body(&self, link: &Link, request: &Inspection) -> Option<Vec<u8>> {
         let hello = Request::Hello(Hello {
             link: link.id(),
             ..self.hello()
@@ -250,7 +285,7 @@ impl Node {
         let mut frames = FrameReader::new(receive);
         while frames.fill().await.ok()? == Filled::More {
             if let Some(frame) = frames.next().ok()? {
-                return Inspection::read(frame.body).ok()?;
+                return Some(frame.body.to_vec());
             }
         }
         None

@@ -18,7 +18,7 @@ use tollgate_wire::peer::{
     CheckCounts, Inspection, LimitChecks, LimitCounts, PeriodReport, TrafficReport,
 };
 
-use super::{hot_keys::HotKeys, metrics::MetricCounter};
+use super::{hot_keys::HotKeys, metrics::MetricCounter, refusal_history::RefusalHistory};
 
 const CHECKS_INTERVAL: Nanos = Nanos::from_millis(1_000);
 const LIMIT_INTERVAL: Nanos = Nanos::from_millis(10_000);
@@ -34,6 +34,7 @@ pub(crate) struct Traffic {
     /// One tally for all *inline* limits, which come with a request instead of from a policy and so are unbounded in
     /// number. It is leaked, once per start, because `Node::inline_tally` is `const` and cannot dereference an `Arc`.
     pub(crate) inline_tally: &'static Tally,
+    refusals: RefusalHistory,
     admitted: MetricCounter,
     refused: MetricCounter,
     by_fallback: MetricCounter,
@@ -105,6 +106,7 @@ impl Traffic {
             health: OnceLock::new(),
             events: OnceLock::new(),
             hot: HotKeys::default(),
+            refusals: RefusalHistory::new(now),
             inline_tally: Box::leak(Box::<Tally>::default()),
             admitted: MetricCounter::default(),
             refused: MetricCounter::default(),
@@ -119,8 +121,15 @@ impl Traffic {
     }
 
     /// Counts one check, given the decisions of all its limits.
-    pub(crate) fn count(&self, limits: &[LimitDecision]) {
-        match limits.iter().any(LimitDecision::refuses) {
+    pub(crate) fn count(&self, now: Nanos, limits: &[LimitDecision]) {
+        let mut is_refused = false;
+        for refusal in limits.iter().filter(|decision| decision.refuses()) {
+            is_refused = true;
+            if !refusal.limit.is_inline() {
+                self.refusals.record(now, refusal.key);
+            }
+        }
+        match is_refused {
             true => self.refused.increment(),
             false => self.admitted.increment(),
         }
@@ -226,6 +235,10 @@ impl Traffic {
             return Some(Inspection::Events(
                 json.unwrap_or_else(|| "null".to_owned()),
             ));
+        }
+        if let Inspection::ReportRefusals(keys) = request {
+            let refusals = keys.iter().map(|key| self.refusals.read(now, *key));
+            return Some(Inspection::Refusals(refusals.collect()));
         }
         // An alias stands for a key whose credential is masked in the report of the busiest keys.
         if let Inspection::ResolveAliases(aliases) = request {

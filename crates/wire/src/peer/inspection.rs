@@ -11,6 +11,8 @@ const VARIANT: u8 = 13;
 /// The request number of the messages that release 0.4.0 added. Release 0.3.0 answers an unknown request number with a
 /// fault, but closes the connection on an unknown message under [`VARIANT`].
 const LATER_VARIANT: u8 = 14;
+/// The request number of the look-up of refusals, which earlier releases than 0.5.0 answer with a fault.
+const REFUSALS_VARIANT: u8 = 20;
 
 /// An operator's question to a peer, or its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +46,23 @@ pub enum Inspection {
     /// The response to that request: a JSON array, or `null` if the peer keeps no events.
     #[doc(hidden)]
     Events(String),
+    /// Requests the recent refusals of at most [`MAX_ALIASES`](Self::MAX_ALIASES) counters.
+    #[doc(hidden)]
+    ReportRefusals(Vec<KeyHash>),
+    /// The response to that request, in its order.
+    #[doc(hidden)]
+    Refusals(Vec<KeyRefusals>),
+}
+
+/// The recent refusals of one counter, among the checks that one node received.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyRefusals {
+    pub count: u64,
+    /// The time since the last one, if there was any.
+    pub idle_ms: Option<u64>,
+    /// How far back the node's record is complete.
+    pub covered_ms: u64,
 }
 
 /// The checks that one node has received from its callers.
@@ -181,6 +200,16 @@ impl Inspection {
             Self::Health(json) => codec::put(body, &(LATER_VARIANT, 3_u8, json))?,
             Self::ReportEvents => body.extend([LATER_VARIANT, 4]),
             Self::Events(json) => codec::put(body, &(LATER_VARIANT, 5_u8, json))?,
+            Self::ReportRefusals(keys) => {
+                body.extend([REFUSALS_VARIANT, 0]);
+                codec::put_list(body, Self::MAX_ALIASES, keys, put_hash)?;
+            }
+            Self::Refusals(keys) => {
+                body.extend([REFUSALS_VARIANT, 1]);
+                codec::put_list(body, Self::MAX_ALIASES, keys, |body, key| {
+                    codec::put(body, &(key.count, key.idle_ms, key.covered_ms))
+                })?;
+            }
             Self::ResolveAliases(aliases) => {
                 body.extend([VARIANT, 2]);
                 codec::put_list(body, Self::MAX_ALIASES, aliases, put_hash)?;
@@ -200,7 +229,9 @@ impl Inspection {
     /// # Errors
     /// [`CodecError`] if it is malformed.
     pub fn read(body: &[u8]) -> Result<Option<Self>, CodecError> {
-        let Some((&variant @ (VARIANT | LATER_VARIANT), mut body)) = body.split_first() else {
+        let Some((&variant @ (VARIANT | LATER_VARIANT | REFUSALS_VARIANT), mut body)) =
+            body.split_first()
+        else {
             return Ok(None);
         };
         let body = &mut body;
@@ -229,6 +260,19 @@ impl Inspection {
             (VARIANT, 3) => Self::Aliases(codec::take_list(body, Self::MAX_ALIASES, |body| {
                 Ok((take_hash(body)?, take_hash(body)?))
             })?),
+            (REFUSALS_VARIANT, 0) => {
+                Self::ReportRefusals(codec::take_list(body, Self::MAX_ALIASES, take_hash)?)
+            }
+            (REFUSALS_VARIANT, 1) => {
+                Self::Refusals(codec::take_list(body, Self::MAX_ALIASES, |body| {
+                    let (count, idle_ms, covered_ms) = codec::take(body)?;
+                    Ok(KeyRefusals {
+                        count,
+                        idle_ms,
+                        covered_ms,
+                    })
+                })?)
+            }
             _ => return Err(CodecError::Malformed),
         };
         codec::end(body)?;
@@ -398,8 +442,8 @@ mod tests {
     use tollgate_limit::KeyHash;
 
     use super::{
-        CheckCounts, Inspection, KeyCounts, LimitChecks, LimitCounts, PeriodReport, RefusedKey,
-        TrafficReport,
+        CheckCounts, Inspection, KeyCounts, KeyRefusals, LimitChecks, LimitCounts, PeriodReport,
+        RefusedKey, TrafficReport,
     };
 
     fn report() -> TrafficReport {
@@ -458,7 +502,17 @@ mod tests {
                         \x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b";
         let period = b"\x01\x01p\x01l\x01\x01n\x01\x01t\x01u\x07\x08\x01\x01a\x01b\x09\x01\x01c\x01d\x01\x01p\x01l\x03\x00";
         let with_period = [&[14], &traffic[1..], period].concat();
-        let cases: [(Inspection, &[u8]); 10] = [
+        let refusals = KeyRefusals {
+            count: 2,
+            idle_ms: Some(3),
+            covered_ms: 4,
+        };
+        let cases: [(Inspection, &[u8]); 12] = [
+            (Inspection::ReportRefusals(vec![one]), &[20, 0, 1, 1, 2]),
+            (
+                Inspection::Refusals(vec![refusals]),
+                &[20, 1, 1, 2, 1, 3, 4],
+            ),
             (Inspection::ReportEvents, &[14, 4]),
             (Inspection::Events("[]".to_owned()), b"\x0e\x05\x02[]"),
             (Inspection::ReportHealth, &[14, 2]),

@@ -176,6 +176,7 @@ pub(super) async fn usage<C: Checker, O: Operator>(
             Fault::new("policy", problem, "the name of one policy")
         })?;
         let mut body = UsageBody::new(&usage, &customers, store);
+        body.add_refusals(inspector).await;
         if !scope.is_all() {
             body.redact_shared_blocks();
         }

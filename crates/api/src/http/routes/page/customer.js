@@ -50,11 +50,11 @@ window.onhashchange = lookUpFromUrl;
 
 const isOwn = (limit) => Object.keys(limit.attributes).length > 0;
 
-/** Whether a limit has something to tell about this customer. A shared counter does only while it refuses. */
+/** Whether a limit has something to tell about this customer. A shared counter does only if it refuses or lately did. */
 function isInUse(limit) {
   const { counter, override, error } = limit;
-  if (!isOwn(limit)) return Boolean(counter?.reason);
-  return Boolean(counter?.used || counter?.reason === "banned" || counter?.degraded || override?.attributes || (error && !limit.unknown_mask));
+  if (!isOwn(limit)) return Boolean(counter?.reason || limit.refusals);
+  return Boolean(counter?.used || limit.refusals || counter?.reason === "banned" || counter?.degraded || override?.attributes || (error && !limit.unknown_mask));
 }
 
 async function showCustomer() {
@@ -93,6 +93,7 @@ async function showCustomer() {
     ...used.toSorted((one, other) => Boolean(other.counter?.reason) - Boolean(one.counter?.reason)).map(card),
     ...relatedKeysCard(asked, isFound),
     ...folds.map(fold),
+    ...(usage.refusal_history ? [refusalHistoryCard(usage.refusal_history)] : []),
   ]);
 }
 
@@ -128,6 +129,19 @@ function relatedKeysCard({ attributes, value }, isFound) {
   return links.length ? [withId("related", element("div", element("small", title), ...links))] : [];
 }
 
+/** @param {{covered_ms: number, missing: Object<string, string>}} history */
+function refusalHistoryCard({ covered_ms: covered, missing }) {
+  const reasons = [...Map.groupBy(Object.keys(missing), (id) => missing[id])];
+  return withId("history", element("div",
+    element("small", `Refusals are known for the last ${duration(covered)}.`),
+    ...reasons.map(([reason, ids]) => element("small.trouble", `Those of ${listed(ids)} are missing: ${reason}.`))));
+}
+
+/** @param {{count: number, last_at_ms: number}} refusals */
+function refusalsText({ count, last_at_ms: last }) {
+  return `Refused ${counted(count, "check")}, last at ${new Date(last).toLocaleTimeString()} (${duration(nodeTime - last).split(" ")[0]} ago).`;
+}
+
 function overrideText(override) {
   const expiry = override.expires_at_ms === null ? "does not expire" : `expires in ${duration(override.expires_at_ms - nodeTime)}`;
   return override.note ? `${expiry}. Note: ${override.note}` : `${expiry}.`;
@@ -155,6 +169,7 @@ function usageCard(limit, given, block) {
     element("p", ruleText(rule), " ", Boolean(rule?.shadow) && element("span.tag", "shadow")),
     counter && meter(counter, isAssumed),
     counter && element("p", ...counterText(counter, isAssumed)),
+    Boolean(limit.refusals) && element("p.refused", refusalsText(limit.refusals)),
     Boolean(counter?.degraded) && element("p.trouble", "Saved counts may still be missing."),
     limit.error && element(limit.unknown_mask ? "small" : "p.trouble", `Usage is unknown: ${limit.error}.`),
     Boolean(isAssumed) && element("small.refused", `The default tier is assumed. Add ${tier.attribute}=… to see this customer's own limit.`),
