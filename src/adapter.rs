@@ -73,6 +73,7 @@ pub(crate) struct NodeAdapter {
     log: Arc<LogQueue>,
     leaving: AtomicBool,
     address_warning: Mutex<Option<String>>,
+    size_warning: Mutex<Option<String>>,
     warning_counts: Arc<WarningCounts>,
     unchecked: Mutex<UncheckedRequests>,
     /// Unset without `[events]`.
@@ -102,6 +103,7 @@ impl NodeAdapter {
             log,
             leaving: AtomicBool::new(false),
             address_warning: Mutex::default(),
+            size_warning: Mutex::default(),
             warning_counts: Arc::default(),
             unchecked: Mutex::default(),
             events: OnceLock::new(),

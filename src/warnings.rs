@@ -4,6 +4,7 @@
 //! reports. Every message names a cause and a remedy.
 
 mod callers;
+pub(crate) mod cluster_size;
 pub(crate) mod credit;
 pub(crate) mod health_report;
 #[cfg(test)]
@@ -36,6 +37,8 @@ pub(crate) struct Survey {
     pub(crate) silent: Vec<(String, String)>,
     /// The members whose release cannot report, with the fingerprints of their policies.
     pub(crate) older: Vec<(String, Option<String>)>,
+    /// Whether the node had too many queries in progress to ask the others.
+    pub(crate) is_busy: bool,
     pub(crate) switches: Switches,
     /// What the asking node has found in its own policies.
     pub(crate) of_policies: Vec<ClusterWarning>,
@@ -91,6 +94,11 @@ impl Survey {
             );
             warnings.push(warning(WarningKind::MemberUnreachable, &message, &ids));
         }
+        if self.is_busy {
+            let message = "this node is busy with other operator requests and did not ask the members, so other \
+                           warnings may be missing; try again, or ask another node";
+            warnings.push(warning(WarningKind::Node, message, &[]));
+        }
         let older: Vec<_> = self.older.iter().map(|(id, _)| id.as_str()).collect();
         if !older.is_empty() {
             let message = format!(
@@ -130,7 +138,14 @@ impl Survey {
     fn different_policies(&self) -> Option<ClusterWarning> {
         let reported = (self.reports.iter()).map(|(id, it)| (id.as_str(), it.fingerprint.as_str()));
         let older = (self.older.iter()).filter_map(|(id, it)| Some((id.as_str(), it.as_deref()?)));
-        policy_difference(&self.reports.first()?.0, reported.chain(older))
+        let this = &self.reports.first()?.0;
+        // Only the fingerprints of single policies cover their response settings.
+        let with_settings = self
+            .reports
+            .iter()
+            .map(|(id, report)| (id.as_str(), &report.policies));
+        policy_difference(this, reported.chain(older))
+            .or_else(|| policy_difference(this, with_settings))
     }
 
     /// Compares each clock with the one that most others agree with. The node that asked wins a tie.
@@ -219,7 +234,7 @@ pub(crate) fn listener_certificate(listener: &str, lifetime: Lifetime, now: u64)
 /// Names the members whose fingerprint differs from the most common one. The node `this` wins a tie.
 pub(crate) fn policy_difference<'a>(
     this: &str,
-    fingerprints: impl Iterator<Item = (&'a str, &'a str)>,
+    fingerprints: impl Iterator<Item = (&'a str, impl Ord)>,
 ) -> Option<ClusterWarning> {
     let groups = group(fingerprints.map(|(id, fingerprint)| (fingerprint, id)));
     let mut groups: Vec<_> = groups.into_values().collect();

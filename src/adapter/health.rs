@@ -11,7 +11,7 @@ use tollgate_wire::{frame::MAX_PEER_FRAME, identity::Phase, peer::health::Health
 
 use super::{NodeAdapter, metrics::to_u64, overrides, switches};
 use crate::warnings::{
-    MEMBERS, Survey, certificate_expiry, credit, health_report, listener_certificate,
+    MEMBERS, Survey, certificate_expiry, cluster_size, credit, health_report, listener_certificate,
     policy_fingerprints, rejected_files,
 };
 
@@ -54,7 +54,24 @@ impl WarningCounts {
 
 impl NodeAdapter {
     /// Starts to answer the members' queries for this node's health.
-    pub(crate) fn share_health(self: &Arc<Self>) {
+    pub(crate) fn share_health(self: &Arc<Self>, min_members: Option<usize>) {
+        if let Some(min_members) = min_members {
+            let adapter = Arc::clone(self);
+            let watcher = cluster_size::watch(
+                min_members,
+                self.node.view_changes(),
+                |view| {
+                    let phases = view
+                        .members
+                        .iter()
+                        .map(|member| member.phase)
+                        .chain([view.phase()]);
+                    phases.filter(|phase| *phase == Phase::Active).count()
+                },
+                move |warning| *adapter.size_warning.lock() = warning,
+            );
+            tollgate_node::spawn_boxed(async { drop(watcher.await) });
+        }
         let adapter = Arc::downgrade(self);
         self.node.set_health_source(Box::new(move || {
             let report = adapter.upgrade().map(|it| it.health_report());
@@ -97,6 +114,8 @@ impl NodeAdapter {
         if node.view().phase() == Phase::Leaving {
             return report;
         }
+        let too_few = self.size_warning.lock().clone();
+        add(&mut report, WarningKind::TooFewMembers, too_few);
         let connectivity = self.node_problems();
         add(&mut report, WarningKind::Node, connectivity.warnings());
         let texts = overrides::warnings(node);
@@ -179,6 +198,10 @@ fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>
                 survey
                     .older
                     .push((id, fingerprint.map(|it| format!("{it:016x}"))));
+                continue;
+            }
+            Err(InspectionError::Busy) => {
+                survey.is_busy = true;
                 continue;
             }
             Ok(Err(_)) => "it is invalid or over 1 MiB".to_owned(),

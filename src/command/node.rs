@@ -225,7 +225,7 @@ async fn run_node(
     let grpc = startup
         .grpc
         .activate(&startup.file, &adapter, &mut watches)?;
-    adapter.share_health();
+    adapter.share_health(startup.file.min_members);
     tollgate_node::spawn_boxed(reload_signal.run(watches));
     let quic = startup.file.quic.clone();
     tollgate_node::spawn_boxed(address_watch::run(node.clone(), adapter.clone(), quic));

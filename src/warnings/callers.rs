@@ -49,7 +49,8 @@ pub(super) fn addresses(reports: &[(String, HealthReport)]) -> Vec<ClusterWarnin
             let message = format!(
                 "nearly all recent checks of policy {policy} have the private ip {address}, \
                  probably a proxy, so its clients count as one; add it to the trusted proxies of \
-                 the middleware (for forward-auth, http.trusted_proxies), or send the client's address"
+                 the middleware (for forward-auth, http.trusted_proxies), or send the client's address; \
+                 if it is trusted already, make it send X-Forwarded-For, or name its header in client_ip_header"
             );
             warnings.push(policy_warning(WarningKind::ProbableProxy, policy, &message));
         }

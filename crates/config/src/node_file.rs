@@ -57,6 +57,8 @@ pub struct NodeSettings {
     pub seeds: Vec<Seed>,
     /// The node's share of slots, relative to other members.
     pub weight: u8,
+    /// The cluster size below which the node warns.
+    pub min_members: Option<usize>,
     /// Threads that serve connections.
     pub workers: u8,
     /// Memory for counters, in bytes.
@@ -179,6 +181,7 @@ impl NodeSettings {
             policies_path,
             seeds,
             weight: fields::weight(&source, raw.weight.as_ref())?,
+            min_members: fields::min_members(&source, raw.min_members.as_ref())?,
             workers: fields::workers(&source, raw.workers.as_ref())?,
             max_memory_bytes: fields::max_memory_bytes(&source, raw.max_memory_mb.as_ref())?,
             inline_limits: match raw.inline_limits {

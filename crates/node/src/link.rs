@@ -68,6 +68,8 @@ const UNRESPONSIVE_AFTER: Nanos = Nanos::from_millis(500);
 /// The connection, circuit breaker and outstanding requests for one peer.
 #[derive(Debug)]
 pub(crate) struct Link {
+    /// Bounds the operator queries to this peer, so that a hung peer delays those to no other.
+    pub(crate) inspections: tokio::sync::Semaphore,
     peer: NodeId,
     /// Unique among this node's links; see [`Hello`](tollgate_wire::peer::Hello).
     id: u64,
@@ -131,9 +133,13 @@ pub(crate) struct Fingerprints {
 }
 
 impl Link {
+    /// A peer allows 16 streams, and checks and replication need some of them.
+    const MAX_INSPECTIONS: usize = 4;
+
     /// Creates a link that is not connected yet; [`run`] connects it. `boot` names the peer's current process.
     pub(crate) fn new(peer: NodeId, boot: BootId, id: u64, context: LinkContext) -> Self {
         Self {
+            inspections: tokio::sync::Semaphore::new(Self::MAX_INSPECTIONS),
             announcer: Announcer::new(context.switches, context.statuses),
             peer,
             id,

@@ -84,6 +84,7 @@ macro_rules! warning_kinds {
 warning_kinds! {
     SwitchOn = "switch_on", public: true;
     MemberDown = "member_down", public: true;
+    TooFewMembers = "too_few_members", public: true;
     MemberUnreachable = "member_unreachable", public: true;
     UncheckedRequests = "unchecked_requests", public: false;
     LimitSkipped = "limit_skipped", public: false;

@@ -203,11 +203,23 @@ pub(super) fn workers(source: &Source, raw: Option<&Spanned<Whole>>) -> Result<u
     raw.map_or(Ok(default), |raw| one_to(MAX, source, "workers", raw))
 }
 
-fn one_to(max: u8, source: &Source, key: &str, raw: &Spanned<Whole>) -> Result<u8, ConfigError> {
+pub(super) fn min_members(
+    source: &Source,
+    raw: Option<&Spanned<Whole>>,
+) -> Result<Option<usize>, ConfigError> {
+    const MAX: usize = 1000;
+    raw.map(|raw| one_to(MAX, source, "min_members", raw))
+        .transpose()
+}
+
+fn one_to<N>(max: N, source: &Source, key: &str, raw: &Spanned<Whole>) -> Result<N, ConfigError>
+where
+    N: TryFrom<u64> + PartialOrd + std::fmt::Display,
+{
     let number = raw.get_ref().0;
-    let valid = u8::try_from(number)
+    let valid = N::try_from(number)
         .ok()
-        .filter(|it| (1..=max).contains(it));
+        .filter(|value| number > 0 && *value <= max);
     valid.ok_or_else(|| {
         let right = format!("expected a whole number from 1 to {max}");
         source.mistake(&raw.span(), key, format!("{number} is out of range"), right)

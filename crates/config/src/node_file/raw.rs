@@ -19,6 +19,7 @@ pub(super) struct RawNode {
     #[serde(default)]
     pub(super) seeds: Vec<Spanned<String>>,
     pub(super) weight: Option<Spanned<Whole>>,
+    pub(super) min_members: Option<Spanned<Whole>>,
     pub(super) workers: Option<Spanned<Whole>>,
     pub(super) max_memory_mb: Option<Spanned<Whole>>,
     pub(super) inline_limits: Option<bool>,

@@ -29,8 +29,8 @@ use crate::{
     transport::frames::{Filled, FrameReader},
 };
 
-/// The most queries in progress. A peer allows 16 streams, and checks and replication need some of them.
-pub(super) const MAX_INSPECTIONS: usize = 4;
+/// The most queries in progress, each of which holds the responses of all members. Each link has a bound of its own.
+pub(super) const MAX_INSPECTIONS: usize = 32;
 /// How long a query waits for a permit, and then for each member.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// A stream carries only one query, so its frames need no distinct ids.
@@ -235,6 +235,7 @@ impl Node {
         }
         let link = link.ok_or(InspectionError::Unreachable)?;
         let exchange = async {
+            let _permit = link.inspections.acquire().await;
             let response = self.exchange(link, request).await;
             // Release 0.3.0 responds to this request with a fault.
             if let (
