@@ -51,6 +51,8 @@ impl Survey {
         warnings.extend(self.missing_reports());
         warnings.extend(unchecked::sum(&self.reports));
         warnings.extend(callers::skipped_limits(&self.reports));
+        let unmatched = callers::unmatched_limits(&self.reports, &mut warnings);
+        warnings.extend(callers::miscased_tiers(&self.reports));
         warnings.extend(callers::addresses(&self.reports));
         warnings.extend(self.own_problems());
         warnings.extend(self.different_policies());
@@ -62,7 +64,11 @@ impl Survey {
             policies: report.policies,
         });
         let members = members.collect();
-        ClusterWarnings { warnings, members }
+        ClusterWarnings {
+            warnings,
+            members,
+            unmatched,
+        }
     }
 
     fn down_members(&self) -> impl Iterator<Item = ClusterWarning> {

@@ -91,8 +91,12 @@ impl NodeAdapter {
             let view = self.node.view();
             let leaving = || view.members.iter().filter(|it| it.phase == Phase::Leaving);
             for member in leaving().filter(|it| !asked.contains(&it.boot)) {
-                let limits = self.node.limit_activity();
-                if limits.iter().any(|it| it.applied == 0 && it.skipped > 0)
+                let own = health_report::observe(&self.node);
+                let lacks_attribute = own
+                    .unmatched
+                    .iter()
+                    .any(|limit| !limit.never_sent.is_empty());
+                if (lacks_attribute || !own.skipping.is_empty())
                     && let Some(json) = self.node.peer_health(member).await
                     && let Ok(theirs) = serde_json::from_str(&json)
                 {

@@ -64,6 +64,9 @@ pub(super) fn check(arguments: &PoliciesCheckArguments) -> Result<Exit, Failure>
         for limit in policy.limits() {
             let explanation = Explanation::of(policy, limit, &attributes);
             output::line(format_args!("{name}/{}: {explanation}", limit.name()))?;
+            if let Some(tier) = limit.match_report().miscased {
+                output::note(format_args!("warning: {tier}"));
+            }
         }
     }
     Ok(Exit::Done)

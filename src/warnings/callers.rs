@@ -1,14 +1,15 @@
-//! Warns of limits that do not work because of what callers send: a missing attribute, or a wrong `ip`.
+//! Warns of limits that do not work because of what callers send: a missing attribute, a tier in the wrong case, or a
+//! wrong `ip`.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use tollgate_api::{ClusterWarning, WarningKind};
+use tollgate_api::{ClusterWarning, UnmatchedChecks, WarningKind};
 use tollgate_limit::RecentAddresses;
 use tollgate_wire::peer::health::{Addresses, HealthReport};
 
 use super::{group, warning};
 
-/// A limit that has applied to no check causes a warning once it has skipped this many.
+/// A limit that has applied to no check causes a warning once it has skipped this many, or not matched them.
 const MIN_SKIPPED: u64 = 100;
 /// The share of checks from one private address that suggests a proxy.
 const PROXY_PERCENT: usize = 90;
@@ -40,6 +41,60 @@ pub(super) fn skipped_limits(reports: &[(String, HealthReport)]) -> Vec<ClusterW
         (checks >= MIN_SKIPPED).then(|| policy_warning(WarningKind::LimitSkipped, policy, &message))
     });
     warnings.collect()
+}
+
+/// The limits that match nothing on any member. That may be intended, so only a missing attribute adds a warning.
+pub(super) fn unmatched_limits(
+    reports: &[(String, HealthReport)],
+    warnings: &mut Vec<ClusterWarning>,
+) -> Vec<UnmatchedChecks> {
+    let reports = || reports.iter().map(|(_, report)| report);
+    let matched = BTreeSet::from_iter(
+        reports().flat_map(|report| report.applied.iter().chain(&report.only_matched)),
+    );
+    let parts = reports()
+        .flat_map(|report| &report.unmatched)
+        .filter(|part| !matched.contains(&part.counters_id));
+    let mut limits = Vec::new();
+    for ((policy, name), parts) in group(parts.map(|part| ((&part.policy, &part.name), part))) {
+        let checks = parts
+            .iter()
+            .map(|part| part.checks)
+            .fold(0, u64::saturating_add);
+        let mut attributes = parts.iter().take(1).flat_map(|part| &part.never_sent);
+        let never_sent =
+            attributes.find(|name| parts.iter().all(|part| part.never_sent.contains(name)));
+        if let Some(attribute) = never_sent.filter(|_| checks >= MIN_SKIPPED) {
+            let message = format!(
+                "limit {policy}/{name} has matched 0 of {checks} checks, because none had `{attribute}`; \
+                 send that attribute, or change the limit's `match`"
+            );
+            warnings.push(policy_warning(
+                WarningKind::LimitUnmatched,
+                policy,
+                &message,
+            ));
+        }
+        limits.push(UnmatchedChecks {
+            policy: policy.clone(),
+            name: name.clone(),
+            checks,
+        });
+    }
+    limits
+}
+
+pub(super) fn miscased_tiers(
+    reports: &[(String, HealthReport)],
+) -> impl Iterator<Item = ClusterWarning> {
+    let tiers = BTreeSet::from_iter(
+        reports
+            .iter()
+            .flat_map(|(_, report)| &report.miscased_tiers),
+    );
+    tiers
+        .into_iter()
+        .map(|(policy, text)| policy_warning(WarningKind::TierCase, policy, text))
 }
 
 pub(super) fn addresses(reports: &[(String, HealthReport)]) -> Vec<ClusterWarning> {

@@ -5,12 +5,12 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use tollgate_api::WarningKind;
 use tollgate_limit::{HashKey, KeyHasher, Nanos, NodeId, Policies, RecentAddresses};
 use tollgate_node::{Clock as _, DownMembers, LimitActivity, Node};
-use tollgate_wire::peer::health::{Addresses, HealthReport, SkippingLimit};
+use tollgate_wire::peer::health::{Addresses, HealthReport, SkippingLimit, UnmatchedLimit};
 
 use super::{MEMBERS, group, rejected_files};
 use crate::config::{RejectedFile, Settings};
 
-/// The most skipping limits in a report, and the most policies with addresses.
+/// The most limits with each kind of problem in a report, and the most policies with addresses.
 const MAX_ENTRIES: usize = 500;
 const MAX_REJECTED_FILES: usize = 100;
 /// An error can quote a value of any length.
@@ -27,7 +27,7 @@ pub(crate) fn observe(node: &Node) -> HealthReport {
         Some((name.to_owned(), addresses(policy.recent_addresses(now)?)))
     });
     let ages = down.ages(now);
-    HealthReport {
+    let mut report = HealthReport {
         unix_ms: node.clock().unix_millis(now),
         down: ages
             .map(|(id, age)| (id.to_string(), age.ceil_millis()))
@@ -37,6 +37,33 @@ pub(crate) fn observe(node: &Node) -> HealthReport {
         skipping: skipping.take(MAX_ENTRIES).collect(),
         addresses: addresses.take(MAX_ENTRIES).collect(),
         ..HealthReport::default()
+    };
+    for activity in applied.iter().chain(&unused) {
+        add_matches(&mut report, activity);
+    }
+    report.unmatched.sort_by_key(|limit| Reverse(limit.checks));
+    report.unmatched.truncate(MAX_ENTRIES);
+    report.miscased_tiers.truncate(MAX_ENTRIES);
+    report
+}
+
+fn add_matches(report: &mut HealthReport, LimitActivity { limit, applied, .. }: &LimitActivity) {
+    let matches = limit.match_report();
+    let policy = limit.policy().to_owned();
+    if let Some(tier) = matches.miscased {
+        let text = format!("in limit {policy}/{}, {tier}", limit.name());
+        report.miscased_tiers.push((policy.clone(), text));
+    }
+    match matches.unmatched {
+        None if *applied == 0 => report.only_matched.push(limit.counters_id()),
+        None | Some(0) => {}
+        Some(checks) => report.unmatched.push(UnmatchedLimit {
+            counters_id: limit.counters_id(),
+            policy,
+            name: limit.name().to_owned(),
+            checks,
+            never_sent: matches.never_sent,
+        }),
     }
 }
 

@@ -32,7 +32,7 @@ pub use self::{
         StoreMetrics, TrafficView,
     },
     overrides::{OverrideMetrics, OverrideStore},
-    warnings::{ClusterWarning, ClusterWarnings, MemberPolicies, WarningKind},
+    warnings::{ClusterWarning, ClusterWarnings, MemberPolicies, UnmatchedChecks, WarningKind},
 };
 
 /// The node as the operator endpoints see it.

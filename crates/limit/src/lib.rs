@@ -54,8 +54,9 @@ pub use self::{
     key::{HashKey, KeyHash, KeyHasher, SLOT_COUNT, SlotId},
     policy::{
         AppliedLimit, AppliedLimits, CallKind, CheckError, CounterSelection, DEFAULT_POLICY,
-        DEFAULT_SLICES, Limit, LimitDescription, MAX_LIMITS_PER_POLICY, Mismatch, MismatchCause,
-        Pattern, Policies, Policy, PolicyError, RecentAddresses, SkipCause, Tally,
+        DEFAULT_SLICES, Limit, LimitDescription, MAX_LIMITS_PER_POLICY, MatchReport, MiscasedTier,
+        Mismatch, MismatchCause, Pattern, Policies, Policy, PolicyError, RecentAddresses,
+        SkipCause, Tally,
         overrides::{
             FixedVerdict, MAX_OVERRIDES, Override, OverrideAttribute, OverrideChange,
             OverrideError, OverrideId, OverrideIndex, OverrideSpec,

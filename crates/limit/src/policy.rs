@@ -8,6 +8,7 @@ mod attribute_reader;
 mod condition;
 pub(crate) mod cost_terms;
 mod limit;
+mod match_recorder;
 mod matcher;
 pub(crate) mod overrides;
 mod per_check_rule;
@@ -33,6 +34,7 @@ pub use self::{
     address_sample::RecentAddresses,
     condition::{Pattern, parse_network},
     limit::{CounterSelection, Limit, LimitDescription},
+    match_recorder::{MatchReport, MiscasedTier},
     matcher::{CallKind, Mismatch, MismatchCause},
     route::route_parameters,
     skip_cause::SkipCause,

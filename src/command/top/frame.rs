@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use tollgate_logs::format::{Table, printable};
+use tollgate_logs::format::{Table, grouped, printable};
 
 use super::snapshot::{Rates, Snapshot, Traffic, format_rate};
 use crate::command::api_bodies::ClusterResponse;
@@ -39,6 +39,14 @@ impl Frame {
         ];
         summary.extend(cluster.notices());
         summary.extend(traffic.exclusions());
+        summary.extend(snapshot.unmatched().map(|limit| {
+            printable(&format!(
+                "{}/{} matched 0 of {} checks",
+                limit.policy,
+                limit.name,
+                grouped(limit.checks)
+            ))
+        }));
         let warnings = snapshot.warnings().into_iter();
         summary.extend(warnings.map(|it| format!("warning: {it}")));
         Self {

@@ -75,8 +75,18 @@ impl Panel {
         Self::new(&headings, 2, rows, placeholder)
     }
 
-    /// The limits by refusals. Of those that skipped all their checks, one comes first and the others last.
-    pub(super) fn limits(traffic: &Traffic, period: &str) -> Self {
+    /// The limits by refusals. Of those that skipped all their checks, one comes first and the others follow. Those that
+    /// match nothing are last.
+    pub(super) fn limits(snapshot: &Snapshot, period: &str) -> Self {
+        let traffic = &snapshot.traffic;
+        let unmatched = snapshot.unmatched().map(|limit| {
+            let mut cells = vec![
+                Cell::limit(&limit.policy, &limit.name),
+                Cell::new(&format!("matched 0 of {}", grouped(limit.checks))),
+            ];
+            cells.extend(["-"; 3].map(Cell::new));
+            cells
+        });
         let row = |limit: &LimitRates, share: Option<f64>| {
             let skipped = share.map_or_else(|| "-".to_owned(), |it| format!("{:.1} %", it * 100.0));
             vec![
@@ -109,7 +119,7 @@ impl Panel {
         Self::new(
             &headings,
             1,
-            first.chain(decided).chain(only_skipped),
+            first.chain(decided).chain(only_skipped).chain(unmatched),
             "no checks",
         )
     }

@@ -1,7 +1,7 @@
 //! What `tollgate top` knows of the cluster after one refresh.
 
 use serde::Deserialize;
-use tollgate_api::ClusterWarnings;
+use tollgate_api::{ClusterWarnings, UnmatchedChecks};
 
 use crate::command::api_bodies::ClusterResponse;
 
@@ -94,6 +94,10 @@ pub(super) struct Totals {
 }
 
 impl Snapshot {
+    pub(super) fn unmatched(&self) -> impl Iterator<Item = &UnmatchedChecks> {
+        self.warnings.iter().flat_map(|list| &list.unmatched)
+    }
+
     /// The problems that the node reports, escaped for a terminal.
     pub(super) fn warnings(&self) -> Vec<String> {
         self.cluster.warning_lines(self.warnings.as_ref())

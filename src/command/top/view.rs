@@ -145,7 +145,7 @@ impl View {
             Tab::Warnings => return self.render_warnings(&warnings, body, buffer),
             Tab::Refused => Panel::refused_keys(traffic, period),
             Tab::Busiest => Panel::busiest_keys(traffic),
-            Tab::Limits => Panel::limits(traffic, period),
+            Tab::Limits => Panel::limits(&self.snapshot, period),
             Tab::Members => Panel::members(&self.snapshot),
         };
         self.offset = (self.offset).min(panel.height().saturating_sub(body.height.into()));
@@ -226,7 +226,7 @@ impl View {
         take_lines(&lines, &mut area, buffer);
         let (traffic, period) = (&self.snapshot.traffic, self.shown_period.as_str());
         let keys = Panel::refused_keys(traffic, period);
-        let limits = Panel::limits(traffic, period);
+        let limits = Panel::limits(&self.snapshot, period);
         let members = Panel::members(&self.snapshot);
         // Each of the three panels has an empty line above it.
         let room = usize::from(area.height).saturating_sub(3);

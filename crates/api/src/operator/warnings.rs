@@ -13,6 +13,8 @@ pub struct ClusterWarnings {
     pub warnings: Vec<ClusterWarning>,
     /// The members that have reported.
     pub members: Vec<MemberPolicies>,
+    #[serde(default)]
+    pub unmatched: Vec<UnmatchedChecks>,
 }
 
 /// The problems of the whole cluster, as far as the caller may see them.
@@ -22,6 +24,8 @@ pub(crate) struct ClusterWarningsBody {
     pub(crate) warnings: Vec<ClusterWarning>,
     /// The members that have reported.
     pub(crate) members: Vec<MemberPolicies>,
+    /// The limits that match no check on any member.
+    pub(crate) unmatched: Vec<UnmatchedChecks>,
     /// The `policies` of the caller's token, if it has any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) scope: Option<BTreeSet<String>>,
@@ -43,6 +47,15 @@ pub struct ClusterWarning {
     /// The policies of the file that it concerns. A token that has all of them may read the message.
     #[serde(skip)]
     pub file_policies: Vec<String>,
+}
+
+/// A limit, and the checks of its policy, none of which it has matched.
+#[doc(hidden)]
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+pub struct UnmatchedChecks {
+    pub policy: String,
+    pub name: String,
+    pub checks: u64,
 }
 
 /// The policies that one member runs.
@@ -88,6 +101,8 @@ warning_kinds! {
     MemberUnreachable = "member_unreachable", public: true;
     UncheckedRequests = "unchecked_requests", public: false;
     LimitSkipped = "limit_skipped", public: false;
+    LimitUnmatched = "limit_unmatched", public: false;
+    TierCase = "tier_case", public: false;
     ProbableProxy = "probable_proxy", public: false;
     InvalidIp = "invalid_ip", public: false;
     Node = "node", public: false;

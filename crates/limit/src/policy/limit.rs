@@ -204,6 +204,9 @@ impl Limit {
     pub(super) fn share_tally_of(&mut self, other: &Self) {
         self.tally = Arc::clone(&other.tally);
         self.tally.skips.invalidate();
+        if self.fingerprint() != other.fingerprint() {
+            self.tally.matches.reset();
+        }
     }
 }
 
@@ -352,6 +355,10 @@ impl Limit {
         &self.shared.key_builder
     }
 
+    pub(super) fn matcher(&self) -> &Matcher {
+        &self.shared.matcher
+    }
+
     pub(super) fn route_templates(&self) -> impl Iterator<Item = &str> {
         self.shared.matcher.route_templates()
     }
@@ -468,7 +475,12 @@ impl Limit {
         check_cost: Cost,
         missing_cost: MissingCost,
     ) -> Result<Option<CounterSelection>, CheckError> {
-        let Some(tier) = self.rules.tiers.select(attributes) else {
+        let tier = self.rules.tiers.select_or_else(attributes, |tiers| {
+            if let Some((sent, listed)) = tiers.find_in_other_case(attributes) {
+                self.record_miscased_tier(tiers.attribute(), sent, listed);
+            }
+        });
+        let Some(tier) = tier else {
             return Ok(None);
         };
         let Some(key) = self.key_of(attributes)? else {

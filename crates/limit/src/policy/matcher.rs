@@ -111,7 +111,11 @@ impl Policy {
             return Ok(());
         }
         let mut skipped_concurrency = false;
-        for limit in self.limits.iter().filter(|limit| limit.matches(attributes)) {
+        for limit in self
+            .limits
+            .iter()
+            .filter(|limit| limit.matches_check(attributes))
+        {
             if call == CallKind::Check && limit.is_concurrency() {
                 skipped_concurrency = true;
                 continue;
@@ -273,6 +277,11 @@ impl Matcher {
         self.conditions()
             .flat_map(Condition::attributes)
             .chain(absent)
+    }
+
+    /// The attributes that `match` names.
+    pub(super) fn required_attributes(&self) -> impl Iterator<Item = &str> {
+        self.matches.iter().map(Condition::attribute)
     }
 
     fn conditions(&self) -> impl Iterator<Item = &Condition> {

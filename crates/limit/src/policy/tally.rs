@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::skip_cause::SkipRecorder;
+use super::{match_recorder::MatchRecorder, skip_cause::SkipRecorder};
 use crate::verdict::{DecidedBy, Outcome, Reason, Verdict};
 
 /// The outcome counts of one limit.
@@ -17,6 +17,7 @@ pub struct Tally {
     skipped: AtomicU64,
     remote: AtomicU64,
     pub(super) skips: SkipRecorder,
+    pub(super) matches: MatchRecorder,
 }
 
 impl Tally {

@@ -89,6 +89,16 @@ impl Tiers {
 
     /// The rules of the check's tier; `None` if that tier or the whole limit is unlimited.
     pub(super) fn select(&self, attributes: &Attributes<'_>) -> Option<&TierRules> {
+        self.select_or_else(attributes, |_| {})
+    }
+
+    /// As [`select`](Self::select), and calls `on_unlisted` if the check's value is missing or not listed.
+    #[inline]
+    pub(super) fn select_or_else(
+        &self,
+        attributes: &Attributes<'_>,
+        on_unlisted: impl FnOnce(&TierMap<Tier>),
+    ) -> Option<&TierRules> {
         match self {
             Self::One(rules) => Some(rules),
             Self::ByAttribute {
@@ -98,7 +108,10 @@ impl Tiers {
                 // With an ambiguous path, a client could claim an unlimited tier and be served a limited resource.
                 Some(Tier::Unlimited) if !listed.has_one_entry_for(attributes) => default.rules(),
                 Some(Tier::Unlimited) => None,
-                None => default.rules(),
+                None => {
+                    on_unlisted(listed);
+                    default.rules()
+                }
             },
             Self::Exempt => None,
         }
@@ -267,6 +280,8 @@ pub(super) struct TierMap<T> {
     by_value: HashMap<String, T>,
     /// For `path`: the values in lower case, for routers that ignore case.
     by_lowercase: HashMap<String, T>,
+    /// The values that are plain text, sorted without regard to case.
+    texts: Vec<String>,
     /// The values that are networks, longest prefix first.
     by_network: Vec<NetworksOfLength<T>>,
 }
@@ -281,6 +296,9 @@ impl<T: Copy> TierMap<T> {
     pub(super) fn new(reader: AttributeReader, listed: Vec<(String, T)>) -> Self {
         let (mut by_value, mut by_lowercase) = (HashMap::new(), HashMap::new());
         let mut by_length: BTreeMap<u8, HashMap<IpNet, T>> = BTreeMap::new();
+        let texts = listed.iter().filter(|_| reader.kind == ValueKind::Text);
+        let mut texts = Vec::from_iter(texts.map(|(value, _)| value.clone()));
+        texts.sort_by_cached_key(|value| value.to_ascii_lowercase());
         for (value, tier) in listed {
             if reader.kind == ValueKind::Address
                 && let Some(network) = parse_network(&value)
@@ -306,6 +324,7 @@ impl<T: Copy> TierMap<T> {
             reader,
             by_value,
             by_lowercase,
+            texts,
             by_network: by_network.collect(),
         }
     }
@@ -336,6 +355,19 @@ impl<T: Copy> TierMap<T> {
                 self.by_value.get(&*it)
             })
         })
+    }
+
+    /// The check's value, and a listed one that equals it without regard to ASCII case.
+    pub(super) fn find_in_other_case<'a>(
+        &'a self,
+        attributes: &'a Attributes<'_>,
+    ) -> Option<(&'a str, &'a str)> {
+        let sent = attributes.value(self.attribute())?;
+        let folded = |text: &'a str| text.bytes().map(|byte| byte.to_ascii_lowercase());
+        let index = self
+            .texts
+            .binary_search_by(|listed| folded(listed).cmp(folded(sent)));
+        Some((sent, self.texts.get(index.ok()?)?))
     }
 
     /// Whether the entry that [`find`](Self::find) returned applies however a server reads the check's value.

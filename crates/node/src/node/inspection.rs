@@ -168,7 +168,8 @@ impl Node {
         self.checker.credit().accounts.count()
     }
 
-    /// Leaves the checks that these limits have skipped so far out of their [activity](Self::limit_activity).
+    /// Leaves the checks that these limits have skipped so far out of their [activity](Self::limit_activity), and
+    /// counts them as having matched.
     #[doc(hidden)]
     pub fn forget_skips(&self, counters_ids: &[u64]) {
         self.traffic.forget_skips(counters_ids);

@@ -13,7 +13,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tollgate_limit::{DecidedBy, Limit, LimitDecision, Nanos, Tally};
+use tollgate_limit::{DecidedBy, Limit, LimitDecision, MatchReport, Nanos, Tally};
 use tollgate_wire::peer::{
     CheckCounts, Inspection, LimitChecks, LimitCounts, PeriodReport, TrafficReport,
 };
@@ -64,6 +64,7 @@ pub struct LimitActivity {
 struct Histories {
     checks: History,
     inline: History,
+    matches_aged_at: Nanos,
     /// By policy and name.
     limits: BTreeMap<(String, String), (Arc<Limit>, LimitHistory)>,
 }
@@ -115,6 +116,7 @@ impl Traffic {
             histories: Mutex::new(Histories {
                 checks: History::new(CHECKS_INTERVAL, zero),
                 inline: History::new(LIMIT_INTERVAL, zero),
+                matches_aged_at: now,
                 limits: BTreeMap::new(),
             }),
         }
@@ -181,6 +183,12 @@ impl Traffic {
     pub(crate) fn sample(&self, now: Nanos) {
         self.hot.expire(now);
         let mut histories = self.histories.lock();
+        if now.saturating_sub(histories.matches_aged_at) >= MatchReport::TICK {
+            histories.matches_aged_at = now;
+            for (limit, _) in histories.limits.values() {
+                limit.age_matches();
+            }
+        }
         histories.checks.record(now, || self.totals());
         histories
             .inline
@@ -213,6 +221,7 @@ impl Traffic {
         for (limit, history) in self.histories.lock().limits.values_mut() {
             if counters_ids.contains(&limit.counters_id()) {
                 history.skipped_at_load = limit.tally().skipped();
+                limit.record_match();
             }
         }
     }

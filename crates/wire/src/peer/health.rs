@@ -29,6 +29,12 @@ pub struct HealthReport {
     pub applied: Vec<u64>,
     /// The limits that have only skipped checks.
     pub skipping: Vec<SkippingLimit>,
+    /// The `counters_id` of each limit that has matched a check, but applied to none.
+    pub only_matched: Vec<u64>,
+    /// The limits that have matched none of their policy's checks.
+    pub unmatched: Vec<UnmatchedLimit>,
+    /// The policy and the warning of each limit whose tier a check has missed by case.
+    pub miscased_tiers: Vec<(String, String)>,
     /// The unchecked requests that clients have recently reported.
     pub unchecked: u64,
     /// By policy.
@@ -43,6 +49,16 @@ pub struct SkippingLimit {
     pub checks: u64,
     pub attribute: String,
     pub similar: Option<String>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub struct UnmatchedLimit {
+    pub counters_id: u64,
+    pub policy: String,
+    pub name: String,
+    pub checks: u64,
+    /// The attributes of `match` that none of the checks had.
+    pub never_sent: Vec<String>,
 }
 
 /// The `ip` of a policy's recent checks.
@@ -60,12 +76,19 @@ pub struct Addresses {
 }
 
 impl HealthReport {
-    /// The limits that skip every check here, but have applied on a member with the same policy.
+    /// The limits that skip or fail to match every check here, but have applied on a member with the same policy.
     pub fn applied_on<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = u64> {
-        let limits = self.skipping.iter().filter(|it| {
-            other.applied.contains(&it.counters_id)
-                && self.policies.get(&it.policy) == other.policies.get(&it.policy)
+        let skipping = self
+            .skipping
+            .iter()
+            .map(|limit| (limit.counters_id, &limit.policy));
+        let unmatched = self
+            .unmatched
+            .iter()
+            .map(|limit| (limit.counters_id, &limit.policy));
+        let limits = skipping.chain(unmatched).filter(|(id, policy)| {
+            other.applied.contains(id) && self.policies.get(*policy) == other.policies.get(*policy)
         });
-        limits.map(|it| it.counters_id)
+        limits.map(|(id, _)| id)
     }
 }

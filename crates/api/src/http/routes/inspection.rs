@@ -83,12 +83,16 @@ pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
         found
             .warnings
             .retain(|it| it.policy.as_deref().is_none_or(|name| scope.contains(name)));
+        found
+            .unmatched
+            .retain(|limit| scope.contains(&limit.policy));
         if !scope.is_all() {
             redact(&mut found.warnings, scope);
         }
         Ok(to_json(&ClusterWarningsBody {
             warnings: found.warnings,
             members: found.members,
+            unmatched: found.unmatched,
             scope: scope.0.cloned(),
         }))
     };

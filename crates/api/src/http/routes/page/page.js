@@ -76,7 +76,7 @@ function limitRule(limit) {
   return `${scope}: ${rule}; by ${limit.tier_attribute}: ${listed(tiers)}${conditions}`;
 }
 
-function showLimits(traffic, overrides) {
+function showLimits(traffic, overrides, unmatched) {
   const none = { admitted: 0, refused: 0 };
   const idOf = (limit) => `${limit.policy}/${limit.name}`;
   const limits = new Map(policies.limits.map((limit) => [idOf(limit), { ...limit, per_second: none, total: none }]));
@@ -86,10 +86,11 @@ function showLimits(traffic, overrides) {
     limits.set(id, { policy, name, per_second: none, total: none, ...limits.get(id), skipped: share });
   }
   const localShares = new Map(traffic.local.map((it) => [idOf(it), percent(it.share, 1)]));
+  const mismatches = new Map(unmatched.map((limit) => [idOf(limit), limit.checks]));
   const skipsAll = (limit) => limit.skipped === 1;
   const filter = byId("limit-filter").value.trim().toLowerCase();
   const matching = [...limits.values()].filter((limit) => `${idOf(limit)} ${limit.key ?? ""}`.toLowerCase().includes(filter));
-  const sorted = matching.sort((one, other) => skipsAll(other) - skipsAll(one) || other.total.refused - one.total.refused || other.total.admitted - one.total.admitted);
+  const sorted = matching.sort((one, other) => skipsAll(other) - skipsAll(one) || other.total.refused - one.total.refused || mismatches.has(idOf(other)) - mismatches.has(idOf(one)) || other.total.admitted - one.total.admitted);
   const refused = (count, text) => element(count ? "td.number.refused" : "td.number", text);
   const unlisted = (limit) => ({ "": "Each check brings its own rule", "(overrides)": "Checks that a block refused" })[limit.policy] ?? "Not in this node's policy file";
   fill("limits", sorted.slice(0, choices.allLimits ? Infinity : SHOWN.limits).map((limit) => {
@@ -99,6 +100,7 @@ function showLimits(traffic, overrides) {
       element("td",
         element("b", limitName(limit.policy, limit.name)), " ",
         Boolean(limit.rule?.shadow) && element("span.tag", "shadow"),
+        mismatches.has(idOf(limit)) && element("span.tag", `matched 0 of ${grouped(mismatches.get(idOf(limit)))}`),
         Boolean(override) && element("span.tag.refused", `overridden: ${overrideValue(override)}`),
         element("small", limit.key ? limitRule(limit) : unlisted(limit))),
       element("td.number", rate(limit.per_second.admitted)),
@@ -235,7 +237,7 @@ async function loadEvents() {
 }
 
 async function load() {
-  const [cluster, { warnings }, traffic, { protocols }, overrides] = await Promise.all([
+  const [cluster, { warnings, unmatched = [] }, traffic, { protocols }, overrides] = await Promise.all([
     call("/v1/cluster"),
     call("/v1/cluster/warnings"),
     call(`/v1/cluster/traffic?period=${choices.period}`),

@@ -1,0 +1,178 @@
+//! Notices a limit that matches no check, and a tier that checks miss only by case.
+//!
+//! A limit that has matched within the last hour costs a check one atomic read. Only the others count their mismatches.
+
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
+
+use parking_lot::Mutex;
+
+use super::Limit;
+use crate::{request::Attributes, units::Nanos};
+
+/// A match is remembered for at least an hour.
+const MATCH_TICKS: u8 = 7;
+/// A value in the wrong case is remembered for at least ten minutes.
+const MISCASED_TICKS: u8 = 2;
+
+/// How a limit's conditions and tiers have fared on one node.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct MatchReport {
+    /// The checks since the limit was loaded or its last match was forgotten; `None` if one has matched.
+    pub unmatched: Option<u64>,
+    /// The attributes of `match` that none of those checks had.
+    pub never_sent: Vec<String>,
+    pub miscased: Option<MiscasedTier>,
+}
+
+impl MatchReport {
+    /// How often to call [`Limit::age_matches`].
+    pub const TICK: Nanos = Nanos::from_millis(600_000);
+}
+
+/// A value that got the default tier, although it differs from a listed one only by case.
+#[doc(hidden)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(
+    "{attribute}={sent} gets the default tier, because the tier is spelt `{listed}`; send that, or list `{attribute}` in ignore_case under [attributes]"
+)]
+pub struct MiscasedTier {
+    attribute: String,
+    sent: String,
+    listed: String,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct MatchRecorder {
+    /// The ticks until the last match is forgotten.
+    match_ticks: AtomicU8,
+    mismatches: AtomicU64,
+    /// One bit for each of the first 64 attributes of `match`, set once a check has it.
+    sent: AtomicU64,
+    miscased_ticks: AtomicU8,
+    miscased: Mutex<Option<MiscasedTier>>,
+}
+
+// `Tally` is unwind-safe in its public interface, and a panic leaves any record valid.
+impl std::panic::RefUnwindSafe for MatchRecorder {}
+
+impl MatchRecorder {
+    pub(super) fn reset(&self) {
+        self.match_ticks.store(0, Relaxed);
+        self.miscased_ticks.store(0, Relaxed);
+        self.mismatches.store(0, Relaxed);
+        self.sent.store(0, Relaxed);
+    }
+}
+
+impl Limit {
+    /// As [`matches`](Self::matches), for a caller's check, which is recorded.
+    #[inline]
+    pub(super) fn matches_check(&self, attributes: &Attributes<'_>) -> bool {
+        let is_match = self.matches(attributes);
+        if is_match {
+            self.record_match();
+        } else if self.tally().matches.match_ticks.load(Relaxed) == 0 && !self.exempts() {
+            self.record_mismatch(attributes);
+        }
+        is_match
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn record_match(&self) {
+        let ticks = &self.tally().matches.match_ticks;
+        if ticks.load(Relaxed) != MATCH_TICKS {
+            ticks.store(MATCH_TICKS, Relaxed);
+        }
+    }
+
+    fn record_mismatch(&self, attributes: &Attributes<'_>) {
+        let recorder = &self.tally().matches;
+        recorder.mismatches.fetch_add(1, Relaxed);
+        for (bit, name) in self.never_sent() {
+            if self.has_attribute(name, attributes) {
+                recorder.sent.fetch_or(bit, Relaxed);
+            }
+        }
+    }
+
+    fn never_sent(&self) -> impl Iterator<Item = (u64, &str)> {
+        let sent = self.tally().matches.sent.load(Relaxed);
+        let bits = (0..u64::BITS).map(|index| 1_u64.rotate_left(index));
+        bits.zip(self.matcher().required_attributes())
+            .filter(move |(bit, _)| sent & bit == 0)
+    }
+
+    #[cold]
+    pub(super) fn record_miscased_tier(&self, attribute: &str, sent: &str, listed: &str) {
+        let recorder = &self.tally().matches;
+        if recorder.miscased_ticks.load(Relaxed) != MISCASED_TICKS && !self.masks(attribute) {
+            *recorder.miscased.lock() = Some(MiscasedTier {
+                attribute: attribute.to_owned(),
+                sent: sent.to_owned(),
+                listed: listed.to_owned(),
+            });
+            recorder.miscased_ticks.store(MISCASED_TICKS, Relaxed);
+        }
+    }
+
+    /// Lets one [`MatchReport::TICK`] pass.
+    #[doc(hidden)]
+    pub fn age_matches(&self) {
+        let recorder = &self.tally().matches;
+        if recorder.match_ticks.load(Relaxed) == 1 {
+            recorder.reset();
+        }
+        for ticks in [&recorder.match_ticks, &recorder.miscased_ticks] {
+            // This may overwrite a concurrent check's record, which the next such check restores.
+            ticks.store(ticks.load(Relaxed).saturating_sub(1), Relaxed);
+        }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn match_report(&self) -> MatchReport {
+        let recorder = &self.tally().matches;
+        let miscased = recorder.miscased.lock().clone();
+        MatchReport {
+            unmatched: (recorder.match_ticks.load(Relaxed) == 0)
+                .then(|| recorder.mismatches.load(Relaxed)),
+            never_sent: self.never_sent().map(|(_, name)| name.to_owned()).collect(),
+            miscased: miscased.filter(|_| recorder.miscased_ticks.load(Relaxed) > 0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        AlgorithmSpec, HashKey, Limit, LimitNumber, LimitSpec, Nanos, policy::tests::attributes,
+    };
+
+    #[test]
+    fn a_limit_that_stops_matching_is_reported_after_an_hour() {
+        let window = Nanos::from_millis(1_000);
+        let spec = LimitSpec {
+            matches: vec![("tier".to_owned(), vec!["free".to_owned()])],
+            ..LimitSpec::new(
+                "a",
+                LimitNumber::One(1),
+                AlgorithmSpec::FixedWindow { window },
+            )
+        };
+        let limit = Limit::new("p", spec, &HashKey::new([1; 16])).unwrap();
+        assert!(!limit.matches_check(&attributes(&[("tier", "pro")])));
+        assert!(limit.match_report().never_sent.is_empty());
+        assert!(limit.matches_check(&attributes(&[("tier", "free")])));
+        limit.record_miscased_tier("plan", "Pro", "pro");
+        for tick in 0..7 {
+            assert_eq!(limit.match_report().unmatched, None);
+            assert_eq!(limit.match_report().miscased.is_some(), tick < 2);
+            limit.age_matches();
+            assert!(!limit.matches_check(&attributes(&[("plan", "free")])));
+        }
+        assert_eq!(limit.match_report().unmatched, Some(1));
+        assert_eq!(limit.match_report().never_sent, ["tier"]);
+    }
+}
