@@ -82,6 +82,13 @@ fn keep_newest(events: &mut Vec<RecentEvent>) {
     events.reverse();
 }
 
+/// Rewrites an audited value that ends in `until` and Unix milliseconds.
+fn with_date(value: &str) -> Option<String> {
+    let (effect, unix_ms) = value.split_once(" until ")?;
+    let time = jiff::Timestamp::from_millisecond(unix_ms.parse().ok()?).ok()?;
+    Some(format!("{effect} until {time:.0}"))
+}
+
 fn summary(RecentEvent { kind, data, .. }: &RecentEvent) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let joined = |parts: &[String], separator| {
@@ -116,7 +123,10 @@ fn summary(RecentEvent { kind, data, .. }: &RecentEvent) -> String {
             "target"
         });
         let subject = joined(&[field("action").replace('_', " "), limit, target], " ");
-        let change = format!("{subject}: {} -> {}", field("old"), field("new"));
+        let [old, new] = ["old", "new"]
+            .map(field)
+            .map(|value| with_date(&value).unwrap_or(value));
+        let change = format!("{subject}: {old} -> {new}");
         joined(
             &[change, joined(&[field("token"), field("address")], " at ")],
             ", by ",

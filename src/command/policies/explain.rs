@@ -65,6 +65,11 @@ fn describe_terms(limit: &Limit, rule: &Rule) -> String {
     if limit.bans_for_refusals() {
         text.push_str(", refusals lead to a ban");
     }
+    text.extend(
+        limit
+            .tolerance()
+            .map(|share| format!(", tolerance {share}")),
+    );
     if limit.is_concurrency() {
         text.push_str(", only for acquire");
     }

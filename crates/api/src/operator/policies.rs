@@ -112,9 +112,12 @@ impl RuleBody {
         };
         let ban = rule.ban.map(|it| duration::render(it.length));
         let ban = ban.map_or_else(String::new, |it| format!(", then a ban of {it}"));
+        let mut terms = vec![format!("{unit}{}{ban}", period_of(rule))];
+        terms.extend(limit.tolerance().map(|share| format!("tolerance {share}")));
+        terms.extend(limit.description().set_aside.clone());
         Self {
             limit: number_of(rule),
-            text: format!("{unit}{}{ban}", period_of(rule)),
+            text: terms.join(", "),
             algorithm: rule.algorithm.name(),
             shadow: !rule.is_enforced(),
         }

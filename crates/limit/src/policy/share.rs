@@ -13,6 +13,14 @@ const MAX_THRESHOLDS: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Share(u32);
 
+/// As a percentage.
+impl std::fmt::Display for Share {
+    #[expect(clippy::float_arithmetic, reason = "for reports only")]
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}%", f64::from(self.0) / 10_000.0)
+    }
+}
+
 impl Share {
     /// `None` if `fraction` is out of range.
     #[expect(

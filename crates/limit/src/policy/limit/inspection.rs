@@ -11,6 +11,7 @@ use crate::{
     key::{HashKey, KeyHash},
     policy::{
         parse_network,
+        share::Share,
         spec::{LimitNumber, LimitOptions, LimitSpec, TierNumber},
     },
     request::{Attributes, credential_masks::Mask},
@@ -27,6 +28,9 @@ pub struct LimitDescription {
     pub conditions: Vec<String>,
     /// Its tiers: each listed attribute value with its number, such as `pro` and 600.
     pub tiers: Vec<(String, TierNumber)>,
+    /// Such as `20% set aside for priority = critical`.
+    #[doc(hidden)]
+    pub set_aside: Option<String>,
     /// The networks that it matches, if it is an exemption. They are sorted and disjoint.
     pub(crate) exempt_networks: Vec<IpNet>,
 }
@@ -57,6 +61,13 @@ impl LimitDescription {
         let values = addresses.flat_map(|(_, values)| values);
         let networks = values.filter_map(|it| parse_network(it)).collect();
         Self {
+            set_aside: spec.set_aside.as_ref().and_then(|set_aside| {
+                let callers = condition(&(set_aside.attribute.clone(), set_aside.values.clone()));
+                Some(format!(
+                    "{} set aside for {callers}",
+                    Share::new(set_aside.share)?
+                ))
+            }),
             exempt_networks: IpNet::aggregate(&networks),
             conditions: matches.chain(exceptions).chain(absent).collect(),
             tiers: match &spec.limit {
