@@ -297,7 +297,7 @@ fn impossible_value(name: &str, value: &str, rules: &AttributeRules) -> Option<S
         }
         "path"
             if value.ends_with('$')
-                || has_any(&["{", "/:", "|", "\\", "]+", ".+", ",/", ", /"]) =>
+                || has_any(&["{", "/:", "(/", "(.", "|", "\\", "]+", ".+", ",/", ", /"]) =>
         {
             NO_REGEX
         }

@@ -47,15 +47,15 @@ impl PeriodStart {
         start.ok_or(match unit {
             // Hours take no start, so this names the windows that do.
             CalendarUnit::Hour => "a calendar window of a day or more",
-            CalendarUnit::Day => "a time such as \"09:00\", or a timestamp",
+            CalendarUnit::Day => "a time such as \"09:00\", or a timestamp such as \"2026-03-15T14:20:00Z\"",
             CalendarUnit::Week => {
-                "a weekday such as \"sunday\" or \"sunday 09:00\", a date or a timestamp"
+                "a weekday such as \"sunday\" or \"sunday 09:00\", a date or a timestamp such as \"2026-03-15T14:20:00Z\""
             }
             CalendarUnit::Month => {
-                "a day from 1 to 31, a day and time such as \"15 09:00\", a date or a timestamp"
+                "a day from 1 to 31, a day and time such as \"15 09:00\", a date or a timestamp such as \"2026-03-15T14:20:00Z\""
             }
             CalendarUnit::Year => {
-                "a month and day such as \"04-06\" or \"04-06 09:00\", a date or a timestamp"
+                "a month and day such as \"04-06\" or \"04-06 09:00\", a date or a timestamp such as \"2026-03-15T14:20:00Z\""
             }
         })
     }
@@ -215,11 +215,36 @@ fn parse_datetime(text: &str, zone: Zone) -> Option<DateTime> {
         // A year and a hyphen begin an ISO 8601 date.
         [_, _, _, _, b'-', ..] => match text.parse() {
             Ok(instant) => instant,
-            Err(_no_offset) => return text.parse().ok(),
+            Err(_no_offset) => match parse_with_spaced_offset(text) {
+                Some(instant) => instant,
+                None => return text.parse().ok(),
+            },
         },
         _ => parse_unix_time(text)?,
     };
     Some(zone.with_time_zone(|zone| zone.to_datetime(instant)))
+}
+
+/// Reads `2026-03-15 14:20:00 +0100` or `... UTC`, as Ruby, Git and SQL print it. Go adds the zone's abbreviation.
+fn parse_with_spaced_offset(text: &str) -> Option<Timestamp> {
+    let words = Vec::from_iter(text.split(' '));
+    let (time, offset) = match words.as_slice() {
+        [time @ .., offset] | [time @ .., offset, _] if offset.starts_with(['+', '-']) => {
+            (time, *offset)
+        }
+        [time @ .., "UTC" | "GMT" | "Z"] => (time, "Z"),
+        _ => return None,
+    };
+    // Rails can print the abbreviation before the offset.
+    let time = match time {
+        [rest @ .., zone]
+            if zone.len() > 2 && zone.bytes().all(|byte| byte.is_ascii_uppercase()) =>
+        {
+            rest
+        }
+        _ => time,
+    };
+    format!("{}{offset}", time.join("T")).parse().ok()
 }
 
 /// Reads seconds, milliseconds, microseconds or nanoseconds since 1970, and drops any fraction of a second.
@@ -253,6 +278,32 @@ mod tests {
 
     const DAY: i64 = 86_400;
     const HOUR: i64 = 3600;
+
+    #[test]
+    fn an_offset_may_follow_a_space() {
+        let parse = |text| {
+            PeriodStart::parse(
+                text,
+                CalendarUnit::Month,
+                Zone::named("Asia/Kolkata").unwrap(),
+            )
+        };
+        let expected = parse("15 19:50").unwrap();
+        for text in [
+            "2026-03-15 14:20:00 UTC",
+            "2026-03-15 15:20:00 +0100",
+            "2026-03-15T09:20:00.5 -05:00",
+            "2026-03-15 15:20:00 +0100 CET",
+            "2026-03-15 15:20:00 CET +01:00",
+        ] {
+            assert_eq!(parse(text), Ok(expected), "{text}");
+        }
+        assert!(
+            parse("2026-03-15 14:20:00 CST")
+                .unwrap_err()
+                .contains("T14:20:00Z")
+        );
+    }
 
     fn days_in(year: i64, month: i64) -> i64 {
         let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);

@@ -5,6 +5,9 @@ use tollgate_limit::route_parameters;
 use super::{Warning, conditions, named_attributes};
 use crate::policy_file::raw_limit::RawLimit;
 
+const PLAIN_TEXT: &str = "has a router's pattern syntax, which is compared as plain text; write parameters as {name}, \
+                          and list a template for each optional part or alternative";
+
 /// An attribute in `from_caller` is passed by the caller, so it needs no template.
 pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning> {
     let mut warnings = Vec::new();
@@ -17,11 +20,13 @@ pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning>
                 as_template(value).filter(|it| it != value),
                 route_parameters(value),
             ) {
+                (Some(right), _) if has_router_syntax(&right) => PLAIN_TEXT.to_owned(),
                 (Some(right), _) => format!("is not a route template; write {right:?}"),
                 (None, Err(problem)) => format!("{problem}, so it matches no path"),
                 (None, Ok(_)) if value.contains('?') => {
                     "has a query, which is no part of the path; match \"query.NAME\"".to_owned()
                 }
+                (None, Ok(_)) if has_router_syntax(value) => PLAIN_TEXT.to_owned(),
                 (None, Ok(_)) => continue,
             };
             warnings.push((values.span(), field, format!("{value:?} {problem}")));
@@ -61,6 +66,21 @@ pub(super) fn warnings(limit: &RawLimit, from_caller: &[String]) -> Vec<Warning>
         }
     }
     warnings
+}
+
+/// Whether a template has optional parts, alternatives or foreign parameters. `/Products({id})`, `/$batch` and
+/// `/jobs:cancel` are real paths.
+fn has_router_syntax(template: &str) -> bool {
+    const MARKERS: [&str; 13] = [
+        "(/", "/(", "(.", "(:", ".:", "-:", "_:", "@:", "[", "<", "|", "\\", "#",
+    ];
+    const ODATA: [&str; 5] = ["batch", "count", "metadata", "ref", "value"];
+    let mut variables = template
+        .split('/')
+        .filter_map(|segment| segment.strip_prefix('$'));
+    template.ends_with('$')
+        || MARKERS.iter().any(|marker| template.contains(marker))
+        || variables.any(|name| !ODATA.contains(&name))
 }
 
 /// Whether `name` is a parameter of a template, and not also an attribute of every request.
