@@ -1,13 +1,13 @@
 //! The command line.
 
 mod compat;
+mod connection;
 mod events;
 mod logs;
 mod node;
 mod operator;
 mod overrides;
 mod policies;
-mod tls;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -34,6 +34,20 @@ pub(crate) use self::{
 };
 use crate::config::{ClientTls, NodeUrl, UrlError};
 
+/// The help lists these first, and then the others by name.
+const EVERYDAY_COMMANDS: [&str; 10] = [
+    "dev",
+    "check",
+    "policies",
+    "status",
+    "top",
+    "keys",
+    "overrides",
+    "switch",
+    "events",
+    "node",
+];
+
 /// The parsed command line.
 #[doc(hidden)]
 #[derive(Debug, Parser)]
@@ -49,7 +63,17 @@ pub struct CommandLine {
 
 impl CommandLine {
     pub fn parser() -> clap::Command {
-        tls::add_flags(Self::command())
+        let parser = Self::command().mut_subcommands(|command| {
+            let rank = EVERYDAY_COMMANDS
+                .iter()
+                .position(|name| *name == command.get_name());
+            command.display_order(rank.unwrap_or(EVERYDAY_COMMANDS.len()))
+        });
+        let json = clap::arg!(--json "Has no effect, because the output is always JSON");
+        let parser = parser.mut_subcommand("overrides", |overrides| {
+            overrides.mut_subcommand("export", |export| export.arg(json))
+        });
+        connection::add_flags(parser)
     }
 
     /// Also reads the files that the TLS flags name.
@@ -58,7 +82,7 @@ impl CommandLine {
     /// An argument or one of those files is invalid.
     pub fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let action = Action::from_arg_matches(matches)?;
-        tls::load(matches).map(|tls| Self { action, tls })
+        connection::load(matches).map(|tls| Self { action, tls })
     }
 }
 
@@ -78,6 +102,9 @@ pub(crate) enum Action {
         /// File containing a token, if the node requires one for checks
         #[arg(id = "token-file", long = "token-file", value_name = "FILE")]
         token: Option<PathBuf>,
+        /// Print the JSON on one line
+        #[arg(long)]
+        json: bool,
     },
     /// Send logged requests to a running cluster and report what it refuses
     Replay {
@@ -97,7 +124,12 @@ pub(crate) enum Action {
         options: StatusOptions,
     },
     /// Show live cluster traffic and the busiest keys
-    Top(TopArguments),
+    Top {
+        #[command(flatten)]
+        arguments: TopArguments,
+        #[command(flatten)]
+        options: TopOptions,
+    },
     /// Show a customer's usage, or reset a counter
     #[command(subcommand)]
     Keys(KeysCommand),
@@ -110,7 +142,14 @@ pub(crate) enum Action {
     #[command(subcommand)]
     Members(MembersCommand),
     /// Probe a node; exit with 0 if it is ready, 1 otherwise
-    Health(HealthArguments),
+    #[command(arg = connection::unread_token_flag())]
+    Health {
+        #[command(flatten)]
+        arguments: HealthArguments,
+        /// Print one line of JSON instead of text
+        #[arg(long)]
+        json: bool,
+    },
     /// Load-test a running cluster and report throughput and latency
     Bench {
         #[command(flatten)]
@@ -287,6 +326,28 @@ pub struct TopArguments {
     /// Exit after N refreshes; the first shows no rates
     #[arg(long, value_name = "N")]
     pub count: Option<u32>,
+}
+
+// The flags that `tollgate top` gained after `TopArguments` was released as an exhaustive struct.
+#[derive(Debug, Default, Args)]
+pub(crate) struct TopOptions {
+    /// Period of the totals and the most refused keys
+    #[arg(long, default_value = "5m")]
+    pub(crate) period: TopPeriod,
+    /// Print one line of JSON at each refresh
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum TopPeriod {
+    #[default]
+    #[value(name = "5m")]
+    FiveMinutes,
+    #[value(name = "15m")]
+    FifteenMinutes,
+    #[value(name = "1h", alias = "60m")]
+    Hour,
 }
 
 /// Arguments of `tollgate health`.

@@ -45,6 +45,9 @@ fn with_subcommands(mut error: clap::Error) -> clap::Error {
                 .into(),
         );
     }
+    if group.get_name() == "members" {
+        tips.push("`tollgate status` lists the members".into());
+    }
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
     error
 }

@@ -28,7 +28,7 @@ impl CommandFactory for Arguments {
 
 impl Args for Arguments {
     fn augment_args(command: clap::Command) -> clap::Command {
-        tls::add_flags(CommandLine::augment_args(command))
+        connection::add_flags(CommandLine::augment_args(command))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -43,7 +43,7 @@ impl FromArgMatches for Arguments {
             Some(show) => Command::PoliciesShow(PoliciesShowArguments::from_arg_matches(show)?),
             None => Command::from_arg_matches(matches)?,
         };
-        let tls = tls::load(matches)?;
+        let tls = connection::load(matches)?;
         let flags = matches.subcommand().map(|(_, flags)| flags);
         let token = flags.and_then(|flags| flags.try_get_one("token-file").ok()?);
         for url in urls(&mut command) {
@@ -125,14 +125,24 @@ impl From<Command> for CommandLine {
             Command::Node(arguments) => Action::Node(arguments),
             Command::Keygen(arguments) => Action::Keygen(arguments),
             Command::Backtest(arguments) => Action::Backtest(arguments),
-            Command::Top(arguments) => Action::Top(arguments),
+            Command::Top(arguments) => Action::Top {
+                arguments,
+                options: TopOptions::default(),
+            },
             Command::Switch(arguments) => Action::Switch(arguments),
-            Command::Health(arguments) => Action::Health(arguments),
+            Command::Health(arguments) => Action::Health {
+                arguments,
+                json: false,
+            },
             Command::Keys(command) => Action::Keys(command),
             Command::Overrides(command) => Action::Overrides(command),
             Command::Members(command) => Action::Members(command),
             Command::Certs(command) => Action::Certs(command),
-            Command::Check(arguments) => Action::Check { arguments, token },
+            Command::Check(arguments) => Action::Check {
+                arguments,
+                token,
+                json: false,
+            },
             Command::Replay(arguments) => Action::Replay { arguments, token },
             Command::Bench(arguments) => Action::Bench { arguments, token },
             Command::Status(arguments) => Action::Status { arguments, options },

@@ -40,6 +40,7 @@ struct LimitExplanation {
 pub(super) async fn run(
     arguments: CheckArguments,
     token_file: Option<PathBuf>,
+    is_one_line: bool,
     tls: &ClientTls,
 ) -> Result<Exit, Failure> {
     let mut names = HashSet::new();
@@ -72,7 +73,10 @@ pub(super) async fn run(
         )));
     };
     let decision = json(&response);
-    output::line(format_args!("{decision:#}"))?;
+    match is_one_line {
+        true => output::json(&decision)?,
+        false => output::line(format_args!("{decision:#}"))?,
+    }
     if parsed.limits.is_empty() {
         output::note("warning: no limit applied, so nothing was counted");
         let explanation = explain(&mut node, call).await;

@@ -226,25 +226,26 @@ fn lag(millis: Option<u64>) -> String {
 }
 
 /// `tollgate health`: reports through the exit code whether a node is ready.
-pub(super) async fn health(arguments: HealthArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+pub(super) async fn health(
+    arguments: HealthArguments,
+    json: bool,
+    tls: &ClientTls,
+) -> Result<Exit, Failure> {
     let mut node = Connection::with_tls(arguments.to, tls);
-    match node.call(Call::read("/readyz")).await {
-        Ok(response) if response.status.is_success() => {
-            output::line("ready")?;
-            Ok(Exit::Done)
-        }
+    let problem = match node.call(Call::read("/readyz")).await {
+        Ok(response) if response.status.is_success() => None,
         Ok(response) => {
             let why = String::from_utf8_lossy(&response.body);
-            output::note(format_args!(
-                "not ready: {} {}",
-                response.status,
-                why.trim()
-            ));
-            Ok(Exit::Refused)
+            Some(format!("{} {}", response.status, why.trim()))
         }
-        Err(error) => {
-            output::note(format_args!("not ready: {error}"));
-            Ok(Exit::Refused)
+        Err(error) => Some(error.to_string()),
+    };
+    match &problem {
+        _ if json => {
+            output::json(&serde_json::json!({"ready": problem.is_none(), "reason": problem}))?
         }
+        None => output::line("ready")?,
+        Some(problem) => output::note(format_args!("not ready: {problem}")),
     }
+    Ok(problem.map_or(Exit::Done, |_| Exit::Refused))
 }

@@ -16,18 +16,20 @@ use std::{
 
 use http::StatusCode;
 use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
-use self::{frame::Frame, snapshot::Snapshot, view::Period};
+use self::{frame::Frame, snapshot::Snapshot};
 use super::{
     Exit, Failure,
     operator::{describe_error, read_token},
     status::fetch_warnings,
 };
 use crate::{
-    arguments::TopArguments,
+    arguments::{TopArguments, TopOptions, TopPeriod as Period},
     config::ClientTls,
     http_client::{Call, Connection},
+    output,
 };
 
 /// The timeout of one request. A node waits at most 4 s for the other members.
@@ -41,7 +43,11 @@ struct Poller {
     ticks: Interval,
 }
 
-pub(super) async fn run(arguments: TopArguments, tls: &ClientTls) -> Result<Exit, Failure> {
+pub(super) async fn run(
+    arguments: TopArguments,
+    options: &TopOptions,
+    tls: &ClientTls,
+) -> Result<Exit, Failure> {
     let mut poller = Poller {
         token: read_token(arguments.token_file.as_deref())?,
         node: Connection::with_tls(arguments.to, tls),
@@ -53,16 +59,28 @@ pub(super) async fn run(arguments: TopArguments, tls: &ClientTls) -> Result<Exit
     let mut shown = 0_u32;
     while arguments.count.is_none_or(|count| shown < count) {
         poller.tick().await;
-        match poller.poll(Period::default()).await {
-            Ok(snapshot) if is_interactive => {
-                terminal::run(poller, snapshot).await?;
-                break;
-            }
-            Ok(snapshot) => {
-                print(&Frame::new(&snapshot).to_string())?;
+        let printed = match options.json {
+            true => poller
+                .poll::<Value>(options.period)
+                .await
+                .map(|responses| output::json(&responses)),
+            false => match poller.poll::<Snapshot>(options.period).await {
+                Ok(snapshot) if is_interactive => {
+                    terminal::run(poller, snapshot, options.period).await?;
+                    break;
+                }
+                result => result.map(|snapshot| print(&Frame::new(&snapshot).to_string())),
+            },
+        };
+        match printed {
+            Ok(written) => {
+                written?;
                 shown = shown.saturating_add(1);
             }
             // A node that has responded before may come back. Otherwise the URL is probably wrong.
+            Err(error) if shown > 0 && options.json => {
+                output::note(format_args!("{error}; retrying"))
+            }
             Err(error) if shown > 0 => print(&format!("{error}; retrying"))?,
             Err(error) => return Err(Failure::Runtime(error)),
         }
@@ -76,16 +94,18 @@ impl Poller {
         self.ticks.tick().await;
     }
 
-    async fn poll(&mut self, period: Period) -> Result<Snapshot, String> {
+    async fn poll<T: DeserializeOwned>(&mut self, period: Period) -> Result<T, String> {
         let (node, token) = (&mut self.node, self.token.as_deref());
         let traffic = format!("/v1/cluster/traffic?period={}", period.as_str());
-        Ok(Snapshot {
-            cluster: fetch(node, "/v1/cluster", token).await?,
-            traffic: fetch(node, &traffic, token).await?,
-            warnings: timeout(REQUEST_TIMEOUT, fetch_warnings(node, token))
-                .await
-                .map_err(|_elapsed| NO_RESPONSE)??,
-        })
+        let cluster: Value = fetch(node, "/v1/cluster", token).await?;
+        let traffic: Value = fetch(node, &traffic, token).await?;
+        let warnings = timeout(REQUEST_TIMEOUT, fetch_warnings::<Value>(node, token))
+            .await
+            .map_err(|_elapsed| NO_RESPONSE)??;
+        serde_json::from_value(
+            json!({"cluster": cluster, "traffic": traffic, "warnings": warnings}),
+        )
+        .map_err(|error| format!("invalid response from the node: {error}"))
     }
 }
 

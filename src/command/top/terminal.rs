@@ -16,7 +16,7 @@ use ratatui::{
 };
 use tokio::sync::{mpsc, watch};
 
-use super::{Poller, snapshot::Snapshot, view::View};
+use super::{Period, Poller, snapshot::Snapshot, view::View};
 use crate::command::signals::StopSignal;
 
 /// The most key presses that wait to be handled.
@@ -37,7 +37,7 @@ pub(super) fn is_available() -> bool {
 }
 
 /// Shows `first` and the later snapshots until the user quits or a signal arrives.
-pub(super) async fn run(poller: Poller, first: Snapshot) -> io::Result<()> {
+pub(super) async fn run(poller: Poller, first: Snapshot, period: Period) -> io::Result<()> {
     let stop = StopSignal::new(false)?;
     let mut output = PlatformTerminal::new()?;
     output.enter_raw_mode()?;
@@ -45,7 +45,7 @@ pub(super) async fn run(poller: Poller, first: Snapshot) -> io::Result<()> {
     let mut screen = Screen(Terminal::new(TerminaBackend::new(output))?);
     let enter = Csi::Mode(Mode::SetDecPrivateMode(ALTERNATE_SCREEN));
     write!(screen.0.backend_mut(), "{enter}")?;
-    interact(screen, events, poller, View::new(first), stop).await
+    interact(screen, events, poller, View::new(first, period), stop).await
 }
 
 impl Drop for Screen {

@@ -14,6 +14,7 @@ use super::{
     panel::{ALERT, Panel, width},
     snapshot::{Snapshot, format_rate},
 };
+use crate::arguments::TopPeriod as Period;
 
 /// The most lines of warnings and of members in the overview.
 const MAX_WARNING_LINES: usize = 4;
@@ -32,14 +33,6 @@ pub(super) struct View {
     tab: Tab,
     /// The rows that are scrolled off the top.
     offset: usize,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Period {
-    #[default]
-    FiveMinutes,
-    FifteenMinutes,
-    Hour,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,12 +74,12 @@ impl Period {
 }
 
 impl View {
-    /// `snapshot` covers the default period.
-    pub(super) fn new(snapshot: Snapshot) -> Self {
+    /// `snapshot` covers `period`.
+    pub(super) fn new(snapshot: Snapshot, period: Period) -> Self {
         Self {
             snapshot,
-            shown_period: Period::default(),
-            period: Period::default(),
+            shown_period: period,
+            period,
             error: None,
             tab: Tab::Overview,
             offset: 0,
@@ -347,7 +340,7 @@ mod tests {
 
     #[test]
     fn the_overview_of_a_large_cluster_fits_80_by_24() {
-        let mut view = View::new(from_value(responses()).unwrap());
+        let mut view = View::new(from_value(responses()).unwrap(), Period::default());
         assert_shows(
             &mut view,
             &[
@@ -367,7 +360,7 @@ mod tests {
     fn warnings_replace_healthy_and_have_a_tab() {
         let mut new = responses();
         new["cluster"]["warnings"] = (1..=5).map(|it| format!("n{it} went down")).collect();
-        let mut view = View::new(from_value(new).unwrap());
+        let mut view = View::new(from_value(new).unwrap(), Period::default());
         assert_shows(&mut view, &["5 warnings", "n1 went down", "press w"]);
         assert!(!screen(&mut view, 80, 24).contains("healthy"));
         view.handle_key(KeyCode::Char('w'));
@@ -376,7 +369,7 @@ mod tests {
         let mut old = responses();
         old["cluster"]["warnings"] = json!(["counter memory is 90% full"]);
         old["traffic"]["refused_keys"] = Value::Null;
-        let mut view = View::new(from_value(old).unwrap());
+        let mut view = View::new(from_value(old).unwrap(), Period::default());
         assert_shows(
             &mut view,
             &["1 warning", "90% full", "most refused, last 10 to 20 s"],
@@ -385,7 +378,7 @@ mod tests {
 
     #[test]
     fn tabs_scroll_to_their_last_row_and_draw_at_any_size() {
-        let mut view = View::new(from_value(responses()).unwrap());
+        let mut view = View::new(from_value(responses()).unwrap(), Period::default());
         view.handle_key(KeyCode::Char('l'));
         (0..20).for_each(|_| view.handle_key(KeyCode::PageDown));
         assert_shows(
@@ -403,7 +396,7 @@ mod tests {
 
     #[test]
     fn numbers_keep_their_period_until_a_refresh_succeeds() {
-        let mut view = View::new(from_value(responses()).unwrap());
+        let mut view = View::new(from_value(responses()).unwrap(), Period::default());
         view.handle_key(KeyCode::Char('p'));
         view.handle_refresh(view.period(), Err("connection refused".to_owned()));
         assert_shows(
