@@ -152,6 +152,12 @@ podMonitor:
   labels: {}
   # With http.tlsSecret. By default, Prometheus trusts its ca.crt and expects the name NAME-http.NAMESPACE.svc.
   tlsConfig: {}
+# The rules of alerts.yaml. Requires the same CRDs. Also put `min_members` in `settings`.
+prometheusRule:
+  enabled: false
+  labels: {}
+  # The scrape job of the nodes. The default is that of the PodMonitor.
+  job: ""
 
 daemonset:
   nodeSelector: {}
