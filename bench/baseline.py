@@ -87,6 +87,14 @@ def compare_binaries(options: argparse.Namespace) -> None:
         Comparison(f"{nodes} node(s)", *sides).report(options)
 
 
+def compare_refusals(options: argparse.Namespace) -> None:
+    """The warm-up exhausts a limit of 1, so that the measured checks are refused."""
+    policies = servers.POLICIES.replace("1000000", "1")
+    for nodes in (1, 3):
+        sides = [partial(servers.with_quota, path, nodes, text=policies) for path in (options.baseline, options.binary)]
+        Comparison(f"refusals, {nodes} node(s)", *sides, target=1.05).report(options)
+
+
 def compare_overrides(options: argparse.Namespace) -> None:
     empty = partial(servers.with_quota, options.binary, 1)
 
@@ -167,11 +175,12 @@ def main() -> None:
     baseline = parser.add_mutually_exclusive_group(required=True)
     baseline.add_argument("baseline", nargs="?", help="path of the earlier binary")
     baseline.add_argument("--without", choices=features, help="the feature that the baseline lacks")
+    parser.add_argument("--refused", action="store_true", help="compare two binaries on refused checks")
     parser.add_argument("--rounds", type=int, default=8)
     parser.add_argument("--seconds", type=int, help="length of each run (default: 3, or 10 for persistence and events)")
     parser.add_argument("--keys", type=int, nargs="+", default=[100_000, 1_000_000], help="for persistence and events")
     options = parser.parse_args()
-    features.get(options.without, compare_binaries)(options)
+    features.get(options.without, compare_refusals if options.refused else compare_binaries)(options)
 
 
 if __name__ == "__main__":

@@ -87,10 +87,10 @@ def dev(binary: str, *arguments: str, cpus: int = 1) -> Iterator[Cluster]:
 
 
 @contextmanager
-def with_quota(binary: str, nodes: int, cpus: int = 1) -> Iterator[Cluster]:
-    """A `tollgate dev` cluster with POLICIES."""
+def with_quota(binary: str, nodes: int, cpus: int = 1, text: str = POLICIES) -> Iterator[Cluster]:
+    """A `tollgate dev` cluster with these policies."""
     with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
-        policies.write(POLICIES)
+        policies.write(text)
         policies.flush()
         with dev(binary, f"--nodes={nodes}", f"--policies={policies.name}", cpus=cpus) as cluster:
             yield cluster
