@@ -3,7 +3,9 @@
 package tollgate_test
 
 import (
+	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -148,4 +150,23 @@ func TestAnAdjustmentWaitsForANodeThatIsStillMarkedDown(t *testing.T) {
 	equal(t, "unavailable", must(client.Check(ctx, request)).Unavailable, true)
 	isBack.Store(true)
 	wantError(t, client.Refund(ctx, reservation), nil)
+}
+
+func TestAnUnloadedPolicyIsUnavailableAndTheNodeStaysUp(t *testing.T) {
+	teams := t.TempDir()
+	writePolicies(teams)
+	writeFile(teams, "broken.toml", "bad=")
+	udp, node := must(net.ListenPacket("udp", "127.0.0.1:0")), deadURL(t)
+	udp.Close()
+	config := fmt.Sprintf("policies = %q\nquic.listen = %q\nhttp.listen = %q", teams, udp.LocalAddr(), must(url.Parse(node)).Host)
+	startNode(t, writeFile(t.TempDir(), "node.toml", config))
+	probe := connect(t, node)
+	waitFor(t, "the node", func() bool { return probe.outcome(hourly(1)) == "allowed" })
+	for failClosed, want := range map[bool]string{false: "failed_open", true: "failed_closed"} {
+		client := configure(t, tollgate.Config{Nodes: []string{node}, FailClosed: failClosed})
+		equal(t, "unloaded", client.outcome(tollgate.Request{Policy: "broken"}), want)
+		equal(t, "next check", client.outcome(hourly(1)), "allowed")
+		equal(t, "warnings", client.logged("lacks the policy"), 1)
+		equal(t, "lines", client.logged("\n"), 1)
+	}
 }

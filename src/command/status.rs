@@ -242,7 +242,7 @@ pub(super) async fn health(
     };
     match &problem {
         _ if json => {
-            output::json(&serde_json::json!({"ready": problem.is_none(), "reason": problem}))?
+            output::json(&serde_json::json!({"ready": problem.is_none(), "reason": problem}))?;
         }
         None => output::line("ready")?,
         Some(problem) => output::note(format_args!("not ready: {problem}")),

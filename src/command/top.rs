@@ -79,7 +79,7 @@ pub(super) async fn run(
             }
             // A node that has responded before may come back. Otherwise the URL is probably wrong.
             Err(error) if shown > 0 && options.json => {
-                output::note(format_args!("{error}; retrying"))
+                output::note(format_args!("{error}; retrying"));
             }
             Err(error) if shown > 0 => print(&format!("{error}; retrying"))?,
             Err(error) => return Err(Failure::Runtime(error)),

@@ -11,6 +11,13 @@ use crate::{arguments::UsageArguments, output};
 pub(super) fn run(arguments: &UsageArguments) -> Result<Exit, Failure> {
     let mut ledger = Ledger::new(arguments.by, arguments.time_zone.clone());
     for file in &arguments.files {
+        if !file.exists() && file.to_string_lossy().contains('=') {
+            let advice = "no such file; for a customer's current usage, run `tollgate keys show`";
+            return Err(Failure::Usage(printable(&format!(
+                "{}: {advice}",
+                file.display()
+            ))));
+        }
         let located = |cause| Failure::Usage(printable(&format!("{}: {cause}", file.display())));
         ledger.read(file).map_err(located)?;
     }

@@ -1,9 +1,13 @@
 //! The reports are JSON as members send it, so these tests also pin its field names.
 
 use serde_json::{Value, from_value, json};
-use tollgate_limit::Nanos;
+use tollgate_limit::{HashKey, Nanos};
 
-use super::{HealthReport, Survey, UncheckedRequests, policy_difference};
+use super::{
+    HealthReport, Lifetime, Survey, UncheckedRequests, listener_certificate, policy_difference,
+    policy_fingerprints,
+};
+use crate::config::PolicyFile;
 
 fn messages(reports: &[Value]) -> Vec<String> {
     let reports = (1..).zip(reports);
@@ -116,4 +120,63 @@ fn a_kind_of_a_later_release_is_listed_first() {
         messages(&[report]),
         ["new (reported by n1)", "known (reported by n1)"]
     );
+}
+
+#[test]
+fn members_differ_if_only_their_response_settings_do() {
+    let report = |settings| json!({"fingerprint": "f", "policies": {"p": settings}});
+    assert_eq!(
+        messages(&["a", "b", "a"].map(report)),
+        ["the policies differ: n2 does not have those of n1 and 1 more"]
+    );
+}
+
+/// The value is that of release 0.4.0. It hashes `Debug` output, which must therefore stay as it is.
+#[test]
+fn the_fingerprint_of_response_settings_never_changes() {
+    let text = "limit = [{ name = 'a', limit = 1, window = '1m' }]
+        policy = [{ name = 'default', deny_status = 403, undecided_status = 429, headers = ['x-ratelimit', 'draft-7'] }]";
+    let file = PolicyFile::parse("p".as_ref(), text, &HashKey::new([0; 16])).unwrap();
+    assert_eq!(
+        policy_fingerprints(&file.policies, &file.settings)["default"],
+        "6dbfd2b6b93cc7e4"
+    );
+}
+
+#[test]
+fn an_attribute_or_a_match_on_any_member_ends_the_warning_of_an_unmatched_limit() {
+    let report = |never_sent: &[&str]| json!({"unmatched": [{"counters_id": 7, "policy": "p", "name": "l", "checks": 100, "never_sent": never_sent}]});
+    assert_eq!(
+        messages(&[report(&["a", "b"]), report(&["b"])]),
+        ["limit p/l has matched 0 of 200 checks, because none had `b`"]
+    );
+    for other in [
+        report(&["b"]),
+        json!({"only_matched": [7]}),
+        json!({"applied": [7]}),
+    ] {
+        assert_eq!(messages(&[report(&["a"]), other]), [""; 0]);
+    }
+}
+
+#[test]
+fn a_listener_certificate_warns_only_once_its_renewal_is_overdue() {
+    for (days, age, is_warned) in [
+        (90, 61, false),
+        (90, 68, true),
+        (365, 330, false),
+        (365, 336, true),
+        (1, 0, false),
+        (1, 2, true),
+    ] {
+        let lifetime = Lifetime {
+            from_unix_seconds: 0,
+            until_unix_seconds: days * 86_400,
+        };
+        assert_eq!(
+            listener_certificate("HTTP", lifetime, age * 86_400).is_some(),
+            is_warned,
+            "{age} of {days}"
+        );
+    }
 }

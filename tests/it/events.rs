@@ -238,3 +238,28 @@ fn until_warning(dev: &Dev, words: &str) {
             .filter(|it| it.text.contains(words))
     });
 }
+
+#[test]
+fn the_summary_of_an_expiring_block_has_a_date() {
+    let mut cluster = crate::listeners::cluster(1);
+    restart_with(&mut cluster, "[events]");
+    let run = |command: &str| {
+        assert_exit(
+            &cluster.folder,
+            &format!("{command} --to {}", cluster.urls()),
+            0,
+            "",
+        )
+    };
+    run("overrides block 192.0.2.9 --for 1h");
+    let date = until("the event is listed", WITHIN, || {
+        Some(
+            run("events")
+                .split_once("block until ")?
+                .1
+                .get(..20)?
+                .to_owned(),
+        )
+    });
+    date.parse::<jiff::Timestamp>().unwrap();
+}

@@ -43,6 +43,7 @@ mod policy_folder;
 mod policy_forms;
 mod programs;
 mod readme;
+mod refusals;
 mod reload;
 mod request_budget;
 mod setup;

@@ -1,5 +1,7 @@
 //! A folder of policy files, in the commands and on running nodes.
 
+mod startup;
+
 use std::{fs, os::unix::fs::symlink, path::Path, time::Duration};
 
 use serde_json::json;
@@ -82,7 +84,7 @@ fn a_broken_file_keeps_its_last_version_and_holds_back_no_other() {
 
     let expect = format!("status --to {} --expect .", cluster.nodes[1].http);
     assert_exit(live, &expect, 2, "t7.toml:1");
-    // The members run these very policies, but could not restart.
+    // The members run these very policies, but have rejected a file.
     write(source.path(), "t8", &policy("t8", 80));
     let printed = assert_exit(source.path(), &expect, 1, "t7.toml:1");
     assert!(!printed.contains("differs"), "{printed}");
@@ -157,12 +159,7 @@ fn commands_read_a_folder_and_reject_any_mistake_in_it() {
     assert_exit(path, "policies check .", 2, "a [[limit]] in this file");
     write(path, "u", &policy("t0", 1));
     let error = "u.toml:2:10: policy: \"t0\" is already defined in ./t0.toml";
-    for command in [
-        "policies check .",
-        "node --policies .",
-        "dev --policies .",
-        backtest,
-    ] {
+    for command in ["policies check .", "dev --policies .", backtest] {
         assert_exit(path, command, 2, error);
     }
 }
@@ -200,12 +197,12 @@ fn expect_names_the_members_and_policies_that_differ() {
 }
 
 #[test]
-fn empty_and_skipped_files_cause_warnings() {
+fn an_empty_file_is_rejected_and_skipped_ones_cause_warnings() {
     let source = teams(1);
     let (mut cluster, path) = (start(1, &source), source.path());
     write(path, "empty", "# x");
     let warning = "empty.toml: cannot be read: it has no limits";
-    assert_exit(path, "policies check --strict .", 2, warning);
+    assert_exit(path, "policies check .", 2, warning);
     restart_with(&mut cluster, &format!("policies = {path:?}"));
     cluster.until_logged(0, warning, 1);
 
@@ -215,7 +212,9 @@ fn empty_and_skipped_files_cause_warnings() {
         "status --to {} --expect . --wait 60s",
         cluster.nodes[0].http
     );
-    for warning in [warning, "warning: ./sub", "warning: ./shop.tml"] {
+    assert_exit(path, &expect, 2, warning);
+    fs::remove_file(path.join("empty.toml")).unwrap();
+    for warning in ["warning: ./sub", "warning: ./shop.tml"] {
         assert_exit(path, &expect, 0, warning);
     }
 }
@@ -278,6 +277,26 @@ fn a_scoped_token_compares_only_its_own_policies() {
         "policy t1 is outside this token's policies",
     );
     assert!(!printed.contains("is missing"), "{printed}");
+
+    // The team sees its own files: one that had its policy, and a new one that names it.
+    write(live.path(), "t0", "bad=");
+    write(live.path(), "added", &(policy("t0", 1) + "bad="));
+    write(
+        live.path(),
+        "mixed",
+        &(policy("t0", 1) + &policy("t1", 1) + "bad="),
+    );
+    until("all files are rejected", PATIENCE, || {
+        assert_exit(path, &format!("status {to} all"), 0, "")
+            .contains("mixed.toml")
+            .then_some(())
+    });
+    let printed = assert_exit(path, &format!("status {to} team"), 0, "t0.toml:1");
+    assert!(printed.contains("added.toml:6"), "{printed}");
+    assert!(
+        !printed.contains("t1.toml") && !printed.contains("mixed"),
+        "{printed}"
+    );
 }
 
 /// `.ci/long` selects tests by this module's name.

@@ -2,6 +2,7 @@
 //!
 //! Run `.ci/install`, put its `bin` directory on `PATH`, then `cargo test --test it -- --ignored programs::`.
 
+mod certificate_files;
 mod chart;
 mod clock;
 mod envoy;

@@ -145,7 +145,7 @@ fn unused_address(bind: impl Fn(&str) -> io::Result<SocketAddr>) -> SocketAddr {
 }
 
 /// A child process that is killed on drop.
-struct Process(Child);
+pub(crate) struct Process(pub(crate) Child);
 
 impl Process {
     fn stop(mut self) {

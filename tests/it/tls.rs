@@ -15,10 +15,10 @@ use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
-use tollgate::arguments::Arguments;
+use tollgate::arguments::{Arguments, CommandLine};
 
 use crate::{
-    harness::{Dev, assert_exit, run_in, until},
+    harness::{Dev, assert_exit, run_in, tollgate, until},
     listeners::{TOKEN, cluster, config_with, exchange, kill, over_socket, redis},
 };
 
@@ -138,11 +138,78 @@ fn every_command_works_over_mutual_tls_and_explains_a_failure() {
             &url,
             &FLAGS.replace("client.key", "n1.key"),
             2,
-            "cannot use",
+            "cannot be used with `--cert-file`",
         ),
     ] {
         assert_exit(folder, &format!("status --to {to} {flags}"), code, words);
     }
+}
+
+fn assert_connection_flags(command: &clap::Command) {
+    const PRINT_NO_DATA: [&str; 5] = ["forget", "reset", "remove", "unblock", "import"];
+    command.get_subcommands().for_each(assert_connection_flags);
+    let name = command.get_name();
+    let flag = |long| {
+        command
+            .get_arguments()
+            .find(|flag| flag.get_long() == Some(long))
+    };
+    if flag("to").is_some() {
+        for long in ["to", "token-file", "ca-file", "cert-file", "key-file"] {
+            let help = flag(long).and_then(clap::Arg::get_help);
+            assert!(
+                help.is_some_and(|help| help.to_string().contains("TOLLGATE_")),
+                "{name} --{long}"
+            );
+        }
+        assert!(
+            flag("json").is_some() || PRINT_NO_DATA.contains(&name),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn variables_replace_the_connection_flags_and_data_is_available_as_json() {
+    assert_connection_flags(&CommandLine::parser());
+    let cluster = secured(
+        &format!("{MUTUAL}\ntoken_file = 'token'\nrequire_token = true"),
+        "",
+    );
+    let run = |line: &str| {
+        let variables = [
+            ("TO", &*url(&cluster)),
+            ("TOKEN_FILE", "token"),
+            ("CA_FILE", "authority.pem"),
+            ("CERT_FILE", "client.pem"),
+            ("KEY_FILE", "client.key"),
+        ];
+        let variables = variables.map(|(name, value)| (format!("TOLLGATE_{name}"), value));
+        tollgate()
+            .args(line.split(' '))
+            .envs(variables)
+            .current_dir(&cluster.folder)
+            .output()
+            .unwrap()
+    };
+    for (command, field) in [
+        ("health", "ready"),
+        ("check ip=a", "allowed"),
+        ("status", "members"),
+        ("top --count 1 --period 1h", "traffic"),
+        ("switch", "kill"),
+        ("keys show a", "limits"),
+        ("overrides block 192.0.2.9", "id"),
+        ("overrides export", "id"),
+    ] {
+        let output = run(&format!("{command} --json"));
+        assert!(output.status.success(), "{command}: {output:?}");
+        let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert!(!json[field].is_null(), "{command}: {json}");
+    }
+    assert_eq!(run("status --token-file missing").status.code(), Some(2));
+    let help = assert_exit(&cluster.folder, "--help", 0, "Commands:\n  dev ");
+    assert!(help.find("  policies").unwrap() < help.find("  keygen").unwrap());
 }
 
 #[test]

@@ -9,8 +9,8 @@ use serde_json::json;
 use tollgate::http_client::Call;
 
 use crate::{
-    harness::{Answered, Dev, DevOptions, PATIENT, run, text, until},
-    listeners::{over_socket, restart_with},
+    harness::{Answered, Dev, DevOptions, PATIENT, assert_exit, run, text, until},
+    listeners::{TOKEN, cluster, over_socket, redis, restart_with},
 };
 
 const ROLES: [&str; 4] = ["check", "read", "service", "operator"];
@@ -255,4 +255,39 @@ fn each_change_is_logged_with_its_author() {
         );
     }
     assert!(!log.contains(SECRET) && !log.contains(&value("")), "{log}");
+}
+
+#[test]
+fn a_token_file_is_read_as_people_save_it_and_reloads_for_redis() {
+    let mut dev = cluster(1);
+    restart_with(
+        &mut dev,
+        "redis.token_file = 'token'\nhttp.token = [{ name = 'a', file = 'token', role = 'read' }]",
+    );
+    let status = format!("status --to {} --token-file token", dev.urls());
+    let mut previous = TOKEN.to_owned();
+    for (number, form) in (1..).zip([
+        "\"@\"\n",
+        "Bearer @",
+        "export API_TOKEN='@'\r\n",
+        "\u{feff}Authorization: bearer @\r\n",
+    ]) {
+        let token = value(&number.to_string());
+        let text = form.replace('@', &token);
+        let bytes = match text.starts_with('\u{feff}') {
+            true => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            false => text.into_bytes(),
+        };
+        fs::write(dev.folder.join("token"), bytes).unwrap();
+        dev.until_logged(0, "reloaded a token", 2 * number);
+        call(&dev, &number.to_string(), "GET /v1/cluster", 200);
+        assert_exit(&dev.folder, &status, 0, "n1");
+        assert!(redis(&dev, 0, &format!("AUTH {previous}")).starts_with("-WRONGPASS"));
+        assert!(redis(&dev, 0, &format!("AUTH {token}")).starts_with("+OK"));
+        previous = token;
+    }
+    fs::write(dev.folder.join("token"), "the token is on the wiki").unwrap();
+    assert_exit(&dev.folder, &status, 2, "without spaces");
+    dev.until_logged(0, "`redis.token_file` keeps its previous token", 1);
+    assert!(redis(&dev, 0, &format!("AUTH {previous}")).starts_with("+OK"));
 }

@@ -1,12 +1,15 @@
 //! The cluster's warnings. Each cause arises on the first two of three nodes, and the third is asked.
 
+mod alerts;
 mod unchecked;
 
 use std::{fs, time::Duration};
 
 use serde_json::{Value, json};
 
-use crate::harness::{Dev, DevOptions, PATIENT, Signal, run, send_signal, text, until};
+use crate::harness::{
+    Dev, DevOptions, Node, PATIENT, Signal, assert_exit, run, send_signal, text, until,
+};
 
 const POLICIES: &str = "\
     [[limit]]\nname = 'per-ip'\nkey = ['ip']\nlimit = 5000\nwindow = '1h'\n\
@@ -99,6 +102,73 @@ fn reload(dev: &Dev, policies: &str, times: usize) {
     for node in 0..3 {
         dev.until_logged(node, "new policies are in force", times);
     }
+}
+
+#[test]
+fn limits_that_match_nothing_are_shown_and_only_clear_mistakes_warn() {
+    let policies = "limit = [
+        { name = 'typo', match.path = '/exprot', limit = 5000, window = '1h', tolerance = 0.05 },
+        { name = 'free', match.tier = 'free', limit = 5000, window = '1h' },
+        { name = 'rare', match.rare = '*', limit = 5000, window = '1h', set_aside = { by = 'plan', values = ['pro'], share = 0.2 } },
+        { name = 'quota', limit = { by = 'plan', values = { pro = 900, Team = 901 }, default = 800 }, window = '1h' },
+    ]";
+    let dev = start_with(policies);
+    let check = |plan| move |_| json!({"attributes": {"path": "/export", "plan": plan}});
+    send(
+        &dev,
+        "/v1/check",
+        1,
+        |_| json!({"attributes": {"rare": "1"}}),
+    );
+    send(&dev, "/v1/check", 98, check("unlisted"));
+    until_no_warning(&dev);
+    send(&dev, "/v1/check", 663, check("pro"));
+    until_warned(
+        &dev,
+        "limit_unmatched",
+        &["default/free has matched 0 of 762", "`tier`"],
+    );
+    let (_, frame) = command(&dev, "top --count 1");
+    assert!(
+        frame.contains("default/typo matched 0 of 762") && !frame.contains("rare matched"),
+        "{frame}"
+    );
+    let (_, rules) = command(&dev, "policies show");
+    assert!(
+        rules.contains("tolerance 5%") && rules.contains("20% set aside for plan = pro"),
+        "{rules}"
+    );
+
+    send(&dev, "/v1/check", 2, check("Pro"));
+    until_warned(&dev, "tier_case", &["default/quota, plan=Pro", "`pro`"]);
+    assert_exit(
+        &dev.folder,
+        "policies check policies.toml plan=team",
+        0,
+        "spelt `Team`",
+    );
+    reload(
+        &dev,
+        &(policies.replace("match.tier", "match.plan") + "\nattributes.ignore_case = ['plan']"),
+        1,
+    );
+    send(&dev, "/v1/check", 100, check("Pro"));
+    until_no_warning(&dev);
+}
+
+#[test]
+fn a_hung_member_makes_no_other_look_unreachable() {
+    let dev = start();
+    send_signal(dev.nodes[0].pid, Signal::Stop);
+    let url = &dev.nodes[2].http;
+    std::thread::scope(|scope| {
+        for _ in 0..16 {
+            scope.spawn(|| {
+                let response = Node::new(url).get("/v1/cluster/warnings").unwrap();
+                assert_eq!(response.body["members"][1]["id"], "n2", "{}", response.text);
+            });
+        }
+    });
 }
 
 #[test]

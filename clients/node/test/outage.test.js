@@ -4,7 +4,9 @@
 const assert = require('node:assert/strict');
 const { execFile } = require('node:child_process');
 const { randomUUID } = require('node:crypto');
+const fs = require('node:fs');
 const http = require('node:http');
+const path = require('node:path');
 const { buffer } = require('node:stream/consumers');
 const { after, before, test } = require('node:test');
 const { promisify } = require('node:util');
@@ -118,4 +120,26 @@ test('an adjustment waits for a node that is back but still marked down', async 
   assert.equal((await client.check(KEY)).unavailable, true);
   Object.assign(mock, { ready: 200 });
   assert.equal(await client.refund(decision), true);
+});
+
+test('a policy that the node could not load is unavailable, and the node stays up', async (t) => {
+  const own = await startCluster(undefined, 1);
+  t.after(() => own.stop());
+  const [node] = own.nodes;
+  const folder = path.join(own.folder, 'teams');
+  fs.mkdirSync(folder);
+  fs.writeFileSync(path.join(folder, 'good.toml'), "limit = [{ name = 'a', limit = 9, window = '1h' }]");
+  fs.writeFileSync(path.join(folder, 'shop.toml'), 'bad=');
+  const config = path.join(own.folder, 'node.toml');
+  fs.writeFileSync(config, `policies = 'teams'\nhttp.listen = '${new URL(node.http).host}'\nquic.listen = '${node.quic}'`);
+  await own.kill(node);
+  await own.restart(Object.assign(node, { config }));
+  for (const failClosed of [false, true]) {
+    const client = newClient(t, node.http, { failClosed });
+    const decision = await client.check(KEY, { policy: 'shop' });
+    assert.deepEqual([decision.unavailable, decision.allowed], [true, !failClosed]);
+    assert.equal((await client.check(KEY)).limit, 9);
+    assert.match(client.warnings.join('\n'), /^.*lacks the policy of 1 call.*$/);
+  }
+  assert.match(await (await fetch(`${node.http}/metrics`)).text(), /tollgate_unchecked_requests_total 1\n/);
 });

@@ -1,6 +1,7 @@
 """Both clients and the `limits` storage through a real nginx with TLS."""
 
 import socket
+import ssl
 import subprocess
 
 import pytest
@@ -23,6 +24,16 @@ def test_checks_of_several_records(url, certificates, new_client, unique):
     client = new_client(url, **client_files(certificates))
     attributes = {f"a{number}": "é" * 500 for number in range(60)} | {"user": unique}
     assert [client.check(attributes).remaining for _ in range(4)] == [2, 1, 0, 0]
+
+
+def test_a_ca_without_key_usage_works_with_the_defaults_of_python_3_13(url, certificates, monkeypatch, unique):
+    def strict(create=ssl.create_default_context, **options):
+        context = create(**options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", strict)
+    assert Client(url, timeout=PATIENCE, **client_files(certificates)).check({"user": unique}).remaining == 2
 
 
 def test_the_storage(url, certificates):

@@ -15,7 +15,7 @@ def make_certificates(folder):
         subprocess.run(command, cwd=folder, check=True, capture_output=True)
 
     for name in ("ca", "other-ca"):
-        make(name, "-addext", "keyUsage=keyCertSign")
+        make(name)
     for name, ca in [("server", "ca"), ("client", "ca"), ("stranger", "other-ca")]:
         extensions = ["-addext", "basicConstraints=CA:FALSE", "-addext", "subjectAltName=IP:127.0.0.1"]
         make(name, "-CA", f"{ca}.pem", "-CAkey", f"{ca}.key", *extensions)

@@ -108,7 +108,7 @@ impl Pem {
     }
 
     /// Returns at least one certificate.
-    fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, ConfigError> {
+    pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, ConfigError> {
         let text = &self.text.0;
         let begun = text
             .lines()

@@ -377,6 +377,19 @@ mod tests {
     }
 
     #[test]
+    fn a_limit_that_matches_nothing_has_a_row() {
+        let mut responses = responses();
+        responses["traffic"]["limits"] = json!([]);
+        let unmatched = json!([{"policy": "api", "name": "export", "checks": 762}]);
+        responses["warnings"] = json!({"warnings": [], "members": [], "unmatched": unmatched});
+        let mut view = View::new(from_value(responses).unwrap(), Period::Hour);
+        assert_shows(
+            &mut view,
+            &["healthy", "api/export matched 0 of 762", "[p]eriod 1h"],
+        );
+    }
+
+    #[test]
     fn tabs_scroll_to_their_last_row_and_draw_at_any_size() {
         let mut view = View::new(from_value(responses()).unwrap(), Period::default());
         view.handle_key(KeyCode::Char('l'));

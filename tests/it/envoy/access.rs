@@ -98,6 +98,20 @@ fn without_the_token_nothing_is_counted_or_refunded() {
         ..Call::read("/v1/keys?domain=site&entry.user=a")
     };
     assert_eq!(node.call(keys).unwrap().status, 401);
+
+    let rotated = "the-next-token-of-gateways";
+    fs::write(cluster.folder.join("token"), rotated).unwrap();
+    cluster.until_logged(0, "reloaded a token", 1);
+    let client = GrpcClient::new(&cluster.nodes[0].grpc);
+    assert_eq!(
+        client.with_token(grpc).remaining(charge),
+        Err(Code::Unauthenticated)
+    );
+    assert_eq!(client.with_token(rotated).remaining(charge), Ok(9));
+    assert_json(
+        &mut node,
+        &[(false, Some(grpc), "401"), (false, Some(rotated), "200 8")],
+    );
 }
 
 #[test]

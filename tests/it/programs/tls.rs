@@ -16,7 +16,7 @@ pub(super) fn issue_certificates(folder: &Path) {
     let ecdsa = "ec -pkeyopt ec_paramgen_curve:P-256";
     let leaf = "-CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1";
     for (name, key, signing) in [
-        ("ca", ecdsa, "-addext keyUsage=keyCertSign"),
+        ("ca", ecdsa, ""),
         ("server", ecdsa, leaf),
         ("caller", "rsa:2048", leaf),
     ] {

@@ -189,7 +189,8 @@ fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {
     let admitted = "Admitted.";
     let refused = "Refused.";
     let undecided = "No node could decide the check in time, and the limit's fallback is `deny`. \
-                     Or the node has no memory for a large body now, and responds with a plain problem.";
+                     Or the node has no memory for a large body now, or could not load the policy, \
+                     and responds with a plain problem.";
     let not_passed = "Refused (`deny_status`), undecided (`undecided_status`), or an invalid URL.";
     match response {
         ResponseKind::Decision => vec![

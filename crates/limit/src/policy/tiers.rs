@@ -34,7 +34,7 @@ pub(super) enum Tiers {
     /// One tier for all checks.
     One(TierRules),
     ByAttribute {
-        listed: TierMap<Tier>,
+        listed: Box<TierMap<Tier>>,
         default: Tier,
         /// The listed tier with the highest rate, not counting unlimited tiers.
         largest: Option<Box<TierRules>>,
@@ -69,7 +69,7 @@ impl Tiers {
         let largest = limited.max_by_key(|rules| size(&rules.full));
         let largest = largest.copied().map(Box::new);
         Self::ByAttribute {
-            listed: TierMap::new(reader, listed),
+            listed: Box::new(TierMap::new(reader, listed)),
             default,
             largest,
             smallest_capacity,

@@ -12,7 +12,7 @@ const VARIANT: u8 = 13;
 /// fault, but closes the connection on an unknown message under [`VARIANT`].
 const LATER_VARIANT: u8 = 14;
 /// The request number of the look-up of refusals, which earlier releases than 0.5.0 answer with a fault.
-const REFUSALS_VARIANT: u8 = 20;
+const REFUSALS_VARIANT: u8 = 30;
 
 /// An operator's question to a peer, or its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -508,10 +508,10 @@ mod tests {
             covered_ms: 4,
         };
         let cases: [(Inspection, &[u8]); 12] = [
-            (Inspection::ReportRefusals(vec![one]), &[20, 0, 1, 1, 2]),
+            (Inspection::ReportRefusals(vec![one]), &[30, 0, 1, 1, 2]),
             (
                 Inspection::Refusals(vec![refusals]),
-                &[20, 1, 1, 2, 1, 3, 4],
+                &[30, 1, 1, 2, 1, 3, 4],
             ),
             (Inspection::ReportEvents, &[14, 4]),
             (Inspection::Events("[]".to_owned()), b"\x0e\x05\x02[]"),

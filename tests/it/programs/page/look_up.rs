@@ -24,6 +24,7 @@ fn answers_on_call_questions_with_forty_policies() {
     );
     shows(&mut page, "#keys", r"customer=evil\\u\{202e\}gnp");
     shows(&mut page, "#limits tbody tr", r"p1/per-key.*100\.00.%");
+    shows(&mut page, "#limits", "p0/typo.matched 0 of 10");
     finds_a_bare_value(&mut page);
     cautions_against_a_lower_limit(&mut page);
     for (width, height, scheme) in [(1280, 800, "light"), (390, 844, "dark")] {
@@ -48,7 +49,7 @@ fn answers_on_call_questions_with_forty_policies() {
 
 /// In `p0`, one API key of `acme` has 7 refusals. In `p1` to `p3`, no check has an API key.
 fn cluster() -> Dev {
-    let mut policies = String::new();
+    let mut policies = "[[limit]]\npolicy = 'p0'\nname = 'typo'\nmatch.customer = 'acne'\nlimit = 1\nwindow = '1h'\n".to_owned();
     let tiers = "{ by = 'plan', values = { pro = 400 }, default = 20 }";
     for number in 0..40 {
         let quota = if number == 3 { tiers } else { "20" };
@@ -104,7 +105,11 @@ fn finds_a_bare_value(page: &mut Page) {
         "No usage for this key.*Similar keys.*customer=acme",
     );
     search(page, SECRET);
-    shows(page, "#usage", "p0/per-key.*3 used");
+    shows(
+        page,
+        "#usage",
+        "p0/per-key.*3 used.*Refused 7 checks, last at.*known for the last",
+    );
     page.until(
         "the URL has the mask",
         "location.hash.startsWith('#attr.api_key=***cdef')",

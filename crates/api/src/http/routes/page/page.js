@@ -247,13 +247,13 @@ async function load() {
     loadEvents(),
   ]);
   if (policies.fingerprint !== cluster.policies) policies = { ...(await call("/v1/policies")), fingerprint: cluster.policies };
-  return { cluster, warnings, traffic, protocols, overrides };
+  return { cluster, warnings, unmatched, traffic, protocols, overrides };
 }
 
-function show({ cluster, warnings, traffic, protocols, overrides }) {
+function show({ cluster, warnings, unmatched, traffic, protocols, overrides }) {
   nodeTime = traffic.now_ms;
   grant = cluster.token;
-  latest = { traffic, refused: traffic.refused_keys, hottest: traffic.hottest, overrides: overrides.overrides };
+  latest = { unmatched, traffic, refused: traffic.refused_keys, hottest: traffic.hottest, overrides: overrides.overrides };
   const problems = problemsOf(warnings, traffic);
   showHealth(problems.length ? problems : [healthyText(cluster)], problems.length > 0);
   setText(byId("node"), `${grant?.policies ? `Only ${listed(grant.policies)}` : "The whole cluster"}, through ${cluster.self}${grant ? `, as ${grant.name} (${grant.role})` : ""}`);
@@ -262,7 +262,7 @@ function show({ cluster, warnings, traffic, protocols, overrides }) {
   setText(byId("query-help"), `A value by itself, or one or more of: ${names.map((name) => `${name}=…`).join(" ")}`);
   byId("query-help").hidden = !names.length;
   showTraffic(traffic);
-  showLimits(traffic, overrides.overrides);
+  showLimits(traffic, overrides.overrides, unmatched);
   showKeys(traffic);
   showOverrides(overrides);
   showEvents(recent);
@@ -315,7 +315,7 @@ for (const [id, choice] of [["all-limits", "allLimits"], ["all-keys", "allKeys"]
 const phone = matchMedia("(max-width: 40rem)");
 phone.onchange = () => (byId("more-problems").open = !phone.matches);
 phone.onchange();
-byId("limit-filter").oninput = () => showLimits(latest.traffic, latest.overrides);
+byId("limit-filter").oninput = () => showLimits(latest.traffic, latest.overrides, latest.unmatched);
 // Following these links would replace the look-up in the URL.
 for (const link of document.querySelectorAll("nav a")) {
   link.onclick = (event) => {

@@ -1,0 +1,53 @@
+"""A node that has rejected a policy file, and the guide's recipes for tests."""
+
+import os
+import re
+import subprocess
+import sys
+
+from cluster import ONCE_PER_USER, PACKAGE, binary, dev_cluster, send, wait_until
+
+GUIDE = PACKAGE.parents[1] / "docs/guide"
+APPLICATION = """
+from flask import Flask
+from tollgate_ratelimit.wsgi import TollgateMiddleware
+
+def create_app(client):
+    app = Flask(__name__)
+    app.get("/")(lambda: "hello")
+    app.wsgi_app = TollgateMiddleware(app.wsgi_app, client=client, policy="api", attributes=lambda _: {"user": 1})
+    return app
+"""
+POLICIES = '[[limit]]\npolicy = "api"\nname = "per-user"\nkey = ["user"]\nlimit = 3\nwindow = "1h"\n'
+
+
+def test_an_unloaded_policy_is_unavailable_and_the_node_stays_up(tmp_path, new_client, caplog):
+    (tmp_path / "source").mkdir()
+    (tmp_path / "source/good.toml").write_text(ONCE_PER_USER)
+    with dev_cluster(tmp_path / "source") as cluster:
+        (next(tmp_path.glob("*/policies")) / "shop.toml").write_text("bad=")
+        wait_until(lambda: send(cluster.ports[0], "/v1/forward-auth/shop")[0] == 503)
+        for fail_closed in (False, True):
+            client = new_client(cluster.urls[0], fail_closed=fail_closed)
+            for attributes in ({}, {f"a{number}": "x" * 1000 for number in range(9)}):
+                decision = client.check(attributes, policy="shop")
+                assert (decision.unavailable, decision.allowed) == (True, not fail_closed)
+                assert client.check({"user": 1}).limit == 1
+        assert b"tollgate_unchecked_requests_total 2\n" in send(cluster.ports[0], "/metrics")[2]
+    assert "lacks the policy" in caplog.text
+
+
+def test_the_guides_recipes_pass_and_notice_a_wrong_policy(tmp_path):
+    def block(page, heading):
+        return re.search(rf"## {heading}\n.*?```\w+\n(.*?)```", (GUIDE / page).read_text(), re.DOTALL)[1]
+
+    (tmp_path / "tollgate").symlink_to(binary())
+    (tmp_path / "shop.py").write_text(APPLICATION)
+    # The second copy shows that no test inherits counts.
+    for name in ("test_one.py", "test_two.py"):
+        (tmp_path / name).write_text(block("clients.md", "Test your application"))
+    environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    for policies, status in ((POLICIES, 0), (POLICIES.replace('["user"]', '["usr"]'), 1)):
+        (tmp_path / "policies.toml").write_text(policies)
+        for command in ([sys.executable, "-m", "pytest", "-x"], ["sh", "-ec", block("policies.md", "Testing in CI")]):
+            assert subprocess.run(command, cwd=tmp_path, env=environment, check=False).returncode == status
